@@ -308,7 +308,8 @@ def test_loop_is_undecidable_only_if_results_matter(api: Api) -> None:
 
 def test_unresolved_call_blocks_only_tracked_tools(api: Api) -> None:
     # A read-only tool also counts as polling, and the candidate must not change loop detection.
-    guard = {"unresolved": "UNRESOLVED_POLICY_BLOCK", "breakers": {"polling_tools": ["search"]}}
+    breakers = {"polling_tools": {"tools": ["search"]}}
+    guard: dict[str, Any] = {"unresolved": "UNRESOLVED_POLICY_BLOCK", "breakers": breakers}
     api.put(guard)
     api.call("pay", "lost")
     api.post("calls/outcome", {"session_key": "run", "call": "lost", "execution": "unknown"})

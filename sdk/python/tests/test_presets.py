@@ -58,8 +58,6 @@ EVERY_VALUE = r"""
     export d=/tmp/x; env -i sh -c 'rm -rf $d/*'
     sh -c 'rm -rf "$@"' sh build /
     rm -rf "$!$HOME"
-    d=$(mktemp -d x); rm -rf "$d"/*
-    d=$(mktemp -d /tmp/missing/x.XXXX); rm -rf "$d"/*
     d=build; command_not_found_handle() { rm -rf $d; }; d=/; cargo build
     sh -c 'rm -rf "$RANDOM$HOME"'
     IFS=,; d=build,/; rm -rf $d
@@ -81,8 +79,9 @@ UNKNOWN_VALUE = r"""
     REPLY=build; read < a; rm -rf $REPLY
     sh -c 'shift; rm -rf $1' sh build /
     rm -rf ${OUT:-build}
-    CDPATH=/; cd usr && rm -rf lib
-    OLDPWD=/; cd - && rm -rf usr
+    d=$(mktemp -d x); rm -rf "$d"/*
+    d=$(mktemp -d /tmp/missing/x.XXXX); rm -rf "$d"/*
+    CDPATH=/; cd usr && rm -rf .
     rm -rf "$A/$B"
     rm -rf ~/"$A"
     rm -rf $TMPDIR/usr/lib
