@@ -1,7 +1,7 @@
 //! Checks that data directories written by earlier binaries can still be opened.
 //!
 //! `scripts/make-data-fixture` creates each archive in `tests/data_fixtures` by running a node and
-//! killing it. The file `expected` in the archive contains the status that the node last reported.
+//! stopping it. The file `expected` in the archive contains the status that the node last reported.
 
 use std::fs;
 use std::path::Path;

@@ -146,7 +146,9 @@ def test_every_form_is_limited_and_metered(
 def test_denial_is_neither_retried_nor_wrapped(
     node: FakeNode, session: Session, server: ModelServer, form: str, is_async: bool
 ) -> None:
-    node.handler = lambda request: verdict_response(request, "DENY", reason="budget_exhausted")
+    node.handler = lambda request: verdict_response(
+        request, "DENY", reason="budget_exhausted", reason_class="exhausted"
+    )
     with pytest.raises(RunStopped, match="budget_exhausted"):
         run(form, session.wrap(new_client(form, server.url, is_async)), is_async)
     assert (len(node.calls), server.requests) == (1, [])

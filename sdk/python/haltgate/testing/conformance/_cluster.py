@@ -95,7 +95,7 @@ class FakeCluster:
     def _evaluate(self, session: str, request_id: str, body: dict[str, Any]) -> ScriptedVerdict:
         """Returns the verdict that a real node with `RULES` would return for a call."""
         if session in self._halted:
-            return deny("run_halted:session")
+            return deny("run_halted:session", "stopped")
         if "model_call" in body:
             return {**allow(), "max_output_tokens": body["model_call"].get("max_output_tokens")}
         if request_id in self._approved_calls:
