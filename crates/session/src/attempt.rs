@@ -34,7 +34,7 @@ pub struct Attempt {
     note: String,
 }
 
-/// What a client must do after a response.
+/// The next action of a client after a response.
 #[derive(Debug, PartialEq)]
 pub enum Step {
     /// Start the tool now. A client that waits for anything else first must then
@@ -131,8 +131,8 @@ impl Attempt {
         })
     }
 
-    /// Prepares the request that follows an approver's decision. A decision never lets a tool run
-    /// by itself, because a stop may have followed it.
+    /// Prepares the request that follows an approver's decision. The client must ask again even
+    /// after an approval, because a stop may have followed it.
     pub fn on_decision(&mut self, decision: sp::WaitApprovalResponse) {
         let follows_edit =
             decision.status() == sp::ApprovalStatus::Modified && self.accepts_edits && !self.is_edited;

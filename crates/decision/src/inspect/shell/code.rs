@@ -1,4 +1,4 @@
-//! Judges arguments and input that are code: shell scripts, SQL, sed and awk scripts, and inline
+//! Checks arguments and input that are code: shell scripts, SQL, sed and awk scripts, and inline
 //! programs in other languages.
 
 use super::data::{Language, Role, Trust};
@@ -47,7 +47,7 @@ const SQL_CALLS: [&str; 8] = [
 ];
 
 impl Analyzer<'_> {
-    /// Judges code with the given role, and returns its output. A shell receives `arguments` as
+    /// Checks code with the given role, and returns its output. A shell receives `arguments` as
     /// `$0`, `$1` and so on.
     pub(super) fn code(
         &mut self,
@@ -221,7 +221,7 @@ impl Analyzer<'_> {
         })
     }
 
-    /// Judges an awk program. It does not parse the program, because a slash can start a regular
+    /// Checks an awk program. It does not parse the program, because a slash can start a regular
     /// expression or be a division. It looks for anything that could be an effect in either case.
     fn awk(&mut self, text: &str) -> Option<()> {
         // A regular expression after one of these characters is certain, so it can be skipped, as
@@ -270,7 +270,7 @@ impl Analyzer<'_> {
         Some(())
     }
 
-    /// Judges a program in another language by the patterns that it contains.
+    /// Checks a program in another language by the patterns that it contains.
     fn inline_program(&mut self, language: &Language, text: &str) -> Option<()> {
         self.fuel.take(text.len())?;
         let lowercase = text.to_ascii_lowercase();

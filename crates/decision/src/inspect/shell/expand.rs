@@ -5,7 +5,7 @@ use super::Analyzer;
 use super::syntax::{Part, Source, Word};
 use super::value::{Certainty, Origin, UNKNOWN, Value};
 
-/// The number of lines of a guessed output that are also judged separately.
+/// The number of lines of a guessed output that are also checked separately.
 const GUESSED_LINES_MAX: usize = 8;
 /// The characters of which a range such as `{a..f}` is expanded completely.
 const RANGE_CHARACTERS: &str = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
@@ -237,7 +237,7 @@ impl Analyzer<'_> {
     }
 }
 
-/// Returns the elements of a range. The ends of a range of longer numbers stand for all of them.
+/// Returns the elements of a range. The ends of a range of longer numbers represent all of them.
 fn range_elements(range: &str) -> Option<Vec<Piece<'_>>> {
     let mut ends = range.split("..");
     let (first, last) = (ends.next()?, ends.next()?);

@@ -1,4 +1,4 @@
-//! Judges the files, directories and network addresses that a command uses.
+//! Checks the files, directories and network addresses that a command uses.
 
 use super::Analyzer;
 use super::data::Trust;
@@ -42,7 +42,7 @@ pub(super) enum Use {
 }
 
 impl Analyzer<'_> {
-    /// Judges the use of a file in every possible working directory. `is_expected` is true if the
+    /// Checks the use of a file in every possible working directory. `is_expected` is true if the
     /// purpose of the command is to change its operands, so that an allowlist entry for the command
     /// also permits the change within the workspace.
     pub(super) fn file(&mut self, file: &Value, usage: Use, is_expected: bool) -> Option<()> {

@@ -47,7 +47,7 @@ impl Analyzer<'_> {
         Some(())
     }
 
-    /// Makes unknown what the rest of an abandoned line would have changed.
+    /// Marks the values that the rest of an abandoned line could change as unknown.
     fn resume_after_error(&mut self) -> Option<()> {
         // An error in a function or in `eval` can also abandon the line of the caller.
         let abandoned = if self.depth == 0 {

@@ -1,4 +1,4 @@
-//! Judges one command line by the entry of its program.
+//! Checks one command line by the entry of its program.
 
 use super::arguments::{Group, Invocation, assign_roles};
 use super::data::{Behavior, Entry, Output, Role, Trust};
@@ -34,7 +34,7 @@ const WRAPPED_RISKS: Signals = Signals::from_slice(&[
     Signal::HaltgateCommand,
 ]);
 
-/// A command whose arguments are being judged.
+/// A command whose arguments are being checked.
 pub(super) struct Call<'c> {
     pub invocation: &'c Invocation<'c>,
     pub behavior: &'c Behavior,
@@ -78,7 +78,7 @@ impl Call<'_> {
 }
 
 impl Analyzer<'_> {
-    /// Judges a command line and returns its output. `is_tool` is true if a program without an entry
+    /// Checks a command line and returns its output. `is_tool` is true if a program without an entry
     /// is one of the project's tools.
     pub(super) fn run(&mut self, line: &[Value], input: Option<&Value>, is_tool: bool) -> Option<Value> {
         let Some((program, arguments)) = line.split_first() else {
@@ -389,7 +389,7 @@ impl Analyzer<'_> {
     }
 }
 
-/// Returns a value that stands for any file below the directories that a command searches.
+/// Returns a value that represents any file below the directories that a command searches.
 pub(super) fn search_results(call: &Call<'_>) -> Value {
     let roots: Vec<_> = call
         .values_with(&Role::Search)

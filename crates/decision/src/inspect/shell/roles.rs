@@ -1,4 +1,4 @@
-//! Judges each argument of a command according to its role.
+//! Checks each argument of a command according to its role.
 
 mod items;
 
@@ -256,7 +256,7 @@ impl Analyzer<'_> {
         Some(())
     }
 
-    /// Judges a file that is written, or a directory into which the other operands are copied.
+    /// Checks a file that is written, or a directory into which the other operands are copied.
     fn destination(&mut self, call: &Call<'_>, role: &Role, target: &Value, is_expected: bool) -> Option<()> {
         let groups = call.groups.iter().filter(|group| {
             matches!(
@@ -310,7 +310,7 @@ impl Analyzer<'_> {
         Some(())
     }
 
-    /// Judges a file of code that an interpreter runs.
+    /// Checks a file of code that an interpreter runs.
     fn script_file(&mut self, call: &mut Call<'_>, file: &Value) -> Option<()> {
         // The code is the standard input.
         if matches!(file.text.as_str(), "-" | "/dev/stdin") && call.behavior.stdin.is_some() {
@@ -368,7 +368,7 @@ impl Analyzer<'_> {
         }
     }
 
-    /// Judges the command that a wrapper runs.
+    /// Checks the command that a wrapper runs.
     fn inner_command(&mut self, call: &mut Call<'_>, role: &Role, line: Vec<Value>) -> Option<()> {
         let entry = call.invocation.entry;
         let input = call.input.filter(|_| !entry.appends_input);

@@ -1,4 +1,4 @@
-//! Judges a command once for each combination of the values that it can receive.
+//! Checks a command once for each combination of the values that it can receive.
 //!
 //! The rest of the analysis works with single values. Where several are possible, it calls
 //! [`Analyzer::choose`], and the current command is analyzed again until each has had its turn.
@@ -7,7 +7,7 @@ use crate::inspect::shell::Analyzer;
 use crate::inspect::shell::value::Value;
 
 /// The number of combinations that are tried for one command. If there are more, each value is still
-/// tried once, and an unknown value stands for the remaining combinations.
+/// tried once, and an unknown value represents the remaining combinations.
 const COMBINATIONS_MAX: usize = 32;
 
 /// The choices in one analysis of a command.

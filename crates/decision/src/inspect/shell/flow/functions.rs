@@ -21,7 +21,7 @@ pub(in crate::inspect::shell) struct Trap {
     code: Rc<str>,
     /// Whether the code runs only when the shell exits, so that it affects no other command.
     pub is_final: bool,
-    /// The state in which the code was last judged.
+    /// The state in which the code was last checked.
     judged: Option<State>,
 }
 
@@ -37,7 +37,7 @@ impl Analyzer<'_> {
         if hooks.iter().any(|hook| name.starts_with(hook)) {
             self.add_trap(&Value::new(text, Certainty::Exact), false);
         }
-        // A later script can call the function, so its body is judged even if this one does not.
+        // A later script can call the function, so its body is checked even if this one does not.
         self.in_subshell(|this| {
             this.in_function(name, &[], |this| this.nested(|this| this.command(body, None)))
         })?;
@@ -48,7 +48,7 @@ impl Analyzer<'_> {
         self.state.variables.contains_key(&format!("{}()", name.text))
     }
 
-    /// Judges a command line whose first word can be a function or a program.
+    /// Checks a command line whose first word can be a function or a program.
     pub fn run_function_or_program(&mut self, line: &[Value], input: Option<&Value>) -> Option<Value> {
         let Some((name, arguments)) = line.split_first() else {
             return Some(Value::default());
@@ -56,7 +56,7 @@ impl Analyzer<'_> {
         let Some(function) = self.state.variables.get(&format!("{}()", name.text)) else {
             return self.run(line, input, false);
         };
-        // An empty text stands for the program, which keeps its risks in case the definition failed.
+        // An empty text represents the program, which keeps its risks in case the definition failed.
         let texts = function
             .values
             .iter()
@@ -112,7 +112,7 @@ impl Analyzer<'_> {
         }
     }
 
-    /// Judges the traps in the current state, because they can run between any two commands.
+    /// Checks the traps in the current state, because they can run between any two commands.
     pub(super) fn run_traps(&mut self) -> Option<()> {
         let mut traps = std::mem::take(&mut self.traps);
         for trap in &mut traps {

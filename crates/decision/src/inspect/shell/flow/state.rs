@@ -1,7 +1,7 @@
-//! What is known about the shell at one point of a script.
+//! The known state of the shell at one point of a script.
 //!
 //! A state lists *every* value that a variable or the working directory can have. If a list cannot
-//! be complete, it contains an unknown value, which stands for all others.
+//! be complete, it contains an unknown value, which represents all others.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,13 +25,13 @@ pub(in crate::inspect::shell) struct State {
     pub variables: Rc<BTreeMap<String, Rc<Variable>>>,
     /// Whether any variable can change without a visible assignment, as it can after `declare -n`.
     pub is_volatile: bool,
-    /// Whether the shell has exited. Later commands are still judged, but affect no other branch.
+    /// Whether the shell has exited. Later commands are still checked, but affect no other branch.
     pub has_exited: bool,
 }
 
 #[derive(Clone, PartialEq, Eq)]
 pub(in crate::inspect::shell) struct Variable {
-    /// The possible values. `None` is whatever the shell had before the script started.
+    /// The possible values. `None` is the value that the shell had before the script started.
     pub values: Vec<Option<Value>>,
     /// Whether child processes are certain to receive the variable.
     pub is_exported: bool,

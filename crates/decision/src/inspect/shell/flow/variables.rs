@@ -108,8 +108,8 @@ impl Analyzer<'_> {
         Some(())
     }
 
-    /// Judges an assignment and stores the value. `is_implicit` is true if the assignment is part of
-    /// a loop or a command, so that a harmless one needs no entry of its own on the allowlist.
+    /// Checks an assignment and stores the value. `is_implicit` is true if the assignment is part of
+    /// a loop or a command, so that a harmless one needs no separate entry on the allowlist.
     pub fn assign(&mut self, name: &str, value: Value, is_exported: bool, is_implicit: bool) -> Option<()> {
         self.fuel.take(256 + name.len() * 16 + value.text.len() / 4)?;
         let (variables, text) = (&self.data.variables, format!("{name}={}", value.text));
