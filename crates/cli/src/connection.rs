@@ -20,6 +20,9 @@ const GUARD_PAGE_SIZE: u32 = 64;
 /// The variables with a second certificate and its key, for the commands that an approver runs.
 pub const APPROVER_CERT_VARIABLE: &str = "HALTGATE_APPROVER_CERT";
 pub const APPROVER_KEY_VARIABLE: &str = "HALTGATE_APPROVER_KEY";
+/// The variables with the LLM proxy's own certificate and its key.
+pub const PROXY_CERT_VARIABLE: &str = "HALTGATE_PROXY_CERT";
+pub const PROXY_KEY_VARIABLE: &str = "HALTGATE_PROXY_KEY";
 
 /// A connection pool for a cluster's nodes, and the timeout for each request.
 pub struct Remote {

@@ -20,6 +20,7 @@ mod request;
 mod responses;
 mod sse;
 mod stored_objects;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod tool;
@@ -111,7 +112,12 @@ pub fn route(method: &str, path: &str) -> Route {
 /// # Errors
 /// Fails if the body is not an acceptable JSON object.
 pub fn stored_objects(body: &[u8]) -> Result<Vec<decision::Digest>, InvalidRequest> {
-    Ok(stored_objects::referenced(&Json::parse(body)?))
+    let body = Json::parse(body)?;
+    Ok([
+        stored_objects::referenced(&body),
+        stored_objects::fine_tuned_models(&body),
+    ]
+    .concat())
 }
 
 impl Api {

@@ -7,12 +7,17 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use decision::Digest;
 use parking_lot::Mutex;
 
+use crate::api::EndedBy;
 use crate::failure::Failure;
 
 const ORGANIZATION_FACTOR: usize = 3;
+/// The part of a response buffer that needs no reservation, so that a full pool does not cut
+/// ordinary responses. The limit on open requests bounds the total.
+const UNCOUNTED_RESPONSE_BYTES: usize = 64 << 10;
 
 /// An amount of memory or pending work.
 #[derive(Clone)]
@@ -76,6 +81,56 @@ impl Reservation {
     }
 }
 
+/// The memory for a response buffer.
+pub struct ResponseMemory(Reservation);
+
+impl ResponseMemory {
+    pub fn new(pool: &Pool, consumer: Consumer) -> Self {
+        Self(Reservation {
+            pool: pool.clone(),
+            consumer,
+            amount: 0,
+        })
+    }
+
+    /// Extends the reservation to a buffer of `size` bytes.
+    pub fn grow_to(&mut self, size: usize) -> Result<(), Failure> {
+        match size.saturating_sub(UNCOUNTED_RESPONSE_BYTES + self.0.amount) {
+            0 => Ok(()),
+            missing => self
+                .0
+                .grow(missing)
+                .map_err(|failure| failure.ended_by(EndedBy::Interruption)),
+        }
+    }
+
+    /// Keeps the reservation until `bytes` is dropped, which a slow client can delay.
+    pub fn attach(self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(ReservedBytes { bytes, _memory: self })
+    }
+
+    /// Attaches a separate reservation to a chunk that leaves the buffer.
+    pub fn reserve_chunk(&self, chunk: Bytes) -> Result<Bytes, Failure> {
+        if chunk.len() <= UNCOUNTED_RESPONSE_BYTES {
+            return Ok(chunk);
+        }
+        let mut memory = Self::new(&self.0.pool, self.0.consumer);
+        memory.grow_to(chunk.len())?;
+        Ok(memory.attach(chunk))
+    }
+}
+
+struct ReservedBytes {
+    bytes: Bytes,
+    _memory: ResponseMemory,
+}
+
+impl AsRef<[u8]> for ReservedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
 impl Drop for Reservation {
     fn drop(&mut self) {
         let mut state = self.pool.0.lock();
@@ -90,7 +145,18 @@ impl Drop for Reservation {
 
 #[cfg(test)]
 mod tests {
-    use super::{Consumer, Digest, Pool};
+    use super::{Consumer, Digest, Pool, ResponseMemory};
+
+    #[test]
+    fn response_counts_until_the_client_has_read_it() {
+        let (key, organization) = (Digest::sha256(b"key"), Digest::sha256(b"acme"));
+        let mut memory = ResponseMemory::new(&Pool::new(2 << 20), Consumer { key, organization });
+        let unread = memory.reserve_chunk(vec![0_u8; 1 << 20].into()).unwrap();
+        assert!(memory.grow_to(1000).is_ok());
+        assert!(memory.grow_to(1 << 20).is_err());
+        drop(unread);
+        assert!(memory.grow_to(1 << 20).is_ok());
+    }
 
     #[test]
     fn organization_with_many_keys_leaves_room_for_others() {

@@ -127,7 +127,7 @@ impl From<Status> for Failure {
             Code::Unauthenticated => {
                 let message = format!("Haltgate rejected the API key: {}.", error.message());
                 return Self::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message)
-                    .ended_by(EndedBy::Operator);
+                    .ended_by(EndedBy::Interruption);
             }
             _ if detail.code == "MESSAGE_TOO_LARGE" => StatusCode::PAYLOAD_TOO_LARGE,
             Code::PermissionDenied => StatusCode::FORBIDDEN,

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use wire::proto::shackle::v1 as sp;
 
 use crate::api;
+use crate::capacity::ResponseMemory;
 use crate::cluster::conversation::Conversation;
 use crate::cluster::interrupts::Interrupts;
 use crate::cluster::sessions::Session;
@@ -139,7 +140,8 @@ async fn forward<'a>(
                 .await?;
             organization.check_stored_objects(&upstream.name, &objects)?;
         }
-        let work = forward_free(forwarder, (head, body), &target.path, reply);
+        let memory = state.response_memory(&session);
+        let work = forward_free(forwarder, (head, body), &target.path, memory, reply);
         return interrupts.guard(Box::pin(work)).await;
     };
     let call = ModelCall {
@@ -200,10 +202,11 @@ async fn forward_free(
     forwarder: &Forwarder,
     (head, body): (Parts, RequestBody),
     path: &str,
+    memory: ResponseMemory,
     reply: &mut Reply,
 ) -> Result<(), Failure> {
     let response = forwarder.send(head, path, &PendingBody::new(body)).await?;
     forwarder.copy_head(&response, reply);
-    reply.finish(forwarder.read_unmetered(response).await?);
+    reply.finish(forwarder.read_unmetered(response, memory).await?);
     Ok(())
 }

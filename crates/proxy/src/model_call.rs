@@ -17,6 +17,7 @@ use hyper::http::request::Parts;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::{self, Api, EndedBy, ResponseFilter, ToolCall, ToolVerdict};
+use crate::capacity::ResponseMemory;
 use crate::cluster::conversation::Conversation;
 use crate::cluster::hold::{self, Hold, Holds};
 use crate::cluster::interrupts::{self, Interrupts};
@@ -131,12 +132,14 @@ impl<'a> ModelCall<'a> {
         self.reply
             .headers
             .insert("x-haltgate-max-output-tokens", limit.into());
+        let mut memory = self.state.response_memory(&hold.session);
         let relay = Box::pin(relay(
             self.forwarder,
             response,
             is_event_stream,
             &mut self.client_delay,
             &mut filter,
+            &mut memory,
             self.reply,
         ));
         let relayed = renewing(&hold, self.interrupts.guard_without_client(relay)).await;
@@ -147,10 +150,10 @@ impl<'a> ModelCall<'a> {
             Ok(calls) => calls,
             Err(failure) => return Err(self.abort(&hold, &filter, failure).await),
         };
-        self.conversation.record_response(filter.response_id());
+        self.conversation.record_response(&filter);
         // The client's next request must see the new balance, so this precedes the last byte.
         self.settle(&hold, &filter, None).await;
-        Box::pin(self.deliver(&hold.session, filter, &calls)).await
+        Box::pin(self.deliver(&hold.session, filter, memory, &calls)).await
     }
 
     /// Reports the tool results in a request, and then obtains its hold.
@@ -232,7 +235,8 @@ impl<'a> ModelCall<'a> {
             if response.status().is_success() {
                 return Ok(Some(response));
             }
-            let read = self.forwarder.read_unmetered(response);
+            let memory = self.state.response_memory(&hold.session);
+            let read = self.forwarder.read_unmetered(response, memory);
             let error = renewing(hold, self.interrupts.guard(read)).await;
             if let (StatusCode::BAD_REQUEST, Ok(error), Some(copy)) = (self.reply.status, &error, copy) {
                 (head, body) = copy;
@@ -260,6 +264,7 @@ impl<'a> ModelCall<'a> {
         &mut self,
         session: &Session,
         filter: ResponseFilter,
+        memory: ResponseMemory,
         calls: &[ToolCall],
     ) -> Result<(), Failure> {
         let (state, tool_calls, mut allowed) = (self.state, self.tool_calls(session), Vec::new());
@@ -287,7 +292,7 @@ impl<'a> ModelCall<'a> {
                 } else {
                     rest
                 };
-                if self.reply.finish(rest) {
+                if self.reply.finish(memory.attach(rest)) {
                     return Ok(());
                 }
                 interrupts::disconnected()
@@ -338,6 +343,11 @@ impl<'a> ModelCall<'a> {
         let (state, upstream) = (Arc::clone(self.state), self.forwarder.upstream.name.clone());
         let has_fallback_price = hold.has_fallback_price;
         let record = move |settlement: Option<Settlement>| {
+            let mut warnings = settlement.iter().flat_map(|settlement| &settlement.warnings);
+            if let Some(warning) = warnings.find(|warning| warning.contains("max_overdraft")) {
+                tracing::warn!(%upstream, %warning, "the recorded spend is below the provider's bill");
+                state.totals.record_undercharged();
+            }
             let cost = settlement
                 .and_then(|settlement| settlement.charged)
                 .unwrap_or_default();
@@ -387,6 +397,7 @@ async fn relay(
     is_event_stream: bool,
     client_delay: &mut Duration,
     filter: &mut ResponseFilter,
+    memory: &mut ResponseMemory,
     reply: &mut Reply,
 ) -> Result<Vec<ToolCall>, Failure> {
     let encoding = response.headers().get(CONTENT_ENCODING);
@@ -403,14 +414,16 @@ async fn relay(
         let mut output = filter
             .feed(&chunk)
             .map_err(|error| forwarder.rejected_response(error))?;
+        memory.grow_to(filter.buffered_bytes())?;
         if output.is_empty() && is_event_stream && last_write.elapsed() >= KEEP_ALIVE_INTERVAL {
             output = filter.keep_alive();
         }
         if !output.is_empty() {
+            let output = memory.reserve_chunk(forwarder.mask_key(output))?;
             // If the request is cut during this wait, the client counts as slow.
             let (earlier_delay, started) =
                 (std::mem::replace(client_delay, SLOW_CLIENT_DELAY), Instant::now());
-            let sent = timeout(CLIENT_STALL_MAX, reply.send(forwarder.mask_key(output))).await;
+            let sent = timeout(CLIENT_STALL_MAX, reply.send(output)).await;
             *client_delay = earlier_delay + started.elapsed();
             if sent.is_err() {
                 let failure = interrupts::disconnected();

@@ -5,10 +5,10 @@ use decision::Digest;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::capacity::Pool;
+use crate::capacity::{Pool, ResponseMemory};
 use crate::cluster::halt_watch::HaltWatch;
 use crate::cluster::reports::Reporter;
-use crate::cluster::sessions::{Delegation, Sessions, SingleRun};
+use crate::cluster::sessions::{Delegation, Session, Sessions, SingleRun};
 use crate::cluster::tool_calls::DeliveredCalls;
 use crate::config::{Config, StartError};
 use crate::http::forwarder::Forwarder;
@@ -90,5 +90,9 @@ impl State {
             tasks,
             shutdown_deadline,
         })
+    }
+
+    pub fn response_memory(&self, session: &Session) -> ResponseMemory {
+        ResponseMemory::new(&self.body_memory, session.key.consumer())
     }
 }

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+use crate::connection::{PROXY_CERT_VARIABLE, PROXY_KEY_VARIABLE};
+
 #[derive(Debug, Args)]
 pub struct Proxy {
     /// Configuration file (TOML).
@@ -25,9 +27,9 @@ pub struct Proxy {
     pub ca: Option<PathBuf>,
     /// The proxy's own certificate (PEM), which it needs if it has a provider key. That of a
     /// development node is found automatically.
-    #[arg(long, env = "HALTGATE_PROXY_CERT", value_name = "FILE", requires = "key")]
+    #[arg(long, env = PROXY_CERT_VARIABLE, value_name = "FILE", requires = "key")]
     pub cert: Option<PathBuf>,
     /// Private key of that certificate (PEM).
-    #[arg(long, env = "HALTGATE_PROXY_KEY", value_name = "FILE", requires = "cert")]
+    #[arg(long, env = PROXY_KEY_VARIABLE, value_name = "FILE", requires = "cert")]
     pub key: Option<PathBuf>,
 }

@@ -3,7 +3,7 @@
 //! The proxy puts every request into one run, which carries the budget and the rules as limits that
 //! were supplied at registration. The command receives the proxy's URLs in its environment, and
 //! keeps its own provider credentials. It owns the terminal and standard output, so while it runs,
-//! this module prints only a warning for each model that has no price.
+//! this module prints only warnings about charges that differ from the bill.
 //!
 //! A coding agent also gets Haltgate's hooks for the run. Hooks and MCP proxies find the run
 //! through its record, and use its session.
@@ -38,7 +38,9 @@ use self::opencode::OpenCode;
 use crate::args::Run;
 use crate::command::agent_connection::{AgentConnection, EnclosingRun, RunRecord, is_agent, variable};
 use crate::command::guard;
-use crate::connection::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, dollars_to_nanos};
+use crate::connection::{
+    APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, PROXY_CERT_VARIABLE, PROXY_KEY_VARIABLE, dollars_to_nanos,
+};
 use crate::error::CliError;
 use crate::output;
 
@@ -130,7 +132,7 @@ pub async fn run(args: Run) -> Result<(), CliError> {
     let mut signals = Signals::listen().map_err(CliError::failure)?;
     let result = tokio::select! {
         result = child::run(&mut command, &mut signals) => result,
-        never = summary::warn_about_new_unpriced_models(&totals, is_local) => match never {},
+        never = summary::warn_about_wrong_charges(&totals, is_local) => match never {},
     };
     let announcements = record
         .as_ref()
@@ -200,8 +202,8 @@ fn command(words: &[OsString], variables: Vec<(&str, String)>) -> Command {
     command
         .env_remove(APPROVER_CERT_VARIABLE)
         .env_remove(APPROVER_KEY_VARIABLE)
-        .env_remove("HALTGATE_PROXY_CERT")
-        .env_remove("HALTGATE_PROXY_KEY");
+        .env_remove(PROXY_CERT_VARIABLE)
+        .env_remove(PROXY_KEY_VARIABLE);
     let certificate = Credentials {
         ca: PathBuf::new(),
         cert: variable("HALTGATE_CERT").unwrap_or_default().into(),

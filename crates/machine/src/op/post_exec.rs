@@ -38,7 +38,7 @@ use crate::row::usage::UsageName;
 use crate::row::{
     Call, Fault, Hold, IdempotencyRecord, LISTED_REPORTS_MAX, Phase, Record, Requester, Session, UsageTotals,
 };
-use crate::step::accounts::{Settle, max_delegated_charge, own_available, settle};
+use crate::step::accounts::{Settle, max_delegated_charge, own_available, reservable, settle};
 use crate::step::counters_and_breaker::{
     forget_incomplete_call, record_activity, record_outcome, trip_if_over_limit,
 };
@@ -185,7 +185,9 @@ fn settle_call(
     let mut hold = ctx.require::<Hold>(&call.id)?;
     let charge = Charge::new(report, path, &call, &hold);
     let before = BeforeSettlement::of(&hold);
-    let (amount, mut usage) = charge_accounts_and_meters(ctx, report, &session, path, &mut hold, &charge)?;
+    // The audit entry records the part of the cost that exceeds this limit as `uncharged`.
+    let limit = max_charge(ctx, report, &session, path, &call, &hold)?;
+    let (amount, mut usage) = charge_accounts_and_meters(ctx, report, &mut hold, &charge, limit)?;
     before.carry_over(ctx, &session, &hold, tokens(report))?;
     let remaining = own_available(ctx, path, &session)?;
     update_session(ctx, report, path, &mut session, &call, amount)?;
@@ -321,18 +323,11 @@ fn warnings(unknown_labels: &[Keyword], requested: NanoUsd, charged: NanoUsd) ->
 fn charge_accounts_and_meters<'r>(
     ctx: &mut ApplyContext<'_>,
     report: &'r PostExec,
-    session: &Record<Session>,
-    path: &GuardPath,
     hold: &mut Hold,
     charge: &Charge<'_>,
+    limit: NanoUsd,
 ) -> ApplyResult<(NanoUsd, Usage<'r>)> {
-    // The part of the cost that exceeds `max_charge` is not charged. The audit entry records it as
-    // `uncharged`.
-    let amount = match report.by.is_proxy_itself() {
-        // A proxy reports what the provider bills, so its report needs no limit.
-        true => charge.amount,
-        false => charge.amount.min(max_charge(ctx, session, path, hold)?),
-    };
+    let amount = charge.amount.min(limit);
     let failed_without_cost = !report.success && report.actual == Some(NanoUsd::ZERO);
     let (account_settlement, meter_settlement) = match report.partial {
         // The meters keep what they were charged at expiry until the final report replaces it.
@@ -613,10 +608,16 @@ fn usage_cost<'p>(path: &'p GuardPath, report: &PostExec, hold: &Hold) -> Option
 /// `max_overdraft`, minus earlier charges. The calls of a delegation also share that overdraft.
 fn max_charge(
     ctx: &ApplyContext<'_>,
+    report: &PostExec,
     session: &Record<Session>,
     path: &GuardPath,
+    call: &Call,
     hold: &Hold,
 ) -> Result<NanoUsd, Fault> {
+    // A proxy reports what the provider bills, so its report needs no limit.
+    if report.by.is_proxy_itself() {
+        return Ok(NanoUsd::MAX);
+    }
     let mut max_overdraft = path.effective().max_overdraft;
     if !path.may_reduce_charges(&Setting::max_overdraft, hold.accounts.iter()) {
         max_overdraft = max_overdraft.max(DEFAULT_MAX_OVERDRAFT);
@@ -625,9 +626,12 @@ fn max_charge(
         .amount
         .saturating_add(max_overdraft)
         .saturating_sub(hold.charged);
-    let shared = match session.delegation {
-        Some(_) => max_delegated_charge(ctx, session, path, hold, max_overdraft)?,
-        None => NanoUsd::MAX,
+    let limit = match session.delegation {
+        Some(_) => remaining.min(max_delegated_charge(ctx, session, path, hold, max_overdraft)?),
+        // Any agent can claim to be a proxy without a certificate. It gains nothing by that, because
+        // it could have taken a larger hold.
+        None if call.is_exclusive() => remaining.saturating_add(reservable(ctx, path, hold)?),
+        None => remaining,
     };
-    Ok(remaining.min(shared).max(NanoUsd::ZERO))
+    Ok(limit.max(NanoUsd::ZERO))
 }

@@ -496,6 +496,25 @@ pub(crate) fn max_delegated_charge(
     Ok(limits.min().unwrap_or(NanoUsd::MAX).saturating_add(hold.open))
 }
 
+/// Returns an amount that the agent of an undelegated session could reserve in addition to `hold`.
+/// A run's budget does not count, because the agent chooses it.
+pub(crate) fn reservable(ctx: &ApplyContext<'_>, path: &GuardPath, hold: &Hold) -> Result<NanoUsd, Fault> {
+    // These limits can be far below the balance of any account.
+    if hold.metered.is_some() || path.effective().max_cost.is_some() {
+        return Ok(NanoUsd::ZERO);
+    }
+    let accounts = settled_accounts(ctx, hold)?;
+    let balances = accounts
+        .iter()
+        .filter(|account| {
+            account
+                .run_budget
+                .is_none_or(|budget| budget.session_limit.is_some())
+        })
+        .filter_map(|account| account.available());
+    Ok(balances.min().unwrap_or(NanoUsd::MAX).max(NanoUsd::ZERO))
+}
+
 fn meter_display_name(shortfall: &MeterShortfall) -> String {
     format!("{}#{}", display_name(&shortfall.account), shortfall.name)
 }

@@ -440,3 +440,31 @@ fn late_report_of_a_child_counts_its_tokens_once() {
     settle(&mut world, 1, 650, true);
     assert_eq!(world.rows.session(&parent).unwrap().unwrap().tokens, 650);
 }
+
+#[test]
+fn exclusive_call_is_charged_up_to_what_its_agent_could_have_reserved() {
+    const BILL: i64 = 500_000_000_000;
+    const OVERDRAFT: i64 = 100_000_000_000;
+    let unlimited = || with_organization_limit(Limit::Unlimited);
+    let limited = with_organization_limit(Limit::Amount(NanoUsd::new(1_000)));
+    // Each call holds 200.
+    for (mut world, is_exclusive, expected) in [
+        (unlimited(), true, BILL),
+        (unlimited(), false, OVERDRAFT + 200),
+        (limited, true, OVERDRAFT + 1_000),
+        (with_budget(), true, OVERDRAFT + 1_000),
+        (with_daily_meter(Unit::Usd), true, OVERDRAFT + 200),
+    ] {
+        let mut call = model_call(&world, 1, [100; 3]);
+        call.model_call.as_mut().unwrap().is_exclusive = is_exclusive;
+        send(&mut world, call).unwrap();
+        let Command::PostExec(mut report) = world.report(1) else {
+            panic!("not a report")
+        };
+        report.actual = Some(NanoUsd::new(BILL));
+        let Reply::Settled(settled) = world.apply(Command::PostExec(report)) else {
+            panic!("not settled")
+        };
+        assert_eq!(settled.charged, NanoUsd::new(expected));
+    }
+}

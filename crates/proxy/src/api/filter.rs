@@ -186,6 +186,11 @@ impl ResponseFilter {
         result.inspect_err(|error| self.outcome = Some(Err(*error)))
     }
 
+    /// Returns the size of the filter's buffers, which never shrink.
+    pub fn buffered_bytes(&self) -> usize {
+        self.body.len() + self.held_bytes + self.codec.as_ref().map_or(0, |codec| codec.largest_event)
+    }
+
     /// Returns whether the final event has arrived, so that the proxy need not wait for the
     /// upstream to close the stream. Gemini's streams have no such event.
     pub fn is_complete(&self) -> bool {
@@ -230,6 +235,14 @@ impl ResponseFilter {
     /// Returns the digest of the response's ID, if a later request can continue the response.
     pub fn response_id(&self) -> Option<Digest> {
         self.meter.response_id
+    }
+
+    /// Returns the digest of the longest sentence that is not `known`, unless the model calls a tool.
+    pub fn new_sentence(&self, known: &[Digest]) -> Option<Digest> {
+        match self.progress.has_call {
+            true => None,
+            false => self.meter.answer.new_sentence(known),
+        }
     }
 
     /// Returns the rest of the response. There is one verdict for each call from `finish`, and a
@@ -296,7 +309,10 @@ impl ResponseFilter {
         // Some servers omit the blank line after their last event.
         self.read_events(b"\n\n", false)
             .map_err(|_| InvalidResponse::Truncated)?;
-        if self.progress.error.is_some() {
+        if let Some(error) = &self.progress.error {
+            if let Ok(data) = error.json() {
+                self.meter.record_error(&data);
+            }
             return Ok(());
         }
         if self.progress.stage < Stage::MayEnd {
@@ -316,6 +332,9 @@ impl ResponseFilter {
         };
         let mut body = Json::parse_levels(&self.body, levels)?;
         self.format.read_body(&body, &mut self.meter);
+        if !body["error"].is_null() {
+            self.meter.record_error(&body);
+        }
         self.progress.stage = Stage::Complete;
         if self.progress.checks_calls {
             self.format.review_body(&mut body, review)?;

@@ -165,6 +165,9 @@ impl Request {
             // The provider adds the allowances above to the text, and no token is shorter than a byte.
             request.input_tokens_max = Some(request.input_tokens + estimate::TEMPLATE + body_bytes);
         }
+        request
+            .stored_objects
+            .extend(stored_objects::fine_tuned_models(&body));
         if api != Api::Embeddings {
             request.input_tokens += estimate::TEMPLATE + estimate::value(&body);
         }

@@ -59,6 +59,10 @@ pub(super) struct Codec {
     decoder: SseDecoder,
     /// The line ending of the upstream, once it is known.
     newline: Option<&'static str>,
+    /// The bytes that were read since the last event.
+    pending: usize,
+    /// The size of the largest event so far, complete or not. The decoder keeps that much memory.
+    pub largest_event: usize,
 }
 
 impl Codec {
@@ -67,11 +71,24 @@ impl Codec {
         Codec {
             decoder: SseDecoder::with_limit(limit),
             newline: None,
+            pending: 0,
+            largest_event: 0,
         }
     }
 
     /// Consumes `input` up to the end of the next event.
     pub fn read(&mut self, input: &mut &[u8]) -> Result<Option<Event>, InvalidResponse> {
+        let available = input.len();
+        let event = self.decode(input)?;
+        self.pending += available - input.len();
+        self.largest_event = self.largest_event.max(self.pending);
+        if event.is_some() {
+            self.pending = 0;
+        }
+        Ok(event)
+    }
+
+    fn decode(&mut self, input: &mut &[u8]) -> Result<Option<Event>, InvalidResponse> {
         if self.newline.is_none() {
             let ending = input.iter().find(|byte| matches!(byte, b'\r' | b'\n'));
             self.newline = ending.map(|byte| if *byte == b'\r' { "\r\n" } else { "\n" });

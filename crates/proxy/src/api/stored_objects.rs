@@ -1,5 +1,6 @@
-//! Finds the references to *stored objects*: the responses, conversations, files, prompts, caches
-//! and containers that a provider keeps. Anyone who uses the same provider key can read them.
+//! Finds the references to *stored objects*: the responses, conversations, files, prompts, caches,
+//! containers and fine-tuned models that a provider keeps. Anyone who uses the same provider key can
+//! read them.
 
 use decision::Digest;
 
@@ -51,6 +52,32 @@ pub(super) fn referenced(body: &Json) -> Vec<Digest> {
     ids
 }
 
+/// Returns the digests of the fine-tuned models that a request names. Unlike other stored objects,
+/// they add nothing to the input.
+pub(super) fn fine_tuned_models(body: &Json) -> Vec<Digest> {
+    let nested = body
+        .members()
+        .filter(|(key, _)| fold(key) == "generatecontentrequest")
+        .map(|(_, request)| request);
+    let mut ids = Vec::new();
+    for object in nested.chain([body]).chain(body["tools"].items()) {
+        for (key, model) in object.members() {
+            if fold(key) == "model" && is_fine_tuned(&model.text()) {
+                ids.extend(digest(model));
+            }
+        }
+    }
+    ids
+}
+
+/// Recognizes the names that OpenAI, Azure, Mistral and Google assign, also after a gateway's prefix.
+fn is_fine_tuned(model: &str) -> bool {
+    let name = format!("/{}", fold(model.trim()));
+    ["/ft:", ":ft:", ":ft-", ".ft-", "/tunedmodels/", "/endpoints/"]
+        .into_iter()
+        .any(|marker| name.contains(marker))
+}
+
 /// Returns the digests of the IDs of the objects that the provider may have stored for a response.
 pub(super) fn created<'a>(response: &'a Json) -> impl Iterator<Item = Digest> + 'a {
     let items = response["output"].items().iter();
@@ -66,6 +93,11 @@ fn collect(json: &Json, ids: &mut Vec<Digest>) {
         let key = fold(key);
         let is_tool_input = key == "input" && value.is_object() && json["type"].text().ends_with("tool_use");
         if is_tool_input || DATA_KEYS.contains(&key.as_str()) {
+            continue;
+        }
+        // The caller names the variables of a prompt, so their names have no meaning.
+        if key == "variables" && value.is_object() {
+            value.members().for_each(|(_, variable)| collect(variable, ids));
             continue;
         }
         if REFERENCE_KEYS.contains(&key.as_str()) {

@@ -7,6 +7,7 @@ use decision::Digest;
 
 use super::json::Json;
 use super::request::{self, CacheWrite, MODEL_MAX, Request};
+use super::summary::Answer;
 use super::{Api, estimate, stored_objects};
 
 /// The highest count that is plausible. It also keeps sums of counts from overflowing.
@@ -19,14 +20,29 @@ const HIDDEN_OUTPUT_MIN: u64 = 8192;
 const HIDDEN_OUTPUT_PER_SECOND: u64 = 500;
 /// The estimated number of tokens that a provider generates before it detects a closed stream.
 const UNDELIVERED_OUTPUT: u64 = 128;
+/// The time after which a provider that fails without any output is assumed to have read the input.
+const SILENT_WORK_MIN: Duration = Duration::from_secs(10);
+/// Parts of the error codes with which providers turn a request away because they lack capacity.
+const OVERLOAD_CODES: [&str; 9] = [
+    "429",
+    "503",
+    "529",
+    "overloaded",
+    "rate_limit",
+    "resource_exhausted",
+    "slow_down",
+    "too_many_requests",
+    "unavailable",
+];
 
 /// Who ended a response. This determines what is charged if its usage has not arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndedBy {
     /// The provider completed the response or failed. The output is estimated.
     Provider,
-    /// An operator had the response cut, for example with the kill switch. The usage is estimated.
-    Operator,
+    /// Something that also happens to honest callers, but that a caller can provoke, as it can a
+    /// detector's halt. The highest possible usage up to that moment is charged.
+    Interruption,
     /// The caller may have caused the cut. The highest possible usage is charged, because a caller
     /// can choose a text for which the estimate is too low.
     Caller,
@@ -100,6 +116,30 @@ pub(super) fn count(value: &Json) -> Option<u64> {
     }
 }
 
+/// Returns the size of a part of the output in bytes.
+fn output_bytes(output: &Json) -> usize {
+    let members = output.members().map(|(key, member)| match key {
+        "type" | "role" => 0,
+        "input" | "args" => member.to_string().len(),
+        _ => output_bytes(member),
+    });
+    output.text().len()
+        + output
+            .items()
+            .iter()
+            .map(output_bytes)
+            .chain(members)
+            .sum::<usize>()
+}
+
+/// An error that a provider reports after a successful status.
+#[derive(Debug, Clone, Copy)]
+enum ProviderError {
+    Overload,
+    /// The caller may have caused the error, for example through a content filter.
+    Other,
+}
+
 /// Collects the usage information in a response.
 #[derive(Debug)]
 pub(super) struct Meter {
@@ -117,8 +157,12 @@ pub(super) struct Meter {
     pub is_report_current: bool,
     /// The digest of the response's ID, in the APIs in which a request can continue a response.
     pub response_id: Option<decision::Digest>,
+    pub answer: Answer,
     /// The estimated tokens of the output so far.
     output_seen: u64,
+    /// The size of that output. No token is shorter than a byte.
+    output_bytes: u64,
+    error: Option<ProviderError>,
     /// Whether the request or the response shows that the model may reason.
     pub may_reason: bool,
     candidates: u64,
@@ -158,7 +202,10 @@ impl Meter {
             reported: None,
             is_report_current: false,
             response_id: None,
+            answer: Answer::default(),
             output_seen: 0,
+            output_bytes: 0,
+            error: None,
             may_reason: request.may_reason,
             candidates: request.candidates.into(),
             media_unit: request.media_output_unit(),
@@ -190,14 +237,33 @@ impl Meter {
     }
 
     pub fn record_output(&mut self, output: &Json) {
+        self.answer.push(output);
         let tokens = estimate::output(output);
         self.output_seen = self.output_seen.saturating_add(tokens);
-        self.is_report_current &= tokens == 0;
+        if tokens > 0 {
+            let bytes = u64::try_from(output_bytes(output)).unwrap_or(u64::MAX);
+            self.output_bytes = self.output_bytes.saturating_add(bytes);
+            self.is_report_current = false;
+        }
     }
 
     /// Records the complete output, of which some parts may have been seen already.
     pub fn record_all_output(&mut self, output: &Json) {
+        self.answer = Answer::default();
+        self.answer.push(output);
         self.output_seen = self.output_seen.max(estimate::output(output));
+    }
+
+    /// Records an error event or body. Its message is ignored, because it can quote the caller.
+    pub fn record_error(&mut self, data: &Json) {
+        let is_overload = [data, &data["error"], &data["response"]["error"]]
+            .into_iter()
+            .flat_map(|error| ["type", "code", "status"].map(|key| error[key].to_string().to_lowercase()))
+            .any(|code| OVERLOAD_CODES.iter().any(|part| code.contains(*part)));
+        self.error = Some(match is_overload {
+            true => ProviderError::Overload,
+            false => ProviderError::Other,
+        });
     }
 
     pub fn record_hosted_tool_use(&mut self, unit: &'static str) {
@@ -232,26 +298,34 @@ impl Meter {
         let has_input = reported.input_tokens > 0;
         let is_plausible = reported_output > 0 || (has_input && self.output_seen == 0);
         let has_output = has_ended && self.is_report_current && is_plausible;
+        let may_be_provoked = match self.error {
+            Some(ProviderError::Other) => true,
+            Some(ProviderError::Overload) => self.output_seen > 0,
+            None => !has_ended && (self.output_seen > 0 || elapsed >= SILENT_WORK_MIN),
+        };
+        let charges_max_input = ended_by != EndedBy::Provider || may_be_provoked;
         let mut usage = match has_input {
             true => reported,
-            false => self.estimate_input(has_ended, ended_by, context_window),
+            false if charges_max_input => self.max_input(context_window),
+            false => self.held.clone(),
         };
         // Hosted tools add to the input after the provider has first reported it.
-        let failed_in_answer = ended_by == EndedBy::Provider && !has_ended && self.output_seen > 0;
-        if self.has_hosted_tools && !has_output && (ended_by == EndedBy::Caller || failed_in_answer) {
+        if self.has_hosted_tools && !has_output && charges_max_input {
             usage.input_tokens = usage.input_tokens.max(context_window);
         }
         usage.output_tokens = if has_output {
             reported_output
         } else {
-            let limit = if ended_by == EndedBy::Caller {
-                self.held.output_tokens
-            } else {
-                0
+            let estimate = self.estimate_output(has_ended, is_event_stream, elapsed);
+            let margin = match (ended_by, self.error) {
+                (EndedBy::Caller, _) => u64::MAX,
+                (EndedBy::Interruption, _) | (_, Some(ProviderError::Other)) => {
+                    self.output_bytes.saturating_sub(self.output_seen)
+                }
+                (EndedBy::Provider, _) => 0,
             };
-            self.estimate_output(has_ended, is_event_stream, elapsed)
-                .max(reported_output)
-                .max(limit)
+            let highest = estimate.saturating_add(margin).min(self.held.output_tokens);
+            estimate.max(highest).max(reported_output)
         };
         if let Some(unit) = self.media_unit.filter(|_| !has_output) {
             let reasoning = usage.details.get("output_reasoning_tokens").copied().unwrap_or(0);
@@ -268,16 +342,9 @@ impl Meter {
         usage
     }
 
-    fn estimate_input(&self, has_ended: bool, ended_by: EndedBy, context_window: u64) -> Usage {
+    fn max_input(&self, context_window: u64) -> Usage {
         let mut usage = self.held.clone();
-        let tokens = match (self.input_tokens_max, ended_by) {
-            // The server never reports usage, or it failed before it had answered. A later failure
-            // can be the caller's doing, for example through a content filter.
-            (_, EndedBy::Provider) if has_ended || self.output_seen == 0 => return usage,
-            (Some(_), EndedBy::Operator) => return usage,
-            (Some(max), _) => max,
-            (None, _) => context_window,
-        };
+        let tokens = self.input_tokens_max.unwrap_or(context_window);
         // Each of these counts is either zero or the whole input.
         let counts = [&mut usage.input_tokens, &mut usage.cache_write_tokens];
         for count in counts

@@ -247,7 +247,7 @@ impl Group {
                 {
                     let mut failure = Failure::stopped(&event.reason, &event.note);
                     if event.kind() == sp::ControlKind::Halt {
-                        failure.ended_by = EndedBy::Operator;
+                        failure.ended_by = EndedBy::Interruption;
                     }
                     control.stop = Some((event.log_index, failure));
                 }

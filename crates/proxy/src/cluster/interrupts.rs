@@ -34,7 +34,7 @@ impl Interrupts {
             () = self.disconnected.cancelled() => Err(disconnected()),
             () = self.shutdown_deadline.cancelled() => {
                 let message = "The Haltgate proxy is shutting down. Send the request again.";
-                Err(Failure::unavailable("proxy_unavailable", message).ended_by(EndedBy::Operator))
+                Err(Failure::unavailable("proxy_unavailable", message).ended_by(EndedBy::Interruption))
             }
             result = work => result,
         }

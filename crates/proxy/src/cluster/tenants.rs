@@ -112,9 +112,9 @@ impl Organization {
             return Ok(());
         }
         let message = format!(
-            "The request refers to a stored response, file or other object that this Haltgate proxy does not \
-             know to be yours. Send the content itself, or ask the operator to limit the upstream \
-             `{upstream}` to your organization."
+            "The request refers to a stored response, file, fine-tuned model or other object that this \
+             Haltgate proxy does not know to be yours. Send the content itself, or ask the operator to \
+             limit the upstream `{upstream}` to your organization."
         );
         Err(Failure::new(
             StatusCode::FORBIDDEN,

@@ -17,6 +17,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
 use crate::api::{EndedBy, InvalidJson, InvalidResponse, Provider};
+use crate::capacity::ResponseMemory;
 use crate::config::{StartError, Upstream};
 use crate::failure::Failure;
 use crate::http::inbound::{KEY_HEADERS, RequestBody, is_api_key};
@@ -283,15 +284,20 @@ impl Forwarder {
     }
 
     /// Reads an error, or the response to a free request, and masks the provider key in it.
-    pub async fn read_unmetered(&self, mut response: reqwest::Response) -> Result<Bytes, Failure> {
+    pub async fn read_unmetered(
+        &self,
+        mut response: reqwest::Response,
+        mut memory: ResponseMemory,
+    ) -> Result<Bytes, Failure> {
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|error| self.failure(error))? {
             if body.len() + chunk.len() > UNMETERED_BYTES_MAX {
                 return Err(self.invalid_response("the response is too large"));
             }
+            memory.grow_to(body.len() + chunk.len())?;
             body.extend_from_slice(&chunk);
         }
-        Ok(self.mask_key(body.into()))
+        Ok(memory.attach(self.mask_key(body.into())))
     }
 
     pub fn failure(&self, error: reqwest::Error) -> Failure {
@@ -427,8 +433,14 @@ mod tests {
         let (mut reply, _) = Reply::new();
         forwarder.copy_head(&response, &mut reply);
         assert_eq!((reply.status.as_u16(), reply.headers.len()), (307, 0));
+        let key = decision::Digest::sha256(b"key");
+        let consumer = crate::capacity::Consumer {
+            key,
+            organization: key,
+        };
+        let memory = super::ResponseMemory::new(&crate::capacity::Pool::new(0), consumer);
         assert_eq!(
-            forwarder.read_unmetered(response).await.unwrap(),
+            forwarder.read_unmetered(response, memory).await.unwrap(),
             "bad key [masked]"
         );
     }

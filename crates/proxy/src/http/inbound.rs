@@ -28,9 +28,10 @@ const RUN_HEADERS: [&str; 4] = [
 ];
 /// The length limit of a session key in the cluster.
 const SESSION_KEY_BYTES_MAX: usize = 128;
-/// The memory for the request bodies that have not been forwarded yet, and for their parsed form.
+/// The memory for the request bodies that have not been forwarded yet, for their parsed form, and
+/// for responses that have not been delivered yet.
 pub const BODY_MEMORY_BYTES: usize = 768 << 20;
-/// The memory for one of them, which is all that one API key can have.
+/// The memory for one request body, which is all that one API key can have.
 const ONE_BODY_MEMORY_BYTES: usize = BODY_MEMORY_BYTES / 2;
 /// The size up to which a body is cheap to read and parse.
 const SMALL_BODY_BYTES: usize = 64 << 10;

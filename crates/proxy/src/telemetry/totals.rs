@@ -27,6 +27,8 @@ pub struct Totals {
     pub failures: BTreeMap<String, u64>,
     /// The number of responses that ended at an output limit that the cluster had lowered.
     pub shortened: u64,
+    /// The number of calls whose charge the overdraft cap has reduced.
+    pub undercharged: u64,
 }
 
 /// The usage of one model.
@@ -76,6 +78,10 @@ impl TotalsHandle {
 
     pub(crate) fn record_shortened(&self) {
         self.0.lock().shortened += 1;
+    }
+
+    pub(crate) fn record_undercharged(&self) {
+        self.0.lock().undercharged += 1;
     }
 
     pub(crate) fn record_failure(&self, reason: &str) {

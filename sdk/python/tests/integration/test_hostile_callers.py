@@ -165,8 +165,8 @@ def test_caller_cannot_settle_or_renew_the_proxys_call(holder: Holder, proxy: Pr
     assert holder.balance() == (FILE_COST, 0)
 
 
-def test_command_cannot_settle_the_calls_of_haltgate_run(holder: Holder, tmp_path: Any) -> None:
-    holder.server.script = Reply("One two.", input_tokens=10, output_tokens=1000, gate=holder.gate)
+def run_command(holder: Holder, tmp_path: Any) -> tuple[list[str], dict[str, str]]:
+    """Returns a `haltgate run` command that makes one model call, and its variables."""
     body = json.dumps(priced_request("chat", "Hello.")[1]).encode()
     program = (
         "import os; from urllib.request import urlopen\n"
@@ -180,7 +180,25 @@ def test_command_cannot_settle_the_calls_of_haltgate_run(holder: Holder, tmp_pat
         "HALTGATE_API_KEY": holder.key,
         "OPENAI_BASE_URL": holder.server.openai_url,
     }
-    command = [BINARY, "run", "--name", "run", "--", sys.executable, "-c", program]
+    options = ["--name", "run", "--budget", "1"]
+    return [BINARY, "run", *options, "--", sys.executable, "-c", program], variables
+
+
+@pytest.mark.parametrize(("limit", "spent"), [("unlimited", "180.008"), ("5", "105")])
+def test_haltgate_run_records_the_bill_or_warns(
+    holder: Holder, tmp_path: Any, limit: str, spent: str
+) -> None:
+    holder.node.cli("budget", "set", holder.scope, limit)
+    holder.server.script = replace(FILE_REPLY, input_tokens=90_000_000)
+    command, variables = run_command(holder, tmp_path)
+    result = subprocess.run(command, env=variables, capture_output=True, text=True, check=True)
+    assert holder.settled_spend() == Decimal(spent)
+    assert ("below the provider's bill" in result.stderr) == (limit != "unlimited")
+
+
+def test_command_cannot_settle_the_calls_of_haltgate_run(holder: Holder, tmp_path: Any) -> None:
+    holder.server.script = Reply("One two.", input_tokens=10, output_tokens=1000, gate=holder.gate)
+    command, variables = run_command(holder, tmp_path)
     with subprocess.Popen(command, env=variables, stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout and process.stdout.readline()
@@ -214,11 +232,23 @@ def test_caller_that_ends_the_session_pays_for_the_context_window(
 @pytest.mark.parametrize(
     "content", ["qaxz " * 20_000, [{"type": "document_url"}]], ids=["text", "unknown part"]
 )
-def test_error_after_the_answer_has_begun_does_not_lower_the_charge(
-    holder: Holder, proxy: ProxyProcess, server: ModelServer, content: Any
+@pytest.mark.parametrize("events", [0, None], ids=["before the answer", "in the answer"])
+def test_provider_error_does_not_lower_the_charge(
+    holder: Holder, proxy: ProxyProcess, server: ModelServer, content: Any, events: int | None
 ) -> None:
-    server.script, server.bill = Reply("One two.", input_tokens=60_000, fault="error_event"), Bill()
+    server.script = Reply("One two.", input_tokens=60_000, fault="error_event", fault_after=events)
+    server.bill = Bill()
     proxy.send(holder.key, *priced_request("chat", content))
+    assert holder.settled_spend() >= server.bill.cost("2", "8") > 0
+
+
+def test_halt_does_not_lower_the_charge(
+    holder: Holder, proxy: ProxyProcess, server: ModelServer
+) -> None:
+    server.script, server.bill = Reply("One two.", input_tokens=60_000, gate=holder.gate), Bill()
+    response = proxy.open(holder.key, *priced_request("chat", "qaxz " * 20_000))
+    holder.node.cli("kill", "engage", holder.scope, "--reason", "test")
+    assert "run_halted" in read_rest(response)
     assert holder.settled_spend() >= server.bill.cost("2", "8") > 0
 
 
@@ -331,6 +361,10 @@ def test_shared_upstream_separates_stored_objects(holder: Holder, server: ModelS
         files = [priced_request(api, None) for api in MODELS]
         bucket: Any = [{"type": "image_url", "image_url": {"url": "gs://bucket/file"}}]
         files.append(priced_request("chat", bucket))
+        for model in "ft:gpt-4.1:acme::1", "openai/ft:gpt-4.1:acme::1", "tunedModels/acme":
+            files.append(model_request("chat", model=model))
+        prompt = {"variables": {"schema": FILE_PARTS["responses"]}}
+        files.append((path, {**model_request("responses")[1], "prompt": prompt}))
         for request in (path, body), (f"{path}/input_tokens", body), *files:
             assert "unknown_stored_object" in proxy.send(neighbor.key, *request)[1]
         node.cli("identity", "revoke", "cluster/proxy/shared", "--reason", "test")

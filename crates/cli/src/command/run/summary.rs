@@ -1,5 +1,5 @@
 //! The summary that `haltgate run` prints to standard error after the command has ended, and
-//! the warning that it prints earlier for a model that has no price.
+//! the warnings that it prints earlier about charges that differ from the bill.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -13,7 +13,7 @@ use crate::output::{self, one_line};
 
 /// Costs are shown with at most four decimal places.
 const ROUNDING_NANOS: i64 = 100_000;
-/// How often the totals are checked for models that have no price.
+/// How often the totals are checked for such charges.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_local: bool) {
@@ -85,6 +85,9 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
     for (name, _) in totals.models.iter().filter(|(_, model)| model.has_fallback_price) {
         warn_about_fallback_price(name, is_local);
     }
+    if totals.undercharged > 0 {
+        warn_about_undercharged_calls(totals.undercharged);
+    }
     if totals.requests == 0 {
         output::warning("no model request came through the proxy, so nothing was counted or limited");
         output::hint(
@@ -104,17 +107,30 @@ pub fn add_hook_denials(totals: &mut Totals, run: Option<EnclosingRun>) {
 }
 
 /// Warns after the first call of each model that has no price, so that the user can stop the run
-/// before the fallback price has used up the budget.
-pub async fn warn_about_new_unpriced_models(totals: &TotalsHandle, is_local: bool) -> Infallible {
-    let mut reported = BTreeSet::new();
+/// before the fallback price has used up the budget. Also warns after a call that was undercharged.
+pub async fn warn_about_wrong_charges(totals: &TotalsHandle, is_local: bool) -> Infallible {
+    let (mut reported, mut undercharged) = (BTreeSet::new(), 0);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        for (name, model) in totals.get().models {
+        let current = totals.get();
+        if current.undercharged > undercharged {
+            undercharged = current.undercharged;
+            warn_about_undercharged_calls(undercharged);
+        }
+        for (name, model) in current.models {
             if model.has_fallback_price && reported.insert(name.clone()) {
                 warn_about_fallback_price(&name, is_local);
             }
         }
     }
+}
+
+fn warn_about_undercharged_calls(calls: u64) {
+    output::warning(&format!(
+        "the recorded spend is below the provider's bill, because max_overdraft_usd reduced the charge for {}",
+        count(calls, "call")
+    ));
+    output::hint("an admin can find the amount in the audit log and correct it; see docs/runbooks/costs.md");
 }
 
 fn warn_about_fallback_price(model: &str, is_local: bool) {

@@ -292,3 +292,28 @@ fn interrupted_audio_and_images_are_charged_at_their_own_price_within_the_hold()
         2000
     );
 }
+
+#[test]
+fn error_before_any_output_is_charged_the_highest_input_unless_it_is_an_overload() {
+    for (error, is_highest) in [
+        (json!({"type": "overloaded_error"}), false),
+        (json!({"code": 503}), false),
+        (json!({"code": "content_filter", "message": "overloaded"}), true),
+    ] {
+        let file = request(ChatCompletions, json!({"file_id": "file-1"}));
+        let mut filter = ResponseFilter::new(&file, LIMIT, true, true);
+        filter.feed(sse(&[json!({"error": error})]).as_bytes()).unwrap();
+        filter.finish().unwrap();
+        let usage = filter.usage(Duration::ZERO, EndedBy::Provider, 900_000);
+        assert_eq!(usage.input_tokens == 900_000, is_highest, "{error}");
+    }
+}
+
+#[test]
+fn interruption_is_charged_for_each_byte_of_output() {
+    let mut filter = stream_filter(ChatCompletions);
+    let events = vec![chat_delta(json!({"content": "qaxz"})); 100];
+    filter.feed(sse(&events).as_bytes()).unwrap();
+    let usage = filter.usage(Duration::ZERO, EndedBy::Interruption, 0);
+    assert_eq!(usage.output_tokens, 400 + 128);
+}
