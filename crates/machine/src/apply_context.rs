@@ -239,7 +239,9 @@ impl<'t> ApplyContext<'t> {
     /// Returns whether the command must leave the rest of its work to a later one. A loop does at
     /// least one item before it asks, so that it always makes progress.
     pub fn is_out_of_steps(&self) -> bool {
-        self.rows.steps().get() >= self.step_limit
+        // Deferred entries are not counted until they are recorded.
+        let deferred = self.deferred_entries.len().saturating_mul(AUDIT_ENTRY_STEPS);
+        self.rows.steps().get().saturating_add(deferred) >= self.step_limit
     }
 
     // Rows and timers.

@@ -20,6 +20,7 @@ mod call_history;
 pub mod channel_cursor;
 pub mod cluster;
 pub mod conversation;
+pub mod copy_on_write;
 pub mod credential;
 pub mod delegation;
 pub mod detector;

@@ -116,14 +116,17 @@ impl<R: Rows> Rows for Overlay<'_, R> {
             .or(shadowed);
         self.shadowed.replace(shadowed);
         // Apply the overlay's changes to the base rows.
-        let mut rows: BTreeMap<Key, Row> = found.into_iter().collect();
-        for (key, entry) in self.changes_in(from, until) {
-            match &entry.row {
-                Some(row) => rows.insert(key.clone(), row.clone()),
-                None => rows.remove(key),
-            };
+        let mut rows = found;
+        if self.changes_in(from, until).next().is_some() {
+            let mut merged: BTreeMap<Key, Row> = rows.into_iter().collect();
+            for (key, entry) in self.changes_in(from, until) {
+                match &entry.row {
+                    Some(row) => merged.insert(key.clone(), row.clone()),
+                    None => merged.remove(key),
+                };
+            }
+            rows = merged.into_iter().take(limit).collect();
         }
-        let rows = Vec::from_iter(rows.into_iter().take(limit));
         self.steps.add(SEEK_STEPS);
         for (key, row) in &rows {
             self.steps.add_row(key, Some(row));

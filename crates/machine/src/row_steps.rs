@@ -1,5 +1,7 @@
 //! Estimates the [steps](crate::work_limit) to read or write a row.
 
+use decision::session_labels::Findings;
+
 use crate::row::steps::{ITEM_STEPS, ROW_STEPS, user_pattern_steps};
 use crate::row::{CallHistory, Row, Session};
 
@@ -18,13 +20,19 @@ impl Row {
                             .map(|(_, meters)| 48 + meters.len() * ITEM_STEPS)
                             .sum::<usize>()
                 }
-                Self::Call(call) => 100 + call.tool.as_str().len() / 2 + call.reports.len() * ITEM_STEPS,
+                Self::Call(call) => {
+                    100 + call.tool.as_str().len() / 2
+                        + call.reports.len() * ITEM_STEPS
+                        + call.reply.findings.as_deref().map_or(0, findings_steps)
+                }
                 Self::Approval(approval) => {
                     let lists = approval
                         .requirements()
                         .iter()
                         .map(|required| 48 + user_pattern_steps(&required.eligible));
-                    200 + approval.proposal.as_ref().map_or(0, |_| 1_000) + lists.sum::<usize>()
+                    200 + approval.proposal.as_ref().map_or(0, |_| 1_000)
+                        + approval.findings.as_ref().map_or(0, findings_steps)
+                        + lists.sum::<usize>()
                 }
                 Self::ScopeState(state) => {
                     let labels = state.labels.as_ref().map_or(0, |labels| labels.until.len());
@@ -41,6 +49,10 @@ impl Row {
                 _ => 0,
             }
     }
+}
+
+fn findings_steps(findings: &Findings) -> usize {
+    findings.labels.0.len() * ITEM_STEPS
 }
 
 fn session_steps(session: &Session) -> usize {

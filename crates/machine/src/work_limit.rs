@@ -96,7 +96,8 @@ impl StepCounter {
         self.guards.take();
     }
 
-    pub(crate) fn get(&self) -> usize {
+    /// Returns the steps so far.
+    pub fn get(&self) -> usize {
         self.steps.get()
     }
 

@@ -275,7 +275,7 @@ fn session(facts: &Facts<'_>, tool: &ToolName) -> Session {
             at: Timestamp::ZERO,
             call_number: 0,
         }),
-        histories,
+        histories: histories.into(),
         highest_call: 1,
         ..Session::new(organization(), agent(), BTreeMap::new(), Timestamp::ZERO)
     }

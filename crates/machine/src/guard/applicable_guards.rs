@@ -410,17 +410,27 @@ fn load_guards(
 ///
 /// The limits of a run or a delegation cache nothing. Agents can create any number of them, and each
 /// would keep a copy of the guards above it that the row cache does not account for.
-fn cached_combination(guards: &[(GuardScope, SharedGuard)], variant: CombinationVariant) -> Combination {
-    let innermost = guards.iter().rfind(|(scope, _)| *scope != GuardScope::Ceiling);
-    match innermost.filter(|_| variant.limit_layers == 0) {
+fn cached_combination(all: &[(GuardScope, SharedGuard)], variant: CombinationVariant) -> Combination {
+    let (guards, layers) = all.split_at(all.len().saturating_sub(variant.limit_layers));
+    let variant = CombinationVariant {
+        limit_layers: 0,
+        ..variant
+    };
+    let mut combined = match guards.iter().rfind(|(scope, _)| *scope != GuardScope::Ceiling) {
         Some((_, guard)) => guard.cached_combination(guards, variant, || combination(guards, variant)),
         None => combination(guards, variant),
+    };
+    if !layers.is_empty() {
+        for guard in std::iter::once(&mut combined.effective).chain(&mut combined.observed) {
+            *guard = run_limits::tightened(guard, layers).into();
+        }
+        combined.digest = combined_digest(all);
     }
+    combined
 }
 
-/// Combines the guards of a path.
-fn combination(all: &[(GuardScope, SharedGuard)], variant: CombinationVariant) -> Combination {
-    let (guards, layers) = all.split_at(all.len().saturating_sub(variant.limit_layers));
+/// Combines the guards of a path that has no limits of a run or a delegation.
+fn combination(guards: &[(GuardScope, SharedGuard)], variant: CombinationVariant) -> Combination {
     let effective = match guards {
         // A single guard needs no combining, so reuse it instead of copying it.
         [(_, only)] if only.mode == Mode::Enforce => only.clone(),
@@ -442,9 +452,6 @@ fn combination(all: &[(GuardScope, SharedGuard)], variant: CombinationVariant) -
             };
             guard = guard.for_shared_session(retained).into();
         }
-        if !layers.is_empty() {
-            guard = run_limits::tightened(&guard, layers).into();
-        }
         guard
     };
     Combination {
@@ -453,7 +460,7 @@ fn combination(all: &[(GuardScope, SharedGuard)], variant: CombinationVariant) -
             && effective.latch_scope == LatchScope::Agent,
         effective: for_session(effective),
         observed: observed.map(for_session),
-        digest: combined_digest(all),
+        digest: combined_digest(guards),
     }
 }
 

@@ -29,6 +29,7 @@ use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, Pr
 use crate::row::guard::BudgetScope;
 use crate::row::level::{matches_user, needs_ownership};
 use crate::row::reply::Reply;
+use crate::row::steps::GuardSteps;
 use crate::row::{Fault, Guard, Key, Read as _, Requester, Row, Rows, SharedGuard};
 use crate::row_overlay::Overlay;
 use crate::scope::{AccountId, GuardScope, Scope};
@@ -44,9 +45,13 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult {
     let error = || AccessError::Guard(put.scope.clone());
     ctx.check_access(&put.by, put.scope.organization(), error)?;
     ctx.idempotent(Requester::identity(&put.by), &put.request, |ctx| {
-        check_all(ctx, std::slice::from_ref(put), None)?;
-        let (guard, sequence) = write(ctx, put)?;
-        Ok(Reply::Guard(Box::new(guard), ctx.position(sequence)))
+        let guard = check_all(ctx, std::slice::from_ref(put), None)?.pop();
+        let guard = guard.ok_or_else(|| Fault::Missing(Key::Guard(put.scope.clone())))?;
+        let sequence = write(ctx, put, &guard)?;
+        Ok(Reply::Guard(
+            Box::new(Guard::clone(&guard)),
+            ctx.position(sequence),
+        ))
     })
 }
 
@@ -59,22 +64,26 @@ pub(crate) fn apply_bundle(ctx: &mut ApplyContext<'_>, bundle: &PutBundle) -> Ap
     }
     ctx.idempotent(Requester::identity(&bundle.by), &bundle.request, |ctx| {
         let signed = Some(bundle).filter(|bundle| !bundle.signature.is_empty());
-        check_all(ctx, &puts, signed)?;
+        let guards = check_all(ctx, &puts, signed)?;
         let mut versions = Vec::new();
-        for put in &puts {
-            versions.push(write(ctx, put)?.0.version);
+        for (put, guard) in puts.iter().zip(&guards) {
+            write(ctx, put, guard)?;
+            versions.push(guard.version);
         }
         Ok(Reply::Bundle(versions, ctx.position(ctx.chain.head.sequence)))
     })
 }
 
 /// Validates all guards before any is written. Each guard is checked as if the preceding ones had
-/// been written, but signatures are checked against the policy keys from before the bundle.
-fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> ApplyResult<()> {
-    let steps = puts
-        .iter()
-        .map(|put| SharedGuard::from(put.guard.clone()).steps().total)
-        .sum();
+/// been written, but signatures are checked against the policy keys from before the bundle. Returns
+/// the guards in their stored form.
+fn check_all(
+    ctx: &mut ApplyContext<'_>,
+    puts: &[PutGuard],
+    signed: Option<&PutBundle>,
+) -> ApplyResult<Vec<SharedGuard>> {
+    // The bytes of a guard are counted with its audit entry.
+    let steps = puts.iter().map(|put| GuardSteps::new(&put.guard, 0).total).sum();
     ctx.rows.steps().add(steps);
 
     let signed = signed.map(|bundle| (PutBundle::signed_data(&bundle.guards), &bundle.signature));
@@ -90,6 +99,7 @@ fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutB
     let before = &*ctx.rows;
     let steps_before = counter.get();
     let mut after = Overlay::over(&before);
+    let mut guards = Vec::new();
     for put in puts {
         let result = check_ownership(&before, put)
             .and_then(|()| check_policy_signature(&before, put, &mut has_signed))
@@ -97,9 +107,11 @@ fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutB
         if let Err(ApplyError::Refused(Refusal::PermissionDenied(error))) = result {
             return Err(ctx.permission_denied(&put.by, error));
         }
-        result?;
-        let guard = stored_form(put, before.guard_or_deletion(&put.scope)?.as_deref());
-        tree::put(&mut after, &put.scope, guard.into())?;
+        let guard = result?;
+        if puts.len() > 1 {
+            tree::put(&mut after, &put.scope, guard.clone())?;
+        }
+        guards.push(guard);
         // Each guard is checked against its ancestors, so a bundle of small guards can be expensive too.
         if puts.len() > 1 && put.by.organization.is_some() {
             work_limit::check(
@@ -109,7 +121,7 @@ fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutB
             )?;
         }
     }
-    Ok(())
+    Ok(guards)
 }
 
 /// Checks that a user who is not an operator owns the stored guard, and changes only what an owner
@@ -161,8 +173,8 @@ fn check_policy_signature(
 }
 
 /// Validates one guard against the stored guards. `is_signed` is whether its bundle has a
-/// signature.
-pub(crate) fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
+/// signature. Returns the guard in its stored form.
+pub(crate) fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<SharedGuard> {
     if put.scope.is_caller_supplied() {
         return Err(Refusal::PermissionDenied(AccessError::Guard(put.scope.clone())).into());
     }
@@ -181,11 +193,11 @@ pub(crate) fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyR
         }
         .into());
     }
+    let guard = SharedGuard::from(stored_form(put, stored.as_deref()));
     if put.guard.deleted {
         let earlier = earlier.ok_or_else(|| NotFoundError::Guard(put.scope.clone()))?;
-        return check_deletion(rows, put, &earlier);
+        return check_deletion(rows, put, &earlier).map(|()| guard);
     }
-    let guard = SharedGuard::from(stored_form(put, stored.as_deref()));
     put.guard.check_size()?;
     work_limit::check(guard.steps().field, guard.steps().total, BRANCH_STEPS_MAX)?;
     put.guard.check()?;
@@ -224,14 +236,14 @@ pub(crate) fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyR
         )?;
     }
     check_label_count(rows, put)?;
-    check_leaves_no_halt(rows, put, earlier.as_deref())
+    check_leaves_no_halt(rows, put, earlier.as_deref())?;
+    Ok(guard)
 }
 
-/// Writes a guard, and returns it with its new version and the sequence number of its audit entry.
+/// Writes a guard, and returns the sequence number of its audit entry.
 /// This also creates the account of a named guard that has a budget.
-fn write(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> Result<(Guard, u64), Fault> {
+fn write(ctx: &mut ApplyContext<'_>, put: &PutGuard, guard: &SharedGuard) -> Result<u64, Fault> {
     let earlier = ctx.rows.guard_or_deletion(&put.scope)?;
-    let guard = stored_form(put, earlier.as_deref());
     // A named guard's budget only creates its shared account. Later changes to that account are
     // made with the budget commands.
     if let GuardScope::Named(organization, id) = &put.scope {
@@ -248,16 +260,16 @@ fn write(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> Result<(Guard, u64), Fau
         Kind::GuardPut
     };
     let entry = ctx.admin_entry(kind, &put.by, &put.request, &put.justification);
-    let sequence = guard_audit::record(ctx, &put.scope, &guard, entry);
+    let sequence = guard_audit::record(ctx, &put.scope, guard, entry);
     if put.guard.parent != earlier.as_ref().and_then(|earlier| earlier.parent.clone()) {
         ctx.emit(Event::ApplicableHaltsChanged);
     }
-    tree::put(ctx.rows, &put.scope, guard.clone().into())?;
-    Ok((guard, sequence))
+    tree::put(ctx.rows, &put.scope, guard.clone())?;
+    Ok(sequence)
 }
 
 /// Returns the guard as it is stored in place of `earlier`.
-pub(crate) fn stored_form(put: &PutGuard, earlier: Option<&Guard>) -> Guard {
+fn stored_form(put: &PutGuard, earlier: Option<&Guard>) -> Guard {
     let version = earlier.map_or(0, |earlier| earlier.version).saturating_add(1);
     if !put.guard.deleted {
         let mut guard = put.guard.clone();

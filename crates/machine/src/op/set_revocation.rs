@@ -12,11 +12,11 @@ use decision::OrganizationId;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::SetRevocation;
-use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError};
+use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::key::revocation_range;
 use crate::row::reply::{CommitPosition, Reply};
 use crate::row::{
-    PendingAction, PendingRelease, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX,
+    Key, PendingAction, PendingRelease, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX,
     Read as _, Record, Requester, Revoked,
 };
 use crate::step::credential::organization_name;
@@ -103,6 +103,10 @@ fn reinstate(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult
     let mut revoked = revoked.ok_or_else(|| NotFoundError::Revocation(key.clone()))?;
     if command.by.organization.is_some() && is_by_cluster_operator(&revoked) {
         return Err(ctx.permission_denied(&command.by, AccessError::RevokedByClusterOperator(key.clone())));
+    }
+    // The user's remaining service tokens would otherwise work again.
+    if ctx.rows.read(&Key::UnfinishedRevocation(key.clone()))?.is_some() {
+        return Err(Refusal::Busy.into());
     }
     let first_request = revoked.reinstate_requested.as_ref();
     let is_confirmed = first_request.is_some_and(|request| request.is_confirmed_by(user, ctx.now()));

@@ -84,12 +84,10 @@ pub fn overlay_guards<R: Rows>(
 ) -> Result<Result<(), Refusal>, Fault> {
     for put in puts {
         match put_guard::check(&*overlay, put, false) {
-            Ok(()) => {}
+            Ok(guard) => tree::put(overlay, &put.scope, guard)?,
             Err(ApplyError::Refused(refusal)) => return Ok(Err(refusal)),
             Err(ApplyError::Fault(fault)) => return Err(fault),
         }
-        let stored = put_guard::stored_form(put, overlay.guard_or_deletion(&put.scope)?.as_deref());
-        tree::put(overlay, &put.scope, stored.into())?;
     }
     Ok(Ok(()))
 }

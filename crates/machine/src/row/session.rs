@@ -23,6 +23,7 @@ use crate::row::budget_hold::HeldTotals;
 use crate::row::call_history::CallHistories;
 use crate::row::cluster::Cluster;
 use crate::row::conversation::Conversations;
+use crate::row::copy_on_write::CopyOnWrite;
 use crate::row::delegation::Delegation;
 use crate::row::guard::BudgetScope;
 use crate::row::outcome::AbortedCall;
@@ -83,7 +84,7 @@ decision::stored! {
         /// reset.
         8 first_call_at: Option<Timestamp>,
         /// The recent allowed calls of the agent and of its subagents.
-        9 histories: CallHistories,
+        9 histories: CopyOnWrite<CallHistories>,
         /// The current call windows by tool and length. [`WINDOWS_MAX`] limits their number.
         10 windows: BTreeMap<(ToolName, DurationNs), session_limits::Window>,
         /// Set while the circuit breaker is tripped.
@@ -184,7 +185,7 @@ impl Session {
             total_calls: 0,
             total_calls_base: 0,
             first_call_at: None,
-            histories: CallHistories::default(),
+            histories: CopyOnWrite::default(),
             windows: BTreeMap::new(),
             trip: None,
             highest_call: 0,

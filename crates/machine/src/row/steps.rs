@@ -21,6 +21,8 @@ const TOOL_BYTES_MAX: usize = 512;
 const MODEL_BYTES_MAX: usize = 256;
 /// The steps to decode an item of a list, or to add it to a set.
 pub(crate) const ITEM_STEPS: usize = 16;
+/// The steps to decode, copy and encode a rule, apart from its lists.
+const RULE_STEPS: usize = 96;
 
 /// What a guard adds to the cost of a command.
 #[derive(Debug)]
@@ -49,6 +51,11 @@ impl GuardSteps {
                 tools(guard.prices.tools.iter().map(|price| &price.tool)).times(2),
             ),
             ("tools", tools(catalog().map(|entry| &entry.tool)).times(4)),
+            // These entries are matched again to find out whether a call polls.
+            (
+                "tools",
+                tools(catalog().filter(|entry| entry.read_only).map(|entry| &entry.tool)).times(2),
+            ),
             ("rules", tools(rules().flat_map(|rule| &rule.tools)).times(2)),
             (
                 "breakers.polling_tools",
@@ -107,7 +114,7 @@ impl GuardSteps {
             ),
             (
                 "rules",
-                (guard.used_labels().count() + guard.rules.len()) * 2 * ITEM_STEPS,
+                guard.used_labels().count() * 2 * ITEM_STEPS + guard.rules.len() * RULE_STEPS,
             ),
             ("tools", (inspected + catalog().len()) * ITEM_STEPS),
             // The types are checked again for the catalog of each lower guard.

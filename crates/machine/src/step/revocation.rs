@@ -7,35 +7,43 @@ use crate::apply_context::ApplyContext;
 use crate::row::{Actor, Credential, Fault, Halt, Key, PendingAction, Record, Revoked, Timer};
 use crate::step::credential::{self, organization_name};
 use crate::step::{approval, pending_actions};
+use crate::work_limit::PAGE_ROWS;
 
 /// Cancels everything that was done with the revoked identity or certificate and has not taken
 /// effect yet. Reinstating the user restores none of it.
 ///
-/// The number of approvals and release requests is unbounded, so a timer cancels those for which
-/// the command has no steps. [`pending_actions::check_not_revoked`] blocks them until then.
+/// A timer cancels the approvals, release requests and service tokens for which the command has no
+/// steps. Until then, [`pending_actions::check_not_revoked`] blocks the first two. A token is refused
+/// because it has the revocation keys of its issuer, who cannot be reinstated in the meantime.
 pub(crate) fn cancel_pending_actions(ctx: &mut ApplyContext<'_>, revocation_key: &str) -> Result<(), Fault> {
-    // The kinds of action whose number is limited sort last, starting with reinstatements.
+    // Reinstatement requests and console sessions are few, and sort directly before the tokens.
     let limited = PendingAction::Reinstatement(String::new());
     for action in pending_actions::made_with(ctx, revocation_key, limited, usize::MAX)? {
+        if matches!(action, PendingAction::Token(_)) {
+            break;
+        }
         cancel(ctx, action)?;
     }
     let marker = Key::UnfinishedRevocation(revocation_key.to_owned());
-    while let Some(action) =
-        pending_actions::made_with(ctx, revocation_key, PendingAction::bounds().0, 1)?.pop()
-    {
-        if ctx.is_out_of_steps() {
-            ctx.put_key(marker);
-            ctx.schedule(
-                ctx.now().just_after(),
-                Timer::Revocation(revocation_key.to_owned()),
-            );
+    loop {
+        let page = pending_actions::made_with(ctx, revocation_key, PendingAction::bounds().0, PAGE_ROWS)?;
+        if page.is_empty() {
+            ctx.delete_key(marker);
             return Ok(());
         }
-        ctx.delete_key(Key::PendingActionIndex(revocation_key.to_owned(), action.clone()));
-        cancel(ctx, action)?;
+        for action in page {
+            ctx.delete_key(Key::PendingActionIndex(revocation_key.to_owned(), action.clone()));
+            cancel(ctx, action)?;
+            if ctx.is_out_of_steps() {
+                ctx.put_key(marker);
+                ctx.schedule(
+                    ctx.now().just_after(),
+                    Timer::Revocation(revocation_key.to_owned()),
+                );
+                return Ok(());
+            }
+        }
     }
-    ctx.delete_key(marker);
-    Ok(())
 }
 
 fn cancel(ctx: &mut ApplyContext<'_>, action: PendingAction) -> Result<(), Fault> {

@@ -3,10 +3,11 @@
 use decision::{HitlRule, NanoUsd, Reason, SessionId, ToolName, ToolPattern, Verdict};
 use machine::command::{PostExec, PreExec, PutBundle, RecordHeartbeats};
 use machine::reply::VerdictReply;
-use machine::row::Key;
 use machine::row::meter::Meter;
+use machine::row::{Credential, Key, Read as _, TOKENS_MAX};
 use machine::{AccountId, Command, Guard, Reply};
 
+use crate::commands::key_id;
 use crate::inputs::{LISTS, guard_with, meter};
 use crate::tenant::{Tenant, guard_id, named, organization, session_id, user};
 
@@ -135,7 +136,7 @@ fn expensive_meters_and_bundles_are_refused() {
         justification: String::new(),
         signature: Vec::new(),
     };
-    assert_refused(tenant.send("bundle", Command::PutBundle(bundle)), "guards: ");
+    assert_refused(tenant.send(Command::PutBundle(bundle)), "guards: ");
 }
 
 #[test]
@@ -180,9 +181,9 @@ fn halted_call_is_denied_without_an_evaluation() {
     let allowed = tenant.tool_call(&session, "search");
     tenant.call(allowed.clone());
     session_id(tenant.register("run", None, Some(guard_with("rules", "*a*b*", 16, 0))));
-    tenant.send("halt", tenant.halt());
+    tenant.send(tenant.halt());
     for call in [tenant.tool_call(&session, &ambiguous_name()), allowed] {
-        let denied = verdict(tenant.send("tool call", Command::PreExec(call)));
+        let denied = verdict(tenant.send(Command::PreExec(call)));
         assert!(matches!(denied.reason, Reason::RunHalted(_)));
     }
 }
@@ -252,10 +253,7 @@ fn delegations_and_model_calls_do_not_read_the_whole_tree() {
 fn heartbeats_of_large_sessions_are_divided() {
     let (mut tenant, sessions) = large_tree(HitlRule::Never);
     tenant.wait(1, 0);
-    tenant.send(
-        "heartbeats",
-        Command::RecordHeartbeats(RecordHeartbeats { sessions }),
-    );
+    tenant.send(Command::RecordHeartbeats(RecordHeartbeats { sessions }));
     assert!(tenant.bytes < BYTES_MAX, "{}", tenant.bytes);
 }
 
@@ -283,6 +281,37 @@ fn revocation_stops_every_approval_before_it_has_canceled_them_all() {
     for call in calls {
         assert_eq!(verdict(tenant.call(call)).verdict, Verdict::Deny);
     }
+}
+
+#[test]
+fn tokens_of_a_revoked_user_stop_at_once_and_are_removed_over_several_commands() {
+    let mut tenant = Tenant::start();
+    let count = |tenant: &Tenant| tenant.store.count(|key| matches!(key, Key::TokenIndex(..)));
+    tenant.issue_tokens();
+    let (id, mut halt) = (key_id(TOKENS_MAX - 1), tenant.halt());
+    let by = halt.by_mut().unwrap();
+    *by = tenant.store.get::<Credential>(&id).unwrap().unwrap().holder;
+    by.credential = Some(id);
+    assert!(matches!(tenant.send(halt.clone()), Reply::Halt(_)));
+
+    tenant.revoke("operator");
+    assert!((1..TOKENS_MAX).contains(&count(&tenant)));
+    assert_consistent(&tenant);
+    assert_refused(tenant.send(halt), "revoked");
+    assert_refused(tenant.set_revocation("operator", false), "retry");
+    tenant.wait(0, 10);
+    assert_eq!(count(&tenant), 0);
+    assert!(matches!(tenant.set_revocation("operator", false), Reply::Done(_)));
+}
+
+#[test]
+fn reading_a_session_does_not_copy_its_call_histories() {
+    let (tenant, session) = start_run(Guard::default());
+    let [one, other] = [(); 2].map(|()| tenant.store.session(&session).unwrap().unwrap());
+    assert!(std::ptr::eq(
+        &raw const one.histories.main,
+        &raw const other.histories.main
+    ));
 }
 
 #[test]

@@ -8,6 +8,7 @@
     reason = "a panic fails the test and reports its location"
 )]
 
+mod commands;
 mod inputs;
 mod limits;
 mod search;

@@ -18,11 +18,12 @@ use decision::policy::{Effect, Rule};
 use decision::{Digest, DurationNs, NanoUsd, Number, RuleId, SessionId, ToolName, ToolPattern};
 use machine::command::{AgentPattern, PostExec, PreExec, PutBundle, RecordHeartbeats, RenewHolds, Usage};
 use machine::guard::run_limits::forbidden_setting;
+use machine::row::conversation::ConversationMarkers;
 use machine::row::proposal::{Evidence, Proposal};
 use machine::{AccountId, Command, Guard, GuardScope, Reply, Setting, SettingSet, Window};
 
 use crate::inputs::{LISTS, fill, keywords, meter};
-use crate::tenant::{Tenant, agent, agent_id, guard_id, named, organization, session_id, user};
+use crate::tenant::{Cost, Tenant, agent, agent_id, guard_id, named, organization, session_id, user};
 
 const TIME_MAX: Duration = Duration::from_millis(10);
 
@@ -39,7 +40,7 @@ fn find_the_slowest_command() {
     };
     let deadline = Instant::now() + Duration::from_secs(setting("DURATION", 600));
     let mut random = Digest::sha256(&setting("SEED", 0).to_be_bytes());
-    let mut records = BTreeMap::<_, (Duration, Choices)>::new();
+    let mut records = BTreeMap::<_, (Cost, Choices)>::new();
     let mut trials = 0_usize;
     while Instant::now() < deadline {
         random = Digest::sha256(random.as_bytes());
@@ -60,19 +61,31 @@ fn find_the_slowest_command() {
         }
         let mut tenant = Tenant::start();
         tenant.is_cold = setting("COLD", 0) == 1;
-        tenant.times = Some(records.iter().map(|(kind, (time, _))| (*kind, *time)).collect());
+        tenant.times = Some(
+            records
+                .iter()
+                .map(|(kind, (cost, _))| (*kind, cost.clone()))
+                .collect(),
+        );
         Trial::new(choices).run(&mut tenant);
-        for (kind, time) in tenant.times.unwrap() {
-            if records.get(kind).is_none_or(|(record, _)| time > *record) {
-                records.insert(kind, (time, choices));
+        for (kind, cost) in tenant.times.unwrap() {
+            if records
+                .get(kind)
+                .is_none_or(|(record, _)| cost.time > record.time)
+            {
+                records.insert(kind, (cost, choices));
             }
         }
         trials += 1;
     }
-    for (kind, (time, choices)) in &records {
-        println!("{kind:12} {time:>8.2?}  {:?}", Trial::new(*choices));
+    for (kind, (Cost { time, details }, choices)) in &records {
+        println!(
+            "{kind:12} {time:>8.2?}  {details}\n    {:?}",
+            Trial::new(*choices)
+        );
     }
-    let (worst, ordinary) = (records.values().max().unwrap().0, ordinary_call());
+    let worst = records.values().map(|(cost, _)| cost.time).max().unwrap();
+    let ordinary = ordinary_call();
     let ratio = worst.as_nanos() / ordinary.as_nanos();
     println!(
         "{trials} trials: the slowest command took {worst:.2?}, {ratio} times an ordinary call ({ordinary:.1?})"
@@ -159,7 +172,7 @@ impl Trial {
             delegation_depth: [0, 1, 8][choices[8] % 3],
             observes: choices[9].is_multiple_of(2),
             has_long_history: choices[10].is_multiple_of(2),
-            many: ["nothing", "holds", "approvals", "children", "old calls"][choices[11] % 5],
+            many: ["keys and erasures", "holds", "approvals", "children", "old calls"][choices[11] % 5],
         }
     }
 
@@ -189,7 +202,15 @@ impl Trial {
         tenant.times = times;
 
         self.fill_lists(tenant, &branch);
+        // The windows that the history has filled must end first.
+        tenant.wait(1, 0);
+        tenant.manage_call(&leaf);
+        self.send_conversation(tenant, &leaf);
         self.send_calls(tenant, &leaf, early);
+        for session in [&branch[0], &leaf].into_iter().chain(sessions.get(branch.len())) {
+            tenant.measure_controls(session);
+        }
+        tenant.manage_budgets(101);
         let tool = ToolPattern::parse(&names()[self.name]).unwrap();
         shrink(64, |size| {
             tenant.delegate(
@@ -198,17 +219,17 @@ impl Trial {
             )
         });
         tenant.wait(1, 0);
-        tenant.send(
-            "heartbeats",
-            Command::RecordHeartbeats(RecordHeartbeats { sessions }),
-        );
+        tenant.send(Command::RecordHeartbeats(RecordHeartbeats { sessions }));
         tenant.revoke("approver");
-        tenant.send("halt", tenant.halt());
+        tenant.send(tenant.halt());
         tenant.call(self.tool_call(tenant, &leaf, 0));
         tenant.wait(601, 2);
         tenant.end(&branch[0]);
         for seconds in [0, 3_601, 90_000] {
             tenant.wait(seconds, 12);
+        }
+        if self.many == "keys and erasures" {
+            tenant.use_full_lists();
         }
     }
 
@@ -238,6 +259,7 @@ impl Trial {
             parent: Some(guard_id(depth * 2 - 1)),
             max_cost: Some(NanoUsd::new(1 << 60)),
             label_hold: Some(DurationNs::from_secs(60)),
+            ticket_ttl: Some(DurationNs::from_secs(60)),
             rules: vec![ask],
             ..Guard::default()
         };
@@ -266,8 +288,11 @@ impl Trial {
         if self.many == "children" {
             let first = sessions.len();
             for number in 0..254 - first {
-                let parent = if number < 8 {
+                // The first child is the ancestor of the others, so revoking its key revokes theirs.
+                let parent = if number == 0 {
                     &root
+                } else if number < 8 {
+                    &sessions[first]
                 } else {
                     &sessions[first + number % 8]
                 };
@@ -349,9 +374,26 @@ impl Trial {
                 justification: String::new(),
                 signature: Vec::new(),
             };
-            tenant.send("bundle", Command::PutBundle(bundle))
+            tenant.send(Command::PutBundle(bundle))
         });
         tenant.put(named(100), Guard::deletion(0));
+    }
+
+    fn send_conversation(&self, tenant: &mut Tenant, session: &SessionId) {
+        for turn in 1..if self.has_long_history { 66_u8 } else { 5 } {
+            let first = u64::from(turn) * 16;
+            let markers = ConversationMarkers {
+                request: first + 8,
+                previous: (first - 16..first - 8).collect(),
+                next: (first..first + 8).collect(),
+            };
+            let call = PreExec {
+                conversation: Some(Box::new(markers)),
+                ..self.tool_call(tenant, session, turn.into())
+            };
+            tenant.call(call.clone());
+            tenant.send(Command::PostExec(tenant.report(&call)));
+        }
     }
 
     fn send_calls(&self, tenant: &mut Tenant, session: &SessionId, early: PreExec) {
@@ -364,7 +406,7 @@ impl Trial {
                 }),
                 ..tenant.report(call)
             };
-            tenant.send("report", Command::PostExec(report));
+            tenant.send(Command::PostExec(report));
         };
         tenant.call(early.clone());
         report(tenant, &early);
@@ -419,7 +461,7 @@ impl Trial {
                 calls: calls[..size].to_vec(),
                 attempt: None,
             };
-            tenant.send("renew holds", Command::RenewHolds(renew))
+            tenant.send(Command::RenewHolds(renew))
         });
         tenant.call(PreExec {
             call_number: 900_000,

@@ -17,8 +17,11 @@ use machine::guard::evaluate::evaluate_arguments;
 use machine::row::meter::Meter;
 use machine::row::{Fault, Key, Read as _, Row, Rows, bytes};
 use machine::{
-    AccountId, Batch, Command, Guard, GuardPath, GuardScope, Overlay, Position, Quote, Reply, Scope, VERSION,
+    AccountId, Batch, Command, Guard, GuardPath, GuardScope, Overlay, Position, Quote, Reply, RowsMut as _,
+    Scope, VERSION,
 };
+
+use crate::commands::kind;
 
 /// Encoded rows behind a cache. As on a node, scans and the rows of single calls bypass the cache.
 #[derive(Default)]
@@ -72,6 +75,14 @@ impl Rows for Store {
     }
 }
 
+/// What a command cost.
+#[derive(Clone, Default)]
+pub struct Cost {
+    pub time: Duration,
+    /// The counts with which the weights of the steps can be calibrated.
+    pub details: String,
+}
+
 #[derive(Default)]
 pub struct Tenant {
     pub store: Store,
@@ -79,7 +90,7 @@ pub struct Tenant {
     /// The bytes of the rows that the last batch read and wrote.
     pub bytes: usize,
     /// The longest time for each kind of command. Nothing is timed if this is `None`.
-    pub times: Option<BTreeMap<&'static str, Duration>>,
+    pub times: Option<BTreeMap<&'static str, Cost>>,
     /// Whether the row cache is emptied before a command is timed.
     pub is_cold: bool,
     counter: Cell<u64>,
@@ -120,22 +131,54 @@ impl Tenant {
         applied.replies
     }
 
-    /// Applies one command. A new longest time is the lowest of five measurements, because even
-    /// the CPU time of a thread varies on a loaded machine.
-    pub fn send(&mut self, kind: &'static str, command: Command) -> Reply {
+    /// Measures and applies one command.
+    pub fn send(&mut self, command: Command) -> Reply {
         // The receiving node does not propose such a command.
         if let Err(error) = command.check_guard_sizes() {
             return Reply::Refused(error.into());
         }
+        self.measure(&command);
+        self.apply(vec![command]).remove(0)
+    }
+
+    /// Measures a command without applying it. A new longest time is the lowest of 15 measurements,
+    /// because even the CPU time of a thread varies on a loaded machine.
+    pub fn measure(&mut self, command: &Command) {
         if let Some(mut times) = self.times.take() {
-            let longest = times.entry(kind).or_default();
-            let repeats = (0..5).map(|_| Some(self.time(&command)).filter(|time| time > longest));
-            if let Some(repeats) = repeats.collect::<Option<Vec<_>>>() {
-                *longest = repeats.into_iter().min().unwrap();
+            let longest = times.entry(kind(command).unwrap()).or_default();
+            let repeats = (0..15).map(|_| Some(self.time(command)).filter(|time| *time > longest.time));
+            let repeats: Option<Vec<_>> = repeats.collect();
+            if let Some(repeats) = repeats {
+                *longest = self.cost(command, repeats.into_iter().min().unwrap());
             }
             self.times = Some(times);
         }
-        self.apply(vec![command]).remove(0)
+    }
+
+    fn cost(&self, command: &Command, time: Duration) -> Cost {
+        let (at, batch) = self.batch(vec![command.clone()]);
+        self.store.bytes_read.set(0);
+        let mut overlay = Overlay::over(&self.store);
+        let applied = machine::apply(&mut overlay, at, &batch).unwrap();
+        let (steps, mut rows, mut written) = (overlay.steps().get(), 0, 0);
+        overlay.for_each_change(|_, _, encoded| {
+            rows += 1;
+            written += encoded.len();
+        });
+        let details = format!(
+            "{steps} steps of {:?}; {} B sent, {} B read, {written} B written to {rows} rows; \
+             {} audit entries; {}",
+            time / u32::try_from(steps).unwrap(),
+            bytes(command).len(),
+            self.store.bytes_read.get(),
+            applied.entries.len(),
+            match &applied.replies[0] {
+                Reply::Refused(refusal) => format!("refused: {refusal}"),
+                Reply::Verdict(reply) => format!("{:?}", reply.verdict),
+                _ => "accepted".to_owned(),
+            },
+        );
+        Cost { time, details }
     }
 
     /// Returns the CPU time to decode and apply a command and to encode its changes.
@@ -185,7 +228,7 @@ impl Tenant {
             request: self.request(),
             justification: String::new(),
         };
-        self.send("guard", Command::PutGuard(put))
+        self.send(Command::PutGuard(put))
     }
 
     pub fn set_meter(&mut self, account: &AccountId, meter: Meter) -> Reply {
@@ -197,7 +240,7 @@ impl Tenant {
                 request: self.request(),
                 justification: String::new(),
             };
-            self.send("budget", Command::SetBudget(set));
+            self.send(Command::SetBudget(set));
         }
         let set = SetMeter {
             by: user("operator"),
@@ -206,7 +249,7 @@ impl Tenant {
             request: self.request(),
             justification: String::new(),
         };
-        self.send("meter", Command::SetMeter(set))
+        self.send(Command::SetMeter(set))
     }
 
     pub fn register(&mut self, key: &str, guard: Option<GuardId>, limits: Option<Guard>) -> Reply {
@@ -224,7 +267,7 @@ impl Tenant {
             limits: limits.map(Box::new),
             software: None,
         };
-        self.send("register", Command::Register(register))
+        self.send(Command::Register(register))
     }
 
     pub fn delegate(&mut self, parent: &SessionId, tools: Option<Vec<ToolPattern>>) -> Reply {
@@ -239,7 +282,7 @@ impl Tenant {
             secret: Some(Digest::sha256(b"secret")),
             certificate_expires_at: None,
         };
-        self.send("delegate", Command::Delegate(delegate))
+        self.send(Command::Delegate(delegate))
     }
 
     pub fn tool_call(&self, session: &SessionId, tool: &str) -> PreExec {
@@ -284,12 +327,7 @@ impl Tenant {
             Default::default(),
             &mut Default::default(),
         );
-        let kind = if call.model_call.is_some() {
-            "model call"
-        } else {
-            "tool call"
-        };
-        self.send(kind, Command::PreExec(call))
+        self.send(Command::PreExec(call))
     }
 
     pub fn report(&self, call: &PreExec) -> PostExec {
@@ -323,21 +361,25 @@ impl Tenant {
             note: String::new(),
             request: self.request(),
         };
-        self.send("approve", Command::Decide(decide))
+        self.send(Command::Decide(decide))
     }
 
     pub fn revoke(&mut self, role: &str) -> Reply {
-        let revoke = SetRevocation {
+        self.set_revocation(role, true)
+    }
+
+    pub fn set_revocation(&mut self, role: &str, revoke: bool) -> Reply {
+        let command = SetRevocation {
             by: user("admin"),
             revocation_key: user(role).name,
-            revoke: true,
+            revoke,
             reason: "test".into(),
             request: self.request(),
             caller_keys: Vec::new(),
             two_person: false,
             quorum_checked_at: None,
         };
-        self.send("revoke", Command::SetRevocation(revoke))
+        self.send(Command::SetRevocation(command))
     }
 
     pub fn halt(&self) -> Command {
@@ -354,13 +396,10 @@ impl Tenant {
     }
 
     pub fn end(&mut self, session: &SessionId) -> Reply {
-        self.send(
-            "end session",
-            Command::EndSession(EndSession {
-                by: agent(),
-                session: session.clone(),
-            }),
-        )
+        self.send(Command::EndSession(EndSession {
+            by: agent(),
+            session: session.clone(),
+        }))
     }
 
     /// Advances the time and fires timers, in at most `commands` commands. Returns the most bytes
@@ -373,7 +412,7 @@ impl Tenant {
             if !machine::is_due(&self.store, self.now).unwrap() {
                 break;
             }
-            self.send("timers", Command::FireTimers);
+            self.send(Command::FireTimers);
             most = most.max(self.bytes);
         }
         most
