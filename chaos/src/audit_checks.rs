@@ -84,8 +84,10 @@ pub fn assert_retries_consistent(calls: &[CallRecord]) -> usize {
 
 /// Returns whether the response is a denial whose cause can go away, such as an exhausted budget.
 fn is_transient_denial(response: &sp::PreExecResponse) -> bool {
-    let transient = ["run_halted", "session_stale", "organization_quota_exceeded"];
-    transient.iter().any(|reason| response.reason.starts_with(reason))
+    matches!(
+        response.reason_class(),
+        sp::ReasonClass::Temporary | sp::ReasonClass::Unaffordable
+    ) || response.deny_reason() == sp::DenyReason::RunHalted
 }
 
 /// Asserts that no nonce was allowed twice within a session (I3).

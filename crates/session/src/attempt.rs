@@ -54,6 +54,8 @@ pub struct Wait {
     /// The time to sleep first. It is zero unless the client has already waited for this approval,
     /// which happens if a pause holds back an approved call.
     pub delay: Duration,
+    /// Whether the approver has already decided, so that the decision only has to be read.
+    pub is_decided: bool,
 }
 
 /// The reason why a tool must not run.
@@ -128,6 +130,7 @@ impl Attempt {
             } else {
                 Duration::ZERO
             },
+            is_decided: response.verdict() != sp::Verdict::Hitl,
         })
     }
 

@@ -151,12 +151,10 @@ impl GuardedSession {
                 Step::Deny(denial) => return Err(denial.into()),
                 Step::Wait(wait) => wait,
             };
-            let timeout = match response.verdict() {
-                sp::Verdict::Hitl => {
-                    approval_timeout.map(|timeout| timeout.saturating_sub(started.elapsed()))
-                }
-                // The approver has already decided, so the decision only has to be read.
-                _ => Some(self.backend.stop_delay_max()),
+            let timeout = if wait.is_decided {
+                Some(self.backend.stop_delay_max())
+            } else {
+                approval_timeout.map(|timeout| timeout.saturating_sub(started.elapsed()))
             };
             let (reason, approval_id) = (response.reason, response.approval_id);
             let Some(timeout) = timeout.and_then(|timeout| timeout.checked_sub(wait.delay)) else {

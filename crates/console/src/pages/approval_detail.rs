@@ -10,7 +10,7 @@ use audit::facts::DecisionInputs;
 use axum::extract::Path;
 use axum::response::Response;
 use decision::facts::Mode;
-use decision::{Digest, ToolName, hex, unhex};
+use decision::{Digest, ModelAliases, ToolName, hex, unhex};
 use futures::FutureExt as _;
 use maud::{Markup, html};
 use wire::admin::approval::{info_digest, masked_info_digest, restore_secrets};
@@ -291,6 +291,30 @@ async fn cited_call(
     Some(session_url(session).at_entry(entry.sequence))
 }
 
+/// Fetches the audit entry of the verdict that required the approval.
+async fn verdict_entry(ctx: &PageContext, approval: &admin::Approval) -> Option<audit::Entry> {
+    let request = AuditSearchRequest {
+        approval_id: approval.approval_id.clone(),
+        verdict: Verdict::Hitl.into(),
+        page_size: 1,
+        ..Default::default()
+    };
+    wire::audit::entry(&ctx.call(request).await.ok()?.hits.pop()?.entry?).ok()
+}
+
+/// Returns the other names that the price table gave the call's model, which meters also match.
+async fn model_aliases(ctx: &PageContext, approval: &admin::Approval) -> Option<ModelAliases> {
+    if approval.model.is_empty() {
+        return None;
+    }
+    let entry = verdict_entry(ctx, approval).await?;
+    let metadata = DecisionInputs::from_entry(&entry)?.metadata;
+    Some(ModelAliases {
+        unprefixed: metadata.unprefixed_model.map(String::from),
+        others: metadata.model_aliases,
+    })
+}
+
 /// Describes the rules that gave a call its points and its level. The audit log identifies a rule
 /// by its position, so the rules of a guard that has changed since then are omitted.
 async fn scoring_rules(
@@ -299,13 +323,7 @@ async fn scoring_rules(
     session: &SessionState,
 ) -> Option<Markup> {
     approval.ballot.as_ref()?;
-    let request = AuditSearchRequest {
-        approval_id: approval.approval_id.clone(),
-        verdict: Verdict::Hitl.into(),
-        page_size: 1,
-        ..Default::default()
-    };
-    let entry = wire::audit::entry(&ctx.call(request).await.ok()?.hits.pop()?.entry?).ok()?;
+    let entry = verdict_entry(ctx, approval).await?;
     let metadata = DecisionInputs::from_entry(&entry)?.metadata;
     // `metadata.guards` is empty if only one guard applied.
     let single_guard = Digest::from_slice(&entry.policy_digest);
@@ -498,6 +516,8 @@ async fn lowest_budget(
         let response = ctx.call(admin::BudgetsGetRequest { scope }).await;
         accounts.extend(response.unwrap_or_default().account);
     }
+    let aliases = model_aliases(ctx, approval).boxed().await.unwrap_or_default();
+    let model_names = aliases.restricted_names(&approval.model);
     let tool = match called_model(&approval.tool_name) {
         Some(model) => Some(ToolName::for_model_call(model)),
         None => ToolName::parse(&approval.tool_name).ok(),
@@ -512,10 +532,7 @@ async fn lowest_budget(
         for (meter, state) in wire::admin::meter::account_meters(account) {
             let is_money = wire::admin::meter::unit(meter.unit) == admin::MeterUnit::Usd;
             let counts_tool = tool.as_ref().is_none_or(|tool| meter.counts_tool(tool));
-            if is_money
-                && counts_tool
-                && meter.counts_model(&decision::ModelAliases::default().restricted_names(&approval.model))
-            {
+            if is_money && counts_tool && meter.counts_model(&model_names) {
                 candidates.push((state.available, &account.scope, format!("limit “{}”", meter.name)));
             }
         }

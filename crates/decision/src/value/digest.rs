@@ -43,6 +43,15 @@ impl Digest {
         Self::from_slice(&unhex(text)?)
     }
 
+    /// Returns the first 16 bytes as two big-endian numbers.
+    pub const fn leading_numbers(&self) -> (u64, u64) {
+        let [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p, ..] = self.0;
+        (
+            u64::from_be_bytes([a, b, c, d, e, f, g, h]),
+            u64::from_be_bytes([i, j, k, l, m, n, o, p]),
+        )
+    }
+
     /// Returns the bytes of the digest.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0

@@ -582,9 +582,7 @@ fn usage_fingerprint(report: &PostExec) -> u64 {
         text = format!("{text}\t{}", report.execution);
     }
     text.extend(report.labels.iter().flatten().map(|label| format!("\n{label}")));
-    let digest = Digest::sha256(text.as_bytes());
-    let [a, b, c, d, e, f, g, h, ..] = *digest.as_bytes();
-    u64::from_be_bytes([a, b, c, d, e, f, g, h])
+    Digest::sha256(text.as_bytes()).leading_numbers().0
 }
 
 /// Prices the reported usage, for a report without a cost. Returns `None` if the agent declared the

@@ -140,9 +140,12 @@ pub(crate) fn with_number_and_nonce<'c>(
 /// Derives a nonce from a request ID. A request keeps its nonce even after its idempotency record
 /// is deleted, so it still runs only once.
 fn derive_nonce(request: &RequestId) -> u64 {
-    let [a, b, c, d, e, f, g, h, ..] = *Digest::sha256(request.as_str().as_bytes()).as_bytes();
-    // Use 53 bits, which a JSON number represents exactly in every language. Zero is reserved.
-    (u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 11).max(1)
+    to_nonce(Digest::sha256(request.as_str().as_bytes()))
+}
+
+/// Takes 53 bits, which a JSON number represents exactly in every language. Zero is reserved.
+fn to_nonce(bits: Digest) -> u64 {
+    (bits.leading_numbers().0 >> 11).max(1)
 }
 
 /// Returns the call that was made with this request ID.
@@ -219,11 +222,7 @@ pub(crate) fn fingerprints(
         });
     runs.map(|run| {
         let hash = Digest::sha256(format!("{run} {} {digest} {}", request.id, call.tool).as_bytes());
-        let [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p, ..] = *hash.as_bytes();
-        (
-            u64::from_be_bytes([a, b, c, d, e, f, g, h]),
-            u64::from_be_bytes([i, j, k, l, m, n, o, p]),
-        )
+        hash.leading_numbers()
     })
     .collect()
 }
@@ -392,10 +391,8 @@ pub(crate) fn fresh_nonce(
     except: u64,
 ) -> Result<u64, Fault> {
     loop {
-        let [a, b, c, d, e, f, g, h, ..] = ctx.random();
-        // Use 53 bits, which a JSON number represents exactly in every language.
-        let nonce = u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 11;
-        if nonce != 0 && nonce != except && !is_nonce_used(ctx, session, nonce)? {
+        let nonce = to_nonce(Digest::new(ctx.random()));
+        if nonce != except && !is_nonce_used(ctx, session, nonce)? {
             return Ok(nonce);
         }
     }

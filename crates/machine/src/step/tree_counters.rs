@@ -29,8 +29,7 @@ pub(crate) fn copy(from: &Session, to: &mut Session, path: &GuardPath) {
 /// Returns the number that identifies a delegated session's call in the history of the root, where
 /// the call numbers of different sessions would collide.
 pub(crate) fn history_number(session: &SessionId, call_number: u64) -> u64 {
-    let [a, b, c, d, e, f, g, h, ..] = *Digest::sha256(session.as_str().as_bytes()).as_bytes();
-    u64::from_be_bytes([a, b, c, d, e, f, g, h]) ^ call_number
+    Digest::sha256(session.as_str().as_bytes()).leading_numbers().0 ^ call_number
 }
 
 /// Returns the call with the number under which the call history stores it.
