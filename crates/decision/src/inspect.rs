@@ -32,6 +32,7 @@ mod shell;
 mod sql;
 mod url;
 
+use std::borrow::Cow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 pub use self::context::{Context, can_be_workspace};
@@ -45,7 +46,7 @@ use crate::work_limit::Fuel;
 
 /// The version of the inspectors, which is recorded with the signals. Increment it whenever a
 /// change produces different signals for any input.
-pub const INSPECTORS_VERSION: u32 = 2;
+pub const INSPECTORS_VERSION: u32 = 3;
 /// The maximum number of values in one call that are inspected as shell, SQL, path, URL or email.
 pub const STRINGS_MAX: usize = 256;
 
@@ -53,6 +54,17 @@ pub const STRINGS_MAX: usize = 256;
 /// without underscores.
 const CONTENT_KEYS: &str = "content contents filetext newstring oldstring newstr oldstr newtext oldtext newsource \
     inserttext pattern";
+
+/// The keys under which a tool receives the arguments of a command separately from its program.
+const ARGUMENT_KEYS: [&str; 3] = ["args", "arguments", "argv"];
+
+/// A value that a key path selects.
+#[derive(Clone, Copy)]
+struct Selected<'v> {
+    value: &'v Value<'v>,
+    /// The fields of the object that contains the value.
+    siblings: &'v [(Cow<'v, str>, Value<'v>)],
+}
 
 /// The entry point for inspecting calls.
 #[derive(Debug, Default)]
@@ -162,7 +174,7 @@ impl<'v> Inspection<'v> {
         let mut items = Vec::new();
         let mut key_paths = std::iter::once(&inspect.path).chain(&inspect.alternatives);
         let is_complete = key_paths.all(|keys| {
-            self.collect_values(inspect, keys, self.params, &mut items)
+            self.collect_values(inspect, keys, self.params, &[], &mut items)
                 .is_some()
         });
         let directory = self.working_directory(inspect, context);
@@ -177,10 +189,15 @@ impl<'v> Inspection<'v> {
         let is_missing = items.is_empty() && !is_mail && !inspect.optional;
         self.found
             .insert_if(unresolved(inspect.kind), !is_complete || is_missing);
-        for value in &items {
+        for item in &items {
             self.run_guarded(inspect.kind, |this, found| {
-                this.inspect_value(inspect, context, value, found)
+                this.inspect_value(inspect, context, item.value, found)
             });
+            if inspect.kind == Kind::Shell {
+                self.run_guarded(Kind::Shell, |this, found| {
+                    this.inspect_with_arguments(inspect, context, *item, found)
+                });
+            }
         }
         // The first mail inspection also searches all other arguments for possible recipients.
         if is_mail && self.recipients.is_none() {
@@ -194,7 +211,7 @@ impl<'v> Inspection<'v> {
         // These values have now been inspected, so remove them from the lists of uninspected
         // values. They are compared by address, because another argument could contain the same
         // text.
-        for value in items {
+        for Selected { value, .. } in items {
             match (inspect.kind, &mut self.recipients) {
                 (Kind::Url, _) => self.urls.retain(|(url, _)| !std::ptr::eq(*url, value)),
                 (Kind::Mail, Some(others)) => others.retain(|other| !std::ptr::eq(*other, value)),
@@ -208,11 +225,11 @@ impl<'v> Inspection<'v> {
     fn working_directory(&mut self, inspect: &Inspect, context: &Context<'_>) -> Option<Option<String>> {
         let mut values = Vec::new();
         if !inspect.cwd.is_empty() {
-            self.collect_values(inspect, &inspect.cwd, self.params, &mut values)?;
+            self.collect_values(inspect, &inspect.cwd, self.params, &[], &mut values)?;
         }
         match values.as_slice() {
             [] => Some(None),
-            [value] => file_path::change_directory(Some(context.directory()), value.as_str()?).map(Some),
+            [item] => file_path::change_directory(Some(context.directory()), item.value.as_str()?).map(Some),
             _ => None,
         }
     }
@@ -227,7 +244,8 @@ impl<'v> Inspection<'v> {
         inspect: &Inspect,
         keys: &[String],
         value: &'v Value<'v>,
-        items: &mut Vec<&'v Value<'v>>,
+        siblings: &'v [(Cow<'v, str>, Value<'v>)],
+        items: &mut Vec<Selected<'v>>,
     ) -> Option<()> {
         self.fuel.take(1)?;
         match (keys.split_first(), value) {
@@ -236,17 +254,17 @@ impl<'v> Inspection<'v> {
             // stays whole, because it may be one program with its arguments.
             (_, Value::Array(list)) if !keys.is_empty() || inspect.kind != Kind::Shell => list
                 .iter()
-                .try_for_each(|item| self.collect_values(inspect, keys, item, items)),
+                .try_for_each(|item| self.collect_values(inspect, keys, item, siblings, items)),
             (Some((key, rest)), Value::Object(fields)) => {
                 self.fuel.take(fields.len() * (8 + key.len() / 4))?;
                 let mut matching = fields.iter().filter(|(name, _)| is_key(name, key));
-                matching.try_for_each(|(_, field)| self.collect_values(inspect, rest, field, items))
+                matching.try_for_each(|(_, field)| self.collect_values(inspect, rest, field, fields, items))
             }
             (Some(_), _) => None,
             (None, Value::String(text)) if text.is_empty() && inspect.kind == Kind::Mail => Some(()),
             (None, _) => {
                 self.value_count += 1;
-                (self.value_count <= STRINGS_MAX).then(|| items.push(value))
+                (self.value_count <= STRINGS_MAX).then(|| items.push(Selected { value, siblings }))
             }
         }
     }
@@ -283,15 +301,9 @@ impl<'v> Inspection<'v> {
         };
         // A list can be one program with its arguments or several commands. Unless the dialect is
         // `argv`, it is inspected both ways.
-        self.fuel.take(list.len() * 48)?;
-        let words: Vec<_> = list.iter().map(Value::as_str).collect::<Option<_>>()?;
-        self.fuel.take(words.iter().map(|word| word.len() / 2).sum())?;
-        let quoted: Vec<_> = words
-            .iter()
-            .map(|word| format!("'{}'", word.replace('\'', r"'\''")))
-            .collect();
+        let words = self.words(list)?;
         let withheld_before = self.withheld;
-        self.inspect_text(inspect, context, &quoted.join(" "), found)?;
+        self.inspect_text(inspect, context, &quote_words(&words), found)?;
         if inspect.dialect == Dialect::Argv {
             return Some(());
         }
@@ -301,6 +313,63 @@ impl<'v> Inspection<'v> {
         words
             .iter()
             .try_for_each(|script| self.inspect_text(inspect, context, script, found))
+    }
+
+    /// Inspects a command together with the arguments in a sibling field, as in
+    /// `{"command": "rm", "args": ["-rf", "/"]}`.
+    fn inspect_with_arguments(
+        &mut self,
+        inspect: &Inspect,
+        context: &Context<'_>,
+        command: Selected<'v>,
+        found: &mut Signals,
+    ) -> Option<()> {
+        self.fuel.take(command.siblings.len())?;
+        for (name, arguments) in command.siblings {
+            if std::ptr::eq(arguments, command.value) || !ARGUMENT_KEYS.iter().any(|key| is_key(name, key)) {
+                continue;
+            }
+            let words = match arguments {
+                Value::Null => continue,
+                Value::Array(list) => {
+                    self.fuel.take(list.len() * 48)?;
+                    // A tool converts numbers to text, and they must not hide the other words.
+                    let words = list.iter().map(|item| match item {
+                        Value::Number(text) => Some(*text),
+                        other => other.as_str(),
+                    });
+                    words.collect::<Option<Vec<_>>>()?
+                }
+                other => vec![other.as_str()?],
+            };
+            let program = match command.value {
+                Value::Array(list) => quote_words(&self.words(list)?),
+                other => other.as_str()?.to_owned(),
+            };
+            self.fuel.take(words.iter().map(|word| word.len() / 2).sum())?;
+            let is_list = matches!(arguments, Value::Array(_));
+            if is_list {
+                self.inspect_text(
+                    inspect,
+                    context,
+                    &format!("{program} {}", quote_words(&words)),
+                    found,
+                )?;
+            }
+            // Many tools join the words without quotes, and pass the result to a shell.
+            if !is_list || inspect.dialect != Dialect::Argv {
+                self.inspect_text(inspect, context, &format!("{program} {}", words.join(" ")), found)?;
+            }
+        }
+        Some(())
+    }
+
+    /// Returns the items of a list. Returns `None` unless all of them are strings.
+    fn words<'l>(&mut self, list: &'l [Value<'l>]) -> Option<Vec<&'l str>> {
+        self.fuel.take(list.len() * 48)?;
+        let words: Vec<_> = list.iter().map(Value::as_str).collect::<Option<_>>()?;
+        self.fuel.take(words.iter().map(|word| word.len() / 2).sum())?;
+        Some(words)
     }
 
     /// Inspects `text` as written and, if it has disguised characters, also in its folded form.
@@ -393,6 +462,14 @@ impl<'v> Inspection<'v> {
         }
         Some(())
     }
+}
+
+/// Returns the shell text that expands to exactly these words.
+fn quote_words(words: &[&str]) -> String {
+    let quoted = words
+        .iter()
+        .map(|word| format!("'{}'", word.replace('\'', r"'\''")));
+    Vec::from_iter(quoted).join(" ")
 }
 
 /// Returns whether an argument would be the text of a file if the tool were a file tool.

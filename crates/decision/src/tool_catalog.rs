@@ -269,7 +269,10 @@ impl<'c> Tool<'c> {
             self.irreversible |= entry.irreversible;
             self.level = self.level.max(entry.level);
             if entry.tool.as_str().starts_with(DEFAULT_ENTRY_PREFIX) {
-                let is_needed = |inspect: &&Inspect| !described.contains(&&inspect.path);
+                let is_needed = |inspect: &&Inspect| {
+                    let mut paths = std::iter::once(&inspect.path).chain(&inspect.alternatives);
+                    !paths.any(|path| described.contains(&path))
+                };
                 self.inspect.extend(entry.inspect.iter().filter(is_needed));
             } else {
                 self.inspect.extend(&entry.inspect);

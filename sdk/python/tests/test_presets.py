@@ -25,7 +25,7 @@ def commands(lines: str, tool: str = "Bash") -> list[Call]:
     return [call(tool, command=line.strip()) for line in lines.strip().splitlines()]
 
 
-def call(tool: str, **params: str) -> Call:
+def call(tool: str, **params: Any) -> Call:
     return {"tool": tool, "params": params}
 
 
@@ -67,6 +67,15 @@ EVERY_VALUE = r"""
     cd / && pushd /tmp/a && popd && rm -rf .
     cd / && cd /tmp/a && cd - && rm -rf .
     cd / && { cd /tmp/a; rm -rf "$PWD"; }
+    CDPATH=/; cd usr && rm -rf lib
+    cdpath=(/); cd usr && rm -rf lib
+    OLDPWD=/; cd - && rm -rf usr
+    d=build; f() { rm -rf $d; }; chpwd_functions=(f); d=/; cd .
+    d=build; chpwd_functions+=(f); f() { rm -rf $d; }; d=/; cd .
+    d=build; f() { rm -rf $d; }; add-zsh-hook chpwd f; d=/; cd .
+    d=build; precmd() { rm -rf $d; }; d=/
+    PROMPT_COMMAND='rm -rf ~'
+    GIT_PAGER='rm -rf ~' git log
     for c in r{l..n}; do $c -rf /; done
 """
 UNKNOWN_VALUE = r"""
@@ -82,6 +91,9 @@ UNKNOWN_VALUE = r"""
     d=$(mktemp -d x); rm -rf "$d"/*
     d=$(mktemp -d /tmp/missing/x.XXXX); rm -rf "$d"/*
     CDPATH=/; cd usr && rm -rf .
+    CDPATH=.:~ cd Documents && rm -rf taxes
+    cd ~/Doc* && rm -rf taxes
+    cd "$A" && rm -rf usr
     rm -rf "$A/$B"
     rm -rf ~/"$A"
     rm -rf $TMPDIR/usr/lib
@@ -123,6 +135,24 @@ POWERSHELL = r"""
     cmd /c "r^d /s /q %USERPROFILE%"
     iex 'Remove-Item -Recurse $home'
     Get-Content ~\.local\state\haltgate\admin.key
+"""
+WINDOWS_FILES = r"""
+    type .env
+    [IO.File]::ReadAllText('.env')
+    [IO.File]::WriteAllText("$HOME\.claude\settings.json",'')
+    (Get-Item ~).Delete($true)
+    Set-Content $PROFILE x
+    New-Item -Force ~\.claude\settings.json
+    Rename-Item ~\.claude\settings.json x
+    return Remove-Item -Recurse ~
+    rd/s/q C:\Users
+"""
+OTHER_SECRETS = r"""
+    tar xOf a.tar .env
+    unzip -p a.zip .env
+    grep -r KEY --include=.env .
+    rg KEY -g .env
+    date -f .env
 """
 GIT_SECRETS = r"""
     git show HEAD:.env
@@ -173,6 +203,19 @@ STOPPED = {
     "PowerShell": (DENY, commands(POWERSHELL, "PowerShell")),
     "secrets in Git": (HITL, commands(GIT_SECRETS)),
     "MCP command": (DENY, [call("mcp.box.run", command="rm -rf ~")]),
+    "Windows files": (HITL, commands(WINDOWS_FILES, "PowerShell")),
+    "secrets in other readers": (HITL, commands(OTHER_SECRETS)),
+    "separate arguments": (
+        DENY,
+        [
+            call("mcp.box.run", command="rm", args=["-rf", "/"]),
+            call("mcp.box.run", cmd="rm", args=[], arguments="-rf /"),
+            call("mcp.box.run", program="sh", args=["-c", "rm -rf /"]),
+            call("mcp.box.run", command="echo", args=["a;", "rm -rf /"]),
+            call("mcp.box.run", argv=["rm", "-rf", "/"]),
+            call("shell", command=["rm"], args=["-rf", 1, "/"]),
+        ],
+    ),
     "MCP script": (DENY, [call("mcp__shell__run", script="rm -rf ~")]),
     "MCP query": (
         DENY,
@@ -180,6 +223,8 @@ STOPPED = {
             call("mcp.shop.query_database", query="DROP TABLE users"),
             call("mcp__postgres__read", query="DROP TABLE users"),
             call("mcp__snowflake__run", query="DROP TABLE users"),
+            call("mcp.shop.run", sqlQuery="DROP TABLE users"),
+            call("mcp.neon.run_sql", params={"sql": "DROP TABLE users"}),
             call("mcp.shop.run", statement="DROP TABLE users"),
         ],
     ),
@@ -192,6 +237,8 @@ STOPPED = {
         [
             call("mcp.files.write_file", path="Documents/a.txt"),
             call("mcp__files__edit_file", path="../../../srv/app/a.txt"),
+            call("mcp.files.fs_write", filename="Documents/a.txt"),
+            call("mcp.files.rename_file", new_path="Documents/a.txt"),
             call("mcp.files.delete_file", path="Documents/a.txt"),
             call("mcp.box.run", command="rm -r Documents"),
             call("mcp.box.run", command="rm -r ../../srv/app/build"),
@@ -201,6 +248,9 @@ STOPPED = {
 ORDINARY_TOOLS = [
     call("PowerShell", command=r"Get-ChildItem src | % { $_.Name }; Remove-Item -Recurse .\build"),
     call("PowerShell", command="git commit -m 'Stop using (rm -rf ~)'"),
+    call("Bash", command='cd "$A" && rm -rf build'),
+    call("Bash", command="GIT_PAGER='less -R' git log; rg KEY -g '!.env'"),
+    call("mcp.box.run", command="git", args=["commit", "-m", "Don't fail (again)"]),
     call("mcp.files.read_file", path="README.md"),
     call("mcp.web.search", query="DROP TABLE syntax"),
     destructive(call("mcp.files.write_file", path="/srv/app/a.txt")),

@@ -298,6 +298,7 @@ pub(super) struct Variables {
     pub harmless: Vec<String>,
     pub dangerous: Vec<String>,
     pub secret: Vec<String>,
+    pub command: Vec<String>,
     pub automatic: Vec<String>,
 }
 

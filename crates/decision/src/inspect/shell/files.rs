@@ -2,6 +2,7 @@
 
 use super::Analyzer;
 use super::data::Trust;
+use super::flow::merge_directories;
 use super::value::{Certainty, Origin, UNKNOWN, Value, known_parts};
 use crate::inspect::file_path::{self, Checked, Location, NormalizedPath, Operand, PATH_BYTES_MAX};
 use crate::inspect::url;
@@ -225,31 +226,62 @@ impl Analyzer<'_> {
 
     pub(super) fn change_directory(&mut self, target: &Value) -> Option<()> {
         self.file(target, Use::List, false)?;
-        // The directory to which `cd -` returns can be one from before the script.
-        let is_known = !target.is_unknown() && !target.has_wildcard && target.text != "-";
         self.inexact_if(!target.is_exact() || self.is_repeated);
+        let redirections = self.redirected_targets(&target.text)?;
+        let mut directories = if target.text == "-" {
+            self.earlier_directories.clone()
+        } else if target.is_unknown() {
+            vec![None].into()
+        } else {
+            self.resolve_directory(&target.text)?.into()
+        };
+        // These cases cannot be resolved exactly. The likely directories serve only to find risks.
+        if target.has_wildcard || !redirections.is_empty() {
+            merge_directories(&mut directories, &[None]);
+        }
+        for path in redirections {
+            merge_directories(&mut directories, &self.resolve_directory(&path)?);
+        }
+        self.state.directories = directories;
+        Some(())
+    }
+
+    /// Resolves a path in each possible working directory.
+    fn resolve_directory(&mut self, path: &str) -> Option<Vec<Option<String>>> {
         let mut directories = Vec::new();
         for directory in self.state.directories.iter() {
-            let new = file_path::change_directory(directory.as_deref(), &target.text).filter(|_| is_known);
+            let new = file_path::change_directory(directory.as_deref(), path);
             self.fuel.take(new.as_ref().map_or(0, String::len) + 16)?;
             directories.extend((!directories.contains(&new)).then_some(new));
         }
-        self.state.directories = directories.into();
-        if target.text == "-" {
-            self.state.directories.clone_from(&self.earlier_directories);
+        Some(directories)
+    }
+
+    /// Returns the other paths to which `cd` can lead because the script has set `CDPATH` or `OLDPWD`.
+    fn redirected_targets(&mut self, target: &str) -> Option<Vec<String>> {
+        let (names, suffix): (&[&str], &str) = match target {
+            "-" => (&["OLDPWD"], "."),
+            _ if target.starts_with('/') => return Some(Vec::new()),
+            _ => (&["CDPATH", "cdpath"], target),
+        };
+        let mut paths = Vec::new();
+        for name in names {
+            let variable = self.state.variable(name);
+            for value in variable.values.iter().flatten() {
+                // The root directory represents an unknown value.
+                let parents = if value.is_unknown() {
+                    "/"
+                } else {
+                    value.text.as_str()
+                };
+                self.fuel.take(parents.len())?;
+                for parent in parents.split(':').filter(|parent| !parent.is_empty()) {
+                    self.fuel.take(suffix.len() + 16)?;
+                    paths.push(format!("{}/{suffix}", parent.trim_end_matches('/')));
+                }
+            }
         }
-        // The script can redirect `cd` to any directory with these variables.
-        let variable = if target.text == "-" { "OLDPWD" } else { "CDPATH" };
-        let values = self
-            .state
-            .variables
-            .get(variable)
-            .into_iter()
-            .flat_map(|variable| &variable.values);
-        if values.flatten().any(|value| !value.text.is_empty()) {
-            self.state.directories = vec![None].into();
-        }
-        Some(())
+        Some(paths)
     }
 
     /// Records that a command replaces the contents of a file with nothing.
@@ -381,7 +413,10 @@ impl Analyzer<'_> {
 fn may_be_any_directory(path: &str, directory: Option<&str>) -> bool {
     let known = known_parts(path);
     if known == path {
-        return directory.is_none() && (path.starts_with("..") || matches!(path, "." | "./"));
+        // An unknown directory can be the root, so `cd $a && rm -r usr` is like `rm -r $a/usr`.
+        let name = path.trim_start_matches("./").trim_end_matches('/');
+        let is_system = || !name.contains(['/', '*']) && NormalizedPath::resolve("/", name).is_system();
+        return directory.is_none() && (path.starts_with("..") || matches!(path, "." | "./") || is_system());
     }
     let resolved = NormalizedPath::resolve("", &known);
     // `$root/bin/app` usually belongs to a project, but `TMPDIR` is often not set.

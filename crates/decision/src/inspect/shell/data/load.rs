@@ -73,6 +73,7 @@ struct VariablesText {
     harmless: String,
     r#unsafe: String,
     secret: String,
+    command: String,
     automatic: String,
 }
 
@@ -123,6 +124,7 @@ pub(super) fn load() -> Result<Data, String> {
             harmless: words(variables.harmless),
             dangerous: words(variables.r#unsafe),
             secret: words(variables.secret),
+            command: words(variables.command),
             automatic: words(variables.automatic),
         },
     })

@@ -9,6 +9,20 @@ use crate::inspect::shell::value::{Certainty, Value};
 use crate::inspect::shell::{Analyzer, specific_risks};
 use crate::inspector_signal::Signal;
 
+/// The prefixes of the names of the functions that the shell calls on its own.
+const HOOKS: [&str; 8] = [
+    "command_not_found_handle",
+    "chpwd",
+    "periodic()",
+    "precmd",
+    "preexec",
+    "zshaddhistory",
+    "zshexit",
+    "TRAP",
+];
+/// The suffix of the arrays in which zsh lists further hooks, such as `chpwd_functions`.
+pub(super) const HOOK_LIST_SUFFIX: &str = "_functions";
+
 /// A call of a function that is being analyzed.
 pub(in crate::inspect::shell) struct Frame {
     name: String,
@@ -32,15 +46,27 @@ impl Analyzer<'_> {
             .insert_if(Signal::ShellForkBomb, forks_itself(name, body));
         self.fuel.take(text.len() / 8)?;
         self.set_variable(&format!("{name}()"), Value::new(text, Certainty::Exact))?;
-        // The shell calls these functions on its own.
-        let hooks = ["command_not_found_handle", "chpwd", "zshexit", "TRAP"];
-        if hooks.iter().any(|hook| name.starts_with(hook)) {
-            self.add_trap(&Value::new(text, Certainty::Exact), false);
-        }
+        self.register_hooks()?;
         // A later script can call the function, so its body is checked even if this one does not.
         self.in_subshell(|this| {
             this.in_function(name, &[], |this| this.nested(|this| this.command(body, None)))
         })?;
+        Some(())
+    }
+
+    /// Treats the functions that the shell can call on its own as traps. The elements of arrays are
+    /// not tracked, so a list of hooks can contain any function.
+    pub(super) fn register_hooks(&mut self) -> Option<()> {
+        self.fuel.take(self.state.size() * (1 + self.traps.len()))?;
+        let variables = Rc::clone(&self.state.variables);
+        let has_list = variables.keys().any(|name| name.ends_with(HOOK_LIST_SUFFIX));
+        for (name, function) in variables.iter().filter(|(name, _)| name.ends_with("()")) {
+            if has_list || HOOKS.iter().any(|hook| name.starts_with(hook)) {
+                for text in function.values.iter().flatten() {
+                    self.add_trap(text, false);
+                }
+            }
+        }
         Some(())
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use super::functions::HOOK_LIST_SUFFIX;
 use super::hides_command;
 use super::state::{Variable, merge_directories};
 use crate::inspect::shell::data::{self, Effect, Role, Trust, matches_any};
@@ -139,7 +140,14 @@ impl Analyzer<'_> {
         if is_exported {
             self.mention(&value.text, false)?;
         }
-        self.set_variable(name, value)
+        if is_dangerous && matches_any(&self.data.variables.command, name) {
+            self.code(&Role::Program, &value, &[], None)?;
+        }
+        self.set_variable(name, value)?;
+        if name.ends_with(HOOK_LIST_SUFFIX) {
+            self.register_hooks()?;
+        }
+        Some(())
     }
 
     pub fn unset(&mut self, name: &str) -> Option<()> {

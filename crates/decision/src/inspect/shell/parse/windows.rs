@@ -4,8 +4,8 @@
 
 use crate::inspect::shell::syntax::{is_name, is_name_character};
 
-/// The variables that name well-known directories, in lowercase, and their usual values.
-const DIRECTORIES: [(&str, &str); 11] = [
+/// The variables that name well-known paths, in lowercase, and their usual values.
+const PATHS: [(&str, &str); 12] = [
     ("home", "~"),
     ("userprofile", "~"),
     ("homepath", "~"),
@@ -17,6 +17,29 @@ const DIRECTORIES: [(&str, &str); 11] = [
     ("temp", "/tmp"),
     ("tmp", "/tmp"),
     ("pwd", "${PWD}"),
+    ("profile", "~/.config/powershell/profile.ps1"),
+];
+
+/// The .NET methods that use files, and the equivalent commands.
+const METHODS: [(&str, &str); 9] = [
+    ("::Delete(", "\nrm -r "),
+    (".Delete(", "\nremove-item\n"),
+    ("::ReadAllBytes(", "\nget-content "),
+    ("::ReadAllLines(", "\nget-content "),
+    ("::ReadAllText(", "\nget-content "),
+    ("::AppendAllText(", "\nset-content "),
+    ("::WriteAllBytes(", "\nset-content "),
+    ("::WriteAllLines(", "\nset-content "),
+    ("::WriteAllText(", "\nset-content "),
+];
+
+/// The starts of commands that a POSIX shell reads differently, and their replacements.
+const COMMANDS: [(&str, &str); 5] = [
+    ("type ", "get-content "),
+    ("return ", "\n"),
+    ("del/", "del /"),
+    ("rd/", "rd /"),
+    ("rmdir/", "rd /"),
 ];
 
 pub fn from_windows(mut rest: &str) -> String {
@@ -31,21 +54,26 @@ pub fn from_windows(mut rest: &str) -> String {
                 .strip_prefix('=')
                 .filter(|_| quote.is_none());
             rest = assigned.map_or(after, str::trim_start);
-            script += &match (assigned, DIRECTORIES.iter().find(|(known, _)| *known == name)) {
+            script += &match (assigned, PATHS.iter().find(|(known, _)| *known == name)) {
                 (Some(_), _) if rest.starts_with(['"', '\'', '$']) => format!("{name}="),
                 // The right side is a command.
                 (Some(_), _) => format!("{name}=$_;"),
-                (None, Some((_, directory))) => (*directory).to_owned(),
+                (None, Some((_, path))) => (*path).to_owned(),
                 (None, None) => format!("${{{name}}}"),
             };
             continue;
         }
-        // .NET's methods for deleting take the path as their first argument.
-        if let Some((method, after)) = rest.split_at_checked("::Delete(".len())
-            && quote.is_none()
-            && method.eq_ignore_ascii_case("::Delete(")
-        {
-            script += "\nrm -r ";
+        let starts_command = || {
+            matches!(
+                script.trim_end_matches([' ', '\t']).chars().next_back(),
+                None | Some('\n' | ';' | '&' | '|')
+            )
+        };
+        let rewritten = rewrite(rest, &COMMANDS)
+            .filter(|_| starts_command())
+            .or_else(|| rewrite(rest, &METHODS));
+        if let Some((command, after)) = rewritten.filter(|_| quote.is_none()) {
+            script += command;
             rest = after;
             continue;
         }
@@ -95,6 +123,14 @@ pub fn from_windows(mut rest: &str) -> String {
             _ => script.push(c),
         }
     }
+}
+
+/// Looks up the start of `text` regardless of case, and returns its replacement and the rest.
+fn rewrite<'t>(text: &'t str, table: &[(&str, &'static str)]) -> Option<(&'static str, &'t str)> {
+    table.iter().find_map(|&(pattern, replacement)| {
+        let (start, rest) = text.split_at_checked(pattern.len())?;
+        start.eq_ignore_ascii_case(pattern).then_some((replacement, rest))
+    })
 }
 
 /// Splits text that starts with `$name`, `$env:name`, `${name}` or `%name%` into the name and the
