@@ -15,10 +15,11 @@ use decision::{
 };
 
 use crate::command::{Execution, PostExec, PreExec, Principal};
+use crate::guard::inheritance::limits_repeats;
 use crate::guard::polling;
 use crate::row::{Guard, Session, SharedGuard};
 use crate::step::counters_and_breaker::{
-    record_loop_denial, record_outcome, remember_call, warnings_exhausted,
+    record_loop_denial, record_outcome, remember_call, warnings_exhausted, warns_first,
 };
 use crate::step::facts::behavior_facts;
 
@@ -65,12 +66,11 @@ impl<'g> BreakerSimulator<'g> {
         let is_polling = polling::is_polling_under([&self.shared].into_iter(), &self.guard.breakers, &call);
         let decision = decide(&behavior_facts(history, self.guard, &call, is_polling));
         match decision.rule {
-            // A repeated call trips at once, whereas the first few loop denials are only warnings.
-            Rule::R6 => self.tripped = true,
-            Rule::Q6 => {
+            rule if warns_first(rule, &call, limits_repeats(&self.shared)) => {
                 record_loop_denial(history, &call, is_polling, self.guard, &decision.reason);
                 self.tripped = warnings_exhausted(history, self.guard);
             }
+            Rule::R6 => self.tripped = true,
             _ => remember_call(history, &call, is_polling, &self.guard.breakers, None),
         }
         let reasons = [decision.reason].into_iter().chain(decision.also);

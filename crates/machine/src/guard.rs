@@ -10,7 +10,7 @@ pub(crate) mod call_steps;
 pub(crate) mod charged_accounts;
 pub mod evaluate;
 pub(crate) mod evidence;
-mod inheritance;
+pub(crate) mod inheritance;
 pub(crate) mod levels;
 pub(crate) mod model_cost;
 pub mod model_price;

@@ -22,8 +22,9 @@ decision::stored! {
         3 credential: Option<CredentialId>,
         /// The user's signature over the enclosing command. It is never stored in a row.
         4 signature: Option<Box<Signature>>,
-        /// The keys other than `name` under which a user's certificate can be revoked: its serial
-        /// number and its public key. It is `None` for agents, whose commands must stay small.
+        /// The keys other than `name` under which a certificate can be revoked: its serial
+        /// number and its public key. To keep commands small, an agent has them only in PreExec and
+        /// Delegate.
         /// For a service token, these are all keys of its issuer and a key for the token itself.
         5 certificate_keys: Option<Vec<String>>,
         /// The identity of the LLM proxy that sent the command. It equals `name` if the proxy acts

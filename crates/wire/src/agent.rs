@@ -34,6 +34,7 @@ use decision::{
 };
 use machine::command::{AgentPattern, EndSession, Params, PreExec, Principal, Register};
 use machine::reply::{Registered, VerdictReply};
+pub use machine::row::conversation::PREVIOUS_MARKERS_MAX;
 use unicode_normalization::is_nfkc;
 use unicode_security::{MixedScript as _, skeleton};
 

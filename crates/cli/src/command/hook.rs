@@ -23,7 +23,8 @@ use futures::future::select_all;
 use gateway::Caller;
 use gateway::hook::{self, CallContext, Decision, Phase};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, sleep};
+use tokio::sync::Mutex as AsyncMutex;
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, Streaming};
 use wire::RpcError;
 use wire::rpc::{ServerStreaming, Unary};
@@ -43,9 +44,13 @@ const EVENT_BYTES_MAX: u64 = 64 << 20;
 pub const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
 /// A wait ends this long before the deadline, so that the reply can name the approval request.
 const REPLY_MARGIN: Duration = Duration::from_secs(2);
+/// The longest time by which withdrawing a call delays the reply.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether the event is known to follow its tool, in which case a failure has nothing to block.
 static HAS_TOOL_RUN: AtomicBool = AtomicBool::new(false);
+/// The call whose verdict has not arrived, although the cluster may have allowed it.
+static UNANSWERED_CALL: AsyncMutex<Option<(Remote, CallContext)>> = AsyncMutex::const_new(None);
 
 /// Handles the event on standard input, and exits the process.
 pub async fn run(args: Hook) -> Result<(), CliError> {
@@ -88,13 +93,21 @@ fn finish_when_interrupted(agent: CodingAgent, deadline: Duration) -> std::io::R
         SignalKind::user_defined2(),
     ];
     let mut signals = kinds.into_iter().map(signal).collect::<Result<Vec<_>, _>>()?;
+    let withdrawal_time = WITHDRAWAL_TIMEOUT.min(deadline / 10);
     tokio::spawn(async move {
         let reply = tokio::select! {
-            () = sleep(deadline) => Reply::failure("deadline_exceeded", "Haltgate did not respond in time"),
+            () = sleep(deadline.saturating_sub(withdrawal_time)) => {
+                Reply::failure("deadline_exceeded", "Haltgate did not respond in time")
+            }
             _ = select_all(signals.iter_mut().map(|signal| Box::pin(signal.recv()))) => {
                 Reply::failure("interrupted", "the hook was interrupted by a signal")
             }
         };
+        // The lock is held until the process exits, so a late ALLOW cannot start a withdrawn call.
+        let unanswered = UNANSWERED_CALL.lock().await;
+        if let Some((cluster, context)) = &*unanswered {
+            let _ = timeout(withdrawal_time, context.withdraw(cluster)).await;
+        }
         finish(agent, &reply)
     });
     Ok(())
@@ -170,7 +183,13 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
     };
     if is_before {
         call.connection.ensure_guard().await?;
+        *UNANSWERED_CALL.lock().await = Some((Remote(call.cluster.0.clone()), call.context.clone()));
         let reply = call.check(wait_until).await;
+        // Like an error, the denial for a stop can replace an ALLOW that was lost or withheld.
+        if matches!(reply, Err(_) | Ok(Reply::Stop { .. })) {
+            let _ = timeout(WITHDRAWAL_TIMEOUT, call.context.withdraw(&call.cluster)).await;
+        }
+        *UNANSWERED_CALL.lock().await = None;
         Ok(reply.unwrap_or_else(|error| Reply::failure(error.code.as_str(), &error.message)))
     } else {
         call.report().await.map(|()| Reply::Pass)

@@ -91,10 +91,17 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
             let is_in_tree = |session: &sp::SessionState| {
                 !session.ancestor_session_ids.is_empty() || !session.child_session_ids.is_empty()
             };
-            match state.as_ref().is_some_and(is_in_tree) {
-                true => output.object(&value, &format!("{FIELDS} parent children expires_at")),
-                false => output.object(&value, FIELDS),
+            let mut fields = FIELDS.to_owned();
+            if state.as_ref().is_some_and(is_in_tree) {
+                fields.push_str(" parent children expires_at");
             }
+            if state
+                .as_ref()
+                .is_some_and(|state| state.stopped_conversations > 0)
+            {
+                fields.push_str(" stopped_conversations");
+            }
+            output.object(&value, &fields);
             if let (Output::Table, Some(session)) = (output, &state) {
                 let accounts = accounts(&remote, session).await?;
                 budget::print_meters(output, &accounts);
@@ -353,6 +360,7 @@ fn session_json(state: &sp::SessionState) -> Value {
         "limits": state.limits,
         "circuit": if state.circuit_tripped { state.circuit_trip_reason.clone() } else { "closed".to_owned() },
         "circuit_tripped_at_ns": state.circuit_tripped.then_some(state.circuit_tripped_at_ns),
+        "stopped_conversations": state.stopped_conversations,
         "last_activity_ns": state.last_activity_ns,
         "last_tool": state.last_tool_name,
         "repeat_counts": state.repeat_counts,

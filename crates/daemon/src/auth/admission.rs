@@ -115,6 +115,16 @@ impl RequestContext {
             ..principal
         }
     }
+
+    /// Returns the principal for a command that can issue a ticket or a credential. It has all of
+    /// the caller's revocation keys, so that revoking a certificate also revokes what it obtained.
+    pub fn principal_with_certificate_keys(&self) -> Principal {
+        let mut principal = self.principal();
+        let keys = self.caller.revocation_keys.iter();
+        let keys = Vec::from_iter(keys.filter(|key| **key != principal.name).cloned());
+        principal.certificate_keys = Some(keys).filter(|keys| !keys.is_empty());
+        principal
+    }
 }
 
 /// The access checks and concurrency quotas of a node.

@@ -58,7 +58,8 @@ pub async fn pre_exec(
         .limits
         .reserve_params_memory(ctx, message.params_json.len())?;
     // The parsed command contains only data that may be written to the log, and no parameters.
-    let request = pipeline::request::parse_call(&message, ctx.principal(), &state.prices)?;
+    let request =
+        pipeline::request::parse_call(&message, ctx.principal_with_certificate_keys(), &state.prices)?;
     state.limits.check_session(ctx, &request.call.session)?;
     state.check_session_owner(ctx, &request.call.session).await?;
     let reply = if request.dry_run {

@@ -17,6 +17,11 @@ const PREFIX: &str = "mcp";
 const SEPARATORS: [(&str, &str); 2] = [("__", "."), (".", "__")];
 
 impl ToolName {
+    /// Returns whether this is the name of an MCP tool.
+    pub fn is_mcp(&self) -> bool {
+        self.spelling_count() > 1
+    }
+
     /// Returns whether `test` accepts this name in any of its spellings. Use this for restrictions.
     pub fn any_spelling(&self, test: impl Fn(&str) -> bool) -> bool {
         test(self.as_str()) || self.other_spellings().any(|(_, spelling)| test(&spelling))

@@ -108,6 +108,23 @@ pub struct CallContext {
     pub follow_approval: bool,
 }
 
+impl CallContext {
+    /// Reports that the tool will not start. This has an effect only if this attempt was allowed.
+    ///
+    /// # Errors
+    /// Fails if the report was not accepted.
+    pub async fn withdraw(&self, client: &impl Caller) -> Result<(), RpcError> {
+        let report = proto::PostExecNotification {
+            session_id: sessions::find(client, String::new(), self.session_key.clone()).await?,
+            call_request_id: self.request_id.clone(),
+            attempt: self.attempt.clone(),
+            execution: proto::Execution::NotStarted.into(),
+            ..proto::PostExecNotification::default()
+        };
+        client.call(report).await.map(drop)
+    }
+}
+
 impl Event {
     /// Parses an event. `names` lists the agent's events in the order of [`CLAUDE_CODE_EVENTS`].
     /// Returns `None` for another event that needs no verdict.

@@ -257,7 +257,7 @@ fn approvable_rules(guard: &Guard) -> RuleSet {
     }
 }
 
-pub(super) fn limits_repeats(guard: &SharedGuard) -> bool {
+pub(crate) fn limits_repeats(guard: &SharedGuard) -> bool {
     guard.explicit_settings().contains(&Setting::max_repeat_calls) && guard.max_repeat_calls.is_some()
         || guard
             .tool_limits

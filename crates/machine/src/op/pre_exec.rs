@@ -50,7 +50,7 @@ use crate::step::accounts::{Accounts, Demand};
 use crate::step::conversations::{LoopScope, explain_stop};
 use crate::step::counters_and_breaker::{
     count_allowed_call, identical_last_call, record_activity, record_loop_denial, remember_call, retry_after,
-    trip, warnings, warnings_exhausted,
+    trip, warnings, warnings_exhausted, warns_first,
 };
 use crate::step::dedup::{
     CallLookup, check_call_number, fingerprints, forget_request, look_up_call, move_window, nonces,
@@ -490,8 +490,7 @@ impl UnappliedDecision<'_> {
     ) -> Result<Outcome, Fault> {
         let number = self.call.call_number;
         let is_transient = self.is_transient(accounts);
-        // Q6 is loop detection.
-        if self.decision.rule == Rule::Q6 {
+        if self.warns_first() {
             let history = self.loop_scope.history_mut(session);
             let is_polling = is_polling(self.path, Mode::Enforce, self.call);
             record_loop_denial(
@@ -536,6 +535,14 @@ impl UnappliedDecision<'_> {
             // The agent can retry again later.
             stays_pending: approval.is_call_pending(),
         })
+    }
+
+    fn warns_first(&self) -> bool {
+        warns_first(
+            self.decision.rule,
+            self.call,
+            self.path.has_explicit_repeat_limit(),
+        )
     }
 
     /// Returns whether the call was denied because its conversation loops (R6 and Q6) or has been
@@ -738,9 +745,9 @@ impl UnappliedDecision<'_> {
                 decision.rule == Rule::P3 && rule_trips()
             }
             TripPolicy::Behavior if decision.rule == Rule::P3 => rule_trips(),
-            // The first few denials by loop detection (Q6) are only warnings, which give the model
+            // The first few denials for a loop are only warnings, which give the model
             // a chance to change its behavior.
-            TripPolicy::Behavior if decision.rule == Rule::Q6 => {
+            TripPolicy::Behavior if self.warns_first() => {
                 let history = self.loop_scope.history(session);
                 warnings_exhausted(&history, self.path.effective())
             }

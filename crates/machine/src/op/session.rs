@@ -297,13 +297,14 @@ fn reset_circuit(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> R
             }
         }
         Reason::MaxRepeatExceeded => {
-            for last in session
-                .histories
-                .all_mut()
-                .filter_map(|history| history.last_call.as_mut())
-            {
-                last.repeats = 0;
-                last.failed = false;
+            for history in session.histories.all_mut() {
+                if let Some(last) = &mut history.last_call {
+                    last.repeats = 0;
+                    last.failed = false;
+                }
+                if let Some(loops) = &mut history.loop_state {
+                    loops.denials = 0;
+                }
             }
         }
         // The other reasons have no counter. The operator must remove their cause.

@@ -16,7 +16,9 @@ use crate::row::call_history::CallHistory;
 /// The maximum number of conversations that a session tracks. It equals the number of calls that a
 /// session remembers.
 pub const CONVERSATIONS_MAX: u64 = 4_096;
-/// The maximum length of each list in [`ConversationMarkers`]. Each marker costs a read or a write.
+/// The maximum length of [`ConversationMarkers::previous`]. Each marker costs a read.
+pub const PREVIOUS_MARKERS_MAX: usize = 24;
+/// The maximum length of [`ConversationMarkers::next`]. Each marker costs a write.
 pub const CALL_MARKERS_MAX: usize = 8;
 /// The maximum number of markers of a conversation's latest turn. It covers several parallel calls.
 pub(crate) const TURN_MARKERS_MAX: usize = 24;
@@ -39,8 +41,8 @@ decision::stored! {
         0 started: u64,
         /// The number of resets. A reset forgets all conversations.
         1 resets: u64,
-        /// Whether a conversation has been stopped since the last reset.
-        2 has_stopped: bool,
+        /// The number of conversations that have been stopped since the last reset.
+        2 stopped: u64,
     }
 
     /// A conversation. It is stored in one of the session's [`CONVERSATIONS_MAX`] slots.

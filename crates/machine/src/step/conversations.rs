@@ -101,9 +101,12 @@ impl<'c> LoopScope<'c> {
 
     /// Stops the conversation, so that its further calls are denied.
     pub fn stop(&mut self, session: &mut Session, reason: &Reason) {
-        if let Self::Conversation { row, .. } = self {
+        if let Self::Conversation { row, .. } = self
+            && row.stopped_by.is_none()
+        {
             row.stopped_by = Some(reason.clone());
-            session.conversations.get_or_insert_default().has_stopped = true;
+            let conversations = session.conversations.get_or_insert_default();
+            conversations.stopped = conversations.stopped.saturating_add(1);
         }
     }
 
@@ -177,12 +180,12 @@ pub(crate) fn record_response(
 /// Forgets the conversations of a session if one of them has been stopped, and returns whether it
 /// did. Their rows remain until their slots are reused.
 pub(crate) fn reset(session: &mut Session) -> bool {
-    let Some(old) = session.conversations.filter(|old| old.has_stopped) else {
+    let Some(old) = session.conversations.filter(|old| old.stopped > 0) else {
         return false;
     };
     session.conversations = Some(Conversations {
         resets: old.resets.saturating_add(1),
-        has_stopped: false,
+        stopped: 0,
         ..old
     });
     true

@@ -19,7 +19,7 @@ use decision::breaker::loops::CurrentCall;
 use decision::breaker::session_limits;
 use decision::breaker::settings_and_detectors::{Candidate, Outcome};
 use decision::facts::Mode;
-use decision::{Breakers, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Timestamp, ToolName};
+use decision::{Breakers, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Rule, Timestamp, ToolName};
 
 use crate::apply_context::ApplyContext;
 use crate::command::{PostExec, PreExec};
@@ -377,6 +377,13 @@ pub(crate) fn trip_if_over_limit(
     record_trip(ctx, session, reason, call_number)
 }
 
+/// Returns whether the first denials by a rule are only warnings. This applies to loop detection
+/// (Q6). It also applies to the default repeat limit (R6) for an MCP tool, because hooks and the LLM
+/// proxy cannot see whether such a tool only reads.
+pub(crate) fn warns_first(rule: Rule, call: &PreExec, has_explicit_repeat_limit: bool) -> bool {
+    rule == Rule::Q6 || (rule == Rule::R6 && !has_explicit_repeat_limit && call.tool.is_mcp())
+}
+
 /// Records that loop detection denied a call. The first few such denials are only warnings, and do
 /// not trip the circuit breaker.
 pub(crate) fn record_loop_denial(
@@ -388,6 +395,11 @@ pub(crate) fn record_loop_denial(
 ) {
     let current_call = current_call(history, call, is_polling);
     if let Some(loops) = &mut history.loop_state {
+        // The history is kept, so that the repeat limit continues to deny the call.
+        if *reason == Reason::MaxRepeatExceeded {
+            loops.denials = loops.denials.saturating_add(1);
+            return;
+        }
         loops.record_denial(current_call, *reason == Reason::LoopDetected);
         // Clear the recent calls, so that the agent starts afresh after the warning.
         if guard.breakers.has_pattern_detectors() {

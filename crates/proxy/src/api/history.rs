@@ -7,7 +7,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::json::Json;
 use super::tool::ToolCall;
-use super::{Api, chat_completions, generate_content, messages, responses};
+use super::{Api, chat_completions, generate_content, messages, responses, summary};
 
 /// The number of the latest call IDs that are kept, to notice that a server repeats its IDs.
 const CALL_IDS_MAX: usize = 64;
@@ -29,6 +29,9 @@ pub struct History {
     pub previous_response: Option<Digest>,
     /// The digest of the ID of the stored conversation that the request continues.
     pub stored_conversation: Option<Digest>,
+    /// The digests of the client's sentences, starting with those that best identify a summary. It
+    /// is empty if only results follow the last call.
+    pub sentences: Vec<Digest>,
 }
 
 /// A point in a history at which the model answers.
@@ -95,7 +98,12 @@ impl History {
         });
         let ids = Vec::from_iter(ids.filter_map(id_digest).take(CALL_IDS_MAX));
         let conversation = &body["conversation"];
+        let needs_sentences = last_call.is_none() || has_text;
+        let from_client = entries
+            .iter()
+            .filter(|entry| needs_sentences && !is_from_model(entry));
         Self {
+            sentences: summary::sentences(&Vec::from_iter(from_client)),
             end,
             last_turn,
             last_call: last_call.map(|(position, call)| PastCall {

@@ -7,9 +7,10 @@
 
 use decision::Digest;
 use decision::breaker::loops::fingerprint;
+use wire::agent::PREVIOUS_MARKERS_MAX;
 use wire::proto::shackle::v1 as sp;
 
-use crate::api::{self, Api, History, ToolCall};
+use crate::api::{self, Api, History, ResponseFilter, ToolCall};
 use crate::cluster::bounded_map;
 use crate::http::inbound::Caller;
 
@@ -25,7 +26,8 @@ pub enum Conversation {
     Inferred {
         api: Api,
         history: Box<History>,
-        /// The digest of the response's ID, if a later request can refer to it.
+        /// The digest by which a later request can refer to the response. It is that of a sentence
+        /// if the response may be a summary, and otherwise that of its ID.
         response: Option<Digest>,
     },
 }
@@ -46,9 +48,16 @@ impl Conversation {
         }
     }
 
-    pub fn record_response(&mut self, id: Option<Digest>) {
-        if let Self::Inferred { response, .. } = self {
-            *response = id;
+    pub fn record_response(&mut self, filter: &ResponseFilter) {
+        if let Self::Inferred {
+            history, response, ..
+        } = self
+        {
+            // A request for a summary has the tool calls, followed by an instruction.
+            let may_be_summary = history.previous_response.is_none()
+                && history.last_call.is_some_and(|call| call.result.is_none());
+            let sentence = may_be_summary.then(|| filter.new_sentence(&history.sentences));
+            *response = sentence.flatten().or_else(|| filter.response_id());
         }
     }
 
@@ -119,6 +128,8 @@ fn previous(history: &History) -> Vec<Digest> {
             .last_turn
             .into_iter()
             .chain(history.last_call_id)
+            .chain(history.sentences.iter().copied())
+            .take(PREVIOUS_MARKERS_MAX)
             .collect();
     };
     let markers = [

@@ -1,6 +1,6 @@
 //! Conversion of the parts of a call that only loop detection uses.
 
-use machine::row::conversation::{CALL_MARKERS_MAX, ConversationMarkers};
+use machine::row::conversation::{CALL_MARKERS_MAX, ConversationMarkers, PREVIOUS_MARKERS_MAX};
 
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, max_items};
@@ -22,7 +22,11 @@ pub(super) fn conversation(
     let Some(markers) = &message.conversation else {
         return Ok(None);
     };
-    max_items("conversation.previous", markers.previous.len(), CALL_MARKERS_MAX)?;
+    max_items(
+        "conversation.previous",
+        markers.previous.len(),
+        PREVIOUS_MARKERS_MAX,
+    )?;
     max_items("conversation.next", markers.next.len(), CALL_MARKERS_MAX)?;
     Ok(Some(Box::new(ConversationMarkers {
         request: markers.request,

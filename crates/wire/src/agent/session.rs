@@ -90,6 +90,7 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
             .delegation
             .as_ref()
             .map_or(0, |delegation| nanoseconds(delegation.expires_at)),
+        stopped_conversations: session.conversations.unwrap_or_default().stopped,
         repeat_counts: HashMap::new(),
         window_counts: HashMap::new(),
         aborted_calls: Vec::new(),

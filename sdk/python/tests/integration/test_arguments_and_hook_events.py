@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import json
+import select
+import socket
 import subprocess
+from contextlib import suppress
+from threading import Thread
 
 import pytest
-from cluster import DevNode
+from cluster import DevNode, until
 
 import haltgate
 
@@ -64,3 +68,35 @@ def test_command_hook_blocks_events_without_a_verdict(
     options = [f"--url={dev_node.url}", f"--ca={dev_node.ca}", f"--api-key={dev_node.api_key}"]
     command = [dev_node.binary, "hook", "claude-code", *options]
     assert subprocess.run(command, input=event.encode(), check=False).returncode == status
+
+
+def test_interrupted_hook_withdraws_a_call_whose_verdict_was_lost(dev_node: DevNode) -> None:
+    dev_node.put_guard("")
+    before, signals = dev_node.balance(), []
+    host, port = dev_node.info["https"].rsplit(":", 1)
+
+    def relay(client: socket.socket) -> None:
+        with suppress(OSError), client, socket.create_connection((host, int(port))) as node:
+            while data := (source := select.select([client, node], [], [])[0][0]).recv(1 << 16):
+                if source is node and not signals and dev_node.balance() != before:
+                    signals.append("SIGTERM")
+                    hook.terminate()
+                    return
+                (client if source is node else node).sendall(data)
+
+    def serve() -> None:
+        with suppress(OSError):
+            while True:
+                Thread(target=relay, args=[server.accept()[0]], daemon=True).start()
+
+    event = {"hook_event_name": "PreToolUse", "session_id": "lost", "tool_name": "pay"}
+    with socket.create_server((host, 0)) as server:
+        url = f"https://{host}:{server.getsockname()[1]}"
+        options = [f"--url={url}", f"--ca={dev_node.ca}", f"--api-key={dev_node.api_key}"]
+        command = [dev_node.binary, "hook", "claude-code", *options]
+        hook = subprocess.Popen(command, stdin=subprocess.PIPE)
+        Thread(target=serve, daemon=True).start()
+        hook.communicate(json.dumps({**event, "tool_use_id": "1", "tool_input": {}}).encode())
+        server.shutdown(socket.SHUT_RDWR)
+    assert signals
+    until(lambda: dev_node.balance() == before)

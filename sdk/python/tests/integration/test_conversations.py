@@ -166,6 +166,45 @@ def test_common_examples_do_not_join_conversations(team: Team, api: str, call_id
     assert {client.step() for client in clients * 2} == {"allowed"}
 
 
+def ask_for_text(team: Team, client: Conversation, answer: str) -> None:
+    team.server.script = answer
+    client.turns.append(client.text("Summarize the conversation."))
+    assert client.step() == "text"
+    team.script()
+
+
+@each_api
+@pytest.mark.parametrize(
+    "answer",
+    ["{}", f"<analysis>{'The client discards this ' * 9}</analysis><summary>{{}}</summary>"],
+    ids=["plain", "with_analysis"],
+)
+def test_loop_is_stopped_across_summaries(team: Team, api: str, answer: str) -> None:
+    rules = "\n".join(f"Rule {number} is {'very ' * 30}long." for number in range(50))
+
+    def step_and_compact(client: Conversation) -> str:
+        if (outcome := client.step()) == "allowed":
+            summary = f"The user needs ticket {uuid.uuid4().hex}. The next step is to list tickets."
+            ask_for_text(team, client, answer.format(summary))
+            client.turns = [client.text(rules), client.text(f"Summary: {summary} Continue.")]
+        return outcome
+
+    looping = Conversation(team, api)
+    for expected in LOOP:
+        assert step_and_compact(looping) == expected
+        other = Conversation(team, api)
+        assert (step_and_compact(other), other.step()) == ("allowed", "allowed")
+
+
+def test_answer_from_a_common_prompt_does_not_join_conversations(team: Team) -> None:
+    answer = "There are no open tickets at the moment."
+    for _ in LOOP:
+        client = Conversation(team, "chat")
+        client.turns.append(client.text(f"If you find nothing, say: {answer}"))
+        assert client.step() == "allowed"
+        ask_for_text(team, client, answer)
+
+
 def test_conversations_can_differ_only_in_the_system_prompt(team: Team) -> None:
     for number in range(8):
         client = Conversation(team, "messages")
@@ -230,6 +269,7 @@ def test_stop_affects_one_conversation_until_a_reset(
     assert Conversation(team, "chat").step() == "allowed"
     sessions = dev_node.cli("session", "list")
     session = next(row["session"] for row in sessions if team.agent.endswith(row["agent"]))
+    assert dev_node.cli("session", "show", session)["stopped_conversations"] == 1
     dev_node.cli("session", "reset", session, "--justification", "not a loop")
     assert client.step() == "allowed"
 
@@ -266,7 +306,8 @@ def test_read_only_tool_polls_and_is_warned_first(
         return dev_node.request("/v1/calls", body, **headers).body["reason"]
 
     dev_node.put_guard(guard, team.agent)
-    expected = ["within_thresholds"] * 4 + ["max_repeat_exceeded", "circuit_open"]
+    denials = ["max_repeat_exceeded"] * (1 if guard else 3)
+    expected = ["within_thresholds"] * 4 + denials + ["circuit_open"]
     if is_polling:
         expected = ["within_thresholds"] * 36 + ["loop_detected", "within_thresholds"]
     assert [ask() for _ in expected] == expected

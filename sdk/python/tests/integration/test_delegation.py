@@ -292,6 +292,27 @@ def test_credentials_end_with_the_certificate(dev_node: DevNode, cause: str) -> 
     assert read_status(dev_node, grandchild["session"], grandchild["credential"]) == 401
 
 
+def test_worker_cannot_leave_the_key_that_its_parent_chose(
+    dev_node: DevNode, root: Session
+) -> None:
+    def register(child: Session, key: str) -> None:
+        headers = {"authorization": f"Bearer {child.credential}", "idempotency_key": uuid4().hex}
+        response = dev_node.request("/v1/sessions", {"session_key": key}, **headers)
+        assert response.body["session"] == child.id
+
+    with root.delegate() as worker, worker.delegate() as nested, root.delegate() as sibling:
+        register(worker, "hostile")
+        register(sibling, "honest")
+        for hostile in nested, worker:
+            register(hostile, "honest")
+            dev_node.cli("session", "pause", str(hostile.id), "--justification=test")
+        with root.delegate() as restarted:
+            register(restarted, "hostile")
+            register(restarted, "new")
+            assert restarted.ask("search", {}).reason == "session_paused"
+        assert sibling.ask("search", {}).allowed
+
+
 def test_new_child_does_not_evade_the_latch_of_its_agent(dev_node: DevNode) -> None:
     dev_node.put_guard('latch_scope = "agent"', "org/acme/agent/latched")
     key = dev_node.cli("api-key", "issue", "org/acme/agent/latched")["key"]

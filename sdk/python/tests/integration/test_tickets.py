@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import json
+import ssl
+import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from decimal import Decimal
+from http.client import HTTPSConnection
 from typing import Any
 
 import pytest
@@ -76,3 +81,24 @@ def test_async_service_redeems_tickets_until_a_halt(dev: DevNode, client: Haltga
                 await service.redeem(second, "mail", {})
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("kind", ["serial", "spki"])
+def test_revoking_a_certificate_voids_its_tickets(
+    dev: DevNode, client: Haltgate, kind: str
+) -> None:
+    def pki(command: str) -> Any:
+        args = [dev.binary, "pki", *command.split(), "--output=json"]
+        return json.loads(subprocess.check_output(args, cwd=dev.directory))
+
+    pki(f"issue org/acme/agent/{kind} --dir=. --name={kind}")
+    tls = ssl.create_default_context(cafile=dev.ca)
+    tls.load_cert_chain(dev.directory / f"{kind}.crt", dev.directory / f"{kind}.key")
+    with closing(HTTPSConnection(dev.info["https"], context=tls, timeout=60)) as https:
+        call = json.dumps({"session_key": "run", "tool": "pay", "params": {}})
+        https.request("POST", "/v1/calls", call, {"idempotency-key": "1"})
+        ticket = json.load(https.getresponse())["ticket"]
+    (key,) = (key for key in pki(f"inspect {kind}.crt")["revocation_keys"] if key.startswith(kind))
+    dev.cli("identity", "revoke", key, "--reason=test")
+    with pytest.raises(Denied, match="ticket_void"):
+        client.redeem(ticket, "pay", {})

@@ -24,10 +24,7 @@ pub async fn delegate(
     message: proto::DelegateRequest,
 ) -> Result<proto::DelegateResponse, RpcError> {
     state.emergency.check()?;
-    // The child's credential stores these keys, so that it is revoked with the caller's certificate.
-    let mut by = ctx.principal();
-    let keys = ctx.caller.revocation_keys.iter().filter(|key| **key != by.name);
-    by.certificate_keys = Some(keys.cloned().collect());
+    let by = ctx.principal_with_certificate_keys();
     let mut command = wire::agent::delegation::delegate(&message, by)?;
     if let PresentedCredential::Certificate { not_after, .. } = &ctx.caller.credential {
         let since_epoch = DurationNs::from_secs(u64::try_from(*not_after).unwrap_or(0));

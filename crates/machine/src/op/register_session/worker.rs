@@ -2,7 +2,7 @@
 //! [run of its worker](crate::row::run) (section 14.2 of the specification).
 
 use audit::{Entry, Kind};
-use decision::SessionId;
+use decision::{Digest, SessionId, SessionKey};
 
 use super::{check_run_counts, software};
 use crate::apply_context::{ApplyContext, ApplyResult};
@@ -19,7 +19,10 @@ pub(super) fn register(ctx: &mut ApplyContext<'_>, register: &Register, id: &Ses
     let path = GuardPath::for_session(&*ctx.rows, &child)?;
     let mut sequence = 0;
     if joins_worker_run(register, &child) {
-        child.key.clone_from(&register.session_key);
+        child.key = register
+            .session_key
+            .as_ref()
+            .and_then(|key| qualified_key(&path, key));
         check_run_counts(ctx, &child, path.effective())?;
         if let Some(run) = runs::of_session(ctx, &child)? {
             sequence = ctx.record(Entry {
@@ -35,6 +38,20 @@ pub(super) fn register(ctx: &mut ApplyContext<'_>, register: &Register, id: &Ses
         guard: path.effective().clone(),
         position: ctx.position(sequence),
     })))
+}
+
+/// Prefixes a key with that of the nearest worker above the session. A worker could otherwise enter
+/// the run of its sibling by delegating to itself.
+fn qualified_key(path: &GuardPath, key: &SessionKey) -> Option<SessionKey> {
+    let mut workers = path.ancestors().iter().filter(|above| above.delegation.is_some());
+    let Some(prefix) = workers.find_map(|worker| worker.row.key.as_ref()) else {
+        return Some(key.clone());
+    };
+    let name = format!("{prefix}:{key}");
+    // A name that is too long is replaced by its digest.
+    SessionKey::parse(&name)
+        .or_else(|_| SessionKey::parse(&Digest::sha256(name.as_bytes()).to_string()))
+        .ok()
 }
 
 fn join(ctx: &mut ApplyContext<'_>, mut child: Record<Session>, mut run: Record<Run>) -> ApplyResult<()> {
