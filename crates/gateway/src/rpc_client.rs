@@ -53,7 +53,7 @@ const SIMULATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2
 
 /// Calls RPCs on behalf of the caller of one HTTP request. Handlers receive it as an Axum
 /// extractor.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct CallerClient {
     pub(crate) node: RpcClient,
     /// The request's extensions, which contain the caller's authenticated identity.

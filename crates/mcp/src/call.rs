@@ -209,12 +209,18 @@ impl<T: Transport> Call<T> {
     async fn settle(&self, mut running: Running, response: String) -> Result<String, String> {
         let mut json = Json::parse_levels(response.as_bytes(), 2)
             .map_err(|error| self.fail(INTERNAL_ERROR, &format!("The MCP server's response {error}.")))?;
-        if json.has("error") && !json.has("result") && self.transport.was_rejected() {
+        // A tool that has asked for input has already run in part, so its call is never withdrawn.
+        if json.has("error")
+            && !json.has("result")
+            && self.transport.was_rejected()
+            && !running.has_asked_for_input
+        {
             running.call.withdraw();
             return Ok(response);
         }
         let result = &json["result"];
         if result["resultType"].text() == "input_required" {
+            running.has_asked_for_input = true;
             let continuation =
                 Continuation::ServerInput(Box::new(running), result["requestState"].to_static());
             let token = self.proxy.continuations.insert(self.digest(), continuation);

@@ -31,6 +31,7 @@ const ANNOTATIONS: [(&str, bool); 4] = [
 /// A call that has been allowed. If it is dropped, the call is reported as aborted.
 pub struct Running {
     pub call: AllowedCall,
+    pub has_asked_for_input: bool,
     reports: TaskTracker,
     has_started: bool,
 }
@@ -112,6 +113,7 @@ impl Proxy {
         match result {
             Ok(call) => Ok(Running {
                 call,
+                has_asked_for_input: false,
                 reports: self.reports.clone(),
                 has_started: false,
             }),

@@ -122,6 +122,9 @@ class Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["content-length"]))
         if self.server.status != 200:
             return self.reply(self.server.status, "text/plain", "rejected")
+        if self.headers["mcp-session-id"] == "unknown" and b"tools/call" in body:
+            error = {"jsonrpc": "2.0", "id": None, "error": {"code": -32001, "message": "unknown"}}
+            return self.reply(404, "application/json", json.dumps(error))
         request = record(body, self.server.directory)
         if request is None:
             return self.reply(202, "text/plain", "")

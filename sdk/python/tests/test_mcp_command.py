@@ -225,6 +225,21 @@ def test_retry_with_input_is_refused_while_the_session_is_paused(launch: Start, 
     assert len(proxy.received()) == 1
 
 
+def test_rejected_request_is_free_only_if_its_tool_never_ran(launch: Start, home: Home) -> None:
+    proxy = launch(HttpProxy)
+    state = proxy.request("tools/call", name="question")["result"]["requestState"]
+    for params in {"name": "look_up"}, {"name": "question", "requestState": state}:
+        body = json.dumps({"jsonrpc": "2.0", "id": 9, "method": "tools/call", "params": params})
+        assert proxy.post(body, {"mcp-session-id": "unknown"}).status == 404
+    wait_for(lambda: not home.local("session", "calls", proxy.session()))
+    export = proxy.directory / "audit.jsonl"
+    home.run("local", "audit", "export", "--to", str(export))
+    entries = [json.loads(line).get("entry", {}) for line in export.read_text().splitlines()]
+    outcomes = {e["tool_name"]: e["reason"] for e in entries if e.get("kind") == "settlement"}
+    assert outcomes[f"mcp.{proxy.name}.look_up"] == "not_started"
+    assert outcomes[f"mcp.{proxy.name}.question"] == "settled"
+
+
 def test_outcomes_are_reported(launch: Start, home: Home) -> None:
     proxy = launch(Proxy)
     assert text(proxy.call("fail")) == "no such file"

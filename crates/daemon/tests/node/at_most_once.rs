@@ -67,7 +67,7 @@ async fn only_the_attempt_that_received_an_allow_may_run_the_tool() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn authzen_replay_is_marked_and_is_denied_once_the_call_would_be() {
+async fn authzen_permits_an_approved_call_once() {
     use admin::budgets_set_request::Limit;
 
     let (node, root, key) = start_with_api_key().await;
@@ -82,19 +82,17 @@ async fn authzen_replay_is_marked_and_is_denied_once_the_call_would_be() {
     let evaluate = async || {
         let response = node.send_https(None, request.as_bytes()).await.unwrap();
         let response: Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
-        let context = &response["context"];
-        let detail = context.get("replayed").unwrap_or(&context["reason"]);
-        json!([response["decision"], detail])
+        json!([response["decision"], response["context"]["reason"]])
     };
     assert_eq!(evaluate().await, json!([false, "policy:mail"]));
     approve_the_open_request(&node).await;
-    assert_eq!(evaluate().await, json!([true, false]));
-    assert_eq!(evaluate().await, json!([true, true]));
+    assert_eq!(evaluate().await[0], true);
+    assert_eq!(evaluate().await, json!([false, "already_allowed"]));
 
     set_limit(&root, "suspend", Limit::Suspended(())).await;
     assert_eq!(evaluate().await, json!([false, "organization_quota_exceeded"]));
     set_limit(&root, "resume", Limit::Unlimited(())).await;
-    assert_eq!(evaluate().await, json!([true, true]));
+    assert_eq!(evaluate().await, json!([false, "already_allowed"]));
 
     let config = "[[rules]]\nid = 'no-mail'\neffect = 'deny'\ntools = ['mail']";
     let put = admin::GuardsPutRequest {

@@ -13,7 +13,7 @@ use decision::Reason;
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
-use session::Attempt;
+use session::{Attempt, Step};
 use wire::{Code, RpcError, ValidationError};
 
 use super::{SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, error_message, recheck};
@@ -267,8 +267,8 @@ fn invalid_body(error: serde_json::Error) -> ValidationError {
 /// Decides one evaluation.
 ///
 /// An allowed call reserves part of the budget. AuthZEN has no way to report an outcome, so the
-/// call is charged when that reservation expires. Until then, a retry of the request is marked as
-/// `replayed`, and is permitted for as long as the call could still be allowed.
+/// call is charged when that reservation expires. A replayed ALLOW is a denial, because an AuthZEN
+/// client acts on `decision` alone.
 async fn decide(client: &CallerClient, tool_call: ToolCall) -> Result<EvaluationResult, RpcError> {
     let response = match decide_and_count(client, Duration::ZERO, tool_call).await {
         Ok(response) => response,
@@ -283,15 +283,18 @@ async fn decide(client: &CallerClient, tool_call: ToolCall) -> Result<Evaluation
         }
         Err(failure) => return Err(failure),
     };
-    // AuthZEN can mark a replayed ALLOW in its context, so it is not converted into a denial.
-    let (response, allowed) = match denial_message(&response).filter(|_| response.verdict != "ALLOW") {
+    let (response, allowed) = match denial_message(&response) {
         None => (
-            json!({ "decision": true, "context": { "reason": response.reason, "replayed": response.replayed } }),
+            json!({ "decision": true, "context": { "reason": response.reason } }),
             Some(response.attempt.into()),
         ),
         Some(message) => {
             let approval = response.approval.as_ref().map(|approval| &*approval.id);
-            (denied(&response.reason, &message, approval), None)
+            let reason = match &response.step {
+                Step::Deny(denial) => &denial.reason,
+                Step::Run | Step::Wait(_) => &response.reason,
+            };
+            (denied(reason, &message, approval), None)
         }
     };
     Ok(EvaluationResult {
@@ -312,7 +315,9 @@ fn denied(reason: &str, message: &str, approval: Option<&str>) -> Value {
 /// retry.
 fn request_id(headers: &HeaderMap) -> String {
     let given = headers.get(REQUEST_ID).and_then(|id| id.to_str().ok());
-    given.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned)
+    given
+        .filter(|id| !id.is_empty())
+        .map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned)
 }
 
 /// Serves the AuthZEN discovery document.

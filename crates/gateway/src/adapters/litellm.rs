@@ -13,6 +13,7 @@ use std::time::Duration;
 use axum::Json;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::runtime::Handle;
 use wire::proto::shackle::v1 as proto;
 use wire::{RpcError, ValidationError};
 
@@ -59,6 +60,29 @@ struct Function {
     /// The arguments as JSON text, exactly as the model wrote them.
     #[serde(default)]
     arguments: String,
+}
+
+/// The allowed calls of a response that have not been reported yet. If the proxy hangs up or a
+/// report fails, the response is not forwarded, so dropping this reports them as not started.
+struct UnreportedCalls<'a> {
+    client: &'a CallerClient,
+    calls: Vec<Decision>,
+}
+
+impl Drop for UnreportedCalls<'_> {
+    fn drop(&mut self) {
+        if !self.calls.is_empty()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let (client, calls) = (self.client.clone(), std::mem::take(&mut self.calls));
+            runtime.spawn(async move {
+                for call in calls {
+                    let report = call.attempt.report(proto::Execution::NotStarted);
+                    let _ = client.call(report).await;
+                }
+            });
+        }
+    }
 }
 
 /// Returns whether the proxy may forward a model request or a model response.
@@ -109,8 +133,11 @@ async fn check_response(
     wait: Duration,
     calls: Vec<ToolCall>,
 ) -> Result<Option<String>, RpcError> {
-    let mut allowed = Vec::new();
-    let denial = decide_all(client, wait, calls, &mut allowed).await;
+    let mut allowed = UnreportedCalls {
+        client,
+        calls: Vec::new(),
+    };
+    let denial = decide_all(client, wait, calls, &mut allowed.calls).await;
     // Each allowed call has reserved part of the budget. LiteLLM never reports an outcome, so
     // report it here. If the response is forwarded, each call is charged the amount that it
     // reserved. Otherwise, none of them starts.
@@ -120,13 +147,14 @@ async fn check_response(
     } else {
         proto::Execution::NotStarted
     };
-    let session = allowed.first().map(|call| call.session.clone());
-    for call in allowed {
+    let session = allowed.calls.first().map(|call| call.session.clone());
+    while let Some(call) = allowed.calls.first() {
         let report = proto::PostExecNotification {
             success: will_run,
             ..call.attempt.report(execution)
         };
         client.call(report).await?;
+        allowed.calls.remove(0);
     }
     // The kill switch may have been engaged while the reports were being committed.
     match (denial?, session) {

@@ -363,6 +363,22 @@ class LiteLlm(CallPath):
         return bool(response.get("action") == "NONE")
 
 
+class AuthZen(CallPath):
+    def run(self, id: str, tool: str = "pay") -> bool:
+        body = {
+            "subject": {"type": "agent", "id": self.name},
+            "action": {"name": "use"},
+            "resource": {"type": "tool", "id": tool},
+            "context": {"id": id},
+        }
+        headers = {"authorization": f"Bearer {self.key}", "x_request_id": id}
+        response = self.node.request("/access/v1/evaluation", body, **headers)
+        return bool(response.body.get("decision"))
+
+    def report(self, id: str) -> None:
+        """Does nothing, because AuthZEN has no reports."""
+
+
 def arguments(id: str) -> str:
     return json.dumps({"id": id})
 

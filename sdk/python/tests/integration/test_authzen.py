@@ -119,11 +119,11 @@ def test_identical_requests_do_not_trigger_loop_detection(dev_node: DevNode) -> 
 
 def test_repeated_request_id_is_decided_and_charged_once(dev_node: DevNode) -> None:
     before = sum(dev_node.balance())
-    for _ in range(2):
+    for decision in True, False:
         response = dev_node.request(
             EVALUATION_PATH, evaluation(context={"once": 1}), x_request_id="once"
         )
-        assert response.body["decision"] is True and response.headers["x-request-id"] == "once"
+        assert response.body["decision"] is decision and response.headers["x-request-id"] == "once"
     assert sum(dev_node.balance()) == before + DEFAULT_HOLD
     assert (
         dev_node.request(

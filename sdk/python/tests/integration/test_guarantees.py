@@ -6,10 +6,12 @@ To add a guarantee, add a row to `GUARANTEES`. To add a path, implement `CallPat
 
 from __future__ import annotations
 
+import json
 import subprocess
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from http.client import HTTPSConnection
 from pathlib import Path
 
 import call_paths as paths
@@ -181,14 +183,17 @@ PATHS: dict[str, type[CallPath]] = {
     "http_hook": paths.HttpHook,
     "sidecar": paths.Sidecar,
     "litellm": paths.LiteLlm,
+    "authzen": paths.AuthZen,
 }
 NOT_APPLICABLE = {
     **{
         (guarantee, path): "this stops an allowed call, and the path starts the tool at its ALLOW"
         for guarantee in ("abort", "reconciliation")
-        for path in ("grpc", "http", "hook", "http_hook", "sidecar")
+        for path in ("grpc", "http", "hook", "http_hook", "sidecar", "authzen")
     },
     ("late_report", "litellm"): "the guardrail settles each call before it runs",
+    ("late_report", "authzen"): "AuthZEN has no reports",
+    ("one_charge", "authzen"): "AuthZEN has no reports, and `one_execution` checks the hold",
 }
 
 
@@ -213,3 +218,32 @@ def test_guarantee_holds(services: Services, tmp_path: Path, guarantee: str, pat
         pytest.skip(reason)
     with ExitStack() as cleanup:
         GUARANTEES[guarantee](PATHS[path](services, cleanup, tmp_path))
+
+
+def test_report_survives_a_restart_of_the_sidecar(services: Services, tmp_path: Path) -> None:
+    with ExitStack() as cleanup:
+        path = paths.Sidecar(services, cleanup, tmp_path)
+        path.open_account()
+        track_outcomes(path)
+        assert path.run("slow")
+        path.node.cli("session", "abort", *path.open_call(), JUSTIFICATION)
+        path.connect()
+        for id, status in ("other", "ERROR"), ("slow", "ACK"), ("slow", "ACK"):
+            report = {**path.call(id, "pay"), "actual_cost": 0.5}
+            assert path.sidecar.http("/post_exec", report)["status"] == status
+        assert [float(amount) for amount in path.balance()] == [0.5, 0]
+        assert not path.tracked_calls()
+
+
+def test_calls_are_free_if_litellm_hangs_up(services: Services, tmp_path: Path) -> None:
+    with ExitStack() as cleanup:
+        path = paths.LiteLlm(services, cleanup, tmp_path)
+        path.open_account()
+        calls = [{"function": {"name": tool}} for tool in ("pay", "mail")]
+        body = json.dumps({"input_type": "response", "tool_calls": calls})
+        headers = {"authorization": f"Bearer {path.key}"}
+        connection = HTTPSConnection(path.node.info["https"], context=path.node.tls)
+        connection.request("POST", "/beta/litellm_basic_guardrail_api?wait=50s", body, headers)
+        until(path.approvals)
+        connection.close()
+        until(lambda: not any(path.balance()))

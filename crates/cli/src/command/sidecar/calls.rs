@@ -6,7 +6,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use client::{Attempt, OutcomeReport, Step, attempt_token, request_id};
+use client::{Attempt, OutcomeReport, Step, attempt_token, relay_token, request_id};
 use decision::{Digest, SessionKey};
 use gateway::Caller as _;
 use parking_lot::Mutex;
@@ -111,12 +111,11 @@ impl Calls {
         };
         let session_id = open_session(sidecar, &register).await?;
         // The cluster allows each ID once, also across restarts of the sidecar.
-        let client_id = call.request_id.as_deref().filter(|id| !id.is_empty());
-        let derive_id = |id| Digest::sha256(json!([call.session_id, id]).to_string().as_bytes()).to_string();
+        let id = call_id(&call.session_id, call.request_id.as_deref());
         let request = sp::PreExecRequest {
             session_id,
-            request_id: client_id.map_or_else(request_id, derive_id),
-            attempt: attempt_token(),
+            request_id: id.unwrap_or_else(request_id),
+            attempt: relay_token(),
             tool_name: call.tool_name.clone(),
             params_json: call.parameters.get().into(),
             estimated_cost_usd,
@@ -210,10 +209,11 @@ impl Calls {
             outcome.request_id.as_deref(),
             &outcome.parameters,
         );
-        let call = self.take_open_call(key).ok_or_else(|| {
-            let reason = "no open call matches this report; repeat the session_id, request_id, tool_name and parameters of an allowed call";
-            RpcError::new(Code::NotFound, reason)
-        })?;
+        let call = self.take_open_call(key);
+        let identified = match &call {
+            Some(call) => call.report.clone(),
+            None => Box::pin(self.find_forgotten_call(sidecar, &outcome)).await?,
+        };
         let mut error_message = outcome
             .error
             .as_deref()
@@ -235,7 +235,7 @@ impl Calls {
             result_hash: result_hash
                 .map(|hash| hash.as_bytes().to_vec())
                 .unwrap_or_default(),
-            ..call.report.clone()
+            ..identified
         };
         // A separate task delivers the report even if the client disconnects.
         let client = sidecar.cluster.0.clone();
@@ -243,12 +243,48 @@ impl Calls {
         if let Err(status) = delivery.map_err(RpcError::internal)? {
             let error = RpcError::from_status(&status);
             // The client can repeat a report that may not have arrived.
-            if matches!(error.code, Code::DaemonUnavailable | Code::RateLimited) {
+            if matches!(error.code, Code::DaemonUnavailable | Code::RateLimited)
+                && let Some(call) = call
+            {
                 self.open.lock().push_front(call);
             }
             return Err(error);
         }
         Ok(json!({ "status": "ACK", "message": "the outcome was recorded" }))
+    }
+
+    /// Returns the report, without its outcome, for a call that this process does not remember, for
+    /// example after a restart. The cluster can find such a call only by the client's request ID.
+    async fn find_forgotten_call(
+        &self,
+        sidecar: &Sidecar,
+        outcome: &Outcome,
+    ) -> Result<sp::PostExecNotification, RpcError> {
+        let id = call_id(&outcome.session_id, outcome.request_id.as_deref());
+        // If an open call has this ID, the report has the wrong tool or parameters.
+        let id = id.filter(|id| {
+            self.open
+                .lock()
+                .iter()
+                .all(|call| call.report.call_request_id != *id)
+        });
+        let call_request_id = id.ok_or_else(|| {
+            let reason = "no open call matches this report; repeat the session_id, request_id, tool_name and parameters of an allowed call";
+            RpcError::new(Code::NotFound, reason)
+        })?;
+        let lookup = sp::RegisterRequest {
+            agent_id: self.agent.clone(),
+            session_key: session_key(&outcome.session_id)?,
+            lookup_only: true,
+            ..Default::default()
+        };
+        Ok(sp::PostExecNotification {
+            session_id: open_session(sidecar, &lookup).await?,
+            call_request_id,
+            attempt: relay_token(),
+            execution: sp::Execution::Completed.into(),
+            ..Default::default()
+        })
     }
 
     /// Removes the oldest call that has this key. A call whose hold has expired is the last choice,
@@ -291,6 +327,12 @@ fn session_key(name: &str) -> Result<String, ValidationError> {
         Err(_) if name.is_empty() => Err(ValidationError::new("session_id", "must not be empty")),
         Err(_) => Ok(Digest::sha256(name.as_bytes()).to_string()),
     }
+}
+
+/// Returns the cluster's request ID for a call to which the client has given an ID.
+fn call_id(session: &str, client_id: Option<&str>) -> Option<String> {
+    let id = client_id.filter(|id| !id.is_empty())?;
+    Some(Digest::sha256(json!([session, id]).to_string().as_bytes()).to_string())
 }
 
 /// Returns the digest by which a report is matched to its call.
