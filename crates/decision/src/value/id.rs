@@ -203,12 +203,6 @@ impl ToolName {
         ToolName(name.into(), SpellingCache::default())
     }
 
-    /// Returns whether this is the name of an MCP tool, in any spelling.
-    pub fn is_mcp(&self) -> bool {
-        let start = self.as_str().get(..4).unwrap_or_default();
-        start.eq_ignore_ascii_case("mcp.") || start.eq_ignore_ascii_case("mcp_")
-    }
-
     /// Returns whether this is the name of a model call.
     pub fn is_model_call(&self) -> bool {
         self.0.starts_with(Self::MODEL_CALL_PREFIX)
