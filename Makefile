@@ -142,8 +142,7 @@ test-coding-agents: build-tests ## Run five coding agents with the hooks and the
 
 .PHONY: test-shell-parser
 test-shell-parser: setup-build setup-test ## Compare the shell inspector with shfmt and Bash.
-	@$(STEP) shell-parser $(CARGO) test --locked --package haltgate-decision --test shell_parser -- --ignored
-	@$(STEP) shell-values $(CARGO) test --locked --package haltgate-decision --test inspect -- --ignored shell_values
+	@$(STEP) shell-parser $(CARGO) nextest run --locked --workspace --profile shell-parser --run-ignored only
 
 .PHONY: test-mcp
 test-mcp: build-tests ## Run the official MCP clients and the conformance tool through the MCP proxy.

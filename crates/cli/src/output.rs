@@ -2,8 +2,8 @@
 //!
 //! Names and reasons come from agents and other users, so they may contain terminal escape
 //! sequences or invisible characters. This module escapes them as `\uXXXX`, which has the same
-//! meaning inside a JSON string. No other module prints, and a test in tests/tests/tidy.rs enforces
-//! this.
+//! meaning inside a JSON string. No other module prints, and a test in
+//! tests/tests/workspace/tidy.rs enforces this.
 //!
 //! A timestamp field is called `NAME_ns` in JSON. Tables show it in UTC under `NAME`.
 

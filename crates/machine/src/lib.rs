@@ -11,7 +11,8 @@
 //!
 //! # Layers
 //!
-//! Each layer uses only the layers below it, which `tests/tests/module_layers.rs` enforces.
+//! Each layer uses only the layers below it, which `tests/tests/workspace/module_layers.rs`
+//! enforces.
 //!
 //! | Layer | Purpose |
 //! |---|---|

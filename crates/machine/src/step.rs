@@ -1,5 +1,5 @@
-//! Logic that several command handlers share. `tests/tests/module_layers.rs` defines the order in
-//! which these modules may use each other.
+//! Logic that several command handlers share. `tests/tests/workspace/module_layers.rs` defines the
+//! order in which these modules may use each other.
 
 pub(crate) mod accounts;
 pub(crate) mod approval;

@@ -11,21 +11,18 @@
 
 // The state machine's property tests, the store tests and the simulation share one command
 // generator. It consists of the modules below whose paths are in `crates/machine`.
-#[path = "../../crates/machine/tests/properties/generator.rs"]
+#[path = "../../../crates/machine/tests/machine/generator.rs"]
 mod generator;
-#[path = "simulation/harness.rs"]
 mod harness;
-#[path = "simulation/random_client.rs"]
 mod random_client;
-#[path = "../../crates/machine/tests/properties/rare_commands.rs"]
+#[path = "../../../crates/machine/tests/machine/rare_commands.rs"]
 mod rare_commands;
-#[path = "../../crates/machine/tests/properties/sample_values.rs"]
+#[path = "../../../crates/machine/tests/machine/sample_values.rs"]
 mod sample_values;
-#[path = "simulation/scripted_clients.rs"]
 mod scripted_clients;
-#[path = "../../crates/machine/tests/properties/state_lookup.rs"]
+#[path = "../../../crates/machine/tests/machine/state_lookup.rs"]
 mod state_lookup;
-#[path = "../../crates/machine/tests/properties/step.rs"]
+#[path = "../../../crates/machine/tests/machine/step.rs"]
 mod step;
 
 use std::env::{current_exe, var};

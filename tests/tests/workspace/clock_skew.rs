@@ -4,12 +4,6 @@
 //! that nothing expires early and time does not freeze. The node with the wrong clock must not
 //! remain the leader.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a panic in a helper fails the test"
-)]
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 

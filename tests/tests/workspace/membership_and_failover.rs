@@ -3,8 +3,6 @@
 //! A learner is a member that receives the log but does not vote. To keep the log growing, a client
 //! repeatedly engages and releases a halt (the kill switch).
 
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;

@@ -1,11 +1,6 @@
 //! Checks the layering of the state machine crate: a module uses only the modules below it, and no
 //! command handler uses another.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "a panic fails the test and reports its location"
-)]
-
 use std::fs;
 use std::path::{Path, PathBuf};
 

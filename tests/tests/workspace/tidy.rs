@@ -3,13 +3,8 @@
 //!
 //! Each test collects all problems before it fails.
 
-#![expect(clippy::panic, reason = "a panic in a test helper fails the test")]
-
-#[path = "tidy/docs.rs"]
 mod docs;
-#[path = "tidy/markdown_helpers.rs"]
 mod markdown_helpers;
-#[path = "tidy/source_file_helpers.rs"]
 mod source_file_helpers;
 
 use std::collections::BTreeMap;

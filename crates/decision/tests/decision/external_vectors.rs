@@ -12,15 +12,6 @@
 //! `sp1_vectors.rs` has a copy of the 29 SP/1.0 vectors, and `loop_detectors.rs` has cases for the
 //! detectors. Those tests always run.
 
-#![expect(
-    clippy::expect_used,
-    clippy::panic,
-    reason = "test helpers should panic on invalid test data"
-)]
-
-#[path = "inspect/inspector_helpers.rs"]
-mod inspector_helpers;
-
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
@@ -33,6 +24,8 @@ use decision::value::id::ToolName;
 use decision::value::money::NanoUsd;
 use decision::value::wildcard_pattern::ToolPattern;
 use decision::{Signal, Signals};
+
+use crate::inspector_helpers;
 
 #[test]
 #[ignore = "requires external test data in the directory HALTGATE_CONFORMANCE"]

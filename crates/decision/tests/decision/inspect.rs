@@ -2,12 +2,6 @@
 //! addresses and report their findings as signals. The tests use the tables of cases, inputs
 //! at the size limits, and a real Bash.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "test helpers should panic on invalid test data"
-)]
-
-mod inspector_helpers;
 mod shell;
 mod shell_values;
 
@@ -16,14 +10,16 @@ use decision::params::json::Value;
 use decision::tool_catalog::{Access, Dialect, Inspect, Kind};
 use decision::{Signal, Signals};
 
+use crate::inspector_helpers;
+
 const CASE_FILES: &[&str] = &[
-    include_str!("cases.txt"),
-    include_str!("cases/mail.txt"),
-    include_str!("cases/path.txt"),
-    include_str!("cases/shell_workspace.txt"),
-    include_str!("cases/sql.txt"),
-    include_str!("cases/text.txt"),
-    include_str!("cases/url.txt"),
+    include_str!("../inspect/cases.txt"),
+    include_str!("../inspect/cases/mail.txt"),
+    include_str!("../inspect/cases/path.txt"),
+    include_str!("../inspect/cases/shell_workspace.txt"),
+    include_str!("../inspect/cases/sql.txt"),
+    include_str!("../inspect/cases/text.txt"),
+    include_str!("../inspect/cases/url.txt"),
 ];
 
 struct Case {

@@ -1,10 +1,5 @@
 //! Helpers that run the inspectors on a single argument.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "test helpers should panic on invalid test data"
-)]
-
 use decision::inspect::{Context, Inspectors};
 use decision::params::json::Value;
 use decision::tool_catalog::{Dialect, Inspect, Kind};

@@ -8,12 +8,6 @@
 //! A *result-aware* detector does not count a call as a repeat if its result has changed. A
 //! *polling tool* is declared as one that is called repeatedly, and is exempt from these detectors.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "test helpers should panic on invalid test data"
-)]
-
 use decision::breaker::settings_and_detectors::{
     Breakers, BreakersError, Candidate, Cycle, ErrorRate, Number, Outcome, Outcomes, RecentCall, Storm,
 };

@@ -4,12 +4,6 @@
 //! rule's effect denies the call, requires approval for it (`Ask`) or raises its cost. A rule that
 //! cannot be evaluated denies the call under the reserved rule ID `error`.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "test helpers should panic on invalid test data"
-)]
-
 use std::collections::BTreeMap;
 
 use decision::params::json::Value;

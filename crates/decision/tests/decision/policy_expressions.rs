@@ -2,11 +2,6 @@
 //! cover agreement with CEL, intentional differences from it, and the limits on size and on
 //! evaluation work ("fuel").
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "test helpers should panic on invalid test data"
-)]
-
 use std::collections::BTreeMap;
 
 use decision::params::json::Value;
@@ -53,7 +48,7 @@ fn check_table(table: &str) -> usize {
 
 #[test]
 fn results_match_a_cel_implementation() {
-    let compressed: &[u8] = include_bytes!("cel/expected_results.txt.gz");
+    let compressed: &[u8] = include_bytes!("../cel/expected_results.txt.gz");
     assert_eq!(
         check_table(&std::io::read_to_string(flate2::read::GzDecoder::new(compressed)).unwrap()),
         2_000

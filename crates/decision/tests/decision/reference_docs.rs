@@ -3,9 +3,6 @@
 //! A reason explains a verdict, and each denial reason belongs to a coarse category. A signal is a
 //! finding of an argument inspector, such as `sql.drop_table`.
 
-#[path = "inspect/inspector_helpers.rs"]
-mod inspector_helpers;
-
 use std::collections::BTreeSet;
 
 use decision::inspect::Context;
@@ -13,8 +10,10 @@ use decision::params::json::Value;
 use decision::tool_catalog::{Access, Dialect, Kind};
 use decision::{DenyReason, Reason, ReasonClass, Signal, Signals};
 
-const DENIAL_REASONS: &str = include_str!("../../../docs/reference/denial-reasons.md");
-const SIGNALS: &str = include_str!("../../../docs/reference/signals.md");
+use crate::inspector_helpers;
+
+const DENIAL_REASONS: &str = include_str!("../../../../docs/reference/denial-reasons.md");
+const SIGNALS: &str = include_str!("../../../../docs/reference/signals.md");
 
 #[test]
 fn every_deny_reason_is_documented_with_its_number() {

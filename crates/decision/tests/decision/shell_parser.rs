@@ -4,12 +4,6 @@
 //! clear enough for a proof, shfmt must therefore find the same commands with the same words. The
 //! scripts are only parsed and are never run. `make test-shell-parser` runs these tests.
 
-#![expect(
-    clippy::indexing_slicing,
-    clippy::unwrap_used,
-    reason = "test helpers should panic on invalid test data"
-)]
-
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 

@@ -106,7 +106,7 @@ const VECTORS: [(&str, Verdict, &str); 29] = [
 
 #[test]
 fn published_vectors_have_the_expected_verdicts_and_digests() {
-    let lines = include_str!("sp1_vectors.txt")
+    let lines = include_str!("../sp1_vectors.txt")
         .lines()
         .filter(|line| !line.starts_with('#'));
     let outcomes: Vec<_> = lines

@@ -12,7 +12,7 @@ mod authenticating_node;
 mod fixture;
 mod guard_digests;
 mod guard_recording_after_restore;
-#[path = "../script_runner/restore_helpers.rs"]
+#[path = "../machine/restore_helpers.rs"]
 mod restore_helpers;
 mod seal_validation;
 mod state_digest;

@@ -2,12 +2,6 @@
 //! instructions and allocations. The tests compare counts instead of times, so load on the machine
 //! does not affect them. One optional test prints timings without asserting them.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a panic fails the test and reports its location"
-)]
-
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
@@ -342,7 +336,7 @@ fn is_allowed(reply: &Reply) -> bool {
 
 #[test]
 fn instructions_and_allocations_stay_within_the_baseline() {
-    let (instructions, allocations) = callgrind_counts("workload_for_valgrind");
+    let (instructions, allocations) = callgrind_counts("call_performance::workload_for_valgrind");
     println!("{instructions} instructions and {allocations} allocations per call");
     // The ratio 21/20 is the tolerance of 5%.
     assert!(
@@ -371,6 +365,7 @@ fn callgrind_counts(test: &str) -> (u64, u64) {
     let totals = profile.lines().find_map(|line| line.strip_prefix("totals: "));
     let calls = SESSIONS * BATCHES;
     let instructions = totals.unwrap().parse::<u64>().unwrap() / calls;
+    assert!(instructions > 0, "{test} did not run: {run:?}");
     let allocations = allocations(&profile) / calls;
     (instructions, allocations)
 }

@@ -4,17 +4,9 @@
 //! A trip policy selects the denials that open a session's circuit breaker. A golden script is a
 //! file of commands and their expected output in `tests/scripts`.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "a panic fails the test and reports its location"
-)]
-
 mod conversations;
 mod erasure_limits;
 mod fixture;
-#[path = "../properties/log_batches.rs"]
-mod log_batches;
 mod model_calls;
 mod revocation_limits;
 mod run_limits;

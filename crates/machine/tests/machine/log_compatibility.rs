@@ -10,34 +10,17 @@
 //! cargo nextest run --workspace --run-ignored only -E "test(record_log_for_current_version)"
 //! ```
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a panic fails the test and reports its location"
-)]
-
-#[path = "properties/generator.rs"]
-mod generator;
-#[path = "properties/log_batches.rs"]
-mod log_batches;
-#[path = "properties/rare_commands.rs"]
-mod rare_commands;
-#[path = "properties/sample_values.rs"]
-mod sample_values;
-#[path = "properties/state_lookup.rs"]
-mod state_lookup;
-#[path = "properties/step.rs"]
-mod step;
-
 use std::path::{Path, PathBuf};
 
-use generator::{Generator, Rows};
-use log_batches::{batch, run};
 use machine::row::Read as _;
 use machine::{Batch, VERSION};
 use proptest::collection::vec;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
+
+use crate::generator::{Generator, Rows};
+use crate::log_batches::{batch, run};
+use crate::{rare_commands, step};
 
 /// The number of batches in a recorded log.
 const BATCHES: usize = 600;

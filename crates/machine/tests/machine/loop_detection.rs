@@ -4,13 +4,6 @@
 //!
 //! A guard is a set of limits and policy rules. The detectors' settings are part of it.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "a panic fails the test and reports its location"
-)]
-
 use decision::params::json::Value;
 use decision::{Breakers, Digest, Loops, Reason, ToolName, ToolPattern};
 use machine::{BreakerSimulator, Guard};

@@ -3,24 +3,16 @@
 //! Two of the calls require approval. The test resends all calls repeatedly and in random order
 //! while the approvals are decided, as agent frameworks do.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "a panic fails the test and reports its location"
-)]
-
-#[path = "properties/log_batches.rs"]
-mod log_batches;
-
 use std::collections::BTreeMap;
 
 use decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, ToolName, Verdict};
-use log_batches::{batch, run};
 use machine::command::{AgentPattern, ApprovalDecision, Decide, Init, PreExec, Principal, Register, Request};
 use machine::reply::Reply;
 use machine::row::{ApprovalStatus, Key, Row};
 use machine::{Command, Guard, ToolLimit};
 use proptest::prelude::*;
+
+use crate::log_batches::{batch, run};
 
 /// The number of parallel calls.
 const CALLS: u64 = 8;

@@ -5,32 +5,9 @@
 //! limits and rules that the cluster starts with. A hold is the budget that is reserved for an
 //! allowed call until its actual cost is reported. A halt is an engaged kill switch.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a panic fails the test and reports its location"
-)]
-
-#[path = "properties/generator.rs"]
-mod generator;
-#[path = "properties/harness.rs"]
 mod harness;
-#[path = "properties/log_batches.rs"]
-mod log_batches;
-#[path = "properties/oracle.rs"]
 mod oracle;
-#[path = "script_runner/restore_helpers.rs"]
-mod restore_helpers;
-#[path = "properties/run_oracle.rs"]
 mod run_oracle;
-#[path = "properties/sample_values.rs"]
-mod sample_values;
-#[path = "properties/seed.rs"]
-mod seed;
-#[path = "properties/state_lookup.rs"]
-mod state_lookup;
-#[path = "properties/step.rs"]
-mod step;
 
 use harness::Harness;
 use machine::row::{Read as _, Row, SessionStatus};
@@ -38,9 +15,11 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::RngSeed;
-use sample_values::GUARDS;
-use seed::seed;
-use step::{Step, step};
+
+use crate::restore_helpers;
+use crate::sample_values::GUARDS;
+use crate::seed::seed;
+use crate::step::{Step, step};
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, rng_seed: RngSeed::Fixed(seed()), ..ProptestConfig::default() })]

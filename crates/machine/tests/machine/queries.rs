@@ -6,11 +6,6 @@
 //! breaker that also blocks other sessions of an agent or guard until an operator resets it. The
 //! number 9 that is passed to `sessions` is an arbitrary log index.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "a panic fails the test and reports its location"
-)]
-
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::str::FromStr;

@@ -8,16 +8,7 @@
 //!
 //! A guard is a set of limits and policy rules. HITL is the verdict that requires human approval.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "a panic fails the test and reports its location"
-)]
-
-#[path = "rule_precedence/fixture.rs"]
 mod fixture;
-#[path = "properties/log_batches.rs"]
-mod log_batches;
 
 use decision::RuleSet;
 use decision::breaker::session_limits::Rate;

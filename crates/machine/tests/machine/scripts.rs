@@ -1,6 +1,6 @@
-//! Runs the golden scripts in `scripts/`. Each script lists commands and the replies and audit
-//! entries that the state machine is expected to produce. `README.md` describes the script language
-//! and how to regenerate the expected output.
+//! Runs the golden scripts in `../scripts/`. Each script lists commands and the replies and audit
+//! entries that the state machine is expected to produce. `../README.md` describes the script
+//! language and how to regenerate the expected output.
 //!
 //! After every command, the runner also checks that the invariants in `machine::invariants` hold,
 //! that the audit entries form a valid chain and can be replayed, and that log time has not moved
@@ -9,11 +9,6 @@
 //! A guard is a set of limits and policy rules. A halt is an engaged kill switch. A seal is a
 //! signature over a range of audit entries. Log time is the cluster's clock, which the leader
 //! writes into each Raft log entry.
-
-#![expect(
-    clippy::unwrap_used,
-    reason = "a panic fails the test and reports its location"
-)]
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -43,25 +38,16 @@ use parse::{
 };
 use test_each_file::test_each_path;
 
-#[path = "script_runner/approvals.rs"]
+use crate::restore_helpers;
+
 mod approvals;
-#[path = "script_runner/budgets.rs"]
 mod budgets;
-#[path = "script_runner/detectors.rs"]
 mod detectors;
-#[path = "script_runner/labels_and_rules.rs"]
 mod labels_and_rules;
-#[path = "script_runner/outcomes.rs"]
 mod outcomes;
-#[path = "script_runner/output.rs"]
 mod output;
-#[path = "script_runner/parse.rs"]
 mod parse;
-#[path = "script_runner/restore_helpers.rs"]
-mod restore_helpers;
-#[path = "script_runner/stop_table.rs"]
 mod stop_table;
-#[path = "script_runner/usage.rs"]
 mod usage;
 
 test_each_path! { in "crates/machine/tests/scripts" as golden => run_script }

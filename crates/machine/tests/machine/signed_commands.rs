@@ -8,27 +8,7 @@
 //! Log time is the cluster's monotonic clock, which is stored in the Raft log. In these tests, the
 //! cluster ID is `chain`.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a panic fails the test and reports its location"
-)]
-
-#[path = "properties/generator.rs"]
-mod generator;
-#[path = "properties/log_batches.rs"]
-mod log_batches;
-#[path = "script_runner/restore_helpers.rs"]
-mod restore_helpers;
-#[path = "properties/sample_values.rs"]
-mod sample_values;
-#[path = "signed_commands/service_tokens.rs"]
 mod service_tokens;
-#[path = "properties/state_lookup.rs"]
-mod state_lookup;
-#[path = "properties/step.rs"]
-mod step;
-#[path = "signed_commands/test_ca.rs"]
 mod test_ca;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,15 +16,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use audit::signed_command::{CommandKind, Signature, TrustStore, browser_key, parse_user, revocation_keys};
 use audit::{Entry, Kind};
 use decision::{CredentialId, Digest, NanoUsd, OrganizationId, Timestamp};
-use generator::{Generator, Rows};
 use machine::command::{EndConsole, GrantBudget, OpenConsole, Principal, SetAuthorities, SetRevocation};
 use machine::signed_command::{self, SignedCommandError, SignedCommandVerifier};
 use machine::{Command, Reply};
 use proptest::collection::vec;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::TestRunner;
-use sample_values::request;
 use test_ca::{Authority, User, statement};
+
+use crate::generator::{Generator, Rows};
+use crate::sample_values::request;
+use crate::{log_batches, step};
 
 const ROOT: &str = "cluster/admin/root";
 const SECOND: u64 = 1_000_000_000;

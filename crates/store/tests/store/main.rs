@@ -15,23 +15,23 @@ mod corruption;
 mod data_directory;
 mod fixture;
 mod format_compat;
-#[path = "../../../machine/tests/properties/generator.rs"]
+#[path = "../../../machine/tests/machine/generator.rs"]
 mod generator;
 mod history;
-#[path = "../../../machine/tests/properties/log_batches.rs"]
+#[path = "../../../machine/tests/machine/log_batches.rs"]
 mod log_batches;
 mod power_loss;
 mod raft_storage;
 mod random_logs;
 mod recorded_arguments;
 mod replay;
-#[path = "../../../machine/tests/properties/sample_values.rs"]
+#[path = "../../../machine/tests/machine/sample_values.rs"]
 mod sample_values;
-#[path = "../../../machine/tests/properties/seed.rs"]
+#[path = "../../../machine/tests/machine/seed.rs"]
 mod seed;
 mod sigkill;
 mod snapshots;
-#[path = "../../../machine/tests/properties/state_lookup.rs"]
+#[path = "../../../machine/tests/machine/state_lookup.rs"]
 mod state_lookup;
-#[path = "../../../machine/tests/properties/step.rs"]
+#[path = "../../../machine/tests/machine/step.rs"]
 mod step;

@@ -3,11 +3,6 @@
 //!
 //! A guard is a set of limits and policy rules for agents.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "a failed unwrap in a test reports its location"
-)]
-
 use decision::RuleSet;
 use decision::breaker::session_limits::Rate;
 use decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};

@@ -8,13 +8,6 @@
 //! A guard is a set of limits and policy rules for agents. Its breakers are the detectors for loops
 //! and repeated failures.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "a panic in a test reports its location"
-)]
-
 use machine::{Guard, Setting, SettingSet, ToolLimit};
 use serde_json::{Map, Value, json};
 use wire::guard_config::{effective_config, guard, guard_config, keys};

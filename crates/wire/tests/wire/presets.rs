@@ -1,7 +1,5 @@
 //! Tests how a guard is combined with the presets that it extends.
 
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
-
 use decision::{Signal, Signals};
 use wire::guard_config::{file, guard, guard_config, limits, presets};
 use wire::proto::shackle::v1::{GuardConfig, Inspect, Rule, RuleEffect};

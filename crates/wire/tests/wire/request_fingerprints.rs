@@ -5,11 +5,6 @@
 //! The test reads the list of messages and fields from the protobuf descriptors. It therefore fails
 //! if a new field, or a new message with a `request_id`, has no entry here.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "a failed unwrap in a test reports its location"
-)]
-
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Debug;
 
@@ -883,7 +878,7 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
     assert_ne!(revoke(&base).payload, request(&reinstate).payload);
 
     let authorities = audit::signed_command::AdminCommand::parse(include_str!(
-        "../../audit/src/signed_command/golden/authorities.txt"
+        "../../../audit/src/signed_command/golden/authorities.txt"
     ));
     let base = admin::IdentitiesSetAuthoritiesRequest {
         request_id: text("r"),

@@ -16,12 +16,6 @@
 //! approver's decision, and it is *bound* to a call if it names that call's nonce and parameter
 //! digest.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a panic fails the test and reports its location"
-)]
-
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::PathBuf;
@@ -54,7 +48,7 @@ const CALL_NUMBER: u64 = 2;
 
 /// The guard of the preset `sp1`, to which each case adds its own settings.
 static SP1: LazyLock<Guard> = LazyLock::new(|| {
-    let config = toml::from_str(include_str!("../presets/sp1.toml")).unwrap();
+    let config = toml::from_str(include_str!("../../presets/sp1.toml")).unwrap();
     wire::guard_config::guard(&config).unwrap()
 });
 

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use crate::markdown_helpers::{
+use super::markdown_helpers::{
     anchors, code_spans, defined_values, is_path, is_property_id, links, parse_amounts, table_rows, words,
     words_after,
 };
-use crate::source_file_helpers::{
+use super::source_file_helpers::{
     directories, markdown_files, mentions, relative_path, root, rust_files, rust_files_under, strip_comments,
 };
 

@@ -9,7 +9,8 @@ use std::process::{Command, Stdio};
 use decision::Signal;
 use decision::tool_catalog::{Dialect, Kind};
 
-use crate::{detect, inspector_helpers};
+use super::detect;
+use crate::inspector_helpers;
 
 const DELETES_ROOT: &str = "shell.delete_recursive shell.delete_root";
 const TOO_COMPLEX: &str = "shell.unresolved shell.too_complex";
@@ -77,7 +78,7 @@ fn long_here_document_is_within_the_work_limit() {
     let shell = inspector_helpers::inspect(Kind::Shell, Dialect::Generic, []);
     let text = "print(\"a line of code\", $x, 'src/a.py')\n".repeat(5_000);
     for start in ["cat > a.py <<'E'", "cat > a.py <<E", "python3 - <<'E'"] {
-        let found = crate::detect_in_workspace(Some(&shell), &format!("{start}\n{text}E"));
+        let found = super::detect_in_workspace(Some(&shell), &format!("{start}\n{text}E"));
         assert_eq!(found.to_string(), "shell.workspace", "{start}");
     }
 }

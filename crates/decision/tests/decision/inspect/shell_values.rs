@@ -4,8 +4,6 @@
 //! `touch` is a function that prints its argument. The inspector is then told that the printed path
 //! is protected, so it reports `haltgate.access` exactly if it has considered that value.
 
-#![expect(clippy::indexing_slicing, reason = "a panic in a helper fails the test")]
-
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::Path;
@@ -16,8 +14,8 @@ use decision::inspect::Context;
 use decision::params::json::Value;
 use decision::tool_catalog::{Dialect, Kind};
 
+use super::shell::rng;
 use crate::inspector_helpers;
-use crate::shell::rng;
 
 // In these templates, which are separated by `§`, `V` is a variable, `W` a word, `C` a condition,
 // `Z` a statement, `S` one or two statements, and `Q` the same in single quotes.

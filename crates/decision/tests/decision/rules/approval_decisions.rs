@@ -13,7 +13,7 @@ use decision::value::digest::Digest;
 use decision::verdict::Verdict::{Allow, Deny, Hitl};
 use decision::{Rule, decide};
 
-use crate::fact_helpers::{digest, identified_call, transition};
+use super::fact_helpers::{digest, identified_call, transition};
 
 #[test]
 fn approval_checks_run_in_the_specified_order() {

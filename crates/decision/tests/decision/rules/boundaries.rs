@@ -12,7 +12,7 @@ use decision::verdict::HaltScope;
 use decision::verdict::Verdict::{Allow, Deny, Hitl};
 use decision::{Rule, decide};
 
-use crate::fact_helpers::{Row, amplified, budget, paused, repeated, with_random_draw};
+use super::fact_helpers::{Row, amplified, budget, paused, repeated, with_random_draw};
 
 #[test]
 fn each_rule_matches_at_its_boundary() {

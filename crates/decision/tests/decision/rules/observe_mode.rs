@@ -10,7 +10,7 @@ use decision::verdict::HaltScope;
 use decision::verdict::Verdict::{self, Allow, Deny, Hitl};
 use decision::{Rule, RuleSet, decide};
 
-use crate::fact_helpers::{Row, budget, paused, with_limits_exceeded, with_random_draw};
+use super::fact_helpers::{Row, budget, paused, with_limits_exceeded, with_random_draw};
 
 #[test]
 fn on_deny_requires_approval_only_if_no_other_rule_denies() {

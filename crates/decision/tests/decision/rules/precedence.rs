@@ -9,7 +9,7 @@ use decision::facts::{Facts, Status};
 use decision::verdict::HaltScope;
 use decision::verdict::Verdict::{self, Allow, Deny, Hitl};
 
-use crate::fact_helpers::{approval, approved_call, with_limits_exceeded};
+use super::fact_helpers::{approval, approved_call, with_limits_exceeded};
 
 #[test]
 fn approval_overrides_only_session_limits() {

@@ -6,7 +6,7 @@ use machine::row::Key;
 use machine::row::conversation::{CONVERSATIONS_MAX, ConversationMarkers};
 use machine::{Command, Guard};
 
-use crate::fixture::World;
+use super::fixture::World;
 use crate::log_batches::{batch, run};
 
 fn call(world: &World, number: u64, request: u64) -> PreExec {

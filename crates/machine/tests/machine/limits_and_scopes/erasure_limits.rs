@@ -6,7 +6,7 @@ use machine::row::erasure::{ERASURES_PER_ORGANIZATION_MAX, Erasure, ErasureScope
 use machine::row::{Key, Row};
 use machine::{Command, Guard, Reply};
 
-use crate::fixture::{World, request, root};
+use super::fixture::{World, request, root};
 
 fn erase(world: &mut World, request_id: &str, scope: &str, older_than_ns: u64) -> bool {
     let reply = world.apply(Command::EraseArguments(EraseArguments {

@@ -20,7 +20,7 @@ use machine::row::price::ListPrice;
 use machine::row::{Read as _, TripPolicy};
 use machine::{Command, Guard, GuardPath, Quote, Refusal, Reply};
 
-use crate::fixture::{World, request, root};
+use super::fixture::{World, request, root};
 
 /// Returns a call with 100 input tokens and the given minimum, preferred and maximum output limits.
 fn model_call(world: &World, number: u64, [min, preferred, max]: [u64; 3]) -> PreExec {

@@ -8,7 +8,7 @@ use machine::command::{OpenConsole, Principal, SetRevocation};
 use machine::row::{Fault, Key, REVOKED_PER_ORGANIZATION_MAX, Revoked, Row, Rows};
 use machine::{ApplyInput, Command, Guard, Overlay, Position, Reply, apply};
 
-use crate::fixture::{World, request};
+use super::fixture::{World, request};
 use crate::log_batches::batch;
 
 /// Revokes an agent as its organization's admin, and returns whether that succeeded.

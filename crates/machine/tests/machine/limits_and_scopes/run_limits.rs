@@ -6,7 +6,7 @@ use machine::row::run::{LIMITED_RUNS_MAX, RUN_LIMITS_RETENTION, RUN_RETENTION};
 use machine::row::{Key, Row};
 use machine::{AccountId, Command, Guard, Reply};
 
-use crate::fixture::{World, register};
+use super::fixture::{World, register};
 use crate::log_batches::{batch, run};
 
 #[test]

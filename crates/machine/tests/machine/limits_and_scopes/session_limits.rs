@@ -9,7 +9,7 @@ use machine::command::{Engage, PreExec, PutGuard, Register, SessionAction};
 use machine::row::{Key, Row};
 use machine::{BudgetScope, Command, Guard, GuardScope, Refusal, Reply, Window};
 
-use crate::fixture::{World, control_session, register, request, root};
+use super::fixture::{World, control_session, register, request, root};
 use crate::log_batches::{batch, run};
 
 #[test]

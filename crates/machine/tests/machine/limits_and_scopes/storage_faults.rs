@@ -4,7 +4,7 @@
 use machine::row::{Fault, Key, Row};
 use machine::{ApplyInput, Command, Guard, Overlay, Position, Reply, apply};
 
-use crate::fixture::{World, register, request};
+use super::fixture::{World, register, request};
 use crate::log_batches::batch;
 
 #[test]

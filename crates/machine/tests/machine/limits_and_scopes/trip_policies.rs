@@ -9,7 +9,7 @@ use decision::{DurationNs, HitlRule, NanoUsd, Reason};
 use machine::command::{Engage, Limit, Params, PreExec, SessionAction, SetBudget};
 use machine::{Command, Guard, Reply, Scope, TripPolicy, Window};
 
-use crate::fixture::{World, control_session, request, root};
+use super::fixture::{World, control_session, request, root};
 
 /// A denial by one built-in rule. No denial may trip the breaker under `TripPolicy::Never`.
 struct Case {

@@ -10,7 +10,7 @@ use machine::row::usage::{AGENTS_MAX, NAMES_MAX, OTHER};
 use machine::row::{Key, UsageTotals};
 use machine::{AccountId, Command, Guard, Reply};
 
-use crate::fixture::{World, request, root};
+use super::fixture::{World, request, root};
 use crate::log_batches::{batch, run};
 
 const HOUR: u64 = 3_600_000_000_000;

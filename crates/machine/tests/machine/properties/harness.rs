@@ -13,11 +13,11 @@ use machine::command::{ControlSession, Release, ResetLatch, SessionAction};
 use machine::row::{Key, Row, Session};
 use machine::{AccountId, Applied, Batch, Command, Refusal, Reply, Scope, invariants};
 
-use super::generator::{Generator, Rows};
-use super::log_batches::{batch, run};
 use super::oracle::{Checked, Oracle, ensure};
-use super::sample_values::{request, root, user};
-use super::step::Step;
+use crate::generator::{Generator, Rows};
+use crate::log_batches::{batch, run};
+use crate::sample_values::{request, root, user};
+use crate::step::Step;
 
 /// An in-memory state machine, with its command log and audit log.
 #[derive(Default)]
@@ -139,7 +139,7 @@ impl Harness {
             })])?;
         }
         // Reconcile the unresolved calls, which never expire.
-        for command in super::generator::reconcile_commands(&self.rows) {
+        for command in crate::generator::reconcile_commands(&self.rows) {
             self.commit(vec![command])?;
         }
         // Advance log time by 75 hours several times, so that every timer fires, including timers

@@ -24,9 +24,9 @@ use machine::reply::{Reply, VerdictReply};
 use machine::row::{Account, Approval, Hold, Key, Read as _, Row};
 use machine::{AccountId, Applied, Batch, BudgetScope, Command, GuardPath};
 
-use super::generator::Rows;
 use super::harness::session;
 use super::run_oracle::RunOracle;
+use crate::generator::Rows;
 
 pub type Checked = Result<(), String>;
 

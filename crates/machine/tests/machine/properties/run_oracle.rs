@@ -12,7 +12,7 @@ use decision::{DurationNs, Labels, Timestamp, Verdict};
 use machine::row::{Key, Row};
 use machine::{Applied, Batch, Command, Reply};
 
-use super::generator::Rows;
+use crate::generator::Rows;
 
 /// The documented time after which the labels of an idle run may expire.
 const LABEL_RETENTION: DurationNs = DurationNs::from_secs(30 * 24 * 3600);

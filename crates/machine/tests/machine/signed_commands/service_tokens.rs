@@ -6,7 +6,8 @@ use machine::Command;
 use machine::command::{IssueToken, Principal, RevokeToken};
 use machine::row::TokenAccess;
 
-use super::{Authority, ROOT, SECOND, World, grant, principal, request, restore_helpers, verify_export};
+use super::{Authority, ROOT, SECOND, World, grant, principal, request, verify_export};
+use crate::restore_helpers;
 
 /// Returns a command that issues an operator token whose name and ID are `name`.
 fn issue_command(by: Principal, name: &str, access: TokenAccess) -> Command {

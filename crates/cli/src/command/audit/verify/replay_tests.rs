@@ -8,19 +8,19 @@
 //!
 //! The modules included below are the random command generator of the state machine's tests.
 
-#[path = "../../../../../machine/tests/properties/extreme_amounts.rs"]
+#[path = "../../../../../machine/tests/machine/extreme_amounts.rs"]
 mod extreme_amounts;
-#[path = "../../../../../machine/tests/properties/generator.rs"]
+#[path = "../../../../../machine/tests/machine/generator.rs"]
 mod generator;
-#[path = "../../../../../machine/tests/properties/log_batches.rs"]
+#[path = "../../../../../machine/tests/machine/log_batches.rs"]
 mod log_batches;
-#[path = "../../../../../machine/tests/properties/sample_values.rs"]
+#[path = "../../../../../machine/tests/machine/sample_values.rs"]
 mod sample_values;
-#[path = "../../../../../machine/tests/properties/state_lookup.rs"]
+#[path = "../../../../../machine/tests/machine/state_lookup.rs"]
 mod state_lookup;
-#[path = "../../../../../machine/tests/properties/step.rs"]
+#[path = "../../../../../machine/tests/machine/step.rs"]
 mod step;
-#[path = "../../../../../machine/tests/signed_commands/test_ca.rs"]
+#[path = "../../../../../machine/tests/machine/signed_commands/test_ca.rs"]
 mod test_ca;
 
 use audit::facts::DecisionInputs;
