@@ -344,7 +344,7 @@ impl<'a> ModelCall<'a> {
         let has_fallback_price = hold.has_fallback_price;
         let record = move |settlement: Option<Settlement>| {
             let mut warnings = settlement.iter().flat_map(|settlement| &settlement.warnings);
-            if let Some(warning) = warnings.find(|warning| warning.contains("max_overdraft")) {
+            if let Some(warning) = warnings.find(|warning| warning.ends_with(wire::UNCHARGED_WARNING)) {
                 tracing::warn!(%upstream, %warning, "the recorded spend is below the provider's bill");
                 state.totals.record_undercharged();
             }

@@ -145,6 +145,12 @@ impl GuardPath {
         }
     }
 
+    /// Returns whether an enforced guard sets `max_overdraft`.
+    pub(crate) fn has_explicit_overdraft(&self) -> bool {
+        self.enforced()
+            .any(|(_, guard)| guard.explicit_settings().contains(&Setting::max_overdraft))
+    }
+
     /// Returns whether an enforced guard sets a repeat limit.
     pub(crate) fn has_explicit_repeat_limit(&self) -> bool {
         self.enforced().any(|(_, guard)| limits_repeats(guard))

@@ -38,7 +38,7 @@ use crate::row::usage::UsageName;
 use crate::row::{
     Call, Fault, Hold, IdempotencyRecord, LISTED_REPORTS_MAX, Phase, Record, Requester, Session, UsageTotals,
 };
-use crate::step::accounts::{Settle, max_delegated_charge, own_available, reservable, settle};
+use crate::step::accounts::{Settle, exclusive_allowance, max_delegated_charge, own_available, settle};
 use crate::step::counters_and_breaker::{
     forget_incomplete_call, record_activity, record_outcome, trip_if_over_limit,
 };
@@ -626,9 +626,7 @@ fn max_charge(
         .saturating_sub(hold.charged);
     let limit = match session.delegation {
         Some(_) => remaining.min(max_delegated_charge(ctx, session, path, hold, max_overdraft)?),
-        // Any agent can claim to be a proxy without a certificate. It gains nothing by that, because
-        // it could have taken a larger hold.
-        None if call.is_exclusive() => remaining.saturating_add(reservable(ctx, path, hold)?),
+        None if call.is_exclusive() => remaining.saturating_add(exclusive_allowance(ctx, path, hold)?),
         None => remaining,
     };
     Ok(limit.max(NanoUsd::ZERO))

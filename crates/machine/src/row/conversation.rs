@@ -28,7 +28,8 @@ decision::stored! {
     pub struct ConversationMarkers {
         /// The marker of the model request. Identical requests have the same one.
         0 request: u64,
-        /// The markers of the turn that the request continues, the most reliable first.
+        /// The markers of the turn that the request continues, the most reliable first. The last one
+        /// can also match a conversation's first request.
         1 previous: Vec<u64>,
         /// The markers with which a later request can refer to this call.
         2 next: Vec<u64>,

@@ -24,6 +24,10 @@ use crate::row::session::SessionStatus;
 use crate::row::ticket::Authorization;
 use crate::scope::AccountId;
 
+/// The end of the text of [`ReportWarning::Uncharged`], by which a client recognizes that warning.
+pub const UNCHARGED_WARNING: &str = "USD was not charged, because it exceeds the guard's max_overdraft \
+    or the largest amount that an account can store";
+
 decision::stored! {
     /// The reply to one command.
     pub enum Reply {
@@ -217,7 +221,7 @@ decision::stored! {
         1 OtherAttempt,
         #[error("request_id: ignored, because it was already used for a different request")]
         2 RequestIdReused,
-        #[error("cost: {0} USD was not charged, because it exceeds the guard's max_overdraft or the largest amount that an account can store")]
+        #[error("cost: {0} {text}", text = UNCHARGED_WARNING)]
         3 Uncharged(NanoUsd),
         #[error("cost: {0} USD was not refunded, because an account has since been adjusted")]
         4 NotRefunded(NanoUsd),

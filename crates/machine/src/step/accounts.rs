@@ -496,11 +496,18 @@ pub(crate) fn max_delegated_charge(
     Ok(limits.min().unwrap_or(NanoUsd::MAX).saturating_add(hold.open))
 }
 
-/// Returns an amount that the agent of an undelegated session could reserve in addition to `hold`.
-/// A run's budget does not count, because the agent chooses it.
-pub(crate) fn reservable(ctx: &ApplyContext<'_>, path: &GuardPath, hold: &Hold) -> Result<NanoUsd, Fault> {
-    // These limits can be far below the balance of any account.
-    if hold.metered.is_some() || path.effective().max_cost.is_some() {
+/// The limit of [`exclusive_allowance`], $1,000. It keeps a false report from filling an unlimited account.
+const EXCLUSIVE_ALLOWANCE_MAX: NanoUsd = NanoUsd::new(1_000_000_000_000);
+
+/// Returns what an exclusive call may be charged beyond the default overdraft, so that a proxy
+/// without a certificate can record a large bill. Any agent can claim to be such a proxy, so the
+/// amount yields to every cost limit except a run's budget, which the agent chooses.
+pub(crate) fn exclusive_allowance(
+    ctx: &ApplyContext<'_>,
+    path: &GuardPath,
+    hold: &Hold,
+) -> Result<NanoUsd, Fault> {
+    if path.has_explicit_overdraft() || hold.metered.is_some() || path.effective().max_cost.is_some() {
         return Ok(NanoUsd::ZERO);
     }
     let accounts = settled_accounts(ctx, hold)?;
@@ -512,7 +519,9 @@ pub(crate) fn reservable(ctx: &ApplyContext<'_>, path: &GuardPath, hold: &Hold) 
                 .is_none_or(|budget| budget.session_limit.is_some())
         })
         .filter_map(|account| account.available());
-    Ok(balances.min().unwrap_or(NanoUsd::MAX).max(NanoUsd::ZERO))
+    Ok(balances
+        .fold(EXCLUSIVE_ALLOWANCE_MAX, Ord::min)
+        .max(NanoUsd::ZERO))
 }
 
 fn meter_display_name(shortfall: &MeterShortfall) -> String {

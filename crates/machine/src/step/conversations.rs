@@ -47,8 +47,9 @@ impl<'c> LoopScope<'c> {
             if let Some(index) = ctx.find::<ConversationIndex>(&(session.id.clone(), *marker))?
                 && let Some(stored) = ctx.find::<Conversation>(&(session.id.clone(), index.slot))?
                 && stored.resets == resets
-                // Once the conversation has moved on, only an identical request matches its first one.
-                && (*marker == markers.request || stored.markers.contains(marker))
+                // Once the conversation has moved on, its first request matches only an identical
+// request or the last marker, so that common examples do not join conversations.
+                && (*marker == markers.request || markers.previous.last() == Some(marker) || stored.markers.contains(marker))
             {
                 return Ok(Self::Conversation {
                     markers,

@@ -188,7 +188,10 @@ impl ResponseFilter {
 
     /// Returns the size of the filter's buffers, which never shrink.
     pub fn buffered_bytes(&self) -> usize {
-        self.body.len() + self.held_bytes + self.codec.as_ref().map_or(0, |codec| codec.largest_event)
+        self.body.len()
+            + self.held_bytes
+            + self.meter.answer.size()
+            + self.codec.as_ref().map_or(0, |codec| codec.largest_event)
     }
 
     /// Returns whether the final event has arrived, so that the proxy need not wait for the

@@ -19,6 +19,9 @@ pub struct History {
     pub end: Position,
     /// The digest of the request up to the model's last turn, which can be the text of a denial.
     pub last_turn: Option<Digest>,
+    /// The digest of the request up to the user's first message, which a client may keep before a
+    /// summary. If the model has a turn, it covers the whole request, because many chats start alike.
+    pub opening: Digest,
     /// The last tool call in the request.
     pub last_call: Option<PastCall>,
     /// The digests of the latest call IDs in the request.
@@ -29,7 +32,7 @@ pub struct History {
     pub previous_response: Option<Digest>,
     /// The digest of the ID of the stored conversation that the request continues.
     pub stored_conversation: Option<Digest>,
-    /// The digests of the client's sentences, starting with those that best identify a summary. It
+    /// The digests of the sentences, starting with those that best identify a summary. It
     /// is empty if only results follow the last call.
     pub sentences: Vec<Digest>,
 }
@@ -69,7 +72,7 @@ impl History {
         };
         let (mut turn, mut last_call, mut result, mut has_text, mut starts_task) =
             (end, None, None, false, true);
-        let mut last_turn = None;
+        let (mut last_turn, mut opening) = (None, None);
         for entry in entries {
             let own = digest(entry);
             end.prefix = Digest::sha256_all([end.prefix, own].into_iter());
@@ -81,6 +84,7 @@ impl History {
                 continue;
             }
             if is_user_text(entry) {
+                opening = opening.or(Some(end.prefix));
                 let earlier = if starts_task { nothing } else { end.task };
                 end.task = Digest::sha256_all([earlier, own].into_iter());
                 (has_text, starts_task) = (true, false);
@@ -99,11 +103,9 @@ impl History {
         let ids = Vec::from_iter(ids.filter_map(id_digest).take(CALL_IDS_MAX));
         let conversation = &body["conversation"];
         let needs_sentences = last_call.is_none() || has_text;
-        let from_client = entries
-            .iter()
-            .filter(|entry| needs_sentences && !is_from_model(entry));
         Self {
-            sentences: summary::sentences(&Vec::from_iter(from_client)),
+            sentences: summary::sentences(if needs_sentences { entries } else { &[] }),
+            opening: opening.filter(|_| last_turn.is_none()).unwrap_or(end.prefix),
             end,
             last_turn,
             last_call: last_call.map(|(position, call)| PastCall {

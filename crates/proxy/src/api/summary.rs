@@ -22,6 +22,11 @@ const TEXT_BYTES_MAX: usize = 128 << 10;
 pub struct Answer(String);
 
 impl Answer {
+    /// Returns the size of the text in bytes.
+    pub(super) fn size(&self) -> usize {
+        self.0.len()
+    }
+
     /// Appends the text in a part of a response.
     pub(super) fn push(&mut self, output: &Json) {
         for_each_text(output, &mut |text| {
@@ -48,14 +53,19 @@ impl std::fmt::Debug for Answer {
 
 /// Returns the digests of the sentences in a history. The longest sentence of each text comes
 /// first, then the second longest, and so on, so that long instructions cannot displace a summary.
-pub(super) fn sentences(entries: &[&Json]) -> Vec<Digest> {
+pub(super) fn sentences(entries: &[Json]) -> Vec<Digest> {
     let mut ranked = BTreeSet::new();
     for (age, entry) in entries.iter().rev().enumerate() {
         for_each_text(entry, &mut |text| {
             for (rank, sentence) in longest_first(start(text, TEXT_BYTES_MAX)).enumerate() {
                 ranked.insert((rank, age, *sentence.as_bytes()));
-                if ranked.len() > SENTENCES_MAX {
-                    ranked.pop_last();
+                // Once a sentence is dropped, the rest of its text would be too.
+                if ranked.len() > SENTENCES_MAX
+                    && ranked
+                        .pop_last()
+                        .is_some_and(|last| (last.0, last.1) == (rank, age))
+                {
+                    break;
                 }
             }
         });

@@ -118,7 +118,8 @@ impl Conversation {
     }
 }
 
-/// Returns the markers of the turn that a request continues, the most reliable first.
+/// Returns the markers of the turn that a request continues, the most reliable first. The last one
+/// can also match a conversation's first request.
 fn previous(history: &History) -> Vec<Digest> {
     if let Some(response) = history.previous_response {
         return vec![response];
@@ -129,7 +130,8 @@ fn previous(history: &History) -> Vec<Digest> {
             .into_iter()
             .chain(history.last_call_id)
             .chain(history.sentences.iter().copied())
-            .take(PREVIOUS_MARKERS_MAX)
+            .take(PREVIOUS_MARKERS_MAX - 1)
+            .chain([history.opening])
             .collect();
     };
     let markers = [

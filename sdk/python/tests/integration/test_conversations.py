@@ -118,6 +118,7 @@ HISTORIES: dict[str, Callable[[Conversation], list[Any]]] = {
     "task_and_last_turn": lambda client: [client.turns[0], client.turns[-1]],
     "last_two_turns": lambda client: client.turns[-2:],
     "summary_and_last_turn": lambda client: [client.text(), client.turns[-1]],
+    "task_and_summary": lambda client: [client.turns[0], client.text()],
     "identical": lambda client: client.turns[:1],
 }
 
@@ -194,6 +195,15 @@ def test_loop_is_stopped_across_summaries(team: Team, api: str, answer: str) -> 
         assert step_and_compact(looping) == expected
         other = Conversation(team, api)
         assert (step_and_compact(other), other.step()) == ("allowed", "allowed")
+
+
+def test_summary_can_be_an_assistant_message(team: Team) -> None:
+    client = Conversation(team, "chat")
+    for expected in LOOP:
+        assert client.step() == expected
+        if expected == "allowed":
+            ask_for_text(team, client, f"The user needs ticket {uuid.uuid4().hex}.")
+            client.turns = client.turns[-1:]
 
 
 def test_answer_from_a_common_prompt_does_not_join_conversations(team: Team) -> None:

@@ -39,6 +39,8 @@ FILE_PARTS = {
     "gemini": {"fileData": {"fileUri": "files/1"}},
 }
 FILE_REPLY = Reply("One two three.", input_tokens=900_000, output_tokens=1000)
+# These are the settings that are most favorable to a cheater.
+LENIENT_GUARD = 'unsettled_policy = "release"\nmax_overdraft_usd = 0.01'
 FILE_COST = Decimal("1.808")
 NOT_THE_OWNER = "only the party that made the call"
 BOTH_ORGANIZATIONS = 'organizations = ["acme", "globex"]'
@@ -64,8 +66,7 @@ def server() -> Iterator[ModelServer]:
 def proxy(dev_node: DevNode, server: ModelServer) -> Iterator[ProxyProcess]:
     for organization in "acme", "globex":
         dev_node.cli("budget", "set", f"org/{organization}", "unlimited")
-    # These are the settings that are most favorable to a cheater.
-    dev_node.put_guard('unsettled_policy = "release"\nmax_overdraft_usd = 0.01')
+    dev_node.put_guard(LENIENT_GUARD)
     with ProxyProcess(dev_node.url, dev_node.ca, server.url) as proxy:
         yield proxy
 
@@ -186,8 +187,10 @@ def run_command(holder: Holder, tmp_path: Any) -> tuple[list[str], dict[str, str
 
 @pytest.mark.parametrize(("limit", "spent"), [("unlimited", "180.008"), ("5", "105")])
 def test_haltgate_run_records_the_bill_or_warns(
-    holder: Holder, tmp_path: Any, limit: str, spent: str
+    holder: Holder, tmp_path: Any, request: pytest.FixtureRequest, limit: str, spent: str
 ) -> None:
+    holder.node.put_guard("")
+    request.addfinalizer(lambda: holder.node.put_guard(LENIENT_GUARD))
     holder.node.cli("budget", "set", holder.scope, limit)
     holder.server.script = replace(FILE_REPLY, input_tokens=90_000_000)
     command, variables = run_command(holder, tmp_path)

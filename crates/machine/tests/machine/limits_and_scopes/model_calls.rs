@@ -442,14 +442,19 @@ fn late_report_of_a_child_counts_its_tokens_once() {
 }
 
 #[test]
-fn exclusive_call_is_charged_up_to_what_its_agent_could_have_reserved() {
-    const BILL: i64 = 500_000_000_000;
+fn exclusive_call_has_a_bounded_allowance_unless_a_guard_sets_the_overdraft() {
+    const BILL: i64 = 5_000_000_000_000;
     const OVERDRAFT: i64 = 100_000_000_000;
     let unlimited = || with_organization_limit(Limit::Unlimited);
     let limited = with_organization_limit(Limit::Amount(NanoUsd::new(1_000)));
     // Each call holds 200.
     for (mut world, is_exclusive, expected) in [
-        (unlimited(), true, BILL),
+        (unlimited(), true, 1_000_000_000_000 + OVERDRAFT + 200),
+        (
+            with(|guard| guard.max_overdraft = NanoUsd::new(2 * OVERDRAFT)),
+            true,
+            2 * OVERDRAFT + 200,
+        ),
         (unlimited(), false, OVERDRAFT + 200),
         (limited, true, OVERDRAFT + 1_000),
         (with_budget(), true, OVERDRAFT + 1_000),
