@@ -223,7 +223,7 @@ pub fn error_message(code: &str, detail: &str) -> String {
 /// Coding agents and LiteLLM run the tool on every positive answer, so a replayed ALLOW is a
 /// denial.
 pub fn denial_message(response: &Decision) -> Option<String> {
-    // Only an ALLOW has no message of its own.
+    // Every DENY and HITL has a message, so the default applies only to a replayed ALLOW.
     let message = response.model_message.as_deref().unwrap_or(REPLAYED_MESSAGE);
     (response.step != Step::Run).then(|| message.to_owned())
 }

@@ -185,7 +185,7 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
         call.connection.ensure_guard().await?;
         *UNANSWERED_CALL.lock().await = Some((Remote(call.cluster.0.clone()), call.context.clone()));
         let reply = call.check(wait_until).await;
-        // Like an error, the denial for a stop can replace an ALLOW that was lost or withheld.
+        // The cluster may have allowed the call before the error or the stop, so release its hold.
         if matches!(reply, Err(_) | Ok(Reply::Stop { .. })) {
             let _ = timeout(WITHDRAWAL_TIMEOUT, call.context.withdraw(&call.cluster)).await;
         }

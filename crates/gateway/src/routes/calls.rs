@@ -326,7 +326,7 @@ pub struct Decision {
     /// The attempt that received this decision.
     #[serde(skip)]
     pub attempt: Box<Attempt>,
-    /// What an adapter must do with the call.
+    /// The adapter's next step: run the call, wait or deny it.
     #[serde(skip)]
     pub step: Step,
     /// A human-readable explanation. Its wording may change.

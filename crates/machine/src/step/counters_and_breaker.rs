@@ -384,8 +384,7 @@ pub(crate) fn warns_first(rule: Rule, call: &PreExec, has_explicit_repeat_limit:
     rule == Rule::Q6 || (rule == Rule::R6 && !has_explicit_repeat_limit && call.tool.is_mcp())
 }
 
-/// Records that loop detection denied a call. The first few such denials are only warnings, and do
-/// not trip the circuit breaker.
+/// Records a denial by a rule that [warns first](warns_first).
 pub(crate) fn record_loop_denial(
     history: &mut CallHistory,
     call: &PreExec,

@@ -143,7 +143,7 @@ fn derive_nonce(request: &RequestId) -> u64 {
     to_nonce(Digest::sha256(request.as_str().as_bytes()))
 }
 
-/// Takes 53 bits, which a JSON number represents exactly in every language. Zero is reserved.
+/// Returns a nonzero nonce of 53 bits, which a JSON number represents exactly in every language.
 fn to_nonce(bits: Digest) -> u64 {
     (bits.leading_numbers().0 >> 11).max(1)
 }

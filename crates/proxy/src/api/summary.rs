@@ -1,6 +1,6 @@
 //! Recognizes the summary with which a client replaces its history.
 //!
-//! The client asks the model for the summary, and puts it into a text of its own. The longest new
+//! The client asks the model for the summary, and quotes it in its next request. The longest new
 //! sentence of the model's answer therefore connects the two requests.
 
 use std::cmp::Reverse;

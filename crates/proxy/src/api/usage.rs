@@ -22,7 +22,7 @@ const HIDDEN_OUTPUT_PER_SECOND: u64 = 500;
 const UNDELIVERED_OUTPUT: u64 = 128;
 /// The time after which a provider that fails without any output is assumed to have read the input.
 const SILENT_WORK_MIN: Duration = Duration::from_secs(10);
-/// Parts of the error codes with which providers turn a request away because they lack capacity.
+/// Parts of the error codes with which providers reject a request because they lack capacity.
 const OVERLOAD_CODES: [&str; 9] = [
     "429",
     "503",
@@ -40,8 +40,8 @@ const OVERLOAD_CODES: [&str; 9] = [
 pub enum EndedBy {
     /// The provider completed the response or failed. The output is estimated.
     Provider,
-    /// Something that also happens to honest callers, but that a caller can provoke, as it can a
-    /// detector's halt. The highest possible usage up to that moment is charged.
+    /// A halt, a revoked key, a shutdown or a lack of memory cut the response. A caller can provoke
+    /// some of these, so the highest possible usage up to that moment is charged.
     Interruption,
     /// The caller may have caused the cut. The highest possible usage is charged, because a caller
     /// can choose a text for which the estimate is too low.

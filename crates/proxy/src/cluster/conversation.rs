@@ -26,8 +26,8 @@ pub enum Conversation {
     Inferred {
         api: Api,
         history: Box<History>,
-        /// The digest by which a later request can refer to the response. It is that of a sentence
-        /// if the response may be a summary, and otherwise that of its ID.
+        /// The digest by which a later request can refer to the response. This is the digest of its
+        /// longest new sentence if it may be a summary, and otherwise the digest of its ID.
         response: Option<Digest>,
     },
 }

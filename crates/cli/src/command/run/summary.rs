@@ -13,7 +13,7 @@ use crate::output::{self, one_line};
 
 /// Costs are shown with at most four decimal places.
 const ROUNDING_NANOS: i64 = 100_000;
-/// How often the totals are checked for such charges.
+/// How often the totals are checked for charges that differ from the bill.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_local: bool) {

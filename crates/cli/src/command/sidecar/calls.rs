@@ -125,7 +125,7 @@ impl Calls {
         let mut attempt = Attempt::new(request);
         let (wait, reason) = match self.ask(sidecar, &call, &mut attempt).await? {
             (Step::Wait(wait), reason) => (wait, reason),
-            (step, reason) => return Ok(conclusion(step, &reason)),
+            (step, reason) => return Ok(final_verdict(step, &reason)),
         };
         let (token, mut pending) = (attempt_token(), self.pending.lock());
         if pending.len() >= CALLS_MAX {
@@ -157,7 +157,7 @@ impl Calls {
             pending.attempt.on_decision(decision);
         }
         let mut body = match self.ask(sidecar, &pending.call, &mut pending.attempt).await {
-            Ok((step, reason)) => conclusion(step, &reason),
+            Ok((step, reason)) => final_verdict(step, &reason),
             Err(error) => denial(&describe(&error)),
         };
         // Newer versions of the client accept the decision only if it repeats their IDs.
@@ -210,7 +210,7 @@ impl Calls {
             &outcome.parameters,
         );
         let call = self.take_open_call(key);
-        let identified = match &call {
+        let base_report = match &call {
             Some(call) => call.report.clone(),
             None => Box::pin(self.find_forgotten_call(sidecar, &outcome)).await?,
         };
@@ -235,7 +235,7 @@ impl Calls {
             result_hash: result_hash
                 .map(|hash| hash.as_bytes().to_vec())
                 .unwrap_or_default(),
-            ..identified
+            ..base_report
         };
         // A separate task delivers the report even if the client disconnects.
         let client = sidecar.cluster.0.clone();
@@ -346,7 +346,7 @@ fn call_key(session: &str, tool: &str, request_id: Option<&str>, parameters: &Ra
 }
 
 /// Returns ALLOW or DENY for a call that cannot wait any longer.
-fn conclusion(step: Step, reason: &str) -> Value {
+fn final_verdict(step: Step, reason: &str) -> Value {
     match step {
         Step::Run => decision("ALLOW", reason),
         Step::Wait(wait) => denial(&format!(

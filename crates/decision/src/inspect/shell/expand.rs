@@ -1,13 +1,12 @@
 //! Expands words into values: braces, variables, substitutions and field splitting.
 
 use super::Analyzer;
-
 use super::syntax::{Part, Source, Word};
 use super::value::{Certainty, Origin, UNKNOWN, Value};
 
 /// The number of lines of a guessed output that are also checked separately.
 const GUESSED_LINES_MAX: usize = 8;
-/// The characters of which a range such as `{a..f}` is expanded completely.
+/// A range between two of these characters, such as `{a..f}`, is expanded completely.
 const RANGE_CHARACTERS: &str = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
 /// A part of a word after its expansions have been evaluated.
@@ -237,7 +236,7 @@ impl Analyzer<'_> {
     }
 }
 
-/// Returns the elements of a range. The ends of a range of longer numbers represent all of them.
+/// Returns the elements of a range. For a range such as `{1..100}`, returns only the two ends.
 fn range_elements(range: &str) -> Option<Vec<Piece<'_>>> {
     let mut ends = range.split("..");
     let (first, last) = (ends.next()?, ends.next()?);

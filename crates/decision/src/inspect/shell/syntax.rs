@@ -1,6 +1,6 @@
 //! The syntax tree of a shell script.
 //!
-//! The tree keeps only what the analysis needs. For example, `while` and `until` are the same.
+//! The tree keeps only what the analysis needs. For example, `while` and `until` share a node.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;

@@ -64,7 +64,7 @@ impl Analyzer<'_> {
         let (outer, before) = (std::mem::take(&mut self.choices), self.state.clone());
         let mut output = analyze(self)?;
         let mut count = 1;
-        while let Some(next) = self.choices.following(count) {
+        while let Some(next) = self.choices.plan_next(count) {
             (self.choices, count) = (next, count + 1);
             let earlier = std::mem::replace(&mut self.state, before.clone());
             output.add_alternative(&analyze(self)?);
@@ -77,8 +77,8 @@ impl Analyzer<'_> {
 }
 
 impl Choices {
-    /// Plans the analysis that follows `count` others, if one is needed.
-    fn following(&self, count: usize) -> Option<Self> {
+    /// Returns the choices for the next pass, or `None` if the `count` passes so far are enough.
+    fn plan_next(&self, count: usize) -> Option<Self> {
         // After the limit, all choices advance together until they are past their last values.
         let margin = usize::from(count <= COMBINATIONS_MAX);
         let last = self

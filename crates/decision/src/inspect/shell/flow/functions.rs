@@ -9,7 +9,7 @@ use crate::inspect::shell::value::{Certainty, Value};
 use crate::inspect::shell::{Analyzer, specific_risks};
 use crate::inspector_signal::Signal;
 
-/// The prefixes of the names of the functions that the shell calls on its own.
+/// Name prefixes of the functions that the shell calls automatically. A final `()` matches exactly.
 const HOOKS: [&str; 8] = [
     "command_not_found_handle",
     "chpwd",
@@ -36,7 +36,7 @@ pub(in crate::inspect::shell) struct Trap {
     /// Whether the code runs only when the shell exits, so that it affects no other command.
     pub is_final: bool,
     /// The state in which the code was last checked.
-    judged: Option<State>,
+    last_checked: Option<State>,
 }
 
 impl Analyzer<'_> {
@@ -133,7 +133,7 @@ impl Analyzer<'_> {
             self.traps.push(Trap {
                 code: code.text.as_str().into(),
                 is_final,
-                judged: None,
+                last_checked: None,
             });
         }
     }
@@ -143,7 +143,7 @@ impl Analyzer<'_> {
         let mut traps = std::mem::take(&mut self.traps);
         for trap in &mut traps {
             self.fuel.take(self.state.size() + 8)?;
-            if trap.judged.as_ref() == Some(&self.state) {
+            if trap.last_checked.as_ref() == Some(&self.state) {
                 continue;
             }
             if trap.is_final {
@@ -151,7 +151,7 @@ impl Analyzer<'_> {
             } else {
                 self.repeat(|this| this.script(&trap.code, None))?;
             }
-            trap.judged = Some(self.state.clone());
+            trap.last_checked = Some(self.state.clone());
         }
         // A trap that another trap sets is not followed.
         let nested = std::mem::replace(&mut self.traps, traps);

@@ -8,10 +8,10 @@ use std::rc::Rc;
 
 use crate::inspect::shell::value::Value;
 
-/// The maximum number of possible working directories. Any further ones become one unknown one.
+/// The maximum number of possible working directories. An unknown one replaces the rest.
 const DIRECTORIES_MAX: usize = 8;
-/// The maximum number of values of a variable, which is enough for four optional parts. Any further
-/// ones become one unknown one.
+/// The maximum number of values of a variable, which is enough for four optional parts. An unknown
+/// value replaces the rest.
 const VALUES_MAX: usize = 16;
 
 /// The possible working directories, the most likely first. `None` is an unknown directory.
