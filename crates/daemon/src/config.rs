@@ -611,10 +611,19 @@ impl Config {
         } else if !self.guard.parent_guard_id.is_empty() {
             let reason = "cannot be set, because the default guard belongs to no organization; remove it";
             Err(ValidationError::new("parent_guard_id", reason))
+        } else if !self.guard.owners.is_empty() {
+            Err(ValidationError::new(
+                "owners",
+                "can be set only on a named guard; remove it",
+            ))
         } else {
             guard_config::guard(&self.guard)
         };
-        guard.map_err(|error| ConfigError::invalid("guard", error))
+        let guard = guard.map_err(|error| ConfigError::invalid("guard", error))?;
+        guard
+            .check_as_initial()
+            .map_err(|error| ConfigError::invalid("guard", error))?;
+        Ok(guard)
     }
 
     /// Returns the files and ports whose use by an agent has the signal `haltgate.access`.

@@ -116,7 +116,7 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
         revocation_range(None),
         check_in_range(None),
         pending_action_range(),
-        pending_action_index_range(None),
+        pending_action_index_range(),
         (
             Key::Timer(Timestamp::ZERO, Timer::first()),
             Key::Timer(Timestamp::MAX, Timer::first()),

@@ -55,6 +55,19 @@ pub(crate) fn check(field: &str, steps: usize, max: usize) -> Result<(), Invalid
     }
 }
 
+impl Guard {
+    /// Checks the default guard of a new cluster against the limits that `PutGuard` applies.
+    ///
+    /// # Errors
+    /// Fails if the guard is invalid, too large or too expensive.
+    pub fn check_as_initial(&self) -> Result<(), InvalidError> {
+        self.check()?;
+        self.check_size()?;
+        let steps = GuardSteps::new(self, self.body().len());
+        check(steps.field, steps.total, BRANCH_STEPS_MAX)
+    }
+}
+
 impl Command {
     /// Checks the size of the guards in a command. The receiving node does this before it proposes
     /// the command, because every node would otherwise decode them only to refuse them.

@@ -50,6 +50,10 @@ fn errors_name_the_invalid_key() {
     // Each row has an invalid file and a text that its error message must contain.
     let rows = [
         (String::new(), "node"),
+        (
+            format!("{MINIMAL}\n[guard]\nowners = [\"approver/ada\"]"),
+            "only on a named guard",
+        ),
         (MINIMAL.replace("id = 1", ""), "id"),
         (MINIMAL.replace("id = 1", "id = 0"), "node.id"),
         (MINIMAL.replace("id = 1", "id = -1"), "id"),

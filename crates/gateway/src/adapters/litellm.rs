@@ -33,8 +33,6 @@ const PREFIX: &str = "litellm";
 const RUN_ID_HEADERS: [&str; 2] = ["x-litellm-trace-id", "x-litellm-session-id"];
 /// The name that is checked if the proxy sends no model.
 const UNKNOWN_MODEL: &str = "unknown";
-const HALTED_MESSAGE: &str = "Haltgate stopped this run (run_halted), so none of these calls will run. \
-    Do not retry them. Tell the user what happened.";
 const REPEATED_MESSAGE: &str = "This response repeats a call that needs approval, and an approval covers only one call. \
     Haltgate cannot deliver the response even after the approval. Make the call only once in each response.";
 
@@ -133,6 +131,9 @@ async fn check_response(
     wait: Duration,
     calls: Vec<ToolCall>,
 ) -> Result<Option<String>, RpcError> {
+    let is_shared = calls
+        .iter()
+        .any(|call| matches!(call.session, SessionChoice::Shared(_)));
     let mut allowed = UnreportedCalls {
         client,
         calls: Vec::new(),
@@ -156,18 +157,37 @@ async fn check_response(
         client.call(report).await?;
         allowed.calls.remove(0);
     }
-    // The kill switch may have been engaged while the reports were being committed.
+    // An operator may have stopped the run while the reports were being committed.
     match (denial?, session) {
         (None, Some(session_id)) => {
             let lookup = proto::GetSessionStateRequest {
                 session_id,
                 allow_stale: false,
             };
-            let is_halted = !client.call(lookup).await?.halted_by.is_empty();
-            Ok(is_halted.then(|| HALTED_MESSAGE.to_owned()))
+            Ok(stop_message(&client.call(lookup).await?, is_shared))
         }
         (denial, _) => Ok(denial),
     }
+}
+
+/// Returns the message for the client if calls that have been reported must be withheld.
+///
+/// The reports themselves can trip the circuit breaker or let a shared session be renewed, so
+/// neither counts as a stop.
+fn stop_message(state: &proto::SessionState, is_shared: bool) -> Option<String> {
+    let reason = if !state.halted_by.is_empty() {
+        "run_halted"
+    } else if state.paused_by_operator {
+        "session_paused"
+    } else if state.status() == proto::SessionStatus::Terminated && !is_shared {
+        "session_terminated"
+    } else {
+        return None;
+    };
+    Some(format!(
+        "Haltgate stopped this run ({reason}), so none of these calls will run. Do not retry them. \
+         Tell the user what happened."
+    ))
 }
 
 /// Decides `calls` in order, and adds those that are allowed to `allowed`. Returns the message for
@@ -207,9 +227,9 @@ async fn decide_all(
     if denial.is_some() {
         return Ok(denial);
     }
-    // The calls before the last one that waited for an approver have held their ALLOWs meanwhile.
-    let held = allowed.iter().rposition(|call| call.attempt.has_waited());
-    for call in allowed.iter().take(held.unwrap_or_default()) {
+    // A call that was allowed before the last wait for an approver may have been stopped since.
+    let last_waited = allowed.iter().rposition(|call| call.attempt.has_waited());
+    for call in allowed.iter().take(last_waited.unwrap_or_default()) {
         if let Some(denied) = recheck(client, &call.attempt).await? {
             return Ok(denial_message(&denied));
         }
@@ -274,7 +294,7 @@ fn tool_calls(request: GuardrailRequest) -> Result<Vec<ToolCall>, ValidationErro
 
 #[cfg(test)]
 mod tests {
-    use super::{GuardrailRequest, ToolCall};
+    use super::{GuardrailRequest, ToolCall, proto, stop_message};
 
     const MODEL_RESPONSE: &str = r#"{"input_type":"response","texts":[],"litellm_call_id":"c1","request_headers":{"X-LiteLLM-Trace-Id":"t1"},"model":"m",
         "tool_calls":[{"id":"a","type":"function","function":{"name":"pay","arguments":"{\"to\": 1}"}},
@@ -282,6 +302,24 @@ mod tests {
 
     fn tool_calls(request: GuardrailRequest) -> Vec<ToolCall> {
         super::tool_calls(request).unwrap()
+    }
+
+    #[test]
+    fn pause_or_termination_withholds_reported_calls() {
+        let mut state = proto::SessionState {
+            circuit_tripped: true,
+            ..Default::default()
+        };
+        assert_eq!(stop_message(&state, false), None);
+        state.status = proto::SessionStatus::Terminated.into();
+        assert!(
+            stop_message(&state, false)
+                .unwrap()
+                .contains("session_terminated")
+        );
+        assert_eq!(stop_message(&state, true), None);
+        state.paused_by_operator = true;
+        assert!(stop_message(&state, true).unwrap().contains("session_paused"));
     }
 
     #[test]

@@ -22,8 +22,7 @@ pub(crate) fn init(ctx: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
     if ctx.initialized {
         return Err(Refusal::AlreadyInitialized.into());
     }
-    init.default_guard.check()?;
-    init.default_guard.check_size()?;
+    init.default_guard.check_as_initial()?;
     if init.default_guard.parent.is_some() {
         return Err(InvalidError::ParentWithoutOrganization(GuardScope::Default).into());
     }

@@ -214,15 +214,12 @@ pub(crate) fn pending_action_range() -> (Key, Key) {
     (Key::PendingAction(first), Key::PendingAction(last))
 }
 
-/// Returns the bounds for scanning the index of pending actions for one revocation key, or for all
-/// of them if `revocation_key` is `None`.
-pub(crate) fn pending_action_index_range(revocation_key: Option<&str>) -> (Key, Key) {
+/// Returns the bounds for scanning the whole index of pending actions.
+pub(crate) fn pending_action_index_range() -> (Key, Key) {
     let (first, last) = PendingAction::bounds();
-    let first_key = revocation_key.unwrap_or_default().to_owned();
-    let last_key = revocation_key.map_or_else(|| char::MAX.to_string(), str::to_owned);
     (
-        Key::PendingActionIndex(first_key, first),
-        Key::PendingActionIndex(last_key, last),
+        Key::PendingActionIndex(String::new(), first),
+        Key::PendingActionIndex(char::MAX.to_string(), last),
     )
 }
 

@@ -4,7 +4,6 @@
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::principal::Principal;
 use crate::refusal::Refusal;
-use crate::row::key::pending_action_index_range;
 use crate::row::{Actor, Fault, Key, PendingAction, Record};
 
 /// Records a pending action of the user `by`. This replaces the user of an earlier one.
@@ -60,16 +59,16 @@ pub(crate) fn check_not_revoked(ctx: &ApplyContext<'_>, action: &PendingAction) 
     Ok(())
 }
 
-/// Returns up to `limit` pending actions that were made with an identity or a certificate, starting
-/// at `from`.
+/// Returns up to `limit` pending actions that were made with an identity or a certificate, and that
+/// sort between `from` and `until`.
 pub(crate) fn made_with(
     ctx: &ApplyContext<'_>,
     revocation_key: &str,
-    from: PendingAction,
+    (from, until): (PendingAction, PendingAction),
     limit: usize,
 ) -> Result<Vec<PendingAction>, Fault> {
-    let (_, last) = pending_action_index_range(Some(revocation_key));
-    let first = Key::PendingActionIndex(revocation_key.to_owned(), from);
+    let [first, last] =
+        [from, until].map(|action| Key::PendingActionIndex(revocation_key.to_owned(), action));
     let rows = ctx.scan(&first, &last, limit)?.into_iter();
     let actions = rows.filter_map(|(key, _)| match key {
         Key::PendingActionIndex(_, action) => Some(action),

@@ -16,17 +16,18 @@ use crate::work_limit::PAGE_ROWS;
 /// steps. Until then, [`pending_actions::check_not_revoked`] blocks the first two. A token is refused
 /// because it has the revocation keys of its issuer, who cannot be reinstated in the meantime.
 pub(crate) fn cancel_pending_actions(ctx: &mut ApplyContext<'_>, revocation_key: &str) -> Result<(), Fault> {
-    // Reinstatement requests and console sessions are few, and sort directly before the tokens.
-    let limited = PendingAction::Reinstatement(String::new());
+    // Reinstatement requests and console sessions are few, so cancel all of them now. They sort
+    // directly before the tokens.
+    let limited = (
+        PendingAction::Reinstatement(String::new()),
+        PendingAction::Token(CredentialId::below_all()),
+    );
     for action in pending_actions::made_with(ctx, revocation_key, limited, usize::MAX)? {
-        if matches!(action, PendingAction::Token(_)) {
-            break;
-        }
         cancel(ctx, action)?;
     }
     let marker = Key::UnfinishedRevocation(revocation_key.to_owned());
     loop {
-        let page = pending_actions::made_with(ctx, revocation_key, PendingAction::bounds().0, PAGE_ROWS)?;
+        let page = pending_actions::made_with(ctx, revocation_key, PendingAction::bounds(), PAGE_ROWS)?;
         if page.is_empty() {
             ctx.delete_key(marker);
             return Ok(());

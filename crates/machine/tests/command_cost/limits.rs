@@ -75,6 +75,8 @@ fn large_tree(hitl: HitlRule) -> (Tenant, Vec<SessionId>) {
 fn expensive_patterns_are_refused_with_the_name_of_their_list() {
     let (mut tenant, pattern) = (Tenant::start(), format!("{}x*", "*".repeat(109)));
     let limits = guard_with("tool_overrides", &pattern, 64, 0);
+    let error = limits.check_as_initial().unwrap_err().to_string();
+    assert!(error.contains("tool_overrides: "), "{error}");
     assert_refused(tenant.register("run", None, Some(limits)), "tool_overrides: ");
     for list in &LISTS[..9] {
         assert_refused(

@@ -18,7 +18,7 @@ use decision::policy::{Effect, Rule};
 use decision::{Digest, DurationNs, NanoUsd, Number, RuleId, SessionId, ToolName, ToolPattern};
 use machine::command::{AgentPattern, PostExec, PreExec, PutBundle, RecordHeartbeats, RenewHolds, Usage};
 use machine::guard::run_limits::forbidden_setting;
-use machine::row::conversation::ConversationMarkers;
+use machine::row::conversation::{ConversationMarkers, PREVIOUS_MARKERS_MAX};
 use machine::row::proposal::{Evidence, Proposal};
 use machine::{AccountId, Command, Guard, GuardScope, Reply, Setting, SettingSet, Window};
 
@@ -382,9 +382,11 @@ impl Trial {
     fn send_conversation(&self, tenant: &mut Tenant, session: &SessionId) {
         for turn in 1..if self.has_long_history { 66_u8 } else { 5 } {
             let first = u64::from(turn) * 16;
+            // The lookup stops at the first known marker, so that one comes last.
+            let unknown = (first << 32..).take(PREVIOUS_MARKERS_MAX - 1);
             let markers = ConversationMarkers {
                 request: first + 8,
-                previous: (first - 16..first - 8).collect(),
+                previous: unknown.chain([first - 16]).collect(),
                 next: (first..first + 8).collect(),
             };
             let call = PreExec {
