@@ -48,7 +48,7 @@ impl<'c> LoopScope<'c> {
                 && let Some(stored) = ctx.find::<Conversation>(&(session.id.clone(), index.slot))?
                 && stored.resets == resets
                 // Once the conversation has moved on, its first request matches only an identical
-// request or the last marker, so that common examples do not join conversations.
+                // request or the last marker, so that common examples do not join conversations.
                 && (*marker == markers.request || markers.previous.last() == Some(marker) || stored.markers.contains(marker))
             {
                 return Ok(Self::Conversation {
