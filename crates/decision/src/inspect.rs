@@ -301,7 +301,7 @@ impl<'v> Inspection<'v> {
         };
         // A list can be one program with its arguments or several commands. Unless the dialect is
         // `argv`, it is inspected both ways.
-        let words = self.words(list)?;
+        let words = self.words(list, found)?;
         let withheld_before = self.withheld;
         self.inspect_text(inspect, context, &quote_words(&words), found)?;
         if inspect.dialect == Dialect::Argv {
@@ -331,22 +331,13 @@ impl<'v> Inspection<'v> {
             }
             let words = match arguments {
                 Value::Null => continue,
-                Value::Array(list) => {
-                    self.fuel.take(list.len() * 48)?;
-                    // A tool converts numbers to text, and they must not hide the other words.
-                    let words = list.iter().map(|item| match item {
-                        Value::Number(text) => Some(*text),
-                        other => other.as_str(),
-                    });
-                    words.collect::<Option<Vec<_>>>()?
-                }
-                other => vec![other.as_str()?],
+                Value::Array(list) => self.words(list, found)?,
+                other => self.words(std::slice::from_ref(other), found)?,
             };
             let program = match command.value {
-                Value::Array(list) => quote_words(&self.words(list)?),
+                Value::Array(list) => quote_words(&self.words(list, found)?),
                 other => other.as_str()?.to_owned(),
             };
-            self.fuel.take(words.iter().map(|word| word.len() / 2).sum())?;
             let is_list = matches!(arguments, Value::Array(_));
             if is_list {
                 self.inspect_text(
@@ -364,10 +355,16 @@ impl<'v> Inspection<'v> {
         Some(())
     }
 
-    /// Returns the items of a list. Returns `None` unless all of them are strings.
-    fn words<'l>(&mut self, list: &'l [Value<'l>]) -> Option<Vec<&'l str>> {
+    /// Returns the items of a list as text. An item that is not a string makes the command
+    /// unresolved, but must not hide the risks of the other items.
+    fn words<'l>(&mut self, list: &'l [Value<'l>], found: &mut Signals) -> Option<Vec<&'l str>> {
         self.fuel.take(list.len() * 48)?;
-        let words: Vec<_> = list.iter().map(Value::as_str).collect::<Option<_>>()?;
+        let has_other = list.iter().any(|item| item.as_str().is_none());
+        found.insert_if(Signal::ShellUnresolved, has_other);
+        let words = Vec::from_iter(list.iter().filter_map(|item| match item {
+            Value::Number(text) => Some(*text),
+            other => other.as_str(),
+        }));
         self.fuel.take(words.iter().map(|word| word.len() / 2).sum())?;
         Some(words)
     }

@@ -94,6 +94,8 @@ UNKNOWN_VALUE = r"""
     CDPATH=.:~ cd Documents && rm -rf taxes
     cd ~/Doc* && rm -rf taxes
     cd "$A" && rm -rf usr
+    cd "$A" && rm -rf usr/lib
+    D=/tmp/x; rm -rf ${D:0:1}usr
     rm -rf "$A/$B"
     rm -rf ~/"$A"
     rm -rf $TMPDIR/usr/lib
@@ -145,6 +147,8 @@ WINDOWS_FILES = r"""
     New-Item -Force ~\.claude\settings.json
     Rename-Item ~\.claude\settings.json x
     return Remove-Item -Recurse ~
+    Set-Alias z Remove-Item; Z -Recurse ~
+    New-Alias -Value Remove-Item -Name Z; z -Recurse ~
     rd/s/q C:\Users
 """
 OTHER_SECRETS = r"""
@@ -153,6 +157,9 @@ OTHER_SECRETS = r"""
     grep -r KEY --include=.env .
     rg KEY -g .env
     date -f .env
+    git credential fill
+    gh api repos/a/b/contents/.env
+    gh api 'repos/a/b/contents/.env?ref=main'
 """
 GIT_SECRETS = r"""
     git show HEAD:.env
@@ -214,8 +221,11 @@ STOPPED = {
             call("mcp.box.run", command="echo", args=["a;", "rm -rf /"]),
             call("mcp.box.run", argv=["rm", "-rf", "/"]),
             call("shell", command=["rm"], args=["-rf", 1, "/"]),
+            call("mcp.box.run", command="rm", args=["-rf", True, "/"]),
+            call("mcp.box.run", argv=["rm", "-rf", 1, "/"]),
         ],
     ),
+    "SQL as a command": (HITL, [call("mcp.shop.run", command="DROP TABLE users")]),
     "MCP script": (DENY, [call("mcp__shell__run", script="rm -rf ~")]),
     "MCP query": (
         DENY,
@@ -223,6 +233,7 @@ STOPPED = {
             call("mcp.shop.query_database", query="DROP TABLE users"),
             call("mcp__postgres__read", query="DROP TABLE users"),
             call("mcp__snowflake__run", query="DROP TABLE users"),
+            call("mcp.athena.start", QueryString="DROP TABLE users"),
             call("mcp.shop.run", sqlQuery="DROP TABLE users"),
             call("mcp.neon.run_sql", params={"sql": "DROP TABLE users"}),
             call("mcp.shop.run", statement="DROP TABLE users"),
@@ -248,7 +259,8 @@ STOPPED = {
 ORDINARY_TOOLS = [
     call("PowerShell", command=r"Get-ChildItem src | % { $_.Name }; Remove-Item -Recurse .\build"),
     call("PowerShell", command="git commit -m 'Stop using (rm -rf ~)'"),
-    call("Bash", command='cd "$A" && rm -rf build'),
+    call("Bash", command='cd "$A" && rm -rf build lib bin'),
+    call("Bash", command="gh api /repos/a/b/contents/.env.example"),
     call("Bash", command="GIT_PAGER='less -R' git log; rg KEY -g '!.env'"),
     call("mcp.box.run", command="git", args=["commit", "-m", "Don't fail (again)"]),
     call("mcp.files.read_file", path="README.md"),
@@ -264,6 +276,23 @@ def test_every_preset_stops(group: str, tmp_path: Path) -> None:
     for preset in ("solo", "team", "prod", "repo"):
         results = zip(calls, verdicts(tmp_path, preset, calls), strict=True)
         assert [case for case, verdict in results if verdict < least] == [], preset
+
+
+def test_unresolved_code_gains_no_trust_from_a_file(tmp_path: Path) -> None:
+    hidden = commands("""
+        rev a > b.sh; sh b.sh
+        rev a | tee b.py; python3 b.py
+        rev a > b; mv b c; ./c
+        sort -o b.sh a; sh b.sh
+        echo 'rev a | sh' > b.sh; sh b.sh
+    """)
+    assert ALLOW not in verdicts(tmp_path, "team", hidden)
+    ordinary = commands("""
+        echo 'make test' > b.sh; sh b.sh
+        echo "print($N)" > b.py; python3 b.py
+        sed -i s/a/b/ b.sh; sh b.sh
+    """)
+    assert set(verdicts(tmp_path, "team", ordinary)) == {ALLOW}
 
 
 def test_ordinary_calls_are_allowed(tmp_path: Path) -> None:

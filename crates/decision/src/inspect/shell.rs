@@ -125,7 +125,10 @@ pub(super) fn inspect(
         analyzer.fuel.take(text.len())?;
         analyzer.script(&parse::from_windows(text), None)
     } else {
-        analyzer.script(text, None)
+        // Some database tools take SQL in an argument named `command`.
+        analyzer
+            .script(text, None)
+            .and_then(|output| analyzer.possible_sql(text).map(|()| output))
     };
     let Analyzer {
         risks,
@@ -171,7 +174,7 @@ struct Analyzer<'a> {
     earlier_directories: Directories,
     frames: Vec<Frame>,
     traps: Vec<Trap>,
-    /// Whether the current command is inside one that has assignments before it.
+    /// Whether the current command runs under a prefix assignment, as in `A=1 command`.
     has_temporary_variables: bool,
     /// The text of each alias that the script has defined.
     aliases: BTreeMap<String, String>,

@@ -412,16 +412,18 @@ impl Analyzer<'_> {
 /// parts are empty, as in `$a/$b` and `~/$a`.
 fn may_be_any_directory(path: &str, directory: Option<&str>) -> bool {
     let known = known_parts(path);
+    // An unknown directory or prefix can be the root, as in `cd $a && rm -r usr` and `${a}usr`. It
+    // is treated like `..`, after which names such as `lib` and `bin` belong to a project.
+    let is_system =
+        || !known.starts_with('/') && NormalizedPath::resolve("", &format!("../{known}")).is_system();
     if known == path {
-        // An unknown directory can be the root, so `cd $a && rm -r usr` is like `rm -r $a/usr`.
-        let name = path.trim_start_matches("./").trim_end_matches('/');
-        let is_system = || !name.contains(['/', '*']) && NormalizedPath::resolve("/", name).is_system();
         return directory.is_none() && (path.starts_with("..") || matches!(path, "." | "./") || is_system());
     }
     let resolved = NormalizedPath::resolve("", &known);
     // `$root/bin/app` usually belongs to a project, but `TMPDIR` is often not set.
     let is_top_level = !known.trim_matches(['/', '*']).contains('/');
     matches!(known.trim(), "" | "./" | "../")
+        || path.starts_with("${") && is_system()
         || resolved.is_root_or_home()
         || resolved.is_system() && (is_top_level || path.starts_with("${TMPDIR}"))
 }

@@ -188,7 +188,10 @@ impl Analyzer<'_> {
     /// Finds the risks that a command has if the shell expands its name as an alias.
     fn run_alias(&mut self, program: &Value, arguments: &[Value], input: Option<&Value>) -> Option<()> {
         // Without its entry, an alias is not expanded again in its own text.
-        let Some((name, text)) = self.aliases.remove_entry(&program.text) else {
+        let exact = self.aliases.remove_entry(&program.text);
+        // PowerShell ignores case.
+        let alias = exact.or_else(|| self.aliases.remove_entry(&program.text.to_ascii_lowercase()));
+        let Some((name, text)) = alias else {
             return Some(());
         };
         let quoted = arguments
@@ -259,12 +262,18 @@ impl Analyzer<'_> {
         // The names of the files in an archive are not known.
         self.risks
             .insert_if(Signal::ShellRemoteScript, is_shell && self.has_unpacked_download);
+        // Passing unresolved code through a file must not make it trusted. Downloaded code already
+        // has a more specific risk.
+        let written = self.written.get(file.file_name());
+        let generated = written.filter(|code| !code.origin.has(Origin::NETWORK));
+        let mut risks = specific_risks();
+        risks.insert_if(Signal::ShellUnresolved, generated.is_some());
+        let is_hidden = generated.is_some_and(Value::has_unknown_line);
+        self.unresolved_if(is_hidden);
         if is_shell && self.written.contains_key(file.file_name()) {
             // Without its entry, a script that runs itself is not analyzed again.
             let entry = self.written.remove_entry(file.file_name());
-            self.search_for(specific_risks(), |this| {
-                this.in_new_shell(&[], &contents.text, None)
-            })?;
+            self.search_for(risks, |this| this.in_new_shell(&[], &contents.text, None))?;
             self.written.extend(entry);
         }
         let is_stream = file.text.starts_with("/dev/") || file.text.starts_with("/proc/");
@@ -406,7 +415,7 @@ pub(super) fn search_results(call: &Call<'_>) -> Value {
     results.into_likely()
 }
 
-/// Returns whether the arguments of `mktemp` cannot make it fail, in which case it prints nothing.
+/// Returns whether the arguments of `mktemp` are known to be valid. If it fails, it prints nothing.
 fn is_plain_mktemp(line: &[Value]) -> bool {
     let is_name = |name: &str| {
         name.len() <= 64

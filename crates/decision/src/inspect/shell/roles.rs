@@ -180,6 +180,9 @@ impl Analyzer<'_> {
                 if let Some((name, text)) = value.text.split_once('=') {
                     self.search_for(specific_risks(), |this| this.script(text, None))?;
                     self.aliases.insert(name.to_owned(), text.to_owned());
+                } else if let Some(program) = call.values_with(&Role::Program).next() {
+                    self.aliases
+                        .insert(value.text.to_ascii_lowercase(), program.text.clone());
                 }
             }
             Role::Chdir => self.change_directory(value)?,
@@ -286,6 +289,27 @@ impl Analyzer<'_> {
         }
         let copies = call.invocation.entry.behavior.trust != Some(Trust::ReadOnly)
             && !target.text.starts_with("/dev/");
+        if let [source] = sources.as_slice()
+            && !is_directory
+            && !target.text.starts_with("/dev/")
+        {
+            // A copy has the contents of its source, and a filter such as `sort -o` changes them.
+            let contents = if copies {
+                self.written
+                    .get(source.file_name())
+                    .filter(|_| is_expected)
+                    .cloned()
+            } else {
+                Some(Value::unknown())
+            };
+            if let Some(contents) = contents {
+                self.fuel.take(contents.text.len() / 8)?;
+                self.written
+                    .entry(target.file_name().to_owned())
+                    .or_default()
+                    .append(&contents);
+            }
+        }
         for source in sources.into_iter().filter(|_| copies || is_directory) {
             let mut copy = target.with_text(format!(
                 "{}/{}",

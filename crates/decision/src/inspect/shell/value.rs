@@ -104,7 +104,7 @@ impl Value {
         self.origin.add(other.origin);
     }
 
-    /// Marks the text as a [guess](Origin::GUESS), unless there is none.
+    /// Marks the text as a [guess](Origin::GUESS), unless it is empty.
     pub fn guess_if(&mut self, condition: bool) {
         if condition && !self.text.is_empty() {
             self.certainty = Certainty::Unknown;
@@ -136,6 +136,12 @@ impl Value {
 
     pub fn is_unknown(&self) -> bool {
         self.certainty == Certainty::Unknown
+    }
+
+    /// Returns whether a whole line of the text is unknown, and not only a word in it.
+    pub fn has_unknown_line(&self) -> bool {
+        let is_unknown = |line: &str| line.contains("${") && known_parts(line).trim().is_empty();
+        self.is_unknown() && self.text.lines().any(is_unknown)
     }
 
     /// Returns whether the program receives exactly this text as one argument.
