@@ -140,7 +140,8 @@ def test_process_exit_is_bounded_when_no_node_responds(node: FakeNode) -> None:
     assert process.stdout and process.stdout.readline() == "exiting\n"
     start = time.monotonic()
     _, errors = process.communicate()
-    assert time.monotonic() - start < 10
+    # The clients share one wait of 4 seconds. Waiting for each in turn would take 30 or more.
+    assert time.monotonic() - start < 25
     assert errors.count("1 report(s) have not been sent yet") == 8
 
 

@@ -150,7 +150,7 @@ def test_hold_is_renewed_while_the_call_runs(node: FakeNode, session: Session) -
 
 def test_failed_report_is_sent_again(node: FakeNode) -> None:
     accepted = threading.Event()
-    with Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=2) as client:
+    with Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=4) as client:
         with client.session().model_call("m", input_tokens=1):
             node.other_handler = lambda request: problem_response("UNAVAILABLE", 503, 5000)
         node.other_handler = lambda request: accepted.set()

@@ -70,7 +70,7 @@ def test_client_fails_over_to_the_next_address(
         resources.enter_context(socket.create_server(address, backlog=backlog))
         resources.enter_context(socket.create_connection(address))
     resolve_with(monkeypatch, lambda: ["127.0.0.2", "127.0.0.1"])
-    assert is_allowed(f"https://haltgate.test:{node.port}", node.ca, is_async, timeout=3)
+    assert is_allowed(f"https://haltgate.test:{node.port}", node.ca, is_async)
 
 
 @both_clients
@@ -81,7 +81,7 @@ def test_stalled_dns_lookup_does_not_outlast_the_timeout(
     resources.callback(may_answer.set)
     resolve_with(monkeypatch, lambda: ["127.0.0.1"] if may_answer.wait(60) else [])
     with pytest.raises(Unavailable, match="the lookup timed out"):
-        is_allowed(f"https://haltgate.test:{node.port}", node.ca, is_async, timeout=0.1)
+        is_allowed(f"https://haltgate.test:{node.port}", node.ca, is_async, timeout=2)
 
 
 def test_known_addresses_stay_in_use_while_dns_is_down(
@@ -136,7 +136,7 @@ def test_unreachable_proxy_is_named_and_not_bypassed(
 ) -> None:
     monkeypatch.setenv("HTTPS_PROXY", "http://ann:hunter2@127.0.0.1:1")
     with pytest.raises(Unavailable, match="proxy http://127.0.0.1:1") as raised:
-        is_allowed(node.url, node.ca, is_async, timeout=0.2)
+        is_allowed(node.url, node.ca, is_async, timeout=2)
     assert "hunter2" not in str(raised.value) and not node.other_requests
 
 

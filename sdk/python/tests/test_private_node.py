@@ -114,7 +114,8 @@ def test_node_opens_a_tcp_port_only_for_the_console(start: Start) -> None:
             for table in Path("/proc/net").glob("tcp*")
             for row in table.read_text().splitlines()
         ]
-        return sum(f"socket:[{row[9]}]" in files for row in rows)
+        # A table can repeat a row if other processes open sockets while it is being read.
+        return len(files & {f"socket:[{row[9]}]" for row in rows})
 
     assert tcp_sockets(start()) == 0
     node = start("--console")

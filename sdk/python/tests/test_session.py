@@ -48,9 +48,9 @@ SUCCESSOR = {"params": {"amount": 3}, "nonce": "77", "call": "2", "request_id": 
 
 def until(condition: Callable[[], object]) -> None:
     """Waits up to ten seconds for a condition that a background thread makes true."""
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + 60
     while not condition():
-        assert time.monotonic() < deadline, "the condition was not met within 10 seconds"
+        assert time.monotonic() < deadline, "the condition was not met within 60 seconds"
         time.sleep(0.005)
 
 

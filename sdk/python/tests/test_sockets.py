@@ -458,7 +458,7 @@ def test_configuration_error_names_the_field(
 
 def test_delegated_credential_is_confined_to_its_session(node: Node) -> None:
     with (
-        Haltgate(node.url, api_key=node.api_key, ca=node.ca).session() as parent,
+        Haltgate(node.url, api_key=node.api_key, ca=node.ca, timeout=20).session() as parent,
         parent.delegate(tools=["search"]) as child,
         websocket(node, child.credential) as client,
         start(node.local_url, child.credential, agent("bot-1")) as sidecar,

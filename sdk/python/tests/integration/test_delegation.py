@@ -269,7 +269,7 @@ def test_credentials_end_with_the_certificate(dev_node: DevNode, cause: str) -> 
         return json.loads(subprocess.check_output(args, cwd=directory))
 
     directory, name = dev_node.directory, uuid4().hex
-    ttl = "8s" if cause == "expiry" else "1h"
+    ttl = "15s" if cause == "expiry" else "1h"
     pki(f"issue org/acme/agent/{name} --dir=. --name={name} --ttl={ttl}")
     tls = ssl.create_default_context(cafile=dev_node.ca)
     tls.load_cert_chain(directory / f"{name}.crt", directory / f"{name}.key")
