@@ -172,8 +172,7 @@ impl<'v> Inspection<'v> {
     fn inspect(&mut self, inspect: &Inspect, context: &Context<'_>) {
         let is_mail = inspect.kind == Kind::Mail;
         let mut items = Vec::new();
-        let mut key_paths = std::iter::once(&inspect.path).chain(&inspect.alternatives);
-        let is_complete = key_paths.all(|keys| {
+        let is_complete = inspect.key_paths().all(|keys| {
             self.collect_values(inspect, keys, self.params, &[], &mut items)
                 .is_some()
         });

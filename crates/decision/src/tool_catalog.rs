@@ -9,6 +9,7 @@
 //! mark on a session, such as `untrusted`. An inspector analyzes one kind of argument, and reports
 //! it as *unresolved* if the analysis is inconclusive.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -178,6 +179,24 @@ impl Inspect {
             alternatives: Vec::new(),
         }
     }
+
+    /// Returns every key path at which the argument can appear.
+    pub fn key_paths(&self) -> impl Iterator<Item = &Vec<String>> {
+        std::iter::once(&self.path).chain(&self.alternatives)
+    }
+
+    /// Returns this inspection without the `excluded` key paths, or `None` if it has no others.
+    fn without(&self, excluded: &[&Vec<String>]) -> Option<Cow<'_, Self>> {
+        if !self.key_paths().any(|path| excluded.contains(&path)) {
+            return Some(Cow::Borrowed(self));
+        }
+        let mut remaining = self.key_paths().filter(|path| !excluded.contains(path)).cloned();
+        Some(Cow::Owned(Self {
+            path: remaining.next()?,
+            alternatives: remaining.collect(),
+            ..self.clone()
+        }))
+    }
 }
 
 impl ToolFact {
@@ -245,7 +264,7 @@ pub struct Tool<'c> {
     /// The highest risk level.
     pub level: u32,
     /// The inspections of all entries.
-    pub inspect: Vec<&'c Inspect>,
+    pub inspect: Vec<Cow<'c, Inspect>>,
 }
 
 impl<'c> Tool<'c> {
@@ -269,13 +288,13 @@ impl<'c> Tool<'c> {
             self.irreversible |= entry.irreversible;
             self.level = self.level.max(entry.level);
             if entry.tool.as_str().starts_with(DEFAULT_ENTRY_PREFIX) {
-                let is_needed = |inspect: &&Inspect| {
-                    let mut paths = std::iter::once(&inspect.path).chain(&inspect.alternatives);
-                    !paths.any(|path| described.contains(&path))
-                };
-                self.inspect.extend(entry.inspect.iter().filter(is_needed));
+                let remaining = entry
+                    .inspect
+                    .iter()
+                    .filter_map(|inspect| inspect.without(&described));
+                self.inspect.extend(remaining);
             } else {
-                self.inspect.extend(&entry.inspect);
+                self.inspect.extend(entry.inspect.iter().map(Cow::Borrowed));
                 if entry.tool.matches(tool) {
                     let room = DESCRIBED_ARGUMENTS_MAX - described.len();
                     described.extend(entry.inspect.iter().map(|inspect| &inspect.path).take(room));

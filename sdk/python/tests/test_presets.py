@@ -321,6 +321,15 @@ def test_own_entry_replaces_the_default_inspection_of_its_argument(tmp_path: Pat
     assert verdicts(tmp_path, "team", [listed, other], own) == [ALLOW, DENY]
 
 
+def test_own_entry_keeps_the_default_inspection_of_other_argument_names(tmp_path: Path) -> None:
+    own = """[[tools]]
+        tool = "mcp.box.bash"
+        inspect = [{ path = ["input"], as = "shell", allowlist = ["deploy"] }]"""
+    listed = call("mcp.box.bash", input="deploy")
+    other = call("mcp.box.bash", input="deploy", script="rm -rf ~")
+    assert verdicts(tmp_path, "team", [listed, other], own) == [ALLOW, DENY]
+
+
 def verdicts(directory: Path, preset: str, calls: list[Call], own: str = "") -> list[int]:
     guard = directory / "guard.toml"
     guard.write_text(f"extends = ['{preset}']\nworkspace = ['/srv/app']\n{own}")

@@ -204,7 +204,7 @@ fn inspect_in_mode<'p>(
         needs_inspection |= !ignores_context || guards.peek().is_none();
         let previous_context = context;
         if needs_inspection && inspected_catalog_rows.replace(tool.entry_count) != Some(tool.entry_count) {
-            let new_inspections = tool.inspect.iter().skip(completed).copied();
+            let new_inspections = tool.inspect.iter().skip(completed).map(AsRef::as_ref);
             let location = Context {
                 workspace: &workspace,
                 // An MCP server resolves relative paths against a directory of its own.
