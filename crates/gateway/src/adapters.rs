@@ -24,6 +24,7 @@ use axum::routing::{get, post};
 use decision::{Digest, Reason};
 use futures::FutureExt as _;
 use session::{Attempt, Step};
+use tokio::runtime::Handle;
 use wire::proto::shackle::v1 as proto;
 use wire::{Code, RpcError};
 
@@ -202,6 +203,24 @@ async fn recheck(client: &CallerClient, allowed: &Attempt) -> Result<Option<Deci
     let decision = calls::decide(client, Duration::ZERO, allowed.request().clone()).await?;
     // These requests have no attempt token, so a valid ALLOW is marked as replayed.
     Ok((decision.verdict != "ALLOW").then_some(decision))
+}
+
+/// Reports that allowed calls will not start, which frees their holds. If a report fails, the hold
+/// expires.
+fn withdraw_in_background<'a>(client: &CallerClient, calls: impl Iterator<Item = &'a Attempt>) {
+    let reports: Vec<_> = calls
+        .map(|call| call.report(proto::Execution::NotStarted))
+        .collect();
+    if !reports.is_empty()
+        && let Ok(runtime) = Handle::try_current()
+    {
+        let client = client.clone();
+        runtime.spawn(async move {
+            for report in reports {
+                let _ = client.call(report).await;
+            }
+        });
+    }
 }
 
 /// Returns the message for the model when an error prevented a verdict.

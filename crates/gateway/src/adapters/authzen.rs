@@ -16,7 +16,10 @@ use serde_json::{Value, json};
 use session::{Attempt, Step};
 use wire::{Code, RpcError, ValidationError};
 
-use super::{SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, error_message, recheck};
+use super::{
+    SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, error_message, recheck,
+    withdraw_in_background,
+};
 use crate::extract::json::Body;
 use crate::problem_details::{self, Problem};
 use crate::rpc_client::CallerClient;
@@ -125,8 +128,8 @@ pub async fn evaluations(
     // Once the cluster is unavailable, the remaining evaluations fail without waiting for their own
     // timeouts.
     let mut unavailable = None;
-    // The first allowed call of each session, and the indexes of all its allowed evaluations.
-    let mut permitted: BTreeMap<String, (Arc<Attempt>, Vec<usize>)> = BTreeMap::new();
+    // The allowed calls of each session, with the indexes of their evaluations.
+    let mut permitted: BTreeMap<String, Vec<(usize, Arc<Attempt>)>> = BTreeMap::new();
     for (index, item) in list.evaluations.into_iter().enumerate() {
         let result = match (to_tool_call(item.or(&defaults), &id, index), &unavailable) {
             (Err(invalid), _) => EvaluationResult::failed(&invalid.into()),
@@ -137,10 +140,7 @@ pub async fn evaluations(
         };
         if let Some(attempt) = &result.allowed {
             let session = permitted.entry(attempt.request().session_id.clone());
-            session
-                .or_insert_with(|| (Arc::clone(attempt), Vec::new()))
-                .1
-                .push(index);
+            session.or_default().push((index, Arc::clone(attempt)));
         }
         if result.is_unavailable {
             unavailable = Some(result.clone());
@@ -155,10 +155,11 @@ pub async fn evaluations(
     // again. If it is stopped or the check fails, its allowed evaluations become denials. As above,
     // the first outage also fails the remaining checks.
     let mut outage = None;
-    for (first, indexes) in permitted.into_values() {
+    for calls in permitted.into_values() {
+        let Some((_, first)) = calls.first() else { continue };
         let halt = match &outage {
             Some(outage) => Err(RpcError::clone(outage)),
-            None => recheck(&client, &first).await,
+            None => recheck(&client, first).await,
         };
         let denial = match halt {
             Ok(None) => continue,
@@ -171,11 +172,12 @@ pub async fn evaluations(
                 response
             }
         };
-        for index in indexes {
-            if let Some(response) = responses.get_mut(index) {
+        for (index, _) in &calls {
+            if let Some(response) = responses.get_mut(*index) {
                 response.clone_from(&denial);
             }
         }
+        withdraw_in_background(&client, calls.iter().map(|(_, attempt)| &**attempt));
     }
     Ok(Json(json!({ "evaluations": responses })))
 }

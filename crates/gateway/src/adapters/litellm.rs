@@ -13,12 +13,12 @@ use std::time::Duration;
 use axum::Json;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::runtime::Handle;
 use wire::proto::shackle::v1 as proto;
 use wire::{RpcError, ValidationError};
 
 use super::{
-    SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, recheck, would_use_approval,
+    SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, recheck, withdraw_in_background,
+    would_use_approval,
 };
 use crate::extract::json::Body;
 use crate::extract::{Query, Wait};
@@ -69,17 +69,7 @@ struct UnreportedCalls<'a> {
 
 impl Drop for UnreportedCalls<'_> {
     fn drop(&mut self) {
-        if !self.calls.is_empty()
-            && let Ok(runtime) = Handle::try_current()
-        {
-            let (client, calls) = (self.client.clone(), std::mem::take(&mut self.calls));
-            runtime.spawn(async move {
-                for call in calls {
-                    let report = call.attempt.report(proto::Execution::NotStarted);
-                    let _ = client.call(report).await;
-                }
-            });
-        }
+        withdraw_in_background(self.client, self.calls.iter().map(|call| &*call.attempt));
     }
 }
 
