@@ -459,6 +459,7 @@ async fn authzen_checks_the_subject_and_supports_all_batch_semantics() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
     let (node, root, _) = start_with_api_key().await;
+    install_guard(&root, "budget_usd = 10.0\ndefault_cost_usd = 0.01").await;
     // A sidecar is a proxy whose API key may act as several agents.
     let issue = admin::CredentialsIssueRequest {
         request_id: "sidecar".to_owned(),
@@ -483,16 +484,16 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
         let (_, response) = send_json(&node, caller, "POST", "/access/v1/evaluations", &list).await;
         (response, Instant::now())
     };
+    let sessions = admin::SessionsListRequest {
+        scope: "org/acme/agent/bot-7".to_owned(),
+        ..Default::default()
+    };
+    let mut client = SessionsClient::new(root.clone());
     let halting = async {
-        let sessions = admin::SessionsListRequest {
-            scope: "org/acme/agent/bot-7".to_owned(),
-            ..Default::default()
-        };
-        let mut client = SessionsClient::new(root.clone());
         // Wait until the call by `bot-7` has been allowed.
         loop {
             let listed = client.list(sessions.clone()).await.unwrap().into_inner().sessions;
-            if listed.iter().any(|session| session.total_calls == 1) {
+            if listed.iter().any(|session| session.budget_held_nanos > 0) {
                 break;
             }
         }
@@ -521,5 +522,13 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
         (&json!(false), &json!(true)),
         "{response}"
     );
+    // The withheld call is withdrawn, so it costs nothing.
+    loop {
+        let listed = client.list(sessions.clone()).await.unwrap().into_inner().sessions;
+        if listed[0].budget_held_nanos == 0 {
+            assert_eq!(listed[0].budget_spent_usd, 0.0);
+            break;
+        }
+    }
     node.stop().await;
 }
