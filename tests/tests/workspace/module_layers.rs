@@ -33,6 +33,7 @@ const LAYERS: &[&str] = &[
     "row::budget_hold",
     "row::call_history",
     "row::conversation",
+    "row::copy_on_write",
     "row::session",
     "row::scope_state",
     "row::run",
