@@ -127,8 +127,9 @@ def test_default_rules_deny_malformed_commands(name: str) -> None:
             return outcome(call_tool, "shell", {name: value})
 
     haltgate.init()
-    assert result(["ls", "rm -rf /"]) == DELETE_ROOT
-    for value in "rm -rf /\0", ["rm -rf /\0"], [["rm -rf /"]], ["rm -rf /", 1], ["rm -rf /", {}]:
+    for words in ["ls", "rm -rf /"], ["rm -rf /", 1], ["rm -rf /", {}]:
+        assert result(words) == DELETE_ROOT, words
+    for value in "rm -rf /\0", ["rm -rf /\0"], [["rm -rf /"]], ["ls", ["rm -rf /"]]:
         assert result(value) == "policy:error", value
     for harmless in "echo $(date) $X", ["echo", "$X"], None, 5, {"x": 1}, [{"x": 1}]:
         assert result(harmless) == "ran", harmless
