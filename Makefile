@@ -13,7 +13,7 @@ export PATH := $(CACHE)/venv/bin:$(CACHE)/node/bin:$(HOME)/.cargo/bin:$(PATH)
 # scripts/cargo runs Cargo with ccache, and with the prebuilt RocksDB if that is installed.
 CARGO := scripts/cargo
 STEP := scripts/run-timed
-NEXT_FEATURES := --features machine/next-version,store/fault-injection
+NEXT_FEATURES := --features haltgate-state-machine/next-version,haltgate-store/fault-injection
 PROTO_BASELINE := baseline.binpb
 
 .PHONY: help

@@ -10,8 +10,8 @@
 
 use std::collections::BTreeMap;
 
+use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::Value;
-use wire::proto::shackle::v1 as sp;
 
 use crate::audit_export::{AuditEntry, at};
 use crate::background_load::CallRecord;
@@ -157,7 +157,7 @@ fn charged_nanos(entry: &Value) -> i64 {
         .nth(1)
         .expect("the detail should contain a charged amount");
     amount
-        .parse::<decision::NanoUsd>()
+        .parse::<haltgate_decision::NanoUsd>()
         .expect("the charge should be a dollar amount")
         .nanos()
 }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use client::{Client, Registration, nonce, request_id};
+use haltgate_client::{Client, Registration, nonce, request_id};
+use haltgate_wire::proto::shackle::v1 as sp;
 use tokio::task::JoinHandle;
-use wire::proto::shackle::v1 as sp;
 
 use crate::cluster::Cluster;
 

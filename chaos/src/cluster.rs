@@ -12,8 +12,8 @@ use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use client::{Client, Credentials, Pool};
-use local::Nodes;
+use haltgate_client::{Client, Credentials, Pool};
+use haltgate_local_node::Nodes;
 use serde_json::{Value, json};
 
 use crate::audit_export::AuditEntry;

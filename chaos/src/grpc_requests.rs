@@ -4,10 +4,10 @@
 
 use std::time::{Duration, Instant};
 
-use client::{Registration, nonce, request_id};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use wire::proto::shackle::v1 as sp;
+use haltgate_client::{Registration, nonce, request_id};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_wire::proto::shackle::v1 as sp;
 
 use crate::cluster::Cluster;
 

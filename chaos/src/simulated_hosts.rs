@@ -23,11 +23,11 @@ pub mod net;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use client::{Client, Pool, Registration, request_id};
+use haltgate_client::{Client, Pool, Registration, request_id};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1 as sp;
 use host::Host;
 use tokio::runtime::Runtime;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1 as sp;
 
 use crate::background_load::CallRecord;
 use crate::cluster::Cluster;

@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster::{Force, Node, Options, Priority};
-use decision::{Digest, RequestId};
 use futures::future::join_all;
-use machine::command::{Principal, RecordAuthFailure, Release, Request};
-use machine::{Command, Scope};
+use haltgate_cluster::{Force, Node, Options, Priority};
+use haltgate_decision::{Digest, RequestId};
+use haltgate_state_machine::command::{Principal, RecordAuthFailure, Release, Request};
+use haltgate_state_machine::{Command, Scope};
+use haltgate_store::MemoryNode;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use store::MemoryNode;
 
 use crate::sim::{MAX_LATENCY, Sim, member};
 
@@ -319,7 +319,7 @@ impl FaultInjector {
     /// Performs one step of a rolling upgrade, and sometimes tries to activate the new version too
     /// early.
     fn upgrade(&mut self, sim: &mut Sim, _: String) -> Option<()> {
-        let is_outdated = |node: &&String| sim.shared.newest_version(node) < machine::VERSION;
+        let is_outdated = |node: &&String| sim.shared.newest_version(node) < haltgate_state_machine::VERSION;
         let activate = |sim: &mut Sim| {
             run_on_leader(sim, async |leader| {
                 leader.membership().activate_version(&admin(), None).await

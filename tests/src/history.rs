@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use decision::DurationNs;
-use machine::{Command, Reply};
+use haltgate_decision::DurationNs;
+use haltgate_state_machine::{Command, Reply};
 
 /// One attempt to send a command, and its result.
 #[derive(Debug, Clone)]

@@ -12,15 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use client_protocol::Client;
-use cluster::{Node, Options, Status};
-use decision::Timestamp;
+use haltgate_cluster::{Node, Options, Status};
+use haltgate_decision::Timestamp;
+use haltgate_store::{CrashSurvival, MemoryNode};
 pub use host::member;
 use host::{Host, timestamp};
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use shared_state::Job;
 pub use shared_state::{SharedState, SimResult};
-use store::{CrashSurvival, MemoryNode};
 
 /// The maximum latency of a healthy link.
 pub const MAX_LATENCY: Duration = Duration::from_millis(20);

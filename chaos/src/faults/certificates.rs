@@ -4,12 +4,12 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use client::{Client, Credentials, Pool};
 use futures::StreamExt as _;
+use haltgate_client::{Client, Credentials, Pool};
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use rand::RngExt as _;
 use tonic::Code;
-use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 use super::Injection;
 use crate::cluster::binary;
@@ -176,6 +176,6 @@ pub fn accepts_certificate(testbed: &Testbed, node: usize, credentials: &Credent
         .block_on(client.timeout(RPC_TIMEOUT / 2).session_state("ses_none"));
     // The session does not exist. An application error for it shows that both sides authenticated.
     response.is_err_and(|status| {
-        client::error_detail(&status).is_some() && status.code() != Code::Unauthenticated
+        haltgate_client::error_detail(&status).is_some() && status.code() != Code::Unauthenticated
     })
 }

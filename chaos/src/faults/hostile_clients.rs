@@ -11,9 +11,12 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use client::Credentials;
 use futures::future::join_all;
 use futures::{Stream, StreamExt as _, stream};
+use haltgate_client::Credentials;
+use haltgate_wire::proto::haltgate::audit::v1 as audit;
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::rpc::Rpc;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use prost::Message as _;
@@ -23,9 +26,6 @@ use tonic::body::Body;
 use tonic::codegen::{Bytes, Service as _, http};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-use wire::proto::haltgate::audit::v1 as audit;
-use wire::proto::shackle::v1 as sp;
-use wire::rpc::Rpc;
 
 use super::{DURATION_MS, Injection, certificates};
 use crate::background_load::CallRecord;

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use client::{Pool, request_id};
+use haltgate_client::{Pool, request_id};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::rpc::Unary;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::rpc::Unary;
 
 use super::linearizability::{Access, Operation};
 use crate::background_load::{CallRecord, Load, LoadConfig};

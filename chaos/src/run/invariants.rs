@@ -11,8 +11,8 @@
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1 as sp;
 
 use super::clients::{COST_NANOS, ClientHistory, FUNDS_NANOS};
 use super::{linearizability, spawn_named};

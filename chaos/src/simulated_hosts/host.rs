@@ -3,7 +3,7 @@
 use std::process::ExitStatus;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use local::Nodes;
+use haltgate_local_node::Nodes;
 
 use super::clock_and_fsync_control::Controls;
 use super::disk::Disk;

@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{put_guard, register};
-use client::{Call, Client, RunError, ToolOutput, nonce, request_id};
+use haltgate_client::{Call, Client, RunError, ToolOutput, nonce, request_id};
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use serde_json::json;
-use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 /// Starts a cluster in which the organization `acme` has a budget and the given guard (its limits
 /// and policy rules).
@@ -272,7 +272,7 @@ fn client_waits_for_approval_and_runs_modified_call() {
             }
         });
         runtime.block_on(async {
-            let registration = client::Registration {
+            let registration = haltgate_client::Registration {
                 organization: "acme".to_owned(),
                 agent: "bot-1".to_owned(),
                 ..client::Registration::default()

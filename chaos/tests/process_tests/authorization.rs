@@ -18,19 +18,19 @@ use std::time::{Duration, Instant};
 
 use chaos::cluster::{Cluster, WAIT_TIMEOUT, haltgate};
 use chaos::grpc_requests::{register, search_call};
-use client::{Registration, request_id};
+use haltgate_client::{Registration, request_id};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_wire::proto::haltgate::admin::v1::cluster_client::ClusterClient;
+use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
+use haltgate_wire::proto::haltgate::audit::v1 as audit;
+use haltgate_wire::proto::haltgate::audit::v1::audit_client::AuditClient;
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tonic::{Code, Status};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use wire::proto::haltgate::admin::v1::cluster_client::ClusterClient;
-use wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
-use wire::proto::haltgate::audit::v1 as audit;
-use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
-use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 /// An RPC, and the callers that must not be able to use it on the session or organization of
 /// `bot-1`.
@@ -202,7 +202,8 @@ async fn unauthorized_callers_are_rejected_on_every_rpc() {
                 .await
                 .err()
                 .unwrap_or_else(|| panic!("{caller} was allowed to call {}", case.rpc));
-            let detail = client::error_detail(&status).expect("the status should have an error detail");
+            let detail =
+                haltgate_client::error_detail(&status).expect("the status should have an error detail");
             // Another organization's session is reported as not found.
             let expected_code = match status.code() {
                 Code::PermissionDenied | Code::Unauthenticated => "AUTHENTICATION_FAILED",
@@ -215,7 +216,7 @@ async fn unauthorized_callers_are_rejected_on_every_rpc() {
             .await
             .expect_err("a client without a certificate should be rejected");
         assert!(
-            client::error_detail(&status).is_none(),
+            haltgate_client::error_detail(&status).is_none(),
             "{}: {status:?}",
             case.rpc
         );

@@ -16,8 +16,8 @@
 use std::time::Duration;
 
 use chaos::cluster::Cluster;
-use client::{Client, Registration, nonce, request_id};
-use wire::proto::shackle::v1 as sp;
+use haltgate_client::{Client, Registration, nonce, request_id};
+use haltgate_wire::proto::shackle::v1 as sp;
 
 struct Agent {
     client: Client,
@@ -109,7 +109,7 @@ async fn retry_after_failover_returns_allow_only_while_valid() {
         .await
         .expect_err("the request should conflict");
     assert_eq!(
-        client::error_detail(&conflict)
+        haltgate_client::error_detail(&conflict)
             .expect("the status should have an error detail")
             .code,
         "REQUEST_CONFLICT"

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{put_guard, register};
-use client::{nonce, request_id};
-use wire::proto::shackle::v1 as sp;
+use haltgate_client::{nonce, request_id};
+use haltgate_wire::proto::shackle::v1 as sp;
 
 /// A test case: the expected reason, a guard, and a sequence of calls, each with a tool and
 /// parameters. The last call must receive the expected reason.

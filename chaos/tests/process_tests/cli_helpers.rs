@@ -8,7 +8,7 @@
 use std::process::Output;
 
 use chaos::cluster::{Cluster, haltgate};
-use client::Credentials;
+use haltgate_client::Credentials;
 
 pub(crate) fn combined_output(output: &Output) -> String {
     format!(

@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use chaos::cluster::Cluster;
-use client::{Client, Registration};
+use haltgate_client::{Client, Registration};
 
 use crate::cli_helpers::{combined_output, credentials_named, issue};
 

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{put_guard, register};
 use chaos::simulated_hosts::clock_and_fsync_control;
-use client::{nonce, request_id};
-use wire::proto::shackle::v1 as sp;
+use haltgate_client::{nonce, request_id};
+use haltgate_wire::proto::shackle::v1 as sp;
 
 /// One hour in seconds.
 pub const HOUR: i64 = 3_600;

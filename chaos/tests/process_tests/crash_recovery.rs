@@ -18,8 +18,8 @@ use std::time::Duration;
 use chaos::audit_checks;
 use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::{Cluster, WAIT_TIMEOUT, next_binary};
-use client::request_id;
-use wire::proto::haltgate::admin::v1 as admin;
+use haltgate_client::request_id;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 
 /// The failpoints to trigger in order on a single node. Each start also tests recovery from the
 /// previous crash. A suffix such as `:60` delays the crash, so that some calls complete first.

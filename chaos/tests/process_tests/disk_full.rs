@@ -244,7 +244,7 @@ async fn run_full_disk_scenario(cluster: &mut Cluster, fill_up: impl FnOnce(), f
 
 /// Tries to register a session, and returns the error message if that fails.
 async fn registration_error(cluster: &Cluster) -> Option<String> {
-    let registration = client::Registration {
+    let registration = haltgate_client::Registration {
         organization: "acme".to_owned(),
         agent: "bot-1".to_owned(),
         ..client::Registration::default()

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use chaos::cluster::{Cluster, haltgate};
 use chaos::grpc_requests::register;
-use client::{Call, RunError, ToolOutput, nonce, request_id};
+use haltgate_client::{Call, RunError, ToolOutput, nonce, request_id};
+use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::json;
-use wire::proto::shackle::v1 as sp;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn emergency_stop_survives_restart_and_works_without_leader() {
@@ -97,7 +97,7 @@ async fn emergency_stop_survives_restart_and_works_without_leader() {
 async fn halt_aborts_running_tool_and_reports_outcome() {
     let cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "1000.00");
-    let registration = client::Registration {
+    let registration = haltgate_client::Registration {
         organization: "acme".to_owned(),
         agent: "bot-1".to_owned(),
         ..client::Registration::default()

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use chaos::audit_checks;
 use chaos::background_load::{CallRecord, Load, LoadConfig};
 use chaos::cluster::Cluster;
-use client::request_id;
-use wire::proto::haltgate::admin::v1 as admin;
+use haltgate_client::request_id;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 
 use crate::fsync::Strace;
 

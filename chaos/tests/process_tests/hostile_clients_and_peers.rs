@@ -13,16 +13,16 @@ use std::io::{Read as _, Write as _};
 
 use chaos::cluster::{Cluster, haltgate};
 use chaos::grpc_requests::{put_guard, search_call};
-use client::Credentials;
+use haltgate_client::Credentials;
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_wire::proto::haltgate::peer::v1::peer_client::PeerClient;
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_wire::validate::is_visible;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
-use wire::proto::haltgate::peer::v1 as peer;
-use wire::proto::haltgate::peer::v1::peer_client::PeerClient;
-use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
-use wire::validate::is_visible;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connection_flood_does_not_block_operator() {
@@ -94,9 +94,15 @@ async fn long_certificate_chain_is_rejected() {
             .get_session_state(sp::GetSessionStateRequest::default())
             .await;
         // The empty request always fails. An error detail shows that it got past the handshake.
-        assert_eq!(client::error_detail(&result.unwrap_err()).is_some(), accepted);
+        assert_eq!(
+            haltgate_client::error_detail(&result.unwrap_err()).is_some(),
+            accepted
+        );
         // The client library rejects the chain before it connects.
-        assert_eq!(client::Pool::open(&cluster.endpoints(), &agent).is_ok(), accepted);
+        assert_eq!(
+            haltgate_client::Pool::open(&cluster.endpoints(), &agent).is_ok(),
+            accepted
+        );
         let inspected = haltgate().args(["pki", "inspect"]).arg(&agent.cert).output();
         assert_eq!(inspected.unwrap().status.success(), accepted);
         assert_eq!(https_accepts(&cluster.https(0), &agent), accepted);
@@ -312,8 +318,8 @@ async fn non_member_node_certificate_is_rejected() {
         cert: dir.join("stranger.crt"),
         key: dir.join("stranger.key"),
     };
-    let release = machine::Command::Release(machine::command::Release {
-        by: machine::command::Principal {
+    let release = haltgate_state_machine::Command::Release(haltgate_state_machine::command::Release {
+        by: haltgate_state_machine::command::Principal {
             name: "cluster/admin/root".to_owned(),
             organization: None,
             agents: Vec::new(),
@@ -324,9 +330,9 @@ async fn non_member_node_certificate_is_rejected() {
         },
         scope: "org/acme".parse().unwrap(),
         justification: "forged".to_owned(),
-        request: machine::command::Request {
-            id: decision::RequestId::parse("forged").unwrap(),
-            payload: decision::Digest::sha256(b"forged"),
+        request: haltgate_state_machine::command::Request {
+            id: haltgate_decision::RequestId::parse("forged").unwrap(),
+            payload: haltgate_decision::Digest::sha256(b"forged"),
         },
         incident_id: String::new(),
     });
@@ -353,7 +359,7 @@ async fn non_member_node_certificate_is_rejected() {
                     node: "9".to_owned(),
                     to_raft_id: 0,
                 }),
-                command: machine::row::bytes(&release).into(),
+                command: haltgate_state_machine::row::bytes(&release).into(),
                 deadline_ms: 2_000,
                 urgent: true,
                 traceparent: String::new(),
@@ -445,7 +451,7 @@ async fn follower_does_not_relay_forwarded_command() {
             node: (member + 1).to_string(),
             to_raft_id: raft_id(follower),
         }),
-        command: machine::row::bytes(&machine::Command::FireTimers).into(),
+        command: haltgate_state_machine::row::bytes(&haltgate_state_machine::Command::FireTimers).into(),
         deadline_ms: 2_000,
         urgent: false,
         traceparent: String::new(),

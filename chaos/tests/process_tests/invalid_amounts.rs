@@ -7,13 +7,13 @@
 )]
 
 use chaos::cluster::Cluster;
-use client::{Registration, nonce, request_id};
+use haltgate_client::{Registration, nonce, request_id};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use tonic::{Code, Status};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 const INVALID_USD: [f64; 6] = [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, -1e-9, 1e308, 1e-10];
 const INVALID_NANOS: [i64; 3] = [-1, i64::MIN, i64::MIN + 1];
@@ -144,7 +144,7 @@ fn guards(usd: f64) -> [sp::GuardConfig; 4] {
 fn assert_invalid<T: std::fmt::Debug>(response: Result<T, Status>, amount: impl std::fmt::Debug) {
     let status = response.expect_err(&format!("{amount:?} should be rejected"));
     assert_eq!(status.code(), Code::InvalidArgument, "{amount:?}: {status:?}");
-    let detail = client::error_detail(&status).expect("the status should have an error detail");
+    let detail = haltgate_client::error_detail(&status).expect("the status should have an error detail");
     assert_eq!(detail.code, "INVALID_REQUEST", "{amount:?}");
     assert!(
         !detail.field.is_empty() && !detail.message.is_empty(),

@@ -16,8 +16,8 @@ use chaos::audit_checks;
 use chaos::background_load::{CallRecord, Load, LoadConfig};
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_requests::{register, search_call};
-use client::{Client, Registration};
-use wire::proto::shackle::v1 as sp;
+use haltgate_client::{Client, Registration};
+use haltgate_wire::proto::shackle::v1 as sp;
 
 /// Returns a load of about 200 calls per second.
 fn load_config() -> LoadConfig {

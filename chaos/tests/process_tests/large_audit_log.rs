@@ -9,10 +9,10 @@
     reason = "a failure in a test helper should fail the test"
 )]
 
-use audit::{Entry, Kind, Signer};
 use chaos::cluster::Cluster;
-use decision::Digest;
-use machine::row::{Row, bytes};
+use haltgate_audit::{Entry, Kind, Signer};
+use haltgate_decision::Digest;
+use haltgate_state_machine::row::{Row, bytes};
 use rocksdb::{IteratorMode, WriteBatch};
 
 use crate::mass_expiry::{
@@ -94,13 +94,13 @@ pub fn extend_chain(cluster: &Cluster, seals: u64) -> u64 {
                 tool_params_hash: chain.head.hash.to_vec(),
                 ..verdict.clone()
             };
-            let linked = audit::link(&chain.head, copy);
+            let linked = haltgate_audit::link(&chain.head, copy);
             chain.frontier.push(&linked.head.hash);
             chain.head = linked.head;
             batch.put_cf(entries, linked.entry.sequence.to_be_bytes(), bytes(&linked.entry));
             appended.push(linked.entry);
         }
-        let seal = audit::seal(&signer, &appended).expect("the entries should be sealed");
+        let seal = haltgate_audit::seal(&signer, &appended).expect("the entries should be sealed");
         chain.sealed_to = seal.to;
         batch.put_cf(
             rows,

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_requests::{engage, large_guard, register, search_call};
-use client::{Client, nonce, request_id};
+use haltgate_client::{Client, nonce, request_id};
+use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_wire::proto::shackle::v1 as sp;
 use tokio::task::JoinSet;
-use wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use wire::proto::shackle::v1 as sp;
 
 /// The number of pending calls, each with parameters close to the size limit.
 const PENDING_CALLS: usize = 400;

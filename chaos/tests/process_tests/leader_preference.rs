@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{register, search_call};
-use client::Client;
+use haltgate_client::Client;
 
 /// The time after which a test gives up. Nothing is expected to take this long.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -21,10 +21,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use chaos::background_load::{Load, LoadConfig, ResponseRecord, percentiles};
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_requests::{register, search_call};
-use client::request_id;
+use haltgate_client::request_id;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1 as sp;
 use rocksdb::{BlockBasedOptions, DB, DBCompressionType, IteratorMode, Options, WriteBatch, WriteOptions};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1 as sp;
 
 use crate::noisy_neighbor::memory;
 

@@ -56,14 +56,14 @@ fn cluster_with_spare_node() -> Cluster {
 /// Performs the steps of `haltgate join` manually.
 #[tokio::test(flavor = "multi_thread")]
 async fn learner_becomes_voter_when_promoted() {
-    use wire::proto::haltgate::admin::v1 as admin;
+    use haltgate_wire::proto::haltgate::admin::v1 as admin;
     let mut cluster = cluster_with_spare_node();
     cluster.start(3);
     let raft_id = cluster.wait_for("the node's status", || {
         cluster.status(3, false)?["raft_id"].as_u64()
     });
     let add = admin::ClusterAddLearnerRequest {
-        request_id: client::request_id(),
+        request_id: haltgate_client::request_id(),
         member: Some(admin::Member {
             node_id: 4,
             raft_id,
@@ -183,9 +183,9 @@ fn voters(cluster: &Cluster, node: usize) -> Option<usize> {
 }
 
 async fn remove(cluster: &Cluster, leader: usize, raft_id: u64) {
-    use wire::proto::haltgate::admin::v1 as admin;
+    use haltgate_wire::proto::haltgate::admin::v1 as admin;
     let request = admin::ClusterRemoveRequest {
-        request_id: client::request_id(),
+        request_id: haltgate_client::request_id(),
         raft_id,
         justification: "test".to_owned(),
         force: false,
@@ -283,9 +283,9 @@ async fn try_remove(
     force: bool,
     timeout: Duration,
 ) -> Result<(), tonic::Status> {
-    use wire::proto::haltgate::admin::v1 as admin;
+    use haltgate_wire::proto::haltgate::admin::v1 as admin;
     let mut request = tonic::Request::new(admin::ClusterRemoveRequest {
-        request_id: client::request_id(),
+        request_id: haltgate_client::request_id(),
         raft_id,
         justification: "test".to_owned(),
         force,

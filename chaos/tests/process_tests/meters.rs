@@ -16,10 +16,10 @@ use std::time::{Duration, SystemTime};
 
 use chaos::cluster::{Cluster, WAIT_TIMEOUT, haltgate};
 use chaos::grpc_requests::{put_guard, register, search_call};
-use client::{Client, request_id};
+use haltgate_client::{Client, request_id};
+use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::Value;
 use tokio::task::JoinSet;
-use wire::proto::shackle::v1 as sp;
 
 const NO_REGISTRATION_LIMIT: &str = "[limits]\nregisters_per_second_per_address = 0\n";
 /// Ten cents in nanodollars.

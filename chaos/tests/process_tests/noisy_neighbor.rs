@@ -27,11 +27,11 @@ use std::time::{Duration, Instant};
 use attack_helpers::{WINDOW, registration};
 use chaos::cluster::{Cluster, memory_mib};
 use chaos::grpc_requests::search_call;
-use client::request_id;
 use futures::future::join_all;
+use haltgate_client::request_id;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1 as sp;
 use tokio::runtime::Runtime;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1 as sp;
 
 const LEGITIMATE_AGENTS: usize = 10;
 /// The number of measurements of each case, of which the median is used. A single p99 can be caused

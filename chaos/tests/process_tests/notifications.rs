@@ -7,8 +7,8 @@ use std::fs;
 
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{put_guard, register};
+use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::Value;
-use wire::proto::shackle::v1 as sp;
 
 /// The channel in this test is a shell command. It appends each message to a file. On the first
 /// approval request, it also kills the leader before the leader can record the delivery.
@@ -65,8 +65,8 @@ fn new_leader_resends_unrecorded_notification() {
             call_number: 1,
             tool_name: "pay".to_owned(),
             params_json: b"{}".to_vec(),
-            nonce: client::nonce(),
-            request_id: client::request_id(),
+            nonce: haltgate_client::nonce(),
+            request_id: haltgate_client::request_id(),
             ..sp::PreExecRequest::default()
         };
         let response = cluster.client_on(other, "agent").pre_exec(call).await.unwrap();

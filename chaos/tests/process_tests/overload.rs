@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 use chaos::background_load::percentiles;
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{engage, register, search_call};
-use client::{Client, Registration, request_id};
-use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_client::{Client, Registration, request_id};
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 use crate::fsync::Strace;
 

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::put_guard;
-use client::{Call, Registration, RunError, ToolOutput, request_id};
+use haltgate_client::{Call, Registration, RunError, ToolOutput, request_id};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::{Value, json};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1 as sp;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 

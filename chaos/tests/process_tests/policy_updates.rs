@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use chaos::cluster::Cluster;
-use client::{Registration, nonce};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1 as sp;
+use haltgate_client::{Registration, nonce};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1 as sp;
 
 const ROUNDS: u64 = 60;
 /// The timeout of each request. It is long because the machine may be busy.

@@ -4,15 +4,15 @@ use std::time::{Duration, Instant};
 
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::search_call;
-use client::{Call, Registration, RunError, ToolOutput, UNAVAILABLE};
+use haltgate_client::{Call, Registration, RunError, ToolOutput, UNAVAILABLE};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_wire::proto::haltgate::audit::v1 as audit;
+use haltgate_wire::proto::haltgate::audit::v1::audit_client::AuditClient;
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use tonic::Code;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
-use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
-use wire::proto::haltgate::audit::v1 as audit;
-use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
-use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 /// Each node in turn is the only survivor. The failed calls must not open the session's circuit
 /// breaker, which would keep blocking the session after the cluster has recovered.
@@ -48,7 +48,8 @@ async fn node_without_quorum_fails_fast_and_trips_no_breaker() {
                 .await
                 .expect_err("a call without a quorum should fail");
             assert_eq!(status.code(), Code::Unavailable, "{status:?}");
-            let detail = client::error_detail(&status).expect("the status should have an error detail");
+            let detail =
+                haltgate_client::error_detail(&status).expect("the status should have an error detail");
             assert_eq!(detail.code, "DAEMON_UNAVAILABLE");
             assert!(
                 started.elapsed() < Duration::from_secs(5),
@@ -178,7 +179,7 @@ async fn quorum_loss_fails_in_flight_requests_and_streams() {
             let mut call = tonic::Request::new(search_call(&session, number + 1));
             call.set_timeout(Duration::from_secs(12));
             let mut halt = tonic::Request::new(admin::HaltsEngageRequest {
-                request_id: client::request_id(),
+                request_id: haltgate_client::request_id(),
                 scope: "org/acme".to_owned(),
                 mode: admin::HaltMode::Halt.into(),
                 reason: "test".to_owned(),

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{put_guard, register, search_call};
+use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::{Value, json};
-use wire::proto::shackle::v1 as sp;
 
 use crate::clock_skew::{HOUR, start_ahead};
 use crate::params_erasure::{files_with, unique_marker};

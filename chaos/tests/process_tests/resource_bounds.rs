@@ -17,11 +17,11 @@ use std::ops::RangeInclusive;
 use chaos::cluster::{Cluster, WAIT_TIMEOUT, memory_mib};
 use chaos::grpc_requests::register;
 use chaos::simulated_hosts::call;
-use client::request_id;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::audit::v1 as audit;
-use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_client::request_id;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::audit::v1 as audit;
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 /// Starts one node with no rate limits and the smallest cache, and registers a session.
 async fn start_node() -> (Cluster, String) {

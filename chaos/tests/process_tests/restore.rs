@@ -21,9 +21,9 @@ use chaos::audit_checks;
 use chaos::audit_export::{self, AuditEntry};
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{put_guard, register, search_call};
-use client::request_id;
+use haltgate_client::request_id;
+use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::Value;
-use wire::proto::shackle::v1 as sp;
 
 use crate::runbook_helpers::{run_expecting, run_runbook, shell};
 

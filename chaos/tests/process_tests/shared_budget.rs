@@ -9,9 +9,9 @@
 use std::sync::Arc;
 
 use chaos::cluster::Cluster;
-use client::{Client, Registration, nonce, request_id};
+use haltgate_client::{Client, Registration, nonce, request_id};
+use haltgate_wire::proto::shackle::v1 as sp;
 use tokio::sync::Barrier;
-use wire::proto::shackle::v1 as sp;
 
 const CLIENTS: usize = 64;
 
@@ -29,7 +29,7 @@ async fn concurrent_calls_use_exactly_the_organization_budget() {
         let held = cluster.cli_json("admin", &["budget", "show", "org/acme"])["held_nanos"]
             .as_i64()
             .unwrap();
-        let limit = decision::NanoUsd::new(spent + held + 1_000_000_000).to_string();
+        let limit = haltgate_decision::NanoUsd::new(spent + held + 1_000_000_000).to_string();
         cluster.set_budget("org/acme", &limit);
         let barrier = Arc::new(Barrier::new(CLIENTS));
         let calls = clients.into_iter().map(|(client, session)| {

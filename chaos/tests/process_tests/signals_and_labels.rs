@@ -17,11 +17,11 @@ use std::process::Command;
 
 use chaos::cluster::{Cluster, WAIT_TIMEOUT, binary};
 use chaos::grpc_requests::{register, search_call};
-use client::{Client, Registration, request_id};
 use futures::future::join_all;
+use haltgate_client::{Client, Registration, request_id};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::{Value, json};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1 as sp;
 
 /// Runs a shell command as the admin in the cluster's directory, and returns its exit code and
 /// combined output.

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use chaos::audit_checks;
 use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::Cluster;
-use client::request_id;
-use wire::proto::haltgate::admin::v1 as admin;
+use haltgate_client::request_id;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_follower_rejoins_from_snapshot() {
@@ -70,7 +70,7 @@ async fn wiped_follower_rejoins_from_snapshot() {
     });
 
     let client = cluster.client_on(wiped, "agent").deadline(Duration::from_secs(5));
-    let registration = client::Registration {
+    let registration = haltgate_client::Registration {
         organization: "acme".to_owned(),
         agent: "bot-1".to_owned(),
         ..client::Registration::default()

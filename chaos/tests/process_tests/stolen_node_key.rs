@@ -13,21 +13,21 @@
     reason = "a failure in a test helper should fail the test"
 )]
 
-use audit::signed_command::{Proof, Signature, Statement};
 use chaos::cluster::{Cluster, WAIT_TIMEOUT, haltgate};
 use chaos::grpc_requests::{put_guard, register, search_call};
-use client::{Credentials, request_id};
-use decision::{Digest, Limit, OrganizationId, RequestId};
-use machine::command::{
+use haltgate_audit::signed_command::{Proof, Signature, Statement};
+use haltgate_client::{Credentials, request_id};
+use haltgate_decision::{Digest, Limit, OrganizationId, RequestId};
+use haltgate_state_machine::command::{
     ApprovalDecision, Decide, Engage, HaltMode, Principal, PutGuard, RecordMembership, Release, Request,
     SetAuthorities, SetBudget,
 };
-use machine::{Command, Guard, Reply};
+use haltgate_state_machine::{Command, Guard, Reply};
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_wire::proto::haltgate::peer::v1::peer_client::PeerClient;
+use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::Value;
 use tonic::transport::Channel;
-use wire::proto::haltgate::peer::v1 as peer;
-use wire::proto::haltgate::peer::v1::peer_client::PeerClient;
-use wire::proto::shackle::v1 as sp;
 
 use crate::hostile_clients_and_peers::channel;
 
@@ -71,7 +71,7 @@ impl Attacker {
     async fn try_forward(&mut self, command: &Command) -> Result<peer::ForwardResponse, tonic::Status> {
         let request = peer::ForwardRequest {
             sender: Some(self.sender.clone()),
-            command: machine::row::bytes(command).into(),
+            command: haltgate_state_machine::row::bytes(command).into(),
             deadline_ms: 10_000,
             urgent: true,
             traceparent: String::new(),
@@ -105,14 +105,14 @@ fn last_entry_of_kind<'c>(chain: &'c [Value], kind: &str) -> &'c Value {
 fn forgeries(
     approval_id: &str,
     info_digest: &str,
-    authorities: audit::signed_command::TrustStore,
+    authorities: haltgate_audit::signed_command::TrustStore,
 ) -> [Command; 6] {
     let (root, reason) = (|| Principal::cluster_wide(ROOT), || "forged".to_owned());
     let approver = Principal {
         organization: OrganizationId::parse("acme").ok(),
         ..Principal::cluster_wide("org/acme/approver/ada")
     };
-    let info_digest = decision::unhex(info_digest).unwrap();
+    let info_digest = haltgate_decision::unhex(info_digest).unwrap();
     [
         Command::Release(Release {
             by: root(),
@@ -130,7 +130,7 @@ fn forgeries(
         }),
         Command::Decide(Decide {
             by: approver,
-            approval: decision::ApprovalId::parse(approval_id).unwrap(),
+            approval: haltgate_decision::ApprovalId::parse(approval_id).unwrap(),
             decision: ApprovalDecision::Approve,
             info_digest: Digest::from_slice(&info_digest).unwrap(),
             note: reason(),
@@ -188,8 +188,9 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
     // The first audit entry contains the cluster's trust store. One of the forgeries tries to
     // replace it with a copy that does not require signatures.
     let first =
-        audit::signed_command::AdminCommand::parse(before[0]["signed_command"].as_str().unwrap()).unwrap();
-    let signing_disabled = audit::signed_command::TrustStore {
+        haltgate_audit::signed_command::AdminCommand::parse(before[0]["signed_command"].as_str().unwrap())
+            .unwrap();
+    let signing_disabled = haltgate_audit::signed_command::TrustStore {
         required: false,
         ..audit::signed_command::TrustStore::from_command(&first).unwrap()
     };
@@ -200,7 +201,7 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
         let by = command.by().unwrap().name.clone();
         let forged_statement = Statement {
             by,
-            command: machine::signed_command::from_command(&command).unwrap(),
+            command: haltgate_state_machine::signed_command::from_command(&command).unwrap(),
             ..statement.clone()
         };
         let signed = |bytes| {
@@ -255,7 +256,7 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
     let next = u64::try_from(before.len()).unwrap() + 1;
     let keys = cluster.cli_json("admin", &["audit", "key", "list"]);
     let key_id = keys[0]["key_id"].as_str();
-    let seal = audit::Seal {
+    let seal = haltgate_audit::Seal {
         from: next,
         to: next,
         key_id: key_id.unwrap().to_owned(),

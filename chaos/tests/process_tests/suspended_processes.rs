@@ -14,9 +14,9 @@ use chaos::audit_checks;
 use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_requests::{self, search_call};
-use client::{Client, Registration};
-use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_client::{Client, Registration};
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 /// Purges the log aggressively under full load while nodes lag. Entries that are waiting to be
 /// applied must not be purged (issue 2116), and a former leader must not crash because of its

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{register, search_call};
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use opentelemetry_proto::tonic::collector::trace::v1 as collector;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
@@ -19,8 +21,6 @@ use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status};
-use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 /// The trace ID that the test sends in the W3C `traceparent` header.
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
@@ -51,7 +51,7 @@ impl TraceService for Collector {
                 .into_iter()
                 .flat_map(|scope| scope.spans)
             {
-                if decision::hex(&span.trace_id) == TRACE {
+                if haltgate_decision::hex(&span.trace_id) == TRACE {
                     let _ignored = self.0.send(Span {
                         node: node.clone(),
                         name: span.name,
@@ -119,7 +119,7 @@ async fn forwarded_call_produces_one_trace() {
         (exported, trace)
     });
     let (exported, trace) = trace.await.unwrap();
-    assert_eq!(decision::hex(&trace[0].parent), "00f067aa0ba902b7");
+    assert_eq!(haltgate_decision::hex(&trace[0].parent), "00f067aa0ba902b7");
     assert!(trace[0].attributes.contains("ALLOW"), "{trace:?}");
     // The first two spans come from the follower, and `propose` comes from the leader.
     assert_eq!(trace[0].node, trace[1].node);

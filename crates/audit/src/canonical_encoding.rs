@@ -7,7 +7,7 @@
 //! defines the fields 1–15 of an audit entry, of which field 14 is a signature over the fields
 //! 1–13.
 
-use decision::Verdict;
+use haltgate_decision::Verdict;
 use sha2::{Digest as _, Sha256};
 
 use crate::entry::Entry;

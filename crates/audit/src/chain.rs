@@ -3,7 +3,7 @@
 use crate::canonical_encoding;
 use crate::entry::{Entry, entry_id};
 
-decision::stored! {
+haltgate_decision::stored! {
     /// The position and hash of the last entry in a chain. It is stored in the replicated state.
     pub struct ChainHead {
         /// The ID of the chain, which also identifies the cluster.
@@ -84,7 +84,7 @@ pub fn is_chain_leading_to(entries: &[Entry], next: &Entry) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use decision::value::time::Timestamp;
+    use haltgate_decision::value::time::Timestamp;
 
     use super::{ChainHead, follows, is_chain_leading_to, link};
     use crate::entry::{Entry, Kind};

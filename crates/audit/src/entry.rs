@@ -11,14 +11,14 @@
 //! one call. A label is a mark on a session, which records, for example, that it has read untrusted
 //! data.
 
-use decision::Decision;
-use decision::value::money::NanoUsd;
-use decision::value::time::Timestamp;
-use decision::verdict::{DenyReason, Verdict};
+use haltgate_decision::Decision;
+use haltgate_decision::value::money::NanoUsd;
+use haltgate_decision::value::time::Timestamp;
+use haltgate_decision::verdict::{DenyReason, Verdict};
 use minicbor::bytes::ByteVec;
 use sha2::{Digest as _, Sha256};
 
-decision::stored! {
+haltgate_decision::stored! {
     /// One audit entry. It has the fields 1–13 and 15 of the SP/1.0 protocol's `AuditEntry`,
     /// followed by Haltgate's own fields. Section 16 of `docs/internals/specification.md` defines
     /// them.
@@ -194,7 +194,7 @@ pub fn truncate_to_bytes(mut entries: Vec<Entry>, mut remaining: usize) -> Vec<E
     entries
 }
 
-decision::string_enum! {
+haltgate_decision::string_enum! {
     /// The kind of event that an entry records. The numbers are hashed and stored, so they must
     /// never be reused.
     pub enum Kind {
@@ -366,7 +366,7 @@ pub fn entry_id(timestamp: Timestamp, chain_id: &str, sequence: u64) -> [u8; 16]
 
 #[cfg(test)]
 mod tests {
-    use decision::value::time::Timestamp;
+    use haltgate_decision::value::time::Timestamp;
 
     use super::{Entry, Kind, entry_id};
 

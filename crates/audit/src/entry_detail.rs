@@ -11,7 +11,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use decision::{Digest, HaltMode, Limit, NanoUsd};
+use haltgate_decision::{Digest, HaltMode, Limit, NanoUsd};
 
 use crate::chain::ChainHead;
 use crate::crypto::keyring::KeyChange;
@@ -385,7 +385,7 @@ impl<'t> Words<'t> {
 
 #[cfg(test)]
 mod tests {
-    use decision::{HaltMode, Limit, NanoUsd};
+    use haltgate_decision::{HaltMode, Limit, NanoUsd};
 
     use super::Detail;
     use crate::crypto::keyring::KeyChange;

@@ -15,10 +15,12 @@
 
 mod display;
 
-use decision::policy::Hits;
-use decision::tool_catalog::BlastRadius;
-use decision::{Decision, Digest, Facts, Keyword, Labels, NanoUsd, Signals, Timestamp, Verdict, decide};
 use display::Describe as _;
+use haltgate_decision::policy::Hits;
+use haltgate_decision::tool_catalog::BlastRadius;
+use haltgate_decision::{
+    Decision, Digest, Facts, Keyword, Labels, NanoUsd, Signals, Timestamp, Verdict, decide,
+};
 pub use minicbor::bytes::ByteVec as Bytes;
 use minicbor::data::Type;
 use minicbor::{Decoder, Encode};
@@ -152,7 +154,7 @@ pub struct Usage<'f> {
     pub error_signal: bool,
 }
 
-decision::string_enum! {
+haltgate_decision::string_enum! {
     /// The source of the amount that a settlement charges.
     pub enum CostSource {
         /// The agent reported the cost.
@@ -189,7 +191,7 @@ impl Execution {
     }
 }
 
-decision::stored! {
+haltgate_decision::stored! {
     /// The software that an agent reports when it registers. It is not verified.
     #[derive(Default)]
     pub struct Software {

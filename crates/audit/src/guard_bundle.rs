@@ -6,7 +6,7 @@
 //! A guard is a set of limits and policy rules for agents. Its scope names what it applies to, such
 //! as `org/acme`, and its digest is the hash of its contents.
 
-use decision::Digest;
+use haltgate_decision::Digest;
 
 use crate::crypto::signer::{Signer, verifies};
 

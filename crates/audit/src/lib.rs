@@ -21,21 +21,21 @@
 //! This example appends three entries, seals and verifies them, and then detects a modification.
 //!
 //! ```
-//! use audit::{ChainHead, Entry, Error, KeyRing, Kind, Signer, Start, Unsealed, Verifier};
-//! use decision::Timestamp;
+//! use haltgate_audit::{ChainHead, Entry, Error, KeyRing, Kind, Signer, Start, Unsealed, Verifier};
+//! use haltgate_decision::Timestamp;
 //!
 //! // Append three entries to a new chain.
 //! let mut head = ChainHead::empty("example");
 //! let mut entries = Vec::new();
 //! for (nanos, kind) in [(1, Kind::Genesis), (2, Kind::Verdict), (3, Kind::Settlement)] {
-//!     let linked = audit::link(&head, Entry::blank(kind, Timestamp::from_nanos(nanos)));
+//!     let linked = haltgate_audit::link(&head, Entry::blank(kind, Timestamp::from_nanos(nanos)));
 //!     entries.push(linked.entry);
 //!     head = linked.head;
 //! }
 //!
 //! // Sign them. A real node generates its seed randomly.
 //! let signer = Signer::from_seed(&[7; 32]);
-//! let seal = audit::seal(&signer, &entries)?;
+//! let seal = haltgate_audit::seal(&signer, &entries)?;
 //!
 //! // An auditor needs only the public key.
 //! let mut keys = KeyRing::default();

@@ -23,7 +23,7 @@ pub const SEAL_ENTRIES_MAX: u64 = 4096;
 /// The domain separator for chain signatures.
 const SEAL_LABEL: &[u8] = b"haltgate audit seal v1\n";
 
-decision::stored! {
+haltgate_decision::stored! {
     /// The signature for one range of entries.
     ///
     /// The seals of a chain cover consecutive ranges without gaps. A seal is not an audit entry.

@@ -22,7 +22,7 @@ mod trust_store;
 
 use std::fmt;
 
-use decision::Timestamp;
+use haltgate_decision::Timestamp;
 pub use proof::{CHAIN_BYTES_MAX, Proof, Signature, browser_key};
 pub use trust_store::{
     AUTHORITIES_BYTES_MAX, SIGNING_EXEMPT_MAX, SignatureError, TrustStore, TrustStoreError, revocation_keys,
@@ -32,7 +32,7 @@ pub use trust_store::{
 /// The domain separator, which is the first line of every statement.
 const LABEL: &str = "haltgate command v1\n";
 
-decision::string_enum! {
+haltgate_decision::string_enum! {
     /// The kinds of commands that can be signed. These commands can resume work, grant more
     /// resources or change who is trusted. Commands that only stop work never need a signature.
     pub enum CommandKind {

@@ -6,7 +6,7 @@
 //!
 //! Section 21 of `docs/internals/specification.md` defines the format.
 
-use decision::{Digest, SessionId, Timestamp, ToolName};
+use haltgate_decision::{Digest, SessionId, Timestamp, ToolName};
 
 use crate::canonical_encoding::push_with_length;
 use crate::crypto::keyring::KeyRing;
@@ -139,7 +139,7 @@ impl<'a> FieldReader<'a> {
 
 #[cfg(test)]
 mod tests {
-    use decision::{Digest, SessionId, Timestamp, ToolName};
+    use haltgate_decision::{Digest, SessionId, Timestamp, ToolName};
 
     use super::Ticket;
     use crate::crypto::keyring::KeyRing;

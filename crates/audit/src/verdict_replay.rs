@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use decision::{Decision, Digest, Verdict};
+use haltgate_decision::{Decision, Digest, Verdict};
 
 use crate::entry::{Entry, Kind};
 use crate::facts::DecisionInputs;

@@ -6,16 +6,16 @@
 
 use std::collections::BTreeSet;
 
-use audit::Entry;
 use futures::TryStreamExt as _;
+use haltgate_audit::Entry;
+use haltgate_store::{Location, ObjectStorage};
+use haltgate_wire::audit_export::EntryLine;
 use object_store::ObjectStoreExt as _;
 use object_store::buffered::BufWriter;
 use object_store::path::Path;
 use serde::{Deserialize, Serialize};
-use store::{Location, ObjectStorage};
 use tempfile::NamedTempFile;
 use tokio::io::AsyncWriteExt as _;
-use wire::audit_export::EntryLine;
 
 use crate::error::{CliError, file_error};
 use crate::{output, progress};

@@ -91,7 +91,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Bench(args) => until_signal(Box::pin(development::bench::run(args, output))).await,
         Command::Conformance(Conformance::Run { file }) => development::conformance::run(&file),
         Command::Openapi => {
-            outln!("{:#}", gateway::openapi_document());
+            outln!("{:#}", haltgate_http_api::openapi_document());
             Ok(())
         }
         Command::Completions { shell } => {

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use client::{Client, Credentials, Pool, request_id};
-use decision::NanoUsd;
+use haltgate_client::{Client, Credentials, Pool, request_id};
+use haltgate_decision::NanoUsd;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1::SessionState;
+use haltgate_wire::rpc::{Rpc, ServerStreaming, Unary};
 use tonic::Streaming;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1::SessionState;
-use wire::rpc::{Rpc, ServerStreaming, Unary};
 
 use crate::args::RemoteArgs;
 use crate::error::CliError;

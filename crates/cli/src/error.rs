@@ -7,7 +7,7 @@ use std::fmt::Display;
 use std::path::Path;
 use std::process::ExitCode;
 
-use client::error_detail;
+use haltgate_client::error_detail;
 use tonic::{Code, Status};
 
 /// A failed command. `Display` shows the message without the hint.
@@ -124,16 +124,16 @@ impl From<Status> for CliError {
     }
 }
 
-impl From<audit::Error> for CliError {
-    fn from(error: audit::Error) -> Self {
+impl From<haltgate_audit::Error> for CliError {
+    fn from(error: haltgate_audit::Error) -> Self {
         Self::failure(error)
     }
 }
 
-impl From<store::ObjectStorageError> for CliError {
-    fn from(error: store::ObjectStorageError) -> Self {
+impl From<haltgate_store::ObjectStorageError> for CliError {
+    fn from(error: haltgate_store::ObjectStorageError) -> Self {
         let hint = match error {
-            store::ObjectStorageError::Damaged { .. } => {
+            haltgate_store::ObjectStorageError::Damaged { .. } => {
                 "replace the segment with a copy from another node's archive or from a backup"
             }
             _ => {
@@ -144,14 +144,14 @@ impl From<store::ObjectStorageError> for CliError {
     }
 }
 
-impl From<daemon::ConfigError> for CliError {
-    fn from(error: daemon::ConfigError) -> Self {
+impl From<haltgate_server::ConfigError> for CliError {
+    fn from(error: haltgate_server::ConfigError) -> Self {
         Self::usage(error).with_hint("docs/reference/configuration.md describes every setting")
     }
 }
 
-impl From<client::OpenError> for CliError {
-    fn from(error: client::OpenError) -> Self {
+impl From<haltgate_client::OpenError> for CliError {
+    fn from(error: haltgate_client::OpenError) -> Self {
         Self::usage(error)
             .with_hint("check --endpoints, --ca, --cert and --key, or their HALTGATE_* variables")
     }

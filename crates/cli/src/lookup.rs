@@ -14,9 +14,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::audit::v1::{AuditFindSessionsRequest, AuditFindSessionsResponse};
-use wire::proto::shackle::v1::SessionStatus;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::audit::v1::{AuditFindSessionsRequest, AuditFindSessionsResponse};
+use haltgate_wire::proto::shackle::v1::SessionStatus;
 
 use crate::connection::Remote;
 use crate::error::CliError;
@@ -73,7 +73,7 @@ pub async fn only_session(remote: &Remote, argument: &str) -> Result<String, Cli
         return session(remote, argument, Among::AllOrFail).await;
     }
     let is_run = argument.starts_with("org/");
-    let name = match argument.parse::<machine::RunId>() {
+    let name = match argument.parse::<haltgate_state_machine::RunId>() {
         Ok(run) if is_run => run.key.to_string(),
         Err(_) if is_run => return Err(CliError::usage(format!("{argument:?} is not the scope of a run"))),
         Ok(_) | Err(_) => argument.to_owned(),
@@ -226,7 +226,7 @@ async fn current_sessions(remote: &Remote) -> Result<Vec<Candidate>, CliError> {
         name: session.session_key,
     });
     let runs = runs.into_iter().filter_map(|run| {
-        let id: machine::RunId = run.scope.parse().ok()?;
+        let id: haltgate_state_machine::RunId = run.scope.parse().ok()?;
         Some(Candidate {
             id: run.session_id,
             name: id.key.to_string(),
@@ -249,7 +249,7 @@ async fn earlier_sessions(remote: &Remote, argument: &str, among: Among) -> Resu
     let mut request = AuditFindSessionsRequest {
         query: argument.to_owned(),
         exact: is_name,
-        page_size: wire::pagination::PAGE_MAX,
+        page_size: haltgate_wire::pagination::PAGE_MAX,
         ..Default::default()
     };
     let mut found = Vec::new();

@@ -19,14 +19,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::middleware::{from_fn, from_fn_with_state};
-use client::Credentials;
-use console::{AuthenticatedUser, Login};
-use daemon::auth::rbac::{Target, permits};
-use daemon::identity::Identity;
+use haltgate_client::Credentials;
+use haltgate_console::{AuthenticatedUser, Login};
+use haltgate_server::auth::rbac::{Target, permits};
+use haltgate_server::identity::Identity;
+use haltgate_wire::rpc::Rpc;
 use tokio::net::TcpListener;
 use tokio::process::Command;
 use tokio::task::JoinSet;
-use wire::rpc::Rpc;
 
 use self::forwarding::Forwarder;
 use self::sign_in::{LINK_LIFETIME, SignIn};
@@ -83,7 +83,7 @@ impl LoopbackConsole {
     ) -> Result<Self, CliError> {
         // Every role may send this request. It reports connection problems in the terminal, before
         // the browser opens.
-        let probe = wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest {};
+        let probe = haltgate_wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest {};
         user.remote.call(probe).await?;
         let approver = approver.filter(|approver| approver.identity != user.identity);
         let identities = match &approver {
@@ -115,10 +115,10 @@ impl LoopbackConsole {
             approver,
             sign_in: Arc::clone(&sign_in),
         };
-        let routes = console::router(forwarder.into_client())
+        let routes = haltgate_console::router(forwarder.into_client())
             .fallback(async || axum::response::Redirect::to("/console"))
             .layer(from_fn_with_state(sign_in, sign_in::authenticate))
-            .layer(from_fn(console::security_headers));
+            .layer(from_fn(haltgate_console::security_headers));
         let serve = |listener| axum::serve(listener, routes.clone()).into_future();
         Ok(Self {
             link,

@@ -55,7 +55,7 @@ fn main() -> ExitCode {
         Ok(runtime) => runtime.block_on(command::run(cli)),
         Err(error) => Err(CliError::failure(error).context("cannot start the async runtime")),
     };
-    logging::flush();
+    haltgate_logging::flush();
     let Err(error) = result else {
         return ExitCode::SUCCESS;
     };

@@ -11,8 +11,8 @@ use std::fmt::Display;
 use std::io::{IsTerminal as _, Write as _};
 use std::process::Stdio;
 
+use haltgate_wire::validate::{escape, is_visible};
 use serde_json::Value;
-use wire::validate::{escape, is_visible};
 
 use crate::args::Output;
 use crate::error::CliError;
@@ -76,7 +76,7 @@ pub fn error(error: &CliError) {
         hint(advice);
     }
     // The process usually exits next.
-    logging::flush();
+    haltgate_logging::flush();
 }
 
 /// Prints a problem that does not make the command fail to standard error.
@@ -111,7 +111,7 @@ pub fn is_interactive() -> bool {
 
 fn diagnostic(label: &str, message: &str) {
     let message = sanitize(message);
-    if !logging::diagnostic(label, &message) {
+    if !haltgate_logging::diagnostic(label, &message) {
         // A failed write is ignored, because the exit status still reports the outcome.
         let _ = writeln!(std::io::stderr(), "{label}: {message}");
     }
@@ -263,7 +263,7 @@ pub fn utc(nanos: impl Into<i128>) -> String {
     let nanos = nanos.into();
     match u64::try_from(nanos) {
         Ok(0) => "-".to_owned(),
-        Ok(nanos) => decision::Timestamp::from_nanos(nanos).utc(),
+        Ok(nanos) => haltgate_decision::Timestamp::from_nanos(nanos).utc(),
         Err(_) => nanos.to_string(),
     }
 }

@@ -7,11 +7,11 @@
 use std::fmt;
 use std::path::Path;
 
-use audit::{Checkpoint, KeyRing, WitnessKey};
+use haltgate_audit::{Checkpoint, KeyRing, WitnessKey};
 
 use crate::error::{CliError, file_error};
 use crate::{input_file, output};
-use wire::audit_export::{KeyLine, unhex_array};
+use haltgate_wire::audit_export::{KeyLine, unhex_array};
 
 /// Reads the output of `audit key list --output json`.
 pub fn keys(path: &Path) -> Result<KeyRing, CliError> {
@@ -27,7 +27,7 @@ fn parse_keys(text: &str) -> Result<KeyRing, Box<dyn std::error::Error>> {
         let public = unhex_array(&line.public_key, "public_key")?;
         ring.trust(public, line.node)?;
         if let Some(sequence) = line.retired_sequence {
-            ring.retire(&audit::crypto::signer::key_id(&public), sequence)?;
+            ring.retire(&haltgate_audit::crypto::signer::key_id(&public), sequence)?;
         }
     }
     Ok(ring)

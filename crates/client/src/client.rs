@@ -8,12 +8,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use decision::NanoUsd;
-use session::{Registration, attempt_token, request_id};
+use haltgate_decision::NanoUsd;
+use haltgate_session::{Registration, attempt_token, request_id};
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::rpc::{Rpc, ServerStreaming, Unary};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Response, Status, Streaming};
-use wire::proto::shackle::v1 as sp;
-use wire::rpc::{Rpc, ServerStreaming, Unary};
 
 use crate::connection_pool::Pool;
 use crate::tls::{Credentials, OpenError};
@@ -202,8 +202,8 @@ impl Client {
     pub async fn post_exec(&self, report: &sp::PostExecNotification) -> Result<Settlement, Status> {
         let response = self.send(report, self.rpc_timeout).await?;
         Ok(Settlement {
-            charged: wire::agent::report::charged(response.metadata()),
-            warnings: wire::agent::report::warnings(response.metadata()),
+            charged: haltgate_wire::agent::report::charged(response.metadata()),
+            warnings: haltgate_wire::agent::report::warnings(response.metadata()),
         })
     }
 

@@ -14,10 +14,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use audit::signed_command::{AdminCommand, Statement, parse_user};
-use decision::Timestamp;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use haltgate_audit::signed_command::{AdminCommand, Statement, parse_user};
+use haltgate_decision::Timestamp;
+use haltgate_wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest;
+use haltgate_wire::proto::haltgate::error::v1::Error;
+use haltgate_wire::rpc::{NOT_LEADER_HEADER, Rpc, ServerStreaming, Unary};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -29,9 +32,6 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
-use wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest;
-use wire::proto::haltgate::error::v1::Error;
-use wire::rpc::{NOT_LEADER_HEADER, Rpc, ServerStreaming, Unary};
 
 use crate::leader_search::{SearchSchedule, find_leader};
 use crate::multiplex::Streams;
@@ -124,7 +124,7 @@ impl Attempt {
     ) -> Result<Response<M::Reply>, Status> {
         let (mut grpc, mut request) = self.prepare(message).await?;
         if let Some((at, signature)) = signed {
-            wire::admin::signed_command::attach(request.metadata_mut(), *at, signature);
+            haltgate_wire::admin::signed_command::attach(request.metadata_mut(), *at, signature);
         }
         let codec = ProstCodec::<M, M::Reply>::default();
         grpc.unary(request, path(M::RPC), codec).await
@@ -291,7 +291,7 @@ impl Pool {
     /// or otherwise the last connection error.
     pub async fn call<M: Unary>(&self, message: &M, timeout: Duration) -> Result<M::Reply, Status> {
         let started = Instant::now();
-        let signed = match wire::admin::signed_command::for_request(message) {
+        let signed = match haltgate_wire::admin::signed_command::for_request(message) {
             Some(command) => Box::pin(self.sign(command, timeout)).await?,
             None => None,
         };

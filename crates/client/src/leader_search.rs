@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use haltgate_wire::rpc::NOT_LEADER_HEADER;
 use tokio::time::Instant;
 use tonic::Request;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
-use wire::rpc::NOT_LEADER_HEADER;
 
 use crate::connection_pool::error_detail;
 

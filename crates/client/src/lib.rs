@@ -76,16 +76,16 @@ mod watch_streams;
 
 pub use client::{Client, Settlement};
 pub use connection_pool::{Pool, error_detail};
-pub use decision::NanoUsd;
-pub use session::{
+pub use haltgate_decision::NanoUsd;
+pub use haltgate_session::{
     ALREADY_ALLOWED, AllowedCall, Attempt, Call, Denial, GuardedSession, OutcomeReport, Registration,
     RunError, Step, ToolOutput, UNAVAILABLE, Wait, attempt_token, needs_registration, nonce, relay_token,
     request_id,
 };
+pub use haltgate_wire::RpcError;
+pub use haltgate_wire::agent::ticket::{Ticket, origin as ticket_origin};
+pub use haltgate_wire::proto::shackle::v1::{GuardConfig, ToolList};
 pub use tls::{Credentials, OpenError};
-pub use wire::RpcError;
-pub use wire::agent::ticket::{Ticket, origin as ticket_origin};
-pub use wire::proto::shackle::v1::{GuardConfig, ToolList};
 
 /// Compiles the example in the user guide as a doctest.
 #[cfg(doctest)]

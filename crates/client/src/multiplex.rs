@@ -13,19 +13,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use decision::NanoUsd;
+use haltgate_decision::NanoUsd;
+use haltgate_wire::error::METADATA_KEY;
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1::multiplex_request::Request as Item;
+use haltgate_wire::proto::shackle::v1::multiplex_response::Result as Outcome;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_wire::rpc::{NOT_LEADER_HEADER, Unary};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
-use wire::error::METADATA_KEY;
-use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::multiplex_request::Request as Item;
-use wire::proto::shackle::v1::multiplex_response::Result as Outcome;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
-use wire::rpc::{NOT_LEADER_HEADER, Unary};
 
 /// The maximum number of streams to one node. It leaves most of a connection's 1,024 concurrent
 /// requests for unary RPCs, and most of the node's `limits.streams` for watching halts.
@@ -101,7 +101,7 @@ impl Streams {
             Outcome::PreExec(verdict) => Box::new(Response::new(verdict)),
             Outcome::PostExec(result) => {
                 let charged = NanoUsd::new(result.charged_nanos);
-                Box::new(wire::agent::report::response(charged, result.warnings))
+                Box::new(haltgate_wire::agent::report::response(charged, result.warnings))
             }
             Outcome::Error(error) => return Some(Err(to_status(error))),
         };

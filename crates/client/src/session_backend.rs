@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryFutureExt as _;
-use session::{Backend, BackendFuture, GuardedSession, Registration};
+use haltgate_session::{Backend, BackendFuture, GuardedSession, Registration};
+use haltgate_wire::RpcError;
+use haltgate_wire::proto::shackle::v1 as sp;
 use tokio::sync::watch;
 use tonic::Status;
-use wire::RpcError;
-use wire::proto::shackle::v1 as sp;
 
 use crate::client::Client;
 use crate::connection_pool::error_detail;
@@ -35,7 +35,7 @@ impl Client {
         Ok(GuardedSession::new(self.backend(), session_id, stop))
     }
 
-    /// Returns this client as the source of verdicts for [`OutcomeReport::ask`](session::OutcomeReport::ask).
+    /// Returns this client as the source of verdicts for [`OutcomeReport::ask`](haltgate_session::OutcomeReport::ask).
     pub fn backend(&self) -> Arc<dyn Backend> {
         Arc::new(ClusterBackend(self.clone()))
     }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use audit::signed_command::Statement;
+use haltgate_audit::signed_command::Statement;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
@@ -78,7 +78,8 @@ impl Credentials {
         let roots = roots(&self.ca)?;
         let (chain, key) = (certificates(&self.cert)?, self.private_key()?);
         let intermediates = chain.get(1..).unwrap_or_default();
-        wire::cert_chain_limit::check(intermediates).map_err(|error| malformed(&self.cert, error))?;
+        haltgate_wire::cert_chain_limit::check(intermediates)
+            .map_err(|error| malformed(&self.cert, error))?;
         let (domain, _) = self.name()?;
         let verifier = NodeVerifier {
             roots,
@@ -191,7 +192,7 @@ impl ServerCertVerifier for NodeVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        wire::cert_chain_limit::check(intermediates).map_err(|error| OtherError(Arc::new(error)))?;
+        haltgate_wire::cert_chain_limit::check(intermediates).map_err(|error| OtherError(Arc::new(error)))?;
         verify_server_cert_signed_by_trust_anchor(
             &ParsedCertificate::try_from(end_entity)?,
             &self.roots,

@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
-use session::Stop;
+use haltgate_session::Stop;
+use haltgate_wire::proto::shackle::v1 as sp;
 use tokio::sync::watch;
 use tonic::{Code, Status, Streaming};
-use wire::proto::shackle::v1 as sp;
 
 use crate::client::Client;
 
@@ -124,8 +124,8 @@ async fn publish_stops(
 
 #[cfg(test)]
 mod tests {
+    use haltgate_wire::proto::shackle::v1::{ControlKind, WatchControlResponse};
     use tokio::sync::watch;
-    use wire::proto::shackle::v1::{ControlKind, WatchControlResponse};
 
     use super::publish_stops;
 

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use audit::{Entry, Seal};
-use parking_lot::Mutex;
-use store::{
+use haltgate_audit::{Entry, Seal};
+use haltgate_store::{
     EntryRange, History, ObjectStorage, ObjectStorageError, Segment, StateReader, StoreError, StoredSegment,
 };
+use parking_lot::Mutex;
 
 /// The number of decoded segments that all readers share. Each takes about 10 MB.
 const CACHED_SEGMENTS: usize = 3;

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use audit::{KeyRing, PublicKey, Signer};
+use haltgate_audit::{KeyRing, PublicKey, Signer};
 use tokio::sync::watch;
 
 use crate::replica::Replica;
@@ -44,7 +44,7 @@ impl SigningKey {
         // Ask whether the key may sign entries with any future sequence number.
         let check = |keys: KeyRing| keys.signing(self.signer().key_id(), u64::MAX).map(|_| ());
         let checked = self.replica.reader.keys().map(check);
-        matches!(checked, Ok(Err(audit::Error::RetiredKey { .. })))
+        matches!(checked, Ok(Err(haltgate_audit::Error::RetiredKey { .. })))
     }
 
     /// Returns a receiver that is notified when the key is replaced.
@@ -63,7 +63,8 @@ impl SigningKey {
         // A key is trusted if it created the cluster, or if the audit entry that registered it has
         // been sealed. `sealed_to` is the sequence number of the last sealed entry.
         let is_trusted = |key: &&PublicKey| {
-            let bootstrapped = audit::crypto::signer::is_bootstrap_key(&chain.head.chain_id, &key.public);
+            let bootstrapped =
+                haltgate_audit::crypto::signer::is_bootstrap_key(&chain.head.chain_id, &key.public);
             key.retired_at.is_none() && (bootstrapped || key.registered_at <= chain.sealed_to)
         };
         let trusted: BTreeSet<&str> = keys

@@ -9,12 +9,12 @@
 
 use std::time::Duration;
 
-use decision::OrganizationId;
-pub use machine::command::PROBE_ORGANIZATION;
-use machine::{Command, Reply};
-use store::Member;
-use wire::proto::haltgate::peer::v1 as peer;
-use wire::proto::haltgate::peer::v1::probe_response::Outcome;
+use haltgate_decision::OrganizationId;
+pub use haltgate_state_machine::command::PROBE_ORGANIZATION;
+use haltgate_state_machine::{Command, Reply};
+use haltgate_store::Member;
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_wire::proto::haltgate::peer::v1::probe_response::Outcome;
 
 use crate::error::Unavailable;
 use crate::proposal::batcher::Priority;
@@ -76,7 +76,7 @@ pub(crate) async fn probe_remote(
 ) -> ProbeResult {
     let request = peer::ProbeRequest {
         sender: peers.sender(raft_id),
-        command: machine::row::bytes(call).into(),
+        command: haltgate_state_machine::row::bytes(call).into(),
         deadline_ms: millis(timeout),
     };
     let mut client = peers.client(member, TrafficClass::Urgent);

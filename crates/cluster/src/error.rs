@@ -3,10 +3,10 @@
 //! None of these errors is a verdict. A caller must not execute a tool call after receiving one,
 //! and in general it cannot assume that its command was not applied.
 
-use machine::{Refusal, Reply};
+use haltgate_state_machine::{Refusal, Reply};
+use haltgate_store::{Member, StoreError};
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use openraft::errors::Fatal;
-use store::{Member, StoreError};
-use wire::proto::haltgate::peer::v1 as peer;
 
 /// The reason why a proposal or a read returned no result. The caller may retry on any node until
 /// its deadline.
@@ -79,7 +79,7 @@ impl Unavailable {
         Self::Storage(error.to_string())
     }
 
-    pub(crate) fn raft_stopped(fatal: Fatal<store::Raft>) -> Self {
+    pub(crate) fn raft_stopped(fatal: Fatal<haltgate_store::Raft>) -> Self {
         Self::Stopped(fatal.to_string())
     }
 

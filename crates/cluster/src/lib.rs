@@ -1,6 +1,6 @@
 //! Replicates the Haltgate state machine across the nodes of a cluster with Raft.
 //!
-//! A process starts one [`Node`] over its [`store::Store`]. Callers then use [`Node::propose`] to
+//! A process starts one [`Node`] over its [`haltgate_store::Store`]. Callers then use [`Node::propose`] to
 //! have a command committed and applied, and [`Node::read`] for linearizable reads. Both work on
 //! every node, because a follower contacts the leader on the caller's behalf.
 //!

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use decision::Timestamp;
+use haltgate_decision::Timestamp;
+use haltgate_store::{Member, StateView, injected_bug};
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use openraft::ReadPolicy;
-use store::{Member, StateView, injected_bug};
 use tokio::time::Instant;
-use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::error::Unavailable;
 use crate::replica::Replica;

@@ -4,9 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use decision::{DurationNs, SessionId};
-use machine::{Command, Reply};
-use store::{DiskSpace, Member, Progress, StateReader, StateView};
+use haltgate_decision::{DurationNs, SessionId};
+use haltgate_state_machine::{Command, Reply};
+use haltgate_store::{DiskSpace, Member, Progress, StateReader, StateView};
 use tokio::sync::watch;
 
 use crate::audit_log::AuditLog;

@@ -9,10 +9,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use store::Member;
+use haltgate_store::Member;
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use tokio::time::Instant;
 use tonic::Status;
-use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::replica::Replica;
 

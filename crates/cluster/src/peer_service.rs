@@ -10,18 +10,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use decision::{ApprovalId, OrganizationId};
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
-use machine::Command;
+use haltgate_decision::{ApprovalId, OrganizationId};
+use haltgate_state_machine::Command;
+use haltgate_store::{Chunk, EntryRange, ParamsKind, Raft, SnapshotInfo};
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_wire::proto::haltgate::peer::v1::peer_server::{Peer, PeerServer};
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult, VoteResponse};
 use prost::Message as _;
 use prost::bytes::Bytes;
-use store::{Chunk, EntryRange, ParamsKind, Raft, SnapshotInfo};
 use tonic::{Request, Response, Status, Streaming};
-use wire::proto::haltgate::peer::v1 as peer;
-use wire::proto::haltgate::peer::v1::peer_server::{Peer, PeerServer};
 
 use crate::drill_probe::{is_probe, probe_local};
 use crate::health::disk_space;
@@ -275,7 +275,9 @@ impl Peer for PeerService {
         let timeout = Duration::from_millis(u64::from(message.deadline_ms));
         let (outcome, halt_epoch) = probe_local(&self.0.submitter, command, timeout).await;
         let outcome = Some(match outcome {
-            Ok(reply) => peer::probe_response::Outcome::Reply(machine::row::bytes(&reply).into()),
+            Ok(reply) => {
+                peer::probe_response::Outcome::Reply(haltgate_state_machine::row::bytes(&reply).into())
+            }
             Err(error) => peer::probe_response::Outcome::Error(error.to_string()),
         });
         Ok(Response::new(peer::ProbeResponse { outcome, halt_epoch }))

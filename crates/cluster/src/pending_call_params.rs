@@ -14,15 +14,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use decision::params::secret::MarkedParams;
-use decision::{ApprovalId, Digest, OrganizationId};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use machine::Event;
-use machine::row::{Approval, ApprovalStatus, Read as _};
-use store::{ParamsKind, PendingParams, StoreError};
+use haltgate_decision::params::secret::MarkedParams;
+use haltgate_decision::{ApprovalId, Digest, OrganizationId};
+use haltgate_state_machine::Event;
+use haltgate_state_machine::row::{Approval, ApprovalStatus, Read as _};
+use haltgate_store::{ParamsKind, PendingParams, StoreError};
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use tokio::sync::broadcast::error::RecvError;
-use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::replica::Replica;
 use crate::status::MemberStatus;
@@ -259,7 +259,7 @@ impl ParamsReplicator {
 /// Decodes stored parameters. Returns `None` unless they have the expected digest.
 fn verified(stored: &[u8], digest: Digest) -> Option<MarkedParams> {
     let params = MarkedParams::from_bytes(stored)?;
-    (decision::params::inspect(&params.json).digest == Some(digest)).then_some(params)
+    (haltgate_decision::params::inspect(&params.json).digest == Some(digest)).then_some(params)
 }
 
 /// Sends parameters to a peer and returns whether the peer has stored them.

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use haltgate_store::{Raft, StateMachine};
 use openraft::SnapshotPolicy;
-use store::{Raft, StateMachine};
 
 use crate::error::StartError;
 
@@ -61,7 +61,7 @@ impl Default for Options {
             log_age: Duration::from_hours(24),
             entry_bytes: 256 << 10,
             command_bytes: 1 << 20,
-            machine_version: machine::VERSION,
+            machine_version: haltgate_state_machine::VERSION,
         }
     }
 }

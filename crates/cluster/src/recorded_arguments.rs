@@ -14,18 +14,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use decision::params::redact::{RECORDED_BYTES_MAX, redact};
-use decision::params::secret::MarkedParams;
-use decision::{ApprovalId, Digest, DurationNs, SessionId, Timestamp, ToolName};
 use futures::future::join_all;
-use machine::recorded_call::{CallAttributes, CallQuery, RecordedCall, Stage};
-use machine::row::{Cluster, Erasure, Fault, Read as _, Session};
+use haltgate_decision::params::redact::{RECORDED_BYTES_MAX, redact};
+use haltgate_decision::params::secret::MarkedParams;
+use haltgate_decision::{ApprovalId, Digest, DurationNs, SessionId, Timestamp, ToolName};
+use haltgate_state_machine::recorded_call::{CallAttributes, CallQuery, RecordedCall, Stage};
+use haltgate_state_machine::row::{Cluster, Erasure, Fault, Read as _, Session};
+use haltgate_store::{Cursor, RECORDS_PER_BATCH, RecordedArguments, StoreError};
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use parking_lot::Mutex;
 use prost::bytes::Bytes;
-use store::{Cursor, RECORDS_PER_BATCH, RecordedArguments, StoreError};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
-use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::quota::{Permit, QuotaKey, QuotaPool};
 use crate::replica::Replica;
@@ -178,7 +178,7 @@ impl ArgumentRecorder {
     ///
     /// # Errors
     /// Fails if the database or the replicated state cannot be read.
-    pub fn for_verdicts(&self, verdicts: &[&audit::Entry]) -> Result<Vec<RecordedCall>, StoreError> {
+    pub fn for_verdicts(&self, verdicts: &[&haltgate_audit::Entry]) -> Result<Vec<RecordedCall>, StoreError> {
         self.write_queue();
         let mut records = self.store.for_verdicts(verdicts)?;
         self.retain_current(&mut records)?;
@@ -238,7 +238,7 @@ impl ArgumentRecorder {
             .flat_map(|(call, edit)| [Some(call), edit])
             .flatten();
         let records = records
-            .map(|record| machine::row::bytes(&record).into())
+            .map(|record| haltgate_state_machine::row::bytes(&record).into())
             .collect();
         Ok(peer::FindArgumentsResponse { records })
     }
@@ -267,7 +267,7 @@ impl ArgumentRecorder {
     async fn find_remote(&self, other: &MemberStatus, query: &CallQuery) -> Option<Vec<RecordedCall>> {
         let request = peer::FindArgumentsRequest {
             sender: self.replica.peers.sender(other.raft_id),
-            query: machine::row::bytes(query).into(),
+            query: haltgate_state_machine::row::bytes(query).into(),
         };
         let mut client = self.replica.peers.client(&other.member, TrafficClass::Arguments);
         let response = timeout(FIND_TIMEOUT, client.find_arguments(request)).await;

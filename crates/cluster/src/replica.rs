@@ -9,9 +9,9 @@ pub(crate) mod leadership;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
+use haltgate_store::{Member, Progress, StateReader};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
-use store::{Member, Progress, StateReader};
 use tokio::sync::watch;
 
 use crate::raft_config::{Metrics, Options, RaftNode, target_voter_ids};
@@ -58,7 +58,7 @@ impl Replica {
             identity: peers.identity.clone(),
             peers,
             health: NodeHealth::default(),
-            initial_version: AtomicU32::new(machine::VERSION),
+            initial_version: AtomicU32::new(haltgate_state_machine::VERSION),
             options,
             reader,
             status,
@@ -101,7 +101,7 @@ impl Replica {
     }
 
     /// Returns whether a current member has placed a legal hold on the audit log.
-    pub fn has_legal_hold(&self) -> Result<bool, store::StoreError> {
+    pub fn has_legal_hold(&self) -> Result<bool, haltgate_store::StoreError> {
         let (holds, members) = (self.reader.retention()?.legal_holds, self.status().members);
         Ok(members.iter().any(|known| holds.contains(&known.member.name)))
     }
@@ -173,7 +173,7 @@ impl Replica {
     fn status_from(&self, metrics: &Metrics) -> Status {
         let membership = metrics.membership_config.membership();
         let voters = target_voter_ids(metrics);
-        let index = |log_id: &Option<store::LogId>| log_id.as_ref().map_or(0, |log_id| log_id.index);
+        let index = |log_id: &Option<haltgate_store::LogId>| log_id.as_ref().map_or(0, |log_id| log_id.index);
         let matched = |id: u64| {
             let replicated = metrics.replication.as_ref().and_then(|all| all.get(&id));
             replicated.map_or(0, index)

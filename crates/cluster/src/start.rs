@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use audit::Signer;
+use haltgate_audit::Signer;
+use haltgate_store::{Member, StateReader, Store};
 use openraft_rt::deterministic_rng::DeterministicRng;
 use openraft_rt_tokio::TokioRuntime;
-use store::{Member, StateReader, Store};
 
 use crate::audit_log::AuditLog;
 use crate::audit_signing_key::SigningKey;

@@ -1,6 +1,6 @@
 //! A node's view of itself and its cluster, as plain values that do not depend on openraft.
 
-use store::Member;
+use haltgate_store::Member;
 
 /// The Raft state of a node. A log index is 0 if there is no such entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

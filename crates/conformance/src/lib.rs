@@ -15,13 +15,13 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use decision::billionths;
-use decision::decide::{Decision, decide};
-use decision::facts::{BudgetFacts, Facts, HitlRule, HumanDecision, Terminal, Transition};
-use decision::params::json::{JsonError, Value};
-use decision::params::{DEPTH_MAX, SearchDepth, canonical_json, fold, is_opaque};
-use decision::value::digest::Digest;
-use decision::value::money::{NanoUsd, PerBillion};
+use haltgate_decision::billionths;
+use haltgate_decision::decide::{Decision, decide};
+use haltgate_decision::facts::{BudgetFacts, Facts, HitlRule, HumanDecision, Terminal, Transition};
+use haltgate_decision::params::json::{JsonError, Value};
+use haltgate_decision::params::{DEPTH_MAX, SearchDepth, canonical_json, fold, is_opaque};
+use haltgate_decision::value::digest::Digest;
+use haltgate_decision::value::money::{NanoUsd, PerBillion};
 
 /// The maximum nesting depth of a fixture file. It exceeds [`DEPTH_MAX`], because the file wraps
 /// the arguments and some fixtures deliberately nest them too deeply.

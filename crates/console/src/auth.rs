@@ -14,11 +14,11 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::middleware::Next;
 use axum::response::Response;
-use decision::{Digest, hex};
-use gateway::{CallerClient, RpcClient};
+use haltgate_decision::{Digest, hex};
+use haltgate_http_api::{CallerClient, RpcClient};
+use haltgate_wire::rpc::{Rpc, ServerStreaming, Unary};
+use haltgate_wire::{Code, RpcError};
 use tonic::Streaming;
-use wire::rpc::{Rpc, ServerStreaming, Unary};
-use wire::{Code, RpcError};
 
 /// The session cookie. The `__Host-` prefix makes browsers accept it only from this exact host,
 /// over TLS, and for the path `/`.

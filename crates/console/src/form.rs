@@ -7,9 +7,9 @@ use axum::Form;
 use axum::extract::{FromRequest, FromRequestParts as _, Query, Request};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::Response;
-use decision::NanoUsd;
-use gateway::RpcClient;
-use wire::{Code, RpcError, ValidationError};
+use haltgate_decision::NanoUsd;
+use haltgate_http_api::RpcClient;
+use haltgate_wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::layout::{Notice, Refresh};

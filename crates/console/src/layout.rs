@@ -4,9 +4,9 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use haltgate_wire::rpc::Rpc;
+use haltgate_wire::{Code, RpcError};
 use maud::{DOCTYPE, Markup, Render, html};
-use wire::rpc::Rpc;
-use wire::{Code, RpcError};
 
 use crate::auth::{Login, PageContext};
 use crate::view::icons::{self, icon};
@@ -117,7 +117,7 @@ impl Notice {
             (failure.message) " (" (failure.code.as_str()) ")"
         };
         Self {
-            status: gateway::status(failure.code),
+            status: haltgate_http_api::status(failure.code),
             message,
             is_success: false,
         }

@@ -27,7 +27,7 @@ use axum::extract::DefaultBodyLimit;
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn;
 use axum::routing::{get, post};
-use gateway::RpcClient;
+use haltgate_http_api::RpcClient;
 pub use layout::security_headers;
 pub use pages::sign_in::{
     OIDC_PATH, SIGN_IN_PATH, continue_sign_in, link_secret, reload_cross_site, sign_in_page,

@@ -7,9 +7,9 @@ use std::time::Duration;
 use axum::response::sse::{Event, Sse};
 use futures::stream::unfold;
 use futures::{Stream, StreamExt as _};
-use gateway::Problem;
+use haltgate_http_api::Problem;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use tokio::time::timeout;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::auth::PageContext;
 

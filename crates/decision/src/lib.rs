@@ -21,7 +21,7 @@
 //! # Deciding a call
 //!
 //! ```
-//! use decision::{BudgetFacts, Facts, HitlRule, Reason, Verdict, decide};
+//! use haltgate_decision::{BudgetFacts, Facts, HitlRule, Reason, Verdict, decide};
 //!
 //! // The session has 0.25 USD left, and the call is expected to cost 0.40 USD.
 //! let facts = Facts {
@@ -41,9 +41,9 @@
 //! # Evaluating policy rules
 //!
 //! ```
-//! use decision::work_limit::Fuel;
-//! use decision::policy::{CallContext, CallInput, Effect, Expr, Hits, Rule};
-//! use decision::{RuleId, ToolName, ToolPattern, params};
+//! use haltgate_decision::work_limit::Fuel;
+//! use haltgate_decision::policy::{CallContext, CallInput, Effect, Expr, Hits, Rule};
+//! use haltgate_decision::{RuleId, ToolName, ToolPattern, params};
 //!
 //! // Require approval for refunds of more than 100.
 //! let rules = [Rule {
@@ -70,10 +70,10 @@
 //! # Inspecting a shell command
 //!
 //! ```
-//! use decision::tool_catalog::{Inspect, Kind};
-//! use decision::inspect::{Context, Inspectors};
-//! use decision::params::{DEPTH_MAX, json::Value};
-//! use decision::{Pattern, Signal};
+//! use haltgate_decision::tool_catalog::{Inspect, Kind};
+//! use haltgate_decision::inspect::{Context, Inspectors};
+//! use haltgate_decision::params::{DEPTH_MAX, json::Value};
+//! use haltgate_decision::{Pattern, Signal};
 //!
 //! // Inspect the argument `command` as a shell command, and allowlist `git status`.
 //! let inspection = Inspect {

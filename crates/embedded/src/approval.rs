@@ -1,9 +1,9 @@
 //! The approval requests that a program receives, and the decisions that it can return.
 
-use decision::NanoUsd;
+use haltgate_decision::NanoUsd;
+use haltgate_wire::admin::approval::{describe_findings, mask_secrets};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::Value;
-use wire::admin::approval::{describe_findings, mask_secrets};
-use wire::proto::haltgate::admin::v1 as admin;
 
 /// A call that is waiting for approval.
 #[derive(Debug, Clone)]

@@ -12,9 +12,9 @@ use std::io::{self, Read as _, Seek as _, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use audit::{Entry, PublicKey, Seal, Signer};
-use wire::RpcError;
-use wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
+use haltgate_audit::{Entry, PublicKey, Seal, Signer};
+use haltgate_wire::RpcError;
+use haltgate_wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
 
 /// The number of unsigned entries at which they are signed at once. Other calls wait meanwhile, so
 /// this bounds their delay to a few milliseconds.
@@ -133,7 +133,7 @@ impl AuditLog {
     }
 
     fn store_seal(&mut self) -> io::Result<()> {
-        let seal = audit::seal(&self.signer, &self.unsealed).map_err(io::Error::other)?;
+        let seal = haltgate_audit::seal(&self.signer, &self.unsealed).map_err(io::Error::other)?;
         match &mut self.storage {
             Storage::Memory { ranges, bytes_left } => {
                 let range = minicbor::to_vec((&self.unsealed, &seal)).map_err(io::Error::other)?;

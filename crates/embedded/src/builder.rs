@@ -7,14 +7,14 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io, thread};
 
-use audit::Signer;
-use decision::{ApprovalId, NanoUsd};
-use machine::command::RegisterKey;
-use machine::row::Read;
-use machine::{Command, Guard};
-use pipeline::{MemoryNode, random_bytes};
-use wire::RpcError;
-use wire::proto::shackle::v1::{ApprovalStatus, BudgetScope, GuardConfig, ToolList};
+use haltgate_audit::Signer;
+use haltgate_decision::{ApprovalId, NanoUsd};
+use haltgate_pipeline::{MemoryNode, random_bytes};
+use haltgate_state_machine::command::RegisterKey;
+use haltgate_state_machine::row::Read;
+use haltgate_state_machine::{Command, Guard};
+use haltgate_wire::RpcError;
+use haltgate_wire::proto::shackle::v1::{ApprovalStatus, BudgetScope, GuardConfig, ToolList};
 
 use crate::approval::{ApprovalRequest, Decision};
 use crate::audit_log::{AuditLog, Storage};
@@ -168,7 +168,7 @@ impl Builder {
         let clock = self.clock.unwrap_or_else(Clock::system);
         let signer = self.signer.unwrap_or_else(|| Signer::from_seed(&random_bytes()));
         let public = signer.public();
-        let chain_id = audit::crypto::signer::chain_id(&random_bytes(), &public);
+        let chain_id = haltgate_audit::crypto::signer::chain_id(&random_bytes(), &public);
         let mut node = MemoryNode::new(chain_id, admin_principal(), guard, clock.now())
             .map_err(|error| invalid(error.message))?;
         let key = register_key(&mut node, public).map_err(cannot_start)?;
@@ -202,11 +202,11 @@ fn load_guard(
     let mut config = match source {
         None => GuardConfig::default(),
         Some(GuardSource::Config(config)) => *config,
-        Some(GuardSource::Toml(text)) => wire::guard_config::file::parse(&text).map_err(invalid)?,
+        Some(GuardSource::Toml(text)) => haltgate_wire::guard_config::file::parse(&text).map_err(invalid)?,
         Some(GuardSource::File(path)) => {
             let text =
                 std::fs::read_to_string(&path).map_err(|cause| BuildError::GuardFile(path.clone(), cause))?;
-            wire::guard_config::file::parse(&text)
+            haltgate_wire::guard_config::file::parse(&text)
                 .map_err(|error| invalid(format!("{}: {error}", path.display())))?
         }
     };
@@ -223,11 +223,11 @@ fn load_guard(
     if has_shared_budget && config.budget_usd.is_none() && config.budget_scope.is_none() {
         config.set_budget_scope(BudgetScope::PerOrganization);
     }
-    wire::guard_config::guard(&config).map_err(invalid)
+    haltgate_wire::guard_config::guard(&config).map_err(invalid)
 }
 
 /// Records the signing key in the audit log, and returns it as it was registered.
-fn register_key(node: &mut MemoryNode, public: [u8; 32]) -> Result<audit::PublicKey, RpcError> {
+fn register_key(node: &mut MemoryNode, public: [u8; 32]) -> Result<haltgate_audit::PublicKey, RpcError> {
     node.apply(Command::RegisterKey(RegisterKey {
         node: "embedded".to_owned(),
         public,

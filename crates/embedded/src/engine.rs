@@ -9,20 +9,20 @@ use std::fmt;
 use std::sync::mpsc::SyncSender;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use decision::params::secret::MarkedParams;
-use decision::{ApprovalId, Digest, DurationNs, NanoUsd, OrganizationId, SessionId, Timestamp};
-use machine::command::{AgentPattern, Limit, Principal, RecordHeartbeats, Request, SetBudget};
-use machine::row::{ApprovalStatus, Read as _};
-use machine::{AccountId, Command, Event, Refusal, query};
+use haltgate_decision::params::secret::MarkedParams;
+use haltgate_decision::{ApprovalId, Digest, DurationNs, NanoUsd, OrganizationId, SessionId, Timestamp};
+use haltgate_pipeline::MemoryNode;
+use haltgate_pipeline::control::SessionControlState;
+use haltgate_session::{Stop, request_id};
+use haltgate_state_machine::command::{AgentPattern, Limit, Principal, RecordHeartbeats, Request, SetBudget};
+use haltgate_state_machine::row::{ApprovalStatus, Read as _};
+use haltgate_state_machine::{AccountId, Command, Event, Refusal, query};
+use haltgate_wire::admin::approval::{self, ApprovalParams};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_wire::{Code, RpcError, ValidationError};
 use parking_lot::Mutex;
-use pipeline::MemoryNode;
-use pipeline::control::SessionControlState;
-use session::{Stop, request_id};
 use tokio::sync::watch;
-use wire::admin::approval::{self, ApprovalParams};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1 as proto;
-use wire::{Code, RpcError, ValidationError};
 
 use crate::approval::Decision;
 use crate::audit_log::AuditLog;
@@ -176,7 +176,7 @@ impl State {
             self.next_heartbeat = now.plus(HEARTBEAT_INTERVAL);
             self.stops.retain(|_, stop| !stop.is_closed());
             let mut sessions = self.stops.keys().cloned().collect();
-            while let Some(machine::Reply::HeartbeatsLeft(rest)) = self
+            while let Some(haltgate_state_machine::Reply::HeartbeatsLeft(rest)) = self
                 .node
                 .apply(Command::RecordHeartbeats(RecordHeartbeats { sessions }))?
             {
@@ -219,7 +219,7 @@ impl State {
         };
         let reason = match SessionControlState::load(self.node.rows(), id, &SessionControlState::default()) {
             Ok(control) => control.cancellation().map(|reason| reason.code().into_owned()),
-            Err(_) => Some(session::UNAVAILABLE.to_owned()),
+            Err(_) => Some(haltgate_session::UNAVAILABLE.to_owned()),
         };
         let Some(reason) = reason else {
             return Stop::lift(stop);
@@ -251,7 +251,7 @@ impl State {
         if request.agent_id.is_empty() {
             DEFAULT_AGENT.clone_into(&mut request.agent_id);
         }
-        let (register, _) = wire::agent::register(&request, self.caller()?)?;
+        let (register, _) = haltgate_wire::agent::register(&request, self.caller()?)?;
         if !register.by.may_access(&register.organization) {
             let reason = "must be the same for all sessions of an embedded Haltgate, which share one budget";
             return Err(ValidationError::new("organization_id", reason).into());
@@ -274,7 +274,7 @@ impl State {
                 account: AccountId::Organization(organization.clone()),
                 limit: Limit::Amount(budget),
                 request: Request {
-                    id: wire::request_id(&request_id())?,
+                    id: haltgate_wire::request_id(&request_id())?,
                     payload: Digest::sha256(&budget.nanos().to_be_bytes()),
                 },
                 justification: "the budget of the embedded library".to_owned(),
@@ -302,11 +302,11 @@ impl State {
     fn store_pending(&mut self, id: &str, request: &proto::PreExecRequest) -> Result<(), RpcError> {
         let (id, row) = self.approval(id)?;
         let params_json = match request.model_call {
-            Some(_) => wire::agent::model_call::PARAMS_JSON,
+            Some(_) => haltgate_wire::agent::model_call::PARAMS_JSON,
             None => request.params_json.as_slice(),
         };
         // The verdict can also refer to an approval request that belongs to a different call.
-        let is_same_call = row.digest == decision::params::inspect(params_json).digest;
+        let is_same_call = row.digest == haltgate_decision::params::inspect(params_json).digest;
         if !is_same_call || !row.status.is_open() || self.pending.contains_key(&id) {
             return Ok(());
         }
@@ -320,7 +320,7 @@ impl State {
         Ok(())
     }
 
-    fn approval(&self, id: &str) -> Result<(ApprovalId, machine::row::Approval), RpcError> {
+    fn approval(&self, id: &str) -> Result<(ApprovalId, haltgate_state_machine::row::Approval), RpcError> {
         let id = approval::approval_id(id)?;
         let row = query::approval_for_waiter(self.node.rows(), &id).map_err(RpcError::internal)?;
         let row = row.ok_or_else(|| RpcError::new(Code::NotFound, format!("approval {id} not found")))?;

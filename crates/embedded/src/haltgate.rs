@@ -5,13 +5,13 @@ use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine::{Refusal, query};
-use session::{Backend, BackendFuture, GuardedSession, Registration, request_id};
-use wire::RpcError;
-use wire::admin::usage;
-use wire::agent::session::DetailLevel;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1 as proto;
+use haltgate_session::{Backend, BackendFuture, GuardedSession, Registration, request_id};
+use haltgate_state_machine::{Refusal, query};
+use haltgate_wire::RpcError;
+use haltgate_wire::admin::usage;
+use haltgate_wire::agent::session::DetailLevel;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1 as proto;
 
 use crate::approval::Decision;
 use crate::builder::Builder;
@@ -82,7 +82,7 @@ impl Haltgate {
     /// `reason` is for the audit log. It is shortened if it is too long, and may be empty.
     pub fn engage_kill_switch(&self, reason: &str) -> Result<(), RpcError> {
         // An invalid reason must not keep the program from stopping.
-        let (reason, _) = reason.split_at(reason.floor_char_boundary(wire::admin::REASON_BYTES_MAX));
+        let (reason, _) = reason.split_at(reason.floor_char_boundary(haltgate_wire::admin::REASON_BYTES_MAX));
         let reason = if reason.is_empty() {
             "no reason was given"
         } else {
@@ -94,7 +94,7 @@ impl Haltgate {
             reason: reason.to_owned(),
             ..admin::HaltsEngageRequest::default()
         };
-        let engage = wire::admin::engage(&message, admin_principal())?;
+        let engage = haltgate_wire::admin::engage(&message, admin_principal())?;
         self.engine()
             .execute(|state| state.node.propose(engage).map(drop))
     }
@@ -110,7 +110,7 @@ impl Haltgate {
             justification: justification.to_owned(),
             ..admin::HaltsReleaseRequest::default()
         };
-        let release = wire::admin::release(&message, admin_principal())?;
+        let release = haltgate_wire::admin::release(&message, admin_principal())?;
         self.engine()
             .execute(|state| state.node.propose(release).map(drop))
     }
@@ -142,7 +142,7 @@ impl Haltgate {
 
     /// Returns the public key of the audit log in hexadecimal, for `haltgate audit verify --key`.
     pub fn public_key(&self) -> String {
-        decision::hex(&self.public_key)
+        haltgate_decision::hex(&self.public_key)
     }
 
     /// Writes the whole audit log in the format that `haltgate audit verify` reads.
@@ -208,7 +208,7 @@ impl Handle {
             request_id: request_id(),
         };
         self.0.execute(|state| {
-            let end = wire::agent::end_session(&message, state.caller()?)?;
+            let end = haltgate_wire::agent::end_session(&message, state.caller()?)?;
             state.node.propose(end).map(drop)
         })
     }
@@ -257,12 +257,12 @@ impl Backend for Handle {
 
     fn session_state<'a>(&'a self, session: &'a str) -> BackendFuture<'a, proto::SessionState> {
         Box::pin(ready(self.0.execute(|state| {
-            let id = wire::agent::session_id(session)?;
+            let id = haltgate_wire::agent::session_id(session)?;
             let found = query::session_view(state.node.rows(), &id, state.node.index());
             let found = found
                 .map_err(RpcError::internal)?
                 .ok_or(Refusal::SessionNotFound)?;
-            Ok(wire::agent::session::state(&found, DetailLevel::Full))
+            Ok(haltgate_wire::agent::session::state(&found, DetailLevel::Full))
         })))
     }
 

@@ -31,16 +31,18 @@ mod haltgate;
 
 pub use approval::{ApprovalRequest, Decision};
 pub use builder::{BuildError, Builder};
-pub use decision::NanoUsd;
 pub use haltgate::Haltgate;
-pub use session::{ALREADY_ALLOWED, Call, GuardedSession, Registration, RunError, ToolOutput, UNAVAILABLE};
-pub use wire::RpcError;
-pub use wire::proto::haltgate::admin::v1::{
+pub use haltgate_decision::NanoUsd;
+pub use haltgate_session::{
+    ALREADY_ALLOWED, Call, GuardedSession, Registration, RunError, ToolOutput, UNAVAILABLE,
+};
+pub use haltgate_wire::RpcError;
+pub use haltgate_wire::proto::haltgate::admin::v1::{
     UsageGetRequest, UsageGetResponse, UsageGroup, UsageInterval, UsageRow,
 };
 /// The messages of the agent API, which the low-level methods of [`Haltgate`] use.
-pub use wire::proto::shackle::v1 as proto;
-pub use wire::proto::shackle::v1::{GuardConfig, ToolList};
+pub use haltgate_wire::proto::shackle::v1 as proto;
+pub use haltgate_wire::proto::shackle::v1::{GuardConfig, ToolList};
 
 /// Compiles and runs the examples in the user guide as doctests.
 #[cfg(doctest)]

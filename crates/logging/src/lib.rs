@@ -45,7 +45,7 @@ pub enum LogFormat {
 /// exits.
 ///
 /// # Errors
-/// Fails if `filter` is not a level or a list of directives such as `cluster=debug`.
+/// Fails if `filter` is not a level or a list of directives such as `haltgate_cluster=debug`.
 pub fn init(filter: &str, format: LogFormat) -> Result<(), ParseError> {
     let filtered = tracing_subscriber::registry()
         .with(EnvFilter::try_new(filter)?)

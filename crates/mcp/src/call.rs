@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use decision::Digest;
-use proxy::api::Json;
+use haltgate_decision::Digest;
+use haltgate_proxy::api::Json;
 use serde_json::Value;
 
 use crate::continuations::Continuation;
@@ -281,7 +281,7 @@ impl<T: Transport> Call<T> {
             .with("method", self.request.method().as_str());
         let text = call.to_string();
         Digest::sha256(
-            decision::params::canonical_params(text.as_bytes())
+            haltgate_decision::params::canonical_params(text.as_bytes())
                 .unwrap_or(text)
                 .as_bytes(),
         )

@@ -10,9 +10,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use decision::Digest;
+use haltgate_decision::Digest;
+use haltgate_proxy::api::Json;
 use parking_lot::Mutex;
-use proxy::api::Json;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::message::REQUESTS_MAX;
@@ -47,7 +47,7 @@ impl Continuations {
         if entries.len() >= REQUESTS_MAX {
             return None;
         }
-        let (token, removed) = (client::attempt_token(), CancellationToken::new());
+        let (token, removed) = (haltgate_client::attempt_token(), CancellationToken::new());
         let entry = Entry {
             call,
             continuation,

@@ -117,7 +117,7 @@ impl HttpProxy {
         let listener = Arc::new(Listener {
             proxy,
             address: socket.local_addr().map_err(failed)?,
-            client: proxy::http_client(&url, None).map_err(HttpError::Invalid)?,
+            client: haltgate_proxy::http_client(&url, None).map_err(HttpError::Invalid)?,
             url,
             authorization,
             requests: Mutex::default(),

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use proxy::api::{InvalidJson, Json};
+use haltgate_proxy::api::{InvalidJson, Json};
 use serde_json::Value;
 
 use crate::id_scanner::IdScanner;
@@ -49,7 +49,7 @@ impl Id {
 
     /// Returns an ID for a request of the proxy's own. No client can guess it.
     pub fn random() -> Self {
-        Self(format!("\"haltgate-{}\"", client::attempt_token()))
+        Self(format!("\"haltgate-{}\"", haltgate_client::attempt_token()))
     }
 
     fn from_json(value: &Json<'_>) -> Option<Self> {

@@ -13,9 +13,9 @@ pub struct Metrics {
 impl Metrics {
     pub fn new() -> prometheus::Result<Self> {
         let registry = Registry::new();
-        logging::register_metrics(&registry)?;
+        haltgate_logging::register_metrics(&registry)?;
         let histogram = |name: &str, help: &str| {
-            let opts = HistogramOpts::new(name, help).buckets(proxy::LATENCY_BUCKETS.into());
+            let opts = HistogramOpts::new(name, help).buckets(haltgate_proxy::LATENCY_BUCKETS.into());
             let histogram = Histogram::with_opts(opts)?;
             registry.register(Box::new(histogram.clone())).map(|()| histogram)
         };

@@ -11,8 +11,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use decision::Digest;
-use proxy::api::Json;
+use haltgate_decision::Digest;
+use haltgate_proxy::api::Json;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 

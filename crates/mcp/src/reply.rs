@@ -1,6 +1,6 @@
 //! The messages that the proxy writes itself.
 
-use proxy::api::Json;
+use haltgate_proxy::api::Json;
 use serde_json::{Value, json};
 
 use crate::message::{

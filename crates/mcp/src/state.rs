@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::GuardedSession;
 use futures::future::BoxFuture;
+use haltgate_client::GuardedSession;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -130,7 +130,7 @@ pub trait Transport: Clone + Send + Sync + 'static {
     }
 
     /// Updates the headers that repeat arguments, after an approver has edited the arguments.
-    fn replace_arguments(&self, _arguments: &proxy::api::Json<'_>, _schema: &serde_json::Value) {}
+    fn replace_arguments(&self, _arguments: &haltgate_proxy::api::Json<'_>, _schema: &serde_json::Value) {}
 
     /// Returns the subagent name for the client that made the request, or an empty string if the
     /// transport has only one client.

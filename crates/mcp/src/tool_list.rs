@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use haltgate_proxy::api::Json;
 use parking_lot::Mutex;
-use proxy::api::Json;
 use serde_json::Value;
 
 use crate::message::{ClientMessage, Id, LIST_TOOLS};

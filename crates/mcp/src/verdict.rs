@@ -6,13 +6,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{AllowedCall, RunError, UNAVAILABLE};
-use decision::Digest;
+use haltgate_client::{AllowedCall, RunError, UNAVAILABLE};
+use haltgate_decision::Digest;
+use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
-use wire::proto::shackle::v1 as sp;
 
 use crate::message::{CALL_TOOL, ClientMessage};
 use crate::reply;
@@ -95,7 +95,7 @@ impl Proxy {
             .wait_for_verdict(&connection, call.clone(), request, transport)
             .await;
         if let Err(RunError::Denied { reason, .. }) = &result
-            && client::needs_registration(reason)
+            && haltgate_client::needs_registration(reason)
         {
             // The cluster does not replace a session that an operator has terminated.
             connection = self

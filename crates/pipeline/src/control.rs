@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use decision::{ApprovalId, HaltScope, Reason, SessionId};
-use machine::query;
-use machine::row::outcome::AbortedCall;
-use machine::row::{ApprovalStatus, Fault, Read as _, Rows, Session};
-use wire::admin::approval;
-use wire::proto::shackle::v1 as proto;
+use haltgate_decision::{ApprovalId, HaltScope, Reason, SessionId};
+use haltgate_state_machine::query;
+use haltgate_state_machine::row::outcome::AbortedCall;
+use haltgate_state_machine::row::{ApprovalStatus, Fault, Read as _, Rows, Session};
+use haltgate_wire::admin::approval;
+use haltgate_wire::proto::shackle::v1 as proto;
 
 /// The part of a session's state that `WatchControl` reports. The stream compares the value that it
 /// last sent with the current one.
@@ -36,8 +36,13 @@ impl SessionControlState {
             });
         };
         Ok(Self {
-            stop: query::halted(rows, id, &session)?
-                .map(|(kind, halt)| (kind, halt.mode == machine::row::HaltMode::Halt, halt.reason)),
+            stop: query::halted(rows, id, &session)?.map(|(kind, halt)| {
+                (
+                    kind,
+                    halt.mode == haltgate_state_machine::row::HaltMode::Halt,
+                    halt.reason,
+                )
+            }),
             abort: query::stops(rows, id, &session)?.abort_reason(),
             approvals: approvals(rows, &session, sent)?,
             aborted_calls: session.aborted_calls.unwrap_or_default(),
@@ -93,7 +98,7 @@ impl SessionControlState {
             changes.push(proto::WatchControlResponse {
                 kind: proto::ControlKind::AbortCall.into(),
                 reason: call.cause.to_string(),
-                aborted_call: Some(wire::agent::session::aborted_call(call)),
+                aborted_call: Some(haltgate_wire::agent::session::aborted_call(call)),
                 ..Default::default()
             });
         }
@@ -135,9 +140,9 @@ fn approvals<R: Rows>(
 
 #[cfg(test)]
 mod tests {
-    use decision::{ApprovalId, HaltScope, Reason};
-    use machine::row::ApprovalStatus;
-    use wire::proto::shackle::v1::ControlKind;
+    use haltgate_decision::{ApprovalId, HaltScope, Reason};
+    use haltgate_state_machine::row::ApprovalStatus;
+    use haltgate_wire::proto::shackle::v1::ControlKind;
 
     use super::SessionControlState;
 

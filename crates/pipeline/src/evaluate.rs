@@ -8,16 +8,16 @@
 
 use std::collections::BTreeMap;
 
-use decision::inspect::Inspectors;
-use decision::{AgentId, OrganizationId, Reason, Verdict};
-use machine::command::{PreExec, Principal, Register, RuleFacts};
-use machine::guard::argument_amounts::add_amounts;
-use machine::guard::evaluate::{Surroundings, evaluate_arguments};
-use machine::reply::VerdictReply;
-use machine::row::{Fault, Read as _, Record, Rows, Session};
-use machine::{GuardPath, Overlay};
-use wire::RpcError;
-use wire::agent::RuleInput;
+use haltgate_decision::inspect::Inspectors;
+use haltgate_decision::{AgentId, OrganizationId, Reason, Verdict};
+use haltgate_state_machine::command::{PreExec, Principal, Register, RuleFacts};
+use haltgate_state_machine::guard::argument_amounts::add_amounts;
+use haltgate_state_machine::guard::evaluate::{Surroundings, evaluate_arguments};
+use haltgate_state_machine::reply::VerdictReply;
+use haltgate_state_machine::row::{Fault, Read as _, Record, Rows, Session};
+use haltgate_state_machine::{GuardPath, Overlay};
+use haltgate_wire::RpcError;
+use haltgate_wire::agent::RuleInput;
 
 use crate::proposal::{PreExecOutcome, Proposal, parse_reply, simulate};
 

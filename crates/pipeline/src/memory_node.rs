@@ -2,15 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use audit::Entry;
-use decision::inspect::Inspectors;
-use decision::{Signals, Timestamp, Verdict};
-use machine::command::{Init, PreExec, Principal};
-use machine::row::{Key, Read as _, Row};
-use machine::{Batch, Change, Command, Event, Guard, Overlay, Position, Reply, VERSION, query};
-use wire::RpcError;
-use wire::agent::report::{self, ParsedReport};
-use wire::proto::shackle::v1 as proto;
+use haltgate_audit::Entry;
+use haltgate_decision::inspect::Inspectors;
+use haltgate_decision::{Signals, Timestamp, Verdict};
+use haltgate_state_machine::command::{Init, PreExec, Principal};
+use haltgate_state_machine::row::{Key, Read as _, Row};
+use haltgate_state_machine::{
+    Batch, Change, Command, Event, Guard, Overlay, Position, Reply, VERSION, query,
+};
+use haltgate_wire::RpcError;
+use haltgate_wire::agent::report::{self, ParsedReport};
+use haltgate_wire::proto::shackle::v1 as proto;
 
 use crate::evaluate::{Protected, dry_run, evaluate_call, expect_verdict};
 use crate::prices::PriceTable;
@@ -94,7 +96,7 @@ impl MemoryNode {
 
     /// Fires all timers that are due, such as the expiry of holds and approval requests.
     pub fn fire_timers(&mut self) -> Result<(), RpcError> {
-        while machine::is_due(&self.rows, self.now).map_err(RpcError::internal)? {
+        while haltgate_state_machine::is_due(&self.rows, self.now).map_err(RpcError::internal)? {
             self.apply(Command::FireTimers)?;
         }
         Ok(())
@@ -128,12 +130,12 @@ impl MemoryNode {
             true => dry_run(&self.rows, self.index, &call, rules).map_err(RpcError::internal)??,
             false => expect_verdict(self.propose(PreExec { rules, ..call })?)?,
         };
-        let mut response = wire::agent::pre_exec_response(&reply);
+        let mut response = haltgate_wire::agent::pre_exec_response(&reply);
         response.request_id.clone_from(&message.request_id);
         if let (Verdict::Hitl, Some(id)) = (reply.verdict, &reply.approval_id)
             && let Some(approval) = self.rows.approval(id).map_err(RpcError::internal)?
         {
-            response.approval_expires_at_ns = wire::agent::nanoseconds(approval.expires_at);
+            response.approval_expires_at_ns = haltgate_wire::agent::nanoseconds(approval.expires_at);
         }
         Ok((response, signals))
     }
@@ -171,7 +173,7 @@ impl MemoryNode {
             commands: vec![command],
         };
         let mut overlay = Overlay::over(&self.rows);
-        let applied = machine::apply(
+        let applied = haltgate_state_machine::apply(
             &mut overlay,
             Position {
                 term: self.term,

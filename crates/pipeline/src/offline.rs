@@ -2,11 +2,11 @@
 //!
 //! A guard is a set of limits and policy rules for an agent's tool calls.
 
-use decision::{AgentId, OrganizationId, SessionId, Signals, Timestamp};
-use machine::command::Principal;
-use machine::{Guard, PauseScope};
-use wire::proto::shackle::v1 as proto;
-use wire::{RpcError, ValidationError, agent};
+use haltgate_decision::{AgentId, OrganizationId, SessionId, Signals, Timestamp};
+use haltgate_state_machine::command::Principal;
+use haltgate_state_machine::{Guard, PauseScope};
+use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_wire::{RpcError, ValidationError, agent};
 
 use crate::MemoryNode;
 
@@ -24,7 +24,7 @@ impl OfflineSession {
     /// Opens a session under a guard, ignoring the guard's parent. There are no approvers, so a
     /// pending call does not block later calls.
     pub fn new(config: &proto::GuardConfig, organization: &str, agent: &str) -> Result<Self, RpcError> {
-        let invalid = |error: decision::IdError| ValidationError::new(error.kind, error.to_string());
+        let invalid = |error: haltgate_decision::IdError| ValidationError::new(error.kind, error.to_string());
         let by = Principal::agent(
             &OrganizationId::parse(organization).map_err(invalid)?,
             &AgentId::parse(agent).map_err(invalid)?,

@@ -12,11 +12,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use decision::{Digest, ModelAliases, NanoUsd};
 use genai_prices::{Calculator, PriceCalculation, PriceRequest, Usage};
-use machine::row::price::{ListPrice, Quote, Tokens};
-use wire::agent::report::PriceDetails;
-use wire::proto::shackle::v1 as proto;
+use haltgate_decision::{Digest, ModelAliases, NanoUsd};
+use haltgate_state_machine::row::price::{ListPrice, Quote, Tokens};
+use haltgate_wire::agent::report::PriceDetails;
+use haltgate_wire::proto::shackle::v1 as proto;
 
 /// The version of the table that is compiled into the executable. It names the version of the
 /// crate, and then that of the Python package from which the supplement was generated.

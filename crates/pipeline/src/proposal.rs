@@ -1,19 +1,19 @@
 //! Associates each command with the type of its reply, so that a caller cannot misinterpret a reply.
 
-use machine::command::{AbortCall, ReconcileCall};
-use machine::command::{
+use haltgate_state_machine::command::{AbortCall, ReconcileCall};
+use haltgate_state_machine::command::{
     AdjustSpend, AllocateBudget, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DeleteBudget,
     DetectorReport, EndConsole, EndSession, Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken,
     OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds,
     RequireCheckIn, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential, RevokeToken,
     SetAuthorities, SetBudget, SetMeter, SetRevocation, ViewArguments,
 };
-use machine::reply::{
+use haltgate_state_machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
 };
-use machine::row::{Account, Fault, Read as _, Rows, SessionStatus};
-use machine::{AccountId, Applied, Batch, Command, Guard, Overlay, Position, Reply};
-use wire::RpcError;
+use haltgate_state_machine::row::{Account, Fault, Read as _, Rows, SessionStatus};
+use haltgate_state_machine::{AccountId, Applied, Batch, Command, Guard, Overlay, Position, Reply};
+use haltgate_wire::RpcError;
 
 /// A command that is proposed on behalf of a caller.
 pub trait Proposal: Sized {
@@ -129,5 +129,5 @@ pub fn simulate<R: Rows>(
     // Use the current Raft term. The state machine would treat any other term as a leader change
     // and extend its timeouts.
     let term = cluster.leader_term.map_or(0, |leader_term| leader_term.term);
-    machine::apply(overlay, Position { term, index }, &batch)
+    haltgate_state_machine::apply(overlay, Position { term, index }, &batch)
 }

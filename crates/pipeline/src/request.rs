@@ -2,12 +2,12 @@
 //!
 //! The state machine has no price table, so each command carries the quote that it needs.
 
-use machine::command::{PostExec, Principal};
-use machine::row::Hold;
-use wire::RpcError;
-use wire::agent::ParsedPreExec;
-use wire::agent::report::PriceDetails;
-use wire::proto::shackle::v1 as proto;
+use haltgate_state_machine::command::{PostExec, Principal};
+use haltgate_state_machine::row::Hold;
+use haltgate_wire::RpcError;
+use haltgate_wire::agent::ParsedPreExec;
+use haltgate_wire::agent::report::PriceDetails;
+use haltgate_wire::proto::shackle::v1 as proto;
 
 use crate::prices::PriceTable;
 
@@ -20,8 +20,8 @@ pub fn parse_call<'m>(
     caller: Principal,
     prices: &PriceTable,
 ) -> Result<ParsedPreExec<'m>, RpcError> {
-    wire::agent::check_params_size(&message.params_json)?;
-    let mut request = wire::agent::pre_exec(message, caller)?;
+    haltgate_wire::agent::check_params_size(&message.params_json)?;
+    let mut request = haltgate_wire::agent::pre_exec(message, caller)?;
     if let (Some(parsed), Some(model_call)) = (&mut request.call.model_call, &message.model_call) {
         parsed.quote = prices.quote(&message.model, model_call);
         request.call.model_aliases = parsed.quote.aliases.clone();

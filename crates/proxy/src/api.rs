@@ -111,7 +111,7 @@ pub fn route(method: &str, path: &str) -> Route {
 ///
 /// # Errors
 /// Fails if the body is not an acceptable JSON object.
-pub fn stored_objects(body: &[u8]) -> Result<Vec<decision::Digest>, InvalidRequest> {
+pub fn stored_objects(body: &[u8]) -> Result<Vec<haltgate_decision::Digest>, InvalidRequest> {
     let body = Json::parse(body)?;
     Ok([
         stored_objects::referenced(&body),

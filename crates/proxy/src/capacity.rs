@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use decision::Digest;
+use haltgate_decision::Digest;
 use parking_lot::Mutex;
 
 use crate::api::EndedBy;

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use decision::OrganizationId;
+use haltgate_decision::OrganizationId;
 use serde::Deserialize;
 
 use crate::api::Provider;

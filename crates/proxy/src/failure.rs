@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
+use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use tonic::{Code, Status};
-use wire::proto::shackle::v1 as sp;
 
 use crate::api::EndedBy;
 
@@ -116,13 +116,13 @@ impl Failure {
 
     /// Returns whether the cluster gave no answer, so that it may have executed the request.
     pub fn is_outage(&self) -> bool {
-        self.code == client::UNAVAILABLE
+        self.code == haltgate_client::UNAVAILABLE
     }
 }
 
 impl From<Status> for Failure {
     fn from(error: Status) -> Self {
-        let detail = client::error_detail(&error).unwrap_or_default();
+        let detail = haltgate_client::error_detail(&error).unwrap_or_default();
         let status = match error.code() {
             Code::Unauthenticated => {
                 let message = format!("Haltgate rejected the API key: {}.", error.message());
@@ -139,7 +139,7 @@ impl From<Status> for Failure {
         if status == StatusCode::SERVICE_UNAVAILABLE || detail.code.is_empty() {
             tracing::warn!(error = error.message(), "the cluster is unavailable");
             let message = "The Haltgate proxy cannot reach its cluster. Try again later.";
-            return Self::unavailable(client::UNAVAILABLE, message);
+            return Self::unavailable(haltgate_client::UNAVAILABLE, message);
         }
         let message = format!("Haltgate refused this request: {}.", error.message());
         Self::new(status, &detail.code.to_lowercase(), message)
@@ -148,7 +148,7 @@ impl From<Status> for Failure {
 
 #[cfg(test)]
 mod tests {
-    use wire::proto::shackle::v1::{PreExecResponse, ReasonClass};
+    use haltgate_wire::proto::shackle::v1::{PreExecResponse, ReasonClass};
 
     use super::Failure;
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use decision::Digest;
+use haltgate_decision::Digest;
+use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode};
 use tokio::time::Instant;
-use wire::proto::shackle::v1 as sp;
 
 use crate::api;
 use crate::capacity::ResponseMemory;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::Settlement;
+use haltgate_client::Settlement;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use hyper::http::request::Parts;
@@ -344,7 +344,9 @@ impl<'a> ModelCall<'a> {
         let has_fallback_price = hold.has_fallback_price;
         let record = move |settlement: Option<Settlement>| {
             let mut warnings = settlement.iter().flat_map(|settlement| &settlement.warnings);
-            if let Some(warning) = warnings.find(|warning| warning.ends_with(wire::UNCHARGED_WARNING)) {
+            if let Some(warning) =
+                warnings.find(|warning| warning.ends_with(haltgate_wire::UNCHARGED_WARNING))
+            {
                 tracing::warn!(%upstream, %warning, "the recorded spend is below the provider's bill");
                 state.totals.record_undercharged();
             }

@@ -1,7 +1,7 @@
 //! The state that all requests of a proxy share. None of it must survive a restart.
 
-use client::Client;
-use decision::Digest;
+use haltgate_client::Client;
+use haltgate_decision::Digest;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 

@@ -1,8 +1,8 @@
 //! A call that has been allowed, for callers that run the tool themselves.
 
-use decision::Digest;
+use haltgate_decision::Digest;
+use haltgate_wire::proto::shackle::v1::Execution;
 use tokio::sync::watch;
-use wire::proto::shackle::v1::Execution;
 
 use crate::attempt::{Attempt, Denial};
 use crate::backend::Stop;

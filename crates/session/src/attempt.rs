@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use decision::Reason;
-use wire::proto::shackle::v1 as sp;
-use wire::{Code, RpcError};
+use haltgate_decision::Reason;
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::{Code, RpcError};
 
 use crate::id_generation::request_id;
 

@@ -4,9 +4,9 @@ use std::fmt::Debug;
 use std::pin::Pin;
 use std::time::Duration;
 
+use haltgate_wire::RpcError;
+use haltgate_wire::proto::shackle::v1 as sp;
 use tokio::sync::watch;
-use wire::RpcError;
-use wire::proto::shackle::v1 as sp;
 
 /// The result of a [`Backend`] method. It is boxed so that a session's type does not depend on its
 /// backend.

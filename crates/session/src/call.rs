@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use decision::{Digest, NanoUsd};
+use haltgate_decision::{Digest, NanoUsd};
 use serde_json::Value;
 
 use crate::outcome_report::Outcome;

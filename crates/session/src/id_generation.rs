@@ -1,6 +1,6 @@
 //! Request IDs, attempt tokens and nonces.
 
-use decision::AttemptToken;
+use haltgate_decision::AttemptToken;
 use uuid::Uuid;
 
 /// Generates a request ID, which is a UUIDv7. It is an idempotency key, so every retry of a request

@@ -7,12 +7,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use decision::{Digest, NanoUsd};
+use haltgate_decision::{Digest, NanoUsd};
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::{Code, RpcError};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use wire::proto::shackle::v1 as sp;
-use wire::{Code, RpcError};
 
 use crate::attempt::Attempt;
 use crate::backend::Backend;
@@ -150,6 +150,6 @@ async fn deliver(backend: &dyn Backend, report: &sp::PostExecNotification) -> bo
 /// Cuts an error message to the part that the cluster reads, so that it cannot make the report too
 /// large to send.
 pub(crate) fn truncate(mut error: String) -> String {
-    error.truncate(error.floor_char_boundary(wire::agent::report::ERROR_MESSAGE_BYTES_MAX));
+    error.truncate(error.floor_char_boundary(haltgate_wire::agent::report::ERROR_MESSAGE_BYTES_MAX));
     error
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1 as sp;
 
 use crate::id_generation::request_id;
 

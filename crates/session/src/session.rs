@@ -8,12 +8,12 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use decision::NanoUsd;
+use haltgate_decision::NanoUsd;
+use haltgate_wire::RpcError;
+use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use wire::RpcError;
-use wire::proto::shackle::v1 as sp;
 
 use crate::allowed_call::AllowedCall;
 use crate::attempt::{Attempt, Denial, Step, UNAVAILABLE};

@@ -9,11 +9,11 @@ use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
-use audit::{ChainHead, KeyRing};
-use decision::{Digest, Timestamp};
-use machine::restore::Restore;
-use machine::row::{Key, Row};
-use machine::{Overlay, Position};
+use haltgate_audit::{ChainHead, KeyRing};
+use haltgate_decision::{Digest, Timestamp};
+use haltgate_state_machine::restore::Restore;
+use haltgate_state_machine::row::{Key, Row};
+use haltgate_state_machine::{Overlay, Position};
 use sha2::{Digest as _, Sha256};
 
 use crate::data_dir::{DataDir as _, FsDataDir};
@@ -93,7 +93,8 @@ impl Backup {
         else {
             return Err(reject(BackupError::UnreadableState));
         };
-        machine::version::check(cluster.version).map_err(|fault| reject(BackupError::Version(fault)))?;
+        haltgate_state_machine::version::check(cluster.version)
+            .map_err(|fault| reject(BackupError::Version(fault)))?;
         Ok(Self {
             keys: read_keys(&data)?,
             first_sequence: chain

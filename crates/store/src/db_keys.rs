@@ -12,13 +12,13 @@
 //! A row is one record of the replicated state, and each variant of `Key` is a table. The `machine`
 //! crate, which defines `Key`, documents what each table contains.
 
-use decision::{
+use haltgate_decision::{
     AgentId, ApprovalId, CredentialId, GuardId, IdError, OrganizationId, RequestId, SessionId, SessionKey,
     Timestamp,
 };
-use machine::row::usage::{Interval, Label, UsageName, UsageOwner};
-use machine::row::{Key, PendingAction, Requester, Timer};
-use machine::{AccountId, GuardScope, RunId, Scope};
+use haltgate_state_machine::row::usage::{Interval, Label, UsageName, UsageOwner};
+use haltgate_state_machine::row::{Key, PendingAction, Requester, Timer};
+use haltgate_state_machine::{AccountId, GuardScope, RunId, Scope};
 use smallvec::SmallVec;
 
 /// The table prefixes in `Keyspace::Rows`.

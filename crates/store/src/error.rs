@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use machine::row::Fault;
+use haltgate_state_machine::row::Fault;
 
 use crate::kv::DiskError;
 
@@ -187,7 +187,7 @@ pub enum BackfillError {
     OtherChain(u64),
     /// The seal's key is unknown or a signature is invalid.
     #[error(transparent)]
-    Seal(#[from] audit::Error),
+    Seal(#[from] haltgate_audit::Error),
     /// The signing key was registered after this entry. Only the cluster's first key may sign
     /// entries that precede its registration, because the log starts before any key is registered.
     #[error("entry {0} is signed with a key that was registered only after that entry")]

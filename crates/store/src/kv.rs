@@ -11,7 +11,7 @@ pub(crate) mod write_buffer;
 use std::fmt;
 use std::io;
 
-use machine::row::Fault;
+use haltgate_state_machine::row::Fault;
 
 /// A separate namespace for keys. In RocksDB, each keyspace is a column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -13,9 +13,9 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use decision::params::PARAMS_BYTES_MAX;
-use decision::params::secret::MarkedParams;
-use decision::{ApprovalId, Digest, OrganizationId};
+use haltgate_decision::params::PARAMS_BYTES_MAX;
+use haltgate_decision::params::secret::MarkedParams;
+use haltgate_decision::{ApprovalId, Digest, OrganizationId};
 use parking_lot::Mutex;
 
 use crate::error::StoreError;
@@ -243,7 +243,7 @@ impl Inner {
 /// Returns the digest of stored parameters, or `None` if they have none, as after a truncation.
 fn digest(stored: &[u8]) -> Option<Digest> {
     let params = MarkedParams::from_bytes(stored).filter(|params| !params.json.is_empty())?;
-    decision::params::inspect(&params.json).digest
+    haltgate_decision::params::inspect(&params.json).digest
 }
 
 /// Returns `<approval ID>.call` or `<approval ID>.<digest of the successor>` in `dir`.
@@ -274,7 +274,7 @@ fn read(path: &Path) -> Option<((ApprovalId, ParamsKind), OrganizationId, Vec<u8
 
 #[cfg(test)]
 mod tests {
-    use decision::{ApprovalId, OrganizationId};
+    use haltgate_decision::{ApprovalId, OrganizationId};
 
     use super::{ORGANIZATION_BYTES_MAX, PENDING_PARAMS_BYTES_MAX, ParamsKind, PendingParams};
 

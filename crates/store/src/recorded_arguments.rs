@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use decision::Timestamp;
-use machine::recorded_call::{CALLS_PER_QUERY_MAX, CallQuery, RecordedCall, Stage};
-use machine::row::erasure::{Erasure, ErasureScope};
+use haltgate_decision::Timestamp;
+use haltgate_state_machine::recorded_call::{CALLS_PER_QUERY_MAX, CallQuery, RecordedCall, Stage};
+use haltgate_state_machine::row::erasure::{Erasure, ErasureScope};
 use parking_lot::Mutex;
 use rusqlite::types::Value;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Params, params, params_from_iter};
@@ -230,7 +230,7 @@ impl RecordedArguments {
     ///
     /// # Errors
     /// Fails if the database fails.
-    pub fn for_verdicts(&self, verdicts: &[&audit::Entry]) -> Result<Vec<RecordedCall>, StoreError> {
+    pub fn for_verdicts(&self, verdicts: &[&haltgate_audit::Entry]) -> Result<Vec<RecordedCall>, StoreError> {
         self.run(false, |connection| {
             // A call that was sent several times can have several records.
             let mut statement = connection.prepare(
@@ -470,7 +470,7 @@ fn insert(connection: &Connection, records: Vec<RecordedCall>) -> rusqlite::Resu
             approval,
             integer(record.called_at.nanos()),
             integer(record.expires_at.nanos()),
-            machine::row::bytes(&record),
+            haltgate_state_machine::row::bytes(&record),
         ])?;
     }
     Ok(inserted)

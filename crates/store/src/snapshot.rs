@@ -125,7 +125,7 @@ impl SnapshotInfo {
 
     /// Encodes the metadata as CBOR.
     pub fn encode(&self) -> Vec<u8> {
-        machine::row::bytes(&InfoRecord {
+        haltgate_state_machine::row::bytes(&InfoRecord {
             cluster_id: self.cluster_id.clone(),
             applied: self.applied.as_ref().map(LogIdRecord::new),
             membership: StoredMembershipRecord::new(&self.membership),

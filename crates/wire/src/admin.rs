@@ -34,15 +34,15 @@ pub mod usage;
 
 use std::str::FromStr;
 
-use decision::{CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Timestamp};
-use machine::command::{
+use haltgate_decision::{CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Timestamp};
+use haltgate_state_machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, ControlSession, DeleteBudget, EndConsole, Engage, GrantBudget,
     IssueCredential, Limit, MeterChange, Principal, PutGuard, Release, ResetLatch, RetireKey,
     ReturnAllocation, RevokeCredential, SessionAction, SetBudget, SetMeter, SetRevocation,
 };
-use machine::query::{AccountFilter, SessionFilter};
-use machine::row::{Account, Credential, Halt, HaltMode, REVOCATION_KEY_BYTES_MAX, Revoked};
-use machine::{AccountId, Guard, GuardScope, InvalidScope, Scope};
+use haltgate_state_machine::query::{AccountFilter, SessionFilter};
+use haltgate_state_machine::row::{Account, Credential, Halt, HaltMode, REVOCATION_KEY_BYTES_MAX, Revoked};
+use haltgate_state_machine::{AccountId, Guard, GuardScope, InvalidScope, Scope};
 
 use crate::agent::{labels, nanoseconds, session_id};
 use crate::enum_map::read_session_status;
@@ -261,7 +261,7 @@ pub fn set_meter(
         }
     };
     let (account, fingerprint) = account_request("set_meter", &message.scope, &message.justification)?;
-    let fingerprint = fingerprint.bytes(&machine::row::bytes(&change));
+    let fingerprint = fingerprint.bytes(&haltgate_state_machine::row::bytes(&change));
     Ok(Some(SetMeter {
         by: caller,
         account,
@@ -414,7 +414,7 @@ pub fn preview_guards(
         (None, guards) if message.scope.is_empty() => guard_bundle::guards(guards)?,
         _ => return reject("guards", "must be empty if `scope` or `config` is set"),
     };
-    let bundle = machine::command::PutBundle {
+    let bundle = haltgate_state_machine::command::PutBundle {
         by: caller,
         guards,
         request: Fingerprint::new("put_guard").finish("preview")?,

@@ -23,18 +23,18 @@ pub mod ticket;
 
 use std::collections::HashMap;
 
-use audit::facts::Software;
-use decision::breaker::session_limits::has_error_signal;
-pub use decision::params::PARAMS_BYTES_MAX;
-use decision::params::json::Value;
-use decision::params::secret::{self, POINTER_BYTES_MAX, POINTERS_MAX};
-use decision::{
+use haltgate_audit::facts::Software;
+use haltgate_decision::breaker::session_limits::has_error_signal;
+pub use haltgate_decision::params::PARAMS_BYTES_MAX;
+use haltgate_decision::params::json::Value;
+use haltgate_decision::params::secret::{self, POINTER_BYTES_MAX, POINTERS_MAX};
+use haltgate_decision::{
     AgentId, ApprovalId, AttemptToken, Digest, DurationNs, GuardId, NanoUsd, Number, OrganizationId, Reason,
     RequestId, SessionId, SessionKey, Timestamp, ToolName, Verdict, params,
 };
-use machine::command::{AgentPattern, EndSession, Params, PreExec, Principal, Register};
-use machine::reply::{Registered, VerdictReply};
-pub use machine::row::conversation::PREVIOUS_MARKERS_MAX;
+use haltgate_state_machine::command::{AgentPattern, EndSession, Params, PreExec, Principal, Register};
+use haltgate_state_machine::reply::{Registered, VerdictReply};
+pub use haltgate_state_machine::row::conversation::PREVIOUS_MARKERS_MAX;
 use unicode_normalization::is_nfkc;
 use unicode_security::{MixedScript as _, skeleton};
 
@@ -258,7 +258,7 @@ pub fn pre_exec(
         approval,
         numbers,
         rules: None,
-        model_aliases: decision::ModelAliases::default(),
+        model_aliases: haltgate_decision::ModelAliases::default(),
         has_error_signal: has_error_signal(&String::from_utf8_lossy(&message.params_json)),
         subagent: optional_name("subagent", &message.subagent)?,
         tags: attributes_digest(message),

@@ -8,8 +8,8 @@
 //!
 //! The entries form a hash chain. A checkpoint is a signed Merkle tree head of the log.
 
-use audit::{Checkpoint, Entry, EntrySignature, Kind, PublicKey, Seal};
-use decision::{NanoUsd, Timestamp, Verdict};
+use haltgate_audit::{Checkpoint, Entry, EntrySignature, Kind, PublicKey, Seal};
+use haltgate_decision::{NanoUsd, Timestamp, Verdict};
 use uuid::Uuid;
 
 use crate::agent::{nanoseconds, verdict};
@@ -190,7 +190,7 @@ pub fn key_message(key: &PublicKey) -> proto::PublicKey {
 /// Fails if the key is not 32 bytes long or does not match its ID.
 pub fn key(message: &proto::PublicKey) -> Result<PublicKey, ValidationError> {
     let public = fixed_bytes("public_key", &message.public_key)?;
-    if audit::crypto::signer::key_id(&public) != message.key_id {
+    if haltgate_audit::crypto::signer::key_id(&public) != message.key_id {
         return reject("key_id", "does not match public_key");
     }
     Ok(PublicKey {

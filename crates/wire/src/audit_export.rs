@@ -6,8 +6,8 @@
 
 #![expect(missing_docs, reason = "the types in the `audit` crate describe the fields")]
 
-use audit::{Entry, Kind, PublicKey, Seal};
-use decision::{DenyReason, NanoUsd, Timestamp, Verdict, hex, unhex};
+use haltgate_audit::{Entry, Kind, PublicKey, Seal};
+use haltgate_decision::{DenyReason, NanoUsd, Timestamp, Verdict, hex, unhex};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::enum_map::{deny_reason, read_deny_reason};
@@ -130,7 +130,7 @@ impl ExportField<String> for Vec<u8> {
 }
 
 /// The facts are the encoded inputs of a verdict. An empty string means that there are none.
-impl ExportField<String> for Option<audit::facts::Bytes> {
+impl ExportField<String> for Option<haltgate_audit::facts::Bytes> {
     fn write(&self) -> String {
         self.as_ref().map_or(String::new(), |bytes| hex(bytes))
     }
@@ -264,8 +264,8 @@ pub fn unhex_array<const N: usize>(text: &str, field: &'static str) -> Result<[u
 
 #[cfg(test)]
 mod tests {
-    use audit::{Entry, Kind, Seal};
-    use decision::{NanoUsd, Timestamp, Verdict};
+    use haltgate_audit::{Entry, Kind, Seal};
+    use haltgate_decision::{NanoUsd, Timestamp, Verdict};
 
     use super::{EntryLine, Line, SealLine};
 

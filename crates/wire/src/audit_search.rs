@@ -1,8 +1,8 @@
 //! Parsing of the requests that search the audit log.
 
-use audit::Kind;
-use decision::{AgentId, ApprovalId, OrganizationId, SessionKey, Timestamp, ToolName, Verdict};
-use machine::Scope;
+use haltgate_audit::Kind;
+use haltgate_decision::{AgentId, ApprovalId, OrganizationId, SessionKey, Timestamp, ToolName, Verdict};
+use haltgate_state_machine::Scope;
 
 use crate::admin::owner_scope;
 use crate::audit::parse_verdict;

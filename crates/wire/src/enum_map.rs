@@ -3,11 +3,11 @@
 //! Both directions use an exhaustive `match`, so adding a variant to only one side is a compile
 //! error.
 
-use decision::facts::Mode;
-use decision::{DenyReason, ReasonClass};
-use machine::row::outcome::UnresolvedPolicy;
-use machine::row::{RecordArguments, SessionStatus};
-use machine::{BudgetScope, LatchScope, PauseScope, TripPolicy, Unsettled};
+use haltgate_decision::facts::Mode;
+use haltgate_decision::{DenyReason, ReasonClass};
+use haltgate_state_machine::row::outcome::UnresolvedPolicy;
+use haltgate_state_machine::row::{RecordArguments, SessionStatus};
+use haltgate_state_machine::{BudgetScope, LatchScope, PauseScope, TripPolicy, Unsettled};
 
 use crate::guard_config::setting::Setting;
 use crate::proto::shackle::v1 as proto;

@@ -4,8 +4,8 @@
 //! `haltgate.error.v1.Error` in its trailing metadata. [`RpcError`] is the decoded form, which both
 //! servers and clients use.
 
-use machine::Refusal;
-use machine::refusal::AccessError;
+use haltgate_state_machine::Refusal;
+use haltgate_state_machine::refusal::AccessError;
 use prost::Message as _;
 
 use crate::proto::haltgate::error::v1 as proto;
@@ -207,8 +207,10 @@ impl From<Refusal> for RpcError {
 
 #[cfg(all(test, feature = "grpc"))]
 mod tests {
-    use machine::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError};
-    use machine::{Refusal, Scope};
+    use haltgate_state_machine::refusal::{
+        AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError,
+    };
+    use haltgate_state_machine::{Refusal, Scope};
     use tonic::{Code as Grpc, Status};
 
     use super::{Code, Leader, RpcError};

@@ -24,10 +24,10 @@ pub(crate) mod setting;
 use std::collections::BTreeMap;
 
 pub(crate) use self::limits::key as setting_key;
-use decision::{Pattern, ToolPattern};
+use haltgate_decision::{Pattern, ToolPattern};
+use haltgate_state_machine::row::guard::LIST_MAX;
+use haltgate_state_machine::{Guard, SettingSet};
 pub use limits::limits;
-use machine::row::guard::LIST_MAX;
-use machine::{Guard, SettingSet};
 use presence::{Field, require};
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
@@ -67,7 +67,7 @@ fn with_presets(
 pub fn effective_config(guard: &Guard) -> proto::GuardConfig {
     guard_config(
         &guard.only(
-            machine::Setting::ALL
+            haltgate_state_machine::Setting::ALL
                 .iter()
                 .filter(|setting| setting.is_merged)
                 .collect(),
@@ -92,14 +92,14 @@ macro_rules! settings {
             let defaults = Guard::default();
             let mut explicit = SettingSet::EMPTY;
             if other_models.is_some() {
-                explicit.insert(&machine::Setting::other_models);
+                explicit.insert(&haltgate_state_machine::Setting::other_models);
             }
             let guard = Guard {
                 $($setting: {
                     $(require(stringify!($field_name), &$field_name, stringify!($main_field), &$main_field)?;)?
                     let wire = ($field_name $(, $main_field)?);
                     if wire.is_present() {
-                        explicit.insert(&machine::Setting::$setting);
+                        explicit.insert(&haltgate_state_machine::Setting::$setting);
                         // `$field_name` is the message field that errors refer to.
                         Setting::read(stringify!($field_name), wire.value(), defaults.$setting)?
                     } else {
@@ -124,11 +124,11 @@ macro_rules! settings {
                 breakers: breakers::write(&guard.breakers, explicit),
                 tool_prices,
                 model_prices,
-                other_models: other_models.filter(|_| explicit.contains(&machine::Setting::other_models)),
+                other_models: other_models.filter(|_| explicit.contains(&haltgate_state_machine::Setting::other_models)),
                 max_level: guard.max_level,
                 ..proto::GuardConfig::default()
             };
-            $(if explicit.contains(&machine::Setting::$setting) {
+            $(if explicit.contains(&haltgate_state_machine::Setting::$setting) {
                 (config.$field_name $(, config.$main_field)?) = Field::present(guard.$setting.write());
             })*
             config

@@ -45,6 +45,6 @@ pub mod rpc;
 pub mod validate;
 
 pub use error::{Code, Leader, RpcError};
-pub use machine::reply::UNCHARGED_WARNING;
+pub use haltgate_state_machine::reply::UNCHARGED_WARNING;
 pub use request_fingerprint::request_id;
 pub use validate::ValidationError;

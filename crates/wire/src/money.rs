@@ -5,7 +5,7 @@
 //! identical results, so the rest of Haltgate uses only integers: nano-USD for amounts and parts
 //! per billion for ratios (docs/internals/specification.md, section 5).
 
-use decision::{NanoUsd, PerBillion};
+use haltgate_decision::{NanoUsd, PerBillion};
 
 use crate::validate::{ValidationError, reject};
 

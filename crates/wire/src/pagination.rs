@@ -2,8 +2,8 @@
 
 use std::str::FromStr;
 
-use decision::{IdError, OrganizationId};
-pub use machine::query::Page;
+use haltgate_decision::{IdError, OrganizationId};
+pub use haltgate_state_machine::query::Page;
 
 use crate::validate::{ValidationError, reject};
 

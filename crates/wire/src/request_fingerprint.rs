@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use decision::{Digest, NanoUsd, RequestId};
-use machine::command::Request;
+use haltgate_decision::{Digest, NanoUsd, RequestId};
+use haltgate_state_machine::command::Request;
 
 use crate::validate::{ValidationError, id};
 

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-use decision::IdError;
+use haltgate_decision::IdError;
 
 /// An invalid field in a message. The request fails with INVALID_REQUEST and changes nothing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

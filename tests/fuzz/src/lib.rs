@@ -12,7 +12,7 @@ mod call_parameters;
 mod node_inputs;
 mod reference_rules;
 
-use decision::tool_catalog::Kind;
+use haltgate_decision::tool_catalog::Kind;
 
 /// A fuzz target. It panics if it finds a bug, and returns `None` if the parser rejects the input.
 pub type Target = fn(&[u8]) -> Option<()>;

@@ -11,27 +11,27 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use audit::signed_command::{AdminCommand, Proof, TrustStore};
-use audit::transparency::merkle;
-use audit::transparency::witness::Inclusion;
-use audit::{Checkpoint, Detail, Entry, KeyRing, Start, Unsealed, Verifier, WitnessKey};
-use daemon::identity::Identity;
-use decision::Digest;
 use futures::FutureExt as _;
-use machine::command::Principal;
+use haltgate_audit::signed_command::{AdminCommand, Proof, TrustStore};
+use haltgate_audit::transparency::merkle;
+use haltgate_audit::transparency::witness::Inclusion;
+use haltgate_audit::{Checkpoint, Detail, Entry, KeyRing, Start, Unsealed, Verifier, WitnessKey};
+use haltgate_decision::Digest;
+use haltgate_server::identity::Identity;
+use haltgate_state_machine::command::Principal;
+use haltgate_store::{Chunk, MemoryNode, Options, SnapshotInfo, Store};
+use haltgate_wire::proto::shackle::v1::PreExecRequest;
 use minicbor::{Decode, Encode};
 use openraft::storage::RaftStateMachine as _;
 use prost::Message as _;
-use store::{Chunk, MemoryNode, Options, SnapshotInfo, Store};
-use wire::proto::shackle::v1::PreExecRequest;
 
-use wire::audit_export::{Line, unhex_array};
+use haltgate_wire::audit_export::{Line, unhex_array};
 
 /// Asserts that a value is unchanged after encoding and decoding. If it changed, a node would
 /// diverge from its peers after a restart.
 fn assert_round_trips<T: Encode<()> + for<'b> Decode<'b, ()> + PartialEq + Debug>(value: T) {
     assert_eq!(
-        minicbor::decode::<T>(&machine::row::bytes(&value)).unwrap(),
+        minicbor::decode::<T>(&haltgate_state_machine::row::bytes(&value)).unwrap(),
         value
     );
 }
@@ -40,7 +40,7 @@ fn assert_round_trips<T: Encode<()> + for<'b> Decode<'b, ()> + PartialEq + Debug
 pub fn pre_exec(bytes: &[u8]) -> Option<()> {
     let message = PreExecRequest::decode(bytes).ok()?;
     assert_round_trips(
-        wire::agent::pre_exec(&message, Principal::cluster_wide("x"))
+        haltgate_wire::agent::pre_exec(&message, Principal::cluster_wide("x"))
             .ok()?
             .call,
     );
@@ -49,7 +49,7 @@ pub fn pre_exec(bytes: &[u8]) -> Option<()> {
 
 /// Decodes a Raft log entry.
 pub fn log_entry(bytes: &[u8]) -> Option<()> {
-    if let openraft::EntryPayload::Normal(payload) = store::decode_entry(bytes).ok()?.payload {
+    if let openraft::EntryPayload::Normal(payload) = haltgate_store::decode_entry(bytes).ok()?.payload {
         assert_round_trips(payload.decode().ok()?);
     }
     Some(())
@@ -57,7 +57,7 @@ pub fn log_entry(bytes: &[u8]) -> Option<()> {
 
 /// Decodes a command as a peer would forward it.
 pub fn command(bytes: &[u8]) -> Option<()> {
-    minicbor::decode::<machine::Command>(bytes)
+    minicbor::decode::<haltgate_state_machine::Command>(bytes)
         .ok()
         .map(assert_round_trips)
 }
@@ -68,7 +68,7 @@ pub fn row(bytes: &[u8]) -> Option<()> {
         interpret_entry(&entry);
         assert_round_trips(entry);
     }
-    minicbor::decode::<machine::row::Row>(bytes)
+    minicbor::decode::<haltgate_state_machine::row::Row>(bytes)
         .ok()
         .map(assert_round_trips)
 }
@@ -77,8 +77,8 @@ pub fn row(bytes: &[u8]) -> Option<()> {
 fn interpret_entry(entry: &Entry) {
     _ = (
         Detail::from_entry(entry),
-        audit::facts::lines(entry),
-        audit::verdict_replay::recompute_verdict(entry),
+        haltgate_audit::facts::lines(entry),
+        haltgate_audit::verdict_replay::recompute_verdict(entry),
     );
     _ = KeyRing::default().learn(entry);
 }
@@ -144,7 +144,7 @@ pub fn export(bytes: &[u8]) -> Option<()> {
 /// Parses a node configuration file, including its guard.
 pub fn config(bytes: &[u8]) -> Option<()> {
     let (text, unused_path) = (str::from_utf8(bytes).ok()?, Path::new("/nowhere"));
-    let config = daemon::Config::parse(text, unused_path, unused_path, std::iter::empty()).ok()?;
+    let config = haltgate_server::Config::parse(text, unused_path, unused_path, std::iter::empty()).ok()?;
     _ = (config.raft_options(), config.members(), config.console_url());
     config.default_guard().ok().map(assert_round_trips)
 }
@@ -185,7 +185,7 @@ pub fn signed_command(bytes: &[u8]) -> Option<()> {
         let authorities = TrustStore::from_command(&AdminCommand::parse(authorities).unwrap());
         (authorities.unwrap(), Proof::parse(proof).unwrap())
     });
-    _ = audit::signed_command::revocation_keys(bytes);
+    _ = haltgate_audit::signed_command::revocation_keys(bytes);
     let (text, (authorities, signed)) = (str::from_utf8(bytes).ok()?, &*FIXTURE);
     if let Some(set) = AdminCommand::parse(text)
         .as_ref()

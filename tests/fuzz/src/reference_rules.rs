@@ -9,8 +9,8 @@
 //! parameters. Parameters are opaque if they cannot be inspected. An approval is terminal once it
 //! has reached a final state.
 
-use decision::Verdict::{Allow, Deny, Hitl};
-use decision::{
+use haltgate_decision::Verdict::{Allow, Deny, Hitl};
+use haltgate_decision::{
     BudgetFacts, Digest, Facts, HitlRule, HumanDecision, NanoUsd, PerBillion, Terminal, Transition, Verdict,
     decide,
 };

@@ -9,9 +9,9 @@
 
 use std::collections::BTreeMap;
 
-use audit::Entry;
-use decision::{Reason, Verdict};
-use machine::{Command, Reply};
+use haltgate_audit::Entry;
+use haltgate_decision::{Reason, Verdict};
+use haltgate_state_machine::{Command, Reply};
 
 use crate::history::History;
 use crate::invariants::violation::violated;

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use audit::verdict_replay::Replayer;
-use audit::{Entry, KeyRing, Start, Unsealed, Verifier};
-use store::StateReader;
+use haltgate_audit::verdict_replay::Replayer;
+use haltgate_audit::{Entry, KeyRing, Start, Unsealed, Verifier};
+use haltgate_store::StateReader;
 
 use crate::invariants::violation::violated;
 use crate::sim::SimResult;

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use audit::{Detail, Entry, Kind};
-use decision::{NanoUsd, Verdict};
-use store::StateReader;
+use haltgate_audit::{Detail, Entry, Kind};
+use haltgate_decision::{NanoUsd, Verdict};
+use haltgate_store::StateReader;
 
 use crate::invariants::violation::violated;
 use crate::sim::SimResult;
@@ -15,10 +15,10 @@ use crate::sim::SimResult;
 /// Checks that the organization's spent and held amounts are within its limit, and that the stored
 /// rows are consistent with each other.
 pub fn account_is_within_limit(reader: &StateReader, limit: NanoUsd, organization: &str) -> SimResult {
-    use machine::row::Read as _;
+    use haltgate_state_machine::row::Read as _;
     let id = format!("org/{organization}").parse()?;
     let (account, inconsistencies) =
-        reader.at(|view| (view.account(&id), machine::invariants::check(view)))?;
+        reader.at(|view| (view.account(&id), haltgate_state_machine::invariants::check(view)))?;
     let inconsistencies = inconsistencies?;
     if !inconsistencies.is_empty() {
         return violated("I2", format!("the rows are inconsistent: {inconsistencies:?}"));
@@ -37,9 +37,10 @@ pub fn account_is_within_limit(reader: &StateReader, limit: NanoUsd, organizatio
 /// Checks that a node's usage totals equal the sums over the audit chain, for every agent, hour and
 /// day (invariant I18).
 pub fn usage_matches_the_chain(reader: &StateReader, chain: &[Entry]) -> SimResult {
-    let mut audited = machine::invariants::AuditedUsage::default();
+    let mut audited = haltgate_state_machine::invariants::AuditedUsage::default();
     chain.iter().try_for_each(|entry| audited.push(entry))?;
-    let differences = audited.differences(&reader.at(|view| machine::invariants::read_rows(view))??);
+    let differences =
+        audited.differences(&reader.at(|view| haltgate_state_machine::invariants::read_rows(view))??);
     if !differences.is_empty() {
         return violated(
             "I18",

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use audit::Entry;
-use machine::{Command, Reply};
+use haltgate_audit::Entry;
+use haltgate_state_machine::{Command, Reply};
 
 use crate::history::History;
 use crate::invariants::violation::violated;

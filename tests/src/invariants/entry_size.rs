@@ -1,8 +1,8 @@
 //! Checks that every Raft log entry fits into one message between nodes. A larger entry could never
 //! be replicated to a quorum.
 
-use cluster::PEER_MESSAGE_MAX;
-use store::MemoryNode;
+use haltgate_cluster::PEER_MESSAGE_MAX;
+use haltgate_store::MemoryNode;
 
 use crate::invariants::violation::violated;
 use crate::sim::SimResult;

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use audit::{Detail, Entry, Kind};
-use decision::Verdict;
+use haltgate_audit::{Detail, Entry, Kind};
+use haltgate_decision::Verdict;
 
 use crate::invariants::violation::violated;
 use crate::sim::SimResult;

@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use decision::Verdict;
-use machine::command::{DetectorReport, Engage};
-use machine::{Command, Reply, Scope};
+use haltgate_decision::Verdict;
+use haltgate_state_machine::command::{DetectorReport, Engage};
+use haltgate_state_machine::{Command, Reply, Scope};
 
 use crate::history::History;
 use crate::invariants::violation::violated;

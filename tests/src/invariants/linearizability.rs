@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use decision::DurationNs;
-use machine::Reply;
+use haltgate_decision::DurationNs;
+use haltgate_state_machine::Reply;
 
 use crate::history::History;
 use crate::invariants::violation::violated;

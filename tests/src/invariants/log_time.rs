@@ -1,8 +1,8 @@
 //! Checks that one wrong clock cannot move log time (invariant I10 in
 //! `docs/internals/specification.md`). Log time is the cluster's time, as stored in the Raft log.
 
-use decision::{DurationNs, Timestamp};
-use store::StateReader;
+use haltgate_decision::{DurationNs, Timestamp};
+use haltgate_store::StateReader;
 
 use crate::invariants::violation::violated;
 use crate::sim::SimResult;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use futures::FutureExt as _;
-use store::StateReader;
+use haltgate_store::StateReader;
 
 use crate::invariants::violation::violated;
 use crate::sim::SimResult;

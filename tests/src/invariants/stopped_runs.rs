@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use audit::{Detail, Entry, Kind};
-use decision::{HaltMode, Verdict};
-use machine::{Command, Reply};
+use haltgate_audit::{Detail, Entry, Kind};
+use haltgate_decision::{HaltMode, Verdict};
+use haltgate_state_machine::{Command, Reply};
 
 use crate::history::History;
 use crate::invariants::violation::violated;

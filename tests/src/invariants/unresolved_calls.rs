@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use audit::{Entry, Kind};
-use decision::Verdict;
+use haltgate_audit::{Entry, Kind};
+use haltgate_decision::Verdict;
 
 use crate::invariants::violation::violated;
 use crate::sim::SimResult;

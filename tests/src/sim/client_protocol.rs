@@ -6,13 +6,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{Node, Priority};
-use machine::reply::VerdictReply;
-use machine::row::Read as _;
-use machine::{Command, Reply};
+use haltgate_cluster::{Node, Priority};
+use haltgate_state_machine::reply::VerdictReply;
+use haltgate_state_machine::row::Read as _;
+use haltgate_state_machine::{Command, Reply};
+use haltgate_store::{ParamsKind, StateReader};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
-use store::{ParamsKind, StateReader};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use turmoil::net::{TcpListener, TcpStream};
 
@@ -48,7 +48,7 @@ pub(super) async fn serve_clients(node: Node) -> io::Result<()> {
             if let Ok(reply) = node.propose(command, priority, PROPOSE_TIMEOUT).await {
                 store_pending_params(&node, &reply).await;
                 // Ignore errors. A client that has disconnected will retry.
-                let _gone = send(&mut stream, &machine::row::bytes(&reply)).await;
+                let _gone = send(&mut stream, &haltgate_state_machine::row::bytes(&reply)).await;
             }
         });
     }
@@ -74,7 +74,7 @@ async fn store_pending_params(node: &Node, reply: &Reply) {
                 session.organization,
                 approval.clone(),
                 ParamsKind::Call,
-                &decision::params::secret::MarkedParams {
+                &haltgate_decision::params::secret::MarkedParams {
                     json: vec![b' '; PARAMS_BYTES],
                     ..Default::default()
                 },
@@ -130,7 +130,7 @@ impl Client {
         let invoked = turmoil::sim_elapsed().unwrap_or_default();
         let exchange = async {
             let mut stream = TcpStream::connect((node.as_str(), CLIENT_PORT)).await?;
-            send(&mut stream, &machine::row::bytes(command)).await?;
+            send(&mut stream, &haltgate_state_machine::row::bytes(command)).await?;
             receive(&mut stream).await
         };
         let reply = match tokio::time::timeout(CLIENT_TIMEOUT, exchange).await {

@@ -6,18 +6,18 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use audit::Signer;
-use cluster::{
+use haltgate_audit::Signer;
+use haltgate_cluster::{
     BootstrapConfig, Clock, Connecting, Connector, Entropy, Io, Node, Options, PeerIdentity, RejoinOutcome,
     Setup,
 };
-use decision::Timestamp;
-use machine::Guard;
-use machine::command::Principal;
+use haltgate_decision::Timestamp;
+use haltgate_state_machine::Guard;
+use haltgate_state_machine::command::Principal;
+use haltgate_store::{Member, Store};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use store::{Member, Store};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -64,7 +64,7 @@ impl Host {
             .get(&self.name)
             .cloned()
             .ok_or("the node has no simulated disk")?;
-        let options = store::Options {
+        let options = haltgate_store::Options {
             recent_entries: 64,
             ..store::Options::default()
         };
@@ -161,7 +161,7 @@ async fn bootstrap(node: Node, names: Vec<String>) {
     };
     loop {
         match node.bootstrap(config.clone(), Duration::from_secs(10)).await {
-            Ok(()) | Err(cluster::MemberError::AlreadyInCluster { .. }) => return,
+            Ok(()) | Err(haltgate_cluster::MemberError::AlreadyInCluster { .. }) => return,
             Err(_retry) => tokio::time::sleep(Duration::from_millis(500)).await,
         }
     }

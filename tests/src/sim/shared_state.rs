@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::time::Duration;
 
-use cluster::Node;
+use haltgate_cluster::Node;
+use haltgate_store::{MemoryNode, StateReader};
 use parking_lot::{Mutex, MutexGuard};
-use store::{MemoryNode, StateReader};
 
 use crate::history::History;
 
@@ -46,8 +46,8 @@ impl SharedState {
     /// the others only in a build with the `next-version` feature.
     pub fn newest_version(&self, name: &str) -> u32 {
         match self.outdated.lock().contains(name) {
-            true => machine::version::OLDEST,
-            false => machine::VERSION,
+            true => haltgate_state_machine::version::OLDEST,
+            false => haltgate_state_machine::VERSION,
         }
     }
 

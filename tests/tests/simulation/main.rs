@@ -10,19 +10,19 @@
 )]
 
 // The state machine's property tests, the store tests and the simulation share one command
-// generator. It consists of the modules below whose paths are in `crates/machine`.
-#[path = "../../../crates/machine/tests/machine/generator.rs"]
+// generator. It consists of the modules below whose paths are in `crates/state-machine`.
+#[path = "../../../crates/state-machine/tests/machine/generator.rs"]
 mod generator;
 mod harness;
 mod random_client;
-#[path = "../../../crates/machine/tests/machine/rare_commands.rs"]
+#[path = "../../../crates/state-machine/tests/machine/rare_commands.rs"]
 mod rare_commands;
-#[path = "../../../crates/machine/tests/machine/sample_values.rs"]
+#[path = "../../../crates/state-machine/tests/machine/sample_values.rs"]
 mod sample_values;
 mod scripted_clients;
-#[path = "../../../crates/machine/tests/machine/state_lookup.rs"]
+#[path = "../../../crates/state-machine/tests/machine/state_lookup.rs"]
 mod state_lookup;
-#[path = "../../../crates/machine/tests/machine/step.rs"]
+#[path = "../../../crates/state-machine/tests/machine/step.rs"]
 mod step;
 
 use std::env::{current_exe, var};

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use machine::command::{Engage, PutGuard, Release};
-use machine::{Command, GuardScope, Reply, Scope, invariants};
+use haltgate_state_machine::command::{Engage, PutGuard, Release};
+use haltgate_state_machine::{Command, GuardScope, Reply, Scope, invariants};
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use rand::{Rng as _, RngExt as _};
@@ -100,7 +100,7 @@ fn rows(client: &Client) -> Option<Rows> {
 
 /// Returns whether `rows` contain the session that `reply` opened. Other replies need no wait.
 fn is_visible(rows: &Rows, reply: &Reply) -> bool {
-    use machine::row::Read as _;
+    use haltgate_state_machine::row::Read as _;
     match reply {
         Reply::Registered(registered) => matches!(rows.session(&registered.session), Ok(Some(_))),
         _ => true,

@@ -12,19 +12,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use decision::policy::{Effect, Prerequisite, Rule, StateCondition};
-use decision::{
+use haltgate_decision::policy::{Effect, Prerequisite, Rule, StateCondition};
+use haltgate_decision::{
     AgentId, Digest, NanoUsd, OrganizationId, RequestId, RuleId, SessionId, SessionKey, ToolName,
     ToolPattern, Verdict,
 };
-use machine::command::{
+use haltgate_state_machine::command::{
     ControlSession, EndSession, Engage, Limit, PostExec, PreExec, Principal, PutGuard, ReconcileCall,
     Register, Release, Request, RuleFacts, SessionAction, SetBudget,
 };
-use machine::guard::evaluate::evaluate_arguments;
-use machine::row::outcome::{ReconciledOutcome, UnresolvedPolicy};
-use machine::row::{HaltMode, Read as _};
-use machine::{AccountId, Command, Guard, GuardPath, GuardScope, LatchScope, Reply, Scope};
+use haltgate_state_machine::guard::evaluate::evaluate_arguments;
+use haltgate_state_machine::row::outcome::{ReconciledOutcome, UnresolvedPolicy};
+use haltgate_state_machine::row::{HaltMode, Read as _};
+use haltgate_state_machine::{AccountId, Command, Guard, GuardPath, GuardScope, LatchScope, Reply, Scope};
 use rand::{Rng as _, RngExt as _};
 use tests::sim::{Client, SimResult};
 
@@ -137,7 +137,7 @@ pub async fn agent(mut client: Client) -> SimResult {
                     client.attempt(&command).await;
                 }
             }
-            if response.reason == decision::Reason::CircuitOpen {
+            if response.reason == haltgate_decision::Reason::CircuitOpen {
                 continue 'sessions;
             }
             tokio::time::sleep(Duration::from_millis(client.rng.random_range(10..400))).await;
@@ -267,7 +267,7 @@ pub async fn crashing_agent(mut client: Client) -> SimResult {
         scope: GuardScope::Organization(organization.clone()),
         guard: Guard {
             unresolved: UnresolvedPolicy::Block,
-            call_deadline: Some(decision::DurationNs::from_secs(1)),
+            call_deadline: Some(haltgate_decision::DurationNs::from_secs(1)),
             ..Guard::default()
         },
         request: request(&mut client)?,
@@ -502,7 +502,7 @@ async fn settle(client: &mut Client, by: &Principal, session: &SessionId, number
         result: None,
         call: None,
         usage: None,
-        execution: machine::command::Execution::Completed,
+        execution: haltgate_state_machine::command::Execution::Completed,
         attempt: None,
         labels: None,
     });
@@ -532,10 +532,10 @@ pub async fn operator(mut client: Client) -> SimResult {
             ttl: None,
             two_person: false,
         });
-        let report = Command::DetectorReport(machine::command::DetectorReport {
+        let report = Command::DetectorReport(haltgate_state_machine::command::DetectorReport {
             by: by.clone(),
             scope: scope.clone(),
-            severity: machine::row::detector::Severity::High,
+            severity: haltgate_state_machine::row::detector::Severity::High,
             reason: "drill".to_owned(),
             request: request(&mut client)?,
         });

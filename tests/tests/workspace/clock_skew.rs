@@ -7,9 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, ToolName, Verdict};
-use machine::command::{AgentPattern, Limit, PreExec, Principal, Register, Request, SetBudget};
-use machine::{AccountId, Command, Reply};
+use haltgate_decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, ToolName, Verdict};
+use haltgate_state_machine::command::{
+    AgentPattern, Limit, PreExec, Principal, Register, Request, SetBudget,
+};
+use haltgate_state_machine::{AccountId, Command, Reply};
 use tests::invariants;
 use tests::sim::{Client, Sim, SimResult};
 

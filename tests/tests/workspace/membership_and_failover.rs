@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
-use cluster::{Options, Role};
-use decision::{Digest, RequestId};
-use machine::command::{Engage, Principal, Release, Request};
-use machine::{Command, Scope};
+use haltgate_cluster::{Options, Role};
+use haltgate_decision::{Digest, RequestId};
+use haltgate_state_machine::command::{Engage, Principal, Release, Request};
+use haltgate_state_machine::{Command, Scope};
 use tests::invariants::{self, ChainAgreement};
 use tests::sim::{Client, Sim, SimResult, member};
 
@@ -293,7 +293,7 @@ fn wiped_node_rejoins_despite_silently_lost_connections() {
             (sim.status(&sim.leader()?)?.purged > 0).then_some(())
         });
         sim.crash("n3");
-        sim.replace_disk("n3", store::MemoryNode::new(9));
+        sim.replace_disk("n3", haltgate_store::MemoryNode::new(9));
         sim.restart("n3");
         (0..steps).for_each(|_| step(&mut sim));
         sim.partition("n3", "n1", false);
@@ -321,7 +321,7 @@ fn next_leader_completes_interrupted_replacement() {
         .collect();
     let (wiped, survivor) = (&followers[0], &followers[1]);
     sim.crash(wiped);
-    sim.replace_disk(wiped, store::MemoryNode::new(NEW_RAFT_ID));
+    sim.replace_disk(wiped, haltgate_store::MemoryNode::new(NEW_RAFT_ID));
     sim.restart(wiped);
     wait_for(&mut sim, "joint consensus", |sim| {
         sim.status(survivor)?.membership_changing.then_some(())
@@ -382,7 +382,7 @@ fn wait_for<T>(sim: &mut Sim, description: &str, check: impl Fn(&Sim) -> Option<
     }
 }
 
-fn member_status(sim: &Sim, leader: &str, raft_id: u64) -> Option<cluster::MemberStatus> {
+fn member_status(sim: &Sim, leader: &str, raft_id: u64) -> Option<haltgate_cluster::MemberStatus> {
     let members = sim.status(leader)?.members;
     members.into_iter().find(|member| member.raft_id == raft_id)
 }
@@ -420,7 +420,7 @@ async fn operator(mut client: Client) -> SimResult {
                 reason: "drill".to_owned(),
                 incident_id: String::new(),
                 request,
-                mode: machine::row::HaltMode::Halt,
+                mode: haltgate_state_machine::row::HaltMode::Halt,
                 ttl: None,
                 two_person: false,
             }),

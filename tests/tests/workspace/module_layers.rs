@@ -126,7 +126,7 @@ const LAYERS: &[&str] = &[
 
 #[test]
 fn modules_use_only_lower_layers() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/machine/src");
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/state-machine/src");
     let mut violations = Vec::new();
     for file in rust_files(&src) {
         let relative = file.strip_prefix(&src).unwrap().with_extension("");

@@ -9,13 +9,13 @@
 
 use std::time::Duration;
 
-use cluster::{Options, Priority};
-use decision::policy::{CHOICES_MAX, Effect, Predicate, Rule, Scalar, TEXT_MAX, Test};
-use decision::{Digest, GuardId, OrganizationId, RequestId, RuleId};
 use futures::future::join_all;
-use machine::command::{Engage, Principal, PutGuard, RecordAuthFailure, Request};
-use machine::row::HaltMode;
-use machine::{Command, Guard, GuardScope, Refusal, Reply, Scope};
+use haltgate_cluster::{Options, Priority};
+use haltgate_decision::policy::{CHOICES_MAX, Effect, Predicate, Rule, Scalar, TEXT_MAX, Test};
+use haltgate_decision::{Digest, GuardId, OrganizationId, RequestId, RuleId};
+use haltgate_state_machine::command::{Engage, Principal, PutGuard, RecordAuthFailure, Request};
+use haltgate_state_machine::row::HaltMode;
+use haltgate_state_machine::{Command, Guard, GuardScope, Refusal, Reply, Scope};
 use rand::Rng as _;
 use tests::sim::{Client, Sim, SimResult};
 

@@ -6,14 +6,14 @@
 
 use std::path::Path;
 
-use audit::verdict_replay::Replayer;
-use audit::{KeyRing, Start, Unsealed, Verifier};
 use chaos::cluster::{Cluster, WAIT_TIMEOUT, memory_mib};
 use chaos::grpc_requests::{register, search_call};
-use client::{Client, nonce, request_id};
-use wire::proto::haltgate::audit::v1 as proto;
-use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
-use wire::proto::shackle::v1 as sp;
+use haltgate_audit::verdict_replay::Replayer;
+use haltgate_audit::{KeyRing, Start, Unsealed, Verifier};
+use haltgate_client::{Client, nonce, request_id};
+use haltgate_wire::proto::haltgate::audit::v1 as proto;
+use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_wire::proto::shackle::v1 as sp;
 
 use crate::clock_skew::{HOUR, start_ahead};
 
@@ -146,11 +146,13 @@ async fn verify_and_replay(cluster: &Cluster, node: usize) -> u64 {
     while let Some(message) = stream.message().await.unwrap() {
         match message.item.unwrap() {
             Item::Entry(entry) => {
-                let entry = wire::audit::entry(&entry).unwrap();
+                let entry = haltgate_wire::audit::entry(&entry).unwrap();
                 verifier.push_entry(&entry).unwrap();
                 replayer.push(&entry).unwrap();
             }
-            Item::Seal(seal) => verifier.push_seal(&wire::audit::seal(&seal).unwrap()).unwrap(),
+            Item::Seal(seal) => verifier
+                .push_seal(&haltgate_wire::audit::seal(&seal).unwrap())
+                .unwrap(),
         }
     }
     verifier.finish(Unsealed::Refuse).unwrap();

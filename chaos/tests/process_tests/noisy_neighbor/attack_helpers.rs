@@ -14,9 +14,13 @@ use std::time::Duration;
 
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::search_call;
-use client::{Registration, request_id};
 use futures::future::join_all;
-use outbound::HttpClient;
+use haltgate_client::{Registration, request_id};
+use haltgate_http_client::HttpClient;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_wire::rpc::Rpc;
 use rustls::crypto::{CryptoProvider, SupportedKxGroup, ring};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -25,10 +29,6 @@ use tonic::Request;
 use tonic::codegen::http::{self as web, uri::PathAndQuery};
 use tonic::metadata::{AsciiMetadataKey, AsciiMetadataValue};
 use tonic_prost::ProstCodec;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
-use wire::rpc::Rpc;
 
 /// The duration of one measurement.
 pub const WINDOW: Duration = Duration::from_secs(4);
@@ -322,7 +322,7 @@ pub async fn large_guards(cluster: Arc<Cluster>, node: usize) {
 pub async fn halt_flood(cluster: Arc<Cluster>, node: usize) {
     let session = open_session(&cluster, node, "agent", "acme").await;
     let channel = cluster.pool_on(node, "hostile").channel();
-    let reason = "x".repeat(wire::admin::REASON_BYTES_MAX);
+    let reason = "x".repeat(haltgate_wire::admin::REASON_BYTES_MAX);
     let halting = repeat_forever(32, |number| {
         let halt = admin::HaltsEngageRequest {
             request_id: request_id(),

@@ -13,15 +13,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use chaos::cluster::{Cluster, memory_mib};
-use client::Credentials;
 use futures::future::join_all;
+use haltgate_client::Credentials;
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
 use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
-use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 use super::attack_helpers::{client_hello, client_hello_for};
 use super::engage_halts;

@@ -4,10 +4,10 @@
 //! 4-byte length and the value. An entry's signature covers only the tags 1–13, and its hash covers
 //! all tags.
 
-use decision::hex;
-use decision::value::money::NanoUsd;
-use decision::value::time::Timestamp;
-use decision::verdict::{DenyReason, Verdict};
+use haltgate_decision::hex;
+use haltgate_decision::value::money::NanoUsd;
+use haltgate_decision::value::time::Timestamp;
+use haltgate_decision::verdict::{DenyReason, Verdict};
 use proptest::prelude::{Strategy, any, prop_assert_eq, prop_assert_ne, proptest};
 
 use super::{canonical_bytes, hash, signed_bytes};

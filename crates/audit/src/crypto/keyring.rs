@@ -33,7 +33,7 @@ pub struct KeyRing {
     keys: BTreeMap<String, PublicKey>,
 }
 
-decision::stored! {
+haltgate_decision::stored! {
     /// A public key with its owner and the range of entries for which it is valid.
     pub struct PublicKey {
         /// The ID that [`key_id`] derives from the key.

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use decision::{Digest, hex};
 use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
+use haltgate_decision::{Digest, hex};
 
 /// An Ed25519 signing key. It is zeroized on drop, and its `Debug` output shows only the key ID.
 pub struct Signer {

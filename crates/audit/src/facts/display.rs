@@ -3,10 +3,10 @@
 //! Facts are the inputs of a decision that an audit entry records, such as the remaining budget.
 //! The `describe!` table below covers each type that a fact can have.
 
-use decision::facts::{Mode, OutcomeBlock, Shortfall};
-use decision::policy::{Hits, RULES_MAX, RuleMask};
-use decision::tool_catalog::BlastRadius;
-use decision::{
+use haltgate_decision::facts::{Mode, OutcomeBlock, Shortfall};
+use haltgate_decision::policy::{Hits, RULES_MAX, RuleMask};
+use haltgate_decision::tool_catalog::BlastRadius;
+use haltgate_decision::{
     BudgetFacts, Digest, HaltScope, HitlRule, Keyword, Labels, NanoUsd, PerBillion, ProbabilisticDraw, Rule,
     RuleSet, Signals, Status, Terminal, Timestamp, Transition,
 };

@@ -5,8 +5,8 @@
 //! followed by its value. Fields that equal their baseline, which is usually the default value, are
 //! omitted.
 
-use decision::facts::Mode;
-use decision::{
+use haltgate_decision::facts::Mode;
+use haltgate_decision::{
     BudgetFacts, Digest, Facts, HaltScope, HitlRule, HumanDecision, NanoUsd, PerBillion, ProbabilisticDraw,
     Rule, RuleSet, Status, Terminal, Timestamp, Transition, hex, unhex,
 };

@@ -8,7 +8,7 @@
 use std::fmt;
 
 use base64ct::{Base64, Encoding as _};
-use decision::{Digest, Timestamp};
+use haltgate_decision::{Digest, Timestamp};
 use minicbor::bytes::ByteVec;
 
 use super::Statement;
@@ -18,7 +18,7 @@ use crate::crypto::signer::Signer;
 /// stored in the audit entry of every signed command.
 pub const CHAIN_BYTES_MAX: usize = 8 << 10;
 
-decision::stored! {
+haltgate_decision::stored! {
     /// The signature that accompanies a command. The signed text is not included, because the
     /// verifier rebuilds it from the command.
     pub struct Signature {

@@ -3,7 +3,7 @@
 //! A proof contains a user's signed statement of a command, and the user's certificate. The trust
 //! store lists the CAs that may issue such certificates.
 
-use decision::{Timestamp, hex};
+use haltgate_decision::{Timestamp, hex};
 use proptest::prelude::proptest;
 
 use super::{AdminCommand, CommandKind, Proof, Statement, TrustStore, browser_key};

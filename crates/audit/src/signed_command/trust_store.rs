@@ -8,7 +8,7 @@
 use core::time::Duration;
 
 use base64ct::{Base64, Encoding as _};
-use decision::{Digest, hex, unhex};
+use haltgate_decision::{Digest, hex, unhex};
 use minicbor::bytes::ByteVec;
 use rustls_pki_types::{CertificateDer, SignatureVerificationAlgorithm, UnixTime};
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert, ring};
@@ -42,7 +42,7 @@ static ALGORITHMS: &[&dyn SignatureVerificationAlgorithm] = &[
     ring::RSA_PSS_2048_8192_SHA512_LEGACY_KEY,
 ];
 
-decision::stored! {
+haltgate_decision::stored! {
     /// The CAs and settings for verifying signed commands. They are stored in the replicated state,
     /// because configuration files can differ between nodes.
     pub struct TrustStore {

@@ -18,7 +18,7 @@ pub const NOTE_SIGNATURES_MAX: usize = 64;
 const ORIGIN_PREFIX: &str = "haltgate/";
 const HEAD_PREFIX: &str = "head ";
 
-decision::stored! {
+haltgate_decision::stored! {
     /// A signed commitment to the length and contents of a chain.
     ///
     /// Its text form is a C2SP signed note. The lines are the origin `haltgate/<chain ID>`, the

@@ -89,7 +89,7 @@ pub fn node_hash(left: &[u8; 32], right: &[u8; 32]) -> [u8; 32] {
 
 #[cfg(test)]
 mod tests {
-    use decision::hex;
+    use haltgate_decision::hex;
 
     use super::{Frontier, leaf_hash, node_hash};
 

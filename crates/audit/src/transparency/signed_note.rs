@@ -12,7 +12,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use base64ct::{Base64, Encoding as _};
-use decision::{Digest, hex};
+use haltgate_decision::{Digest, hex};
 
 use crate::crypto::signer::{Signer, verifies};
 use crate::error::Error;
@@ -22,7 +22,7 @@ pub(crate) const ED25519: u8 = 1;
 /// The signature type for Ed25519 over a timestamp and the note's text.
 const COSIGNATURE: u8 = 4;
 
-decision::stored! {
+haltgate_decision::stored! {
     /// One signature line of a note. Lines from unknown keys are preserved unchanged.
     pub struct NoteSignature {
         /// The name of the key.

@@ -3,8 +3,8 @@
 //! A *seal* contains the signature for a range of entries. A *checkpoint* is a signed statement of
 //! the log's length and Merkle root.
 
-use decision::value::time::Timestamp;
-use decision::verdict::Verdict;
+use haltgate_decision::value::time::Timestamp;
+use haltgate_decision::verdict::Verdict;
 
 use super::{Start, Unsealed, Verified, Verifier};
 use crate::canonical_encoding;

@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
-use audit::WitnessKey;
 use clap::{Arg, Args, Subcommand, ValueEnum};
+use haltgate_audit::WitnessKey;
 
 use super::RemoteArgs;
 use super::time::parse_time;
@@ -283,7 +283,7 @@ pub struct ReportAudit {
     pub self_signed_ok: bool,
     /// Directory or `s3://BUCKET/PREFIX` of an audit archive that contains the older entries.
     #[arg(long, value_name = "LOCATION")]
-    pub archive: Option<store::Location>,
+    pub archive: Option<haltgate_store::Location>,
     /// Expect the log to start at this entry, because the earlier ones were discarded.
     #[arg(long, value_name = "SEQUENCE", requires = "keys", value_parser = clap::value_parser!(u64).range(2..))]
     pub first_entry: Option<u64>,
@@ -297,7 +297,7 @@ pub struct VerifyAudit {
     /// Directory or `s3://BUCKET/PREFIX` of an audit archive or of backups. If you also pass a file,
     /// it must overlap or continue the archive, and both are verified as one chain.
     #[arg(long, value_name = "LOCATION")]
-    pub archive: Option<store::Location>,
+    pub archive: Option<haltgate_store::Location>,
     /// Expect the log to start at this entry, because the earlier ones were discarded or not
     /// exported. Signed admin commands are then not verified.
     #[arg(long, value_name = "SEQUENCE", value_parser = clap::value_parser!(u64).range(1..))]

@@ -5,8 +5,8 @@
 //! sessions.
 
 use clap::{Args, Subcommand};
-use decision::Period;
-use machine::row::meter::Unit;
+use haltgate_decision::Period;
+use haltgate_state_machine::row::meter::Unit;
 
 use super::{FormatError, RemoteArgs};
 

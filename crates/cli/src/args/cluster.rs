@@ -144,7 +144,7 @@ pub struct Backup {
     #[command(flatten)]
     pub remote: RemoteArgs,
     /// A directory, which is created if necessary, or `s3://BUCKET/PREFIX`.
-    pub location: store::Location,
+    pub location: haltgate_store::Location,
     /// Number of this cluster's backups to keep, or 0 to keep all. Audit entries are never deleted.
     #[arg(long, value_name = "N", default_value_t = 14)]
     pub keep: usize,
@@ -159,7 +159,7 @@ pub struct Backup {
 #[derive(Debug, Args)]
 pub struct Restore {
     /// The directory or `s3://BUCKET/PREFIX` that was passed to `haltgate backup`.
-    pub location: store::Location,
+    pub location: haltgate_store::Location,
     /// Name of the backup, as shown by `--list`. The default is the newest backup.
     #[arg(long, value_name = "NAME")]
     pub backup: Option<String>,
@@ -187,9 +187,10 @@ pub struct Restore {
     pub revoke: Vec<String>,
     /// Fail unless the backup has this digest, as printed by `haltgate backup`.
     #[arg(long, value_name = "HEX", value_parser = parse_digest)]
-    pub digest: Option<decision::Digest>,
+    pub digest: Option<haltgate_decision::Digest>,
 }
 
-fn parse_digest(text: &str) -> Result<decision::Digest, super::FormatError> {
-    decision::Digest::from_hex(&text.to_ascii_lowercase()).ok_or(super::FormatError("64 hexadecimal digits"))
+fn parse_digest(text: &str) -> Result<haltgate_decision::Digest, super::FormatError> {
+    haltgate_decision::Digest::from_hex(&text.to_ascii_lowercase())
+        .ok_or(super::FormatError("64 hexadecimal digits"))
 }

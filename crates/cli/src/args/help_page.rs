@@ -194,8 +194,10 @@ pub(super) mod tests {
     #[test]
     fn every_command_has_examples_that_parse() {
         let root = command();
-        let public_key = audit::Signer::from_seed(&[1; 32]).public();
-        let witness_key = audit::WitnessKey::new("witness", public_key).unwrap().to_string();
+        let public_key = haltgate_audit::Signer::from_seed(&[1; 32]).public();
+        let witness_key = haltgate_audit::WitnessKey::new("witness", public_key)
+            .unwrap()
+            .to_string();
         for (path, command) in all_commands(&root) {
             assert!(!examples(command).is_empty(), "{path} has no example");
             for example in examples(command) {

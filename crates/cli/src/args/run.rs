@@ -26,7 +26,7 @@ pub struct Run {
     pub no_tool_checks: bool,
     /// Output limit that is added to a request that has none. Lower it if a model rejects it.
     #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u64).range(1..))]
-    #[arg(default_value_t = proxy::Config::default().default_max_output_tokens)]
+    #[arg(default_value_t = haltgate_proxy::Config::default().default_max_output_tokens)]
     pub default_max_output_tokens: u64,
     /// Command to run, and its arguments.
     #[arg(required = true, trailing_var_arg = true)]

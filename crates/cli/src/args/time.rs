@@ -8,5 +8,5 @@ use super::FormatError;
 pub fn parse_time(text: &str) -> Result<i64, FormatError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(now.as_nanos()).unwrap_or(i64::MAX);
-    gateway::parse_time(text, now).ok_or(FormatError(gateway::TIME_FORMS))
+    haltgate_http_api::parse_time(text, now).ok_or(FormatError(haltgate_http_api::TIME_FORMS))
 }

@@ -9,13 +9,13 @@ mod run_record;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use client::{Client, Credentials, attempt_token, request_id};
-use daemon::identity::Identity;
-use decision::Digest;
+use haltgate_client::{Client, Credentials, attempt_token, request_id};
+use haltgate_decision::Digest;
+use haltgate_server::identity::Identity;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1::GuardConfig;
 use serde::{Deserialize, Serialize};
 use tonic::Code;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1::GuardConfig;
 
 pub use self::process_files::{ProcessFile, open_if_locked};
 pub use self::run_record::{Announcement, EnclosingRun, RunRecord, enclosing_run};

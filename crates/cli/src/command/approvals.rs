@@ -3,16 +3,16 @@
 //! An approval request asks a person to decide one tool call. If the approver edits the call's
 //! parameters, the edited call is called the successor, and it runs instead of the original.
 
-use client::request_id;
-use decision::{hex, unhex};
 use futures::{StreamExt as _, stream};
-use serde_json::{Value, json};
-use wire::admin::approval::{
+use haltgate_client::request_id;
+use haltgate_decision::{hex, unhex};
+use haltgate_wire::admin::approval::{
     info_digest, marked_params, masked_info_digest, restore_secrets, secret_pointers,
 };
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::ApprovalDecision;
-use wire::proto::shackle::v1::{ApprovalStatus, Successor};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::ApprovalDecision;
+use haltgate_wire::proto::shackle::v1::{ApprovalStatus, Successor};
+use serde_json::{Value, json};
 
 use crate::args::{Approvals, DecideApproval, Output};
 use crate::connection::Remote;
@@ -321,7 +321,7 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "nonce": approval.nonce,
         // The nonce is repeated as a string, because many JSON parsers round 64-bit integers.
         "nonce_text": approval.nonce.to_string(),
-        "estimate_usd": decision::NanoUsd::new(approval.estimate_nanos).to_string(),
+        "estimate_usd": haltgate_decision::NanoUsd::new(approval.estimate_nanos).to_string(),
         "reason": approval.reason,
         "rule_message": approval.rule_message,
         "exceeded_meter": approval.exceeded_meter,
@@ -329,7 +329,7 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "estimated_tokens": (approval.estimated_tokens > 0).then_some(approval.estimated_tokens),
         "signals": approval.signals,
         "labels": approval.labels,
-        "findings": wire::admin::approval::describe_findings(approval),
+        "findings": haltgate_wire::admin::approval::describe_findings(approval),
         "opened_at_ns": approval.opened_at_ns,
         "expires_at_ns": approval.expires_at_ns,
         "info_digest": hex(&approval.info_digest),

@@ -1,9 +1,9 @@
 //! `haltgate arguments`: shows and erases the recorded arguments of past calls.
 
-use client::request_id;
-use decision::hex;
+use haltgate_client::request_id;
+use haltgate_decision::hex;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Arguments, EraseArguments, Output, ShowArguments};
 use crate::error::CliError;

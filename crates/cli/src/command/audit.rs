@@ -9,13 +9,13 @@ use std::collections::VecDeque;
 use std::io::Write as _;
 use std::path::Path;
 
-use audit::{Entry, PublicKey};
-use machine::Scope;
+use haltgate_audit::{Entry, PublicKey};
+use haltgate_state_machine::Scope;
+use haltgate_wire::proto::haltgate::audit::v1 as proto;
+use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_wire::proto::shackle::v1::AuditEntry;
 use serde_json::json;
 use tokio::time::Instant;
-use wire::proto::haltgate::audit::v1 as proto;
-use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
-use wire::proto::shackle::v1::AuditEntry;
 
 use crate::args::{Audit, Output, TailAudit};
 use crate::atomic_file::AtomicFile;
@@ -23,7 +23,7 @@ use crate::connection::Remote;
 use crate::error::{CliError, file_error};
 use crate::lookup::{self, Among};
 use crate::{output, progress};
-use wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
+use haltgate_wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
 
 pub mod archive;
 mod checkpoint;
@@ -104,7 +104,7 @@ async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
     } = args;
     if scope
         .as_ref()
-        .is_some_and(|scope| scope.parse::<machine::RunId>().is_ok())
+        .is_some_and(|scope| scope.parse::<haltgate_state_machine::RunId>().is_ok())
     {
         return Err(CliError::usage("the audit log cannot be filtered by run")
             .with_hint("filter by the run's agent or by one of its sessions"));
@@ -149,7 +149,7 @@ async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
         let Some(Item::Entry(message)) = item.item else {
             continue;
         };
-        let entry = wire::audit::entry(&message).map_err(CliError::failure)?;
+        let entry = haltgate_wire::audit::entry(&message).map_err(CliError::failure)?;
         if filter.as_ref().is_none_or(|scope| is_about(&entry, scope)) {
             output.summary(json!(entry_line(&entry)), row(&entry));
         }
@@ -163,7 +163,7 @@ async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
 /// Decodes a streamed entry, and checks that it directly follows the first `entries` entries. A gap
 /// means that the node has omitted the entries of other organizations.
 pub fn next_entry(message: &AuditEntry, entries: u64) -> Result<Entry, CliError> {
-    let entry = wire::audit::entry(message).map_err(CliError::failure)?;
+    let entry = haltgate_wire::audit::entry(message).map_err(CliError::failure)?;
     if entry.sequence != entries.saturating_add(1) {
         let error = CliError::failure("this certificate can read only its own organization's audit entries");
         return Err(error.with_hint("use a cluster auditor's certificate to read the entire log"));
@@ -265,7 +265,7 @@ impl<'p> Export<'p> {
                 self.unsealed.push_back(entry);
             }
             Some(Item::Seal(message)) => {
-                let seal = wire::audit::seal(&message).map_err(CliError::failure)?;
+                let seal = haltgate_wire::audit::seal(&message).map_err(CliError::failure)?;
                 while let Some(entry) = self.unsealed.pop_front_if(|entry| entry.sequence <= seal.to) {
                     self.write(&entry_line(&entry))?;
                 }
@@ -321,7 +321,7 @@ fn row(entry: &Entry) -> String {
     let [actor, reason, detail] =
         [actor(entry), entry.reason.clone(), detail(entry)].map(|text| output::one_line(&text));
     columns([
-        entry.verdict.map_or("-", decision::Verdict::as_str),
+        entry.verdict.map_or("-", haltgate_decision::Verdict::as_str),
         &entry.sequence.to_string(),
         &output::utc(entry.timestamp.nanos()),
         entry.kind.as_str(),
@@ -353,7 +353,7 @@ fn detail(entry: &Entry) -> String {
     let sign_in = entry
         .detail
         .rsplit_once(" until ")
-        .filter(|_| entry.kind == audit::Kind::ConsoleSignedIn);
+        .filter(|_| entry.kind == haltgate_audit::Kind::ConsoleSignedIn);
     let readable = sign_in
         .and_then(|(id, nanos)| Some(format!("{id} until {}", output::utc(nanos.parse::<i64>().ok()?))));
     let mut parts = vec![
@@ -373,8 +373,8 @@ fn or_dash(text: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use audit::{Entry, Kind};
-    use decision::Timestamp;
+    use haltgate_audit::{Entry, Kind};
+    use haltgate_decision::Timestamp;
 
     use super::row;
     use crate::output::tests::{HOSTILE, assert_sanitized};

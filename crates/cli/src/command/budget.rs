@@ -6,15 +6,15 @@
 //! - An allocation is a part of an account's budget that is reserved for one guard.
 //! - The held amount is reserved for allocations and for calls whose cost is not reported yet.
 
-use client::request_id;
-use decision::NanoUsd;
-use machine::row::meter::{OFFSET_MINUTES_MAX, Unit};
+use haltgate_client::request_id;
+use haltgate_decision::NanoUsd;
+use haltgate_state_machine::row::meter::{OFFSET_MINUTES_MAX, Unit};
+use haltgate_wire::ValidationError;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::account::Limit as AccountLimit;
+use haltgate_wire::proto::haltgate::admin::v1::budgets_set_request::Limit;
 use serde_json::{Value, json};
 use tonic::Code;
-use wire::ValidationError;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::account::Limit as AccountLimit;
-use wire::proto::haltgate::admin::v1::budgets_set_request::Limit;
 
 use crate::args::{AccountArgs, AdjustBudget, AllocateBudget, Budget, Meter, Output, SetMeter};
 use crate::connection::dollars_to_nanos;
@@ -252,15 +252,15 @@ fn build_meter(set: &SetMeter) -> Result<admin::Meter, CliError> {
     let (offset_minutes, time_zone) = parse_time_zone(&set.time_zone).map_err(CliError::usage)?;
     Ok(admin::Meter {
         name: set.name.clone(),
-        unit: wire::admin::meter::unit(unit).into(),
-        period: wire::admin::meter::period(set.period).into(),
+        unit: haltgate_wire::admin::meter::unit(unit).into(),
+        period: haltgate_wire::admin::meter::period(set.period).into(),
         offset_minutes,
         time_zone,
         tools: set.tool.clone(),
         models: set.model.clone(),
         argument: set.argument.clone().unwrap_or_default(),
         amount: match unit {
-            Unit::Argument => wire::admin::meter::argument_limit(amount).map_err(CliError::usage)?,
+            Unit::Argument => haltgate_wire::admin::meter::argument_limit(amount).map_err(CliError::usage)?,
             Unit::Usd => dollars_to_nanos(&set.amount)?,
             Unit::Tokens | Unit::Calls => set.amount.parse().map_err(invalid)?,
         },
@@ -288,7 +288,7 @@ pub fn parse_time_zone(text: &str) -> Result<(i32, String), ValidationError> {
 }
 
 /// Formats a meter's time zone as [`parse_time_zone`] accepts it.
-pub fn format_time_zone(meter: &machine::row::meter::Meter) -> String {
+pub fn format_time_zone(meter: &haltgate_state_machine::row::meter::Meter) -> String {
     let sign = if meter.offset_minutes < 0 { '-' } else { '+' };
     match (meter.time_zone_name(), meter.offset_minutes.unsigned_abs()) {
         ("", 0) => "UTC".to_owned(),
@@ -301,7 +301,7 @@ pub fn format_time_zone(meter: &machine::row::meter::Meter) -> String {
 fn meters(accounts: &[admin::Account]) -> Vec<Value> {
     let mut rows = Vec::new();
     for account in accounts {
-        rows.extend(wire::admin::meter::account_meters(account).map(|(meter, state)| {
+        rows.extend(haltgate_wire::admin::meter::account_meters(account).map(|(meter, state)| {
             let [amount, spent, held, available] = [meter.amount, state.spent, state.held, state.available]
                 .map(|value| meter.unit.format(value));
             let [tools, models] = [&meter.tools, &meter.models]
@@ -349,7 +349,8 @@ pub fn overdrafts(account: &admin::Account) -> Vec<String> {
             "the budget of {scope} is OVERDRAWN by {excess} USD: {usage}"
         ));
     }
-    for (meter, state) in wire::admin::meter::account_meters(account).filter(|(_, state)| state.available < 0)
+    for (meter, state) in
+        haltgate_wire::admin::meter::account_meters(account).filter(|(_, state)| state.available < 0)
     {
         let excess = with_unit(meter.unit, state.available.saturating_neg());
         let usage = describe_usage(meter.unit, state.spent, state.held, Some(meter.amount));

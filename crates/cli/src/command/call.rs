@@ -8,11 +8,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use client::{Attempt, Client, Credentials, Step, attempt_token, error_detail, request_id};
-use decision::{Digest, NanoUsd, hex};
+use haltgate_client::{Attempt, Client, Credentials, Step, attempt_token, error_detail, request_id};
+use haltgate_decision::{Digest, NanoUsd, hex};
+use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::json;
 use tokio::time::Instant;
-use wire::proto::shackle::v1 as sp;
 
 use crate::args::{Call, CallConnection, Output};
 use crate::connection::dollars_to_nanos;
@@ -43,7 +43,7 @@ pub async fn run(call: Call, output: Output) -> Result<(), CliError> {
             let error = CliError::new(ExitStatus::NeedsApproval, response.human_readable_reason);
             Err(error.with_hint(resubmit_hint(attempt.request())))
         }
-        Step::Deny(denial) if denial.reason == client::ALREADY_ALLOWED => {
+        Step::Deny(denial) if denial.reason == haltgate_client::ALREADY_ALLOWED => {
             let message = "an earlier command already received the ALLOW for this call, so the tool may already have run";
             Err(CliError::failure(message).with_hint("to make a new call, use another --request-id"))
         }

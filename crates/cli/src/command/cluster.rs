@@ -10,10 +10,10 @@ pub mod status;
 use std::path::Path;
 use std::time::Duration;
 
-use client::{Credentials, request_id};
-use daemon::Config;
+use haltgate_client::{Credentials, request_id};
+use haltgate_server::Config;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{ActivateVersion, Init, Output, TransferLeader};
 use crate::connection::Remote;

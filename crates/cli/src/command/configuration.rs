@@ -13,16 +13,16 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
-use client::{error_detail, request_id};
-use daemon::identity::Identity;
-use decision::{Limit, OrganizationId};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use haltgate_client::{error_detail, request_id};
+use haltgate_decision::{Limit, OrganizationId};
+use haltgate_server::identity::Identity;
+use haltgate_wire::guard_config::guard_config;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::budgets_set_request::Limit as BudgetChange;
+use haltgate_wire::rpc::Unary;
 use serde_json::json;
 use tonic::Code;
-use wire::guard_config::guard_config;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::budgets_set_request::Limit as BudgetChange;
-use wire::rpc::Unary;
 
 use self::plan::{Plan, Step};
 use self::state::State;
@@ -46,7 +46,7 @@ pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
         true => input_file::read_stdin(INPUT_BYTES_MAX)?,
         false => input_file::read_text(&args.file)?,
     };
-    let invalid = |error: wire::ValidationError| {
+    let invalid = |error: haltgate_wire::ValidationError| {
         file_error(&args.file)(error)
             .with_hint("nothing was changed; see docs/how-to/apply-a-configuration.md")
     };
@@ -167,7 +167,10 @@ async fn run_sequence(remote: &Remote, steps: &[Step], justification: &str) -> R
             }
             Step::SetLimit(scope, Limit::Unlimited) => (scope, BudgetChange::Unlimited(())),
             Step::SetLimit(scope, Limit::Suspended) => (scope, BudgetChange::Suspended(())),
-            Step::SetMeter(scope, meter) => (scope, BudgetChange::Meter(wire::admin::meter::message(meter))),
+            Step::SetMeter(scope, meter) => (
+                scope,
+                BudgetChange::Meter(haltgate_wire::admin::meter::message(meter)),
+            ),
             Step::RemoveMeter(scope, name) => (scope, BudgetChange::RemoveMeter(name.clone())),
             Step::WriteGuards(bundle) => {
                 write_guards(remote, bundle, justification).await?;

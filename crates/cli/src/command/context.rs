@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use client::{Credentials, Pool};
+use haltgate_client::{Credentials, Pool};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use client::request_id;
+use haltgate_client::request_id;
+use haltgate_wire::admin::detector::integrity_name;
+use haltgate_wire::admin::halt_text::describe_mode;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
-use wire::admin::detector::integrity_name;
-use wire::admin::halt_text::describe_mode;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Detector, Output, Requirement, Severity};
 use crate::connection::Remote;

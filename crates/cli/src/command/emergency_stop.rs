@@ -2,8 +2,8 @@
 
 use std::io::ErrorKind;
 
-use daemon::Config;
-use daemon::emergency_stop::{ControlCommand, send_command};
+use haltgate_server::Config;
+use haltgate_server::emergency_stop::{ControlCommand, send_command};
 use serde_json::json;
 
 use crate::args::{EmergencyStop, Output};

@@ -10,12 +10,12 @@ pub mod files;
 mod import_tools;
 pub mod preview;
 
-use client::request_id;
-use machine::GuardScope;
+use haltgate_client::request_id;
+use haltgate_state_machine::GuardScope;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1::GuardConfig;
 use serde_json::{Value, json};
 use tonic::Code;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1::GuardConfig;
 
 use self::preview::{print_lint_warnings, print_preview, setting_json, warn_if_less_strict};
 use crate::args::{ChangeGuard, Guard, Output, PutGuard, Tools};
@@ -237,7 +237,7 @@ pub fn display_error(error: impl std::fmt::Display) -> CliError {
 
 #[cfg(test)]
 mod tests {
-    use wire::proto::shackle::v1::GuardConfig;
+    use haltgate_wire::proto::shackle::v1::GuardConfig;
 
     use super::as_file;
 

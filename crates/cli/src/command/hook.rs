@@ -5,7 +5,7 @@
 //! the main thread, where it may block on the input or on a file lock, while a task on another
 //! thread watches for the deadline and for signals.
 //!
-//! The decision itself is made by `gateway::hook`, as it is for the HTTP endpoint.
+//! The decision itself is made by `haltgate_http_api::hook`, as it is for the HTTP endpoint.
 
 mod approvals;
 mod events;
@@ -18,16 +18,16 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use client::{Client, error_detail, relay_token};
 use futures::future::select_all;
-use gateway::Caller;
-use gateway::hook::{self, CallContext, Decision, Phase};
+use haltgate_client::{Client, error_detail, relay_token};
+use haltgate_http_api::Caller;
+use haltgate_http_api::hook::{self, CallContext, Decision, Phase};
+use haltgate_wire::RpcError;
+use haltgate_wire::rpc::{ServerStreaming, Unary};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, Streaming};
-use wire::RpcError;
-use wire::rpc::{ServerStreaming, Unary};
 
 use self::events::Input;
 use self::replies::Reply;
@@ -171,7 +171,7 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
         context: CallContext {
             framework: args.agent.name(),
             session_key,
-            request_id: request_id.unwrap_or_else(client::request_id),
+            request_id: request_id.unwrap_or_else(haltgate_client::request_id),
             attempt: relay_token(),
             project_dir: input.project_dir.clone(),
             // A call that joins an open request is not evaluated until that request is approved.
@@ -293,7 +293,7 @@ impl HookCall<'_> {
     }
 }
 
-/// Sends the requests of `gateway::hook` and `gateway::envelope` over the network.
+/// Sends the requests of `haltgate_http_api::hook` and `haltgate_http_api::envelope` over the network.
 pub(super) struct Remote(pub Client);
 
 impl Caller for Remote {

@@ -12,16 +12,16 @@ mod circuits;
 
 use std::time::Duration;
 
-use client::{error_detail, request_id};
-use machine::Scope;
-use serde_json::{Value, json};
-use tonic::Status;
-use wire::admin::halt_text::{
+use haltgate_client::{error_detail, request_id};
+use haltgate_state_machine::Scope;
+use haltgate_wire::admin::halt_text::{
     RUN_STOP_LIMIT, confirmation_status, describe_mode, engaged_messages, has_confirmed, mode_name,
     not_confirmed, released_messages,
 };
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::HaltMode;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::HaltMode;
+use serde_json::{Value, json};
+use tonic::Status;
 
 use crate::args::{EngageKill, Kill, KillMode, Output, ReleaseKill};
 use crate::connection::Remote;
@@ -269,7 +269,7 @@ fn drill_error(status: Status, members: &[admin::Member]) -> CliError {
 /// Returns whether the drill passed, and a summary. If a wider halt was already active, every node
 /// denied the probe anyway, so the timings are meaningless.
 fn drill_summary(response: &admin::HaltsDrillResponse) -> (bool, String) {
-    let probe_reason = format!("run_halted:{}", decision::HaltScope::Session);
+    let probe_reason = format!("run_halted:{}", haltgate_decision::HaltScope::Session);
     // `wider` is the first node that denied the call because of a halt other than the drill's.
     let (mut wider, mut unreachable, mut failed) = (None, Vec::new(), Vec::new());
     for node in &response.nodes {
@@ -380,7 +380,7 @@ fn halt_json(halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Value {
         "scope": halt.scope, "mode": mode_name(halt.mode()),
         "reason": halt.reason, "incident_id": halt.incident_id, "engaged_by": halt.engaged_by,
         "engaged_at_ns": halt.engaged_at_ns, "epoch": halt.epoch,
-        "integrity": wire::admin::detector::integrity_name(halt.integrity()),
+        "integrity": haltgate_wire::admin::detector::integrity_name(halt.integrity()),
         "history": halt.history.iter().map(|event| json!({
             "engaged": event.engaged, "reason": event.reason, "by": event.by, "at_ns": event.at_ns,
             "epoch": event.epoch, "incident_id": event.incident_id,

@@ -5,13 +5,13 @@ mod changed_tools;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::Registration;
 use futures::FutureExt as _;
-use logging::LogFormat;
-use mcp::http::{HttpError, HttpProxy};
-use mcp::pins::PinFile;
-use mcp::stdio::StdioError;
-use mcp::{Config, Connection, Proxy};
+use haltgate_client::Registration;
+use haltgate_logging::LogFormat;
+use haltgate_mcp::http::{HttpError, HttpProxy};
+use haltgate_mcp::pins::PinFile;
+use haltgate_mcp::stdio::StdioError;
+use haltgate_mcp::{Config, Connection, Proxy};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::OnceCell;
 
@@ -37,7 +37,7 @@ pub async fn run(args: Mcp, output: Output) -> Result<(), CliError> {
 }
 
 async fn serve(args: Mcp) -> Result<(), CliError> {
-    logging::capture_diagnostics(LogFormat::Text);
+    haltgate_logging::capture_diagnostics(LogFormat::Text);
     let name = args.name.unwrap_or_default();
     let token = args
         .upstream_token_file
@@ -77,7 +77,7 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
         }
     };
     let Some((address, url)) = args.listen.zip(args.upstream) else {
-        let result = Box::pin(mcp::stdio::serve(proxy, &args.command, shutdown)).await;
+        let result = Box::pin(haltgate_mcp::stdio::serve(proxy, &args.command, shutdown)).await;
         return result.map_err(|error| match error {
             StdioError::Start(_) => {
                 CliError::usage(error).with_hint("check the command after `--`, and PATH")

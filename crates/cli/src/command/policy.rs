@@ -16,12 +16,12 @@ mod simulate;
 pub mod simulate_breakers;
 mod text_kind;
 
-use decision::session_labels::Findings;
-use decision::{NanoUsd, Signals};
+use haltgate_decision::session_labels::Findings;
+use haltgate_decision::{NanoUsd, Signals};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::guards_check_request::Subject;
+use haltgate_wire::proto::shackle::v1::{PreExecResponse, Verdict};
 use serde_json::json;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
-use wire::proto::shackle::v1::{PreExecResponse, Verdict};
 
 use crate::args::{CheckPolicy, Output, Policy};
 use crate::command::guard::display_error;
@@ -68,7 +68,7 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
         "explanation": response.explanation,
         "signals": response.signals,
         "labels": response.labels,
-        "findings": wire::agent::labels::describe_findings(&response.signals, &response.labels),
+        "findings": haltgate_wire::agent::labels::describe_findings(&response.signals, &response.labels),
         "points": response.points,
         "level": response.level,
         "blocked_by": response.blocked_by_scope,

@@ -1,10 +1,10 @@
 //! `haltgate prices`: shows the price of a language model and the source of that price.
 
-use daemon::prices::PriceTable;
-use decision::NanoUsd;
-use machine::GuardScope;
+use haltgate_decision::NanoUsd;
+use haltgate_server::prices::PriceTable;
+use haltgate_state_machine::GuardScope;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Output, Prices, ShowPrices};
 use crate::command::development::local_node;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use client::{Client, Credentials};
-use daemon::identity::Identity;
-use logging::LogFormat;
-use proxy::{Config, Proxy, StartError};
+use haltgate_client::{Client, Credentials};
+use haltgate_logging::LogFormat;
+use haltgate_proxy::{Config, Proxy, StartError};
+use haltgate_server::identity::Identity;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args;
@@ -34,9 +34,9 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
     }
     let client = connect(&args, &mut config)?.timeout(CLUSTER_TIMEOUT);
     // Only the proxy's own messages are logged, because those of the HTTP libraries contain URLs.
-    logging::init("proxy=info", LogFormat::Text).map_err(CliError::failure)?;
-    logging::capture_diagnostics(LogFormat::Text);
-    daemon::raise_file_limit();
+    haltgate_logging::init("haltgate_proxy=info", LogFormat::Text).map_err(CliError::failure)?;
+    haltgate_logging::capture_diagnostics(LogFormat::Text);
+    haltgate_server::raise_file_limit();
     if config.tls.is_none() && !config.listen.ip().is_loopback() {
         output::warning("keys and prompts reach the proxy unencrypted; add `[tls]` to its configuration");
     }

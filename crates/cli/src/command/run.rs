@@ -23,13 +23,13 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use client::{Client, Credentials, attempt_token};
-use decision::NanoUsd;
-use proxy::{Proxy, SingleRun};
+use haltgate_client::{Client, Credentials, attempt_token};
+use haltgate_decision::NanoUsd;
+use haltgate_proxy::{Proxy, SingleRun};
+use haltgate_wire::proto::shackle::v1 as sp;
 use tokio::process::Command;
 use tokio::sync::oneshot;
 use tonic::{Code, Status};
-use wire::proto::shackle::v1 as sp;
 
 use self::base_urls::Upstreams;
 use self::child::Signals;
@@ -57,7 +57,7 @@ pub async fn run(args: Run) -> Result<(), CliError> {
     let limits = limits(&args)?;
     let budget = limits
         .budget_usd
-        .map(|usd| wire::money::dollars("budget_usd", usd));
+        .map(|usd| haltgate_wire::money::dollars("budget_usd", usd));
     let budget = budget.transpose().map_err(CliError::usage)?;
     let mut connection = AgentConnection::open_for_run().await?;
     let (client, is_local) = (connection.client.clone(), connection.is_local());
@@ -91,7 +91,7 @@ pub async fn run(args: Run) -> Result<(), CliError> {
             ),
         }
     }
-    let config = proxy::Config {
+    let config = haltgate_proxy::Config {
         listen: (Ipv4Addr::LOCALHOST, 0).into(),
         upstreams: upstreams.into_list(),
         check_tool_calls: !args.no_tool_checks,
@@ -171,7 +171,7 @@ fn limits(args: &Run) -> Result<sp::GuardConfig, CliError> {
     let file = args.guard.as_deref().map(guard::files::read);
     let mut limits = file.transpose()?.unwrap_or_default();
     if let Some(budget) = &args.budget {
-        let budget = wire::money::to_dollars(NanoUsd::new(dollars_to_nanos(budget)?));
+        let budget = haltgate_wire::money::to_dollars(NanoUsd::new(dollars_to_nanos(budget)?));
         let in_file = limits.budget_usd.filter(|usd| *usd > 0.0);
         limits.budget_usd = Some(in_file.map_or(budget, |usd| usd.min(budget)));
     }
@@ -180,7 +180,7 @@ fn limits(args: &Run) -> Result<sp::GuardConfig, CliError> {
 
 fn registration_error(status: Status, is_local: bool) -> CliError {
     let code = status.code();
-    let field = client::error_detail(&status).unwrap_or_default().field;
+    let field = haltgate_client::error_detail(&status).unwrap_or_default().field;
     let is_price =
         ["limits.model_prices", "limits.other_models", "limits.tool_prices"].contains(&field.as_str());
     let error = CliError::from(status).context("cannot start the run");

@@ -10,12 +10,12 @@
 mod calls;
 mod runs;
 
-use client::{Registration, request_id};
-use decision::NanoUsd;
+use haltgate_client::{Registration, request_id};
+use haltgate_decision::NanoUsd;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::guards_check_request::Subject;
+use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::{Value, json};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
-use wire::proto::shackle::v1 as sp;
 
 use crate::args::{Output, RegisterSession, ResetCircuit, Session, SessionLabels};
 use crate::command::{budget, kill_switch};
@@ -222,7 +222,7 @@ async fn labels(args: SessionLabels, output: Output) -> Result<(), CliError> {
     let state = fetch(&remote, session_id).await?.unwrap_or_default();
     let message = match state.labels.is_empty() {
         true => "The session has no labels.".to_owned(),
-        false => wire::agent::labels::describe_findings(&[], &state.labels),
+        false => haltgate_wire::agent::labels::describe_findings(&[], &state.labels),
     };
     let value = json!({ "session": state.session_id, "labels": state.labels });
     output.summary(value, message);
@@ -337,7 +337,7 @@ fn has_account(state: &sp::SessionState) -> bool {
 
 fn session_json(state: &sp::SessionState) -> Value {
     let budget = |usd: f64| has_account(state).then_some(usd);
-    let held = wire::money::to_dollars(NanoUsd::new(state.budget_held_nanos));
+    let held = haltgate_wire::money::to_dollars(NanoUsd::new(state.budget_held_nanos));
     json!({
         "session": state.session_id,
         "organization": state.organization_id,

@@ -9,12 +9,12 @@ mod originals;
 
 use std::path::{Path, PathBuf};
 
-use client::request_id;
-use decision::Digest;
+use haltgate_client::request_id;
+use haltgate_decision::Digest;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::json;
 use tonic::Code;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1 as sp;
 
 use self::file_change::FileChange;
 use crate::args::{ApprovalPrompt, CodingAgent, Output, Setup};

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Client, Credentials};
+use haltgate_client::{Client, Credentials};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Semaphore, watch};
@@ -63,7 +63,7 @@ pub async fn run(args: args::Sidecar) -> Result<(), CliError> {
         wait: args.wait,
         stopping: watch::Sender::new(false),
     });
-    daemon::raise_file_limit();
+    haltgate_server::raise_file_limit();
     let listen = |kind| signal(kind).map_err(CliError::failure);
     let (mut interrupt, mut term) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let http_socket = Socket::bind(&args.socket).await?;
@@ -137,7 +137,7 @@ struct Socket {
 
 impl Socket {
     async fn bind(path: &Path) -> Result<Self, CliError> {
-        let listener = daemon::bind_unix_socket(path).await.map_err(|error| {
+        let listener = haltgate_server::bind_unix_socket(path).await.map_err(|error| {
             CliError::failure(format!("cannot listen on {}: {error}", path.display()))
                 .with_hint("choose a path that is not in use, in a directory that you can write to")
         })?;

@@ -2,9 +2,9 @@
 
 use std::cmp::Reverse;
 
-use decision::NanoUsd;
+use haltgate_decision::NanoUsd;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Map, Value, json};
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Output, Usage, UsagePeriod, UsageProperty};
 use crate::error::CliError;
@@ -68,7 +68,7 @@ async fn fetch(args: &Usage) -> Result<(Vec<admin::UsageRow>, admin::UsageGetRes
         until_ns: args.until.unwrap_or(0),
         interval: interval.into(),
         group_by: selected.map(|(_, group)| i32::from(*group)).collect(),
-        page_size: wire::admin::usage::USAGE_PAGE_MAX,
+        page_size: haltgate_wire::admin::usage::USAGE_PAGE_MAX,
         page_token: String::new(),
     };
     let (remote, mut rows) = (args.remote.connect()?, Vec::new());
@@ -143,8 +143,12 @@ fn print_table(rows: &[admin::UsageRow], groups: &[&str], summary: &admin::Usage
     let Some(total) = summary.total.as_ref().filter(|_| !rows.is_empty()) else {
         return outln!("no usage {range}");
     };
-    let cost =
-        |row: &admin::UsageRow| format!("{:.4}", wire::money::to_dollars(NanoUsd::new(row.cost_nanos)));
+    let cost = |row: &admin::UsageRow| {
+        format!(
+            "{:.4}",
+            haltgate_wire::money::to_dollars(NanoUsd::new(row.cost_nanos))
+        )
+    };
     let width = rows.iter().map(|row| cost(row).len()).max().unwrap_or(0);
     let table = Vec::from_iter(rows.iter().map(|row| {
         let mut value = to_json(row, groups);
@@ -172,7 +176,7 @@ fn to_csv(rows: &[admin::UsageRow], groups: &[&str]) -> Result<String, csv::Erro
             ("start", _) => output::utc(row.start_ns),
             ("last_activity", _) => output::utc(row.last_activity_ns),
             (_, Some(Value::String(name))) if groups.contains(column) => {
-                gateway::spreadsheet_text(&output::one_line(name))
+                haltgate_http_api::spreadsheet_text(&output::one_line(name))
             }
             (_, Some(Value::String(amount))) => amount.clone(),
             (_, count) => count.map(Value::to_string).unwrap_or_default(),
@@ -184,7 +188,7 @@ fn to_csv(rows: &[admin::UsageRow], groups: &[&str]) -> Result<String, csv::Erro
 
 #[cfg(test)]
 mod tests {
-    use wire::proto::haltgate::admin::v1::UsageRow;
+    use haltgate_wire::proto::haltgate::admin::v1::UsageRow;
 
     use super::to_csv;
 

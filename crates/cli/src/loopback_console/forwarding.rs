@@ -7,14 +7,14 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::http::{Request, Response};
-use gateway::{AdapterMetrics, RpcClient, Rpcs};
+use haltgate_http_api::{AdapterMetrics, RpcClient, Rpcs};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::rpc::{Rpc, ServerStreaming, Unary};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::Grpc;
 use tonic_prost::ProstCodec;
 use tower::service_fn;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::rpc::{Rpc, ServerStreaming, Unary};
 
 use super::ConsoleUser;
 use super::sign_in::SignIn;
@@ -105,7 +105,7 @@ impl Forwarder {
     }
 }
 
-/// Generates `dispatch` from the RPC table, which `wire::rpcs!` passes to this macro.
+/// Generates `dispatch` from the RPC table, which `haltgate_wire::rpcs!` passes to this macro.
 macro_rules! dispatch_table {
     ($($path:literal = $package:ident::$module:ident::{$service:ident, $server:ident}, $file:ident, $priority:ident {
         $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $roles:ident $kind:ident $(($stream:ident))?)*
@@ -117,7 +117,7 @@ macro_rules! dispatch_table {
             request: Request<Body>,
         ) -> futures::future::BoxFuture<'static, Response<Body>> {
             match rpc {
-                $($(Rpc::$rpc => forward_as!($roles $kind wire::rpc::$package::$request, forwarder, request),)*)*
+                $($(Rpc::$rpc => forward_as!($roles $kind haltgate_wire::rpc::$package::$request, forwarder, request),)*)*
             }
         }
     };
@@ -139,7 +139,7 @@ macro_rules! forward_as {
     };
 }
 
-wire::rpcs!(dispatch_table);
+haltgate_wire::rpcs!(dispatch_table);
 
 fn not_forwarded() -> Response<Body> {
     Status::unimplemented("the console cannot call this RPC").into_http()

@@ -22,9 +22,9 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Redirect, Response};
-use console::{AuthenticatedUser, SIGN_IN_PATH};
-use daemon::ConsoleToken;
-use wire::{Code, RpcError};
+use haltgate_console::{AuthenticatedUser, SIGN_IN_PATH};
+use haltgate_server::ConsoleToken;
+use haltgate_wire::{Code, RpcError};
 
 /// The start of both host names. The URL inspector reports every host under `.localhost` that starts
 /// with it, so that the presets deny a guarded agent's requests on any port.
@@ -117,7 +117,7 @@ impl SignIn {
             let message = "the request was rejected because it came from another site\n";
             return Some((StatusCode::FORBIDDEN, message).into_response());
         }
-        if console::is_public(request.uri.path()) {
+        if haltgate_console::is_public(request.uri.path()) {
             return None;
         }
         if !is_signed_in {
@@ -125,7 +125,7 @@ impl SignIn {
         }
         // The pages expect an HTTPS origin, and derive their CSRF token from a node's cookie.
         request.headers.remove(ORIGIN);
-        let cookie = format!("{}={}", console::SESSION_COOKIE, self.cookie.secret());
+        let cookie = format!("{}={}", haltgate_console::SESSION_COOKIE, self.cookie.secret());
         request.headers.remove(COOKIE);
         request
             .headers
@@ -141,7 +141,7 @@ impl SignIn {
             return sign_in_page("open this link directly in a browser");
         }
         let is_current = now.duration_since(self.created_at) <= LINK_LIFETIME;
-        let secret = console::link_secret(&request.uri).filter(|_| is_current);
+        let secret = haltgate_console::link_secret(&request.uri).filter(|_| is_current);
         let presents = |token| secret.is_some_and(|secret| is_secret_of(token, secret));
         let mut stage = self.stage();
         match *stage {
@@ -155,7 +155,7 @@ impl SignIn {
                 let secret = self.cookie.secret();
                 let cookie = format!("{COOKIE_NAME}={secret}; Path=/; HttpOnly; SameSite=Strict");
                 // This page starts a same-site navigation, which includes the cookie.
-                ([(SET_COOKIE, cookie)], console::continue_sign_in("")).into_response()
+                ([(SET_COOKIE, cookie)], haltgate_console::continue_sign_in("")).into_response()
             }
             Stage::AwaitingLink | Stage::AwaitingRedirect | Stage::SignedIn | Stage::SignedOut => {
                 sign_in_page("this sign-in link has already been used or has expired")
@@ -195,14 +195,14 @@ fn sign_in_url(host: &str, port: u16, token: &ConsoleToken) -> String {
 }
 
 fn sign_in_page(reason: &str) -> Response {
-    console::sign_in_page(&RpcError::new(Code::Unauthenticated, reason), None)
+    haltgate_console::sign_in_page(&RpcError::new(Code::Unauthenticated, reason), None)
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
-    use console::Login;
+    use haltgate_console::Login;
 
     use super::*;
 

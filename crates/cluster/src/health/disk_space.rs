@@ -13,10 +13,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use haltgate_store::{DiskMonitor, DiskPressure, DiskSpace};
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use parking_lot::Mutex;
-use store::{DiskMonitor, DiskPressure, DiskSpace};
 use tokio::time::Instant;
-use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::replica::Replica;
 
@@ -189,7 +189,7 @@ fn quorum_pressure(levels: &[Option<DiskPressure>]) -> Option<DiskPressure> {
 
 #[cfg(test)]
 mod tests {
-    use store::DiskPressure::{self, AdminOnly, Normal, RefuseCalls};
+    use haltgate_store::DiskPressure::{self, AdminOnly, Normal, RefuseCalls};
 
     use super::quorum_pressure;
 

@@ -9,12 +9,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use haltgate_store::{Member, Vote};
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
 use parking_lot::Mutex;
-use store::{Member, Vote};
 use tokio::time::Instant;
-use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::health::disk_space::DiskAdmission;
 use crate::replica::Replica;

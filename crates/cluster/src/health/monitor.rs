@@ -14,10 +14,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use decision::Timestamp;
-use store::Member;
+use haltgate_decision::Timestamp;
+use haltgate_store::Member;
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use tokio::time::Instant;
-use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::error::OutOfService;
 use crate::health::disk_space::{self, DiskAdmission};

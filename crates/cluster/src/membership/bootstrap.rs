@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use audit::signed_command::TrustStore;
-use machine::command::{Init, Principal};
-use machine::{Command, Guard, Reply};
-use store::Member;
+use haltgate_audit::signed_command::TrustStore;
+use haltgate_state_machine::command::{Init, Principal};
+use haltgate_state_machine::{Command, Guard, Reply};
+use haltgate_store::Member;
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use tokio::time::Instant;
-use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::audit_signing_key::SigningKey;
 use crate::error::{MemberError, Rejection, Unavailable};
@@ -95,7 +95,7 @@ impl Bootstrapper {
             nodes.insert(hello.raft_id, member.clone());
         }
         // The cluster starts with the newest state machine version that all members support.
-        let version = version.max(machine::version::OLDEST);
+        let version = version.max(haltgate_state_machine::version::OLDEST);
         self.replica.initial_version.store(version, Ordering::Relaxed);
         self.replica.identity.set_cluster_id(&cluster_id)?;
         for member in others() {
@@ -114,7 +114,7 @@ impl Bootstrapper {
             authorities: config.authorities,
         });
         match propose_with_retry(&self.submitter, &init).await? {
-            Reply::Refused(machine::Refusal::AlreadyInitialized) | Reply::Done(_) => Ok(()),
+            Reply::Refused(haltgate_state_machine::Refusal::AlreadyInitialized) | Reply::Done(_) => Ok(()),
             other => Err(Rejection::UnexpectedReply(Box::new(other)).into()),
         }
     }
@@ -201,6 +201,6 @@ impl Bootstrapper {
     fn new_cluster_id(&self) -> String {
         let mut bytes = [0; 8];
         self.entropy.fill(&mut bytes);
-        audit::crypto::signer::chain_id(&bytes, &self.key.signer().public())
+        haltgate_audit::crypto::signer::chain_id(&bytes, &self.key.signer().public())
     }
 }

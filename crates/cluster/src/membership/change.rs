@@ -16,14 +16,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine::command::{ActivateVersion, Principal, RecordMembership};
-use machine::{Command, Refusal, Reply};
+use haltgate_state_machine::command::{ActivateVersion, Principal, RecordMembership};
+use haltgate_state_machine::{Command, Refusal, Reply};
+use haltgate_store::{Member, injected_bug};
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use store::{Member, injected_bug};
 use tokio::time::Instant;
-use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::audit_log::AuditLog;
 use crate::error::{MemberError, Rejection, Unavailable};
@@ -514,7 +514,7 @@ fn check_version(member: &Member, supported: u32, required: u32) -> Result<(), R
 /// only one at a time.
 async fn retry_while_in_progress<T, F>(change: impl Fn() -> F) -> Result<(), MemberError>
 where
-    F: Future<Output = Result<T, RaftError<store::Raft, ClientWriteError<store::Raft>>>>,
+    F: Future<Output = Result<T, RaftError<haltgate_store::Raft, ClientWriteError<haltgate_store::Raft>>>>,
 {
     let deadline = Instant::now() + STEP_TIMEOUT;
     loop {

@@ -17,9 +17,9 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
-use machine::{Batch, Refusal, Reply};
+use haltgate_state_machine::{Batch, Refusal, Reply};
+use haltgate_store::{Payload, injected_bug};
 use openraft::errors::{ClientWriteError, RaftError};
-use store::{Payload, injected_bug};
 use tokio::time::{Instant, sleep_until};
 
 use crate::error::Unavailable;
@@ -311,7 +311,9 @@ fn fail_all(responders: Vec<Responder>, error: &Unavailable) {
     }
 }
 
-fn write_error(error: &RaftError<store::Raft, ClientWriteError<store::Raft>>) -> Unavailable {
+fn write_error(
+    error: &RaftError<haltgate_store::Raft, ClientWriteError<haltgate_store::Raft>>,
+) -> Unavailable {
     match error {
         RaftError::APIError(
             ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_),

@@ -4,10 +4,10 @@
 //! copy only those bytes, which are much smaller than the command in memory. The leader validates a
 //! forwarded command and encodes it again.
 
-use decision::OrganizationId;
-use machine::Command;
+use haltgate_decision::OrganizationId;
+use haltgate_state_machine::Command;
+use haltgate_store::injected_bug;
 use prost::bytes::Bytes;
-use store::injected_bug;
 
 use crate::quota::QuotaKey;
 
@@ -32,7 +32,7 @@ impl EncodedCommand {
             .by()
             .map(|by| QuotaKey::new(organization.map(OrganizationId::as_str), &by.name));
         Self {
-            bytes: machine::row::bytes(command).into(),
+            bytes: haltgate_state_machine::row::bytes(command).into(),
             organization: organization.cloned(),
             sender,
             is_idempotent: is_idempotent(command),

@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use parking_lot::Mutex;
 use prost::bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
-use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::error::Unavailable;
 use crate::proposal::trace;

@@ -8,12 +8,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use store::Member;
+use haltgate_store::Member;
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_wire::proto::haltgate::peer::v1::forward_response::Outcome;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
-use wire::proto::haltgate::peer::v1 as peer;
-use wire::proto::haltgate::peer::v1::forward_response::Outcome;
 
 use crate::proposal::forward_queue::{Call, ForwardQueue, MAX_CALLS_PER_MESSAGE, millis_until};
 use crate::proposal::submit::Submitter;

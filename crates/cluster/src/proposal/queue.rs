@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use decision::OrganizationId;
-use machine::Reply;
+use haltgate_decision::OrganizationId;
+use haltgate_state_machine::Reply;
 use opentelemetry::Context;
 use tokio::sync::{mpsc, oneshot};
 
@@ -172,9 +172,9 @@ pub(crate) fn batcher_exited() -> Unavailable {
 
 #[cfg(test)]
 mod tests {
-    use decision::{OrganizationId, SessionId};
-    use machine::Command;
-    use machine::command::{EndSession, Principal};
+    use haltgate_decision::{OrganizationId, SessionId};
+    use haltgate_state_machine::Command;
+    use haltgate_state_machine::command::{EndSession, Principal};
 
     use super::{BatchBuilder, Queue, QueueReceiver, queue};
     use crate::error::Unavailable;

@@ -11,14 +11,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine::refusal::InvalidError;
-use machine::{Command, Refusal, Reply};
+use haltgate_state_machine::refusal::InvalidError;
+use haltgate_state_machine::{Command, Refusal, Reply};
+use haltgate_store::Member;
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_wire::proto::haltgate::peer::v1::forward_response::Outcome;
 use prost::bytes::Bytes;
-use store::Member;
 use tokio::time::Instant;
 use tonic::Response;
-use wire::proto::haltgate::peer::v1 as peer;
-use wire::proto::haltgate::peer::v1::forward_response::Outcome;
 
 use crate::error::Unavailable;
 use crate::health::disk_space::{DiskAdmission, WriteClass};
@@ -166,7 +166,7 @@ impl Submitter {
             }
         };
         let outcome = Some(match result {
-            Ok(reply) => Outcome::Reply(machine::row::bytes(&reply).into()),
+            Ok(reply) => Outcome::Reply(haltgate_state_machine::row::bytes(&reply).into()),
             Err(error) => Outcome::Unavailable(error.to_wire().into()),
         });
         Ok(peer::ForwardResponse { outcome })

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use store::{Cursor, StoreError};
+use haltgate_store::{Cursor, StoreError};
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use tokio::time::{sleep, timeout};
-use wire::proto::haltgate::peer::v1 as peer;
 
 use super::{ArgumentRecorder, BATCH_DELAY, decode};
 use crate::status::MemberStatus;

@@ -10,12 +10,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use audit::Entry;
-use audit::seal::Seal;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use store::{DECODED_BYTES_MAX, EntryRange, History, Segment, StoreError};
+use haltgate_audit::Entry;
+use haltgate_audit::seal::Seal;
+use haltgate_store::{DECODED_BYTES_MAX, EntryRange, History, Segment, StoreError};
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use tonic::{Status, Streaming};
-use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::audit_log::AuditLog;
 use crate::peer_auth::PeerIdentity;
@@ -163,11 +163,11 @@ fn encode_range(seal: &Seal, entries: &[Entry]) -> Vec<peer::ReadAuditRangeRespo
             bytes = 0;
             messages.push(std::mem::take(&mut current));
         }
-        let entry = machine::row::bytes(entry);
+        let entry = haltgate_state_machine::row::bytes(entry);
         bytes += entry.len();
         current.entries.push(entry.into());
     }
-    current.seal = machine::row::bytes(seal).into();
+    current.seal = haltgate_state_machine::row::bytes(seal).into();
     messages.push(current);
     messages
 }

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use decision::DurationNs;
-use machine::command::{RecordRetention, RetentionEvent};
-use machine::row::Chain;
-use machine::{Command, Reply};
+use haltgate_decision::DurationNs;
+use haltgate_state_machine::command::{RecordRetention, RetentionEvent};
+use haltgate_state_machine::row::Chain;
+use haltgate_state_machine::{Command, Reply};
+use haltgate_store::{EntryRange, Location, ObjectStorage, Segment, StoreError};
 use parking_lot::Mutex;
-use store::{EntryRange, Location, ObjectStorage, Segment, StoreError};
 use tokio::time::Instant;
 use tonic::Status;
 

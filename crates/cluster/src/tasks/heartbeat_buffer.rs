@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use decision::SessionId;
-use machine::command::RecordHeartbeats;
-use machine::{Command, Reply};
+use haltgate_decision::SessionId;
+use haltgate_state_machine::command::RecordHeartbeats;
+use haltgate_state_machine::{Command, Reply};
 use parking_lot::Mutex;
 
 use crate::proposal::batcher::Priority;

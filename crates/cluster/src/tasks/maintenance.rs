@@ -8,11 +8,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use audit::seal::SEAL_ENTRIES_MAX;
-use audit::{ChainHead, Seal, Signer};
-use machine::command::RegisterKey;
-use machine::{Command, Refusal, Reply};
-use store::StateReader;
+use haltgate_audit::seal::SEAL_ENTRIES_MAX;
+use haltgate_audit::{ChainHead, Seal, Signer};
+use haltgate_state_machine::command::RegisterKey;
+use haltgate_state_machine::{Command, Refusal, Reply};
+use haltgate_store::StateReader;
 use tokio::time::Instant;
 
 use crate::audit_signing_key::SigningKey;

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use haltgate_store::{SnapshotData, Snapshots, StoreError};
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use parking_lot::Mutex;
-use store::{SnapshotData, Snapshots, StoreError};
 use tokio::time::Instant;
-use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::error::Unavailable;
 use crate::replica::Replica;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use decision::{DurationNs, Timestamp};
+use haltgate_decision::{DurationNs, Timestamp};
 use parking_lot::Mutex;
 
 /// A node's wall clock. The leader derives log time, the timestamp of each log entry, from this
@@ -93,7 +93,7 @@ impl Entropy for SystemEntropy {
 mod tests {
     use std::time::Instant;
 
-    use decision::Timestamp;
+    use haltgate_decision::Timestamp;
     use parking_lot::Mutex;
 
     use super::{Anchor, Clock, SystemClock};

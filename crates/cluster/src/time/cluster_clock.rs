@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use decision::{DurationNs, Timestamp};
+use haltgate_decision::{DurationNs, Timestamp};
 
 use crate::replica::Replica;
 use crate::time::clock_and_entropy::Clock;

@@ -5,7 +5,7 @@
 //! faulty clock can therefore neither make all timers expire at once nor stop rate limits from
 //! refilling.
 
-use decision::{DurationNs, Timestamp};
+use haltgate_decision::{DurationNs, Timestamp};
 use tokio::time::Instant;
 
 use crate::time::clock_and_entropy::nanos;
@@ -124,7 +124,7 @@ pub(crate) fn is_excessive_skew(skew: i64) -> bool {
 mod tests {
     use std::time::Duration;
 
-    use decision::Timestamp;
+    use haltgate_decision::Timestamp;
     use tokio::time::Instant;
 
     use super::{Median, Reading, Slew, is_excessive_skew};

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use decision::Timestamp;
+use haltgate_decision::Timestamp;
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -141,7 +141,7 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use decision::{DurationNs, Timestamp};
+    use haltgate_decision::{DurationNs, Timestamp};
     use tokio::time::Instant;
 
     use super::{ClockSample, Clocks, SAMPLE_TTL, Voters};

@@ -11,16 +11,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use haltgate_store::Member;
+use haltgate_wire::proto::haltgate::peer::v1::peer_client::PeerClient;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use store::Member;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::transport::{Channel, Endpoint, Error};
 use tower::{Service, service_fn};
-use wire::proto::haltgate::peer::v1::peer_client::PeerClient;
 
 /// A bidirectional byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -244,7 +244,7 @@ impl Dialer {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use wire::proto::haltgate::peer::v1::ForwardRequest;
+    use haltgate_wire::proto::haltgate::peer::v1::ForwardRequest;
 
     use super::*;
 

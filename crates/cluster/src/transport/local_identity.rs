@@ -1,6 +1,6 @@
 //! The identity that this node attaches to every peer message.
 
-use store::{IdentityHandle, Member, StoreError};
+use haltgate_store::{IdentityHandle, Member, StoreError};
 
 /// This node's Raft ID, name, addresses and cluster ID.
 #[derive(Clone)]

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use store::{Member, Progress};
+use haltgate_store::{Member, Progress};
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_wire::proto::haltgate::peer::v1::peer_client::PeerClient;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
-use wire::proto::haltgate::peer::v1 as peer;
-use wire::proto::haltgate::peer::v1::peer_client::PeerClient;
 
 use crate::error::MemberError;
 use crate::status::MemberStatus;

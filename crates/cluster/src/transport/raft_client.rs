@@ -7,6 +7,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
+use haltgate_store::{Member, Raft, Snapshot, SnapshotData, Vote};
+use haltgate_wire::proto::haltgate::peer::v1 as peer;
+use haltgate_wire::proto::haltgate::peer::v1::install_snapshot_request::Part;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes};
@@ -18,14 +21,11 @@ use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use prost::bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use store::{Member, Raft, Snapshot, SnapshotData, Vote};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
-use wire::proto::haltgate::peer::v1 as peer;
-use wire::proto::haltgate::peer::v1::install_snapshot_request::Part;
 
 use crate::transport::connection::{PeerConnection, TrafficClass};
 use crate::transport::peer_client::Peers;
@@ -299,7 +299,7 @@ async fn send_chunks(
 #[derive(Debug, thiserror::Error)]
 enum SendError {
     #[error(transparent)]
-    Unreadable(#[from] store::StoreError),
+    Unreadable(#[from] haltgate_store::StoreError),
     #[error(
         "cannot send the snapshot to the peer: the snapshot is corrupt, and this node must build a new one first"
     )]

@@ -3,10 +3,10 @@
 //! The audit log records every request that returns arguments. A page that shows them must
 //! therefore load them in as few requests as possible, and must not refresh itself.
 
+use haltgate_wire::proto::haltgate::admin::v1::{ArgumentsGetRequest, RecordedCall};
+use haltgate_wire::proto::shackle::v1::AuditEntry;
+use haltgate_wire::rpc::Rpc;
 use maud::{Markup, html};
-use wire::proto::haltgate::admin::v1::{ArgumentsGetRequest, RecordedCall};
-use wire::proto::shackle::v1::AuditEntry;
-use wire::rpc::Rpc;
 
 use crate::auth::PageContext;
 use crate::view::params;

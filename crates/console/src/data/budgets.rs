@@ -5,13 +5,13 @@
 //! its average rate: over the last seven days for a total limit, and over the current period for a
 //! meter.
 
-use maud::{Markup, html};
-use wire::RpcError;
-use wire::proto::haltgate::admin::v1::account::Limit;
-use wire::proto::haltgate::admin::v1::{
+use haltgate_wire::RpcError;
+use haltgate_wire::proto::haltgate::admin::v1::account::Limit;
+use haltgate_wire::proto::haltgate::admin::v1::{
     Account, BudgetsListRequest, MeterPeriod, MeterState, MeterUnit, UsageGetRequest, UsageGroup,
     UsageInterval, UsageRow,
 };
+use maud::{Markup, html};
 
 use crate::auth::PageContext;
 use crate::data::usage;
@@ -232,7 +232,7 @@ impl Budget {
     fn amount(&self, value: i64) -> Markup {
         match self.unit {
             MeterUnit::Usd | MeterUnit::Unspecified => dollars(value),
-            MeterUnit::Argument => html! { (decision::policy::amount::format(value)) },
+            MeterUnit::Argument => html! { (haltgate_decision::policy::amount::format(value)) },
             MeterUnit::Tokens | MeterUnit::Calls => html! { (compact_number(value.unsigned_abs())) },
         }
     }
@@ -326,7 +326,7 @@ pub fn compact_table<'a>(budgets: impl Iterator<Item = &'a Budget>, empty: Marku
 
 #[cfg(test)]
 mod tests {
-    use wire::proto::haltgate::admin::v1::UsageRow;
+    use haltgate_wire::proto::haltgate::admin::v1::UsageRow;
 
     use super::{DAY, Outlook, Rate, outlook, recent_rate};
 

@@ -1,9 +1,9 @@
 //! Renders denial reasons and sessions from the search index, and warns if the index is behind.
 
+use haltgate_wire::RpcError;
+use haltgate_wire::proto::haltgate::admin::v1::GuardsGetRequest;
+use haltgate_wire::proto::haltgate::audit::v1::{AuditCountDenialsRequest, AuditSession};
 use maud::{Markup, html};
-use wire::RpcError;
-use wire::proto::haltgate::admin::v1::GuardsGetRequest;
-use wire::proto::haltgate::audit::v1::{AuditCountDenialsRequest, AuditSession};
 
 use crate::auth::PageContext;
 use crate::data::time_range::TimeRange;

@@ -1,8 +1,8 @@
 //! The time ranges that the overview and the agent pages offer. Days start at midnight UTC, as they
 //! do in the usage totals.
 
+use haltgate_wire::ValidationError;
 use maud::Markup;
-use wire::ValidationError;
 
 use crate::form::{QueryParams, query_param};
 use crate::view::format::{DAY, HOUR, day_label, hour_label, now};
@@ -75,7 +75,14 @@ impl TimeRange {
 
     /// Adds the range to a link to the audit log.
     pub fn limit_search(self, search: Url) -> Url {
-        let date = |nanos| String::from_iter(gateway::time(nanos).unwrap_or_default().chars().take(10));
+        let date = |nanos| {
+            String::from_iter(
+                haltgate_http_api::time(nanos)
+                    .unwrap_or_default()
+                    .chars()
+                    .take(10),
+            )
+        };
         search
             .query("since", &date(self.since))
             .query("until", &date(self.until))

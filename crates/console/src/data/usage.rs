@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use haltgate_wire::RpcError;
+use haltgate_wire::proto::haltgate::admin::v1::{UsageGetRequest, UsageGroup, UsageInterval, UsageRow};
+use haltgate_wire::proto::shackle::v1::Verdict;
 use maud::{Markup, html};
-use wire::RpcError;
-use wire::proto::haltgate::admin::v1::{UsageGetRequest, UsageGroup, UsageInterval, UsageRow};
-use wire::proto::shackle::v1::Verdict;
 
 use crate::auth::PageContext;
 use crate::data::time_range::TimeRange;

@@ -8,11 +8,11 @@ use std::cmp::Reverse;
 use axum::extract::Path;
 use axum::response::Response;
 use futures::FutureExt as _;
+use haltgate_wire::RpcError;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::audit::v1::AuditFindSessionsRequest;
+use haltgate_wire::rpc::Rpc;
 use maud::{Markup, html};
-use wire::RpcError;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::audit::v1::AuditFindSessionsRequest;
-use wire::rpc::Rpc;
 
 use crate::auth::PageContext;
 use crate::data::budgets;

@@ -6,20 +6,20 @@
 
 use std::collections::BTreeSet;
 
-use audit::facts::DecisionInputs;
 use axum::extract::Path;
 use axum::response::Response;
-use decision::facts::Mode;
-use decision::{Digest, ModelAliases, ToolName, hex, unhex};
 use futures::FutureExt as _;
+use haltgate_audit::facts::DecisionInputs;
+use haltgate_decision::facts::Mode;
+use haltgate_decision::{Digest, ModelAliases, ToolName, hex, unhex};
+use haltgate_wire::admin::approval::{info_digest, masked_info_digest, restore_secrets};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::ApprovalDecision;
+use haltgate_wire::proto::haltgate::audit::v1::AuditSearchRequest;
+use haltgate_wire::proto::shackle::v1::{ApprovalStatus, Evidence, SessionState, Successor, Verdict};
+use haltgate_wire::rpc::Rpc;
+use haltgate_wire::{Code, RpcError, ValidationError};
 use maud::{Markup, html};
-use wire::admin::approval::{info_digest, masked_info_digest, restore_secrets};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::ApprovalDecision;
-use wire::proto::haltgate::audit::v1::AuditSearchRequest;
-use wire::proto::shackle::v1::{ApprovalStatus, Evidence, SessionState, Successor, Verdict};
-use wire::rpc::Rpc;
-use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::data::arguments::RecordedArguments;
@@ -292,14 +292,14 @@ async fn cited_call(
 }
 
 /// Fetches the audit entry of the verdict that required the approval.
-async fn verdict_entry(ctx: &PageContext, approval: &admin::Approval) -> Option<audit::Entry> {
+async fn verdict_entry(ctx: &PageContext, approval: &admin::Approval) -> Option<haltgate_audit::Entry> {
     let request = AuditSearchRequest {
         approval_id: approval.approval_id.clone(),
         verdict: Verdict::Hitl.into(),
         page_size: 1,
         ..Default::default()
     };
-    wire::audit::entry(&ctx.call(request).await.ok()?.hits.pop()?.entry?).ok()
+    haltgate_wire::audit::entry(&ctx.call(request).await.ok()?.hits.pop()?.entry?).ok()
 }
 
 /// Returns the other names that the price table gave the call's model, which meters also match.
@@ -334,7 +334,8 @@ async fn scoring_rules(
             ..Default::default()
         };
         let stored = ctx.call(request).await.unwrap_or_default().guard;
-        let Some(guard) = stored.and_then(|stored| wire::guard_config::guard(&stored.config?).ok()) else {
+        let Some(guard) = stored.and_then(|stored| haltgate_wire::guard_config::guard(&stored.config?).ok())
+        else {
             continue;
         };
         let mut recorded = metadata.guards.iter().chain(&single_guard).zip(&metadata.rules);
@@ -478,7 +479,7 @@ async fn properties(ctx: &PageContext, approval: &admin::Approval, session: &Ses
         .row("Estimated cost", dollars(approval.estimate_nanos))
         .row(
             "Signals and labels",
-            wire::admin::approval::describe_findings(approval),
+            haltgate_wire::admin::approval::describe_findings(approval),
         )
         .row("Model (from the agent)", &approval.model)
         .optional(
@@ -529,8 +530,8 @@ async fn lowest_budget(
             let total = account.available_nanos;
             candidates.extend(total.map(|available| (available, &account.scope, "total limit".to_owned())));
         }
-        for (meter, state) in wire::admin::meter::account_meters(account) {
-            let is_money = wire::admin::meter::unit(meter.unit) == admin::MeterUnit::Usd;
+        for (meter, state) in haltgate_wire::admin::meter::account_meters(account) {
+            let is_money = haltgate_wire::admin::meter::unit(meter.unit) == admin::MeterUnit::Usd;
             let counts_tool = tool.as_ref().is_none_or(|tool| meter.counts_tool(tool));
             if is_money && counts_tool && meter.counts_model(&model_names) {
                 candidates.push((state.available, &account.scope, format!("limit “{}”", meter.name)));

@@ -4,14 +4,14 @@
 //! own page, because the list shortens long arguments.
 
 use axum::response::Response;
-use decision::{hex, unhex};
 use futures::{StreamExt as _, stream};
+use haltgate_decision::{hex, unhex};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::audit::v1::{AuditSearchHit, AuditSearchRequest};
+use haltgate_wire::proto::shackle::v1::ApprovalStatus;
+use haltgate_wire::rpc::Rpc;
+use haltgate_wire::{Code, RpcError, ValidationError};
 use maud::{Markup, html};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::audit::v1::{AuditSearchHit, AuditSearchRequest};
-use wire::proto::shackle::v1::ApprovalStatus;
-use wire::rpc::Rpc;
-use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::data::arguments::RecordedArguments;
@@ -235,9 +235,14 @@ pub fn pending_table<'a>(
 /// of the call are described instead.
 pub fn reason(approval: &admin::Approval) -> Markup {
     let message = match approval.rule_message.as_str() {
-        "" if approval.reason.starts_with("policy:") => wire::admin::approval::describe_findings(approval),
-        message if message.starts_with(wire::admin::approval::ATTRIBUTION) => {
-            format!("{message} {}", wire::admin::approval::describe_findings(approval))
+        "" if approval.reason.starts_with("policy:") => {
+            haltgate_wire::admin::approval::describe_findings(approval)
+        }
+        message if message.starts_with(haltgate_wire::admin::approval::ATTRIBUTION) => {
+            format!(
+                "{message} {}",
+                haltgate_wire::admin::approval::describe_findings(approval)
+            )
         }
         message => message.to_owned(),
     };

@@ -1,15 +1,15 @@
 //! Searches the audit log, exports the results, and shows whether the newest entries verify.
 
-use ::audit::{Detail, Kind};
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse as _, Response};
-use decision::{Limit, NanoUsd};
 use futures::FutureExt as _;
+use haltgate_audit::{Detail, Kind};
+use haltgate_decision::{Limit, NanoUsd};
+use haltgate_wire::proto::haltgate::audit::v1::{AuditSearchHit, AuditSearchRequest};
+use haltgate_wire::proto::shackle::v1::{AuditEntry, Verdict};
+use haltgate_wire::rpc::Rpc;
+use haltgate_wire::{Code, RpcError, ValidationError};
 use maud::{Markup, html};
-use wire::proto::haltgate::audit::v1::{AuditSearchHit, AuditSearchRequest};
-use wire::proto::shackle::v1::{AuditEntry, Verdict};
-use wire::rpc::Rpc;
-use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::data::search::index_warning;
@@ -176,8 +176,8 @@ fn time_filter(query: &QueryParams, name: &'static str) -> Result<i64, Validatio
     if text.is_empty() {
         return Ok(0);
     }
-    let time = gateway::parse_time(&text, now()).map(|time| time.max(1));
-    time.ok_or_else(|| ValidationError::new(name, format!("must be {}", gateway::TIME_FORMS)))
+    let time = haltgate_http_api::parse_time(&text, now()).map(|time| time.max(1));
+    time.ok_or_else(|| ValidationError::new(name, format!("must be {}", haltgate_http_api::TIME_FORMS)))
 }
 
 async fn results(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError> {
@@ -426,7 +426,7 @@ fn detail_summary(kind: Kind, detail: &str) -> String {
             let expiry = expiry
                 .parse::<i64>()
                 .ok()
-                .and_then(gateway::time)
+                .and_then(haltgate_http_api::time)
                 .unwrap_or_default();
             match expiry.split_once('T') {
                 Some((date, _)) => format!("for {}, valid until {date}", identity_name(holder)),
@@ -555,7 +555,7 @@ fn to_csv(hits: &[AuditSearchHit]) -> Result<Vec<u8>, csv::Error> {
         let cost = hit.cost_nanos.filter(|_| entry.verdict() == Verdict::Allow);
         let fixed = [
             entry.sequence.to_string(),
-            gateway::time(entry.timestamp_ns).unwrap_or_default(),
+            haltgate_http_api::time(entry.timestamp_ns).unwrap_or_default(),
             entry.kind.clone(),
             if has_verdict {
                 entry.verdict().as_str_name()
@@ -581,7 +581,7 @@ fn to_csv(hits: &[AuditSearchHit]) -> Result<Vec<u8>, csv::Error> {
         writer.write_record(
             fixed
                 .into_iter()
-                .chain(untrusted.map(|text| gateway::spreadsheet_text(text))),
+                .chain(untrusted.map(|text| haltgate_http_api::spreadsheet_text(text))),
         )?;
     }
     writer.flush()?;

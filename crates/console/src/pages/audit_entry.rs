@@ -2,11 +2,11 @@
 
 use axum::extract::Path;
 use axum::response::Response;
-use decision::hex;
+use haltgate_decision::hex;
+use haltgate_wire::proto::haltgate::audit::v1::{AuditFindSessionsRequest, AuditGetEntryRequest};
+use haltgate_wire::proto::shackle::v1::AuditEntry;
+use haltgate_wire::{RpcError, ValidationError};
 use maud::{Markup, html};
-use wire::proto::haltgate::audit::v1::{AuditFindSessionsRequest, AuditGetEntryRequest};
-use wire::proto::shackle::v1::AuditEntry;
-use wire::{RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::data::arguments::{NOT_RECORDED, RecordedArguments};
@@ -110,7 +110,7 @@ async fn session_link(ctx: &PageContext, entry: &AuditEntry) -> Option<Markup> {
 /// Renders the recorded inputs of a verdict, as `haltgate explain` prints them. The digests of the
 /// guards and the positions of their rules are omitted, because only that command can resolve them.
 fn recorded_inputs(entry: &AuditEntry) -> Option<Markup> {
-    let mut lines = ::audit::facts::lines(&wire::audit::entry(entry).ok()?)?;
+    let mut lines = haltgate_audit::facts::lines(&haltgate_wire::audit::entry(entry).ok()?)?;
     lines.retain(|(name, _)| !matches!(name.as_str(), "guards" | "rules" | "inspectors"));
     // Nearly every verdict records the repeat limit, which would look like the cause of a denial.
     let mut reasons = entry.all_reasons.iter().chain([&entry.reason]);

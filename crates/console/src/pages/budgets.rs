@@ -5,11 +5,11 @@
 //! is a part of an account's budget that is set aside for one group of agents.
 
 use axum::response::Response;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::budgets_set_request::Limit as NewLimit;
+use haltgate_wire::rpc::Rpc;
+use haltgate_wire::{RpcError, ValidationError};
 use maud::{Markup, html};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::budgets_set_request::Limit as NewLimit;
-use wire::rpc::Rpc;
-use wire::{RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::data::budgets::{self, Budget, Outlook};
@@ -109,7 +109,7 @@ async fn changed_meter(ctx: &PageContext, fields: &CsrfForm) -> Result<admin::Me
     let meter = meter.ok_or_else(|| ValidationError::new("meter", "no longer exists"))?;
     let amount = match meter.unit() {
         admin::MeterUnit::Usd => fields.nanos("amount")?,
-        admin::MeterUnit::Argument => wire::admin::meter::argument_limit(&fields.text("amount"))?,
+        admin::MeterUnit::Argument => haltgate_wire::admin::meter::argument_limit(&fields.text("amount"))?,
         _ => (fields.text("amount").parse())
             .map_err(|_| ValidationError::new("amount", "must be a whole number"))?,
     };

@@ -1,9 +1,9 @@
 //! Shows the cluster's members and the health of the node that serves the page.
 
 use axum::response::Response;
+use haltgate_wire::RpcError;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use maud::{Markup, html};
-use wire::RpcError;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::auth::PageContext;
 use crate::layout::Refresh;

@@ -7,14 +7,14 @@
 mod simulation;
 
 use axum::response::Response;
+use haltgate_wire::agent::labels::describe_findings;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::guards_check_request::Subject;
+use haltgate_wire::proto::shackle::v1::{GuardConfig, Verdict};
+use haltgate_wire::rpc::Rpc;
+use haltgate_wire::{Code, RpcError, ValidationError};
 use maud::{Markup, html};
 use similar::{ChangeTag, TextDiff};
-use wire::agent::labels::describe_findings;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
-use wire::proto::shackle::v1::{GuardConfig, Verdict};
-use wire::rpc::Rpc;
-use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
@@ -147,7 +147,7 @@ fn parse_config(draft: &Draft) -> Result<GuardConfig, RpcError> {
         let reason = "is empty; specify at least one setting, or use `haltgate guard delete`";
         return Err(ValidationError::new("config", reason).into());
     }
-    wire::guard_config::file::parse(&draft.config).map_err(|error| {
+    haltgate_wire::guard_config::file::parse(&draft.config).map_err(|error| {
         let before_error = error.span().and_then(|span| draft.config.get(..span.start));
         let line = before_error.map(|text| format!("line {}: ", text.split('\n').count()));
         ValidationError::new(

@@ -4,11 +4,11 @@
 //! such as `org/acme` for a whole organization.
 
 use axum::response::Response;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1::{GuardMode, RuleEffect};
+use haltgate_wire::rpc::Rpc;
 use maud::{Markup, html};
 use serde_json::Value;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1::{GuardMode, RuleEffect};
-use wire::rpc::Rpc;
 
 use crate::auth::PageContext;
 use crate::form::{QueryParams, query_param};

@@ -6,17 +6,17 @@
 
 use axum::response::Response;
 use futures::FutureExt as _;
-use maud::{Markup, html};
-use wire::admin::detector::integrity_name;
-use wire::admin::halt_text::{
+use haltgate_wire::admin::detector::integrity_name;
+use haltgate_wire::admin::halt_text::{
     RUN_STOP_LIMIT, confirmation_status, describe_mode, engaged_messages, has_confirmed, not_confirmed,
     released_messages, unreachable_message,
 };
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::HaltMode;
-use wire::proto::shackle::v1::SessionStatus;
-use wire::rpc::Rpc;
-use wire::{Code, RpcError};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::HaltMode;
+use haltgate_wire::proto::shackle::v1::SessionStatus;
+use haltgate_wire::rpc::Rpc;
+use haltgate_wire::{Code, RpcError};
+use maud::{Markup, html};
 
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};

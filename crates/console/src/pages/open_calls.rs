@@ -1,10 +1,10 @@
 //! Shows the calls whose outcome is not known, and lets operators reconcile or abort them.
 
 use axum::response::Response;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::rpc::Rpc;
+use haltgate_wire::{RpcError, ValidationError};
 use maud::{Markup, html};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::rpc::Rpc;
-use wire::{RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};

@@ -5,10 +5,10 @@
 
 use axum::response::Response;
 use futures::FutureExt as _;
+use haltgate_wire::RpcError;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::rpc::Rpc;
 use maud::{Markup, html};
-use wire::RpcError;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::rpc::Rpc;
 
 use crate::auth::PageContext;
 use crate::data::budgets::{self, Budget, Outlook};

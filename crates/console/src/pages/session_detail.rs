@@ -7,15 +7,15 @@
 use axum::extract::Path;
 use axum::response::Response;
 use futures::FutureExt as _;
-use maud::{Markup, html};
-use wire::agent::labels::describe_findings;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::audit::v1::{
+use haltgate_wire::agent::labels::describe_findings;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::audit::v1::{
     AuditFindSessionsRequest, AuditSearchHit, AuditSearchRequest, AuditSession,
 };
-use wire::proto::shackle::v1::{AuditEntry, SessionState, SessionStatus, Verdict};
-use wire::rpc::Rpc;
-use wire::{RpcError, ValidationError};
+use haltgate_wire::proto::shackle::v1::{AuditEntry, SessionState, SessionStatus, Verdict};
+use haltgate_wire::rpc::Rpc;
+use haltgate_wire::{RpcError, ValidationError};
+use maud::{Markup, html};
 
 use crate::auth::PageContext;
 use crate::data::arguments::RecordedArguments;

@@ -8,9 +8,9 @@ use axum::extract::RawQuery;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::{Code, RpcError};
 use maud::{Markup, html};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::{Code, RpcError};
 
 use crate::auth::{Login, PageContext, delete_session_cookie, session_cookie, set_session_cookie};
 use crate::form::CsrfForm;
@@ -142,7 +142,7 @@ pub fn sign_in_page(failure: &RpcError, provider: Option<&str>) -> Response {
         p { "To sign in on another device, add " code { "--link" } ". That link expires after one minute." }
         p.quiet { "At a node's HTTPS address, a browser that has your client certificate can view pages and stop agents without a link. Reload the page and select the certificate when prompted." }
     };
-    standalone_page(gateway::status(failure.code), "Sign in", content)
+    standalone_page(haltgate_http_api::status(failure.code), "Sign in", content)
 }
 
 pub async fn not_found(ctx: PageContext, uri: Uri) -> Response {

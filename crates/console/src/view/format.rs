@@ -4,8 +4,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use audit::signed_command::TOKEN_SEPARATOR;
-use decision::NanoUsd;
+use haltgate_audit::signed_command::TOKEN_SEPARATOR;
+use haltgate_decision::NanoUsd;
 use maud::{Markup, html};
 use time::OffsetDateTime;
 
@@ -134,14 +134,14 @@ pub fn time_of_day(nanos: i64) -> Markup {
 
 fn time_element(nanos: i64, text: &str) -> Markup {
     html! {
-        @if let Some(timestamp) = gateway::time(nanos) {
+        @if let Some(timestamp) = haltgate_http_api::time(nanos) {
             time datetime=(timestamp) title=(timestamp_text(nanos)) { (text) }
         }
     }
 }
 
 fn timestamp_text(nanos: i64) -> String {
-    let timestamp = gateway::time(nanos).unwrap_or_default();
+    let timestamp = haltgate_http_api::time(nanos).unwrap_or_default();
     timestamp.replace('T', " ").replace('Z', " UTC")
 }
 

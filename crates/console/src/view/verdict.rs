@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use audit::facts::DecisionInputs;
-use decision::{NanoUsd, Reason, ToolName};
+use haltgate_audit::facts::DecisionInputs;
+use haltgate_decision::{NanoUsd, Reason, ToolName};
+use haltgate_wire::agent::labels::describe_findings;
+use haltgate_wire::proto::shackle::v1::{AuditEntry, Verdict};
 use maud::{Markup, html};
-use wire::agent::labels::describe_findings;
-use wire::proto::shackle::v1::{AuditEntry, Verdict};
 
 use crate::view::format::{SECOND, dollars, dollars_text, scope_name, sentence_case};
 use crate::view::url::{agent_url, url};
@@ -87,7 +87,7 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     if reason == Some(Reason::WithinThresholds) {
         return Markup::default();
     }
-    let decoded = wire::audit::entry(entry).ok();
+    let decoded = haltgate_wire::audit::entry(entry).ok();
     let inputs = decoded.as_ref().and_then(DecisionInputs::from_entry);
     let DecisionInputs {
         metadata, enforced, ..
@@ -105,8 +105,9 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     let details = match &reason {
         Some(Reason::Policy(rule)) => {
             let signals = metadata.signals.iter();
-            let signals = signals.filter(|signal| wire::agent::labels::is_relevant(*signal, &entry.reason));
-            let signals: decision::Signals = signals.collect();
+            let signals =
+                signals.filter(|signal| haltgate_wire::agent::labels::is_relevant(*signal, &entry.reason));
+            let signals: haltgate_decision::Signals = signals.collect();
             html! {
                 @if let Some(message) = messages.get(rule) {
                     (message)
@@ -142,7 +143,8 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
         ) => guard_link,
         Some(Reason::RunHalted(_)) => {
             // The filter has a precision of one second and excludes its own value.
-            let until = gateway::time(entry.timestamp_ns.saturating_add(SECOND)).unwrap_or_default();
+            let until =
+                haltgate_http_api::time(entry.timestamp_ns.saturating_add(SECOND)).unwrap_or_default();
             let halts = url("/console/audit")
                 .query("kind", "halt_engaged")
                 .query("until", &until);

@@ -1,7 +1,7 @@
 //! The components that several pages use: headings, cards, badges, lists and form controls.
 
+use haltgate_wire::{Code, RpcError};
 use maud::{Markup, Render, html};
-use wire::{Code, RpcError};
 
 use crate::view::url::Url;
 

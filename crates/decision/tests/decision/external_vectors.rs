@@ -15,15 +15,15 @@
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use conformance::Check;
-use decision::breaker::settings_and_detectors::{Breakers, Candidate, Outcome, RecentCall, Storm};
-use decision::params::json::Value;
-use decision::params::{canonical_json, inspect};
-use decision::tool_catalog::{Dialect, Kind};
-use decision::value::id::ToolName;
-use decision::value::money::NanoUsd;
-use decision::value::wildcard_pattern::ToolPattern;
-use decision::{Signal, Signals};
+use haltgate_conformance::Check;
+use haltgate_decision::breaker::settings_and_detectors::{Breakers, Candidate, Outcome, RecentCall, Storm};
+use haltgate_decision::params::json::Value;
+use haltgate_decision::params::{canonical_json, inspect};
+use haltgate_decision::tool_catalog::{Dialect, Kind};
+use haltgate_decision::value::id::ToolName;
+use haltgate_decision::value::money::NanoUsd;
+use haltgate_decision::value::wildcard_pattern::ToolPattern;
+use haltgate_decision::{Signal, Signals};
 
 use crate::inspector_helpers;
 
@@ -34,7 +34,7 @@ fn published_vectors_pass_with_their_digests() {
     let mut vectors = 0;
     for name in ["conformance.json", "conformance-1.0.1.json"] {
         let text = std::fs::read(data_dir.join(name)).expect("failed to read the test vector file");
-        for outcome in conformance::run_file(&text).expect("invalid JSON") {
+        for outcome in haltgate_conformance::run_file(&text).expect("invalid JSON") {
             assert!(outcome.passed(), "{outcome:#?}");
             assert_eq!(outcome.canonical_hash, Check::Equal, "{}", outcome.name);
             assert_eq!(outcome.vector_hash, Check::Equal, "{}", outcome.name);
@@ -51,7 +51,7 @@ fn published_reference_results_match_for_10000_random_cases() {
     let text = decompress(&data_dir.join("decide_vectors.jsonl.gz"));
     let mut cases = 0;
     for line in text.lines() {
-        for outcome in conformance::run_file(line.as_bytes()).expect("invalid JSON") {
+        for outcome in haltgate_conformance::run_file(line.as_bytes()).expect("invalid JSON") {
             assert!(outcome.passed(), "{line}\n{outcome:#?}");
             assert_eq!(outcome.reason, Check::Equal);
             cases += 1;

@@ -5,10 +5,10 @@
 mod shell;
 mod shell_values;
 
-use decision::inspect::{Context, Inspectors};
-use decision::params::json::Value;
-use decision::tool_catalog::{Access, Dialect, Inspect, Kind};
-use decision::{Signal, Signals};
+use haltgate_decision::inspect::{Context, Inspectors};
+use haltgate_decision::params::json::Value;
+use haltgate_decision::tool_catalog::{Access, Dialect, Inspect, Kind};
+use haltgate_decision::{Signal, Signals};
 
 use crate::inspector_helpers;
 

@@ -8,14 +8,14 @@
 //! A *result-aware* detector does not count a call as a repeat if its result has changed. A
 //! *polling tool* is declared as one that is called repeatedly, and is exempt from these detectors.
 
-use decision::breaker::settings_and_detectors::{
+use haltgate_decision::breaker::settings_and_detectors::{
     Breakers, BreakersError, Candidate, Cycle, ErrorRate, Number, Outcome, Outcomes, RecentCall, Storm,
 };
-use decision::params::inspect;
-use decision::value::digest::Digest;
-use decision::value::id::ToolName;
-use decision::value::money::PerBillion;
-use decision::value::wildcard_pattern::ToolPattern;
+use haltgate_decision::params::inspect;
+use haltgate_decision::value::digest::Digest;
+use haltgate_decision::value::id::ToolName;
+use haltgate_decision::value::money::PerBillion;
+use haltgate_decision::value::wildcard_pattern::ToolPattern;
 use proptest::prelude::*;
 
 /// Parses a call that is written as `tool/arguments`, followed by an optional outcome and result.

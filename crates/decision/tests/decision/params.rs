@@ -3,9 +3,9 @@
 //! detection of an opaque context, which is an argument such as `"context": "unknown"` that
 //! declares that the call cannot be evaluated, and the redaction of recorded arguments.
 
-use decision::params::redact::{RECORDED_BYTES_MAX, Redacted, redact};
-use decision::params::secret::MarkedParams;
-use decision::params::{Inspected, canonical_params, inspect};
+use haltgate_decision::params::redact::{RECORDED_BYTES_MAX, Redacted, redact};
+use haltgate_decision::params::secret::MarkedParams;
+use haltgate_decision::params::{Inspected, canonical_params, inspect};
 
 #[test]
 fn numbers_are_formatted_like_the_reference() {

@@ -6,15 +6,15 @@
 
 use std::collections::BTreeMap;
 
-use decision::params::json::Value;
-use decision::policy::{
+use haltgate_decision::params::json::Value;
+use haltgate_decision::policy::{
     CallInput, Decimal, Effect, Matched, Predicate, Rule, RuleListError, Scalar, TagTest, Test, check_rules,
     evaluate,
 };
-use decision::value::id::{RuleId, ToolName};
-use decision::value::money::NanoUsd;
-use decision::value::wildcard_pattern::{Pattern, ToolPattern};
-use decision::verdict::Reason;
+use haltgate_decision::value::id::{RuleId, ToolName};
+use haltgate_decision::value::money::NanoUsd;
+use haltgate_decision::value::wildcard_pattern::{Pattern, ToolPattern};
+use haltgate_decision::verdict::Reason;
 use proptest::prelude::*;
 
 /// Parses a predicate from a `/`-separated key path, an operator and an optional JSON operand.

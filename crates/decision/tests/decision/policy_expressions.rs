@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use decision::params::json::Value;
-use decision::policy::{CallContext, CallInput, Expr};
-use decision::work_limit::Fuel;
-use decision::{Signal, ToolName, hex};
+use haltgate_decision::params::json::Value;
+use haltgate_decision::policy::{CallContext, CallInput, Expr};
+use haltgate_decision::work_limit::Fuel;
+use haltgate_decision::{Signal, ToolName, hex};
 use proptest::prelude::*;
 
 /// Evaluates `expr` for a call to the tool `Pay` with the JSON arguments `args`, the tag `env=prod`

@@ -9,15 +9,15 @@
 //! call's nonce and argument digest. An *extension* is a check that Haltgate adds to the SP/1.0
 //! protocol that it implements.
 
-use decision::breaker::session_limits::repeat_limit;
-use decision::facts::{
+use haltgate_decision::breaker::session_limits::repeat_limit;
+use haltgate_decision::facts::{
     BudgetFacts, Facts, HitlRule, HumanDecision, Mode, ProbabilisticDraw, Status, Terminal, Transition,
 };
-use decision::params::{canonical_params, inspect};
-use decision::value::digest::Digest;
-use decision::value::money::{NanoUsd, PerBillion};
-use decision::verdict::{HaltScope, Reason, Verdict};
-use decision::{Rule, RuleSet, decide};
+use haltgate_decision::params::{canonical_params, inspect};
+use haltgate_decision::value::digest::Digest;
+use haltgate_decision::value::money::{NanoUsd, PerBillion};
+use haltgate_decision::verdict::{HaltScope, Reason, Verdict};
+use haltgate_decision::{Rule, RuleSet, decide};
 use proptest::prelude::*;
 
 proptest! {
@@ -45,7 +45,7 @@ proptest! {
         for input in [bytes.as_slice(), text.as_bytes()] {
             let facts = inspect(input);
             prop_assert_eq!(facts.value.is_none(), facts.digest.is_none());
-            let _outcomes = conformance::run_file(input);
+            let _outcomes = haltgate_conformance::run_file(input);
         }
     }
 
@@ -258,11 +258,12 @@ impl Call {
             call_limit_exceeded: false,
             invalid_amount: None,
             params_missing: flag(8),
-            outcome_block: (flag(8) && flag(17)).then_some(decision::facts::OutcomeBlock::Unresolved),
+            outcome_block: (flag(8) && flag(17))
+                .then_some(haltgate_decision::facts::OutcomeBlock::Unresolved),
             budget: self.budget,
             budget_off: flag(9),
             estimate: self.estimate,
-            meter: flag(30).then_some(decision::facts::Shortfall::Overrun),
+            meter: flag(30).then_some(haltgate_decision::facts::Shortfall::Overrun),
             ancestor_denied: flag(10).then_some("g1"),
             ancestor_observed: flag(11).then_some("g2"),
             organization_exceeded: flag(12),

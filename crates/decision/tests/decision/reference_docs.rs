@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use decision::inspect::Context;
-use decision::params::json::Value;
-use decision::tool_catalog::{Access, Dialect, Kind};
-use decision::{DenyReason, Reason, ReasonClass, Signal, Signals};
+use haltgate_decision::inspect::Context;
+use haltgate_decision::params::json::Value;
+use haltgate_decision::tool_catalog::{Access, Dialect, Kind};
+use haltgate_decision::{DenyReason, Reason, ReasonClass, Signal, Signals};
 
 use crate::inspector_helpers;
 

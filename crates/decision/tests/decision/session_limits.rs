@@ -1,13 +1,13 @@
 //! Tests timeouts, rate limits, call count limits and probabilistic denial (random denials when
 //! little budget remains) at their boundaries.
 
-use decision::breaker::session_limits::{
+use haltgate_decision::breaker::session_limits::{
     Rate, RateWindow, Window, has_error_signal, probabilistic_denial, repeat_limit, timed_out,
     total_calls_reached,
 };
-use decision::facts::ProbabilisticDraw;
-use decision::value::money::{NanoUsd, PerBillion};
-use decision::value::time::{DurationNs, Timestamp};
+use haltgate_decision::facts::ProbabilisticDraw;
+use haltgate_decision::value::money::{NanoUsd, PerBillion};
+use haltgate_decision::value::time::{DurationNs, Timestamp};
 
 #[test]
 fn timeout_counts_from_the_first_call() {

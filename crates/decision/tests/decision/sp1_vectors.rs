@@ -8,8 +8,8 @@
 //! The vectors are © 2026 Dante Bullock. The SP/1.0 fixtures are licensed under CC BY 4.0, and the
 //! SP/1.0.1 file under Apache-2.0. `sp1_vectors.txt` describes how they were reformatted.
 
-use conformance::Check;
-use decision::verdict::Verdict::{self, Allow, Deny, Hitl};
+use haltgate_conformance::Check;
+use haltgate_decision::verdict::Verdict::{self, Allow, Deny, Hitl};
 
 /// The name, expected verdict and expected reason of each vector.
 const VECTORS: [(&str, Verdict, &str); 29] = [
@@ -110,7 +110,7 @@ fn published_vectors_have_the_expected_verdicts_and_digests() {
         .lines()
         .filter(|line| !line.starts_with('#'));
     let outcomes: Vec<_> = lines
-        .flat_map(|line| conformance::run_file(line.as_bytes()).expect("invalid JSON"))
+        .flat_map(|line| haltgate_conformance::run_file(line.as_bytes()).expect("invalid JSON"))
         .collect();
     assert_eq!(outcomes.len(), VECTORS.len());
     for (outcome, (name, verdict, reason)) in outcomes.iter().zip(VECTORS) {
@@ -145,7 +145,7 @@ fn wrong_expectation_does_not_pass() {
         ("{}", false),
     ];
     for (fixture, passes) in rows {
-        let outcomes = conformance::run_file(fixture.as_bytes()).expect("invalid JSON");
+        let outcomes = haltgate_conformance::run_file(fixture.as_bytes()).expect("invalid JSON");
         assert_eq!(
             outcomes.first().map(|outcome| outcome.passed()),
             Some(passes),
@@ -239,7 +239,7 @@ fn mistyped_fixture_fields_are_coerced_safely() {
         ),
     ];
     for (fixture, verdict, reason) in rows {
-        let outcomes = conformance::run_file(fixture.as_bytes()).expect("invalid JSON");
+        let outcomes = haltgate_conformance::run_file(fixture.as_bytes()).expect("invalid JSON");
         let decision = &outcomes
             .first()
             .expect("the fixture produced no outcome")

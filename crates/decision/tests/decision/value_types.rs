@@ -1,10 +1,12 @@
 //! Tests the parsing, formatting and CBOR encoding of identifiers, amounts, times and reasons.
 
-use decision::value::digest::Digest;
-use decision::value::id::{AgentId, GuardId, KeyId, OrganizationId, RequestId, RuleId, SessionId, ToolName};
-use decision::value::money::{MoneyError, NanoUsd, PerBillion};
-use decision::value::time::{DurationNs, Timestamp};
-use decision::verdict::{DenyReason, HaltScope, Reason, Verdict};
+use haltgate_decision::value::digest::Digest;
+use haltgate_decision::value::id::{
+    AgentId, GuardId, KeyId, OrganizationId, RequestId, RuleId, SessionId, ToolName,
+};
+use haltgate_decision::value::money::{MoneyError, NanoUsd, PerBillion};
+use haltgate_decision::value::time::{DurationNs, Timestamp};
+use haltgate_decision::verdict::{DenyReason, HaltScope, Reason, Verdict};
 
 #[test]
 fn dollar_amounts_are_parsed_and_formatted_exactly() {

@@ -1,7 +1,7 @@
 //! Tests wildcard patterns: matching, validation and worst-case performance.
 
-use decision::value::id::ToolName;
-use decision::value::wildcard_pattern::{Pattern, PatternError, ToolPattern};
+use haltgate_decision::value::id::ToolName;
+use haltgate_decision::value::wildcard_pattern::{Pattern, PatternError, ToolPattern};
 use proptest::prelude::*;
 
 /// Columns: pattern | tool name | whether it matches.
@@ -124,8 +124,8 @@ fn both_spellings_of_an_mcp_tool_match() {
         ("mcp__a__*", "mcp.a_.c", true, false),
         ("x.a.b", "x__a__b", false, false),
     ] {
-        let parsed = decision::ToolPattern::parse(pattern).unwrap();
-        let name = decision::ToolName::parse(tool).unwrap();
+        let parsed = haltgate_decision::ToolPattern::parse(pattern).unwrap();
+        let name = haltgate_decision::ToolName::parse(tool).unwrap();
         let actual = (parsed.matches_ignore_case(&name), parsed.matches(&name));
         assert_eq!(actual, (restricts, permits), "{pattern} and {tool}");
     }

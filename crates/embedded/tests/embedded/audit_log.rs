@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::process::Command;
 
-use audit::{Entry, KeyRing, Kind, Start, Unsealed, Verifier};
+use haltgate_audit::{Entry, KeyRing, Kind, Start, Unsealed, Verifier};
 use haltgate_embedded::{Builder, Decision, Haltgate, UNAVAILABLE};
-use wire::audit_export::{Line, unhex_array};
+use haltgate_wire::audit_export::{Line, unhex_array};
 
 use crate::fixture::{TIMEOUT, call, run, start};
 

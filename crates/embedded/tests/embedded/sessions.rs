@@ -248,7 +248,10 @@ async fn same_code_runs_with_the_library_and_the_cluster_client() {
     let client = haltgate_client::Client::connect(&urls, "".as_ref()).unwrap();
     let client = client.timeout(std::time::Duration::from_millis(10));
     let unreachable = agent(async |registration| client.guarded(registration).await).await;
-    assert_eq!(unreachable.unwrap_err().code, wire::Code::DaemonUnavailable);
+    assert_eq!(
+        unreachable.unwrap_err().code,
+        haltgate_wire::Code::DaemonUnavailable
+    );
 }
 
 #[test]

@@ -7,9 +7,9 @@
 use std::net::IpAddr;
 
 use base64ct::{Base64, Encoding as _};
+use haltgate_proxy::api::Json;
 use hyper::HeaderMap;
 use hyper::header::{self, HeaderName, HeaderValue};
-use proxy::api::Json;
 use reqwest::Url;
 use serde_json::Value;
 
@@ -41,7 +41,7 @@ pub fn is_loopback(url: &Url) -> bool {
 
 /// Returns the headers for the server. MCP forbids passing on the client's token.
 pub fn for_server(received: &HeaderMap, authorization: Option<&HeaderValue>) -> HeaderMap {
-    let mut headers = proxy::forwarded_headers(received, &proxy::REMOVED_REQUEST_HEADERS);
+    let mut headers = haltgate_proxy::forwarded_headers(received, &haltgate_proxy::REMOVED_REQUEST_HEADERS);
     for name in [header::AUTHORIZATION, header::ORIGIN, header::CONTENT_ENCODING] {
         headers.remove(name);
     }

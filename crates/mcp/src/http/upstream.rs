@@ -4,11 +4,11 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use decision::Digest;
+use haltgate_decision::Digest;
+use haltgate_proxy::api::Json;
 use hyper::header::{self, HeaderValue};
 use hyper::{HeaderMap, Method, StatusCode};
 use parking_lot::Mutex;
-use proxy::api::Json;
 use serde_json::Value;
 use sse_core::{SseDecoder, SseEvent};
 
@@ -98,8 +98,10 @@ impl Upstream {
             Ok(response) => {
                 let status = response.status();
                 if is_relayed || (has_session && status == StatusCode::NOT_FOUND) {
-                    let mut headers =
-                        proxy::forwarded_headers(response.headers(), &proxy::REMOVED_RESPONSE_HEADERS);
+                    let mut headers = haltgate_proxy::forwarded_headers(
+                        response.headers(),
+                        &haltgate_proxy::REMOVED_RESPONSE_HEADERS,
+                    );
                     headers.remove(header::WWW_AUTHENTICATE);
                     if let Some(session) = headers.get(headers::SESSION_ID).filter(|_| self.declares_links) {
                         self.listener.allow_links(session);
@@ -110,7 +112,7 @@ impl Upstream {
             }
             Err(error) => format!(
                 "Haltgate cannot reach the MCP server: {}.",
-                proxy::describe_http_error(error)
+                haltgate_proxy::describe_http_error(error)
             ),
         };
         Err(problem)

@@ -3,12 +3,12 @@
 //! Each price is measured by pricing sample usage in the same way as a report, so that the
 //! description cannot differ from what is charged.
 
-use decision::NanoUsd;
-use machine::row::price::{Prices, Quote, Tokens};
-use machine::{GuardPath, PriceSource};
-use wire::agent::report::PriceDetails;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1::ModelCall;
+use haltgate_decision::NanoUsd;
+use haltgate_state_machine::row::price::{Prices, Quote, Tokens};
+use haltgate_state_machine::{GuardPath, PriceSource};
+use haltgate_wire::agent::report::PriceDetails;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1::ModelCall;
 
 use super::PriceTable;
 

@@ -1,9 +1,9 @@
 //! Tests the list prices of calls and reports. The expected amounts are computed by hand from the
 //! providers' price lists.
 
-use machine::row::price::{Quote, Tokens};
-use wire::agent::report::PriceDetails;
-use wire::proto::shackle::v1::{CacheWrite, ModelCall};
+use haltgate_state_machine::row::price::{Quote, Tokens};
+use haltgate_wire::agent::report::PriceDetails;
+use haltgate_wire::proto::shackle::v1::{CacheWrite, ModelCall};
 
 use super::{BUILT_IN_VERSION, PriceTable};
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use decision::Digest;
+use haltgate_decision::Digest;
 
 use super::json::{InvalidJson, Json};
 use super::request::Request;

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use decision::Digest;
+use haltgate_decision::Digest;
 use sha2::{Digest as _, Sha256};
 
 use super::json::Json;
@@ -131,7 +131,7 @@ impl ToolCall {
         Digest::sha256_all(
             names
                 .into_iter()
-                .chain(decision::params::inspect(&self.arguments).digest),
+                .chain(haltgate_decision::params::inspect(&self.arguments).digest),
         )
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use decision::Digest;
+use haltgate_decision::Digest;
 
 use super::history::History;
 use super::json::{InvalidJson, Json};

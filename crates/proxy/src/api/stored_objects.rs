@@ -2,7 +2,7 @@
 //! containers and fine-tuned models that a provider keeps. Anyone who uses the same provider key can
 //! read them.
 
-use decision::Digest;
+use haltgate_decision::Digest;
 
 use super::json::Json;
 

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use decision::Digest;
+use haltgate_decision::Digest;
 
 use super::json::Json;
 

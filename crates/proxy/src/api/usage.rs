@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use decision::Digest;
+use haltgate_decision::Digest;
 
 use super::json::Json;
 use super::request::{self, CacheWrite, MODEL_MAX, Request};
@@ -156,7 +156,7 @@ pub(super) struct Meter {
     /// Whether `reported` covers all output so far.
     pub is_report_current: bool,
     /// The digest of the response's ID, in the APIs in which a request can continue a response.
-    pub response_id: Option<decision::Digest>,
+    pub response_id: Option<haltgate_decision::Digest>,
     pub answer: Answer,
     /// The estimated tokens of the output so far.
     output_seen: u64,

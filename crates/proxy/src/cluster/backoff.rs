@@ -20,7 +20,7 @@ impl Backoff {
     }
 
     pub async fn wait(&mut self) {
-        let percent = 50 + u32::try_from(client::nonce() % 51).unwrap_or_default();
+        let percent = 50 + u32::try_from(haltgate_client::nonce() % 51).unwrap_or_default();
         let delay = (self.next * percent / 100).max(INITIAL_DELAY);
         self.next = (self.next * 2).min(self.max);
         tokio::time::sleep(delay).await;

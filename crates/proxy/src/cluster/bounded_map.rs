@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use decision::Digest;
+use haltgate_decision::Digest;
 
 /// A map with at most twice `generation_size` entries. When the current generation is full, it
 /// replaces the previous one. Using an entry moves it to the current generation.

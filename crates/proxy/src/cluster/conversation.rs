@@ -5,10 +5,10 @@
 //! compute. Which ones these are depends on how much of its history the client has kept, and on
 //! whether the provider gives each call a unique ID.
 
-use decision::Digest;
-use decision::breaker::loops::fingerprint;
-use wire::agent::PREVIOUS_MARKERS_MAX;
-use wire::proto::shackle::v1 as sp;
+use haltgate_decision::Digest;
+use haltgate_decision::breaker::loops::fingerprint;
+use haltgate_wire::agent::PREVIOUS_MARKERS_MAX;
+use haltgate_wire::proto::shackle::v1 as sp;
 
 use crate::api::{self, Api, History, ResponseFilter, ToolCall};
 use crate::cluster::bounded_map;

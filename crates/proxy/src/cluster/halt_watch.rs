@@ -12,14 +12,14 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::Client;
-use decision::Digest;
+use haltgate_client::Client;
+use haltgate_decision::Digest;
+use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, Streaming};
-use wire::proto::shackle::v1 as sp;
 
 use crate::api::EndedBy;
 use crate::cluster::sessions::Session;
@@ -265,13 +265,13 @@ impl Group {
 
 fn watch_lost() -> Failure {
     let message = "The Haltgate proxy stopped this request because it lost the connection to its cluster.";
-    Failure::unavailable(client::UNAVAILABLE, message)
+    Failure::unavailable(haltgate_client::UNAVAILABLE, message)
 }
 
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use wire::proto::shackle::v1::{ControlKind, WatchControlResponse};
+    use haltgate_wire::proto::shackle::v1::{ControlKind, WatchControlResponse};
 
     use super::Group;
 

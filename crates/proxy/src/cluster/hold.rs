@@ -4,10 +4,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Attempt, Step};
+use haltgate_client::{Attempt, Step};
+use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use tokio::time::Instant;
-use wire::proto::shackle::v1 as sp;
 
 use crate::api::{self, CacheWrite, Usage};
 use crate::cluster::backoff::Backoff;
@@ -88,8 +88,8 @@ impl Holds<'_> {
     ) -> Result<Hold, Failure> {
         let mut call = sp::PreExecRequest {
             session_id: session.id.clone(),
-            request_id: client::request_id(),
-            attempt: client::attempt_token(),
+            request_id: haltgate_client::request_id(),
+            attempt: haltgate_client::attempt_token(),
             model: model.to_owned(),
             model_call: Some(model_call),
             subagent: caller.subagent.clone(),
@@ -155,7 +155,7 @@ impl Holds<'_> {
                         message,
                     ));
                 }
-                code if client::needs_registration(code) && !has_registered => {
+                code if haltgate_client::needs_registration(code) && !has_registered => {
                     has_registered = true;
                     session = self.sessions.get(caller, Some(&session)).await?;
                     // A session that an operator has terminated is not replaced.
@@ -163,7 +163,7 @@ impl Holds<'_> {
                         return Err(failure);
                     }
                     call.session_id = session.id.clone();
-                    call.request_id = client::request_id();
+                    call.request_id = haltgate_client::request_id();
                     attempt = Attempt::new(call.clone());
                 }
                 _ => return Err(failure),

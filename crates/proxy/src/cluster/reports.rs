@@ -6,14 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Client, Settlement};
+use haltgate_client::{Client, Settlement};
+use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use prometheus::IntCounter;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use wire::proto::shackle::v1 as sp;
 
 use crate::cluster::backoff::Backoff;
 use crate::failure::Failure;

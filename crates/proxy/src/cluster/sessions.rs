@@ -7,15 +7,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Client, OpenError};
-use decision::Digest;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
+use haltgate_client::{Client, OpenError};
+use haltgate_decision::Digest;
+use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout};
-use wire::proto::shackle::v1 as sp;
 
 use crate::cluster::backoff::Backoff;
 use crate::cluster::bounded_map::{self, BoundedMap};

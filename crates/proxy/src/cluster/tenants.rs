@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
-use decision::Digest;
+use haltgate_decision::Digest;
 use hyper::StatusCode;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;

@@ -10,11 +10,11 @@ use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
 use std::time::Duration;
 
-use client::{Attempt, Denial, Step};
-use decision::Digest;
+use haltgate_client::{Attempt, Denial, Step};
+use haltgate_decision::Digest;
+use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use parking_lot::Mutex;
-use wire::proto::shackle::v1 as sp;
 
 use crate::api::{ToolCall, ToolResult, ToolVerdict};
 use crate::cluster::bounded_map::{self, BoundedMap};
@@ -94,7 +94,7 @@ impl ToolCalls<'_> {
                 // A client that restarts invents an error for a call whose outcome it does not know,
                 // so only a success resolves a call whose hold has expired.
                 attempt: if result.error.is_none() {
-                    client::relay_token()
+                    haltgate_client::relay_token()
                 } else {
                     String::new()
                 },
@@ -122,8 +122,8 @@ impl ToolCalls<'_> {
         let mut may_be_reused = derived_id.is_some();
         let request = sp::PreExecRequest {
             session_id: self.session.id.clone(),
-            request_id: derived_id.unwrap_or_else(client::request_id),
-            attempt: client::relay_token(),
+            request_id: derived_id.unwrap_or_else(haltgate_client::request_id),
+            attempt: haltgate_client::relay_token(),
             tool_name: call.name.clone(),
             params_json: match call.arguments.trim_ascii() {
                 b"" => b"{}".to_vec(),
@@ -140,7 +140,7 @@ impl ToolCalls<'_> {
             let result = verdicts::request(self.session, self.reporter, &attempt).await;
             if std::mem::take(&mut may_be_reused) && shows_reused_id(&result) {
                 attempt = Attempt::accepting_edits(sp::PreExecRequest {
-                    request_id: client::request_id(),
+                    request_id: haltgate_client::request_id(),
                     ..attempt.request().clone()
                 });
                 continue;
@@ -332,7 +332,7 @@ fn denial(call: &ToolCall, reason: String, explanation: &str) -> Checked {
 
 #[cfg(test)]
 mod tests {
-    use wire::proto::shackle::v1::PreExecRequest;
+    use haltgate_wire::proto::shackle::v1::PreExecRequest;
 
     use super::{AllowedCall, Attempt, DeliveredCalls, Duration, call_key, derive_request_id};
     use crate::api::ToolResult;

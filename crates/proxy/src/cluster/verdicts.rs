@@ -3,9 +3,9 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use client::{Attempt, Client, Wait};
+use haltgate_client::{Attempt, Client, Wait};
+use haltgate_wire::proto::shackle::v1 as sp;
 use tokio::time::sleep;
-use wire::proto::shackle::v1 as sp;
 
 use crate::cluster::interrupts::Interrupts;
 use crate::cluster::reports::Reporter;

@@ -433,7 +433,7 @@ mod tests {
         let (mut reply, _) = Reply::new();
         forwarder.copy_head(&response, &mut reply);
         assert_eq!((reply.status.as_u16(), reply.headers.len()), (307, 0));
-        let key = decision::Digest::sha256(b"key");
+        let key = haltgate_decision::Digest::sha256(b"key");
         let consumer = crate::capacity::Consumer {
             key,
             organization: key,

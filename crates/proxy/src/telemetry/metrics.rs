@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use decision::NanoUsd;
+use haltgate_decision::NanoUsd;
 use hyper::StatusCode;
 use parking_lot::Mutex;
 use prometheus::core::Collector;
@@ -73,7 +73,7 @@ impl Metrics {
             "Outcomes that could not be reported to the cluster.",
         );
         let registry = Registry::new();
-        logging::register_metrics(&registry)?;
+        haltgate_logging::register_metrics(&registry)?;
         Ok(Self {
             requests: add(
                 &registry,
@@ -176,7 +176,7 @@ impl Metrics {
 
 #[cfg(test)]
 mod tests {
-    use decision::NanoUsd;
+    use haltgate_decision::NanoUsd;
 
     use super::{MODELS_MAX, Metrics};
     use crate::api::Usage;

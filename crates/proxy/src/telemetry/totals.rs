@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use decision::NanoUsd;
+use haltgate_decision::NanoUsd;
 use parking_lot::Mutex;
 
 use crate::api::Usage;

@@ -6,8 +6,8 @@
 
 use std::io::{self, Read as _};
 
-use audit::{ChainHead, Entry};
-use decision::Timestamp;
+use haltgate_audit::{ChainHead, Entry};
+use haltgate_decision::Timestamp;
 use minicbor::{Decode, Encode};
 
 /// The fastest regular level of Zstandard. Most of the compressed bytes are hashes and random IDs,
@@ -15,7 +15,7 @@ use minicbor::{Decode, Encode};
 const COMPRESSION_LEVEL: i32 = 1;
 /// The size limit of decompressed data. It allows for a seal in which every entry contains a guard,
 /// at twice the maximum size of a guard.
-pub const DECODED_BYTES_MAX: usize = 4_096 * 2 * machine::row::guard::GUARD_BYTES_MAX;
+pub const DECODED_BYTES_MAX: usize = 4_096 * 2 * haltgate_state_machine::row::guard::GUARD_BYTES_MAX;
 /// The size limit of one encoded entry, which is far above that of any real entry. Decoding can
 /// multiply the size by 24, because an empty string is encoded in one byte.
 const ENTRY_BYTES_MAX: usize = 4 << 20;
@@ -70,10 +70,10 @@ impl Block {
         let (mut head, mut nanos, mut log_index) = (previous.clone(), 0, 0);
         let mut encoded = Vec::new();
         for entry in entries {
-            if !audit::chain::follows(&head, &entry) {
+            if !haltgate_audit::chain::follows(&head, &entry) {
                 return Err(SegmentFormatError::BrokenChain);
             }
-            (head.sequence, head.hash) = (entry.sequence, audit::canonical_encoding::hash(&entry));
+            (head.sequence, head.hash) = (entry.sequence, haltgate_audit::canonical_encoding::hash(&entry));
             let position = (entry.timestamp.nanos(), entry.log_index);
             let reduced = Entry {
                 sequence: 0,
@@ -147,8 +147,8 @@ pub(crate) fn decompress(bytes: &[u8]) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use audit::{ChainHead, Entry, Kind};
-    use decision::Timestamp;
+    use haltgate_audit::{ChainHead, Entry, Kind};
+    use haltgate_decision::Timestamp;
 
     use super::{Block, ENTRY_BYTES_MAX};
 
@@ -164,7 +164,7 @@ mod tests {
                 all_reasons: vec![String::new(); reasons],
                 ..Entry::blank(Kind::Verdict, Timestamp::ZERO)
             };
-            let linked = audit::link(&head, entry);
+            let linked = haltgate_audit::link(&head, entry);
             head = linked.head;
             linked.entry
         };

@@ -15,8 +15,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use audit::{Entry, Seal, chain};
-use machine::row::{Key, Read as _, Row};
+use haltgate_audit::{Entry, Seal, chain};
+use haltgate_state_machine::row::{Key, Read as _, Row};
 use parking_lot::Mutex;
 
 use crate::audit::block::{self, Block};
@@ -480,7 +480,7 @@ impl History {
         ops.push(Op::put(
             Keyspace::StateMeta,
             db_keys::HISTORY_BYTES,
-            machine::row::bytes(&bytes),
+            haltgate_state_machine::row::bytes(&bytes),
         ));
         self.db.write(&ops, Durability::Unsynced)?;
         self.bytes.store(bytes, Ordering::Relaxed);
@@ -534,7 +534,7 @@ fn put_blocks(entries: Vec<Entry>) -> Result<Vec<Op>, StoreError> {
             ops.push(Op::put(
                 Keyspace::Audit,
                 &db_keys::number(sequence),
-                machine::row::bytes(&block),
+                haltgate_state_machine::row::bytes(&block),
             ));
             bytes = 0;
         }
@@ -544,11 +544,19 @@ fn put_blocks(entries: Vec<Entry>) -> Result<Vec<Op>, StoreError> {
 
 fn put_seal(seal: &Seal) -> Op {
     let key = db_keys::encode(&Key::Seal(seal.to));
-    Op::Put(Keyspace::Rows, key, machine::row::bytes(&Row::Seal(seal.clone())))
+    Op::Put(
+        Keyspace::Rows,
+        key,
+        haltgate_state_machine::row::bytes(&Row::Seal(seal.clone())),
+    )
 }
 
 /// Returns the operation that records the list of gaps.
 fn put_gaps(gaps: &[EntryRange]) -> Op {
     let gaps: Vec<(u64, u64)> = gaps.iter().map(|gap| (gap.from, gap.to)).collect();
-    Op::put(Keyspace::StateMeta, db_keys::MISSING, machine::row::bytes(&gaps))
+    Op::put(
+        Keyspace::StateMeta,
+        db_keys::MISSING,
+        haltgate_state_machine::row::bytes(&gaps),
+    )
 }

@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
-use audit::{Entry, Seal};
-use machine::row::{Chain, Fault, Key, Read as _, Retention, Row, Rows as _};
+use haltgate_audit::{Entry, Seal};
+use haltgate_state_machine::row::{Chain, Fault, Key, Read as _, Retention, Row, Rows as _};
 use parking_lot::Mutex;
 
 use crate::audit::block::Block;

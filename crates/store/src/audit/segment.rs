@@ -4,7 +4,7 @@
 //! depends only on the log, so nodes that share an archive create the same segments without any
 //! coordination.
 
-use audit::{Entry, Seal};
+use haltgate_audit::{Entry, Seal};
 use minicbor::bytes::ByteVec;
 
 use crate::audit::block::{self, Block, SegmentFormatError};
@@ -16,7 +16,7 @@ const HEADER: &[u8] = b"haltgate audit segment v1\n";
 /// about 10 MB of memory and 0.5 MB of storage.
 pub const SEGMENT_ENTRIES: u64 = 8_192;
 /// The most entries in a segment, whose last seal can extend beyond that multiple.
-pub const SEGMENT_ENTRIES_MAX: u64 = SEGMENT_ENTRIES + audit::seal::SEAL_ENTRIES_MAX;
+pub const SEGMENT_ENTRIES_MAX: u64 = SEGMENT_ENTRIES + haltgate_audit::seal::SEAL_ENTRIES_MAX;
 /// A segment ends earlier if the large fields of its entries, such as guards, reach this size.
 const SEGMENT_BYTES: usize = 8 << 20;
 
@@ -131,9 +131,9 @@ impl Segment {
     /// Fails if the entries are not linked, or if the seals do not cover exactly the entries.
     pub fn encode(self) -> Result<Vec<u8>, SegmentFormatError> {
         self.check_coverage()?;
-        let seals =
-            block::compress(&machine::row::bytes(&self.seals)).map_err(SegmentFormatError::encoding)?;
-        let body = machine::row::bytes(&(Block::new(self.entries)?, ByteVec::from(seals)));
+        let seals = block::compress(&haltgate_state_machine::row::bytes(&self.seals))
+            .map_err(SegmentFormatError::encoding)?;
+        let body = haltgate_state_machine::row::bytes(&(Block::new(self.entries)?, ByteVec::from(seals)));
         Ok([HEADER, &body, &crc32c::crc32c(&body).to_be_bytes()].concat())
     }
 

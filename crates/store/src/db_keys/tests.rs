@@ -1,9 +1,9 @@
 //! Tests that keys survive a round trip, keep their order and keep their encoding on disk.
 
-use decision::{AgentId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey, Timestamp};
-use machine::row::usage::{Interval, Label, UsageName, UsageOwner};
-use machine::row::{Key, PendingAction, Requester, Timer};
-use machine::{AccountId, GuardScope, Scope};
+use haltgate_decision::{AgentId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey, Timestamp};
+use haltgate_state_machine::row::usage::{Interval, Label, UsageName, UsageOwner};
+use haltgate_state_machine::row::{Key, PendingAction, Requester, Timer};
+use haltgate_state_machine::{AccountId, GuardScope, Scope};
 use proptest::prelude::*;
 
 use super::{decode, encode};
@@ -29,11 +29,13 @@ fn session_key() -> impl Strategy<Value = SessionKey> {
     "[!a~]{1,3}".prop_map(|text| SessionKey::parse(&text).unwrap())
 }
 
-fn run() -> impl Strategy<Value = machine::RunId> {
-    (organization(), agent(), session_key()).prop_map(|(organization, agent, key)| machine::RunId {
-        organization,
-        agent,
-        key,
+fn run() -> impl Strategy<Value = haltgate_state_machine::RunId> {
+    (organization(), agent(), session_key()).prop_map(|(organization, agent, key)| {
+        haltgate_state_machine::RunId {
+            organization,
+            agent,
+            key,
+        }
     })
 }
 

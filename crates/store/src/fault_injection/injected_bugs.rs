@@ -9,7 +9,7 @@
 //! A halt is an engaged kill switch, and a nonce is a number that prevents a call from being
 //! replayed. A latch is a tripped circuit breaker that stays open until an operator resets it.
 
-use machine::row::Row;
+use haltgate_state_machine::row::Row;
 
 use crate::db_keys::table;
 use crate::kv::write_buffer::{Batch, WriteBuffer};
@@ -73,7 +73,7 @@ pub(crate) fn drop_table(db: &dyn KvStore) -> Result<(), DiskError> {
 }
 
 /// Writes the buffered rows before it buffers their audit entries, for [`Bug::AuditOutsideBatch`].
-pub(crate) fn write_separately(db: &WriteBuffer, entries: &[audit::Entry]) -> Result<(), DiskError> {
+pub(crate) fn write_separately(db: &WriteBuffer, entries: &[haltgate_audit::Entry]) -> Result<(), DiskError> {
     if !entries.is_empty() {
         db.write(&[], Durability::Unsynced)?;
         let mut batch = Batch::default();

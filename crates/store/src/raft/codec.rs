@@ -38,7 +38,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
         EntryPayload::Normal(payload) => PayloadRecord::Batch(payload.bytes()),
         EntryPayload::Membership(membership) => PayloadRecord::Membership(MembershipRecord::new(membership)),
     };
-    machine::row::bytes(&EntryRecord {
+    haltgate_state_machine::row::bytes(&EntryRecord {
         log_id: LogIdRecord::new(&entry.log_id),
         payload,
     })
@@ -69,9 +69,9 @@ impl Payload {
     ///
     /// # Errors
     /// Fails unless the payload consists of one batch and any number of commands.
-    pub fn decode(&self) -> Result<machine::Batch, DecodeError> {
+    pub fn decode(&self) -> Result<haltgate_state_machine::Batch, DecodeError> {
         let mut decoder = minicbor::Decoder::new(self.bytes());
-        let mut batch: machine::Batch = decoder.decode()?;
+        let mut batch: haltgate_state_machine::Batch = decoder.decode()?;
         batch
             .commands
             .reserve(batch.authenticated_by_node.len().min(RESERVED_COMMANDS_MAX));
@@ -116,11 +116,11 @@ pub(crate) fn add_meta(batch: &mut Batch, applied: Option<&LogId>, membership: O
     }
 }
 
-pub(crate) fn add_audit_entries(batch: &mut Batch, entries: &[audit::Entry]) {
+pub(crate) fn add_audit_entries(batch: &mut Batch, entries: &[haltgate_audit::Entry]) {
     let mut encoded = Vec::new();
     for entry in entries {
         encoded.clear();
-        machine::row::append(entry, &mut encoded);
+        haltgate_state_machine::row::append(entry, &mut encoded);
         batch.add((Keyspace::Audit, &db_keys::number(entry.sequence), Some(&encoded)));
     }
 }
@@ -132,7 +132,7 @@ pub(crate) fn log_id(term: u64, node_id: u64, index: u64) -> LogId {
 }
 
 fn encode_vote(vote: &Vote) -> Vec<u8> {
-    machine::row::bytes(&VoteRecord {
+    haltgate_state_machine::row::bytes(&VoteRecord {
         term: vote.leader_id.term,
         node: vote.leader_id.node_id,
         committed: vote.committed,
@@ -148,7 +148,7 @@ pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, DecodeError> {
 }
 
 pub(crate) fn encode_log_id(log_id: &LogId) -> Vec<u8> {
-    machine::row::bytes(&LogIdRecord::new(log_id))
+    haltgate_state_machine::row::bytes(&LogIdRecord::new(log_id))
 }
 
 pub(crate) fn decode_log_id(bytes: &[u8]) -> Result<LogId, DecodeError> {
@@ -156,7 +156,7 @@ pub(crate) fn decode_log_id(bytes: &[u8]) -> Result<LogId, DecodeError> {
 }
 
 fn encode_membership(membership: &StoredMembership) -> Vec<u8> {
-    machine::row::bytes(&StoredMembershipRecord::new(membership))
+    haltgate_state_machine::row::bytes(&StoredMembershipRecord::new(membership))
 }
 
 pub(crate) fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, DecodeError> {

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
-use machine::row::{Fault, Read as _};
-use machine::{ApplyInput, Entries, Event, Overlay, Position};
+use haltgate_state_machine::row::{Fault, Read as _};
+use haltgate_state_machine::{ApplyInput, Entries, Event, Overlay, Position};
 use openraft::EntryPayload;
 use openraft::base::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
@@ -330,12 +330,12 @@ fn apply_payload(
     rows: &mut Overlay<'_, StateDb>,
     input: ApplyInput<'_>,
     payload: &Payload,
-) -> Result<machine::Applied, io::Error> {
+) -> Result<haltgate_state_machine::Applied, io::Error> {
     let prefix = || format!("log entry {}: ", input.at.index);
     let batch = payload
         .decode()
         .map_err(|error| io::Error::other(StoreError::Corrupt(format!("{}{error}", prefix()))))?;
-    machine::apply(rows, input, &batch)
+    haltgate_state_machine::apply(rows, input, &batch)
         .map_err(|fault| io::Error::other(StoreError::from_fault(fault, &prefix())))
 }
 
@@ -343,7 +343,7 @@ fn apply_payload(
 fn check_version(rows: &StateDb) -> Result<(), StoreError> {
     let fault = |fault| StoreError::from_fault(fault, "");
     match rows.cluster().map_err(fault)? {
-        Some(cluster) => machine::version::check(cluster.version).map_err(fault),
+        Some(cluster) => haltgate_state_machine::version::check(cluster.version).map_err(fault),
         None => Ok(()),
     }
 }
@@ -358,15 +358,16 @@ fn member_ids(membership: &StoredMembership) -> Vec<u64> {
 /// apply group has created but not written yet.
 struct GroupAuditEntries {
     state: Arc<StateDb>,
-    created: Vec<audit::Entry>,
+    created: Vec<haltgate_audit::Entry>,
 }
 
 impl Entries for GroupAuditEntries {
-    fn entries(&self, from: u64, to: u64) -> Result<Vec<audit::Entry>, Fault> {
+    fn entries(&self, from: u64, to: u64) -> Result<Vec<haltgate_audit::Entry>, Fault> {
         let (start, end) = (db_keys::number(from), db_keys::number(to.saturating_add(1)));
         let view = self.state.db.view();
         let decode = |_: &[u8], value: &[u8]| {
-            codec::decode_exact::<audit::Entry>(value).map_err(|error| Fault::Storage(error.to_string()))
+            codec::decode_exact::<haltgate_audit::Entry>(value)
+                .map_err(|error| Fault::Storage(error.to_string()))
         };
         let mut found = read_range(&*view, Keyspace::Audit, &start, Some(&end), usize::MAX, decode)?;
         found.extend(self.created.as_slice().entries(from, to)?);

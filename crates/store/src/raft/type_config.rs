@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine::{Batch, Reply};
+use haltgate_state_machine::{Batch, Reply};
 use minicbor::{Decode, Encode};
 use openraft::alias;
 use openraft_rt::deterministic_rng::DeterministicRng;
@@ -51,7 +51,7 @@ impl Payload {
 
     /// Encodes a batch and appends further commands, each of which must be one encoded command.
     pub fn with_commands(batch: &Batch, commands: &[&[u8]]) -> Self {
-        let mut bytes = machine::row::bytes(batch);
+        let mut bytes = haltgate_state_machine::row::bytes(batch);
         bytes.reserve_exact(commands.iter().map(|command| command.len()).sum());
         commands
             .iter()

@@ -8,9 +8,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use decision::Timestamp;
-use machine::Event;
-use machine::row::{Fault, Read as _, Rows};
+use haltgate_decision::Timestamp;
+use haltgate_state_machine::Event;
+use haltgate_state_machine::row::{Fault, Read as _, Rows};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{broadcast, watch};
 

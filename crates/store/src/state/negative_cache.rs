@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use machine::row::{Fault, Key};
+use haltgate_state_machine::row::{Fault, Key};
 
 use crate::db_keys;
 use crate::kv::{Keyspace, Read};

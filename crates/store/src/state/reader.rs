@@ -10,10 +10,10 @@
 use std::fmt;
 use std::sync::Arc;
 
-use audit::{Entry, KeyRing, Seal};
-use decision::{Digest, Timestamp};
-use machine::Event;
-use machine::row::{Chain, Fault, Key, LeaderTerm, Read as _, Retention, Row, Rows, Table};
+use haltgate_audit::{Entry, KeyRing, Seal};
+use haltgate_decision::{Digest, Timestamp};
+use haltgate_state_machine::Event;
+use haltgate_state_machine::row::{Chain, Fault, Key, LeaderTerm, Read as _, Retention, Row, Rows, Table};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{broadcast, watch};
 

@@ -11,8 +11,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use foldhash::HashMap;
-use machine::Overlay;
-use machine::row::{Fault, Key, Row, Rows};
+use haltgate_state_machine::Overlay;
+use haltgate_state_machine::row::{Fault, Key, Row, Rows};
 use parking_lot::Mutex;
 
 use crate::db_keys::{self, InlineKey};

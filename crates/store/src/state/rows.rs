@@ -1,6 +1,6 @@
 //! Reads and decodes the state machine's rows from a database.
 
-use machine::row::{Fault, Key, Row, Rows};
+use haltgate_state_machine::row::{Fault, Key, Row, Rows};
 
 use crate::db_keys;
 use crate::kv::{Keyspace, Read, read_range};

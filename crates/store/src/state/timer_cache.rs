@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use decision::{DurationNs, Timestamp};
-use machine::row::{Fault, Key, Row};
+use haltgate_decision::{DurationNs, Timestamp};
+use haltgate_state_machine::row::{Fault, Key, Row};
 
 use crate::db_keys;
 use crate::kv::Read;

@@ -3,16 +3,16 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use audit::{Kind, Signer};
-use decision::Timestamp;
-use machine::command::{Principal, RegisterKey};
-use machine::restore::Restore;
-use machine::row::{Key, Read as _, Row, SessionStatus};
-use machine::{Scope, invariants};
-use sha2::{Digest as _, Sha256};
-use store::{
+use haltgate_audit::{Kind, Signer};
+use haltgate_decision::Timestamp;
+use haltgate_state_machine::command::{Principal, RegisterKey};
+use haltgate_state_machine::restore::Restore;
+use haltgate_state_machine::row::{Key, Read as _, Row, SessionStatus};
+use haltgate_state_machine::{Scope, invariants};
+use haltgate_store::{
     Backup, BackupError, CHUNK_BYTES, Chunk, Options, RestoreTarget, SnapshotData, Store, StoreError,
 };
+use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
 use crate::fixture::{SESSIONS, apply, entries, member, recover, register_sessions};
@@ -102,7 +102,7 @@ async fn restore_creates_a_halted_cluster_with_terminated_sessions() {
     let chain = store.reader.entries(1, usize::MAX).unwrap();
     let (last, before) = chain.split_last().unwrap();
     assert!(
-        audit::chain::is_chain_leading_to(before, last),
+        haltgate_audit::chain::is_chain_leading_to(before, last),
         "the restored audit log must not contain entries of the old one"
     );
     assert_eq!(
@@ -161,7 +161,7 @@ async fn backup_of_newer_version_reports_the_required_version() {
         unreachable!()
     };
     cluster.version += 1;
-    let row = machine::row::bytes(&Row::Cluster(cluster));
+    let row = haltgate_state_machine::row::bytes(&Row::Cluster(cluster));
     chunks[0].bytes[10..10 + row.len()].copy_from_slice(&row);
     // Recompute the hashes, and pass the chunks through a store to obtain a valid file.
     chunks[0].sha256 = Sha256::digest(&chunks[0].bytes).into();
@@ -184,11 +184,14 @@ async fn backup_of_newer_version_reports_the_required_version() {
     else {
         unreachable!("{error:?}")
     };
-    assert_eq!(Err(fault), machine::version::check(machine::VERSION + 1).as_ref());
+    assert_eq!(
+        Err(fault),
+        haltgate_state_machine::version::check(haltgate_state_machine::VERSION + 1).as_ref()
+    );
     assert!(
         error
             .to_string()
-            .contains(&format!("version {}", machine::VERSION + 1)),
+            .contains(&format!("version {}", haltgate_state_machine::VERSION + 1)),
         "{error}"
     );
 }

@@ -13,14 +13,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use audit::Kind;
-use decision::{SessionId, Timestamp, Verdict};
-use machine::command::Principal;
-use machine::query::{self, Dimension, UsageFilter};
-use machine::row::usage::Interval;
+use haltgate_audit::Kind;
+use haltgate_decision::{SessionId, Timestamp, Verdict};
+use haltgate_state_machine::command::Principal;
+use haltgate_state_machine::query::{self, Dimension, UsageFilter};
+use haltgate_state_machine::row::usage::Interval;
+use haltgate_store::{Entry, Store};
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorageExt;
-use store::{Entry, Store};
 use tempfile::TempDir;
 
 use crate::fixture::{Backend, Rng, apply, calls, day_of_calls, entries, register_agents};

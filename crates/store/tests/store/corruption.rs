@@ -7,8 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use haltgate_store::{EntryRange, Options, Store, StoreError, Vote};
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
-use store::{EntryRange, Options, Store, StoreError, Vote};
 use tempfile::TempDir;
 
 use crate::fixture::{append, apply, entries, read};

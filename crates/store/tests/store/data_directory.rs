@@ -2,8 +2,8 @@
 
 use std::fs;
 
+use haltgate_store::{Options, Store, StoreError, Vote};
 use openraft::storage::RaftLogStorage;
-use store::{Options, Store, StoreError, Vote};
 use tempfile::TempDir;
 
 use crate::fixture::{append, apply, entries};

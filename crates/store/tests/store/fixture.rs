@@ -8,17 +8,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
-use decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp, ToolName};
-use machine::command::{
+use haltgate_decision::{
+    AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp, ToolName,
+};
+use haltgate_state_machine::command::{
     AgentPattern, Engage, Init, Limit, Params, PostExec, PreExec, Principal, Register, Release, Request,
     SetBudget,
 };
-use machine::row::HaltMode;
-use machine::{AccountId, Batch, Command, Guard, Overlay, Position, Reply, Scope};
+use haltgate_state_machine::row::HaltMode;
+use haltgate_state_machine::{AccountId, Batch, Command, Guard, Overlay, Position, Reply, Scope};
+use haltgate_store::{Entry, LogId, Member, Membership, MemoryNode, Options, Payload, StateHash, Store};
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine, StorageHelper};
 use openraft::{EntryPayload, RaftLogReader};
-use store::{Entry, LogId, Member, Membership, MemoryNode, Options, Payload, StateHash, Store};
 use tempfile::TempDir;
 
 /// The storage of one node, on either backend.
@@ -109,7 +111,7 @@ fn batch(index: u64) -> Batch {
     Batch {
         proposed: Timestamp::from_nanos(1_700_000_000_000_000_000 + index * 1_000_000_000),
         seed,
-        version: machine::VERSION,
+        version: haltgate_state_machine::VERSION,
         authenticated_by_node: Vec::new(),
         clock: None,
         commands,
@@ -289,7 +291,7 @@ fn post_exec(index: u64) -> Command {
         result: None,
         call: None,
         usage: None,
-        execution: machine::command::Execution::Completed,
+        execution: haltgate_state_machine::command::Execution::Completed,
         attempt: None,
         labels: None,
     })
@@ -360,7 +362,8 @@ fn agent_identity() -> Principal {
 static SESSION_IDS: LazyLock<Vec<SessionId>> = LazyLock::new(|| {
     let rows = BTreeMap::new();
     let mut overlay = Overlay::over(&rows);
-    let applied = machine::apply(&mut overlay, Position { term: 1, index: 2 }, &batch(2)).unwrap();
+    let applied =
+        haltgate_state_machine::apply(&mut overlay, Position { term: 1, index: 2 }, &batch(2)).unwrap();
     let opened = applied.replies.into_iter().filter_map(|reply| match reply {
         Reply::Registered(registered) => Some(registered.session),
         _ => None,

@@ -7,10 +7,10 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use machine::invariants;
+use haltgate_state_machine::invariants;
+use haltgate_store::{MemoryNode, Options, Store};
 use openraft::RaftLogReader as _;
 use openraft::storage::RaftLogStorage as _;
-use store::{MemoryNode, Options, Store};
 use tempfile::TempDir;
 
 use crate::fixture::{apply, read};
@@ -22,7 +22,7 @@ async fn status(store: &Store) -> String {
         store.reader.state_hash().await.unwrap(),
         *store.reader.progress().borrow(),
     );
-    let head = decision::hex(&progress.head_hash);
+    let head = haltgate_decision::hex(&progress.head_hash);
     format!(
         "{} {} {} {head}\n",
         state.applied_index, state.hash, state.head_sequence
@@ -49,7 +49,7 @@ async fn data_directories_of_earlier_binaries_open_and_replay() {
         assert_eq!(violations, [""; 0]);
         let chain = store.reader.entries(1, usize::MAX).unwrap();
         let (last, before) = chain.split_last().unwrap();
-        assert!(audit::chain::is_chain_leading_to(before, last));
+        assert!(haltgate_audit::chain::is_chain_leading_to(before, last));
         let vote = store.log.get_log_reader().await.read_vote().await.unwrap();
         assert_eq!(vote.unwrap().leader_id.node_id, store.identity.identity().raft_id);
         let mut pending = 0;

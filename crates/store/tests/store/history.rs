@@ -5,10 +5,12 @@
 //! A seal contains the signature of a range of audit entries. To backfill is to fetch missing
 //! entries from another node. The workload is the fixed sequence of Raft log entries in `fixture`.
 
-use audit::{Signer, seal};
-use machine::Command;
-use machine::command::{RecordRetention, RegisterKey, RetentionEvent};
-use store::{CrashSurvival, EntryRange, Location, ObjectStorage, Options, Segment, Store, StoreError};
+use haltgate_audit::{Signer, seal};
+use haltgate_state_machine::Command;
+use haltgate_state_machine::command::{RecordRetention, RegisterKey, RetentionEvent};
+use haltgate_store::{
+    CrashSurvival, EntryRange, Location, ObjectStorage, Options, Segment, Store, StoreError,
+};
 
 use crate::fixture::{Backend, apply, entries, entry_with_commands, reference_hash};
 use crate::snapshots::{build, install, transfer};
@@ -24,7 +26,7 @@ fn signer() -> Signer {
     Signer::from_seed(&[7; 32])
 }
 
-fn segment(seal: audit::Seal, entries: Vec<audit::Entry>) -> Segment {
+fn segment(seal: haltgate_audit::Seal, entries: Vec<haltgate_audit::Entry>) -> Segment {
     let mut segment = Segment::default();
     segment.push(seal, entries);
     segment
@@ -109,7 +111,7 @@ async fn old_entries_leave_the_state_and_stay_readable() {
             .0
             .iter()
             .filter(|entry| moved.contains(entry.sequence))
-            .map(|entry| machine::row::bytes(entry).len())
+            .map(|entry| haltgate_state_machine::row::bytes(entry).len())
             .sum();
         let saved = usize::try_from(size - smaller).unwrap();
         assert!(
@@ -236,7 +238,7 @@ async fn snapshot_install_keeps_the_entries_of_the_old_state() {
         // A seal that overlaps stored entries is rejected, because they would then have two seals.
         let count = usize::try_from(gap.to - stored_to + 1).unwrap();
         let covered = source.reader.entries(stored_to, count).unwrap();
-        let overlaps = audit::seal(&signer(), &covered).unwrap();
+        let overlaps = haltgate_audit::seal(&signer(), &covered).unwrap();
         let result = target.history.backfill(segment(overlaps, covered)).await;
         assert!(matches!(result, Err(StoreError::Backfill(_))), "{result:?}");
 

@@ -15,23 +15,23 @@ mod corruption;
 mod data_directory;
 mod fixture;
 mod format_compat;
-#[path = "../../../machine/tests/machine/generator.rs"]
+#[path = "../../../state-machine/tests/machine/generator.rs"]
 mod generator;
 mod history;
-#[path = "../../../machine/tests/machine/log_batches.rs"]
+#[path = "../../../state-machine/tests/machine/log_batches.rs"]
 mod log_batches;
 mod power_loss;
 mod raft_storage;
 mod random_logs;
 mod recorded_arguments;
 mod replay;
-#[path = "../../../machine/tests/machine/sample_values.rs"]
+#[path = "../../../state-machine/tests/machine/sample_values.rs"]
 mod sample_values;
-#[path = "../../../machine/tests/machine/seed.rs"]
+#[path = "../../../state-machine/tests/machine/seed.rs"]
 mod seed;
 mod sigkill;
 mod snapshots;
-#[path = "../../../machine/tests/machine/state_lookup.rs"]
+#[path = "../../../state-machine/tests/machine/state_lookup.rs"]
 mod state_lookup;
-#[path = "../../../machine/tests/machine/step.rs"]
+#[path = "../../../state-machine/tests/machine/step.rs"]
 mod step;

@@ -1,10 +1,10 @@
 //! Simulates power loss on the in-memory backend, which keeps all synced writes and any prefix of
 //! the unsynced ones.
 
+use haltgate_store::{CrashSurvival, MemoryNode, Options, Raft, Store, Vote};
 use openraft::RaftLogReader;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::type_config::TypeConfigExt;
-use store::{CrashSurvival, MemoryNode, Options, Raft, Store, Vote};
 
 use crate::fixture::{Rng, append, apply, entries, log_id, read, recover, reference_hash};
 
@@ -107,7 +107,7 @@ async fn acknowledged_writes_survive_random_power_loss() {
 
 /// Performs random operations with six power losses in between. `expected` contains the state hash
 /// for each applied index.
-async fn run_with_power_losses(seed: u64, expected: &[store::StateHash]) {
+async fn run_with_power_losses(seed: u64, expected: &[haltgate_store::StateHash]) {
     let mut rng = Rng(seed);
     let node = MemoryNode::new(1);
     let mut store = open(&node);

@@ -1,11 +1,11 @@
 //! Runs openraft's storage test suite, and tests the store's additional guarantees.
 
-use decision::DurationNs;
+use haltgate_decision::DurationNs;
+use haltgate_store::{Entry, LogStore, MemoryNode, Options, Payload, Raft, StateMachine, Store, Vote};
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, RaftLogReader, StorageError};
-use store::{Entry, LogStore, MemoryNode, Options, Payload, Raft, StateMachine, Store, Vote};
 use tempfile::TempDir;
 
 use crate::fixture::{Backend, append, apply, entries, entry, log_id, read};
@@ -208,11 +208,15 @@ async fn apply_publishes_progress_and_events() {
         let seen = Vec::from_iter(groups.flat_map(|group| group.to_vec()));
         assert!(
             seen.iter()
-                .any(|event| matches!(event, machine::Event::Engaged { epoch: 1, .. }))
+                .any(|event| matches!(event, haltgate_state_machine::Event::Engaged { epoch: 1, .. }))
         );
         let stream_events = watched_events.try_recv().unwrap();
         assert!(stream_events.len() < seen.len());
-        assert!(stream_events.iter().all(machine::Event::is_watched));
+        assert!(
+            stream_events
+                .iter()
+                .all(haltgate_state_machine::Event::is_watched)
+        );
 
         let audit = store.reader.entries(1, 1_000).unwrap();
         let sequences: Vec<u64> = audit.iter().map(|entry| entry.sequence).collect();
@@ -257,7 +261,7 @@ async fn timer_cache_agrees_with_a_full_scan() {
             let time = now.plus(DurationNs::from_secs(seconds));
             let scanned = store
                 .reader
-                .at(|view| machine::is_due(view, time))
+                .at(|view| haltgate_state_machine::is_due(view, time))
                 .unwrap()
                 .unwrap();
             assert_eq!(store.reader.is_due(time).unwrap(), scanned, "{seconds} s later");

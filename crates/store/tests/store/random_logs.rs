@@ -5,15 +5,15 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use machine::reply::Reply;
-use machine::{Command, invariants};
+use haltgate_state_machine::reply::Reply;
+use haltgate_state_machine::{Command, invariants};
+use haltgate_store::{CrashSurvival, Entry, MemoryNode, Options, Payload, StateHash, Store};
 use openraft::EntryPayload;
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use proptest::collection::vec;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
-use store::{CrashSurvival, Entry, MemoryNode, Options, Payload, StateHash, Store};
 use tempfile::TempDir;
 
 use crate::fixture::{Backend, Rng, apply, entry, log_id, recover};
@@ -102,7 +102,7 @@ fn generate(seed: [u8; 32], count: usize) -> (Vec<Entry>, BTreeMap<&'static str,
 }
 
 /// Applies the log to RocksDB in large groups, with restarts. Also returns a snapshot from halfway.
-async fn apply_in_large_groups_with_restarts(log: &[Entry]) -> (StateHash, store::SnapshotData) {
+async fn apply_in_large_groups_with_restarts(log: &[Entry]) -> (StateHash, haltgate_store::SnapshotData) {
     let backend = Backend::Rocks(TempDir::new().unwrap());
     let mut store = backend.open();
     let mut snapshot = None;
@@ -153,7 +153,7 @@ async fn apply_in_small_groups_with_crashes(log: &[Entry]) -> StateHash {
 }
 
 /// Installs a snapshot on RocksDB and applies the rest of the log.
-async fn apply_after_snapshot(log: &[Entry], snapshot: store::SnapshotData) -> StateHash {
+async fn apply_after_snapshot(log: &[Entry], snapshot: haltgate_store::SnapshotData) -> StateHash {
     let backend = Backend::Rocks(TempDir::new().unwrap());
     let mut store = backend.open();
     let mut receiving = store.snapshots.receive(snapshot.info().clone()).unwrap();

@@ -3,10 +3,10 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use decision::{AgentId, ApprovalId, Digest, OrganizationId, SessionId, Timestamp, ToolName};
-use machine::recorded_call::{CallQuery, RecordedCall, Stage};
-use machine::row::erasure::{Erasure, ErasureScope};
-use store::{Cursor, Options, RecordedArguments, Store};
+use haltgate_decision::{AgentId, ApprovalId, Digest, OrganizationId, SessionId, Timestamp, ToolName};
+use haltgate_state_machine::recorded_call::{CallQuery, RecordedCall, Stage};
+use haltgate_state_machine::row::erasure::{Erasure, ErasureScope};
+use haltgate_store::{Cursor, Options, RecordedArguments, Store};
 
 fn open(dir: &Path, recorded_arguments_bytes: u64) -> RecordedArguments {
     let options = Options {

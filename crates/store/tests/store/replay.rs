@@ -1,7 +1,7 @@
 //! Checks that replaying a fixed log gives the same state on every node (invariant I8 in
 //! docs/internals/specification.md).
 
-use store::{CrashSurvival, MemoryNode, Options, Store};
+use haltgate_store::{CrashSurvival, MemoryNode, Options, Store};
 
 use crate::fixture::{Backend, Rng, append, apply, entries, recover, reference_hash};
 

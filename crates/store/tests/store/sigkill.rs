@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
+use haltgate_store::{Options, Store, Vote};
 use openraft::RaftLogReader;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
-use store::{Options, Store, Vote};
 use tempfile::TempDir;
 
 use crate::fixture::{Rng, append, apply, entries, log_id, read, recover, reference_hash};

@@ -3,12 +3,12 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 
-use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
-use openraft::{RaftLogReader, RaftSnapshotBuilder};
-use store::{
+use haltgate_store::{
     CHUNK_BYTES, CrashSurvival, InstallStage, Options, Snapshot, SnapshotData, SnapshotInfo, Store,
     StoreError, Vote,
 };
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
+use openraft::{RaftLogReader, RaftSnapshotBuilder};
 use tempfile::TempDir;
 
 use crate::fixture::{

@@ -7,17 +7,17 @@
 //! `info_digest` is a hash of the information that the approver saw. `Fingerprint` hashes a
 //! request's fields, so that a retry can be recognized.
 
-use decision::params::secret::MarkedParams;
-use decision::session_labels::Findings;
-use decision::{
+use haltgate_decision::params::secret::MarkedParams;
+use haltgate_decision::session_labels::Findings;
+use haltgate_decision::{
     AgentId, ApprovalId, Digest, NanoUsd, OrganizationId, RequestId, Timestamp, ToolName, params,
 };
-use machine::command::{ApprovalDecision, Decide, Principal, Successor};
-pub use machine::guard::agent_text::ATTRIBUTION;
-use machine::reply::ApprovalReply;
-use machine::row::approval::Metering;
-use machine::row::proposal::ReviewedProposal;
-use machine::row::{Approval, ApprovalStatus};
+use haltgate_state_machine::command::{ApprovalDecision, Decide, Principal, Successor};
+pub use haltgate_state_machine::guard::agent_text::ATTRIBUTION;
+use haltgate_state_machine::reply::ApprovalReply;
+use haltgate_state_machine::row::approval::Metering;
+use haltgate_state_machine::row::proposal::ReviewedProposal;
+use haltgate_state_machine::row::{Approval, ApprovalStatus};
 
 use crate::admin::{REASON_BYTES_MAX, ballot};
 use crate::agent::{
@@ -165,7 +165,8 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
 pub fn describe_findings(message: &admin::Approval) -> String {
     let mut signals = message.signals.clone();
     signals.retain(|name| {
-        decision::Signal::from_name(name).is_none_or(|signal| labels::is_relevant(signal, &message.reason))
+        haltgate_decision::Signal::from_name(name)
+            .is_none_or(|signal| labels::is_relevant(signal, &message.reason))
     });
     labels::describe_findings(&signals, &message.labels)
 }
@@ -258,7 +259,7 @@ fn digest_of_fields(message: &admin::Approval) -> Result<Digest, ValidationError
         digest: Digest::from_slice(&message.params_hash),
         nonce: message.nonce,
         estimate: NanoUsd::new(message.estimate_nanos),
-        reason: decision::Reason::parse(&message.reason)
+        reason: haltgate_decision::Reason::parse(&message.reason)
             .ok_or_else(|| ValidationError::new("reason", "is not a known reason"))?,
         policy_digest: Digest::from_slice(&message.policy_digest)
             .ok_or_else(|| ValidationError::new("policy_digest", "must be 32 bytes"))?,

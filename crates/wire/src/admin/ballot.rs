@@ -1,7 +1,7 @@
 //! Conversion and display of the level, the votes and the evidence of an approval request.
 
-use decision::{Digest, Pattern};
-use machine::row::level::{Ballot, Requirement, required_role};
+use haltgate_decision::{Digest, Pattern};
+use haltgate_state_machine::row::level::{Ballot, Requirement, required_role};
 
 use crate::proto::haltgate::admin::v1 as admin;
 use crate::validate::ValidationError;

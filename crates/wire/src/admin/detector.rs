@@ -1,9 +1,9 @@
 //! Conversion of the messages of the `Detectors` service.
 
-use decision::{AgentId, HaltMode, OrganizationId};
-use machine::command::{DetectorReport, Principal, RequireCheckIn};
-use machine::row::detector::{CHECK_IN_SECONDS, Severity};
-use machine::row::{CheckInRequirement, DetectorId};
+use haltgate_decision::{AgentId, HaltMode, OrganizationId};
+use haltgate_state_machine::command::{DetectorReport, Principal, RequireCheckIn};
+use haltgate_state_machine::row::detector::{CHECK_IN_SECONDS, Severity};
+use haltgate_state_machine::row::{CheckInRequirement, DetectorId};
 
 use crate::admin::{REASON_BYTES_MAX, parse_scope};
 use crate::agent::nanoseconds;

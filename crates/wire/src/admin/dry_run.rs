@@ -3,10 +3,10 @@
 //! A guard is a set of limits and policy rules. The call is evaluated as a PreExec request, which
 //! is the request that an agent sends to ask whether it may call a tool.
 
-use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, SessionId};
-use machine::guard::evaluate::RuleEvaluation;
-use machine::reply::VerdictReply;
-use machine::{GuardPath, Scope};
+use haltgate_decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, SessionId};
+use haltgate_state_machine::guard::evaluate::RuleEvaluation;
+use haltgate_state_machine::reply::VerdictReply;
+use haltgate_state_machine::{GuardPath, Scope};
 
 use crate::agent::verdict;
 use crate::guard_config::effective_config;

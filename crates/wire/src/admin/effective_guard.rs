@@ -6,12 +6,12 @@
 //!
 //! Keys and values are rendered through the guard file format, so a new setting needs no code here.
 
-use decision::breaker::session_limits::Rate;
-use decision::facts::Mode;
-use decision::{Signal, Signals, ToolName};
-use machine::query::GuardPreview;
-use machine::row::{SharedGuard, Window};
-use machine::{BudgetScope, Guard, GuardPath, GuardScope, Setting, SettingSet};
+use haltgate_decision::breaker::session_limits::Rate;
+use haltgate_decision::facts::Mode;
+use haltgate_decision::{Signal, Signals, ToolName};
+use haltgate_state_machine::query::GuardPreview;
+use haltgate_state_machine::row::{SharedGuard, Window};
+use haltgate_state_machine::{BudgetScope, Guard, GuardPath, GuardScope, Setting, SettingSet};
 use serde_json::Value;
 
 use crate::guard_config::guard_config;

@@ -3,8 +3,8 @@
 //! A guard is a set of limits and policy rules. Its scope, such as `org/acme`, names what it
 //! applies to.
 
-use machine::command::{BUNDLE_GUARDS_MAX, Principal, PutBundle};
-use machine::{Guard, GuardScope};
+use haltgate_state_machine::command::{BUNDLE_GUARDS_MAX, Principal, PutBundle};
+use haltgate_state_machine::{Guard, GuardScope};
 
 use crate::admin::{REASON_BYTES_MAX, parse_scope, scoped_guard};
 use crate::proto::haltgate::admin::v1 as proto;

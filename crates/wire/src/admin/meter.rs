@@ -1,7 +1,7 @@
 //! Conversion of meters, which limit an account's cost, tokens or calls per calendar period.
 
-use decision::{MeterName, Pattern, Period, Timestamp};
-use machine::row::meter::{Meter, MeterState, Unit};
+use haltgate_decision::{MeterName, Pattern, Period, Timestamp};
+use haltgate_state_machine::row::meter::{Meter, MeterState, Unit};
 
 use crate::admin::time_zone;
 use crate::agent::nanoseconds;
@@ -61,7 +61,7 @@ pub fn read(message: &proto::Meter) -> Result<Meter, ValidationError> {
 /// # Errors
 /// Fails unless the text is a number between 0 and one trillion.
 pub fn argument_limit(text: &str) -> Result<i64, ValidationError> {
-    decision::policy::amount::parse(text)
+    haltgate_decision::policy::amount::parse(text)
         .ok_or_else(|| ValidationError::new("amount", "must be a positive number of at most one trillion"))
 }
 

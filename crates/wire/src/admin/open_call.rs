@@ -1,9 +1,9 @@
 //! The messages that list, abort and reconcile calls whose outcome is not known.
 
-use machine::Scope;
-use machine::command::{AbortCall, Principal, ReconcileCall};
-use machine::query::CallFilter;
-use machine::row::outcome::{OpenCall, ReconciledOutcome};
+use haltgate_state_machine::Scope;
+use haltgate_state_machine::command::{AbortCall, Principal, ReconcileCall};
+use haltgate_state_machine::query::CallFilter;
+use haltgate_state_machine::row::outcome::{OpenCall, ReconciledOutcome};
 
 use super::{justification, owner_scope};
 use crate::agent::{above_zero, nanoseconds, session_id, text_or_empty};

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use audit::Entry;
-use machine::GuardScope;
-use machine::command::{Principal, PutGuard};
-use machine::policy_sim::{PolicySimulator, Prediction, Undecidable};
+use haltgate_audit::Entry;
+use haltgate_state_machine::GuardScope;
+use haltgate_state_machine::command::{Principal, PutGuard};
+use haltgate_state_machine::policy_sim::{PolicySimulator, Prediction, Undecidable};
 
 use crate::admin::scoped_guard;
 use crate::agent::verdict;
@@ -126,7 +126,7 @@ impl Tally {
                         session really had, so rules on labels can match other calls than shown.";
             warnings.push(text.to_owned());
         }
-        if put.guard.mode == decision::facts::Mode::Observe {
+        if put.guard.mode == haltgate_decision::facts::Mode::Observe {
             warnings.push(
                 "The candidate is in observe mode, so it stops no calls. Remove `mode` to see its effect."
                     .to_owned(),

@@ -1,9 +1,9 @@
 //! Conversion of the requests of the `Arguments` service.
 
-use decision::{ApprovalId, DurationNs};
-use machine::Scope;
-use machine::command::{EraseArguments, Principal};
-use machine::recorded_call::{CALLS_PER_QUERY_MAX, CallQuery, RecordedCall, Stage};
+use haltgate_decision::{ApprovalId, DurationNs};
+use haltgate_state_machine::Scope;
+use haltgate_state_machine::command::{EraseArguments, Principal};
+use haltgate_state_machine::recorded_call::{CALLS_PER_QUERY_MAX, CallQuery, RecordedCall, Stage};
 
 use crate::admin::{REASON_BYTES_MAX, parse_scope};
 use crate::agent::{nanoseconds, session_id};

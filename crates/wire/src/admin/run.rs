@@ -1,8 +1,8 @@
 //! Conversion of the messages about runs. A run consists of all sessions that an agent opens with
 //! the same session key.
 
-use machine::row::Run;
-use machine::{RunId, Scope};
+use haltgate_state_machine::row::Run;
+use haltgate_state_machine::{RunId, Scope};
 
 use crate::agent::{labels, nanoseconds, session_id, text_or_empty};
 use crate::proto::haltgate::admin::v1 as proto;

@@ -1,9 +1,9 @@
 //! Conversion of the messages of the `Tokens` service.
 
-use decision::{AgentId, CredentialId, Digest, DurationNs, OrganizationId};
-use machine::command::{IssueToken, Principal, RevokeToken};
-use machine::query::TokenCursor;
-use machine::row::{Credential, TokenAccess};
+use haltgate_decision::{AgentId, CredentialId, Digest, DurationNs, OrganizationId};
+use haltgate_state_machine::command::{IssueToken, Principal, RevokeToken};
+use haltgate_state_machine::query::TokenCursor;
+use haltgate_state_machine::row::{Credential, TokenAccess};
 
 use crate::admin::REASON_BYTES_MAX;
 use crate::agent::nanoseconds;

@@ -9,10 +9,10 @@
 
 use std::any::Any;
 
-use audit::signed_command::{AdminCommand, TrustStore, browser_key};
-use decision::{CredentialId, Digest, DurationNs, Timestamp};
-use machine::command::{Command, Principal, RecordMembership, SessionAction, SetAuthorities};
-use machine::signed_command;
+use haltgate_audit::signed_command::{AdminCommand, TrustStore, browser_key};
+use haltgate_decision::{CredentialId, Digest, DurationNs, Timestamp};
+use haltgate_state_machine::command::{Command, Principal, RecordMembership, SessionAction, SetAuthorities};
+use haltgate_state_machine::signed_command;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::admin::{self, SessionCommand};

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use decision::TimeZone;
+use haltgate_decision::TimeZone;
 use jiff::tz::{Offset, TimeZoneDatabase};
 
 /// The years 2025 to 2099, whose transitions are stored, in seconds since the Unix epoch.
@@ -34,8 +34,8 @@ pub(super) fn find(name: &str) -> Option<TimeZone> {
 
 #[cfg(test)]
 mod tests {
-    use decision::{Period, Timestamp};
-    use machine::row::meter::TRANSITION_SERIES_MAX;
+    use haltgate_decision::{Period, Timestamp};
+    use haltgate_state_machine::row::meter::TRANSITION_SERIES_MAX;
 
     use super::{COVERED, TimeZoneDatabase, find};
 

@@ -2,11 +2,11 @@
 
 use std::ops::Bound;
 
-use decision::{OrganizationId, Timestamp};
-use machine::Scope;
-use machine::query::{Dimension, Page, UsageFilter, UsageGroup, UsageLimitError, UsageReport};
-use machine::row::UsageTotals;
-use machine::row::usage::{Interval, Label, UsageName};
+use haltgate_decision::{OrganizationId, Timestamp};
+use haltgate_state_machine::Scope;
+use haltgate_state_machine::query::{Dimension, Page, UsageFilter, UsageGroup, UsageLimitError, UsageReport};
+use haltgate_state_machine::row::UsageTotals;
+use haltgate_state_machine::row::usage::{Interval, Label, UsageName};
 use prost::Message as _;
 
 use crate::agent::{nanoseconds, text_or_empty};

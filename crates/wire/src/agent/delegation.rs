@@ -1,7 +1,7 @@
 //! Conversion of the Delegate request, which opens a child session.
 
-use decision::{Digest, DurationNs, ToolPattern};
-use machine::command::{Delegate, Principal};
+use haltgate_decision::{Digest, DurationNs, ToolPattern};
+use haltgate_state_machine::command::{Delegate, Principal};
 
 use crate::agent::session_id;
 use crate::guard_config::setting::Setting;

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use decision::session_labels::{Findings, LABELS_MAX};
-use decision::{Keyword, Labels, Signal};
+use haltgate_decision::session_labels::{Findings, LABELS_MAX};
+use haltgate_decision::{Keyword, Labels, Signal};
 
 use crate::validate::{ValidationError, id, max_items};
 

@@ -1,6 +1,8 @@
 //! Conversion of the parts of a call that only loop detection uses.
 
-use machine::row::conversation::{CALL_MARKERS_MAX, ConversationMarkers, PREVIOUS_MARKERS_MAX};
+use haltgate_state_machine::row::conversation::{
+    CALL_MARKERS_MAX, ConversationMarkers, PREVIOUS_MARKERS_MAX,
+};
 
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, max_items};

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use machine::Quote;
-use machine::command::ModelCall;
-use machine::row::meter::CALL_TOKENS_MAX;
+use haltgate_state_machine::Quote;
+use haltgate_state_machine::command::ModelCall;
+use haltgate_state_machine::row::meter::CALL_TOKENS_MAX;
 
 use crate::agent::tool_name;
 use crate::proto::shackle::v1 as proto;

@@ -1,10 +1,10 @@
 //! Conversion of the proposal in which an agent justifies a call.
 
-use audit::crypto::signer::verifies;
-use decision::tool_catalog::BlastRadius;
-use decision::{Digest, Keyword, RequestId, SessionId, ToolName, hex, unhex};
-use machine::row::level::EVIDENCE_MAX;
-use machine::row::proposal::{Evidence, Proposal};
+use haltgate_audit::crypto::signer::verifies;
+use haltgate_decision::tool_catalog::BlastRadius;
+use haltgate_decision::{Digest, Keyword, RequestId, SessionId, ToolName, hex, unhex};
+use haltgate_state_machine::row::level::EVIDENCE_MAX;
+use haltgate_state_machine::row::proposal::{Evidence, Proposal};
 
 use crate::agent::text_or_empty;
 use crate::guard_config::catalog::optional_one_of;

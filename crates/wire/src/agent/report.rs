@@ -7,9 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use decision::breaker::session_limits::has_error_signal;
-use decision::{AttemptToken, Digest, Keyword, NanoUsd, RequestId};
-use machine::command::{Execution, PostExec, Principal, Usage};
+use haltgate_decision::breaker::session_limits::has_error_signal;
+use haltgate_decision::{AttemptToken, Digest, Keyword, NanoUsd, RequestId};
+use haltgate_state_machine::command::{Execution, PostExec, Principal, Usage};
 #[cfg(feature = "grpc")]
 use tonic::metadata::MetadataMap;
 

@@ -6,12 +6,12 @@
 
 use std::collections::HashMap;
 
-use decision::breaker::session_limits::Window;
-use decision::{Timestamp, ToolName};
-use machine::Guard;
-use machine::query::SessionView;
-use machine::row::Session;
-use machine::row::outcome::AbortedCall;
+use haltgate_decision::breaker::session_limits::Window;
+use haltgate_decision::{Timestamp, ToolName};
+use haltgate_state_machine::Guard;
+use haltgate_state_machine::query::SessionView;
+use haltgate_state_machine::row::Session;
+use haltgate_state_machine::row::outcome::AbortedCall;
 
 use crate::agent::{digest_bytes, labels, nanoseconds, text_or_empty};
 use crate::enum_map;

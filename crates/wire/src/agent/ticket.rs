@@ -6,12 +6,12 @@
 //! The `chain_id` of a ticket is the ID of the cluster that issued it. In messages, an encoded
 //! ticket is called an `authorization`.
 
-pub use audit::Ticket;
-use audit::{KeyRing, Signer};
-use decision::{Digest, Reason};
-use machine::command::{Principal, Redeem};
-use machine::reply::Redeemed;
-use machine::row::Authorization;
+pub use haltgate_audit::Ticket;
+use haltgate_audit::{KeyRing, Signer};
+use haltgate_decision::{Digest, Reason};
+use haltgate_state_machine::command::{Principal, Redeem};
+use haltgate_state_machine::reply::Redeemed;
+use haltgate_state_machine::row::Authorization;
 
 use crate::agent::text_or_empty;
 use crate::proto::shackle::v1 as proto;

@@ -4,9 +4,9 @@
 //! tool that make no progress, and a cycle is a repeating sequence of calls. The `Breakers` message
 //! in `shackle.proto` documents each field.
 
-use decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
-use decision::{Breakers, Loops};
-use machine::{Setting, SettingSet};
+use haltgate_decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
+use haltgate_decision::{Breakers, Loops};
+use haltgate_state_machine::{Setting, SettingSet};
 
 use super::presence::require;
 use super::{above_zero, texts, tools};

@@ -1,10 +1,10 @@
 //! Conversion of a guard's approval levels and owners.
 
-use decision::tool_catalog::LEVEL_MAX;
-use decision::{DurationNs, Pattern};
-use machine::Guard;
-use machine::guard::owners::forbidden_setting;
-use machine::row::level::{Level, USER_PATTERNS_MAX, check_levels, is_user_pattern};
+use haltgate_decision::tool_catalog::LEVEL_MAX;
+use haltgate_decision::{DurationNs, Pattern};
+use haltgate_state_machine::Guard;
+use haltgate_state_machine::guard::owners::forbidden_setting;
+use haltgate_state_machine::row::level::{Level, USER_PATTERNS_MAX, check_levels, is_user_pattern};
 
 use super::limits::key;
 use super::setting::Setting;

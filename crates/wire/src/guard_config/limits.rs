@@ -3,8 +3,8 @@
 
 use std::borrow::Cow;
 
-use machine::guard::run_limits::forbidden_setting;
-use machine::{Guard, Setting, SettingSet};
+use haltgate_state_machine::guard::run_limits::forbidden_setting;
+use haltgate_state_machine::{Guard, Setting, SettingSet};
 use serde_json::Value;
 
 use super::{guard_config, presets, with_presets};

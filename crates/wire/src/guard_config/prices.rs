@@ -4,8 +4,8 @@
 //! model tokens, and an override sets limits for particular tools. In the `Setting` trait, `read`
 //! parses message fields and `write` produces them.
 
-use machine::ToolLimit;
-use machine::row::price::{ModelPrice, Prices, TokenPrice, ToolPrice};
+use haltgate_state_machine::ToolLimit;
+use haltgate_state_machine::row::price::{ModelPrice, Prices, TokenPrice, ToolPrice};
 
 use super::setting::Setting;
 use super::{above_zero, check_length, parse_list, pattern, tool};

@@ -6,9 +6,9 @@
 //! `expr`), risks that were detected in the arguments (`signals`), and the session and the tool
 //! catalog (`given`).
 
-use decision::RuleId;
-use decision::params::json::Value;
-use decision::policy::{
+use haltgate_decision::RuleId;
+use haltgate_decision::params::json::Value;
+use haltgate_decision::policy::{
     Decimal, Effect, Expr, Predicate, RULE_MESSAGE_MAX, RULES_MAX, Rule, RuleListError, Scalar, TagTest,
     Test, check_rules,
 };

@@ -7,14 +7,14 @@
 //! A guard is a set of limits and policy rules for agents. HITL (human in the loop) means that a
 //! call requires approval.
 
-use decision::RuleSet;
-use decision::breaker::session_limits::Rate;
-use decision::{
+use haltgate_decision::RuleSet;
+use haltgate_decision::breaker::session_limits::Rate;
+use haltgate_decision::{
     AgentId, DurationNs, GuardId, HitlRule, NanoUsd, Pattern, PerBillion, Rule, ToolPattern, hex, unhex,
 };
-use machine::Window;
-use machine::command::AgentPattern;
-use machine::row::guard::POLICY_KEYS_MAX;
+use haltgate_state_machine::Window;
+use haltgate_state_machine::command::AgentPattern;
+use haltgate_state_machine::row::guard::POLICY_KEYS_MAX;
 
 use super::{above_zero, check_length, non_empty, tools};
 use crate::money;
@@ -337,7 +337,7 @@ impl Setting<Vec<String>> for Option<Vec<[u8; 32]>> {
         let key = |text: &String| {
             <[u8; 32]>::try_from(unhex(text)?)
                 .ok()
-                .filter(audit::crypto::signer::is_valid_key)
+                .filter(haltgate_audit::crypto::signer::is_valid_key)
         };
         let keys: Option<_> = wire.iter().map(key).collect();
         keys.map(non_empty).ok_or_else(|| {

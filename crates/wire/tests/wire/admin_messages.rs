@@ -5,16 +5,16 @@
 //! usage limit per calendar period. A seal contains the signature for a range of audit entries. A
 //! request's fingerprint (`payload`) is the hash that a retry must match.
 
-use audit::{Entry, Kind, Seal, Signer, link, seal};
-use decision::{DenyReason, NanoUsd, OrganizationId, Timestamp, Verdict};
-use machine::Scope;
-use machine::command::{Limit, Principal, SessionAction};
-use machine::query::ScopeCursor;
-use machine::row::{Account, Halt, HaltChange, HaltMode, SessionStatus};
-use wire::proto::haltgate::admin::v1 as proto;
-use wire::proto::haltgate::audit::v1 as chain;
-use wire::proto::shackle::v1 as shackle;
-use wire::{admin, audit as wire_audit};
+use haltgate_audit::{Entry, Kind, Seal, Signer, link, seal};
+use haltgate_decision::{DenyReason, NanoUsd, OrganizationId, Timestamp, Verdict};
+use haltgate_state_machine::Scope;
+use haltgate_state_machine::command::{Limit, Principal, SessionAction};
+use haltgate_state_machine::query::ScopeCursor;
+use haltgate_state_machine::row::{Account, Halt, HaltChange, HaltMode, SessionStatus};
+use haltgate_wire::proto::haltgate::admin::v1 as proto;
+use haltgate_wire::proto::haltgate::audit::v1 as chain;
+use haltgate_wire::proto::shackle::v1 as shackle;
+use haltgate_wire::{admin, audit as wire_audit};
 
 fn root() -> Principal {
     Principal {
@@ -207,7 +207,7 @@ fn put_guard_reports_path_of_invalid_field() {
 #[test]
 fn page_size_and_token_are_validated() {
     let page = |page_size, page_token: &str| {
-        wire::pagination::page::<ScopeCursor>(page_size, page_token)
+        haltgate_wire::pagination::page::<ScopeCursor>(page_size, page_token)
             .map(|page| page.limit)
             .map_err(|invalid| invalid.field.into_owned())
     };
@@ -332,7 +332,7 @@ fn available_amount_is_set_only_for_numeric_limit() {
 }
 
 fn entries() -> Vec<Entry> {
-    let mut head = audit::ChainHead::empty("chain");
+    let mut head = haltgate_audit::ChainHead::empty("chain");
     [Kind::Genesis, Kind::Verdict, Kind::HaltEngaged]
         .into_iter()
         .map(|kind| {
@@ -380,7 +380,7 @@ fn entries_seals_and_keys_round_trip() {
             wire_audit::entry(&wire_audit::entry_message(entry, None)).unwrap(),
             *entry
         );
-        let signed = audit::EntrySignature {
+        let signed = haltgate_audit::EntrySignature {
             key_id: signer.key_id().to_owned(),
             signature: [5; 64],
         };
@@ -390,7 +390,7 @@ fn entries_seals_and_keys_round_trip() {
         assert_eq!(message.key_id, signer.key_id());
     }
     assert_eq!(wire_audit::seal(&wire_audit::seal_message(&seal)).unwrap(), seal);
-    let mut ring = audit::KeyRing::default();
+    let mut ring = haltgate_audit::KeyRing::default();
     ring.trust(signer.public(), "node 1").unwrap();
     for key in ring.iter() {
         assert_eq!(wire_audit::key(&wire_audit::key_message(key)).unwrap(), *key);
@@ -455,7 +455,7 @@ fn audit_range_is_validated() {
 
 #[test]
 fn invalid_meter_reports_its_field() {
-    use wire::proto::haltgate::admin::v1::Meter;
+    use haltgate_wire::proto::haltgate::admin::v1::Meter;
     let valid = Meter {
         name: "daily".to_owned(),
         // The protobuf values 1 and 3 mean USD and one day.
@@ -466,11 +466,17 @@ fn invalid_meter_reports_its_field() {
         alerts: vec![100, 1],
         ..Meter::default()
     };
-    assert_eq!(wire::admin::meter::read(&valid).unwrap().alerts, [1, 100]);
+    assert_eq!(
+        haltgate_wire::admin::meter::read(&valid).unwrap().alerts,
+        [1, 100]
+    );
     let assert_rejected = |field: &str, change: fn(&mut Meter)| {
         let mut meter = valid.clone();
         change(&mut meter);
-        assert_eq!(wire::admin::meter::read(&meter).unwrap_err().field, field);
+        assert_eq!(
+            haltgate_wire::admin::meter::read(&meter).unwrap_err().field,
+            field
+        );
     };
     assert_rejected("name", |meter| meter.name = "total".to_owned());
     assert_rejected("name", |meter| meter.name = "a#b".to_owned());

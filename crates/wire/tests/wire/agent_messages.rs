@@ -5,11 +5,13 @@
 
 use std::collections::HashMap;
 
-use decision::{AgentId, Digest, HaltScope, NanoUsd, OrganizationId, Reason, SessionId, Timestamp, Verdict};
-use machine::command::{AgentPattern, Params, Principal};
-use machine::reply::{CommitPosition, VerdictReply};
-use wire::proto::shackle::v1 as proto;
-use wire::{Code, agent, guard_config};
+use haltgate_decision::{
+    AgentId, Digest, HaltScope, NanoUsd, OrganizationId, Reason, SessionId, Timestamp, Verdict,
+};
+use haltgate_state_machine::command::{AgentPattern, Params, Principal};
+use haltgate_state_machine::reply::{CommitPosition, VerdictReply};
+use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_wire::{Code, agent, guard_config};
 
 /// Doubles that are invalid as a cost or a budget.
 const INVALID_AMOUNTS: [f64; 8] = [
@@ -437,7 +439,7 @@ fn invalid_report_field_gives_a_warning_and_keeps_the_cost() {
         assert_eq!(fields, [field]);
         assert_eq!(parsed.report.actual, Some(NanoUsd::new(5_000_000_000)), "{field}");
         assert_eq!(
-            parsed.report.execution == machine::command::Execution::Unknown,
+            parsed.report.execution == haltgate_state_machine::command::Execution::Unknown,
             field == "execution"
         );
         assert!(parsed.report.labels.unwrap().contains("untrusted"), "{field}");

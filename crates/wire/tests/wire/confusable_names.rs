@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use decision::policy::{CallInput, Effect, Rule, evaluate};
-use decision::{HitlRule, NanoUsd, RuleId, ToolPattern};
-use machine::command::Principal;
-use machine::row::price::{Prices, ToolPrice};
-use machine::{Guard, ToolLimit};
-use wire::agent::pre_exec;
-use wire::proto::shackle::v1::PreExecRequest;
+use haltgate_decision::policy::{CallInput, Effect, Rule, evaluate};
+use haltgate_decision::{HitlRule, NanoUsd, RuleId, ToolPattern};
+use haltgate_state_machine::command::Principal;
+use haltgate_state_machine::row::price::{Prices, ToolPrice};
+use haltgate_state_machine::{Guard, ToolLimit};
+use haltgate_wire::agent::pre_exec;
+use haltgate_wire::proto::shackle::v1::PreExecRequest;
 
 /// The tool names in the published agent sessions that are used to evaluate loop detection
 /// (docs/internals/loop-detection.md).

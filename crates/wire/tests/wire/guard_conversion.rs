@@ -3,19 +3,21 @@
 //!
 //! A guard is a set of limits and policy rules for agents.
 
-use decision::RuleSet;
-use decision::breaker::session_limits::Rate;
-use decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
-use decision::facts::Mode;
-use decision::policy::{Decimal, Effect, Predicate, Rule, Scalar, TagTest, Test};
-use decision::{
+use haltgate_decision::RuleSet;
+use haltgate_decision::breaker::session_limits::Rate;
+use haltgate_decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
+use haltgate_decision::facts::Mode;
+use haltgate_decision::policy::{Decimal, Effect, Predicate, Rule, Scalar, TagTest, Test};
+use haltgate_decision::{
     AgentId, Breakers, DurationNs, GuardId, HitlRule, NanoUsd, Pattern, PerBillion, RuleId, ToolPattern,
 };
-use machine::command::AgentPattern;
-use machine::row::price::{ModelPrice, Prices, TokenPrice, ToolPrice};
-use machine::{BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window};
-use wire::guard_config::{guard, guard_config};
-use wire::proto::shackle::v1 as proto;
+use haltgate_state_machine::command::AgentPattern;
+use haltgate_state_machine::row::price::{ModelPrice, Prices, TokenPrice, ToolPrice};
+use haltgate_state_machine::{
+    BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window,
+};
+use haltgate_wire::guard_config::{guard, guard_config};
+use haltgate_wire::proto::shackle::v1 as proto;
 
 /// A function that changes one field of a message.
 type Change<T> = fn(&mut T);
@@ -123,7 +125,7 @@ fn fully_configured_guard() -> Guard {
         ],
         mode: Mode::Observe,
         allowed_tools: Some(vec![tool("db.read"), tool("web.*")]),
-        allowed_models: Some(vec![decision::Pattern::parse("gpt-*").unwrap()]),
+        allowed_models: Some(vec![haltgate_decision::Pattern::parse("gpt-*").unwrap()]),
         rate: Some(Rate {
             calls: 30,
             span: DurationNs::from_secs(60),
@@ -149,7 +151,7 @@ fn fully_configured_guard() -> Guard {
             result_aware: false,
             ignore_subagents: true,
             polling_tools: vec![tool("poll.*")],
-            loops: Some(decision::Loops {
+            loops: Some(haltgate_decision::Loops {
                 warnings_before_trip: 1,
                 repeats: Some(5),
                 max_repeats_same_result: Some(9),
@@ -180,8 +182,8 @@ fn fully_configured_guard() -> Guard {
             ask: true,
         }],
         on_deny_rules: RuleSet::EMPTY
-            .with(decision::Rule::R6)
-            .with(decision::Rule::Q4Window),
+            .with(haltgate_decision::Rule::R6)
+            .with(haltgate_decision::Rule::Q4Window),
         latch_scope: LatchScope::Agent,
         max_agent_sessions: Some(3),
         max_organization_sessions: Some(100),

@@ -8,10 +8,10 @@
 //! A guard is a set of limits and policy rules for agents. Its breakers are the detectors for loops
 //! and repeated failures.
 
-use machine::{Guard, Setting, SettingSet, ToolLimit};
+use haltgate_state_machine::{Guard, Setting, SettingSet, ToolLimit};
+use haltgate_wire::guard_config::{effective_config, guard, guard_config, keys};
+use haltgate_wire::proto::shackle::v1::GuardConfig;
 use serde_json::{Map, Value, json};
-use wire::guard_config::{effective_config, guard, guard_config, keys};
-use wire::proto::shackle::v1::GuardConfig;
 
 /// How the values of a setting are combined if two guards apply to a session.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -106,7 +106,12 @@ fn values(key: &str) -> (Combination, Value) {
         "owners" => (Independent, json!([[], ["approver/ada"]])),
         "policy_keys" | "evidence_keys" => (
             Independent,
-            json!([[], [decision::hex(&audit::Signer::from_seed(&[1; 32]).public())]]),
+            json!([
+                [],
+                [haltgate_decision::hex(
+                    &haltgate_audit::Signer::from_seed(&[1; 32]).public()
+                )]
+            ]),
         ),
         "label_hold_seconds" => (Tighter, json!([0, 10, 20])),
         // The same number of calls in a longer window is a tighter limit.

@@ -1,9 +1,9 @@
 //! Tests the conversion of amounts and ratios from protobuf fields, with one table row per edge
 //! case (docs/internals/specification.md, section 5).
 
-use decision::{NanoUsd, PerBillion};
+use haltgate_decision::{NanoUsd, PerBillion};
+use haltgate_wire::money;
 use proptest::prelude::{prop_assert_eq, proptest};
-use wire::money;
 
 #[test]
 fn dollars_are_rounded_to_nano_usd_or_rejected() {

@@ -1,8 +1,8 @@
 //! Tests how a guard is combined with the presets that it extends.
 
-use decision::{Signal, Signals};
-use wire::guard_config::{file, guard, guard_config, limits, presets};
-use wire::proto::shackle::v1::{GuardConfig, Inspect, Rule, RuleEffect};
+use haltgate_decision::{Signal, Signals};
+use haltgate_wire::guard_config::{file, guard, guard_config, limits, presets};
+use haltgate_wire::proto::shackle::v1::{GuardConfig, Inspect, Rule, RuleEffect};
 
 fn parse(text: &str) -> GuardConfig {
     file::parse(text).unwrap()

@@ -8,14 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Debug;
 
-use decision::{CredentialId, Digest, OrganizationId, SessionId, Timestamp, ToolName};
-use machine::command::{Principal, Request, SessionAction};
+use haltgate_decision::{CredentialId, Digest, OrganizationId, SessionId, Timestamp, ToolName};
+use haltgate_state_machine::command::{Principal, Request, SessionAction};
+use haltgate_wire::agent::ticket::Ticket;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_wire::{agent, guard_config};
 use prost::Message;
 use prost_types::FileDescriptorSet;
-use wire::agent::ticket::Ticket;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1 as proto;
-use wire::{agent, guard_config};
 
 /// The effect of changing a field on the request's fingerprint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +63,9 @@ fn text(text: &str) -> String {
 
 /// Returns the field names of every request message that has a `request_id`.
 fn requests_with_id() -> BTreeMap<String, BTreeSet<String>> {
-    let files = FileDescriptorSet::decode(wire::proto::DESCRIPTORS).unwrap().file;
+    let files = FileDescriptorSet::decode(haltgate_wire::proto::DESCRIPTORS)
+        .unwrap()
+        .file;
     let messages = files.iter().flat_map(|file| &file.message_type);
     let fields = |message: &prost_types::DescriptorProto| {
         message
@@ -389,7 +391,7 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         expires_at: Timestamp::ZERO,
     };
     let request = |message: &_| {
-        wire::agent::ticket::redeem(message, &ticket, caller())
+        haltgate_wire::agent::ticket::redeem(message, &ticket, caller())
             .unwrap()
             .request
     };
@@ -460,15 +462,23 @@ fn check_session_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         scope: String::new(),
     };
     let request = |message: &admin::SessionsResetCircuitRequest| {
-        let command = wire::admin::SessionCommand {
+        let command = haltgate_wire::admin::SessionCommand {
             action: SessionAction::ResetCircuit,
             request_id: &message.request_id,
             session_id: &message.session_id,
             justification: &message.justification,
         };
         match message.scope.is_empty() {
-            true => wire::admin::session_command(command, caller()).unwrap().request,
-            false => wire::admin::reset_latch(message, caller()).unwrap().request,
+            true => {
+                haltgate_wire::admin::session_command(command, caller())
+                    .unwrap()
+                    .request
+            }
+            false => {
+                haltgate_wire::admin::reset_latch(message, caller())
+                    .unwrap()
+                    .request
+            }
         }
     };
     check_fields(
@@ -498,13 +508,15 @@ fn check_session_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         // them.
         let base = [text("ses_1"), text("test")];
         let request = |[session_id, justification]: &[String; 2]| {
-            let command = wire::admin::SessionCommand {
+            let command = haltgate_wire::admin::SessionCommand {
                 action,
                 request_id: "r",
                 session_id,
                 justification,
             };
-            wire::admin::session_command(command, caller()).unwrap().request
+            haltgate_wire::admin::session_command(command, caller())
+                .unwrap()
+                .request
         };
         check_fields(
             unchecked,
@@ -546,7 +558,7 @@ fn check_allocation_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>)
             message.justification = text("other")
         }),
     ];
-    let request = |message: &_| wire::admin::allocate(message, caller()).unwrap().request;
+    let request = |message: &_| haltgate_wire::admin::allocate(message, caller()).unwrap().request;
     check_fields(unchecked, "BudgetsAllocateRequest", &base, request, &rows);
     let base = admin::BudgetsReturnRequest {
         request_id: text("r"),
@@ -561,7 +573,11 @@ fn check_allocation_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>)
             message.justification = text("other")
         }),
     ];
-    let request = |message: &_| wire::admin::return_allocation(message, caller()).unwrap().request;
+    let request = |message: &_| {
+        haltgate_wire::admin::return_allocation(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(unchecked, "BudgetsReturnRequest", &base, request, &rows);
     check_deletions(unchecked);
 }
@@ -578,7 +594,11 @@ fn check_deletions(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             message.justification = text("other")
         }),
     ];
-    let request = |message: &_| wire::admin::delete_budget(message, caller()).unwrap().request;
+    let request = |message: &_| {
+        haltgate_wire::admin::delete_budget(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(unchecked, "BudgetsDeleteRequest", &base, request, &rows);
     let base = admin::GuardsDeleteRequest {
         request_id: text("r"),
@@ -594,7 +614,7 @@ fn check_deletions(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         ("signature", Changed, |message| message.signature = vec![1; 64]),
     ];
     let request = |message: &_| {
-        wire::admin::guard_bundle::delete_guard(message, caller())
+        haltgate_wire::admin::guard_bundle::delete_guard(message, caller())
             .unwrap()
             .request
     };
@@ -609,9 +629,13 @@ fn check_budget_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         limit: Some(Limit::AmountNanos(1)),
         justification: text("test"),
     };
-    let request = |message: &_| match wire::admin::set_meter(message, caller()).unwrap() {
+    let request = |message: &_| match haltgate_wire::admin::set_meter(message, caller()).unwrap() {
         Some(set) => set.request,
-        None => wire::admin::set_budget(message, caller()).unwrap().request,
+        None => {
+            haltgate_wire::admin::set_budget(message, caller())
+                .unwrap()
+                .request
+        }
     };
     check_fields(
         unchecked,
@@ -650,7 +674,11 @@ fn check_budget_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         amount_nanos: 1,
         justification: text("test"),
     };
-    let request = |message: &_| wire::admin::grant_budget(message, caller()).unwrap().request;
+    let request = |message: &_| {
+        haltgate_wire::admin::grant_budget(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(
         unchecked,
         "BudgetsGrantRequest",
@@ -671,7 +699,11 @@ fn check_budget_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         amount_nanos: 1,
         justification: text("test"),
     };
-    let request = |message: &_| wire::admin::adjust_budget(message, caller()).unwrap().request;
+    let request = |message: &_| {
+        haltgate_wire::admin::adjust_budget(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(
         unchecked,
         "BudgetsAdjustRequest",
@@ -697,7 +729,7 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
     };
     let generated = || (CredentialId::parse("k1").unwrap(), Digest::sha256(b""));
     let request = |message: &_| {
-        let issue = wire::admin::issue_credential(message, caller(), caller(), generated());
+        let issue = haltgate_wire::admin::issue_credential(message, caller(), caller(), generated());
         issue.unwrap().request
     };
     check_fields(
@@ -723,7 +755,7 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         ..Default::default()
     };
     let request = |message: &_| {
-        wire::admin::service_token::issue(message, caller(), generated())
+        haltgate_wire::admin::service_token::issue(message, caller(), generated())
             .unwrap()
             .request
     };
@@ -750,7 +782,7 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         reason: text("test"),
     };
     let request = |message: &_| {
-        wire::admin::service_token::revoke(message, caller())
+        haltgate_wire::admin::service_token::revoke(message, caller())
             .unwrap()
             .request
     };
@@ -770,7 +802,11 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         key_id: text("k1"),
         reason: text("test"),
     };
-    let request = |message: &_| wire::admin::revoke_credential(message, caller()).unwrap().request;
+    let request = |message: &_| {
+        haltgate_wire::admin::revoke_credential(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(
         unchecked,
         "CredentialsRevokeRequest",
@@ -791,7 +827,7 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         reason: text("test"),
         ..Default::default()
     };
-    let request = |message: &_| wire::admin::engage(message, caller()).unwrap().request;
+    let request = |message: &_| haltgate_wire::admin::engage(message, caller()).unwrap().request;
     check_fields(
         unchecked,
         "HaltsEngageRequest",
@@ -817,7 +853,7 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         justification: text("test"),
         incident_id: String::new(),
     };
-    let request = |message: &_| wire::admin::release(message, caller()).unwrap().request;
+    let request = |message: &_| haltgate_wire::admin::release(message, caller()).unwrap().request;
     check_fields(
         unchecked,
         "HaltsReleaseRequest",
@@ -840,7 +876,7 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         reason: text("test"),
         two_person: false,
     };
-    let revoke = |message: &_| wire::admin::revoke(message, caller()).unwrap().request;
+    let revoke = |message: &_| haltgate_wire::admin::revoke(message, caller()).unwrap().request;
     check_fields(
         unchecked,
         "IdentitiesRevokeRequest",
@@ -860,7 +896,11 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         identity: text("org/acme/agent/a"),
         justification: text("test"),
     };
-    let request = |message: &_| wire::admin::reinstate(message, caller()).unwrap().request;
+    let request = |message: &_| {
+        haltgate_wire::admin::reinstate(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(
         unchecked,
         "IdentitiesReinstateRequest",
@@ -877,17 +917,17 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
     );
     assert_ne!(revoke(&base).payload, request(&reinstate).payload);
 
-    let authorities = audit::signed_command::AdminCommand::parse(include_str!(
+    let authorities = haltgate_audit::signed_command::AdminCommand::parse(include_str!(
         "../../../audit/src/signed_command/golden/authorities.txt"
     ));
     let base = admin::IdentitiesSetAuthoritiesRequest {
         request_id: text("r"),
-        authorities: audit::signed_command::TrustStore::from_command(&authorities.unwrap())
-            .map(wire::admin::signed_command::authorities),
+        authorities: haltgate_audit::signed_command::TrustStore::from_command(&authorities.unwrap())
+            .map(haltgate_wire::admin::signed_command::authorities),
         justification: text("test"),
     };
     let request = |message: &_| {
-        wire::admin::signed_command::set_authorities(message, caller())
+        haltgate_wire::admin::signed_command::set_authorities(message, caller())
             .unwrap()
             .request
     };
@@ -911,7 +951,11 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         key_id: text("k"),
         justification: text("test"),
     };
-    let request = |message: &_| wire::admin::retire_key(message, caller()).unwrap().request;
+    let request = |message: &_| {
+        haltgate_wire::admin::retire_key(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(
         unchecked,
         "ClusterRetireKeyRequest",
@@ -928,11 +972,17 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
     let base = admin::GuardsPutRequest {
         request_id: text("r"),
         scope: text("org/acme"),
-        config: Some(guard_config::effective_config(&machine::Guard::default())),
+        config: Some(guard_config::effective_config(
+            &haltgate_state_machine::Guard::default(),
+        )),
         justification: text("test"),
         signature: Vec::new(),
     };
-    let request = |message: &_| wire::admin::put_guard(message, caller()).unwrap().request;
+    let request = |message: &_| {
+        haltgate_wire::admin::put_guard(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(
         unchecked,
         "GuardsPutRequest",
@@ -954,14 +1004,14 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
     );
 
     let request = |message: &_| {
-        wire::admin::guard_bundle::put_bundle(message, caller())
+        haltgate_wire::admin::guard_bundle::put_bundle(message, caller())
             .unwrap()
             .request
     };
     check_fields(
         unchecked,
         "GuardsPutBundleRequest",
-        &wire::admin::guard_bundle::from_single_put(base),
+        &haltgate_wire::admin::guard_bundle::from_single_put(base),
         request,
         &[
             ("deletions", Changed, |message| {
@@ -986,7 +1036,11 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         labels: Vec::new(),
         justification: text("test"),
     };
-    let request = |message: &_| wire::admin::clear_labels(message, caller()).unwrap().request;
+    let request = |message: &_| {
+        haltgate_wire::admin::clear_labels(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(
         unchecked,
         "SessionsClearLabelsRequest",
@@ -1010,7 +1064,7 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         reason: text("test"),
     };
     let request = |message: &_| {
-        wire::admin::recorded_arguments::erase(message, caller())
+        haltgate_wire::admin::recorded_arguments::erase(message, caller())
             .unwrap()
             .request
     };
@@ -1035,7 +1089,11 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         info_digest: vec![1; 32],
         ..Default::default()
     };
-    let request = |message: &_| wire::admin::approval::decide(message, caller()).unwrap().request;
+    let request = |message: &_| {
+        haltgate_wire::admin::approval::decide(message, caller())
+            .unwrap()
+            .request
+    };
     fn modified(message: &mut admin::ApprovalsDecideRequest, nonce: u64, params_json: &[u8]) {
         message.decision = admin::ApprovalDecision::Modify.into();
         message.successor = Some(proto::Successor {
@@ -1079,7 +1137,11 @@ fn check_open_call_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) 
         call_number: 1,
         justification: text("test"),
     };
-    let request = |message: &_| wire::admin::open_call::abort(message, caller()).unwrap().request;
+    let request = |message: &_| {
+        haltgate_wire::admin::open_call::abort(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(
         unchecked,
         "SessionsAbortCallRequest",
@@ -1105,7 +1167,7 @@ fn check_open_call_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) 
         outcome: text("failed"),
     };
     let request = |message: &_| {
-        wire::admin::open_call::reconcile(message, caller())
+        haltgate_wire::admin::open_call::reconcile(message, caller())
             .unwrap()
             .request
     };
@@ -1137,7 +1199,11 @@ fn check_detector_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         severity: admin::Severity::Low.into(),
         reason: text("test"),
     };
-    let request = |message: &_| wire::admin::detector::report(message, caller()).unwrap().request;
+    let request = |message: &_| {
+        haltgate_wire::admin::detector::report(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(
         unchecked,
         "DetectorsReportRequest",
@@ -1159,7 +1225,11 @@ fn check_detector_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         period_seconds: 60,
         ..Default::default()
     };
-    let request = |message: &_| wire::admin::detector::require(message, caller()).unwrap().request;
+    let request = |message: &_| {
+        haltgate_wire::admin::detector::require(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(
         unchecked,
         "DetectorsRequireRequest",

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use haltgate_wire::proto::DESCRIPTORS;
+use haltgate_wire::rpc::Rpc;
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
-use wire::proto::DESCRIPTORS;
-use wire::rpc::Rpc;
 
 /// The package of the internal protocol between nodes, which clients cannot call.
 const PEER_PACKAGE: &str = "haltgate.peer.v1";
@@ -41,7 +41,7 @@ fn rpc_table_matches_proto_files() {
 #[test]
 fn reflection_excludes_peer_protocol() {
     let all = FileDescriptorSet::decode(DESCRIPTORS).unwrap().file;
-    let reflected = wire::proto::reflected().unwrap().file;
+    let reflected = haltgate_wire::proto::reflected().unwrap().file;
     let peer_files = all.iter().filter(|file| file.package() == PEER_PACKAGE).count();
     assert!(peer_files > 0 && reflected.len() == all.len() - peer_files);
     assert!(reflected.iter().all(|file| file.package() != PEER_PACKAGE));

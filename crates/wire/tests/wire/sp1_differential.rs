@@ -1,4 +1,4 @@
-//! Differential test of the PreExec command against `decision::decide`, the pure decision function
+//! Differential test of the PreExec command against `haltgate_decision::decide`, the pure decision function
 //! that the SP/1.0 protocol specifies (docs/internals/specification.md, section 7). This file calls
 //! that function "the core".
 //!
@@ -21,20 +21,20 @@ use std::io::Read as _;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-use conformance::with_facts;
-use decision::params::json::Value;
-use decision::{
+use haltgate_conformance::with_facts;
+use haltgate_decision::params::json::Value;
+use haltgate_decision::{
     AgentId, ApprovalId, BudgetFacts, Decision, Digest, Facts, HitlRule, HumanDecision, NanoUsd,
     OrganizationId, Reason, SessionId, Terminal, Timestamp, ToolName, Transition, decide,
 };
-use machine::command::{AgentPattern, Init, Limit, Params, PreExec, Principal, Successor};
-use machine::reply::{CommitPosition, Reply, VerdictReply};
-use machine::row::{
+use haltgate_state_machine::command::{AgentPattern, Init, Limit, Params, PreExec, Principal, Successor};
+use haltgate_state_machine::reply::{CommitPosition, Reply, VerdictReply};
+use haltgate_state_machine::row::{
     Account, Call, CallHistories, Key, LastCall, Nonces, PendingCall, Phase, Row, Session, Trip,
 };
-use machine::row::{Approval, ApprovalStatus};
-use machine::{AccountId, Batch, Command, Guard, GuardScope, Position, VERSION, apply};
-use machine::{Change, Overlay};
+use haltgate_state_machine::row::{Approval, ApprovalStatus};
+use haltgate_state_machine::{AccountId, Batch, Command, Guard, GuardScope, Position, VERSION, apply};
+use haltgate_state_machine::{Change, Overlay};
 
 type Rows = BTreeMap<Key, Row>;
 
@@ -49,7 +49,7 @@ const CALL_NUMBER: u64 = 2;
 /// The guard of the preset `sp1`, to which each case adds its own settings.
 static SP1: LazyLock<Guard> = LazyLock::new(|| {
     let config = toml::from_str(include_str!("../../presets/sp1.toml")).unwrap();
-    wire::guard_config::guard(&config).unwrap()
+    haltgate_wire::guard_config::guard(&config).unwrap()
 });
 
 #[test]
@@ -461,7 +461,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
         reply: VerdictReply {
             session: session_id(),
             call_number: 1,
-            verdict: decision::Verdict::Hitl,
+            verdict: haltgate_decision::Verdict::Hitl,
             reason: Reason::HitlAllCalls,
             also: Vec::new(),
             remaining: None,

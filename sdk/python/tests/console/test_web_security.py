@@ -117,7 +117,7 @@ def test_back_button_shows_no_page_after_sign_out(
 
 
 def test_pki_rejects_names_with_markup_or_control_characters(cluster: Cluster) -> None:
-    """See crates/daemon/tests/node/console_escaping.rs for how pages escape such names."""
+    """See crates/server/tests/node/console_escaping.rs for how pages escape such names."""
     for text in [*MARKUP, "a\u202eb", "a\u2066b", "w" * 65_536]:
         refused = cluster.shell(
             f"haltgate pki issue 'org/acme/approver/{text}' --dir . --name hostile"

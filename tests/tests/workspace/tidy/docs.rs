@@ -11,7 +11,7 @@ use super::source_file_helpers::{
     directories, markdown_files, mentions, relative_path, root, rust_files, rust_files_under, strip_comments,
 };
 
-/// Checks the code spans that contain a path from the repository root, such as `crates/machine`.
+/// Checks the code spans that contain a path from the repository root, such as `crates/state-machine`.
 #[test]
 fn documented_paths_exist() {
     let mut problems = Vec::new();
@@ -158,7 +158,7 @@ fn specified_limits_match_the_code() {
             // defines.
             let (crate_name, name) = match (name.split_once("::"), name.split_once('.')) {
                 (Some((crate_name, name)), _) => (crate_name, name),
-                (None, Some((_, key))) => ("daemon", key),
+                (None, Some((_, key))) => ("server", key),
                 (None, None) => ("", name.as_str()),
             };
             let found = code
@@ -180,7 +180,7 @@ fn specified_limits_match_the_code() {
 #[test]
 fn every_metric_is_documented_and_every_documented_metric_exists() {
     let [code, document] = [
-        "crates/daemon/src/telemetry/metrics.rs",
+        "crates/server/src/telemetry/metrics.rs",
         "docs/reference/metrics.md",
     ]
     .map(read);
@@ -198,7 +198,7 @@ fn every_metric_is_documented_and_every_documented_metric_exists() {
     assert_agree(
         &exported,
         &described,
-        "crates/daemon/src/telemetry/metrics.rs",
+        "crates/server/src/telemetry/metrics.rs",
         "docs/reference/metrics.md",
     );
 }

@@ -193,7 +193,12 @@ mod tests {
     #[test]
     fn proofs_match_certificate_transparency_vectors() {
         let prefixes = |prover, size| {
-            Vec::from_iter(proof(prover, size).iter().map(|item| decision::hex(&item[..6]))).join(" ")
+            Vec::from_iter(
+                proof(prover, size)
+                    .iter()
+                    .map(|item| haltgate_decision::hex(&item[..6])),
+            )
+            .join(" ")
         };
         for (index, size, hashes) in [
             (0, 1, ""),

@@ -113,7 +113,7 @@ fn unknown_signatures_do_not_displace_the_cosignature() {
 
 #[test]
 fn inclusion_proof_matches_golden_text_and_proves_one_entry() {
-    let blank = Entry::blank(Kind::Genesis, decision::Timestamp::from_nanos(1));
+    let blank = Entry::blank(Kind::Genesis, haltgate_decision::Timestamp::from_nanos(1));
     let first = link(&ChainHead::empty("c"), blank);
     let mut prover = Prover::inclusion(0, 2);
     prover.push(&first.head.hash);

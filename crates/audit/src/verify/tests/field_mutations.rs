@@ -1,9 +1,9 @@
 //! A mutation for every field of an audit entry. Tests apply each one to check that the change is
 //! detected.
 
-use decision::value::money::NanoUsd;
-use decision::value::time::Timestamp;
-use decision::verdict::{DenyReason, Verdict};
+use haltgate_decision::value::money::NanoUsd;
+use haltgate_decision::value::time::Timestamp;
+use haltgate_decision::verdict::{DenyReason, Verdict};
 
 use crate::entry::{Entry, Kind};
 

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use decision::value::time::Timestamp;
+use haltgate_decision::value::time::Timestamp;
 
 use super::{checkpoint_for, key_a, key_b};
 use crate::canonical_encoding;

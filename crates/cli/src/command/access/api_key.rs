@@ -1,8 +1,8 @@
 //! `haltgate api-key`: manages the API keys of agents that have no client certificate.
 
-use client::request_id;
+use haltgate_client::request_id;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{ApiKey, IssueApiKey, Output};
 use crate::error::CliError;

@@ -4,10 +4,10 @@
 //! Users sign admin commands with the keys of their certificates, so that a compromised node cannot
 //! issue commands in their name. The API calls these settings `Authorities`.
 
-use client::request_id;
-use decision::Digest;
+use haltgate_client::request_id;
+use haltgate_decision::Digest;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
-use wire::proto::haltgate::admin::v1 as admin;
 use x509_parser::prelude::{FromDer as _, Pem, X509Certificate};
 
 use crate::args::{CommandSigning, Output, SetCommandSigning};

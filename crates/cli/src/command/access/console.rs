@@ -1,7 +1,7 @@
 //! `haltgate console`: opens the web console, creates sign-in links, and signs users out.
 
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Console, ConsoleCommand, Output, RemoteArgs};
 use crate::connection::Remote;
@@ -39,7 +39,7 @@ async fn serve(args: &RemoteArgs, port: u16, open_browser: bool) -> Result<(), C
 
 /// Creates a single-use link with which the current user signs in to a node's console.
 pub async fn open(remote: &Remote) -> Result<admin::CredentialsOpenConsoleResponse, CliError> {
-    let secret = daemon::ConsoleToken::generate().secret().to_owned();
+    let secret = haltgate_server::ConsoleToken::generate().secret().to_owned();
     remote.call(admin::CredentialsOpenConsoleRequest { secret }).await
 }
 

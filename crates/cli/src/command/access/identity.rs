@@ -5,10 +5,10 @@
 //! a counter that it shares with the kill switch. A node has confirmed the change when it reports
 //! that it has reached that epoch.
 
-use client::request_id;
+use haltgate_client::request_id;
+use haltgate_wire::admin::halt_text::not_confirmed;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
-use wire::admin::halt_text::not_confirmed;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Identity, Output, ReinstateIdentity, RevokeIdentity};
 use crate::error::{CliError, ExitStatus};

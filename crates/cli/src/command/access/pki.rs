@@ -9,8 +9,8 @@ use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use audit::signed_command::revocation_keys;
-use daemon::identity::Identity;
+use haltgate_audit::signed_command::revocation_keys;
+use haltgate_server::identity::Identity;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::string::Ia5String;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType};
@@ -141,7 +141,7 @@ pub fn generate_authority() -> Result<(String, Issuer<'static, KeyPair>), CliErr
     let key = KeyPair::generate().map_err(CliError::failure)?;
     let mut params = CertificateParams::default();
     // Two CAs are trusted at once during a rotation, so each needs a distinct subject name.
-    let fingerprint = decision::Digest::sha256(key.public_key_raw()).to_string();
+    let fingerprint = haltgate_decision::Digest::sha256(key.public_key_raw()).to_string();
     let short_fingerprint = fingerprint.get(..8).unwrap_or_default();
     let name = format!("Haltgate authority {short_fingerprint}");
     params.distinguished_name.push(DnType::CommonName, name);
@@ -249,7 +249,7 @@ fn inspect(path: &Path, output: Output) -> Result<(), CliError> {
         .filter(|pem| pem.label == "CERTIFICATE");
     let chain: Vec<_> = chain.skip(1).map(|pem| pem.contents).collect();
     // The limit on chain length does not apply to a bundle of CA certificates.
-    match wire::cert_chain_limit::check(&chain) {
+    match haltgate_wire::cert_chain_limit::check(&chain) {
         Err(error) if !cert.is_ca() => Err(CliError::failure(format!("{}: {error}", path.display()))),
         _ => Ok(()),
     }

@@ -1,8 +1,8 @@
 //! `haltgate token`: manages the service tokens with which other systems call the admin API.
 
-use client::request_id;
+use haltgate_client::request_id;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{IssueToken, Output, Token};
 use crate::error::CliError;

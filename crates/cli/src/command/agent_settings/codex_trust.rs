@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use decision::Digest;
+use haltgate_decision::Digest;
 use serde_json::{Value, json};
 
 use super::installed_hooks::Handler;

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use audit::{Entry, Seal};
-use store::{EntryRange, ObjectStorage, Segment};
+use haltgate_audit::{Entry, Seal};
+use haltgate_store::{EntryRange, ObjectStorage, Segment};
 
 use crate::error::CliError;
 

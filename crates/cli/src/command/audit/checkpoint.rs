@@ -7,16 +7,16 @@
 //! therefore cannot rewrite its log, or show different logs to different auditors (a fork), without
 //! being detected.
 
-use audit::transparency::merkle::Prover;
-use audit::transparency::signed_note::NoteSignature;
-use audit::transparency::witness;
-use audit::{Checkpoint, Frontier, WitnessKey, canonical_encoding};
-use decision::hex;
 use futures::future::join_all;
+use haltgate_audit::transparency::merkle::Prover;
+use haltgate_audit::transparency::signed_note::NoteSignature;
+use haltgate_audit::transparency::witness;
+use haltgate_audit::{Checkpoint, Frontier, WitnessKey, canonical_encoding};
+use haltgate_decision::hex;
+use haltgate_wire::proto::haltgate::audit::v1 as proto;
+use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use hyper::StatusCode;
 use serde_json::json;
-use wire::proto::haltgate::audit::v1 as proto;
-use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 
 use crate::args::{Output, RemoteArgs, TakeCheckpoint};
 use crate::atomic_file::AtomicFile;
@@ -45,7 +45,7 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
         let checkpoint = fetch(&remote, 0).await?;
         (remote, checkpoint)
     };
-    let mut keys = audit::KeyRing::default();
+    let mut keys = haltgate_audit::KeyRing::default();
     for key in signing_keys::keys(&remote).await? {
         keys.trust(key.public, key.node)?;
     }
@@ -94,7 +94,8 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
         return Err(worst);
     }
     // `row::bytes` encodes the tree as CBOR, which `minicbor::decode` reads above.
-    let save_cache = |path| AtomicFile::write(path, &machine::row::bytes(&tree)).map_err(file_error(path));
+    let save_cache =
+        |path| AtomicFile::write(path, &haltgate_state_machine::row::bytes(&tree)).map_err(file_error(path));
     args.cache.as_deref().map_or(Ok(()), save_cache)
 }
 

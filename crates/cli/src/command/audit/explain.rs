@@ -8,23 +8,23 @@ use std::collections::BTreeMap;
 use std::io::BufReader;
 use std::path::Path;
 
-use audit::facts::{CallMetadata, DecisionInputs};
-use audit::signed_command::{Proof, revocation_keys};
-use audit::verdict_replay::recompute_verdict;
-use audit::{Entry, Kind};
-use decision::session_labels::Findings;
-use decision::{Digest, Rule, hex};
-use machine::Guard;
+use haltgate_audit::facts::{CallMetadata, DecisionInputs};
+use haltgate_audit::signed_command::{Proof, revocation_keys};
+use haltgate_audit::verdict_replay::recompute_verdict;
+use haltgate_audit::{Entry, Kind};
+use haltgate_decision::session_labels::Findings;
+use haltgate_decision::{Digest, Rule, hex};
+use haltgate_state_machine::Guard;
+use haltgate_wire::guard_config::guard_config;
+use haltgate_wire::proto::haltgate::admin::v1::GuardsListRequest;
+use haltgate_wire::proto::haltgate::audit::v1::{AuditGetEntryRequest, AuditSearchRequest};
 use serde_json::{Value, json};
-use wire::guard_config::guard_config;
-use wire::proto::haltgate::admin::v1::GuardsListRequest;
-use wire::proto::haltgate::audit::v1::{AuditGetEntryRequest, AuditSearchRequest};
 
 use crate::args::{Explain, Output};
 use crate::connection::Remote;
 use crate::error::{CliError, file_error};
 use crate::output::{self, Style};
-use wire::audit_export::Line;
+use haltgate_wire::audit_export::Line;
 
 const FIELDS: &str = "verdict sequence kind time actor signed organization agent session tool reason rule \
      explanation approval approved_by findings matched_rules all_reasons detail policy_digest";
@@ -54,7 +54,7 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
             "cannot decode the recorded inputs of entry {sequence}: they are corrupt or were written by a newer version"
         ))
     };
-    let facts = audit::facts::lines(&entry).ok_or_else(unreadable)?;
+    let facts = haltgate_audit::facts::lines(&entry).ok_or_else(unreadable)?;
     let guard = entry
         .guard_body()
         .map(|body| Guard::from_body(body).ok_or_else(unreadable));
@@ -66,7 +66,9 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     let facts = Value::from_iter(facts.into_iter().filter(|(name, _)| name != "rules"));
     let metadata = DecisionInputs::from_entry(&entry).unwrap_or_default().metadata;
     let rules = matched_rules(&entry, &metadata, &guards);
-    let is_relevant = |signal: &decision::Signal| wire::agent::labels::is_relevant(*signal, &entry.reason);
+    let is_relevant = |signal: &haltgate_decision::Signal| {
+        haltgate_wire::agent::labels::is_relevant(*signal, &entry.reason)
+    };
     let findings = Findings {
         signals: metadata.signals.iter().filter(is_relevant).collect(),
         labels: metadata.labels,
@@ -162,10 +164,11 @@ async fn fetch(remote: &Remote, sequence: u64, guards: &mut Guards) -> Result<En
             sign: false,
         })
         .await?;
-    let entry = wire::audit::entry(&response.entry.unwrap_or_default()).map_err(CliError::failure)?;
+    let entry =
+        haltgate_wire::audit::entry(&response.entry.unwrap_or_default()).map_err(CliError::failure)?;
     if DecisionInputs::from_entry(&entry).is_some_and(|inputs| !inputs.metadata.rules.is_empty()) {
         for listed in remote.list(GuardsListRequest::default()).await? {
-            if let Ok(guard) = wire::guard_config::guard(&listed.config.unwrap_or_default()) {
+            if let Ok(guard) = haltgate_wire::guard_config::guard(&listed.config.unwrap_or_default()) {
                 guards.insert(guard.digest(), guard);
             }
         }
@@ -188,7 +191,7 @@ async fn fetch_approvers(remote: &Remote, entry: &Entry) -> Option<String> {
         .into_iter()
         .filter_map(|hit| hit.entry)
         .find(|decision| decision.sequence < entry.sequence)?;
-    approvers(&wire::audit::entry(&decision).ok()?)
+    approvers(&haltgate_wire::audit::entry(&decision).ok()?)
 }
 
 /// Returns the users who approved a call, or `None` if the decision was not to approve it.
@@ -196,7 +199,7 @@ fn approvers(decision: &Entry) -> Option<String> {
     if !matches!(decision.reason.as_str(), "approve" | "modify") {
         return None;
     }
-    let votes = audit::facts::lines(decision)?
+    let votes = haltgate_audit::facts::lines(decision)?
         .into_iter()
         .find(|(name, _)| name == "votes");
     Some(votes.map_or_else(|| decision.operator_id.clone(), |(_, votes)| votes))

@@ -8,16 +8,16 @@
 use std::fs::File;
 use std::io::BufReader;
 
-use audit::transparency::merkle::Prover;
-use audit::transparency::witness::Inclusion;
-use audit::{Entry, canonical_encoding};
+use haltgate_audit::transparency::merkle::Prover;
+use haltgate_audit::transparency::witness::Inclusion;
+use haltgate_audit::{Entry, canonical_encoding};
 use serde_json::json;
 
 use crate::args::{Output, ProveEntry, VerifyProof};
 use crate::command::audit::{HEADER, columns, row};
 use crate::error::{CliError, file_error};
 use crate::{input_file, output, trust_anchors};
-use wire::audit_export::{EntryLine, Line};
+use haltgate_wire::audit_export::{EntryLine, Line};
 
 /// Builds the proof for one entry from an export of the audit log, and prints it.
 pub fn prove(args: &ProveEntry, output: Output) -> Result<(), CliError> {

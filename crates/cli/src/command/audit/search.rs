@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use audit::{Entry, Kind};
-use decision::{NanoUsd, Verdict};
+use haltgate_audit::{Entry, Kind};
+use haltgate_decision::{NanoUsd, Verdict};
+use haltgate_wire::audit_export::EntryLine;
+use haltgate_wire::pagination::PAGE_MAX;
+use haltgate_wire::proto::haltgate::audit::v1 as proto;
+use haltgate_wire::proto::shackle::v1 as shackle;
 use serde_json::{Value, json};
-use wire::audit_export::EntryLine;
-use wire::pagination::PAGE_MAX;
-use wire::proto::haltgate::audit::v1 as proto;
-use wire::proto::shackle::v1 as shackle;
 
 use crate::args::{Output, SearchAudit, VerdictFilter};
 use crate::error::CliError;
@@ -34,7 +34,7 @@ pub async fn run(args: SearchAudit, output: Output) -> Result<(), CliError> {
         request.page_size = remaining.min(PAGE_MAX);
         let mut page = remote.call(request.clone()).await?;
         for mut hit in std::mem::take(&mut page.hits) {
-            let entry = wire::audit::entry(&hit.entry.take().unwrap_or_default());
+            let entry = haltgate_wire::audit::entry(&hit.entry.take().unwrap_or_default());
             hits.push((entry.map_err(CliError::failure)?, hit));
             remaining = remaining.saturating_sub(1);
         }
@@ -101,7 +101,7 @@ fn request(args: &SearchAudit) -> Result<proto::AuditSearchRequest, CliError> {
         oldest_first: args.oldest,
         ..Default::default()
     };
-    wire::audit_search::search(&request).map_err(|error| {
+    haltgate_wire::audit_search::search(&request).map_err(|error| {
         let option = error.field.trim_end_matches("_id").trim_end_matches("_ns");
         CliError::usage(format!("--{option} {}", error.reason))
     })?;

@@ -5,17 +5,17 @@
 
 use std::time::Duration;
 
-use audit::PublicKey;
-use client::request_id;
+use haltgate_audit::PublicKey;
+use haltgate_client::request_id;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::audit::v1 as proto;
 use serde_json::json;
 use tokio::time::Instant;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::audit::v1 as proto;
 
 use crate::args::{AuditKey, Output, RetireKey, RotateKey};
 use crate::connection::Remote;
 use crate::error::CliError;
-use wire::audit_export::KeyLine;
+use haltgate_wire::audit_export::KeyLine;
 
 /// How long to wait for a node to generate a new key. It checks once per second whether it needs
 /// one.
@@ -102,6 +102,6 @@ async fn rotate(remote: &Remote, node: &str, justification: String, output: Outp
 /// Returns all current and retired public signing keys.
 pub async fn keys(remote: &Remote) -> Result<Vec<PublicKey>, CliError> {
     let response = remote.call(proto::AuditListKeysRequest {}).await?;
-    let keys = response.keys.iter().map(wire::audit::key);
+    let keys = response.keys.iter().map(haltgate_wire::audit::key);
     keys.collect::<Result<_, _>>().map_err(CliError::failure)
 }

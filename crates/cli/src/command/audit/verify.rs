@@ -15,10 +15,10 @@
 use std::io::{BufRead, BufReader, Read as _};
 use std::path::Path;
 
-use audit::verdict_replay::{Replayed, Replayer};
-use audit::{Checkpoint, KeyRing, Start, TrustAnchor, Unsealed, Verified, Verifier};
-use decision::hex;
-use machine::signed_command::SignedCommandVerifier;
+use haltgate_audit::verdict_replay::{Replayed, Replayer};
+use haltgate_audit::{Checkpoint, KeyRing, Start, TrustAnchor, Unsealed, Verified, Verifier};
+use haltgate_decision::hex;
+use haltgate_state_machine::signed_command::SignedCommandVerifier;
 use serde_json::{Value, json};
 
 use self::restore_link::Restores;
@@ -29,7 +29,7 @@ use crate::command::audit::report::evidence::Collector;
 use crate::error::{CliError, ExitStatus, file_error};
 use crate::trust_anchors::{self, Cosignature};
 use crate::{output, progress};
-use wire::audit_export::{KeyLine, Line, unhex_array};
+use haltgate_wire::audit_export::{KeyLine, Line, unhex_array};
 
 mod restore_link;
 mod with_archive;
@@ -144,7 +144,7 @@ async fn check(args: &VerifyAudit, trusted: &TrustedInputs, evidence: Collector)
     // The verifier checks the chain ID at entry 1, which a partial log lacks.
     let found = report.verified.head.chain_id.clone();
     if trusted.chain.as_ref().is_some_and(|expected| *expected != found) {
-        return Err(audit::Error::OtherChain { found }.into());
+        return Err(haltgate_audit::Error::OtherChain { found }.into());
     }
     Ok(report)
 }
@@ -211,7 +211,7 @@ impl TrustedInputs {
             ring.trust(*key, "").map_err(CliError::usage)?;
             // A retired key must not sign later entries, even if the file omits its retirement.
             if let Some(sequence) = retired {
-                ring.retire(&audit::crypto::signer::key_id(key), *sequence)
+                ring.retire(&haltgate_audit::crypto::signer::key_id(key), *sequence)
                     .map_err(CliError::usage)?;
             }
         }
@@ -328,12 +328,12 @@ impl ExportChecker {
                 }
                 Line::Entry(entry) => {
                     let sequence = entry.sequence;
-                    let entry = audit::Entry::try_from(*entry)
+                    let entry = haltgate_audit::Entry::try_from(*entry)
                         .map_err(|error| CliError::failure(format!("entry {sequence}: {error}")))?;
                     return Ok(Some(Record::Entry(Box::new(entry))));
                 }
                 Line::Seal(seal) => {
-                    let seal = audit::Seal::try_from(seal).map_err(|error| invalid(&error))?;
+                    let seal = haltgate_audit::Seal::try_from(seal).map_err(|error| invalid(&error))?;
                     return Ok(Some(Record::Seal(seal)));
                 }
             }

@@ -12,16 +12,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use audit::transparency::checkpoint::NOTE_BYTES_MAX;
-use audit::transparency::witness::{Witness, WitnessError};
-use audit::{Checkpoint, Signer, WitnessKey};
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{Request, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
-use decision::Digest;
-use outbound::HttpClient;
+use haltgate_audit::transparency::checkpoint::NOTE_BYTES_MAX;
+use haltgate_audit::transparency::witness::{Witness, WitnessError};
+use haltgate_audit::{Checkpoint, Signer, WitnessKey};
+use haltgate_decision::Digest;
+use haltgate_http_client::HttpClient;
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
@@ -88,7 +88,7 @@ pub async fn send_request(
 }
 
 async fn serve(args: ServeWitness, output: Output) -> Result<(), CliError> {
-    logging::capture_diagnostics(logging::LogFormat::Text);
+    haltgate_logging::capture_diagnostics(haltgate_logging::LogFormat::Text);
     let server = WitnessServer::open(&args)?;
     let listen_error = |error| CliError::failure(format!("cannot listen on {}: {error}", args.listen));
     let listener = TcpListener::bind(args.listen).await.map_err(listen_error)?;
@@ -104,7 +104,7 @@ async fn serve(args: ServeWitness, output: Output) -> Result<(), CliError> {
         .route(&latest_checkpoint_path(&args.chain), get(show))
         .layer(DefaultBodyLimit::max(NOTE_BYTES_MAX))
         .with_state(Arc::new(Mutex::new(server)));
-    let listener = daemon::LimitedListener::new(listener);
+    let listener = haltgate_server::LimitedListener::new(listener);
     axum::serve(listener, routes).await.map_err(listen_error)
 }
 
@@ -151,7 +151,7 @@ impl WitnessServer {
         if !secret.exists() && !latest.exists() {
             AtomicFile::write(&latest, NO_CHECKPOINT.as_bytes()).map_err(file_error(&latest))?;
         }
-        let seed = daemon::signing_seed(&secret).map_err(CliError::usage)?;
+        let seed = haltgate_server::signing_seed(&secret).map_err(CliError::usage)?;
         dir.sync_all().map_err(file_error(&args.dir))?;
         let signer = Signer::from_seed(&seed);
         let witness = Witness {

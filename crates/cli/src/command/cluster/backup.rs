@@ -13,15 +13,15 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::SystemTime;
 
-use daemon::Config;
-use decision::hex;
+use haltgate_decision::hex;
+use haltgate_server::Config;
+use haltgate_store::{Backup, ObjectStorage};
+use haltgate_wire::audit_export::EntryLine;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use serde_json::json;
-use store::{Backup, ObjectStorage};
 use tempfile::NamedTempFile;
-use wire::audit_export::EntryLine;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{self, Output};
 use crate::backup_catalog::{BackupCatalog, Manifest};
@@ -152,7 +152,7 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
     let mut target = None;
     if let (Some(config), Some(justification)) = (&args.config, &args.justification) {
         let config = Config::load(config)?;
-        daemon::check_restore(&config, justification, &args.revoke)
+        haltgate_server::check_restore(&config, justification, &args.revoke)
             .await
             .map_err(CliError::failure)?;
         target = Some((config, justification.clone()));
@@ -195,7 +195,7 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
             bar.set_message("Preparing the new cluster");
         }
     };
-    let restored = daemon::restore(&config, &backup, justification, &args.revoke, on_progress).await;
+    let restored = haltgate_server::restore(&config, &backup, justification, &args.revoke, on_progress).await;
     bar.finish_and_clear();
     let cluster_id = restored.map_err(CliError::failure)?;
     report(output, &backup, &manifest, action, Some(&cluster_id));

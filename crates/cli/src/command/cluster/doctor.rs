@@ -9,11 +9,11 @@ mod hooks;
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_wire::proto::haltgate::audit::v1::{AuditGetCheckpointRequest, AuditStreamRequest};
+use haltgate_wire::proto::shackle::v1::GuardMode;
 use serde_json::json;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
-use wire::proto::haltgate::audit::v1::{AuditGetCheckpointRequest, AuditStreamRequest};
-use wire::proto::shackle::v1::GuardMode;
 
 use crate::args::{CodingAgent, Doctor, Output, RemoteArgs};
 use crate::command::agent_connection::variable;

@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
-use client::request_id;
-use daemon::Config;
+use haltgate_client::request_id;
+use haltgate_server::Config;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Join, MemberAction, Members, Output};
 use crate::connection::Remote;

@@ -9,8 +9,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{self, UnixDatagram};
 use std::time::Duration;
 
-use daemon::Config;
-use logging::LogFormat;
+use haltgate_logging::LogFormat;
+use haltgate_server::Config;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -26,11 +26,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn run(args: Server) -> Result<(), CliError> {
     let log_format = Config::log_format(&args.config);
     if !args.check {
-        logging::capture_diagnostics(log_format);
+        haltgate_logging::capture_diagnostics(log_format);
     }
     let config = Config::load(&args.config)?;
     if args.check {
-        daemon::check(&config).map_err(CliError::usage)?;
+        haltgate_server::check(&config).map_err(CliError::usage)?;
         output::outln!("{}: configuration is valid", args.config.display());
         return Ok(());
     }
@@ -45,7 +45,9 @@ pub async fn run(args: Server) -> Result<(), CliError> {
             ));
         }
     };
-    daemon::run(config, on_listening).await.map_err(CliError::failure)
+    haltgate_server::run(config, on_listening)
+        .await
+        .map_err(CliError::failure)
 }
 
 /// Notifies the service manager that the node is listening (systemd's `Type=notify`).

@@ -14,13 +14,13 @@ mod organization;
 
 use std::time::Duration;
 
-use daemon::identity::Identity;
-use decision::hex;
 use futures::future::join_all;
+use haltgate_decision::hex;
+use haltgate_server::identity::Identity;
+use haltgate_wire::admin::halt_text::mode_name;
+use haltgate_wire::proto::haltgate::admin::v1::{self as admin, ClusterStatusRequest, ClusterStatusResponse};
 use serde::Serialize;
 use serde_json::{Value, json};
-use wire::admin::halt_text::mode_name;
-use wire::proto::haltgate::admin::v1::{self as admin, ClusterStatusRequest, ClusterStatusResponse};
 
 use crate::args::{Output, RemoteArgs, Status};
 use crate::command::cluster::members;

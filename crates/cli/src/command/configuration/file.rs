@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::marker::PhantomData;
 
-use decision::{AgentId, GuardId, Limit, NanoUsd, OrganizationId, Period};
-use machine::row::meter::{Meter, Unit};
-use machine::{Guard, GuardScope, Overlay};
+use haltgate_decision::{AgentId, GuardId, Limit, NanoUsd, OrganizationId, Period};
+use haltgate_state_machine::row::meter::{Meter, Unit};
+use haltgate_state_machine::{Guard, GuardScope, Overlay};
+use haltgate_wire::ValidationError;
+use haltgate_wire::admin::meter;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1::GuardConfig;
 use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
-use wire::ValidationError;
-use wire::admin::meter;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1::GuardConfig;
 
 use super::guard_order;
 use super::state::{Settings, State, field_path, guard_rows, invalid, invalid_at};
@@ -202,7 +202,7 @@ fn parse_limit(scope: &GuardScope, text: &str) -> Result<Limit, ValidationError>
         ("unlimited", _) => Ok(Limit::Unlimited),
         ("suspended", _) => Ok(Limit::Suspended),
         (_, Ok(amount)) if amount > NanoUsd::ZERO => {
-            let exact = wire::money::exact("budget", amount.nanos());
+            let exact = haltgate_wire::money::exact("budget", amount.nanos());
             exact
                 .map(Limit::Amount)
                 .map_err(|error| error.nested_in(&field_path(scope, "")))
@@ -223,7 +223,7 @@ fn parse_guard(scope: &GuardScope, config: &GuardConfig) -> Result<Guard, Valida
             "is assigned by the cluster; remove it",
         )));
     }
-    let guard = wire::guard_config::guard(config).map_err(nested)?;
+    let guard = haltgate_wire::guard_config::guard(config).map_err(nested)?;
     // The parent may exist only in the cluster, so the plan checks it.
     let alone = guard_order::command(
         scope,

@@ -7,14 +7,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use decision::{GuardId, OrganizationId};
-use machine::command::{BUNDLE_GUARDS_MAX, Principal, PutBundle, PutGuard};
-use machine::guard::applicable_guards::GUARD_DEPTH_MAX;
-use machine::row::{Key, Read as _, Row, Rows};
-use machine::{Guard, GuardPath, GuardScope, Overlay, query};
-use wire::ValidationError;
-use wire::admin::effective_guard::is_at_least_as_strict;
-use wire::proto::haltgate::admin::v1::GuardsPutRequest;
+use haltgate_decision::{GuardId, OrganizationId};
+use haltgate_state_machine::command::{BUNDLE_GUARDS_MAX, Principal, PutBundle, PutGuard};
+use haltgate_state_machine::guard::applicable_guards::GUARD_DEPTH_MAX;
+use haltgate_state_machine::row::{Key, Read as _, Row, Rows};
+use haltgate_state_machine::{Guard, GuardPath, GuardScope, Overlay, query};
+use haltgate_wire::ValidationError;
+use haltgate_wire::admin::effective_guard::is_at_least_as_strict;
+use haltgate_wire::proto::haltgate::admin::v1::GuardsPutRequest;
 
 use super::state::{Settings, State, guard_rows, invalid};
 
@@ -284,7 +284,7 @@ pub fn command(scope: &GuardScope, guard: Guard) -> Result<PutGuard, ValidationE
         config: Some(Default::default()),
         ..Default::default()
     };
-    let put = wire::admin::put_guard(&request, Principal::cluster_wide(String::new()));
+    let put = haltgate_wire::admin::put_guard(&request, Principal::cluster_wide(String::new()));
     Ok(PutGuard {
         guard,
         ..put.map_err(|error| invalid(scope, "", error.reason))?

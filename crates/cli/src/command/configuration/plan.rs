@@ -10,12 +10,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use decision::facts::Mode;
-use decision::{Limit, NanoUsd, OrganizationId, Pattern};
-use machine::row::meter::{METERS_MAX, Meter};
-use machine::row::{Key, Row};
-use machine::{BudgetScope, GuardScope};
-use wire::ValidationError;
+use haltgate_decision::facts::Mode;
+use haltgate_decision::{Limit, NanoUsd, OrganizationId, Pattern};
+use haltgate_state_machine::row::meter::{METERS_MAX, Meter};
+use haltgate_state_machine::row::{Key, Row};
+use haltgate_state_machine::{BudgetScope, GuardScope};
+use haltgate_wire::ValidationError;
 
 use super::file::missing_budget;
 use super::guard_order::{self, Bundle};

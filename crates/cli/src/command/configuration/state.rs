@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use decision::{Limit, NanoUsd};
-use machine::row::meter::Meter;
-use machine::row::{Key, Row};
-use machine::{Guard, GuardScope};
-use wire::ValidationError;
-use wire::admin::{meter, parse_scope};
-use wire::guard_config::{self, guard_config};
-use wire::proto::haltgate::admin::v1::{self as admin, account};
-use wire::proto::shackle::v1::GuardConfig;
+use haltgate_decision::{Limit, NanoUsd};
+use haltgate_state_machine::row::meter::Meter;
+use haltgate_state_machine::row::{Key, Row};
+use haltgate_state_machine::{Guard, GuardScope};
+use haltgate_wire::ValidationError;
+use haltgate_wire::admin::{meter, parse_scope};
+use haltgate_wire::guard_config::{self, guard_config};
+use haltgate_wire::proto::haltgate::admin::v1::{self as admin, account};
+use haltgate_wire::proto::shackle::v1::GuardConfig;
 
 /// The settings of every scope. An account has the same name as the guard of its owner.
 pub type State = BTreeMap<GuardScope, Settings>;
@@ -92,7 +92,7 @@ pub fn guard_rows(state: &State) -> BTreeMap<Key, Row> {
     let guards = state
         .iter()
         .filter_map(|(scope, settings)| Some((scope.clone(), settings.guard.clone()?)));
-    machine::guard::tree::rows_of(
+    haltgate_state_machine::guard::tree::rows_of(
         [(GuardScope::Default, Guard::default())]
             .into_iter()
             .chain(guards),

@@ -1,4 +1,4 @@
-use machine::GuardScope;
+use haltgate_state_machine::GuardScope;
 use proptest::prelude::{ProptestConfig, proptest};
 
 use super::plan::{Plan, Step};
@@ -194,7 +194,7 @@ fn changed_budget_of_a_guard_reaches_its_existing_account_without_pruning() {
 fn policy_key_of_a_tenant_blocks_neither_its_suspension_nor_other_tenants() {
     let key = format!(
         "guard.policy_keys = ['{}']",
-        decision::hex(&audit::Signer::from_seed(&[7; 32]).public())
+        haltgate_decision::hex(&haltgate_audit::Signer::from_seed(&[7; 32]).public())
     );
     let old = parse(&format!(
         "[organizations.a]\nbudget = 5\n{key}\n[organizations.b]\nbudget = 5"

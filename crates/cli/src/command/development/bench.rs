@@ -20,7 +20,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use cycle::CycleClient;
-use decision::Digest;
+use haltgate_bench::{Call, Calls, Decider, Measurements, Pool, SharedCounters, Verdict, run_closed_loop};
+use haltgate_decision::Digest;
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use resource_usage::ResourceUsage;
 use serde_json::{Value, json};
 use sessions::Sessions;
@@ -28,9 +31,6 @@ use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
-use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
-use workload::{Call, Calls, Decider, Measurements, Pool, SharedCounters, Verdict, run_closed_loop};
 
 use crate::args::{Bench, Output};
 use crate::command::development::process_cluster::ProcessCluster;
@@ -141,7 +141,7 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<(Measurem
     let credentials = cluster.layout.credentials("sidecar")?;
     for (number, &index) in (0..count).zip(targets.iter().cycle()) {
         let endpoint = std::slice::from_ref(&cluster.node(index)?.grpc);
-        let channel = client::Pool::open(endpoint, &credentials)?.channel();
+        let channel = haltgate_client::Pool::open(endpoint, &credentials)?.channel();
         let cycle = api_key.as_ref().map(|key| CycleClient::new(cluster, index, key));
         let connection = Connection {
             node: Node {
@@ -407,7 +407,7 @@ fn verdict(response: sp::PreExecResponse) -> Verdict {
 /// most 100 ms, but an unreachable or leaderless node does not.
 fn is_overload(status: &tonic::Status) -> bool {
     status.code() == tonic::Code::Unavailable
-        && (1..=100).contains(&wire::RpcError::from_status(status).retry_after_ms)
+        && (1..=100).contains(&haltgate_wire::RpcError::from_status(status).retry_after_ms)
 }
 
 fn describe(status: &tonic::Status) -> String {

@@ -10,7 +10,8 @@ use crate::input_file;
 use crate::output::outln;
 
 pub fn run(path: &Path) -> Result<(), CliError> {
-    let outcomes = conformance::run_file(&input_file::read_decompressed(path)?).map_err(file_error(path))?;
+    let outcomes =
+        haltgate_conformance::run_file(&input_file::read_decompressed(path)?).map_err(file_error(path))?;
     for outcome in &outcomes {
         outln!("{outcome}");
     }

@@ -7,11 +7,11 @@ mod simulation;
 
 use std::time::Instant;
 
-use audit::Unsealed;
-use client::{Call, Client, GuardedSession, Registration, RunError, ToolOutput, request_id};
-use decision::NanoUsd;
+use haltgate_audit::Unsealed;
+use haltgate_client::{Call, Client, GuardedSession, Registration, RunError, ToolOutput, request_id};
+use haltgate_decision::NanoUsd;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::command::audit::export;
 use crate::command::audit::signing_keys::keys;

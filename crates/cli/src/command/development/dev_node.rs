@@ -5,11 +5,11 @@ use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use client::{Credentials, request_id};
-use daemon::{Config, RunError};
+use haltgate_client::{Credentials, request_id};
+use haltgate_server::{Config, RunError};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{DEV_DIR, Dev, Output};
 use crate::command::access::pki;
@@ -84,7 +84,7 @@ pub async fn run(args: Dev, selected_context: Option<String>, output: Output) ->
         let configured = std::mem::replace(&mut config.node.data_dir, memory.path().join("data"));
         // `haltgate emergency-stop` looks for the node's control socket in the configured
         // directory.
-        daemon::emergency_stop::redirect_socket(&configured, &config.node.data_dir)
+        haltgate_server::emergency_stop::redirect_socket(&configured, &config.node.data_dir)
             .map_err(file_error(&configured))?;
     }
     // Resolve the path relative to the working directory, not to the configuration file.
@@ -105,7 +105,7 @@ pub async fn run(args: Dev, selected_context: Option<String>, output: Output) ->
         selected_context,
     };
     // The node runs only while its future is polled, so poll it during the setup too.
-    let node = daemon::run(config, || {});
+    let node = haltgate_server::run(config, || {});
     tokio::pin!(node);
     let _registration_and_console = tokio::select! {
         result = &mut node => return result.map_err(node_error),

@@ -94,7 +94,7 @@ pub fn run(args: &LocalCluster, output: Output) -> Result<(), CliError> {
 /// Returns the ports of each node, starting at `base`. If `base` is 0, free ports are selected.
 pub fn ports(base: u16, nodes: u16) -> Result<Vec<Ports>, CliError> {
     let numbers = match base {
-        0 => local::free_ports(usize::from(nodes) * 4)
+        0 => haltgate_local_node::free_ports(usize::from(nodes) * 4)
             .map_err(|error| CliError::failure(format!("cannot find free ports: {error}")))?,
         base => consecutive_ports(base, nodes)
             .ok_or_else(|| CliError::usage(format!("--base-port {base} is too high for {nodes} nodes")))?,
@@ -210,10 +210,10 @@ impl Layout {
     }
 
     /// Returns the credentials of the client called `name`.
-    pub fn credentials(&self, name: &str) -> Result<client::Credentials, CliError> {
+    pub fn credentials(&self, name: &str) -> Result<haltgate_client::Credentials, CliError> {
         let not_found = || CliError::failure(format!("the local cluster has no client named {name}"));
         let client = self.clients.get(name).ok_or_else(not_found)?;
-        Ok(client::Credentials {
+        Ok(haltgate_client::Credentials {
             ca: self.ca.clone(),
             cert: client.files.cert.clone(),
             key: client.files.key.clone(),

@@ -19,13 +19,13 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use client::{Client, Credentials, Pool, request_id};
-use daemon::Config;
+use haltgate_client::{Client, Credentials, Pool, request_id};
+use haltgate_server::Config;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use rustix::process::{Pid, Signal, getpid, kill_process, setsid};
 use tokio::process::Command;
 use tokio::time::sleep;
 use tonic::{Code, Status};
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Local, Output};
 use crate::atomic_file::AtomicFile;
@@ -315,7 +315,7 @@ impl LocalNode {
         for taken in addresses.filter(|address| TcpListener::bind(address).is_err()) {
             let mut free = taken;
             free.set_port(
-                local::free_ports(1)
+                haltgate_local_node::free_ports(1)
                     .map_err(CliError::failure)?
                     .pop()
                     .unwrap_or_default(),
@@ -397,7 +397,7 @@ async fn serve(dir: &Path, idle_timeout: Duration) -> Result<(), CliError> {
         std::future::pending().await
     };
     tokio::select! {
-        result = daemon::run(config, || {}) => result.map_err(CliError::failure),
+        result = haltgate_server::run(config, || {}) => result.map_err(CliError::failure),
         never = stop_when_idle => never,
     }
 }

@@ -11,14 +11,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use client::{Credentials, request_id};
-use daemon::{Config, PrivateNode, PrivateOptions};
+use haltgate_client::{Credentials, request_id};
+use haltgate_server::{Config, PrivateNode, PrivateOptions};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use rustix::fs::Mode;
 use rustix::process::{Signal, getpid, getppid, kill_process, umask};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args;
 use crate::command::access::console;
@@ -83,7 +83,7 @@ cache_mib = 64
 "#;
 
 pub async fn run(args: args::PrivateNode) -> Result<(), CliError> {
-    logging::capture_diagnostics(logging::LogFormat::Text);
+    haltgate_logging::capture_diagnostics(haltgate_logging::LogFormat::Text);
     umask(Mode::RWXG | Mode::RWXO);
     let shutdown = shutdown_requested().map_err(CliError::failure)?;
     tokio::pin!(shutdown);

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use local::Nodes;
+use haltgate_local_node::Nodes;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use tempfile::TempDir;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::command::access::pki::private_temp_dir;
 use crate::command::cluster::bootstrap;

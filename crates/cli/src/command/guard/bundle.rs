@@ -6,12 +6,12 @@
 
 use std::path::Path;
 
-use audit::Signer;
-use client::request_id;
-use decision::{hex, unhex};
-use machine::command::PutBundle;
+use haltgate_audit::Signer;
+use haltgate_client::request_id;
+use haltgate_decision::{hex, unhex};
+use haltgate_state_machine::command::PutBundle;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use super::files;
 use super::preview::{print_lint_warnings, print_preview};
@@ -65,10 +65,12 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
                         .map_err(|_| CliError::usage("invalid --delete: the version must be a number"))?;
                     vec![(
                         scope.parse().map_err(CliError::usage)?,
-                        machine::Guard::deletion(version),
+                        haltgate_state_machine::Guard::deletion(version),
                     )]
                 }
-                None => wire::admin::guard_bundle::guards(&read(guards)?).map_err(CliError::usage)?,
+                None => {
+                    haltgate_wire::admin::guard_bundle::guards(&read(guards)?).map_err(CliError::usage)?
+                }
             };
             let bundle = PutBundle::signed_data(&guards);
             let signature = hex(&bundle.sign(&signer(&key_file)?));
@@ -96,7 +98,7 @@ fn read(guards: Vec<(String, String)>) -> Result<Vec<admin::Guard>, CliError> {
 
 /// Loads the private key in a file. If the file does not exist, this creates it with a new key.
 fn signer(path: &Path) -> Result<Signer, CliError> {
-    let seed = daemon::signing_seed(path).map_err(CliError::usage)?;
+    let seed = haltgate_server::signing_seed(path).map_err(CliError::usage)?;
     Ok(Signer::from_seed(&seed))
 }
 

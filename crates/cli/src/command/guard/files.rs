@@ -5,8 +5,8 @@
 
 use std::path::Path;
 
-use wire::guard_config::{file, presets};
-use wire::proto::shackle::v1::GuardConfig;
+use haltgate_wire::guard_config::{file, presets};
+use haltgate_wire::proto::shackle::v1::GuardConfig;
 
 use crate::args::Preset;
 use crate::error::{CliError, file_error};
@@ -20,7 +20,7 @@ pub enum GuardFileError {
     #[error(transparent)]
     Syntax(#[from] toml::de::Error),
     #[error(transparent)]
-    Invalid(#[from] wire::ValidationError),
+    Invalid(#[from] haltgate_wire::ValidationError),
 }
 
 /// Reads a guard file and validates it as a node would, so that an error can name the file.
@@ -61,11 +61,11 @@ pub fn read_as_limits(path: &Path) -> Result<serde_json::Value, CliError> {
         version: 0,
         ..read(path)?
     };
-    let limits = wire::guard_config::limits(&config).map_err(|error| {
+    let limits = haltgate_wire::guard_config::limits(&config).map_err(|error| {
         file_error(path)(error)
             .with_hint("docs/how-to/limit-one-run.md lists the settings that a run can have")
     })?;
-    machine::guard::run_limits::check(&limits).map_err(file_error(path))?;
+    haltgate_state_machine::guard::run_limits::check(&limits).map_err(file_error(path))?;
     serde_json::to_value(config).map_err(file_error(path))
 }
 
@@ -74,7 +74,7 @@ pub fn parse(text: &str) -> Result<GuardConfig, GuardFileError> {
         return Err(GuardFileError::Empty);
     }
     let config = file::parse(text)?;
-    wire::guard_config::guard(&config)?;
+    haltgate_wire::guard_config::guard(&config)?;
     Ok(config)
 }
 

@@ -9,8 +9,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use haltgate_wire::proto::shackle::v1::{Inspect, ToolFact};
 use serde_json::Value;
-use wire::proto::shackle::v1::{Inspect, ToolFact};
 
 use super::files;
 use crate::error::{CliError, file_error};

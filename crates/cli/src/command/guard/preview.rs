@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::Output;
 use crate::error::CliError;

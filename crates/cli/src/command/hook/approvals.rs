@@ -9,12 +9,12 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use gateway::hook::Decision;
+use haltgate_http_api::hook::Decision;
+use haltgate_wire::RpcError;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
-use wire::RpcError;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use super::HookCall;
 use super::replies::Reply;
@@ -130,7 +130,7 @@ impl HookCall<'_> {
             return Ok(());
         }
         // The request has expired, or the user edited the call in the prompt. Open another one.
-        self.context.request_id = client::request_id();
+        self.context.request_id = haltgate_client::request_id();
         let mut decision = self.decide(Duration::ZERO).await.map_err(CliError::failure)?;
         if let Some(pending) = decision.approval {
             self.approve(pending.id).await?;
@@ -156,7 +156,7 @@ impl HookCall<'_> {
         };
         let approval = pool.call(&get, CLUSTER_TIMEOUT).await?.approval;
         let decide = admin::ApprovalsDecideRequest {
-            request_id: client::request_id(),
+            request_id: haltgate_client::request_id(),
             approval_id,
             decision: admin::ApprovalDecision::Approve.into(),
             info_digest: approval.unwrap_or_default().info_digest,

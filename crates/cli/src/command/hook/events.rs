@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use gateway::hook::{Event, Phase, parse_object, reject_unknown_tool_event};
+use haltgate_http_api::hook::{Event, Phase, parse_object, reject_unknown_tool_event};
+use haltgate_wire::ValidationError;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
-use wire::ValidationError;
 
 use crate::args::CodingAgent;
 use crate::command::agent_connection::variable;

@@ -1,6 +1,6 @@
 //! The hook's replies, and their form for each coding agent (docs/reference/hooks.md).
 
-use gateway::hook::{end_turn, error_message, permission_decision};
+use haltgate_http_api::hook::{end_turn, error_message, permission_decision};
 use serde_json::{Value, json};
 
 use crate::args::CodingAgent;

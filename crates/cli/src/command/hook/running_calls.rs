@@ -9,8 +9,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use decision::Digest;
-use gateway::hook::Event;
+use haltgate_decision::Digest;
+use haltgate_http_api::hook::Event;
 use serde::{Deserialize, Serialize};
 
 use crate::command::access::pki;

@@ -1,10 +1,10 @@
 //! `haltgate kill engage --all-contexts`: engages the kill switch in several clusters concurrently.
 
 use futures::future::join_all;
-use machine::Scope;
+use haltgate_state_machine::Scope;
+use haltgate_wire::admin::halt_text::{mode_name, not_confirmed};
+use haltgate_wire::proto::haltgate::admin::v1::HaltsEngageResponse;
 use serde_json::{Value, json};
-use wire::admin::halt_text::{mode_name, not_confirmed};
-use wire::proto::haltgate::admin::v1::HaltsEngageResponse;
 
 use super::{engage_request, note_run_stop_limit};
 use crate::args::{EngageKill, Output, RemoteArgs};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1::SessionState;
 use serde_json::{Value, json};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1::SessionState;
 
 use crate::connection::Remote;
 use crate::error::CliError;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use daemon::Config;
+use haltgate_server::Config;
 use rcgen::{Issuer, KeyPair};
 use serde_json::json;
 
@@ -60,7 +60,7 @@ fn check_config(path: &Path) -> Result<(), CliError> {
     )?;
     (config.tls.ca, config.tls.cert, config.tls.key) = (authority.cert_path(), files.cert, files.key);
     pki::TRUST_DOMAIN.clone_into(&mut config.tls.trust_domain);
-    daemon::check(&config).map_err(CliError::usage)
+    haltgate_server::check(&config).map_err(CliError::usage)
 }
 
 fn new_ca() -> Result<SecretData, CliError> {

@@ -5,11 +5,11 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
-use client::request_id;
+use haltgate_client::request_id;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-use wire::proto::haltgate::admin::v1 as admin;
 
 use super::api::{Api, Kind, number, text};
 use super::plan::{Marker, Observation, Pod, Step};
@@ -30,7 +30,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn run(args: KubernetesController) -> Result<(), CliError> {
-    logging::capture_diagnostics(logging::LogFormat::Text);
+    haltgate_logging::capture_diagnostics(haltgate_logging::LogFormat::Text);
     let mut term = signal(SignalKind::terminate()).map_err(CliError::failure)?;
     let controller = Controller {
         api: Api::in_cluster()?,

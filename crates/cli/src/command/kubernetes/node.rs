@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use daemon::Config;
-use store::Identity;
+use haltgate_server::Config;
+use haltgate_store::Identity;
 
 use super::release::RESTORE_KEY;
 use crate::args::KubernetesNode;
@@ -22,7 +22,7 @@ const SEED_NODES: [u64; 3] = [1, 2, 3];
 const FORWARDED_CONSOLE_URL: &str = "https://localhost:8443";
 
 pub async fn run(args: KubernetesNode) -> Result<(), CliError> {
-    logging::capture_diagnostics(Config::log_format(&args.config));
+    haltgate_logging::capture_diagnostics(Config::log_format(&args.config));
     let mut config = load_config(&args.config)?;
     let data_dir = &config.node.data_dir;
     let identity = Identity::read(data_dir).map_err(CliError::failure)?;
@@ -45,7 +45,9 @@ pub async fn run(args: KubernetesNode) -> Result<(), CliError> {
         .console
         .url
         .get_or_insert_with(|| FORWARDED_CONSOLE_URL.to_owned());
-    daemon::run(config, || {}).await.map_err(CliError::failure)
+    haltgate_server::run(config, || {})
+        .await
+        .map_err(CliError::failure)
 }
 
 /// Loads the configuration, or the last valid one if it is invalid. Helm rejects an invalid
@@ -59,7 +61,7 @@ fn load_config(path: &Path) -> Result<Config, CliError> {
             std::env::vars(),
         )?;
         check_chart_settings(&config)?;
-        daemon::check(&config).map_err(CliError::usage)?;
+        haltgate_server::check(&config).map_err(CliError::usage)?;
         Ok::<_, CliError>(config)
     };
     let text = input_file::read_text(path)?;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use wire::proto::haltgate::admin::v1::{ClusterStatusResponse, Member};
+use haltgate_wire::proto::haltgate::admin::v1::{ClusterStatusResponse, Member};
 
 /// The state of a release at one moment. The maps are indexed by node ID.
 #[derive(Debug, Default)]

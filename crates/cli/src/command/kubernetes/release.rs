@@ -1,6 +1,6 @@
 //! The names that these commands share with the templates in charts/haltgate.
 
-use daemon::config::MemberEntry;
+use haltgate_server::config::MemberEntry;
 
 use crate::args::Release;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mcp::pins::{Pin, PinError};
+use haltgate_mcp::pins::{Pin, PinError};
 use serde_json::{Value, json};
 
 use super::pin_file;

@@ -6,12 +6,14 @@
 //! inspector reads which parameter. The command builds a tool call that contains the text, and
 //! evaluates it with a guard.
 
-use daemon::OfflineSession;
-use decision::Signals;
-use decision::session_labels::Findings;
+use haltgate_decision::Signals;
+use haltgate_decision::session_labels::Findings;
+use haltgate_server::OfflineSession;
+use haltgate_wire::guard_config::presets;
+use haltgate_wire::proto::shackle::v1::{
+    GuardConfig, Inspect, PreExecRequest, PreExecResponse, ToolFact, Verdict,
+};
 use serde_json::json;
-use wire::guard_config::presets;
-use wire::proto::shackle::v1::{GuardConfig, Inspect, PreExecRequest, PreExecResponse, ToolFact, Verdict};
 
 use crate::args::{Check, DirectoryArgs, Output, Preset};
 use crate::command::guard::files;
@@ -166,7 +168,7 @@ fn decide(
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
-    use decision::Signal;
+    use haltgate_decision::Signal;
 
     use crate::args::{Cli, Command, help_page};
 

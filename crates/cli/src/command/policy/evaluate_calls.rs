@@ -6,11 +6,11 @@ use std::collections::HashMap;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::path::Path;
 
-use daemon::OfflineSession;
-use decision::NanoUsd;
+use haltgate_decision::NanoUsd;
+use haltgate_server::OfflineSession;
+use haltgate_wire::proto::shackle::v1::{GuardConfig, PreExecRequest, Verdict};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use wire::proto::shackle::v1::{GuardConfig, PreExecRequest, Verdict};
 
 use crate::args::Output;
 use crate::command::guard::{display_error, files};
@@ -113,7 +113,7 @@ fn with_limits(guard: &GuardConfig, limits: Map<String, Value>) -> Result<GuardC
         let message = format!("`{key}` is set both in the guard file and in the limits");
         return Err(CliError::usage(message).with_hint("remove one of them"));
     }
-    wire::guard_config::limits(&parse(Value::Object(limits.clone()))?).map_err(CliError::usage)?;
+    haltgate_wire::guard_config::limits(&parse(Value::Object(limits.clone()))?).map_err(CliError::usage)?;
     output::add_fields(&mut combined, Value::Object(limits));
     parse(combined)
 }

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
-use daemon::OfflineSession;
+use haltgate_server::OfflineSession;
+use haltgate_wire::proto::shackle::v1::{GuardConfig, PreExecRequest};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use wire::proto::shackle::v1::{GuardConfig, PreExecRequest};
 
 use crate::args::Output;
 use crate::command::guard::files;
@@ -79,7 +79,7 @@ fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> 
     let open = || OfflineSession::new(guard, organization, agent);
     for (number, case) in (1..).zip(cases.calls) {
         let label = format!("call {number} ({})", case.tool);
-        let invalid = |failure: wire::RpcError| CliError::usage(format!("{label}: {failure}"));
+        let invalid = |failure: haltgate_wire::RpcError| CliError::usage(format!("{label}: {failure}"));
         // A named session is taken out of the map for the call, and put back afterward.
         let existing = case.session.as_ref().and_then(|name| sessions.remove(name));
         let mut session = existing.map_or_else(open, Ok).map_err(invalid)?;

@@ -1,8 +1,8 @@
 //! `haltgate policy simulate`: shows how a candidate guard would have decided recorded calls.
 
+use haltgate_wire::admin::policy_simulation::VERDICTS;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
-use wire::admin::policy_simulation::VERDICTS;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Output, SimulatePolicy};
 use crate::command::guard::files;

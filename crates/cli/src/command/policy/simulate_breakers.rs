@@ -16,9 +16,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
 
-use decision::breaker::settings_and_detectors::{CYCLE_MAX, Cycle, Storm};
-use decision::{Digest, Loops, ToolName};
-use machine::{BreakerSimulator, Guard};
+use haltgate_decision::breaker::settings_and_detectors::{CYCLE_MAX, Cycle, Storm};
+use haltgate_decision::{Digest, Loops, ToolName};
+use haltgate_state_machine::{BreakerSimulator, Guard};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -198,8 +198,8 @@ fn rates_json(
 
 fn read_guard(path: &Path) -> Result<Guard, CliError> {
     let text = input_file::read_text(path)?;
-    let config = wire::guard_config::file::parse(&text).map_err(file_error(path))?;
-    wire::guard_config::guard(&config).map_err(file_error(path))
+    let config = haltgate_wire::guard_config::file::parse(&text).map_err(file_error(path))?;
+    haltgate_wire::guard_config::guard(&config).map_err(file_error(path))
 }
 
 /// Reads the sessions twice: with their original tool names, and as if a single shell tool made
@@ -221,7 +221,7 @@ fn read(path: &Path) -> Result<[Corpus; 2], CliError> {
 
 /// Converts a line of the file. If `single_tool` is set, every call uses that tool, and the
 /// original tool name becomes part of the arguments.
-fn session(line: &Line, single_tool: Option<&ToolName>) -> Result<Session, decision::IdError> {
+fn session(line: &Line, single_tool: Option<&ToolName>) -> Result<Session, haltgate_decision::IdError> {
     let mut calls = Vec::new();
     for (name, arguments, success, result, _, error_flag) in &line.calls {
         let (tool, arguments) = match single_tool {
@@ -322,7 +322,7 @@ fn replay(
     session: &Session,
     guard: &Guard,
     reporting: Reporting,
-) -> Result<(Option<usize>, bool), decision::IdError> {
+) -> Result<(Option<usize>, bool), haltgate_decision::IdError> {
     let mut simulator = BreakerSimulator::new(guard)?;
     let mut stopped = None;
     for ((index, call), number) in session.calls.iter().enumerate().zip(1..) {
@@ -486,7 +486,7 @@ fn nonzero(value: u32) -> Option<u32> {
 mod tests {
     use std::path::Path;
 
-    use machine::Guard;
+    use haltgate_state_machine::Guard;
 
     use super::{REPORTING_MODES, Rates, Reporting, first_stop, read, replay, setting_rows, variations};
 

@@ -3,8 +3,8 @@
 //! The value that a variable had becomes the upstream of its requests. A variable that was not set
 //! shares the upstream of another variable of the same provider, or else gets the provider's own.
 
-use proxy::api::Provider;
-use proxy::{Proxy, Upstream};
+use haltgate_proxy::api::Provider;
+use haltgate_proxy::{Proxy, Upstream};
 
 /// Returns the value of an environment variable, or `None` if it is unset or empty.
 pub type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;

@@ -8,8 +8,8 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use proxy::Proxy;
-use proxy::api::Provider;
+use haltgate_proxy::Proxy;
+use haltgate_proxy::api::Provider;
 use serde_json::{Value, json};
 
 use super::base_urls::{Route, Upstreams, Variables, base_url};

@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use proxy::Proxy;
-use proxy::api::Provider;
+use haltgate_proxy::Proxy;
+use haltgate_proxy::api::Provider;
 use serde_json::json;
 use toml::{Table, Value};
 

@@ -7,8 +7,8 @@ use std::io;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 
-use proxy::Proxy;
-use proxy::api::Provider;
+use haltgate_proxy::Proxy;
+use haltgate_proxy::api::Provider;
 use serde_json::json;
 use tempfile::TempDir;
 

@@ -8,8 +8,8 @@
 
 use std::path::PathBuf;
 
+use haltgate_proxy::Delegation;
 use hyper::HeaderMap;
-use proxy::Delegation;
 
 use crate::args::CodingAgent;
 use crate::command::agent_connection::{EnclosingRun, RunRecord};

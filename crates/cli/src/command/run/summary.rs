@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use decision::NanoUsd;
-use proxy::{Totals, TotalsHandle};
+use haltgate_decision::NanoUsd;
+use haltgate_proxy::{Totals, TotalsHandle};
 
 use crate::command::agent_connection::{Announcement, EnclosingRun};
 use crate::output::{self, one_line};

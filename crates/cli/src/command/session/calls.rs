@@ -1,8 +1,8 @@
 //! `haltgate session calls`, `abort`, `unresolved` and `reconcile`.
 
-use client::request_id;
+use haltgate_client::request_id;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
-use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{CallAction, Output, SessionArgs};
 use crate::connection::Remote;

@@ -5,13 +5,13 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use client::request_id;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use haltgate_client::request_id;
+use haltgate_wire::admin::run::stops;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::rpc::Unary;
 use serde_json::{Value, json};
 use tonic::Code;
-use wire::admin::run::stops;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::rpc::Unary;
 
 use crate::args::{ClearRuns, ListRuns, Output};
 use crate::connection::Remote;

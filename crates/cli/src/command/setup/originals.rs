@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use decision::Digest;
+use haltgate_decision::Digest;
 use serde::{Deserialize, Serialize};
 
 use super::file_change::FileChange;

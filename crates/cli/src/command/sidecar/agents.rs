@@ -6,12 +6,12 @@ use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use decision::AgentId;
+use haltgate_decision::AgentId;
+use haltgate_wire::{Code, RpcError};
 use ring::hmac;
 use serde::Deserialize;
 use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use wire::{Code, RpcError};
 
 use super::calls::Calls;
 use crate::error::CliError;

@@ -6,17 +6,17 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use client::{Attempt, OutcomeReport, Step, attempt_token, relay_token, request_id};
-use decision::{Digest, SessionKey};
-use gateway::Caller as _;
+use haltgate_client::{Attempt, OutcomeReport, Step, attempt_token, relay_token, request_id};
+use haltgate_decision::{Digest, SessionKey};
+use haltgate_http_api::Caller as _;
+use haltgate_wire::agent::report::ERROR_MESSAGE_BYTES_MAX;
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::{Code, RpcError, ValidationError};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tokio::sync::OwnedSemaphorePermit;
-use wire::agent::report::ERROR_MESSAGE_BYTES_MAX;
-use wire::proto::shackle::v1 as sp;
-use wire::{Code, RpcError, ValidationError};
 
 use super::Sidecar;
 use crate::command::agent_connection::CLUSTER_TIMEOUT;
@@ -100,8 +100,8 @@ impl Calls {
         memory: OwnedSemaphorePermit,
     ) -> Result<Value, RpcError> {
         let estimated_cost_usd = call.estimated_cost.unwrap_or_default();
-        wire::money::dollars("estimated_cost", estimated_cost_usd)?;
-        wire::agent::check_params_size(call.parameters.get().as_bytes())?;
+        haltgate_wire::money::dollars("estimated_cost", estimated_cost_usd)?;
+        haltgate_wire::agent::check_params_size(call.parameters.get().as_bytes())?;
         let register = sp::RegisterRequest {
             agent_id: self.agent.clone(),
             session_key: session_key(&call.session_id)?,
@@ -217,7 +217,7 @@ impl Calls {
         let mut error_message = outcome
             .error
             .as_deref()
-            .and_then(gateway::lossy_string)
+            .and_then(haltgate_http_api::lossy_string)
             .unwrap_or_default();
         error_message.truncate(error_message.floor_char_boundary(ERROR_MESSAGE_BYTES_MAX));
         let seconds = outcome.execution_time_ms.as_f64().unwrap_or_default() / 1e3;
@@ -337,7 +337,7 @@ fn call_id(session: &str, client_id: Option<&str>) -> Option<String> {
 
 /// Returns the digest by which a report is matched to its call.
 fn call_key(session: &str, tool: &str, request_id: Option<&str>, parameters: &RawValue) -> Digest {
-    let parameters = decision::params::canonical_params(parameters.get().as_bytes()).ok();
+    let parameters = haltgate_decision::params::canonical_params(parameters.get().as_bytes()).ok();
     Digest::sha256(
         json!([session, tool, request_id, parameters])
             .to_string()

@@ -4,18 +4,18 @@ use std::collections::HashSet;
 use std::io;
 use std::sync::Arc;
 
-use decision::Digest;
-use gateway::Caller as _;
-use gateway::envelope::{self, ENVELOPE_BYTES_MAX, Reply};
+use haltgate_decision::Digest;
+use haltgate_http_api::Caller as _;
+use haltgate_http_api::envelope::{self, ENVELOPE_BYTES_MAX, Reply};
+use haltgate_wire::proto::shackle::v1::envelope::Payload;
+use haltgate_wire::proto::shackle::v1::{Envelope, GetSessionStateRequest, RegisterRequest};
+use haltgate_wire::{Code, RpcError};
 use prost::Message;
 use ring::hmac;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
-use wire::proto::shackle::v1::envelope::Payload;
-use wire::proto::shackle::v1::{Envelope, GetSessionStateRequest, RegisterRequest};
-use wire::{Code, RpcError};
 
 use super::agents::Agent;
 use super::{Sidecar, TRANSFER_TIMEOUT};

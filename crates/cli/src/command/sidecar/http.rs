@@ -12,7 +12,8 @@ use std::time::Duration;
 use axum::Json;
 use axum::response::{IntoResponse as _, Response};
 use futures::FutureExt as _;
-use gateway::hook::parse_object;
+use haltgate_http_api::hook::parse_object;
+use haltgate_wire::{Code, RpcError, ValidationError};
 use http_body_util::BodyExt as _;
 use hyper::Request;
 use hyper::body::Incoming;
@@ -24,7 +25,6 @@ use serde_json::{Value, json};
 use tokio::net::UnixStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
-use wire::{Code, RpcError, ValidationError};
 
 use super::Sidecar;
 use super::agents::Agent;
@@ -107,7 +107,7 @@ async fn route(
             Box::pin(agent.calls.wait(sidecar, &hitl_token)).await
         }
         ("POST", "/post_exec", _) => {
-            let outcome = parse_object(&gateway::quote_non_finite_numbers(&body))?;
+            let outcome = parse_object(&haltgate_http_api::quote_non_finite_numbers(&body))?;
             agent.calls.report(sidecar, outcome).await
         }
         _ => Err(RpcError::new(

@@ -1,11 +1,11 @@
 //! Shows how the draft in the guard editor would have decided recorded calls.
 
+use haltgate_wire::admin::policy_simulation::VERDICTS;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1::GuardConfig;
+use haltgate_wire::rpc::Rpc;
+use haltgate_wire::{RpcError, ValidationError};
 use maud::{Markup, html};
-use wire::admin::policy_simulation::VERDICTS;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1::GuardConfig;
-use wire::rpc::Rpc;
-use wire::{RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::view::format::{counted, now, number};
@@ -41,7 +41,7 @@ pub async fn run(
     config: GuardConfig,
     since: &str,
 ) -> Result<Markup, RpcError> {
-    let since_ns = gateway::parse_time(since, now())
+    let since_ns = haltgate_http_api::parse_time(since, now())
         .ok_or_else(|| ValidationError::new("since", "must be an age such as 7d"))?;
     let request = admin::GuardsSimulateRequest {
         scope: scope.to_owned(),

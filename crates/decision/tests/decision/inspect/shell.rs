@@ -6,8 +6,8 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use decision::Signal;
-use decision::tool_catalog::{Dialect, Kind};
+use haltgate_decision::Signal;
+use haltgate_decision::tool_catalog::{Dialect, Kind};
 
 use super::detect;
 use crate::inspector_helpers;

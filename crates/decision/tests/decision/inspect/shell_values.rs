@@ -9,10 +9,10 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
-use decision::Signal;
-use decision::inspect::Context;
-use decision::params::json::Value;
-use decision::tool_catalog::{Dialect, Kind};
+use haltgate_decision::Signal;
+use haltgate_decision::inspect::Context;
+use haltgate_decision::params::json::Value;
+use haltgate_decision::tool_catalog::{Dialect, Kind};
 
 use super::shell::rng;
 use crate::inspector_helpers;

@@ -8,10 +8,10 @@
 //! call *resumes* if the agent retries it with the approval. `Hitl` means that the call must keep
 //! waiting for an approver.
 
-use decision::facts::{Facts, HumanDecision, Status, Terminal, Transition};
-use decision::value::digest::Digest;
-use decision::verdict::Verdict::{Allow, Deny, Hitl};
-use decision::{Rule, decide};
+use haltgate_decision::facts::{Facts, HumanDecision, Status, Terminal, Transition};
+use haltgate_decision::value::digest::Digest;
+use haltgate_decision::verdict::Verdict::{Allow, Deny, Hitl};
+use haltgate_decision::{Rule, decide};
 
 use super::fact_helpers::{digest, identified_call, transition};
 

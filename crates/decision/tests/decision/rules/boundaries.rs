@@ -3,14 +3,14 @@
 //!
 //! The rule IDs are grouped by letter: K is the kill switch and session status, R the core rules of
 //! the SP/1.0 protocol, P permissions and policy, Q quotas, and X random denial. The variants of
-//! `decision::Rule` describe each rule. `Hitl` (human in the loop) means that a call needs
+//! `haltgate_decision::Rule` describe each rule. `Hitl` (human in the loop) means that a call needs
 //! approval.
 
-use decision::facts::{Facts, HitlRule, Status};
-use decision::value::money::{NanoUsd, PerBillion};
-use decision::verdict::HaltScope;
-use decision::verdict::Verdict::{Allow, Deny, Hitl};
-use decision::{Rule, decide};
+use haltgate_decision::facts::{Facts, HitlRule, Status};
+use haltgate_decision::value::money::{NanoUsd, PerBillion};
+use haltgate_decision::verdict::HaltScope;
+use haltgate_decision::verdict::Verdict::{Allow, Deny, Hitl};
+use haltgate_decision::{Rule, decide};
 
 use super::fact_helpers::{Row, amplified, budget, paused, repeated, with_random_draw};
 

@@ -1,10 +1,12 @@
 //! Constructors for the facts (the inputs of a decision) that the test tables use.
 
-use decision::Rule;
-use decision::facts::{BudgetFacts, Facts, HitlRule, HumanDecision, ProbabilisticDraw, Status, Transition};
-use decision::value::digest::Digest;
-use decision::value::money::{NanoUsd, PerBillion};
-use decision::verdict::Verdict;
+use haltgate_decision::Rule;
+use haltgate_decision::facts::{
+    BudgetFacts, Facts, HitlRule, HumanDecision, ProbabilisticDraw, Status, Transition,
+};
+use haltgate_decision::value::digest::Digest;
+use haltgate_decision::value::money::{NanoUsd, PerBillion};
+use haltgate_decision::verdict::Verdict;
 
 /// A description, the facts, and the expected verdict, reason and rule.
 pub type Row<'a> = (&'a str, Facts<'a>, Verdict, &'a str, Rule);

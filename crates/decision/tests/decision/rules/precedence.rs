@@ -2,12 +2,12 @@
 //!
 //! The rule IDs are grouped by letter: K is the kill switch and session status, R the core rules of
 //! the SP/1.0 protocol, P permissions and policy, Q quotas, and X random denial. The variants of
-//! `decision::Rule` describe each rule.
+//! `haltgate_decision::Rule` describe each rule.
 
-use decision::decide::decide;
-use decision::facts::{Facts, Status};
-use decision::verdict::HaltScope;
-use decision::verdict::Verdict::{self, Allow, Deny, Hitl};
+use haltgate_decision::decide::decide;
+use haltgate_decision::facts::{Facts, Status};
+use haltgate_decision::verdict::HaltScope;
+use haltgate_decision::verdict::Verdict::{self, Allow, Deny, Hitl};
 
 use super::fact_helpers::{approval, approved_call, with_limits_exceeded};
 

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use decision::{SessionId, Timestamp};
-use machine::row::{Key, Nonces, Row, Rows, Timer};
-use machine::{GuardScope, Overlay, RowsMut as _, Scope};
+use haltgate_decision::{SessionId, Timestamp};
+use haltgate_state_machine::row::{Key, Nonces, Row, Rows, Timer};
+use haltgate_state_machine::{GuardScope, Overlay, RowsMut as _, Scope};
 use proptest::prelude::*;
 
 use super::{CachedReader, StateDb};

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use audit::{Entry, Kind};
-use daemon::PROBE_ORGANIZATION;
+use haltgate_audit::{Entry, Kind};
+use haltgate_server::PROBE_ORGANIZATION;
+use haltgate_wire::agent::nanoseconds;
 use serde::{Deserialize, Serialize};
-use wire::agent::nanoseconds;
 
 use crate::error::CliError;
 use crate::output;

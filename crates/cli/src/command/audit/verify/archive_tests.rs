@@ -1,9 +1,9 @@
 //! Tests the verification of an archive, alone and together with an export.
 
-use audit::{ChainHead, Entry, Seal, Unsealed, link};
+use haltgate_audit::{ChainHead, Entry, Seal, Unsealed, link};
+use haltgate_store::{Location, ObjectStorage, Segment};
+use haltgate_wire::audit_export::Line;
 use serde_json::{Value, json};
-use store::{Location, ObjectStorage, Segment};
-use wire::audit_export::Line;
 
 use super::tamper_tests::{export, signer, text};
 use super::{ExportChecker, TrustedInputs, with_archive};

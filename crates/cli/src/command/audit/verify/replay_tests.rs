@@ -8,26 +8,26 @@
 //!
 //! The modules included below are the random command generator of the state machine's tests.
 
-#[path = "../../../../../machine/tests/machine/extreme_amounts.rs"]
+#[path = "../../../../../state-machine/tests/machine/extreme_amounts.rs"]
 mod extreme_amounts;
-#[path = "../../../../../machine/tests/machine/generator.rs"]
+#[path = "../../../../../state-machine/tests/machine/generator.rs"]
 mod generator;
-#[path = "../../../../../machine/tests/machine/log_batches.rs"]
+#[path = "../../../../../state-machine/tests/machine/log_batches.rs"]
 mod log_batches;
-#[path = "../../../../../machine/tests/machine/sample_values.rs"]
+#[path = "../../../../../state-machine/tests/machine/sample_values.rs"]
 mod sample_values;
-#[path = "../../../../../machine/tests/machine/state_lookup.rs"]
+#[path = "../../../../../state-machine/tests/machine/state_lookup.rs"]
 mod state_lookup;
-#[path = "../../../../../machine/tests/machine/step.rs"]
+#[path = "../../../../../state-machine/tests/machine/step.rs"]
 mod step;
-#[path = "../../../../../machine/tests/machine/signed_commands/test_ca.rs"]
+#[path = "../../../../../state-machine/tests/machine/signed_commands/test_ca.rs"]
 mod test_ca;
 
-use audit::facts::DecisionInputs;
-use audit::verdict_replay::Replayed;
-use audit::{ChainHead, Entry, KeyRing, Kind, Signer, Unsealed, link, seal};
-use machine::command::RegisterKey;
-use machine::{Command, Guard, Reply};
+use haltgate_audit::facts::DecisionInputs;
+use haltgate_audit::verdict_replay::Replayed;
+use haltgate_audit::{ChainHead, Entry, KeyRing, Kind, Signer, Unsealed, link, seal};
+use haltgate_state_machine::command::RegisterKey;
+use haltgate_state_machine::{Command, Guard, Reply};
 use proptest::collection::vec;
 use proptest::prelude::any;
 use proptest::strategy::{Strategy as _, ValueTree as _};
@@ -35,7 +35,7 @@ use proptest::test_runner::{Config, TestCaseError, TestRunner};
 
 use super::{ExportChecker, TrustedInputs};
 use crate::error::CliError;
-use wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
+use haltgate_wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
 
 fn signer() -> Signer {
     Signer::from_seed(&[9; 32])
@@ -123,7 +123,7 @@ fn verdicts_of_random_commands_replay_from_the_export() {
         assert!(chain.iter().any(|entry| entry.kind == kind), "{kind}");
     }
     for entry in &chain {
-        assert!(audit::facts::lines(entry).is_some(), "{entry:?}");
+        assert!(haltgate_audit::facts::lines(entry).is_some(), "{entry:?}");
         assert!(
             entry
                 .guard_body()
@@ -174,7 +174,7 @@ impl<'a> SigningCluster<'a> {
         if let Command::Decide(decide) = &mut command {
             decide.by.name = decide.by.name.replace("/admin/", "/approver/");
         }
-        let signed = match machine::signed_command::from_command(&command) {
+        let signed = match haltgate_state_machine::signed_command::from_command(&command) {
             Some(_) => {
                 let user = self.authority.issue(&command.by().unwrap().name);
                 user.sign(command.clone(), "chain", self.now)
@@ -216,7 +216,10 @@ fn accepted_commands_with_extreme_amounts_give_an_export_that_verifies() {
                 extreme_amounts::replace_amounts(&mut command, &cluster.rows, seed);
                 cluster.apply(command);
             }
-            proptest::prop_assert_eq!(machine::invariants::violations(&cluster.rows), [""; 0]);
+            proptest::prop_assert_eq!(
+                haltgate_state_machine::invariants::violations(&cluster.rows),
+                [""; 0]
+            );
         }
         full_accounts.set(full_accounts.get() + extreme_amounts::full_accounts(&cluster.rows));
         let verified = verify_export(&cluster.chain, true);
@@ -236,7 +239,7 @@ fn accepted_commands_with_extreme_amounts_give_an_export_that_verifies() {
 fn with_facts(entry: &mut Entry, change: fn(&mut DecisionInputs<'_>)) {
     let mut inputs = DecisionInputs::from_entry(entry).unwrap();
     change(&mut inputs);
-    let digest = decision::Digest::from_slice(&entry.tool_params_hash);
+    let digest = haltgate_decision::Digest::from_slice(&entry.tool_params_hash);
     entry.facts = Some(inputs.bytes(entry.nonce, digest));
 }
 

@@ -9,14 +9,14 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::Path;
 
-use audit::{ChainHead, Detail, Entry};
-use decision::hex;
+use haltgate_audit::{ChainHead, Detail, Entry};
+use haltgate_decision::hex;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::LINE_MAX;
 use crate::error::{CliError, file_error};
-use wire::audit_export::Line;
+use haltgate_wire::audit_export::Line;
 
 /// The log that an export was restored from, and the log that was restored from it, if any.
 #[derive(Clone, Default)]

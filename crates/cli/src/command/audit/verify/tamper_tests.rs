@@ -4,12 +4,14 @@
 //! signature of a range of entries. An export is authenticated only if it matches something that
 //! the auditor already trusts, such as a key or a checkpoint (a signed hash of the log).
 
-use audit::{ChainHead, Checkpoint, Entry, Frontier, KeyChange, KeyRing, Kind, Signer, Unsealed, link, seal};
-use decision::{NanoUsd, Timestamp, Verdict};
+use haltgate_audit::{
+    ChainHead, Checkpoint, Entry, Frontier, KeyChange, KeyRing, Kind, Signer, Unsealed, link, seal,
+};
+use haltgate_decision::{NanoUsd, Timestamp, Verdict};
 use serde_json::{Value, json};
 
 use super::{ExportChecker, TrustedInputs, not_authenticated};
-use wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
+use haltgate_wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
 
 const ENTRIES: u64 = 300;
 /// The number of entries per seal.

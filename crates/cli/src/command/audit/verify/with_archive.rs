@@ -7,8 +7,8 @@ use std::fs::File;
 use std::io::BufReader;
 use std::path::Path;
 
-use audit::Unsealed;
-use store::{Location, ObjectStorage};
+use haltgate_audit::Unsealed;
+use haltgate_store::{Location, ObjectStorage};
 
 use super::{ExportChecker, Report, TrustedInputs, VERIFY_LABEL};
 use crate::backup_catalog::BackupCatalog;

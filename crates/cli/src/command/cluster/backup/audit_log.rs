@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-use audit::{ChainHead, Entry, chain};
-use store::{Backup, EntryRange, ObjectStorage, Segment};
-use wire::proto::haltgate::audit::v1 as proto;
-use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_audit::{ChainHead, Entry, chain};
+use haltgate_store::{Backup, EntryRange, ObjectStorage, Segment};
+use haltgate_wire::proto::haltgate::audit::v1 as proto;
+use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 
 use crate::backup_catalog::Manifest;
 use crate::command::audit::archive::{ArchiveReader, Record, segment_ranges};
@@ -89,7 +89,7 @@ async fn copy_range(
                 bar.inc(1);
             }
             Some(Item::Seal(seal)) => {
-                let seal = wire::audit::seal(&seal).map_err(CliError::failure)?;
+                let seal = haltgate_wire::audit::seal(&seal).map_err(CliError::failure)?;
                 sealed = seal.to;
                 let covered = unsealed.partition_point(|entry| entry.sequence <= sealed);
                 segment.push(seal, unsealed.drain(..covered).collect());
@@ -139,7 +139,7 @@ pub async fn verify(
                 let hash = links.last.as_ref().map(|last| last.hash).unwrap_or_default();
                 match backup.keys.signing(&seal.key_id, seal.to) {
                     // A seal that is newer than the state can have a key that the state lacks.
-                    Err(audit::Error::UnknownKey { .. }) if seal.to > backup.sealed_to => {}
+                    Err(haltgate_audit::Error::UnknownKey { .. }) if seal.to > backup.sealed_to => {}
                     key => seal.verify_head(key?, &head.chain_id, &hash)?,
                 }
                 bar.set_position(seal.to);
@@ -183,9 +183,8 @@ impl LinkChecker<'_> {
             .as_ref()
             .is_some_and(|last| !chain::follows(last, entry))
         {
-            return Err(
-                CliError::from(audit::Error::Unlinked).context(format!("audit entry {}", entry.sequence))
-            );
+            return Err(CliError::from(haltgate_audit::Error::Unlinked)
+                .context(format!("audit entry {}", entry.sequence)));
         }
         self.last = Some(ChainHead::at(entry));
         self.has_reached_head |= self.last.as_ref() == Some(self.head);

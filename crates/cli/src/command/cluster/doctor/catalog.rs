@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use decision::{ToolName, ToolPattern};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
-use wire::proto::haltgate::audit::v1::{AuditGetCheckpointRequest, AuditStreamRequest};
+use haltgate_decision::{ToolName, ToolPattern};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
+use haltgate_wire::proto::haltgate::audit::v1::{AuditGetCheckpointRequest, AuditStreamRequest};
 
 use super::AUDIT_PAGE_SIZE;
 use crate::command::cluster::status::Problem;

@@ -3,9 +3,9 @@
 //! Such a user may not query the nodes or their members. This summary therefore shows the state of
 //! the organization, using only the lists that each of its roles may read.
 
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1::{ApprovalStatus, SessionStatus};
 use serde_json::json;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1::{ApprovalStatus, SessionStatus};
 
 use super::{Problem, halt_problem, latch_problem};
 use crate::args::Output;

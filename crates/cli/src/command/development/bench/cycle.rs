@@ -4,13 +4,13 @@
 //! The requests have the same form as those of the Python SDK: HTTP/1.1, an API key, a random
 //! idempotency key and attempt token, and the parameters themselves instead of their digest.
 
-use client::{nonce, request_id};
-use decision::Digest;
+use haltgate_bench::{Call, Pool, Verdict};
+use haltgate_client::{nonce, request_id};
+use haltgate_decision::Digest;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{RequestBuilder, Url};
 use serde::Deserialize;
-use wire::proto::haltgate::admin::v1 as admin;
-use workload::{Call, Pool, Verdict};
 
 use crate::command::development::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
 use crate::error::CliError;
@@ -51,7 +51,7 @@ impl CycleClient {
         let origin = format!("https://{}", cluster.node(index)?.https);
         let url = Url::parse(&origin).map_err(CliError::failure)?;
         Ok(Self {
-            http: proxy::http_client(&url, Some(&cluster.layout.ca)).map_err(CliError::failure)?,
+            http: haltgate_proxy::http_client(&url, Some(&cluster.layout.ca)).map_err(CliError::failure)?,
             origin,
             api_key: api_key.to_owned(),
         })
@@ -74,7 +74,7 @@ impl CycleClient {
         let decision: Decision = serde_json::from_slice(&response).map_err(|error| error.to_string())?;
         let allows = decision.verdict == "ALLOW";
         if allows {
-            let result = decision::hex(Digest::sha256(id.as_bytes()).as_bytes());
+            let result = haltgate_decision::hex(Digest::sha256(id.as_bytes()).as_bytes());
             let outcome = format!(r#"{{"ok":true,"result_hash":"{result}","attempt":"{attempt}"}}"#);
             let report = self.http.post(format!("{url}/{id}/outcome")).body(outcome);
             self.send(report).await?;

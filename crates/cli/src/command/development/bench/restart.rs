@@ -4,10 +4,10 @@
 
 use std::time::{Duration, Instant};
 
-use client::request_id;
+use haltgate_client::request_id;
+use haltgate_wire::proto::shackle::v1 as sp;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use serde_json::{Value, json};
-use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 use crate::command::development::process_cluster::ProcessCluster;
 use crate::error::CliError;
@@ -46,7 +46,7 @@ pub async fn measure(cluster: &mut ProcessCluster, session: &str) -> Result<Valu
 /// Sends the same call to one node until the node returns a verdict.
 async fn wait_for_verdict(cluster: &ProcessCluster, index: usize, session: &str) -> Result<(), CliError> {
     let endpoint = std::slice::from_ref(&cluster.node(index)?.grpc);
-    let channel = client::Pool::open(endpoint, &cluster.layout.credentials("sidecar")?)?.channel();
+    let channel = haltgate_client::Pool::open(endpoint, &cluster.layout.credentials("sidecar")?)?.channel();
     let mut client = ShackleDaemonClient::new(channel);
     let request = sp::PreExecRequest {
         session_id: session.to_owned(),

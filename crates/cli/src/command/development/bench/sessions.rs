@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use client::{Client, Registration, nonce, request_id};
+use haltgate_bench::Pool;
+use haltgate_client::{Client, Registration, nonce, request_id};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1 as sp;
 use tokio::task::JoinSet;
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1 as sp;
-use workload::Pool;
 
 use crate::args::{Bench, Preset};
 use crate::command::development::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};

@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Client, Credentials};
-use daemon::{Clock as _, Config, PrivateNode, PrivateOptions, SystemClock};
+use haltgate_client::{Client, Credentials};
+use haltgate_server::{Clock as _, Config, PrivateNode, PrivateOptions, SystemClock};
+use haltgate_wire::proto::haltgate::audit::v1::AuditSearchRequest;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
-use wire::proto::haltgate::audit::v1::AuditSearchRequest;
 
 use crate::args::Output;
 use crate::command::access::pki::{self, CertificateAuthority, CertificateSpec};

@@ -7,14 +7,14 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::routing::post;
-use client::{Client, request_id};
 use futures::{StreamExt as _, stream};
-use proxy::api::Provider;
-use proxy::{Config, Proxy, SingleRun, TotalsHandle, Upstream};
+use haltgate_client::{Client, request_id};
+use haltgate_proxy::api::Provider;
+use haltgate_proxy::{Config, Proxy, SingleRun, TotalsHandle, Upstream};
+use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
-use wire::proto::shackle::v1 as sp;
 
 use crate::error::CliError;
 

@@ -12,11 +12,13 @@ mod tasks;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use client::{Client, request_id};
-use daemon::Clock as _;
-use decision::DurationNs;
+use haltgate_client::{Client, request_id};
+use haltgate_decision::DurationNs;
+use haltgate_server::Clock as _;
+use haltgate_wire::proto::haltgate::admin::v1::{
+    self as admin, ApprovalDecision, budgets_set_request::Limit,
+};
 use tokio::task::JoinSet;
-use wire::proto::haltgate::admin::v1::{self as admin, ApprovalDecision, budgets_set_request::Limit};
 
 use self::clock::DemoClock;
 use self::schedule::{Calendar, Event};

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use daemon::{Clock, SystemClock};
-use decision::Timestamp;
+use haltgate_decision::Timestamp;
+use haltgate_server::{Clock, SystemClock};
 
 /// A clock that lags behind the system clock by an amount that can only shrink. It therefore never
 /// moves backward, and never shows a time in the future.
@@ -42,7 +42,10 @@ impl DemoClock {
     pub async fn wait(&self, millis: u64) {
         match self.is_live.load(Ordering::Relaxed) {
             true => tokio::time::sleep(Duration::from_millis(millis)).await,
-            false => self.skip_to(self.now().plus(decision::DurationNs::from_millis(millis))),
+            false => self.skip_to(
+                self.now()
+                    .plus(haltgate_decision::DurationNs::from_millis(millis)),
+            ),
         }
     }
 }
@@ -56,8 +59,8 @@ impl Clock for DemoClock {
 
 #[cfg(test)]
 mod tests {
-    use daemon::{Clock as _, SystemClock};
-    use decision::{DurationNs, Timestamp};
+    use haltgate_decision::{DurationNs, Timestamp};
+    use haltgate_server::{Clock as _, SystemClock};
 
     use super::DemoClock;
 

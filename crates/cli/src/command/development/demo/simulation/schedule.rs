@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use decision::{DurationNs, Timestamp};
+use haltgate_decision::{DurationNs, Timestamp};
 use serde_json::json;
 
 use crate::command::development::demo::simulation::tasks::{
@@ -303,7 +303,7 @@ pub fn task(agent: Agent, name: &str, steps: Vec<Step>) -> Task {
 
 #[cfg(test)]
 mod tests {
-    use decision::{DurationNs, Timestamp};
+    use haltgate_decision::{DurationNs, Timestamp};
 
     use super::{Calendar, START_HOUR, TODAY, slot};
 

@@ -3,8 +3,8 @@
 
 use std::collections::VecDeque;
 
-use client::{Client, request_id};
-use wire::proto::shackle::v1::{self as sp, ApprovalStatus, Verdict};
+use haltgate_client::{Client, request_id};
+use haltgate_wire::proto::shackle::v1::{self as sp, ApprovalStatus, Verdict};
 
 use crate::command::development::demo::simulation::clock::DemoClock;
 use crate::command::development::demo::simulation::tasks::{Action, Review, Step, Task, WORKSPACE};

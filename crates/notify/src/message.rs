@@ -1,0 +1,399 @@
+//! Builds a notification from an audit entry. All transports use the same text and fields.
+//!
+//! There are notifications for three subjects:
+//! - An approval request asks a person to decide one tool call. It is opened by a HITL (human in
+//!   the loop) verdict.
+//! - A halt is an engaged kill switch, which stops the agents in a scope such as `org/acme`.
+//! - A budget alert reports the usage of a meter, which is a limit per calendar period.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use haltgate_audit::{Entry, Kind};
+use haltgate_cluster::Node;
+use haltgate_decision::params::secret::MarkedParams;
+use haltgate_decision::{ApprovalId, Timestamp, hex};
+use haltgate_state_machine::row::Approval;
+use haltgate_state_machine::row::level::required_role;
+use haltgate_store::ParamsKind;
+use haltgate_wire::validate::{escape, is_visible};
+use serde_json::{Value, json};
+
+use crate::config::ChannelConfig;
+use crate::error::ChannelError;
+
+/// The delay before each attempt to fetch a call's arguments. The arguments are stored after the
+/// audit entry is committed, so the first attempt can be too early.
+const PARAMS_FETCH_DELAYS_MS: [u64; 4] = [0, 50, 250, 1_000];
+
+/// A notification that is ready to be sent.
+#[derive(Debug)]
+pub struct Message {
+    /// The ID, which is the same for every delivery attempt from any node.
+    pub id: String,
+    /// A one-line summary for human readers.
+    pub summary: String,
+    /// A link to the relevant console page.
+    pub url: Option<String>,
+    /// The call's arguments, if the channel has `show_params` enabled. Secret values are masked.
+    pub params: Option<String>,
+    /// Whether `params` contains masked values.
+    pub has_secrets: bool,
+    /// The ID and the `info_digest` of the approval request, if it is still open. The digest covers
+    /// the details that the approver sees, and a decision must include it.
+    pub open_request: Option<(String, String)>,
+    /// The JSON payload for webhooks and commands.
+    pub body: Value,
+}
+
+impl Message {
+    /// Builds the notification for an audit entry from the current state. Returns `None` if it is
+    /// obsolete or the channel's filters exclude it.
+    pub async fn for_entry(
+        entry: &Entry,
+        config: &ChannelConfig,
+        console: Option<&str>,
+        node: &Node,
+    ) -> Result<Option<Self>, ChannelError> {
+        if entry.kind == Kind::BudgetAlert {
+            return Ok(Some(Self::for_budget_alert(entry, console)));
+        }
+        // The channel queues only the three subjects, so an entry without an approval is a halt.
+        if entry.approval_id.is_empty() {
+            return Ok(Some(Self::for_halt(entry, console)));
+        }
+        let id = ApprovalId::parse(&entry.approval_id)
+            .map_err(|error| ChannelError::ApprovalId(error.to_string()))?;
+        // An approval request is deleted an hour after it closes. By then the notification is
+        // obsolete.
+        let Some(approval) = node.reader().row::<Approval>(&id)? else {
+            return Ok(None);
+        };
+        // The entry either opens the approval request (a HITL verdict) or closes it.
+        let is_request = entry.kind == Kind::Verdict;
+        let is_retry = is_request && !opens(entry, &approval);
+        // A channel can delay its notifications, so that requests that are closed quickly cause
+        // none. Neither the opening nor the closing of such a request is reported.
+        let notify_at = approval.opened_at.plus(haltgate_decision::DurationNs::from_secs(
+            config.notify_after().as_secs(),
+        ));
+        let closed_before_delay = match is_request {
+            true => !approval.status.is_open() && config.notify_after().as_secs() > 0,
+            false => entry.timestamp < notify_at,
+        };
+        if is_retry || closed_before_delay || !config.meets_min_cost(approval.estimate) {
+            return Ok(None);
+        }
+        let params = match config.show_params && is_request && approval.status.is_open() {
+            true => fetch_params(node, &id, &approval).await,
+            false => None,
+        };
+        Ok(Some(Self::for_approval(entry, &approval, console, params)))
+    }
+
+    /// Builds the notification that an approval request was opened, was decided or has expired.
+    fn for_approval(
+        entry: &Entry,
+        approval: &Approval,
+        console: Option<&str>,
+        params: Option<MarkedParams>,
+    ) -> Self {
+        let secrets = params
+            .as_ref()
+            .map_or_else(Vec::new, |params| params.secrets.clone());
+        let params = params.and_then(|params| String::from_utf8(params.masked()).ok());
+        let url = console.map(|console| format!("{console}/console/approvals/{}", entry.approval_id));
+        let (agent, tool) = (&approval.agent, &approval.tool);
+        let call = format!("{tool} by {agent} ({})", approval.organization);
+        let (kind, mut summary) = match entry.kind {
+            Kind::ApprovalDecided => {
+                let (approver, decision) = (&entry.operator_id, &entry.reason);
+                let note = match entry.detail.as_str() {
+                    "" => String::new(),
+                    note => format!(". Note: {note}"),
+                };
+                let summary = format!("{approver} decided on the call to {call}: {decision}{note}");
+                ("approval.decided", summary)
+            }
+            Kind::ApprovalExpired => (
+                "approval.expired",
+                format!("The approval request for {call} has expired. The call will not run."),
+            ),
+            _ => (
+                "approval.requested",
+                format!(
+                    "Approval required for {call}. Estimated cost: {} USD. Expires: {}. Reason: {}{}",
+                    approval.estimate,
+                    format_time(approval.expires_at),
+                    approval.reason.code(),
+                    approval_details(approval),
+                ),
+            ),
+        };
+        let secrets_notice = format!(
+            "The agent hid some parameter values by marking them as secret. To see them, an approver can use the \
+             console or run `haltgate approvals show {} --show-secrets`.",
+            entry.approval_id
+        );
+        if !secrets.is_empty() {
+            summary = format!("{}. {secrets_notice}", summary.trim_end_matches('.'));
+        }
+        // The digest of the parameters is left out, because a receiver could use it to guess a
+        // short secret.
+        let mut data = json!({
+            "approval_id": entry.approval_id,
+            "organization_id": approval.organization.as_str(),
+            "agent_id": agent.as_str(),
+            "subagent": approval.subagent,
+            "session_id": approval.session.as_str(),
+            "call_number": approval.call_number,
+            "tool_name": tool.as_str(),
+            "estimated_cost_usd": approval.estimate.to_string(),
+            "reason": approval.reason.code(),
+            "rule_message": approval.rule_message(),
+            "requested_by": approval.requested_by,
+            "expires_at": format_time(approval.expires_at),
+            "status": approval.status.as_str(),
+        });
+        if let (Some(params), Some(data)) = (&params, data.as_object_mut()) {
+            data.insert("params_json".to_owned(), params.as_str().into());
+            if !secrets.is_empty() {
+                data.insert("secret_params".to_owned(), secrets.clone().into());
+                data.insert("secrets_notice".to_owned(), secrets_notice.into());
+            }
+        }
+        if let (Kind::ApprovalDecided, Some(data)) = (entry.kind, data.as_object_mut()) {
+            data.insert("decision".to_owned(), entry.reason.as_str().into());
+            data.insert("note".to_owned(), entry.detail.as_str().into());
+        }
+        if let (Some(ballot), Some(data)) = (&approval.ballot, data.as_object_mut()) {
+            data.insert("level".to_owned(), ballot.level.into());
+            data.insert(
+                "required_role".to_owned(),
+                required_role(&ballot.requirements).into(),
+            );
+        }
+        // A message shows neither the proposal nor the votes, so such a request gets no buttons.
+        let is_complete = approval.proposal.is_none() && approval.requirements().is_empty();
+        let is_open_request = entry.kind == Kind::Verdict && approval.status.is_open() && is_complete;
+        Self {
+            open_request: is_open_request
+                .then(|| (entry.approval_id.clone(), approval.info_digest.to_string())),
+            params,
+            has_secrets: !secrets.is_empty(),
+            ..Self::new(entry, kind, summary, url, data)
+        }
+    }
+
+    fn for_halt(entry: &Entry, console: Option<&str>) -> Self {
+        // The detail starts with the scope and the mode, as in `org/acme halt epoch 3`.
+        let scope = entry.detail.split(' ').next().unwrap_or_default();
+        let mode = entry.detail.split(' ').nth(1).unwrap_or_default();
+        let (operator, reason) = (&entry.operator_id, &entry.reason);
+        let (kind, summary) = match entry.kind {
+            // The text avoids "stopped" because the entry does not record which nodes have
+            // confirmed the halt.
+            Kind::HaltEngaged => (
+                "halt.engaged",
+                format!("{operator} engaged the kill switch for {scope} (mode: {mode}): {reason}"),
+            ),
+            Kind::HaltReleased => (
+                "halt.released",
+                format!("{operator} released the kill switch for {scope}: {reason}"),
+            ),
+            _ => (
+                "halt.expired",
+                format!("The kill switch for {scope} has expired."),
+            ),
+        };
+        let data = json!({ "scope": scope, "reason": entry.reason, "detail": entry.detail });
+        let url = console.map(|console| format!("{console}/console/stop"));
+        Self::new(entry, kind, summary, url, data)
+    }
+
+    fn for_budget_alert(entry: &Entry, console: Option<&str>) -> Self {
+        // The detail has the form `SCOPE#METER USAGE`, and the reason is a percentage.
+        let (meter_id, usage) = entry.detail.split_once(' ').unwrap_or_default();
+        let (scope, meter) = meter_id.split_once('#').unwrap_or_default();
+        let summary = format!(
+            "Budget alert: the meter {meter} of {scope} has reached {}: {usage}.",
+            entry.reason
+        );
+        let percent = entry.reason.trim_end_matches('%').parse::<u8>().ok();
+        let data = json!({ "scope": scope, "meter": meter, "percent": percent, "detail": entry.detail });
+        let url = console.map(|console| format!("{console}/console/budgets?scope={scope}"));
+        Self::new(entry, "budget.alert", summary, url, data)
+    }
+
+    /// Builds a notification of the type `kind`, and adds the fields that all types share to
+    /// `data`.
+    fn new(entry: &Entry, kind: &'static str, summary: String, url: Option<String>, mut data: Value) -> Self {
+        if let Some(fields) = data.as_object_mut() {
+            fields.insert("audit_sequence".to_owned(), entry.sequence.into());
+            fields.insert("operator_id".to_owned(), entry.operator_id.as_str().into());
+            fields.insert("url".to_owned(), url.as_deref().into());
+        }
+        Self {
+            id: format!("msg_{}", hex(&entry.entry_id)),
+            summary: escape_invisible(&summary),
+            url,
+            params: None,
+            has_secrets: false,
+            open_request: None,
+            body: json!({ "type": kind, "timestamp": format_time(entry.timestamp), "data": data }),
+        }
+    }
+}
+
+/// Returns whether a HITL verdict needs no notification, because its approval request was opened by
+/// an earlier verdict or has been deleted. An agent that retries a pending call can cause any number
+/// of such verdicts, so they must not be queued.
+pub fn is_redundant(entry: &Entry, node: &Node) -> bool {
+    let Some(id) = ApprovalId::parse(&entry.approval_id)
+        .ok()
+        .filter(|_| entry.kind == Kind::Verdict)
+    else {
+        return false;
+    };
+    // If the row cannot be read, the entry is queued and the delivery checks it again.
+    let approval = node.reader().row::<Approval>(&id);
+    approval.is_ok_and(|approval| approval.is_none_or(|approval| !opens(entry, &approval)))
+}
+
+/// Returns whether a HITL verdict is the one that opened the approval request.
+fn opens(entry: &Entry, approval: &Approval) -> bool {
+    approval.opened_at == entry.timestamp
+        && approval.call_number == entry.call_number
+        && approval.session.as_str() == entry.session_id
+}
+
+/// Describes the findings, subagent, model, tokens and exceeded meter of an approval request. The
+/// message must display these details, because approving with a Slack button also confirms them. A
+/// nonempty result starts with a period, because it is appended to a sentence.
+fn approval_details(approval: &Approval) -> String {
+    let metering = &approval.metering;
+    let sentences = [
+        (!approval.requirements().is_empty())
+            .then(|| format!("Required approvers: {}.", required_role(approval.requirements()))),
+        approval
+            .findings
+            .clone()
+            .map(|mut findings| {
+                let is_relevant = |signal: &haltgate_decision::Signal| {
+                    haltgate_wire::agent::labels::is_relevant(*signal, &approval.reason.code())
+                };
+                findings.signals = findings.signals.iter().filter(is_relevant).collect();
+                findings.to_string()
+            })
+            .filter(|text| !text.is_empty()),
+        approval
+            .subagent
+            .as_ref()
+            .map(|name| format!("Subagent (from the agent): {name:?}.")),
+        (!metering.model.is_empty()).then(|| format!("Model (from the agent): {:?}.", metering.model)),
+        (metering.tokens > 0).then(|| format!("Estimated tokens: {}.", metering.tokens)),
+        (!metering.exceeded_meter.is_empty())
+            .then(|| format!("Meter exceeded: {}.", metering.exceeded_meter)),
+    ];
+    let details = Vec::from_iter(sentences.into_iter().flatten()).join(" ");
+    if details.is_empty() {
+        details
+    } else {
+        format!(". {details}")
+    }
+}
+
+/// Fetches the call's arguments from any node that has them, and verifies them against the
+/// approval's digest.
+async fn fetch_params(node: &Node, id: &ApprovalId, approval: &Approval) -> Option<MarkedParams> {
+    let digest = approval.digest?;
+    let age = node.progress().log_time.since(approval.opened_at);
+    for delay in PARAMS_FETCH_DELAYS_MS {
+        tokio::time::sleep(Duration::from_millis(delay)).await;
+        let params = node
+            .pending_params()
+            .get(&approval.organization, id, ParamsKind::Call, digest);
+        if let Some(params) = params.await {
+            return Some(params);
+        }
+        // If an older call's arguments are missing, they are lost. Retrying would only delay other
+        // notifications.
+        if age.secs() > 1 {
+            break;
+        }
+    }
+    None
+}
+
+/// Escapes invisible and bidirectional control characters. Names, notes and reasons are untrusted,
+/// and could otherwise hide or reorder the surrounding text.
+pub fn escape_invisible(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        match is_visible(c) {
+            true => escaped.push(c),
+            false => escaped.push_str(&escape(c)),
+        }
+    }
+    escaped
+}
+
+/// Formats a timestamp as RFC 3339 with a precision of one second.
+fn format_time(at: Timestamp) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(at.nanos())).to_string()
+}
+
+#[cfg(test)]
+pub mod tests {
+    use haltgate_audit::{Entry, Kind};
+    use haltgate_decision::Timestamp;
+
+    use super::Message;
+
+    pub fn halt_message() -> Message {
+        let entry = Entry {
+            sequence: 7,
+            entry_id: [1; 16],
+            operator_id: "org/acme/operator/olga".to_owned(),
+            reason: "it \u{202e}spends <!channel>".to_owned(),
+            detail: "org/acme halt epoch 3".to_owned(),
+            ..Entry::blank(
+                Kind::HaltEngaged,
+                Timestamp::from_nanos(1_700_000_000_123_456_789),
+            )
+        };
+        Message::for_halt(&entry, Some("https://h:8443"))
+    }
+
+    pub fn approval_message(params: Option<String>) -> Message {
+        Message {
+            open_request: Some(("apr_1".to_owned(), "0101".to_owned())),
+            params,
+            ..halt_message()
+        }
+    }
+
+    #[test]
+    fn halt_message_has_all_fields_and_escapes_invisible_characters() {
+        let message = halt_message();
+        assert_eq!(message.id, "msg_01010101010101010101010101010101");
+        assert_eq!(
+            message.summary,
+            "org/acme/operator/olga engaged the kill switch for org/acme (mode: halt): it \\u202espends <!channel>"
+        );
+        assert_eq!(
+            message.body,
+            serde_json::json!({
+                "type": "halt.engaged",
+                "timestamp": "2023-11-14T22:13:20Z",
+                "data": {
+                    "scope": "org/acme",
+                    "reason": "it \u{202e}spends <!channel>",
+                    "detail": "org/acme halt epoch 3",
+                    "operator_id": "org/acme/operator/olga",
+                    "audit_sequence": 7,
+                    "url": "https://h:8443/console/stop",
+                },
+            })
+        );
+    }
+}

@@ -1,0 +1,318 @@
+//! Authenticates and authorizes each request before it reaches a handler.
+//!
+//! A request is admitted if its credential is still valid and the caller's role permits the RPC.
+//! Once a handler has parsed the message, it also checks that the target is within the caller's
+//! organization. Authorization failures are counted in the metrics and recorded in the audit log.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use haltgate_audit::signed_command::{CHAIN_BYTES_MAX, Signature, TrustStore};
+use haltgate_cluster::{Node, Permit, QuotaPool};
+use haltgate_decision::SessionId;
+use haltgate_state_machine::Refusal;
+use haltgate_state_machine::command::Principal;
+use haltgate_state_machine::row::{Credential, Session, TokenAccess};
+use haltgate_wire::rpc::Rpc;
+use haltgate_wire::{Code, RpcError};
+use tonic::metadata::MetadataMap;
+
+use crate::auth::failure_audit::AuthFailureLog;
+use crate::auth::rbac::{Target, describe_allowed, permits};
+use crate::auth::revocation::RevocationChecker;
+use crate::identity::Identity;
+use crate::identity::caller::{Caller, PresentedCredential};
+use crate::telemetry::metrics::Metrics;
+
+/// An admitted request. Only [`Admission`] can create one, so a handler that takes it cannot run
+/// without authorization.
+#[derive(Debug, Clone)]
+pub struct RequestContext {
+    pub identity: Identity,
+    pub caller: Arc<Caller>,
+    pub rpc: Rpc,
+    /// The time at which the request was authorized. `completed` resets it.
+    pub arrived: Instant,
+    deadline: Instant,
+    /// The permit that counts an agent request against `Admission::in_flight` until it is dropped.
+    pub permit: Option<Arc<Permit>>,
+    /// The user's signature, if the request is a signed admin command.
+    pub signature: Option<Box<Signature>>,
+}
+
+impl RequestContext {
+    /// Returns the time until the deadline.
+    pub fn time_left(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+
+    /// Sets a new deadline, for work that must finish even after the original deadline.
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.deadline = Instant::now() + timeout;
+        self
+    }
+
+    /// Marks the response as computed. This releases the in-flight permit and sets `arrived` to the
+    /// current time, so that `arrived` then measures how long the response has waited to be sent.
+    pub fn completed(mut self) -> Self {
+        self.arrived = Instant::now();
+        self.permit = None;
+        self
+    }
+
+    /// Attaches the command signature from the request metadata, together with the connection's
+    /// certificate chain. The state machine verifies the signature when it applies the command.
+    pub fn with_signature(mut self, metadata: &MetadataMap) -> Result<Self, RpcError> {
+        let (Identity::User { .. }, PresentedCredential::Certificate { chain, .. }) =
+            (&self.identity, &self.caller.credential)
+        else {
+            return Ok(self);
+        };
+        let Some((at, bytes)) = haltgate_wire::admin::signed_command::signature_from_metadata(metadata)?
+        else {
+            return Ok(self);
+        };
+        // Certificates beyond the size limit cannot be used for verification and would only enlarge
+        // the log.
+        let mut left = CHAIN_BYTES_MAX;
+        let certificates = chain.iter().map_while(|der| {
+            left = left.checked_sub(der.len())?;
+            Some(der.to_vec().into())
+        });
+        self.signature = Some(Box::new(Signature {
+            at,
+            bytes,
+            certificates: certificates.collect(),
+        }));
+        Ok(self)
+    }
+
+    /// Returns the caller in the form that is stored in Raft commands.
+    pub fn principal(&self) -> Principal {
+        let credential = match &self.caller.credential {
+            PresentedCredential::Token(id, token) | PresentedCredential::Delegation(id, token) => {
+                return Principal {
+                    credential: Some(id.clone()),
+                    proxy: self.caller.proxy.clone(),
+                    ..token.holder.clone()
+                };
+            }
+            PresentedCredential::ApiKey(id) | PresentedCredential::Console(id, _) => Some(id.clone()),
+            PresentedCredential::Certificate { .. }
+            | PresentedCredential::Oidc
+            | PresentedCredential::Absent => None,
+        };
+        let principal = self.identity.principal();
+        let keys = self
+            .caller
+            .revocation_keys
+            .iter()
+            .filter(|key| **key != principal.name);
+        Principal {
+            credential,
+            signature: self.signature.clone(),
+            certificate_keys: matches!(self.identity, Identity::User { .. }).then(|| keys.cloned().collect()),
+            proxy: principal.proxy.or_else(|| self.caller.proxy.clone()),
+            ..principal
+        }
+    }
+
+    /// Returns the principal for a command that can issue a ticket or a credential. It has all of
+    /// the caller's revocation keys, so that revoking a certificate also revokes what it obtained.
+    pub fn principal_with_certificate_keys(&self) -> Principal {
+        let mut principal = self.principal();
+        let keys = self.caller.revocation_keys.iter();
+        let keys = Vec::from_iter(keys.filter(|key| **key != principal.name).cloned());
+        principal.certificate_keys = Some(keys).filter(|keys| !keys.is_empty());
+        principal
+    }
+}
+
+/// The access checks and concurrency quotas of a node.
+pub struct Admission {
+    pub node: Node,
+    pub metrics: Arc<Metrics>,
+    pub failures: Arc<AuthFailureLog>,
+    pub revocation: Arc<RevocationChecker>,
+    /// In-flight agent requests. Admin requests are exempt, so agents cannot delay them.
+    pub in_flight: Arc<QuotaPool>,
+    /// Bytes of requests that are buffered in `PreExecStream` calls.
+    pub stream_buffer: Arc<QuotaPool>,
+    /// Open response streams.
+    pub streams: Arc<QuotaPool>,
+}
+
+impl Admission {
+    /// Authorizes a request and, for an agent RPC, acquires an in-flight permit.
+    pub fn admit(
+        &self,
+        caller: Option<&Arc<Caller>>,
+        rpc: Rpc,
+        timeout: Duration,
+    ) -> Result<RequestContext, RpcError> {
+        let missing = || self.unauthenticated("certificate", "the connection has no client certificate");
+        let caller = caller.ok_or_else(missing)?;
+        let mut ctx = self.authorize(caller, rpc, timeout)?;
+        // The permit is acquired only after the whole message has arrived, so slow senders cannot
+        // exhaust the pool.
+        if rpc.is_agent_rpc() {
+            ctx.permit = Some(self.acquire(&self.in_flight, caller, 1)?);
+        }
+        Ok(ctx)
+    }
+
+    /// Authenticates the caller and checks its role. Streams call this for each message, because
+    /// they can outlive their certificate.
+    pub fn authorize(
+        &self,
+        caller: &Arc<Caller>,
+        rpc: Rpc,
+        timeout: Duration,
+    ) -> Result<RequestContext, RpcError> {
+        let identity = self.authenticate(caller)?;
+        let arrived = Instant::now();
+        let ctx = RequestContext {
+            permit: None,
+            signature: None,
+            identity: identity.clone(),
+            caller: Arc::clone(caller),
+            rpc,
+            arrived,
+            deadline: arrived + timeout,
+        };
+        // The message has not been parsed yet, so this checks only that the role may call the RPC.
+        // The target is checked once it is known.
+        self.check_role(&ctx, Target::CheckedLater)?;
+        if let PresentedCredential::Token(_, token) = &caller.credential {
+            self.check_token_limits(&ctx, token)?;
+        }
+        Ok(ctx)
+    }
+
+    /// Checks the limits that apply to a service token in addition to its role. The state
+    /// machine's `token_permits` checks them again for each command.
+    fn check_token_limits(&self, ctx: &RequestContext, token: &Credential) -> Result<(), RpcError> {
+        let name = &token.holder.name;
+        let trust_store = self
+            .node
+            .reader()
+            .row::<TrustStore>(&())
+            .map_err(RpcError::unavailable)?;
+        let must_sign = trust_store.is_some_and(|store| !store.accepts_unsigned(name));
+        let reason = match ctx.rpc {
+            Rpc::HaltsEngage => return Ok(()),
+            _ if token.token_access == Some(TokenAccess::HaltsOnly) => {
+                "this service token can only engage halts"
+            }
+            Rpc::TokensIssue | Rpc::CredentialsOpenConsole | Rpc::CredentialsLeaveConsole => {
+                "a service token cannot issue tokens or use the console; use a client certificate"
+            }
+            Rpc::CredentialsIssue if token.token_access != Some(TokenAccess::WithApiKeys) => {
+                "this service token cannot issue API keys; issue a token with `--allow-api-keys`"
+            }
+            // Revoking a user or another token could disconnect them from the kill switch.
+            rpc if must_sign
+                && (!rpc.is_stop() || matches!(rpc, Rpc::IdentitiesRevoke | Rpc::TokensRevoke)) =>
+            {
+                "the cluster has `require_signed_commands` set, and a service token cannot sign; exempt \
+                 its exact identity with `haltgate command-signing set --signing-exempt`"
+            }
+            _ => return Ok(()),
+        };
+        Err(self.deny(ctx, "role", format!("permission denied for {name}: {reason}")))
+    }
+
+    /// Returns the caller's identity if its credential has neither expired nor been revoked.
+    pub fn authenticate<'c>(&self, caller: &'c Caller) -> Result<&'c Identity, RpcError> {
+        let identity = caller.identity.as_ref();
+        let kind = match caller.credential {
+            PresentedCredential::ApiKey(_)
+            | PresentedCredential::Token(..)
+            | PresentedCredential::Delegation(..) => "key",
+            PresentedCredential::Console(..) | PresentedCredential::Oidc => "console",
+            PresentedCredential::Certificate { .. } | PresentedCredential::Absent => "certificate",
+        };
+        let identity = identity.map_err(|reason| self.unauthenticated(kind, reason))?;
+        let checked = self.revocation.check_and_record(caller, &self.failures);
+        checked.map_err(|error| self.unauthenticated(kind, error))?;
+        Ok(identity)
+    }
+
+    /// Acquires `amount` units of a quota pool, or fails if the caller's share is exhausted.
+    pub fn acquire(
+        &self,
+        pool: &Arc<QuotaPool>,
+        caller: &Caller,
+        amount: usize,
+    ) -> Result<Arc<Permit>, RpcError> {
+        if let Some(permit) = pool.try_acquire(&caller.quota_key, amount) {
+            return Ok(Arc::new(permit));
+        }
+        let counter = &self.metrics.unavailable_total;
+        counter.with_label_values(&["in_flight"]).inc();
+        let reason =
+            "too many concurrent requests from this identity or organization on this node; retry later";
+        Err(RpcError::unavailable(reason).retry_after_ms(50))
+    }
+
+    /// Counts an authentication failure for the kind of credential and returns its error.
+    pub fn unauthenticated(&self, kind: &'static str, reason: impl ToString) -> RpcError {
+        let counter = &self.metrics.auth_failures_total;
+        counter.with_label_values(&[kind]).inc();
+        RpcError::new(Code::Unauthenticated, reason.to_string())
+    }
+
+    /// Checks that the caller's role permits this RPC on `target`.
+    pub fn check_role(&self, ctx: &RequestContext, target: Target<'_>) -> Result<(), RpcError> {
+        if permits(&ctx.identity, ctx.rpc, target) {
+            return Ok(());
+        }
+        let allowed = describe_allowed(ctx.rpc);
+        let reason = format!(
+            "permission denied for {}: its credential is valid, but {allowed}",
+            ctx.principal().name
+        );
+        Err(self.deny(ctx, "role", reason))
+    }
+
+    /// Counts an authorization failure, records it in the audit log and returns its error.
+    pub fn deny(&self, ctx: &RequestContext, kind: &'static str, reason: String) -> RpcError {
+        let counter = &self.metrics.auth_failures_total;
+        counter.with_label_values(&[kind]).inc();
+        self.failures
+            .record(ctx.principal(), ctx.rpc.path(), reason.clone());
+        RpcError::new(Code::PermissionDenied, reason)
+    }
+
+    /// Denies access to another organization's resource, but returns the error `not_found`, as if
+    /// the resource did not exist. A caller therefore cannot discover the IDs of other tenants. The
+    /// audit log records the real reason.
+    pub fn deny_as_not_found(&self, ctx: &RequestContext, resource: &str, not_found: RpcError) -> RpcError {
+        let reason = format!("this identity may not access {resource}");
+        self.deny(ctx, "organization", reason);
+        not_found
+    }
+
+    /// Denies access to a session of another organization, as if the session did not exist.
+    pub fn deny_foreign_session(&self, ctx: &RequestContext, id: &SessionId) -> RpcError {
+        self.deny_as_not_found(ctx, &format!("session/{id}"), Refusal::SessionNotFound.into())
+    }
+
+    /// Checks that the caller may make requests for the session.
+    pub fn check_may_act_on(
+        &self,
+        ctx: &RequestContext,
+        id: &SessionId,
+        session: &Session,
+    ) -> Result<(), RpcError> {
+        let principal = ctx.principal();
+        if session.is_usable_by(id, &principal) {
+            return Ok(());
+        }
+        if !principal.may_access(&session.organization) {
+            return Err(self.deny_foreign_session(ctx, id));
+        }
+        let reason = format!("this identity may not act on session/{id}");
+        Err(self.deny(ctx, "session", reason))
+    }
+}

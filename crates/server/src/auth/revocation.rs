@@ -1,0 +1,193 @@
+//! Checks that a caller's credential is still valid.
+//!
+//! A connection or stream can outlive the certificate that opened it. The certificate may expire or
+//! be revoked, or its CA may be removed. The TLS handshake is therefore not sufficient, and the
+//! node repeats this check for every request and every streamed event.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use haltgate_cluster::{Clock as _, Node, SystemClock};
+use haltgate_decision::CredentialId;
+use haltgate_state_machine::query;
+use haltgate_state_machine::row::RevokedCredential;
+use haltgate_store::injected_bug;
+use parking_lot::Mutex;
+use rustls_pki_types::CertificateDer;
+
+use crate::auth::failure_audit::AuthFailureLog;
+use crate::identity::caller::{Caller, PresentedCredential};
+use crate::tls::{Tls, unix_now};
+
+/// Checks callers against expiry times, the current CAs and the cluster's revocation list.
+pub struct RevocationChecker {
+    node: Node,
+    pub tls: Arc<Tls>,
+    revoked: Mutex<Revoked>,
+}
+
+/// The cached revocation list. It contains revocation keys, each of which is an identity path, a
+/// certificate serial number or a public key hash.
+///
+/// Every revocation increments the halt epoch, the cluster's counter of kill switch changes. The
+/// cache is reloaded when that counter changes.
+#[derive(Default)]
+struct Revoked {
+    halt_epoch: Option<u64>,
+    keys: Arc<BTreeSet<String>>,
+}
+
+/// The reason why a credential is no longer accepted.
+#[derive(Debug, thiserror::Error)]
+pub enum CredentialError {
+    #[error("the client certificate of this connection has expired; reconnect with a new one")]
+    CertificateExpired,
+    #[error(
+        "the client certificate is no longer trusted: the CA that issued the certificate was removed, or has revoked the certificate"
+    )]
+    CertificateUntrusted,
+    #[error("the API key has expired or was revoked; create a new one with `haltgate api-key issue`")]
+    ApiKeyEnded,
+    #[error("the credential of this delegated session has expired or was revoked; delegate again")]
+    DelegationEnded,
+    #[error("the service token has expired or was revoked; create a new one with `haltgate token issue`")]
+    TokenEnded,
+    #[error("this console session has ended; sign in again")]
+    ConsoleSessionEnded,
+    #[error("the certificate that opened this console session was revoked")]
+    ConsoleCertificateRevoked,
+    #[error("this identity was revoked (the revocation list contains {0})")]
+    Revoked(String),
+    #[error(transparent)]
+    Store(#[from] haltgate_store::StoreError),
+    #[error(transparent)]
+    State(#[from] haltgate_state_machine::row::Fault),
+}
+
+impl RevocationChecker {
+    pub fn new(node: Node, tls: Arc<Tls>) -> Self {
+        Self {
+            node,
+            tls,
+            revoked: Mutex::default(),
+        }
+    }
+
+    /// Checks the caller's credential like [`Self::check`], and records the use of a revoked one in
+    /// the audit log.
+    pub fn check_and_record(
+        &self,
+        caller: &Caller,
+        log: &Arc<AuthFailureLog>,
+    ) -> Result<(), CredentialError> {
+        let Err(error) = self.check(caller) else {
+            return Ok(());
+        };
+        let revoked = match (&error, &caller.credential) {
+            (CredentialError::Revoked(key), _) => Some(key.clone()),
+            (CredentialError::CertificateUntrusted | CredentialError::ConsoleCertificateRevoked, _) => {
+                caller.revocation_keys.first().cloned()
+            }
+            (CredentialError::ApiKeyEnded, PresentedCredential::ApiKey(id)) => self
+                .node
+                .reader()
+                .row::<RevokedCredential>(id)?
+                .map(|_| format!("API key {id}")),
+            _ => None,
+        };
+        if let (Some(credential), Ok(identity)) = (revoked, &caller.identity) {
+            log.record_revoked(identity.principal(), &credential);
+        }
+        Err(error)
+    }
+
+    /// Checks the caller's credential.
+    ///
+    /// # Errors
+    /// Fails if the credential has expired, was revoked or was issued by a CA that is no longer
+    /// trusted. It also fails if the replicated state cannot be read (fail closed).
+    pub fn check(&self, caller: &Caller) -> Result<(), CredentialError> {
+        match &caller.credential {
+            PresentedCredential::Absent | PresentedCredential::Oidc => {}
+            PresentedCredential::Certificate {
+                not_after,
+                chain,
+                verified_at,
+            } => self.check_certificate(*not_after, chain, verified_at)?,
+            PresentedCredential::ApiKey(id) => self.check_exists(id, CredentialError::ApiKeyEnded)?,
+            PresentedCredential::Delegation(id, stored) => {
+                self.check_exists(id, CredentialError::DelegationEnded)?;
+                if stored.expires_at <= SystemClock::default().now()
+                    || self.tls.crl_contains(&caller.revocation_keys)
+                {
+                    return Err(CredentialError::DelegationEnded);
+                }
+            }
+            PresentedCredential::Token(id, token) => {
+                self.check_exists(id, CredentialError::TokenEnded)?;
+                // Log time stands still on a node without a leader, so also check the system clock.
+                if token.expires_at <= SystemClock::default().now()
+                    || self.tls.crl_contains(&caller.revocation_keys)
+                {
+                    return Err(CredentialError::TokenEnded);
+                }
+            }
+            PresentedCredential::Console(id, _) => {
+                self.check_exists(id, CredentialError::ConsoleSessionEnded)?;
+                if self.tls.crl_contains(&caller.revocation_keys) {
+                    return Err(CredentialError::ConsoleCertificateRevoked);
+                }
+            }
+        }
+        let revoked = self.revoked()?;
+        match caller.revocation_keys.iter().find(|key| revoked.contains(*key)) {
+            Some(key) => Err(CredentialError::Revoked(key.clone())),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks the expiry time and, if necessary, the chain of a certificate. `verified_at` is the
+    /// TLS generation in which the chain was last verified. Verification is expensive, so it is
+    /// repeated only after the generation has changed, for example because the CAs were reloaded.
+    fn check_certificate(
+        &self,
+        not_after: i64,
+        chain: &[CertificateDer<'static>],
+        verified_at: &AtomicU64,
+    ) -> Result<(), CredentialError> {
+        // `injected_bug!` is false unless a test has deliberately enabled that bug.
+        if not_after < unix_now() && !injected_bug!(StreamNotRevalidated) {
+            return Err(CredentialError::CertificateExpired);
+        }
+        let generation = self.tls.generation();
+        if verified_at.load(Ordering::Acquire) != generation {
+            if !self.tls.trusts(chain) {
+                return Err(CredentialError::CertificateUntrusted);
+            }
+            verified_at.store(generation, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Checks that the cluster still has a valid credential with this ID, and returns the error
+    /// `otherwise` if it does not.
+    fn check_exists(&self, id: &CredentialId, otherwise: CredentialError) -> Result<(), CredentialError> {
+        let credential = self.node.reader().at(|view| query::credential(view, id))??;
+        credential.map(drop).ok_or(otherwise)
+    }
+
+    /// Returns the revocation list that this node has applied, and passes changes on to the TLS
+    /// layer.
+    fn revoked(&self) -> Result<Arc<BTreeSet<String>>, CredentialError> {
+        let epoch = self.node.progress().halt_epoch;
+        let mut cache = self.revoked.lock();
+        if cache.halt_epoch != Some(epoch) {
+            let keys = Arc::new(self.node.reader().at(|view| query::revocation_keys(view))??);
+            self.tls.set_revoked(&keys);
+            cache.keys = keys;
+            cache.halt_epoch = Some(epoch);
+        }
+        Ok(Arc::clone(&cache.keys))
+    }
+}

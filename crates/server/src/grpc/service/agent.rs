@@ -1,0 +1,223 @@
+//! The gRPC service that agents call. It is named `ShackleDaemon` after the SHACKLE protocol, which
+//! Haltgate implements.
+//!
+//! The session handlers are defined here. The other handlers are re-exported from their modules.
+//!
+//! A session is one run of an agent. The agent opens it with `Register`, asks for a verdict before
+//! each tool call with `PreExec`, and reports the outcome of the call with `PostExec`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use haltgate_pipeline::request::{self, ReportedModel};
+use haltgate_state_machine::command::{PostExec, Register, RenewHolds};
+use haltgate_state_machine::reply::Registered;
+use haltgate_state_machine::row::{HaltMode, Read as _};
+use haltgate_state_machine::{Refusal, query};
+use haltgate_store::StateView;
+use haltgate_wire::RpcError;
+use haltgate_wire::agent::report::{self, ParsedReport, PriceDetails};
+use haltgate_wire::agent::session::DetailLevel;
+use haltgate_wire::proto::shackle::v1 as proto;
+
+use crate::auth::admission::RequestContext;
+pub use crate::grpc::service::agent_watch::{wait_approval, watch_control};
+pub use crate::grpc::service::delegation::delegate;
+use crate::grpc::service::delegation::register_worker;
+pub use crate::grpc::service::multiplex::multiplex;
+pub use crate::grpc::service::pre_exec_stream::pre_exec_stream;
+pub use crate::grpc::service::tickets::{redeem, verify_authorization};
+use crate::state::ServerState;
+use crate::state::cluster_access::log_index;
+pub use crate::verdict_pipeline::pre_exec::pre_exec;
+
+/// How long a heartbeat waits for this node to catch up with the leader if the agent's view of its
+/// session differs from this node's (drift). The timeout is short because heartbeats must also work
+/// without a quorum.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(50);
+
+pub async fn register(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::RegisterRequest,
+) -> Result<proto::RegisterResponse, RpcError> {
+    // A node whose emergency stop is engaged opens no sessions and allows no calls. The other
+    // handlers in this file still work, so that agents can report outcomes and end sessions.
+    if !message.lookup_only {
+        state.emergency.check()?;
+    }
+    let principal = ctx.principal();
+    if let Some(id) = principal.delegated_session() {
+        return register_worker(state, ctx, id, &message).await;
+    }
+    let (register, protocol) = haltgate_wire::agent::register(&message, principal)?;
+    if !register.by.may_act_as(&register.organization, &register.agent) {
+        let (organization, agent) = (&register.organization, &register.agent);
+        let reason = format!(
+            "{} may not register org/{organization}/agent/{agent}",
+            ctx.identity
+        );
+        return Err(state.admission.deny(ctx, "agent", reason));
+    }
+    let registered = match find_existing(state, ctx, &register, message.lookup_only).await? {
+        Some(registered) => registered,
+        None if message.lookup_only => return Err(Refusal::SessionNotFound.into()),
+        None => {
+            state.limits.check_registration(ctx)?;
+            state.propose(ctx, register.clone()).await?
+        }
+    };
+    let version = env!("CARGO_PKG_VERSION");
+    Ok(haltgate_wire::agent::register_response(
+        &register,
+        &registered,
+        protocol,
+        version,
+    ))
+}
+
+/// Looks up an existing session by its session key, which is a name that the client has chosen for
+/// it. Clients may register before every call, so this must not write to the log.
+async fn find_existing(
+    state: &ServerState,
+    ctx: &RequestContext,
+    register: &Register,
+    include_ended: bool,
+) -> Result<Option<Registered>, RpcError> {
+    if register.session_key.is_none() {
+        return Ok(None);
+    }
+    // This lookup does not go through `propose`, so apply the identity's rate limit here.
+    state.limits.check_identity(ctx)?;
+    let find = |view: &StateView<'_>| match include_ended {
+        true => query::latest_session(view, register, log_index(view)),
+        false => query::find_by_session_key(view, register, log_index(view)),
+    };
+    state.cluster.read(ctx, find).await
+}
+
+pub async fn post_exec(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::PostExecNotification,
+) -> Result<tonic::Response<()>, RpcError> {
+    let ParsedReport {
+        mut report,
+        details,
+        warnings,
+    } = report::parse(&message, ctx.principal())?;
+    state.check_session_owner(ctx, &report.session).await?;
+    add_quote(state, ctx, &mut report, &details).await?;
+    let settled = state.propose(ctx, report).await?;
+    let field_warnings = warnings.iter().map(ToString::to_string);
+    let settlement_warnings = settled.warnings.iter().map(ToString::to_string);
+    Ok(report::response(
+        settled.charged,
+        field_warnings.chain(settlement_warnings),
+    ))
+}
+
+/// Adds the list price to a report that has usage but no cost.
+async fn add_quote(
+    state: &ServerState,
+    ctx: &RequestContext,
+    report: &mut PostExec,
+    details: &PriceDetails,
+) -> Result<(), RpcError> {
+    if request::quote_report(report, details, &state.prices) == ReportedModel::Unlisted {
+        let read = |view: &StateView<'_>| query::reported_hold(view, report);
+        // A call that was just allowed through another node may not be applied here yet.
+        let hold = match state.cluster.read_local(read)? {
+            Some(hold) => Some(hold),
+            None => state.cluster.read(ctx, read).await?,
+        };
+        request::quote_requested_model(report, details, &state.prices, hold);
+    }
+    Ok(())
+}
+
+/// Handles a heartbeat from the local state, without a log entry. The node reports buffered
+/// heartbeats to the leader a few seconds later. Only the renewal of holds is committed before the
+/// response.
+pub async fn heartbeat(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::Heartbeat,
+) -> Result<proto::HeartbeatAck, RpcError> {
+    let heartbeat = haltgate_wire::agent::heartbeat(&message)?;
+    let id = &heartbeat.session;
+    let read = |view: &StateView<'_>| {
+        let Some(session) = view.session(id)? else {
+            return Ok(None);
+        };
+        let remaining = query::budget_left(view, id, &session)?;
+        // The kill switch can halt or pause a session. A pause is not reported as a halt, because a
+        // paused agent may still send calls.
+        let halt = query::halted(view, id, &session)?
+            .filter(|(_, halt)| halt.mode == HaltMode::Halt)
+            .map(|(_, halt)| halt.reason);
+        let now = view.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
+        let ack = haltgate_wire::agent::heartbeat_ack(&heartbeat, remaining, halt, now);
+        Ok(Some((session, ack)))
+    };
+    // A session that was just opened through another node may not be applied here yet.
+    let found = match state.cluster.read_local(read)? {
+        Some(found) => Some(found),
+        None => state.cluster.read(ctx, read).await?,
+    };
+    let (session, ack) = found.ok_or(Refusal::SessionNotFound)?;
+    state.admission.check_may_act_on(ctx, id, &session)?;
+    state.node.record_heartbeat(id.clone());
+    if !heartbeat.renew_holds.is_empty() {
+        let renew = RenewHolds {
+            by: ctx.principal(),
+            session: id.clone(),
+            calls: heartbeat.renew_holds.clone(),
+            attempt: heartbeat.attempt.clone(),
+        };
+        state.propose(ctx, renew).await?;
+    }
+    // The agent can receive a verdict before this node has applied it, so drift may only mean that
+    // this node is behind. Compare again after a linearizable read. This calls `node.read` instead
+    // of `cluster.read` in order to use a shorter timeout than the request's. If the read fails or
+    // times out, the first result is returned.
+    let timeout = CATCH_UP_TIMEOUT.min(ctx.time_left() / 2);
+    if ack.drift_detected
+        && let Ok(Ok(Some((_, current_ack)))) = state.node.read(timeout, read).await
+    {
+        return Ok(current_ack);
+    }
+    Ok(ack)
+}
+
+pub async fn get_session_state(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::GetSessionStateRequest,
+) -> Result<proto::SessionState, RpcError> {
+    let id = haltgate_wire::agent::session_id(&message.session_id)?;
+    let read = |view: &StateView<'_>| query::session_view(view, &id, log_index(view));
+    let found = if message.allow_stale {
+        state.cluster.read_local(read)?
+    } else {
+        state.cluster.read(ctx, read).await?
+    };
+    let found = found.ok_or(Refusal::SessionNotFound)?;
+    state.admission.check_may_act_on(ctx, &id, &found.session)?;
+    Ok(haltgate_wire::agent::session::state(&found, DetailLevel::Full))
+}
+
+pub async fn end_session(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::EndSessionRequest,
+) -> Result<proto::EndSessionResponse, RpcError> {
+    let end = haltgate_wire::agent::end_session(&message, ctx.principal())?;
+    state.check_session_owner(ctx, &end.session).await?;
+    let session_id = end.session.as_str().to_owned();
+    let status = state.propose(ctx, end).await?;
+    Ok(proto::EndSessionResponse {
+        session_id,
+        status: haltgate_wire::enum_map::session_status(status).into(),
+    })
+}

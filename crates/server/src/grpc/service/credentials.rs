@@ -1,0 +1,176 @@
+//! The `Credentials` service, which manages API keys and console sessions.
+//!
+//! The cluster stores only a digest of each secret. A console session is a user's login to the web
+//! console, and it starts with a single-use sign-in link.
+
+use std::sync::Arc;
+
+use haltgate_audit::signed_command::{CommandKind, TrustStore, browser_key};
+use haltgate_decision::{CredentialId, Timestamp};
+use haltgate_state_machine::command::{EndConsole, OpenConsole};
+use haltgate_state_machine::query;
+use haltgate_state_machine::row::{Credential, Read as _};
+use haltgate_wire::admin;
+use haltgate_wire::pagination::organization_page;
+use haltgate_wire::proto::haltgate::admin::v1 as proto;
+use haltgate_wire::{Code, RpcError, ValidationError};
+
+use crate::auth::admission::RequestContext;
+use crate::identity::Identity;
+use crate::identity::bearer_credential::{ApiKey, ConsoleToken};
+use crate::identity::caller::PresentedCredential;
+use crate::state::ServerState;
+
+/// Issues an API key. This response is the only place where its secret appears.
+pub async fn issue(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::CredentialsIssueRequest,
+) -> Result<proto::CredentialsIssueResponse, RpcError> {
+    let holder = Identity::for_api_key(&message.identity, &message.agents)
+        .map_err(|error| ValidationError::new("identity", error.to_string()))?;
+    let key = ApiKey::generate();
+    let stored = (key.id.clone(), key.digest());
+    let command = admin::issue_credential(&message, ctx.principal(), holder.principal(), stored)?;
+    let issued = state.propose(ctx, command).await?;
+    // A retry returns the key of the first attempt, whose secret is no longer known.
+    if issued.id != key.id {
+        let reason = format!(
+            "this request already created the API key {}, whose secret cannot be displayed again; revoke it and issue a new one",
+            issued.id
+        );
+        return Err(RpcError::new(Code::FailedPrecondition, reason));
+    }
+    Ok(proto::CredentialsIssueResponse {
+        key_id: key.id.as_str().to_owned(),
+        key: key.expose(),
+        expires_at_ns: haltgate_wire::agent::nanoseconds(issued.expires_at),
+        log_index: issued.position.log_index,
+    })
+}
+
+pub async fn list(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::CredentialsListRequest,
+) -> Result<proto::CredentialsListResponse, RpcError> {
+    let page = organization_page(message.page_size, &message.page_token, CredentialId::parse)?;
+    let principal = ctx.principal();
+    let (listed, log_index) = state
+        .cluster
+        .read_at(ctx, |view, _| query::credentials(view, &principal, page))
+        .await?;
+    Ok(proto::CredentialsListResponse {
+        credentials: listed.map_items(admin::credential),
+        next_page_token: super::organization_page_token(listed.next),
+        log_index,
+    })
+}
+
+pub async fn revoke(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::CredentialsRevokeRequest,
+) -> Result<proto::CredentialsRevokeResponse, RpcError> {
+    let command = admin::revoke_credential(&message, ctx.principal())?;
+    let log_index = state.propose(ctx, command).await?.log_index;
+    Ok(proto::CredentialsRevokeResponse { log_index })
+}
+
+/// Creates a sign-in link for the caller. The client may supply the link's secret, and otherwise
+/// the node generates one.
+pub async fn open_console(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::CredentialsOpenConsoleRequest,
+) -> Result<proto::CredentialsOpenConsoleResponse, RpcError> {
+    let url = state.config.console_url().ok_or_else(|| {
+        let reason =
+            "this node does not serve the console; set listen.https and console.enabled, or use another node";
+        RpcError::new(Code::FailedPrecondition, reason)
+    })?;
+    // The console session must not outlive the certificate that opened it.
+    let until = match &ctx.caller.credential {
+        PresentedCredential::Certificate { not_after, .. } => u64::try_from(*not_after).ok(),
+        PresentedCredential::Absent
+        | PresentedCredential::Oidc
+        | PresentedCredential::ApiKey(_)
+        | PresentedCredential::Token(..)
+        | PresentedCredential::Delegation(..)
+        | PresentedCredential::Console(..) => None,
+    };
+    let token = match message.secret.as_str() {
+        "" => ConsoleToken::generate(),
+        secret => ConsoleToken::parse(secret)
+            .ok_or_else(|| ValidationError::new("secret", "must consist of 43 letters and digits"))?,
+    };
+    let command = OpenConsole {
+        by: ctx.principal(),
+        id: token.id().clone(),
+        secret: token.digest(),
+        key: Some(browser_key(token.secret()).public().into()),
+        revocation_keys: ctx.caller.revocation_keys.clone(),
+        until: until.map(|seconds| Timestamp::from_nanos(seconds.saturating_mul(1_000_000_000))),
+    };
+    let opened = state.propose(ctx, command).await?;
+    // Wait so that the link works on this node immediately.
+    state.cluster.wait_applied(ctx, opened.position.log_index).await;
+    // The browser can sign admin commands only if the user signed this request, in which case the
+    // credential contains a proof. Tell the client if the proof is missing although this user must
+    // sign commands. Releasing a halt stands for all commands that need a signature.
+    let signing_unavailable = state.cluster.read_local(|view| {
+        let proof = view
+            .get::<Credential>(token.id())?
+            .and_then(|opened| opened.console?.proof);
+        let must_sign = |trust_store: TrustStore| {
+            trust_store.requires_signature(CommandKind::Release, &ctx.identity.to_string())
+        };
+        // The key `()` selects the cluster's only `TrustStore` row.
+        Ok(proof.is_none() && view.get(&())?.is_some_and(must_sign))
+    })?;
+    Ok(proto::CredentialsOpenConsoleResponse {
+        signing_unavailable,
+        url: format!("{url}{}?link={}", haltgate_console::SIGN_IN_PATH, token.secret()),
+        secret: token.secret().to_owned(),
+        expires_at_ns: haltgate_wire::agent::nanoseconds(opened.expires_at),
+        log_index: opened.position.log_index,
+    })
+}
+
+/// Signs the caller out by ending the console session that authenticated this request.
+pub async fn leave_console(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    _: proto::CredentialsLeaveConsoleRequest,
+) -> Result<proto::CredentialsLeaveConsoleResponse, RpcError> {
+    let command = EndConsole {
+        by: ctx.principal(),
+        user: ctx.identity.principal(),
+        only: ctx.principal().credential,
+        reason: "signed out".to_owned(),
+    };
+    let position = state.propose(ctx, command).await?;
+    state.cluster.wait_applied(ctx, position.log_index).await;
+    Ok(proto::CredentialsLeaveConsoleResponse {
+        log_index: position.log_index,
+        // The sequence number is 0 if no audit entry was written, because no session ended.
+        ended: position.sequence > 0,
+    })
+}
+
+/// Ends the console sessions of the user that the message names.
+pub async fn end_console(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::CredentialsEndConsoleRequest,
+) -> Result<proto::CredentialsEndConsoleResponse, RpcError> {
+    let user = Identity::parse_user(&message.identity)
+        .map_err(|error| ValidationError::new("identity", error.to_string()))?;
+    let command = admin::end_console(&message, ctx.principal(), user.principal())?;
+    let position = state.propose(ctx, command).await?;
+    Ok(proto::CredentialsEndConsoleResponse {
+        log_index: position.log_index,
+        // As above, an audit entry is written only if a session ended.
+        ended: position.sequence > 0,
+    })
+}

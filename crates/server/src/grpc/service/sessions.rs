@@ -1,0 +1,203 @@
+//! The `Sessions` service, with which operators inspect, pause, resume, reset and terminate
+//! sessions.
+//!
+//! When a session's circuit breaker trips, it can also latch the session's agent or guard. A
+//! latched agent or guard stays blocked until an operator resets it. Labels are taint marks that
+//! record what kind of data a session has handled.
+//!
+//! A session is one run of an agent, and a guard is a set of limits and policy rules for a group of
+//! agents.
+
+use std::sync::Arc;
+
+use haltgate_state_machine::command::SessionAction;
+use haltgate_state_machine::{Refusal, Scope, query};
+use haltgate_wire::admin::{self, SessionCommand};
+use haltgate_wire::agent::session::DetailLevel;
+use haltgate_wire::pagination::page;
+use haltgate_wire::proto::haltgate::admin::v1 as proto;
+use haltgate_wire::{RpcError, agent};
+
+use crate::auth::admission::RequestContext;
+use crate::auth::rbac;
+use crate::state::ServerState;
+
+pub async fn list(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::SessionsListRequest,
+) -> Result<proto::SessionsListResponse, RpcError> {
+    let filter = admin::session_filter(&message)?;
+    if let Some(scope) = &filter.scope {
+        state.admission.check_role(ctx, rbac::scope_target(scope))?;
+    }
+    let principal = ctx.principal();
+    let ((listed, latched), log_index) = state
+        .cluster
+        .read_at(ctx, |view, index| {
+            // Only the first page lists the latched agents and guards.
+            let latched = match filter.page.after {
+                None => query::latched(view, &principal)?,
+                Some(_) => Vec::new(),
+            };
+            Ok((query::sessions(view, &principal, &filter, index)?, latched))
+        })
+        .await?;
+    let summary = |session| agent::session::state(session, DetailLevel::Summary);
+    Ok(proto::SessionsListResponse {
+        sessions: listed.items.iter().map(summary).collect(),
+        next_page_token: listed.next.map(|next| next.to_string()).unwrap_or_default(),
+        latched: latched.iter().map(ToString::to_string).collect(),
+        log_index,
+    })
+}
+
+pub async fn list_runs(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::SessionsListRunsRequest,
+) -> Result<proto::SessionsListRunsResponse, RpcError> {
+    let scope = admin::owner_scope(&message.scope)?;
+    let page = page(message.page_size, &message.page_token)?;
+    if let Some(scope) = &scope {
+        state.admission.check_role(ctx, rbac::scope_target(scope))?;
+    }
+    let principal = ctx.principal();
+    let (listed, log_index) = state
+        .cluster
+        .read_at(ctx, |view, _| {
+            query::runs(view, &principal, scope.as_ref(), message.labeled, page)
+        })
+        .await?;
+    Ok(proto::SessionsListRunsResponse {
+        runs: listed.map_items(admin::run::to_proto),
+        next_page_token: listed.next.map(|next| next.to_string()).unwrap_or_default(),
+        log_index,
+    })
+}
+
+pub async fn get(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::SessionsGetRequest,
+) -> Result<proto::SessionsGetResponse, RpcError> {
+    let scope = admin::run::session_or_run(&message.session_id)?;
+    // The scope of a run names its organization, so access can be checked before the lookup.
+    if let Scope::Run(_) = &scope {
+        state.admission.check_role(ctx, rbac::scope_target(&scope))?;
+    }
+    let (found, log_index) = state
+        .cluster
+        .read_at(ctx, |view, index| query::session_or_run_view(view, &scope, index))
+        .await?;
+    let found = found.ok_or(Refusal::SessionNotFound)?;
+    if !ctx.principal().may_access(&found.session.organization) {
+        return Err(state.admission.deny_foreign_session(ctx, &found.id));
+    }
+    Ok(proto::SessionsGetResponse {
+        session: Some(haltgate_wire::agent::session::state(&found, DetailLevel::Full)),
+        log_index,
+    })
+}
+
+pub async fn clear_labels(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::SessionsClearLabelsRequest,
+) -> Result<proto::SessionsClearLabelsResponse, RpcError> {
+    let clear = admin::clear_labels(&message, ctx.principal())?;
+    let log_index = state.propose(ctx, clear).await?.log_index;
+    state.cluster.wait_applied(ctx, log_index).await;
+    Ok(proto::SessionsClearLabelsResponse { log_index })
+}
+
+pub async fn list_calls(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::SessionsListCallsRequest,
+) -> Result<proto::SessionsListCallsResponse, RpcError> {
+    let filter = admin::open_call::filter(&message)?;
+    if let Some(scope) = &filter.scope {
+        state.admission.check_role(ctx, rbac::scope_target(scope))?;
+    }
+    let principal = ctx.principal();
+    let (listed, log_index) = state
+        .cluster
+        .read_at(ctx, |view, _| query::open_calls(view, &principal, &filter))
+        .await?;
+    Ok(proto::SessionsListCallsResponse {
+        calls: listed.map_items(admin::open_call::to_proto),
+        next_page_token: listed.next.map(|next| next.to_string()).unwrap_or_default(),
+        log_index,
+    })
+}
+
+pub async fn abort_call(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::SessionsAbortCallRequest,
+) -> Result<proto::SessionsAbortCallResponse, RpcError> {
+    let command = admin::open_call::abort(&message, ctx.principal())?;
+    let log_index = state.propose(ctx, command).await?.log_index;
+    state.cluster.wait_applied(ctx, log_index).await;
+    Ok(proto::SessionsAbortCallResponse { log_index })
+}
+
+pub async fn reconcile_call(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::SessionsReconcileCallRequest,
+) -> Result<proto::SessionsReconcileCallResponse, RpcError> {
+    let command = admin::open_call::reconcile(&message, ctx.principal())?;
+    let log_index = state.propose(ctx, command).await?.log_index;
+    state.cluster.wait_applied(ctx, log_index).await;
+    Ok(proto::SessionsReconcileCallResponse { log_index })
+}
+
+/// Generates the handlers of the four session actions, whose messages have the same fields.
+macro_rules! session_actions {
+    ($($function:ident($request:ident) -> $response:ident: $action:ident;)*) => {
+        $(pub async fn $function(
+            state: &Arc<ServerState>,
+            ctx: &RequestContext,
+            message: proto::$request,
+        ) -> Result<proto::$response, RpcError> {
+            let command = SessionCommand {
+                action: SessionAction::$action,
+                request_id: &message.request_id,
+                session_id: &message.session_id,
+                justification: &message.justification,
+            };
+            let (status, position) = state.propose(ctx, admin::session_command(command, ctx.principal())?).await?;
+            state.cluster.wait_applied(ctx, position.log_index).await;
+            let status = haltgate_wire::enum_map::session_status(status).into();
+            Ok(proto::$response { log_index: position.log_index, status })
+        })*
+    };
+}
+
+/// Resets the circuit breaker of a session. If the message names an agent or a guard instead,
+/// clears the latch that keeps its circuit breaker open.
+pub async fn reset_circuit(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::SessionsResetCircuitRequest,
+) -> Result<proto::SessionsResetCircuitResponse, RpcError> {
+    if message.scope.is_empty() {
+        return reset_session(state, ctx, message).await;
+    }
+    let reset = admin::reset_latch(&message, ctx.principal())?;
+    let position = state.propose(ctx, reset).await?;
+    state.cluster.wait_applied(ctx, position.log_index).await;
+    Ok(proto::SessionsResetCircuitResponse {
+        log_index: position.log_index,
+        ..Default::default()
+    })
+}
+
+session_actions! {
+    reset_session(SessionsResetCircuitRequest) -> SessionsResetCircuitResponse: ResetCircuit;
+    pause(SessionsPauseRequest) -> SessionsPauseResponse: Pause;
+    resume(SessionsResumeRequest) -> SessionsResumeResponse: Resume;
+    terminate(SessionsTerminateRequest) -> SessionsTerminateResponse: Terminate;
+}

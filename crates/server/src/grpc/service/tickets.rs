@@ -1,0 +1,100 @@
+//! `Redeem` and `VerifyAuthorization`, which check tickets. A ticket is a signed, single-use
+//! authorization to execute one call.
+//!
+//! An agent receives a ticket with an ALLOW verdict. A halt, which is an engaged kill switch,
+//! prevents the ticket from being redeemed.
+
+use std::sync::Arc;
+
+use haltgate_audit::Ticket;
+use haltgate_state_machine::Refusal;
+use haltgate_state_machine::row::Read as _;
+use haltgate_wire::RpcError;
+use haltgate_wire::proto::shackle::v1 as proto;
+
+use crate::auth::admission::RequestContext;
+use crate::state::ServerState;
+use crate::state::cluster_access::ClusterAccess;
+use crate::verdict_pipeline::pre_exec;
+
+/// Consumes a ticket. The call may run only if the response has `redeemed` set.
+pub async fn redeem(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::RedeemRequest,
+) -> Result<proto::RedeemResponse, RpcError> {
+    state.emergency.check()?;
+    let ticket = verify_ticket(&state.cluster, ctx, &message.authorization).await?;
+    let redeem = haltgate_wire::agent::ticket::redeem(&message, &ticket, ctx.principal())?;
+    let reply = state.propose(ctx, redeem).await?;
+    if reply.refused.is_none() {
+        // A halt may have been engaged since the commit, so check again before allowing the call to
+        // run.
+        state.emergency.check()?;
+        if pre_exec::halted_since(state, ctx, &ticket.session, reply.position.halt_epoch).await? {
+            return Err(pre_exec::halted_in_flight());
+        }
+    }
+    Ok(haltgate_wire::agent::ticket::redeem_response(&reply))
+}
+
+/// Reports whether `Redeem` would succeed now, without consuming the ticket.
+pub async fn verify_authorization(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::VerifyAuthorizationRequest,
+) -> Result<proto::VerifyAuthorizationResponse, RpcError> {
+    let ticket = verify_ticket(&state.cluster, ctx, &message.authorization).await?;
+    let principal = ctx.principal();
+    let (found, log_index) = state
+        .cluster
+        .read_at(ctx, |view, _| {
+            let Some(session) = view.session(&ticket.session)? else {
+                return Ok(None);
+            };
+            let cluster = view.cluster()?.unwrap_or_default();
+            let call = view.call(&ticket.session, ticket.call_number)?;
+            let rejection = haltgate_state_machine::ticket_check::rejection_reason(
+                view,
+                cluster.now,
+                &ticket.session,
+                &session,
+                call.as_ref(),
+                &ticket.id,
+            )?;
+            Ok(Some((session, rejection, cluster.halt_epoch)))
+        })
+        .await?;
+    let (session, rejection, halt_epoch) = found.ok_or(Refusal::SessionNotFound)?;
+    if !session.accepts_redeemer(&ticket.session, &principal) {
+        return Err(state.admission.deny_foreign_session(ctx, &ticket.session));
+    }
+    Ok(proto::VerifyAuthorizationResponse {
+        redeemable: rejection.is_none(),
+        reason: rejection.map_or(String::new(), |reason| reason.code().into_owned()),
+        log_index,
+        halt_epoch,
+    })
+}
+
+/// Parses a ticket and verifies its signature, first with the local keys and then with the
+/// cluster's current ones.
+async fn verify_ticket(
+    access: &ClusterAccess,
+    ctx: &RequestContext,
+    bytes: &[u8],
+) -> Result<Ticket, RpcError> {
+    // A ticket is verified against the nodes' public keys and the ID of this cluster's audit chain.
+    let keys = |view: &haltgate_store::StateView<'_>| {
+        let chain_id = view.cluster()?.map(|cluster| cluster.chain_id);
+        Ok((view.keys()?.unwrap_or_default(), chain_id.unwrap_or_default()))
+    };
+    let (ring, chain_id) = access.read_local(keys)?;
+    if let Ok(ticket) = haltgate_wire::agent::ticket::ticket(bytes, &chain_id, &ring) {
+        return Ok(ticket);
+    }
+    // The ticket may have been signed by a new node, and this node may not have applied the
+    // registration of that node's key yet.
+    let (ring, chain_id) = access.read(ctx, keys).await?;
+    Ok(haltgate_wire::agent::ticket::ticket(bytes, &chain_id, &ring)?)
+}

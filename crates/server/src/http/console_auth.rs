@@ -1,0 +1,194 @@
+//! Authenticates the users of the web console.
+//!
+//! A user presents a client certificate, a single-use login link or the session cookie that the
+//! link sets. API keys are not accepted here, and the cookie is not accepted on any other route, so
+//! the HTTP API is not exposed to cross-site request forgery (CSRF). The `console` crate checks the
+//! CSRF tokens of its forms.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::response::Response;
+use haltgate_audit::signed_command::browser_key;
+use haltgate_cluster::Priority;
+use haltgate_console::{AuthenticatedUser, Login};
+use haltgate_decision::Timestamp;
+use haltgate_http_api::RpcClient;
+use haltgate_state_machine::command::{Command, TouchConsoleSession};
+use haltgate_state_machine::row::{CONSOLE_IDLE_TIMEOUT, CONSOLE_TOUCH_INTERVAL, Credential};
+use haltgate_wire::RpcError;
+use haltgate_wire::rpc::Rpc;
+
+use crate::auth::rbac::{Target, permits};
+use crate::config::ConfigError;
+use crate::http::oidc;
+use crate::http::state::{HttpState, NO_CALLER};
+use crate::identity::Identity;
+use crate::identity::bearer_credential::ConsoleToken;
+use crate::identity::caller::{Caller, PresentedCredential};
+
+/// The timeout for extending a console session. If it expires, the next request tries again.
+const EXTEND_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the routes of the console.
+///
+/// # Errors
+/// Fails if a file named in `[console.oidc]` cannot be used.
+pub fn routes(http: &Arc<HttpState>, rpc_client: RpcClient) -> Result<Router, ConfigError> {
+    let pages = haltgate_console::router(rpc_client)
+        .layer(from_fn_with_state(Arc::clone(http), authenticate_user))
+        .merge(oidc::routes(http)?);
+    Ok(pages.layer(from_fn(haltgate_console::security_headers)))
+}
+
+/// Authenticates the user and attaches the result to the request.
+async fn authenticate_user(State(http): State<Arc<HttpState>>, request: Request, next: Next) -> Response {
+    if haltgate_console::is_public(request.uri().path()) {
+        return next.run(request).await;
+    }
+    let (mut parts, body) = request.into_parts();
+    let sign_in_page =
+        |failure| haltgate_console::sign_in_page(&failure, http.state.config.console.provider());
+    let (caller, user) = match http.user(&parts).await {
+        Ok(authenticated) => authenticated,
+        Err(failure) => {
+            return haltgate_console::reload_cross_site(&parts).unwrap_or_else(|| sign_in_page(failure));
+        }
+    };
+    parts.extensions.insert(Arc::new(user));
+    let queue = http.queues.for_caller(&caller);
+    let request = http.limit_body(Request::from_parts(parts, body), caller);
+    let response = http.render_page(queue.run(next.run(request))).await;
+    response.unwrap_or_else(sign_in_page)
+}
+
+impl HttpState {
+    /// Authenticates a request with its login link, its session cookie or, failing those, its
+    /// client certificate. Returns the caller for RPCs and the description of the user for the
+    /// pages. An interactive request also extends the idle timeout of its console session.
+    async fn user(&self, request: &Parts) -> Result<(Arc<Caller>, AuthenticatedUser), RpcError> {
+        let connection = request.extensions.get::<Arc<Caller>>().cloned();
+        let connection = connection.ok_or_else(|| self.unauthenticated(NO_CALLER))?;
+        let cookie = haltgate_console::session_cookie(&request.headers);
+        let link = haltgate_console::link_secret(&request.uri);
+        let caller = match link.or(cookie).and_then(ConsoleToken::parse) {
+            Some(token) => self.token_owner(&connection, &token, link.is_some()).await?,
+            None => None,
+        };
+        if link.is_some() && caller.is_none() {
+            return Err(self.unauthenticated(
+                "this login link has already been used or has expired; links are valid for one minute",
+            ));
+        }
+        let login = match &caller {
+            Some(_) => Login::Browser,
+            None => Login::Certificate,
+        };
+        let caller = caller.unwrap_or(connection);
+        let identity = self.state.admission.authenticate(&caller)?;
+        let Identity::User { .. } = identity else {
+            let reason = "only users can access the console, not agents, sidecars or nodes";
+            return Err(self.unauthenticated(reason));
+        };
+        if login == Login::Browser && link.is_none() && is_interactive(request) {
+            self.extend_session(&caller);
+        }
+        let is_permitted = |rpc: &&Rpc| permits(identity, **rpc, Target::CheckedLater);
+        let user = AuthenticatedUser {
+            name: identity.to_string(),
+            approver_name: None,
+            organization: identity.organization().map(|id| id.as_str().to_owned()),
+            allowed_rpcs: Rpc::ALL.iter().filter(is_permitted).copied().collect(),
+            login,
+            signed_in_ago: self.signed_in_ago(&caller),
+        };
+        Ok((caller, user))
+    }
+
+    /// Returns the user who owns a console session or login link, or `None` if the token is unknown
+    /// or has expired.
+    async fn token_owner(
+        &self,
+        connection: &Arc<Caller>,
+        token: &ConsoleToken,
+        is_link: bool,
+    ) -> Result<Option<Arc<Caller>>, RpcError> {
+        let found = self.credential(connection, token.id()).await?;
+        let found = found.filter(|found| found.secret == token.digest());
+        let Some((holder, console)) = found.and_then(|found| Some((found.holder, found.console?))) else {
+            return Ok(None);
+        };
+        // A link's secret is not valid as a cookie, and a cookie's secret is not valid as a link.
+        if console.is_link != is_link {
+            return Ok(None);
+        }
+        let identity = Identity::parse_user(&holder.name).map_err(|reason| self.unauthenticated(reason))?;
+        let certificate = connection.identity.as_ref().ok();
+        if certificate.is_some_and(|presented| presented.to_string() != holder.name) {
+            let reason = "the client certificate and the console session belong to different users; close the browser and use only one of them";
+            return Err(self.unauthenticated(reason));
+        }
+        let credential =
+            PresentedCredential::Console(token.id().clone(), Box::new(browser_key(token.secret())));
+        let mut caller = Caller::new(identity, connection.address, credential);
+        // Revoking the certificate that opened the session also ends the session.
+        caller.revocation_keys.splice(..0, console.revocation_keys);
+        Ok(Some(Arc::new(caller)))
+    }
+
+    /// Returns the time since the user signed in. This uses the system clock, because the timestamp
+    /// of the last log entry does not advance while the cluster is idle.
+    fn signed_in_ago(&self, caller: &Caller) -> Duration {
+        let PresentedCredential::Console(id, _) = &caller.credential else {
+            return Duration::ZERO;
+        };
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let row = self.state.node.reader().row::<Credential>(id).ok().flatten();
+        row.map_or(Duration::MAX, |row| {
+            now.saturating_sub(Duration::from_nanos(row.issued_at.nanos()))
+        })
+    }
+
+    /// Extends the idle timeout of a console session, at most once per minute.
+    fn extend_session(&self, caller: &Caller) {
+        let PresentedCredential::Console(id, _) = &caller.credential else {
+            return;
+        };
+        let row = self.state.node.reader().row::<Credential>(id).ok().flatten();
+        let Some((expires_at, Some(console))) = row.map(|row| (row.expires_at, row.console)) else {
+            return;
+        };
+        // The session expires according to the cluster's clock. This node's system clock is used
+        // only to decide whether an extension is due.
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = Timestamp::from_nanos(u64::try_from(since.as_nanos()).unwrap_or(u64::MAX));
+        // Skip the extension if the session has reached its maximum lifetime (`until`), or if it
+        // would move the expiry time by less than `CONSOLE_TOUCH_INTERVAL`.
+        if expires_at >= console.until
+            || now.plus(CONSOLE_IDLE_TIMEOUT).since(expires_at) < CONSOLE_TOUCH_INTERVAL
+        {
+            return;
+        }
+        let node = self.state.node.clone();
+        let command = Command::TouchConsoleSession(TouchConsoleSession { id: id.clone() });
+        tokio::spawn(async move {
+            if let Err(reason) = node.propose(command, Priority::Call, EXTEND_TIMEOUT).await {
+                tracing::debug!(%reason, "cannot extend a console session");
+            }
+        });
+    }
+
+    /// Counts a failed authentication of a console user and returns its error.
+    pub fn unauthenticated(&self, reason: impl ToString) -> RpcError {
+        self.state.admission.unauthenticated("console", reason)
+    }
+}
+
+/// Returns whether the user made the request, as opposed to the polling script of an open page.
+fn is_interactive(request: &Parts) -> bool {
+    !request.headers.contains_key("x-haltgate-poll") && !request.uri.path().ends_with("/events")
+}

@@ -1,0 +1,232 @@
+//! The routes of `listen.https` and `listen.socket`, and API key authentication.
+//!
+//! The `gateway` crate translates the HTTP API to gRPC calls. Its callers authenticate with a
+//! client certificate or an API key. The console and the Slack endpoint have their own
+//! authentication.
+//!
+//! HTTP/2 requests are gRPC calls. They are authenticated in the same way as the HTTP API, and can
+//! reach only the agent service.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::Router;
+use axum::extract::{MatchedPath, Request, State};
+use axum::http::header::CONTENT_TYPE;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, Version};
+use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
+use axum::response::Response;
+use haltgate_http_api::{Problem, RpcClient, Rpcs};
+use haltgate_state_machine::row::{Read as _, RevokedCredential};
+use haltgate_wire::rpc::Rpc;
+use haltgate_wire::{Code, RpcError};
+use tower::ServiceExt as _;
+
+use crate::config::ConfigError;
+use crate::http::admin_api;
+use crate::http::console_auth;
+use crate::http::slack_buttons;
+use crate::http::state::{HttpState, NO_CALLER};
+use crate::http::websocket;
+use crate::identity::Identity;
+use crate::identity::bearer_credential::{ApiKey, TOKEN_PREFIX};
+use crate::identity::caller::{Caller, PresentedCredential};
+use crate::net::connection::ConnectionUse;
+use crate::state::ServerState;
+use crate::telemetry::metrics::Metrics;
+
+/// Returns all HTTP routes. They call the gRPC services in `rpcs`.
+///
+/// # Errors
+/// Fails if a file named in `[console.oidc]` cannot be used.
+pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigError> {
+    let http = Arc::new(HttpState::new(Arc::clone(state)));
+    let rpc_client = RpcClient::new(rpcs.clone(), state.metrics.clone());
+    let console_routes = match state.config.console.enabled {
+        true => console_auth::routes(&http, rpc_client.clone())?,
+        false => Router::new(),
+    };
+    let slack_routes = slack_buttons::routes(&http, rpc_client.clone());
+    let admin_routes = admin_api::routes(&http, &rpc_client);
+    let websocket_routes = websocket::routes(&http, rpc_client.clone());
+    let api_routes = haltgate_http_api::router(rpc_client)
+        .layer(from_fn_with_state(Arc::clone(&http), authenticate))
+        .layer(from_fn(haltgate_http_api::fail_closed));
+    let all = api_routes
+        .merge(admin_routes)
+        .merge(websocket_routes)
+        .merge(console_routes)
+        .merge(slack_routes);
+    let all = all.layer(map_response(disable_proxy_buffering));
+    let all = all.layer(from_fn_with_state(state.metrics.clone(), record_metrics));
+    Ok(all.layer(from_fn_with_state((http, rpcs), serve_grpc)))
+}
+
+/// Serves an HTTP/2 request as a call to the agent service, and passes other requests on. It adds
+/// the leader hint to the responses that do not come from the gRPC middleware.
+async fn serve_grpc(
+    State((http, rpcs)): State<(Arc<HttpState>, Rpcs)>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if request.version() != Version::HTTP_2 {
+        let mut response = next.run(request).await;
+        http.state.health.add_leader_hint(response.headers_mut());
+        return response;
+    }
+    let (mut parts, body) = request.into_parts();
+    let admitted = async {
+        if !Rpc::from_route(parts.uri.path()).is_some_and(Rpc::is_agent_rpc) {
+            let reason = "over HTTP/2, this port serves only the gRPC service shackle.v1.ShackleDaemon; use \
+                HTTP/1.1 for the HTTP API, or the gRPC port and a client certificate for other services";
+            return Err(RpcError::new(Code::PermissionDenied, reason));
+        }
+        let caller = http.caller(&parts).await?;
+        // Reject the caller before its message is read.
+        http.state.admission.authenticate(&caller)?;
+        if let Some(connection) = parts.extensions.get::<ConnectionUse>() {
+            connection.mark_authenticated();
+        }
+        Ok(caller)
+    };
+    match admitted.await {
+        Ok(caller) => parts.extensions.insert(caller),
+        Err(error) => {
+            let mut response: Response = error.to_status().into_http();
+            http.state.health.add_leader_hint(response.headers_mut());
+            return response;
+        }
+    };
+    let Ok(response) = rpcs
+        .oneshot(Request::from_parts(parts, tonic::body::Body::new(body)))
+        .await;
+    response.map(axum::body::Body::new)
+}
+
+/// Sets a header that makes a reverse proxy forward each event immediately. By default, nginx
+/// waits until its buffer is full, which would delay the announcement of a halt indefinitely.
+async fn disable_proxy_buffering(mut response: Response) -> Response {
+    let headers = response.headers_mut();
+    if headers
+        .get(CONTENT_TYPE)
+        .is_some_and(|value| value == "text/event-stream")
+    {
+        headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
+    }
+    response
+}
+
+/// Records the metrics of a request. The label is the matched route, so clients cannot create new
+/// label values.
+async fn record_metrics(State(metrics): State<Arc<Metrics>>, request: Request, next: Next) -> Response {
+    let path = request.extensions().get::<MatchedPath>().cloned();
+    let route = path.as_ref().map_or("other", MatchedPath::as_str);
+    let started = Instant::now();
+    let response = next.run(request).await;
+    let latency = metrics.http_seconds.with_label_values(&[route]);
+    latency.observe(started.elapsed().as_secs_f64());
+    let (counter, status) = (&metrics.http_total, response.status());
+    counter.with_label_values(&[route, status.as_str()]).inc();
+    response
+}
+
+/// Authenticates the caller and applies its limits to the request body.
+async fn authenticate(
+    State(http): State<Arc<HttpState>>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let (parts, body) = request.into_parts();
+    let caller = http.caller(&parts).await.map_err(Problem)?;
+    let request = Request::from_parts(parts, body);
+    if !haltgate_http_api::is_public(request.uri().path()) {
+        http.state.admission.authenticate(&caller).map_err(Problem)?;
+    }
+    // A call that waits for an approver keeps its arguments in memory until it is answered.
+    let (request, _reservation) = http.reserve_body(request, caller);
+    Ok(next.run(request).await)
+}
+
+/// Returns the API key from the `Authorization` header or, if there is none, from `X-API-Key`. A
+/// malformed header results in an empty key, which is then rejected.
+fn api_key(headers: &HeaderMap) -> Option<&str> {
+    let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    match text("authorization") {
+        Some(value) => Some(value.strip_prefix("Bearer ").unwrap_or_default()),
+        None => text("x-api-key"),
+    }
+}
+
+impl HttpState {
+    /// Returns the holder of the request's API key or, if it has none, the connection's client.
+    pub(super) async fn caller(&self, request: &Parts) -> Result<Arc<Caller>, RpcError> {
+        let connection = request.extensions.get::<Arc<Caller>>();
+        let connection = connection.ok_or_else(|| RpcError::internal(NO_CALLER))?;
+        match api_key(&request.headers) {
+            Some(key) => self.key_holder(connection, key).await,
+            None => Ok(Arc::clone(connection)),
+        }
+    }
+
+    /// Returns the holder of an API key. Only digests of secrets are compared, so a timing attack
+    /// reveals nothing about the secret.
+    async fn key_holder(&self, connection: &Arc<Caller>, key: &str) -> Result<Arc<Caller>, RpcError> {
+        let reject = |reason: &str| self.state.admission.unauthenticated("key", reason);
+        if key.starts_with(TOKEN_PREFIX) {
+            let reason =
+                "a service token is valid only for the paths under /v1/admin/ that /v1/openapi.json lists";
+            return Err(reject(reason));
+        }
+        let key = ApiKey::parse(key)
+            .ok_or_else(|| reject("malformed API key: expected 69 characters starting with \"hg_\""))?;
+        let revoked = self
+            .state
+            .cluster
+            .read_local(|view| view.get::<RevokedCredential>(&key.id))?;
+        if let Some(revoked) = revoked.filter(|revoked| revoked.secret == key.digest()) {
+            let failures = &self.state.admission.failures;
+            failures.record_revoked(revoked.holder, &format!("API key {}", key.id));
+            return Err(reject("this API key was revoked; ask an admin for a new one"));
+        }
+        let credential = self.credential(connection, &key.id).await?;
+        // Console tokens and service tokens must not be usable as API keys.
+        let credential = credential.filter(|found| found.token_access.is_none());
+        let credential = credential.filter(|found| found.secret == key.digest() && found.console.is_none());
+        let credential = credential.ok_or_else(|| {
+            reject("unknown API key: it has expired, was revoked or was copied incorrectly")
+        })?;
+        let identity =
+            Identity::from_holder(&credential.holder).map_err(|reason| reject(&reason.to_string()))?;
+        let holder = credential.holder.clone();
+        let presented = match holder.delegated_session() {
+            Some(_) => PresentedCredential::Delegation(key.id, Box::new(credential)),
+            None => PresentedCredential::ApiKey(key.id),
+        };
+        let mut caller = Caller {
+            revocation_keys: holder.revocation_keys().cloned().collect(),
+            ..Caller::new(identity, connection.address, presented)
+        };
+        match &connection.identity {
+            Ok(proxy @ Identity::Proxy { organization, .. }) => {
+                self.state.admission.authenticate(connection)?;
+                if organization.is_some() && *organization != holder.organization {
+                    let reason = "the proxy's certificate is for another organization than the API key; to serve \
+                        several organizations, the proxy needs a certificate for cluster/proxy/NAME";
+                    return Err(RpcError::new(Code::PermissionDenied, reason));
+                }
+                caller
+                    .revocation_keys
+                    .extend_from_slice(&connection.revocation_keys);
+                caller.proxy = Some(proxy.to_string());
+            }
+            Ok(other) if other.to_string() != holder.name => {
+                return Err(reject(
+                    "the client certificate and the API key belong to different identities; present only one of them",
+                ));
+            }
+            Ok(_) | Err(_) => {}
+        }
+        Ok(Arc::new(caller))
+    }
+}

@@ -1,0 +1,107 @@
+//! The state that the HTTP API, the console and the Slack endpoint share.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::extract::Request;
+use haltgate_cluster::QuotaPool;
+use haltgate_decision::CredentialId;
+use haltgate_state_machine::query;
+use haltgate_state_machine::row::Credential;
+use haltgate_store::StateView;
+use haltgate_wire::{Code, RpcError};
+use tokio::runtime::Handle;
+use tonic::body::Body;
+
+use crate::identity::caller::Caller;
+use crate::limits::fair_scheduler::FairQueues;
+use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody};
+use crate::limits::token_bucket::{RateLimiter, retry_after_ms};
+use crate::state::ServerState;
+
+/// The number of requests per second with unknown credentials that one client network may send.
+/// Each of them causes a lookup on the leader, so the limit protects the leader as well as slowing
+/// brute-force attacks.
+const UNKNOWN_CREDENTIALS_PER_SECOND: u32 = 10;
+/// The timeout for looking up a credential in the cluster.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The error message for a request without a [`Caller`], which the listener always attaches.
+pub const NO_CALLER: &str = "internal error: the request has no connection information";
+
+/// The server state and the limits that apply only to HTTP requests.
+pub struct HttpState {
+    pub state: Arc<ServerState>,
+    /// The main runtime, on which the requests of users run so that they do not wait behind agents.
+    pub user_runtime: Handle,
+    /// The queues of console requests on that runtime.
+    pub queues: FairQueues,
+    /// The memory for incomplete request bodies.
+    body_quota: Arc<QuotaPool>,
+    unknown_credentials: RateLimiter<Arc<str>>,
+}
+
+impl HttpState {
+    /// Creates the state. This must be called on the main runtime.
+    pub fn new(state: Arc<ServerState>) -> Self {
+        Self {
+            state,
+            user_runtime: Handle::current(),
+            queues: FairQueues::new(),
+            body_quota: QuotaPool::new(INCOMING_BYTES_MAX),
+            unknown_credentials: RateLimiter::new(UNKNOWN_CREDENTIALS_PER_SECOND),
+        }
+    }
+
+    /// Renders a console page on the main runtime instead of the agent runtime. A user who is
+    /// stopping agents then does not wait behind their calls, and a slow identity provider cannot
+    /// delay agents.
+    pub async fn render_page<T: Send + 'static>(
+        &self,
+        page: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, RpcError> {
+        let rendered = self.user_runtime.spawn(page).await;
+        rendered
+            .map_err(|_panicked| RpcError::internal("cannot render the page because of an internal error"))
+    }
+
+    /// Attaches `caller` to the request and charges the body to its quota.
+    pub fn limit_body(&self, request: Request, caller: Arc<Caller>) -> Request {
+        self.reserve_body(request, caller).0
+    }
+
+    /// Does the same as [`Self::limit_body`], and also returns a reservation. The body counts
+    /// against the caller's quota until the reservation is dropped.
+    pub fn reserve_body(&self, request: Request, caller: Arc<Caller>) -> (Request, impl Send + use<>) {
+        let (pool, key) = (Arc::clone(&self.body_quota), caller.quota_key.clone());
+        let (mut parts, body) = request.into_parts();
+        parts.extensions.insert(caller);
+        let body = LimitedRequestBody::new(Body::new(body), pool, key, true);
+        let reservation = body.reservation();
+        (
+            Request::from_parts(parts, axum::body::Body::new(body)),
+            reservation,
+        )
+    }
+
+    /// Looks up an API key or a console session. A new one may not be applied on this node yet, so a
+    /// local miss is followed by a rate-limited linearizable read.
+    pub async fn credential(
+        &self,
+        connection: &Caller,
+        id: &CredentialId,
+    ) -> Result<Option<Credential>, RpcError> {
+        let read = |view: &StateView<'_>| query::credential(view, id);
+        if let Some(local) = self.state.cluster.read_local(read)? {
+            return Ok(Some(local));
+        }
+        let network = connection.quota_key.name();
+        if let Err(wait) = self.unknown_credentials.take(network, Instant::now()) {
+            let reason = "too many requests with unknown API keys from this address";
+            return Err(RpcError::new(Code::RateLimited, reason).retry_after_ms(retry_after_ms(wait)));
+        }
+        let read = self.state.node.read(LOOKUP_TIMEOUT, read).await;
+        read.map_err(|error| self.state.cluster.unavailable(&error))?
+            .map_err(RpcError::unavailable)
+    }
+}

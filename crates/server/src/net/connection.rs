@@ -1,0 +1,268 @@
+//! Serves HTTP on accepted connections until the node stops or the client's certificate becomes
+//! invalid.
+
+use std::convert::Infallible;
+use std::error::Error;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, Either};
+use haltgate_cluster::Node;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
+use tonic::body::Body;
+use tonic::codegen::Bytes;
+use tonic::codegen::http::header::UPGRADE;
+use tonic::codegen::http::{Request, Response, Version};
+use tower::{Service, ServiceExt as _};
+
+use crate::auth::admission::Admission;
+use crate::auth::revocation::RevocationChecker;
+use crate::limits::fair_scheduler::{FairExecutor, FairQueues};
+use crate::net::listener::Connection;
+
+/// The interval between HTTP/2 keepalive pings.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+/// The maximum number of concurrent requests on one HTTP/2 connection.
+const STREAMS_MAX: u32 = 1_024;
+/// The HTTP/2 flow control window of one request in bytes. Larger messages need several windows.
+const STREAM_WINDOW: u32 = 64 << 10;
+/// The flow control window of one connection. The HTTP/2 library closes a connection once small
+/// unread frames, counted as 256 bytes each, fill half of the window. This size lets the maximum
+/// number of requests start at once.
+const CONNECTION_WINDOW: u32 = STREAMS_MAX * 512;
+/// The send buffer of one response. A client that never reads occupies this much memory
+/// indefinitely.
+const SEND_BUFFER_BYTES: usize = 32 << 10;
+/// How often the credential of an open connection is checked. The connection is closed after two
+/// consecutive failures, so the client first has time to receive an error that explains why.
+const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The time that an HTTP/1.1 client has to send the headers of a request, including idle time
+/// between requests. A client without a certificate must also send its first HTTP/1.1 request, or
+/// its first authenticated HTTP/2 request, within this time. This defends against slowloris attacks.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum size of HTTP/1.1 request headers.
+const HEADER_BYTES_MAX: usize = 16 << 10;
+
+/// The HTTP protocol settings of a port.
+pub type Http = auto::Builder<FairExecutor>;
+
+/// A request extension with which a handler exempts an HTTP/2 connection from [`HEADER_TIMEOUT`].
+#[derive(Clone)]
+pub struct ConnectionUse {
+    is_unused: Arc<AtomicBool>,
+}
+
+impl ConnectionUse {
+    /// Records that a request on the connection has been authenticated.
+    pub fn mark_authenticated(&self) {
+        self.is_unused.store(false, Ordering::Relaxed);
+    }
+}
+
+/// A request extension in which a handler stores the future that serves an upgraded connection. The
+/// future runs in the connection's own task, so it keeps the connection's permit and its share of
+/// CPU time, and a shutdown waits for it.
+#[derive(Clone, Default)]
+pub struct UpgradeSlot(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
+
+impl UpgradeSlot {
+    /// Stores the future, which must end when the node drains or a credential becomes invalid.
+    pub fn set(&self, serving: BoxFuture<'static, ()>) {
+        *self.0.lock() = Some(serving);
+    }
+}
+
+/// Returns the settings of the HTTPS port and the Unix socket, which serve the HTTP API and the
+/// console over HTTP/1.1, and the agent RPCs over HTTP/2.
+pub fn http1_and_grpc() -> Http {
+    let mut http = with_windows(with_http2());
+    http.http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(HEADER_BYTES_MAX);
+    http
+}
+
+/// Returns the settings of the gRPC port.
+pub fn grpc() -> Http {
+    with_windows(http2())
+}
+
+/// Returns the settings of the peer port.
+pub fn http2() -> Http {
+    with_http2().http2_only()
+}
+
+fn with_windows(mut http: Http) -> Http {
+    http.http2()
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW);
+    http
+}
+
+fn with_http2() -> Http {
+    let mut http = auto::Builder::new(FairExecutor);
+    http.http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(KEEPALIVE_INTERVAL)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_send_buf_size(SEND_BUFFER_BYTES);
+    http
+}
+
+/// Returns the task that serves the incoming connections of `port`. When `draining` becomes true,
+/// the task stops accepting requests and waits for those in flight.
+pub fn serve<I, S, B>(
+    port: &'static str,
+    admission: &Admission,
+    mut incoming: mpsc::Receiver<Connection<I>>,
+    http: Http,
+    service: S,
+    mut draining: watch::Receiver<bool>,
+) -> impl Future<Output = ()> + Send + use<I, S, B>
+where
+    I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    S: Service<Request<Body>, Response = Response<B>, Error = Infallible> + Clone + Send + Sync + 'static,
+    S::Future: Send,
+    B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
+{
+    let (node, revocation) = (admission.node.clone(), Arc::clone(&admission.revocation));
+    supervise(&admission.node, port, draining.clone(), async move {
+        let (mut open, queues) = (JoinSet::new(), FairQueues::new());
+        loop {
+            let connection = tokio::select! {
+                connection = incoming.recv() => connection,
+                Some(_ended) = open.join_next() => continue,
+                _ = draining.wait_for(|draining| *draining) => None,
+            };
+            let Some(connection) = connection else { break };
+            let (http, service, revocation) = (http.clone(), service.clone(), Arc::clone(&revocation));
+            let queue = queues.for_caller(&connection.caller);
+            let serving = serve_connection(
+                connection,
+                http,
+                service,
+                node.clone(),
+                revocation,
+                draining.clone(),
+            );
+            open.spawn(queue.run(serving));
+        }
+        drop(incoming);
+        // If the node is not draining, the listener has failed and the node must exit. Do not wait
+        // for connections that may stay open forever.
+        if *draining.borrow() {
+            while open.join_next().await.is_some() {}
+        }
+    })
+}
+
+/// Runs the server of a port. If it ends before `stopping` becomes true, the node exits.
+pub fn supervise<F: Future<Output = ()> + Send + 'static>(
+    node: &Node,
+    port: &'static str,
+    stopping: watch::Receiver<bool>,
+    serving: F,
+) -> impl Future<Output = ()> + Send + 'static + use<F> {
+    let handle = node.clone();
+    node.supervise(port, async move {
+        serving.await;
+        if !*stopping.borrow() {
+            handle.fail(format!("{port} closed"));
+        }
+    })
+}
+
+/// Serves one connection until it closes.
+async fn serve_connection<I, S, B>(
+    connection: Connection<I>,
+    http: Http,
+    service: S,
+    node: Node,
+    revocation: Arc<RevocationChecker>,
+    mut draining: watch::Receiver<bool>,
+) where
+    I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    S: Service<Request<Body>, Response = Response<B>, Error = Infallible> + Clone + Send + Sync + 'static,
+    S::Future: Send,
+    B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
+{
+    let caller = connection.caller;
+    // Hyper applies no timeout until it knows the protocol, nor to an HTTP/2 connection.
+    let is_unused = Arc::new(AtomicBool::new(caller.identity.is_err()));
+    let mut first_request_timeout = pin!(tokio::time::sleep(HEADER_TIMEOUT));
+    // A node that is out of service, such as a removed one, closes an agent's connection after the
+    // response, so that a load balancer can send the retry to another node.
+    let (may_be_agent, out_of_service) = (caller.is_agent() || caller.identity.is_err(), Notify::new());
+    let upgrade = UpgradeSlot::default();
+    let handle = |mut request: Request<Incoming>| {
+        if may_be_agent && node.health().out_of_service().is_some() {
+            out_of_service.notify_one();
+        }
+        if request.version() == Version::HTTP_2 {
+            let is_unused = Arc::clone(&is_unused);
+            request.extensions_mut().insert(ConnectionUse { is_unused });
+        } else {
+            is_unused.store(false, Ordering::Relaxed);
+            if request.headers().contains_key(UPGRADE) {
+                request.extensions_mut().insert(upgrade.clone());
+            }
+        }
+        request.extensions_mut().insert(Arc::clone(&caller));
+        service.clone().oneshot(request.map(Body::new))
+    };
+    let (stream, handle) = (TokioIo::new(connection.stream), service_fn(handle));
+    // A connection that supports upgrades ignores `http2_only`.
+    let mut serving = pin!(match http.is_http1_available() {
+        true => Either::Left(http.serve_connection_with_upgrades(stream, handle)),
+        false => Either::Right(http.serve_connection(stream, handle)),
+    });
+    let (mut was_invalid, mut is_draining) = (false, false);
+    loop {
+        tokio::select! {
+            ended = &mut serving => {
+                if let Err(error) = ended {
+                    tracing::debug!(%error, peer = %caller.address, "connection failed");
+                }
+                break;
+            }
+            _ = draining.wait_for(|draining| *draining), if !is_draining => {}
+            () = out_of_service.notified(), if !is_draining => {}
+            () = &mut first_request_timeout, if is_unused.load(Ordering::Relaxed) => {
+                if is_unused.load(Ordering::Relaxed) {
+                    break;
+                }
+                continue;
+            }
+            () = tokio::time::sleep(REVOCATION_CHECK_INTERVAL) => {
+                let is_valid = revocation.check(&caller).is_ok();
+                if was_invalid && !is_valid {
+                    break;
+                }
+                was_invalid = !is_valid;
+                continue;
+            }
+        }
+        // The node is draining or out of service.
+        is_draining = true;
+        match serving.as_mut().as_pin_mut() {
+            Either::Left(connection) => connection.graceful_shutdown(),
+            Either::Right(connection) => connection.graceful_shutdown(),
+        }
+    }
+    let upgraded = upgrade.0.lock().take();
+    if let Some(upgraded) = upgraded {
+        upgraded.await;
+    }
+    drop(connection.permit);
+}

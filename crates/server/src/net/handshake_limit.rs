@@ -1,0 +1,238 @@
+//! Limits concurrent TLS handshakes to defend against handshake floods.
+//!
+//! Clients are unauthenticated during the handshake, so each source network gets its own share of
+//! the quota. An operator may be behind the same proxy as an attacker, and so have the same share.
+//! When a share is exhausted, a new handshake therefore evicts a stalled one from its network
+//! instead of being rejected. A network that has no handshake in progress can always evict the
+//! oldest one.
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use haltgate_cluster::{Permit, QuotaKey, QuotaPool};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use crate::identity::quota_key;
+use crate::limits::fair_scheduler::{FairQueue, FairQueues};
+
+/// The maximum number of concurrent handshakes on one port, unless its connection limit is lower.
+/// One source network can use up to half of them (see `QuotaPool`).
+pub const HANDSHAKES_MAX: usize = 512;
+/// The time that a client has to send its ClientHello before it can be evicted. Real clients send
+/// it immediately after connecting.
+const CLIENT_HELLO_GRACE: Duration = Duration::from_millis(10);
+/// The time that a client has to reply to the ServerHello before it can be evicted. It allows for
+/// an intercontinental round trip. With a shorter time, many clients that connect at once would
+/// evict each other, and no handshake would complete.
+///
+/// A client that is waiting for the ServerHello does not count as stalled. Otherwise a slow node
+/// would evict every client before responding.
+const CLIENT_FINISHED_GRACE: Duration = Duration::from_millis(250);
+
+/// The handshakes in progress on one port.
+pub struct Handshakes {
+    pool: Arc<QuotaPool>,
+    /// The queues for the two phases of a handshake. They limit the CPU time of handshakes, which
+    /// run on the same threads as Raft and must not starve it.
+    queues: [FairQueues; 2],
+    /// Ordered from oldest to newest.
+    pending: VecDeque<PendingHandshake>,
+}
+
+struct PendingHandshake {
+    network: QuotaKey,
+    started: Instant,
+    progress: Arc<HandshakeProgress>,
+    task: JoinHandle<()>,
+}
+
+/// The phases that a handshake has completed.
+#[derive(Default)]
+struct HandshakeProgress {
+    hello_received: AtomicBool,
+    /// The time at which this node finished processing the ClientHello.
+    responded: OnceLock<Instant>,
+}
+
+/// The right to perform one handshake. Dropping it releases the quota.
+pub struct HandshakePermit {
+    _permit: Permit,
+    progress: Arc<HandshakeProgress>,
+    queues: [FairQueue; 2],
+}
+
+impl HandshakePermit {
+    /// Runs the two phases of a handshake. The first phase is `process_client_hello`. The second is
+    /// the future that it returns, which completes the handshake.
+    ///
+    /// The phases use separate queues so that the second phase never waits behind a flood of new
+    /// ClientHellos. Otherwise, disconnected clients would keep their permits for a long time, and
+    /// a legitimate handshake could be delayed until it counts as stalled.
+    pub async fn run_phases<F: Future>(&self, process_client_hello: impl FnOnce() -> F) -> F::Output {
+        let [hello_queue, finish_queue] = self.queues.clone();
+        self.progress.hello_received.store(true, Ordering::Relaxed);
+        let finish = hello_queue
+            .run(futures::future::lazy(|_| process_client_hello()))
+            .await;
+        self.progress.responded.get_or_init(Instant::now);
+        finish_queue.run(finish).await
+    }
+}
+
+impl Handshakes {
+    pub fn new(connections: usize) -> Self {
+        Self {
+            pool: QuotaPool::new(connections.min(HANDSHAKES_MAX)),
+            queues: [FairQueues::new(), FairQueues::new()],
+            pending: VecDeque::new(),
+        }
+    }
+
+    /// Starts a handshake if a permit is free or can be obtained by eviction.
+    ///
+    /// Returns `true` if the quota was exhausted, which means that this handshake was rejected or
+    /// another one was evicted. Returns `false` if a permit was free.
+    pub async fn start<F>(&mut self, from: IpAddr, handshake: impl FnOnce(HandshakePermit) -> F) -> bool
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.pending.retain(|other| !other.task.is_finished());
+        let network = quota_key::for_address(from);
+        let mut permit = self.pool.try_acquire(&network, 1);
+        let is_full = permit.is_none();
+        if is_full && let Some(victim) = self.take_eviction_victim(&network) {
+            victim.task.abort();
+            let _ended = victim.task.await;
+            permit = self.pool.try_acquire(&network, 1);
+        }
+        if let Some(permit) = permit {
+            let progress = Arc::<HandshakeProgress>::default();
+            let task = tokio::spawn(handshake(HandshakePermit {
+                _permit: permit,
+                progress: Arc::clone(&progress),
+                queues: self.queues.each_ref().map(|queues| queues.for_key(&network)),
+            }));
+            self.pending.push_back(PendingHandshake {
+                network,
+                started: Instant::now(),
+                progress,
+                task,
+            });
+        }
+        is_full
+    }
+
+    /// Removes and returns the handshake to evict in favor of a new one from `network`.
+    ///
+    /// If `network` has no handshake in progress, the victim is the oldest handshake of any
+    /// network, even if it has not stalled. Otherwise the victim is a stalled handshake from
+    /// `network`, preferably one without a ClientHello. Returns `None` if there is no such
+    /// handshake.
+    fn take_eviction_victim(&mut self, network: &QuotaKey) -> Option<PendingHandshake> {
+        if !self.pool.is_used_by(network) {
+            return self.pending.pop_front();
+        }
+        let now = Instant::now();
+        let lacks_client_hello = |other: &PendingHandshake| {
+            other.started + CLIENT_HELLO_GRACE <= now
+                && !other.progress.hello_received.load(Ordering::Relaxed)
+        };
+        let lacks_client_finished = |other: &PendingHandshake| {
+            let responded = other.progress.responded.get();
+            responded.is_some_and(|at| *at + CLIENT_FINISHED_GRACE <= now)
+        };
+        let oldest = |has_stalled: &dyn Fn(&PendingHandshake) -> bool| {
+            let mut all = self.pending.iter();
+            all.position(|other| has_stalled(other) && other.network == *network)
+        };
+        let index = oldest(&lacks_client_hello).or_else(|| oldest(&lacks_client_finished))?;
+        self.pending.remove(index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use tokio::sync::oneshot::{self, error::TryRecvError};
+
+    use super::{Duration, HANDSHAKES_MAX, Handshakes};
+
+    /// Starts a handshake that never completes. The returned closure reports whether it is still
+    /// running.
+    async fn stall(
+        handshakes: &mut Handshakes,
+        from: &str,
+        sends_hello: bool,
+    ) -> impl FnMut() -> bool + use<> {
+        let (alive, mut watch) = oneshot::channel::<()>();
+        let handshake = |permit: super::HandshakePermit| async move {
+            let _alive = alive;
+            if sends_hello {
+                permit.run_phases(pending::<()>).await;
+            }
+            pending().await
+        };
+        handshakes.start(from.parse().unwrap(), handshake).await;
+        tokio::task::yield_now().await;
+        move || watch.try_recv() == Err(TryRecvError::Empty)
+    }
+
+    async fn is_admitted(handshakes: &mut Handshakes, from: &str, sends_hello: bool) -> bool {
+        let mut is_running = stall(handshakes, from, sends_hello).await;
+        is_running()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_handshake_is_evicted_by_same_network() {
+        let mut handshakes = Handshakes::new(4_096);
+        // All addresses of one IPv6 /64 share a quota.
+        let mut distant_client = stall(&mut handshakes, "2001:db8::1", true).await;
+        let mut idle_client = stall(&mut handshakes, "2001:db8::2", false).await;
+        for host in 2..HANDSHAKES_MAX / 2 {
+            assert!(is_admitted(&mut handshakes, &format!("2001:db8::{host:x}"), true).await);
+        }
+        assert!(
+            !is_admitted(&mut handshakes, "2001:db8::3", true).await,
+            "no handshake has stalled yet"
+        );
+        tokio::time::advance(Duration::from_millis(10)).await;
+        assert!(is_admitted(&mut handshakes, "2001:db8::3", true).await);
+        assert!(!idle_client() && distant_client());
+        assert!(
+            !is_admitted(&mut handshakes, "2001:db8::3", true).await,
+            "a client that sent its ClientHello gets one round trip"
+        );
+        tokio::time::advance(Duration::from_millis(240)).await;
+        assert!(is_admitted(&mut handshakes, "2001:db8::3", true).await);
+        assert!(!distant_client());
+        for other in ["2001:db8:0:1::1", "::ffff:192.0.2.1"] {
+            assert!(is_admitted(&mut handshakes, other, false).await, "{other}");
+        }
+    }
+
+    #[tokio::test]
+    async fn handshake_waiting_for_server_is_not_evicted() {
+        // With two permits, one network can hold only one.
+        let mut handshakes = Handshakes::new(2);
+        let (alive, mut watch) = oneshot::channel::<()>();
+        let (responded, has_responded) = oneshot::channel();
+        let handshake = |permit: super::HandshakePermit| async move {
+            let _alive = alive;
+            let slowly = || {
+                std::thread::sleep(super::CLIENT_FINISHED_GRACE);
+                responded.send(()).unwrap();
+                pending()
+            };
+            permit.run_phases(slowly).await
+        };
+        handshakes.start("192.0.2.1".parse().unwrap(), handshake).await;
+        has_responded.await.unwrap();
+        assert!(!is_admitted(&mut handshakes, "192.0.2.1", true).await);
+        assert_eq!(watch.try_recv(), Err(TryRecvError::Empty));
+    }
+}

@@ -1,0 +1,440 @@
+//! Accepts connections, performs the TLS handshake and enforces connection limits.
+//!
+//! The connection limit of a port is divided between agents, tenant users and cluster-wide users.
+//! An operator can therefore connect and engage the kill switch even if agents have exhausted their
+//! share.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use haltgate_cluster::{Permit, QuotaPool};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
+use tokio::sync::mpsc;
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_util::either::Either;
+
+use crate::auth::admission::Admission;
+use crate::auth::failure_audit::AuthFailureLog;
+use crate::auth::revocation::RevocationChecker;
+use crate::identity::caller::{Caller, PresentedCredential};
+use crate::identity::{Identity, IdentityError, quota_key};
+use crate::limits::token_bucket::BoundedSet;
+use crate::net::handshake_limit::{HandshakePermit, Handshakes};
+use crate::telemetry::metrics::{Metrics, Port};
+use crate::tls::client_verifier::with_revoked_leaf;
+use crate::tls::{Tls, allows_server_auth, not_after};
+
+/// The timeout of a TLS handshake, which holds a permit while it runs.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of accepted connections that wait to be served.
+pub const ACCEPT_QUEUE_MAX: usize = 1_024;
+/// The listen backlog, which equals the default maximum on Linux. If it is full, the kernel ignores
+/// new clients, and they retry after one second.
+const BACKLOG: u32 = 4_096;
+/// The fraction of a port's connections, in sixteenths, that is reserved for tenant users.
+const USER_SIXTEENTHS: usize = 2;
+/// The fraction that is reserved for cluster-wide users and nodes, in sixteenths.
+const CLUSTER_SIXTEENTHS: usize = 1;
+/// The delay after a failed `accept`. Without it, the loop would spin when the process runs out of
+/// file descriptors.
+pub const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A source of connections that use TLS.
+#[derive(Debug)]
+pub enum Listener {
+    Tcp(TcpListener),
+    /// The admin socket of a private node.
+    Unix(UnixListener),
+}
+
+type Socket = Either<TcpStream, UnixStream>;
+
+impl Listener {
+    /// Accepts a connection. The clients of a Unix socket count as clients on the loopback address.
+    async fn accept(&self) -> io::Result<(Socket, SocketAddr)> {
+        match self {
+            Self::Tcp(listener) => {
+                let (stream, address) = listener.accept().await?;
+                Ok((Either::Left(stream), address))
+            }
+            Self::Unix(listener) => {
+                let (stream, _) = listener.accept().await?;
+                Ok((Either::Right(stream), (Ipv4Addr::LOCALHOST, 0).into()))
+            }
+        }
+    }
+}
+
+/// An accepted connection. Its client certificate, if any, has been verified.
+#[derive(Debug)]
+pub struct Connection<S = TlsStream<Socket>> {
+    pub stream: S,
+    pub caller: Arc<Caller>,
+    pub permit: ConnectionPermit,
+}
+
+/// Counts a connection in its quota and in the metrics until it is dropped.
+#[derive(Debug)]
+pub struct ConnectionPermit {
+    _permit: Permit,
+    open_connections: prometheus::IntGauge,
+}
+
+impl ConnectionPermit {
+    /// `port` is the metric label of the listener.
+    pub fn new(permit: Permit, metrics: &Metrics, port: &str) -> Self {
+        let open_connections = metrics.connections.with_label_values(&[port]);
+        open_connections.inc();
+        Self {
+            _permit: permit,
+            open_connections,
+        }
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        self.open_connections.dec();
+    }
+}
+
+/// Binds a TCP listener to `address`.
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    // Allow a restart while old connections are still in TIME_WAIT.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Accepts connections until the receiver is dropped. At most `max` are open at once, and
+/// connections beyond the caller's share are closed.
+pub fn incoming(
+    listener: Listener,
+    port: Port,
+    admission: &Admission,
+    max: usize,
+) -> mpsc::Receiver<Connection> {
+    let (sender, receiver) = mpsc::channel(ACCEPT_QUEUE_MAX);
+    let acceptor = Arc::new(Acceptor {
+        quotas: ConnectionQuotas::new(port, max),
+        warned: BoundedSet::default(),
+        port,
+        revocation: Arc::clone(&admission.revocation),
+        failures: Arc::clone(&admission.failures),
+        metrics: Arc::clone(&admission.metrics),
+    });
+    tokio::spawn(acceptor.accept(listener, Handshakes::new(max), sender));
+    receiver
+}
+
+/// The reason why a connection was closed before its first request.
+#[derive(Clone, Copy)]
+enum Rejection {
+    /// The handshake took longer than `HANDSHAKE_TIMEOUT`.
+    Timeout,
+    /// The handshake failed, for example because the certificate is not trusted.
+    Tls,
+    /// The certificate or its identity is revoked or no longer valid.
+    Revoked,
+    /// The certificate contains no valid Haltgate identity.
+    NoIdentity,
+    /// A handshake quota, a connection quota or the accept queue was exhausted.
+    Full,
+}
+
+/// The accept loop of one port.
+struct Acceptor {
+    quotas: ConnectionQuotas,
+    /// The identities for which the `serverAuth` warning has been logged.
+    warned: BoundedSet<String>,
+    port: Port,
+    revocation: Arc<RevocationChecker>,
+    failures: Arc<AuthFailureLog>,
+    metrics: Arc<Metrics>,
+}
+
+impl Acceptor {
+    /// Accepts connections until `sender` is closed. Each handshake runs in its own task, which
+    /// passes the established connection to `sender`.
+    async fn accept(
+        self: Arc<Self>,
+        listener: Listener,
+        mut handshakes: Handshakes,
+        sender: mpsc::Sender<Connection>,
+    ) {
+        loop {
+            let accepted = tokio::select! {
+                () = sender.closed() => return,
+                accepted = listener.accept() => accepted,
+            };
+            let (socket, address) = match accepted {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    tracing::debug!(%error, "accept failed");
+                    tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
+                    continue;
+                }
+            };
+            let (acceptor, sender) = (Arc::clone(&self), sender.clone());
+            let handshake = |handshake_permit| async move {
+                let established = acceptor.establish(socket, address, handshake_permit).await;
+                // If the queue is full, drop the connection. The client will reconnect.
+                let enqueue = |connection| sender.try_send(connection).map_err(|_| Rejection::Full);
+                if let Err(rejection) = established.and_then(enqueue) {
+                    acceptor.count_failure(rejection);
+                }
+            };
+            let dropped_a_handshake = handshakes.start(address.ip(), handshake).await;
+            if dropped_a_handshake {
+                self.count_failure(Rejection::Full);
+            }
+        }
+    }
+
+    /// Performs the handshake and acquires a connection permit.
+    async fn establish(
+        &self,
+        socket: Socket,
+        from: SocketAddr,
+        handshake_permit: HandshakePermit,
+    ) -> Result<Connection, Rejection> {
+        let handshake = handshake(
+            socket,
+            from.ip(),
+            &self.revocation.tls,
+            self.port,
+            &handshake_permit,
+        );
+        let (result, revoked) = with_revoked_leaf(tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)).await;
+        drop(handshake_permit);
+        if let Some(leaf) = revoked
+            && let Ok(identity) = Identity::from_certificate(self.revocation.tls.trust_domain(), &leaf)
+        {
+            let key = haltgate_audit::signed_command::revocation_keys(&leaf)
+                .into_iter()
+                .next();
+            let credential = format!("{}, which is listed in a CRL", key.unwrap_or_default());
+            self.failures.record_revoked(identity.principal(), &credential);
+        }
+        let (stream, caller) = result.map_err(|_elapsed| Rejection::Timeout)?.map_err(|error| {
+            tracing::debug!(%error, peer = %from, "TLS handshake failed");
+            Rejection::Tls
+        })?;
+        // A revoked certificate, or one without an identity, cannot call any RPC and gets no
+        // permit.
+        let permit = match (&caller.identity, &caller.credential) {
+            (Ok(identity), _) => {
+                self.revocation
+                    .check_and_record(&caller, &self.failures)
+                    .map_err(|_| Rejection::Revoked)?;
+                self.warn_about_server_auth(identity, &caller.credential);
+                self.quotas.permit(identity)
+            }
+            // HTTPS clients without a certificate authenticate each request with a token.
+            (Err(_), PresentedCredential::Absent) if self.port == Port::Https => {
+                self.quotas.agents.try_acquire(&caller.quota_key, 1)
+            }
+            (Err(_), _) => return Err(Rejection::NoIdentity),
+        };
+        let permit = permit.ok_or(Rejection::Full)?;
+        Ok(Connection {
+            stream,
+            caller,
+            permit: ConnectionPermit::new(permit, &self.metrics, self.port.as_str()),
+        })
+    }
+
+    /// Warns once about a client certificate that also allows `serverAuth`. Its holder could
+    /// impersonate a node to clients that do not check the server's name.
+    fn warn_about_server_auth(&self, identity: &Identity, credential: &PresentedCredential) {
+        let PresentedCredential::Certificate { chain, .. } = credential else {
+            return;
+        };
+        let name = identity.to_string();
+        if matches!(identity, Identity::Node(_))
+            || !chain.first().is_some_and(|leaf| allows_server_auth(leaf))
+            || self.warned.contains(&name)
+        {
+            return;
+        }
+        tracing::warn!(%name, "this client certificate also allows serverAuth; reissue it for clientAuth only");
+        self.warned.insert(name);
+    }
+
+    fn count_failure(&self, rejection: Rejection) {
+        let reason = match rejection {
+            Rejection::Timeout => "timeout",
+            Rejection::Tls => "tls",
+            Rejection::Revoked => "revoked",
+            Rejection::NoIdentity => "no_identity",
+            Rejection::Full => "full",
+        };
+        let failures = &self.metrics.handshake_failures_total;
+        failures.with_label_values(&[self.port.as_str(), reason]).inc();
+    }
+}
+
+/// The connection quotas of one port, by kind of caller.
+struct ConnectionQuotas {
+    /// Agents, sidecars and HTTPS clients without a certificate.
+    agents: Arc<QuotaPool>,
+    /// Tenant users, who are the users that belong to an organization.
+    users: Arc<QuotaPool>,
+    /// Cluster-wide users and nodes.
+    cluster: Arc<QuotaPool>,
+}
+
+impl ConnectionQuotas {
+    /// Divides `max` connections between the pools. For example, a client port with 1,600
+    /// connections has 1,300 for agents, 200 for tenant users and 100 for cluster-wide users.
+    fn new(port: Port, max: usize) -> Self {
+        let part = |sixteenths| (max / 16).saturating_mul(sixteenths).max(1);
+        let (users, cluster) = match port {
+            Port::Clients | Port::Https => (part(USER_SIXTEENTHS), part(CLUSTER_SIXTEENTHS)),
+            // The peer port rejects the requests of every identity that is not a node.
+            Port::Peers => (1, max),
+        };
+        Self {
+            agents: QuotaPool::new(max.saturating_sub(users.saturating_add(cluster)).max(1)),
+            users: QuotaPool::new(users),
+            cluster: QuotaPool::new(cluster),
+        }
+    }
+
+    /// Acquires a connection permit. Returns `None` if the identity's share of its pool is
+    /// exhausted.
+    fn permit(&self, identity: &Identity) -> Option<Permit> {
+        let pool = match identity {
+            Identity::Agent(..) | Identity::Sidecar { .. } | Identity::Proxy { .. } => &self.agents,
+            Identity::User { .. } if identity.organization().is_some() => &self.users,
+            Identity::User { .. } | Identity::Node(_) => &self.cluster,
+        };
+        pool.try_acquire(&quota_key::for_identity(identity), 1)
+    }
+}
+
+/// Splits connections into those of agents and all others, so that each kind can run on its own
+/// runtime.
+pub fn split_agent_connections(
+    mut incoming: mpsc::Receiver<Connection>,
+) -> (mpsc::Receiver<Connection>, mpsc::Receiver<Connection>) {
+    let (to_agents, agents) = mpsc::channel(ACCEPT_QUEUE_MAX);
+    let (to_others, others) = mpsc::channel(ACCEPT_QUEUE_MAX);
+    tokio::spawn(async move {
+        while let Some(connection) = incoming.recv().await {
+            let is_agent = connection.caller.is_agent();
+            let queue = if is_agent { &to_agents } else { &to_others };
+            // Never block, because one full queue must not delay the other. A dropped client
+            // reconnects.
+            if let Err(mpsc::error::TrySendError::Closed(_)) = queue.try_send(connection) {
+                return;
+            }
+        }
+    });
+    (agents, others)
+}
+
+/// Performs the TLS handshake and identifies the client.
+async fn handshake(
+    socket: Socket,
+    address: IpAddr,
+    tls: &Tls,
+    port: Port,
+    handshake_permit: &HandshakePermit,
+) -> io::Result<(TlsStream<Socket>, Arc<Caller>)> {
+    if let Either::Left(tcp) = &socket {
+        tcp.set_nodelay(true)?;
+    }
+    let hello = Box::pin(LazyConfigAcceptor::new(
+        rustls::server::Acceptor::default(),
+        socket,
+    ))
+    .await?;
+    // Read the generation before the configuration. If the certificate files are reloaded in
+    // between, the recorded generation is outdated, and the chain is verified again.
+    let generation = tls.generation();
+    let stream = handshake_permit
+        .run_phases(|| hello.into_stream(tls.server(port)))
+        .await?;
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let (identity, credential, mut revocation_keys) = match chain.first() {
+        Some(leaf) => (
+            Identity::from_certificate(tls.trust_domain(), leaf),
+            PresentedCredential::Certificate {
+                not_after: not_after(leaf).unwrap_or(0),
+                chain: chain.to_vec(),
+                verified_at: AtomicU64::new(generation),
+            },
+            haltgate_audit::signed_command::revocation_keys(leaf),
+        ),
+        None => (
+            Err(IdentityError::Missing),
+            PresentedCredential::Absent,
+            Vec::new(),
+        ),
+    };
+    revocation_keys.extend(identity.as_ref().ok().map(ToString::to_string));
+    let caller = Arc::new(Caller {
+        proxy: None,
+        quota_key: match &identity {
+            Ok(identity) => quota_key::for_identity(identity),
+            Err(_) => quota_key::for_address(address),
+        },
+        identity,
+        address,
+        credential,
+        revocation_keys,
+    });
+    Ok((stream, caller))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ConnectionQuotas, Port};
+    use crate::identity::Identity;
+
+    fn identity(path: &str) -> Identity {
+        Identity::from_uris("haltgate", [&*format!("spiffe://haltgate/{path}")].into_iter()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn backlog_absorbs_connection_burst() {
+        let listener = super::listen(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = listener.local_addr().unwrap();
+        let connect = |_| std::net::TcpStream::connect_timeout(&address, super::HANDSHAKE_TIMEOUT);
+        // Tokio's default backlog is only 128.
+        assert!((0..300).map(connect).all(|stream| stream.is_ok()));
+    }
+
+    #[test]
+    fn greedy_tenant_cannot_exhaust_connections() {
+        let quotas = ConnectionQuotas::new(Port::Clients, 4_096);
+        let mut taken = Vec::new();
+        for greedy in ["agent/a", "sidecar/s", "auditor/a", "auditor/b", "admin/a"] {
+            let greedy = identity(&format!("org/acme/{greedy}"));
+            taken.extend(std::iter::from_fn(|| quotas.permit(&greedy)));
+        }
+        assert!(
+            taken.len() > 2_048,
+            "a fleet with one certificate gets enough connections: {}",
+            taken.len()
+        );
+        for next in [
+            "org/globex/agent/a",
+            "org/globex/operator/o",
+            "cluster/operator/omar",
+            "cluster/admin/root",
+            "node/2",
+        ] {
+            assert!(quotas.permit(&identity(next)).is_some(), "{next}");
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! The state that all request handlers share.
+//!
+//! [`ServerState`] consists of parts that each have one job: `Admission` authorizes requests,
+//! `RateLimits` throttles them, `ClusterAccess` reads the replicated state, `Health` stores the
+//! node's readiness, and `EmergencyStop` stops the node locally. Its own methods are the steps that
+//! need several parts, such as admitting a request and proposing a command.
+
+pub(crate) mod audit_quota;
+pub(crate) mod cluster_access;
+pub mod emergency_stop;
+pub(crate) mod health;
+pub(crate) mod proposal_target;
+pub(crate) mod rate_limits;
+mod tightening;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use haltgate_audit::signed_command::{Signature, Statement};
+use haltgate_cluster::{Clock as _, Node, Priority, QuotaPool, SystemClock};
+use haltgate_decision::SessionId;
+use haltgate_notify::Channel;
+use haltgate_pipeline::evaluate::Protected;
+use haltgate_pipeline::proposal::{parse_reply, simulate};
+use haltgate_state_machine::row::{Read as _, Session};
+use haltgate_state_machine::{Command, Overlay, Refusal, Reply};
+use haltgate_store::StateView;
+use haltgate_wire::RpcError;
+use haltgate_wire::rpc::Rpc;
+use tokio::sync::Semaphore;
+
+use crate::audit_index::{AuditIndex, Indexer};
+use crate::auth::admission::{Admission, RequestContext};
+use crate::auth::failure_audit::AuthFailureLog;
+use crate::auth::rbac;
+use crate::auth::revocation::RevocationChecker;
+use crate::config::Config;
+use crate::identity::caller::{Caller, PresentedCredential};
+use crate::limits::request_body::STREAM_BUFFER_BYTES_MAX;
+use crate::limits::token_bucket::BoundedSet;
+use crate::prices::PriceTable;
+use crate::state::audit_quota::{Allowance, AuditQuota};
+use crate::state::cluster_access::{ClusterAccess, log_index, storage_error};
+use crate::state::emergency_stop::EmergencyStop;
+use crate::state::health::Health;
+use crate::state::proposal_target::TargetedProposal;
+use crate::state::rate_limits::RateLimits;
+use crate::telemetry::metrics::Metrics;
+use crate::tls::Tls;
+
+/// The number of usage queries that run at once. Each one occupies a thread of Tokio's blocking
+/// pool, which Raft needs to apply log entries.
+const USAGE_QUERIES_MAX: usize = 4;
+
+/// The components of a running node that request handlers use.
+pub struct ServerState {
+    pub node: Node,
+    pub config: Config,
+    pub metrics: Arc<Metrics>,
+    pub tls: Arc<Tls>,
+    pub prices: PriceTable,
+    pub protected: Protected,
+    pub admission: Admission,
+    pub limits: RateLimits,
+    pub audit_quota: AuditQuota,
+    pub cluster: ClusterAccess,
+    /// The search index of the audit log.
+    pub indexer: Arc<Indexer>,
+    /// Limits the number of usage queries that run at once.
+    pub usage_queries: Arc<Semaphore>,
+    pub health: Health,
+    pub emergency: Arc<EmergencyStop>,
+    /// The notification channels. Only the leader sends to them.
+    pub channels: Vec<Arc<Channel>>,
+    /// Whether this node has seen a call to which policy rules apply. Until then, it proposes calls
+    /// without looking up any rules, which saves time in a cluster that has none. The flag is set
+    /// when the state machine first asks for a call's rules to be evaluated.
+    pub rules_in_use: AtomicBool,
+    /// The identities that are known to own a session. The owner of a session never changes.
+    session_owners: BoundedSet<(Arc<str>, SessionId)>,
+}
+
+impl ServerState {
+    pub fn new(
+        node: Node,
+        config: Config,
+        metrics: Arc<Metrics>,
+        health: Health,
+        tls: Arc<Tls>,
+        prices: PriceTable,
+        audit_index: AuditIndex,
+    ) -> Self {
+        Self {
+            admission: Admission {
+                node: node.clone(),
+                metrics: Arc::clone(&metrics),
+                failures: Arc::new(AuthFailureLog::new(node.clone())),
+                revocation: Arc::new(RevocationChecker::new(node.clone(), Arc::clone(&tls))),
+                in_flight: QuotaPool::new(config.limits.in_flight),
+                stream_buffer: QuotaPool::new(STREAM_BUFFER_BYTES_MAX),
+                streams: QuotaPool::new(config.limits.streams),
+            },
+            limits: RateLimits::new(&config.limits, Arc::clone(&metrics)),
+            audit_quota: AuditQuota::new(node.clone(), &config.limits, Arc::clone(&metrics)),
+            cluster: ClusterAccess {
+                node: node.clone(),
+                metrics: Arc::clone(&metrics),
+                election_min_ms: config.timing.election_min_ms,
+            },
+            indexer: Arc::new(Indexer::new(audit_index)),
+            usage_queries: Arc::new(Semaphore::new(USAGE_QUERIES_MAX)),
+            health,
+            emergency: Arc::new(EmergencyStop::open(&config.node.data_dir)),
+            channels: config
+                .channel
+                .iter()
+                .map(|setting| Arc::new(Channel::new(setting.clone(), config.console_url())))
+                .collect(),
+            protected: config.protected(),
+            rules_in_use: AtomicBool::new(false),
+            session_owners: BoundedSet::default(),
+            node,
+            config,
+            metrics,
+            tls,
+            prices,
+        }
+    }
+
+    /// Authorizes a request and checks that this node is able to serve it.
+    pub fn admit(
+        &self,
+        caller: Option<&Arc<Caller>>,
+        rpc: Rpc,
+        timeout: Duration,
+    ) -> Result<RequestContext, RpcError> {
+        let ctx = self.admission.admit(caller, rpc, timeout)?;
+        // A node whose data is inconsistent with the cluster may only report its status.
+        if !matches!(rpc, Rpc::ClusterStatus | Rpc::ClusterMembers) {
+            self.cluster.check_in_service()?;
+        }
+        Ok(ctx)
+    }
+
+    /// Admits one request of a `PreExecStream`. Where a unary call would be rejected by a limit,
+    /// this waits until there is capacity. The stream admits no further requests in the meantime,
+    /// which provides backpressure.
+    pub async fn admit_streamed(
+        &self,
+        caller: &Arc<Caller>,
+        session: &str,
+        timeout: Duration,
+    ) -> Result<RequestContext, RpcError> {
+        self.limits.wait_for_call(caller, session).await;
+        let permit = self.admission.in_flight.acquire(&caller.quota_key, 1).await;
+        let mut ctx = self.admission.authorize(caller, Rpc::PreExecStream, timeout)?;
+        ctx.permit = Some(Arc::new(permit));
+        self.cluster.check_in_service()?;
+        Ok(ctx)
+    }
+
+    /// Checks that the session exists and belongs to the caller. The state machine also checks this,
+    /// but rejecting the request here saves a log entry.
+    pub async fn check_session_owner(&self, ctx: &RequestContext, id: &SessionId) -> Result<(), RpcError> {
+        // The name of an authenticated caller's quota key is its identity path, already formatted.
+        // A worker has the identity of its agent but fewer rights, so it needs its own cache entries.
+        let key = match &ctx.caller.credential {
+            PresentedCredential::Delegation(key_id, _) => (key_id.as_str().into(), id.clone()),
+            _ => (ctx.caller.quota_key.name(), id.clone()),
+        };
+        if self.session_owners.contains(&key) {
+            return Ok(());
+        }
+        let local = self.node.reader().cached().get::<Session>(id);
+        // A session that was just opened through another node may not be applied here yet.
+        let session = match local.map_err(storage_error)? {
+            Some(session) => Some(session),
+            None => Box::pin(self.cluster.read(ctx, |view| view.session(id))).await?,
+        };
+        let session = session.ok_or(Refusal::SessionNotFound)?;
+        self.admission.check_may_act_on(ctx, id, &session)?;
+        self.session_owners.insert(key);
+        Ok(())
+    }
+
+    /// Checks the caller's access to the command's target, the rate limits and the audit quota, and
+    /// then commits the command through Raft and returns its result.
+    pub async fn propose<P: TargetedProposal>(
+        &self,
+        ctx: &RequestContext,
+        proposal: P,
+    ) -> Result<P::Output, RpcError> {
+        self.admission.check_role(ctx, proposal.target())?;
+        // Apply the rate limits. Admin commands from cluster-wide users, who have no organization,
+        // are not limited.
+        if ctx.rpc.is_agent_rpc() {
+            self.limits.check_identity(ctx)?;
+        } else if ctx.identity.organization().is_some() {
+            self.limits.check_admin_command(ctx).await?;
+        }
+        // A streamed call waits for space in a full queue instead of failing.
+        let priority = match ctx.rpc {
+            Rpc::PreExecStream => Priority::RetryIfFull,
+            rpc => rbac::priority(rpc),
+        };
+        let command = sign_for_browser(&self.node, ctx, proposal.command());
+        command
+            .check_guard_sizes()
+            .map_err(haltgate_state_machine::Refusal::from)?;
+        let allowance = self.audit_quota.check(ctx.rpc, &command)?;
+        if allowance == Allowance::ProposeIfTighter
+            && let Some(organization) = command.by().and_then(|by| by.organization.as_ref())
+            && !Box::pin(tightening::only_tightens(&self.cluster, ctx, &command)).await?
+        {
+            return Err(self.audit_quota.reject_user(organization));
+        }
+        if allowance == Allowance::ProposeIfRecorded {
+            let simulate =
+                |view: &StateView<'_>| simulate(&mut Overlay::over(view), log_index(view), command.clone());
+            let simulated = Box::pin(self.cluster.read(ctx, simulate)).await?;
+            // A command without an audit entry changes nothing, so its reply is already known.
+            if simulated.entries.is_empty() {
+                return parse_reply::<P>(simulated.replies.into_iter().next());
+            }
+        }
+        let reply = self.node.propose(command, priority, ctx.time_left()).await;
+        let reply = reply.map_err(|error| self.cluster.unavailable(&error))?;
+        if let Reply::Refused(Refusal::PermissionDenied(_)) = reply {
+            // The state machine has already written the audit entry.
+            let counter = &self.metrics.auth_failures_total;
+            counter.with_label_values(&["session"]).inc();
+        }
+        parse_reply::<P>(Some(reply))
+    }
+}
+
+impl std::fmt::Debug for ServerState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ServerState")
+            .field("node", &self.config.node.id)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Signs the admin command of a console user. The browser does not sign commands itself, so the node
+/// signs with the key that it derives from the browser's token.
+fn sign_for_browser(node: &Node, ctx: &RequestContext, mut command: Command) -> Command {
+    if let PresentedCredential::Console(_, key) = &ctx.caller.credential
+        && let Some(admin_command) = haltgate_state_machine::signed_command::from_command(&command)
+        && let Some(principal) = command.by_mut()
+    {
+        let statement = Statement {
+            cluster: node.cluster_id(),
+            by: principal.name.clone(),
+            at: SystemClock::default().now(),
+            command: admin_command,
+        };
+        principal.signature = Some(Box::new(Signature::from_browser_key(key, &statement)));
+    }
+    command
+}

@@ -1,0 +1,80 @@
+//! Associates each Raft command with the resource that its caller must be allowed to access.
+//!
+//! Handlers can propose only types that implement [`TargetedProposal`], so they cannot skip the
+//! access check.
+
+use haltgate_pipeline::proposal::Proposal;
+use haltgate_state_machine::command::{AbortCall, ReconcileCall};
+use haltgate_state_machine::command::{
+    AdjustSpend, AllocateBudget, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DeleteBudget,
+    DetectorReport, EndConsole, EndSession, Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken,
+    OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds,
+    RequireCheckIn, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential, RevokeToken,
+    SetAuthorities, SetBudget, SetMeter, SetRevocation, ViewArguments,
+};
+
+use crate::auth::rbac::{Target, account_target, guard_write_target, holder_target, scope_target};
+
+/// A proposal that is subject to role-based access control.
+pub trait TargetedProposal: Proposal {
+    /// Returns the resource that the caller must be allowed to access.
+    fn target(&self) -> Target<'_>;
+}
+
+/// Implements [`TargetedProposal`]. Each row has a type, and a function that returns its target.
+macro_rules! targets {
+    ($($proposal:ident => $target:expr;)*) => {
+        $(impl TargetedProposal for $proposal {
+            fn target(&self) -> Target<'_> {
+                let target: fn(&Self) -> Target<'_> = $target;
+                target(self)
+            }
+        })*
+    };
+}
+
+// If a command names only a session or an approval, the state machine checks its organization
+// (`Target::CheckedLater`).
+targets! {
+    Register         => |_| Target::CheckedLater;
+    Delegate         => |_| Target::CheckedLater;
+    PreExec          => |_| Target::CheckedLater;
+    PostExec         => |_| Target::CheckedLater;
+    EndSession       => |_| Target::CheckedLater;
+    RenewHolds       => |_| Target::CheckedLater;
+    Redeem           => |_| Target::CheckedLater;
+    Decide           => |_| Target::CheckedLater;
+    ControlSession   => |_| Target::CheckedLater;
+    Engage           => |command| scope_target(&command.scope);
+    Release          => |command| scope_target(&command.scope);
+    DetectorReport   => |command| scope_target(&command.scope);
+    CheckIn          => |_| Target::CheckedLater;
+    RequireCheckIn   => |command| scope_target(&command.scope);
+    SetBudget        => |command| account_target(&command.account);
+    GrantBudget      => |command| account_target(&command.account);
+    AdjustSpend      => |command| account_target(&command.account);
+    SetMeter         => |command| account_target(&command.account);
+    AllocateBudget   => |command| account_target(&command.account);
+    ReturnAllocation => |command| account_target(&command.account);
+    DeleteBudget     => |command| account_target(&command.account);
+    ResetLatch       => |command| account_target(&command.scope);
+    AbortCall        => |_| Target::CheckedLater;
+    ReconcileCall    => |_| Target::CheckedLater;
+    ClearLabels      => |_| Target::CheckedLater;
+    PutBundle        => |_| Target::CheckedLater;
+    RetireKey        => |_| Target::Cluster;
+    SetAuthorities   => |_| Target::Cluster;
+    SetRevocation    => |_| Target::CheckedLater;
+    IssueCredential  => |command| holder_target(&command.holder);
+    IssueToken       => |_| Target::CheckedLater;
+    RevokeToken      => |_| Target::CheckedLater;
+    RevokeCredential => |_| Target::CheckedLater;
+    OpenConsole      => |_| Target::CheckedLater;
+    // Users may always end their own console sessions. The state machine checks access to those of
+    // other users.
+    EndConsole       => |_| Target::CheckedLater;
+    RevealSecrets    => |_| Target::CheckedLater;
+    ViewArguments    => |_| Target::CheckedLater;
+    EraseArguments   => |command| scope_target(&command.scope);
+    PutGuard         => |command| guard_write_target(&command.scope);
+}

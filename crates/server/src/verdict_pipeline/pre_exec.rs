@@ -1,0 +1,430 @@
+//! Handles a PreExec request, from admission to the response.
+//!
+//! Unary calls, streamed calls and the HTTP API all use [`pre_exec`]. It parses the request,
+//! applies the rate limits, evaluates the policy rules and commits the call through Raft. A halt
+//! can be engaged between the commit and the response, which is a time-of-check to time-of-use
+//! (TOCTOU) race, so the kill switch is checked again immediately before an ALLOW is sent.
+//!
+//! An agent sends a PreExec request to ask whether it may call a tool. The verdict is ALLOW, DENY
+//! or HITL (human approval is required). A halt is an engaged kill switch, and the emergency stop
+//! is a separate kill switch for this node alone.
+//!
+//! The futures of rarely used steps are boxed. Otherwise, they would enlarge the future of every
+//! call, which is copied when it is moved.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use haltgate_cluster::{NewRecord, Unavailable};
+use haltgate_decision::inspect::Inspectors;
+use haltgate_decision::{SessionId, Verdict};
+use haltgate_pipeline::evaluate::{self, evaluate_call};
+use haltgate_state_machine::command::{PreExec, RuleFacts};
+use haltgate_state_machine::recorded_call::{CallAttributes, Stage};
+use haltgate_state_machine::reply::VerdictReply;
+use haltgate_state_machine::row::{Fault, Read as _, Rows};
+use haltgate_state_machine::{ActiveHalts, query};
+use haltgate_store::{ParamsKind, StateView};
+use haltgate_wire::RpcError;
+use haltgate_wire::admin::approval::marked_params;
+use haltgate_wire::agent::ParsedPreExec;
+use haltgate_wire::proto::shackle::v1 as proto;
+use haltgate_wire::rpc::Rpc;
+
+use crate::auth::admission::RequestContext;
+use crate::limits::load_shed::InFlightGuard;
+use crate::state::ServerState;
+use crate::state::cluster_access::{ClusterAccess, log_index};
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::otlp;
+
+/// How many times a call is evaluated again because its policy rules changed concurrently. Guards
+/// change rarely, so a few attempts are enough.
+const MAX_REEVALUATIONS: usize = 4;
+
+/// Decides whether one tool call or model call may run. Every failure is returned as an error, never as a
+/// verdict.
+pub async fn pre_exec(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::PreExecRequest,
+) -> Result<proto::PreExecResponse, RpcError> {
+    let started = Instant::now();
+    state.emergency.check()?;
+    // Check the size first, so that an oversized request reserves no memory.
+    haltgate_wire::agent::check_params_size(&message.params_json)?;
+    let _memory = state
+        .limits
+        .reserve_params_memory(ctx, message.params_json.len())?;
+    // The parsed command contains only data that may be written to the log, and no parameters.
+    let request = haltgate_pipeline::request::parse_call(
+        &message,
+        ctx.principal_with_certificate_keys(),
+        &state.prices,
+    )?;
+    state.limits.check_session(ctx, &request.call.session)?;
+    state.check_session_owner(ctx, &request.call.session).await?;
+    let reply = if request.dry_run {
+        let dry_run = |view: &StateView<'_>| {
+            let rules = evaluate_rules(state, view, &request)?;
+            evaluate::dry_run(view, log_index(view), &request.call, rules)
+        };
+        Box::pin(state.cluster.read(ctx, dry_run)).await??
+    } else {
+        let in_flight = shed(state, ctx)?;
+        let reply = decide(state, ctx, &request).await?;
+        in_flight.into_iter().for_each(InFlightGuard::mark_decided);
+        let reply = recheck_halts(state, ctx, &request, reply).await?;
+        if reply.verdict == Verdict::Hitl {
+            // This also records the arguments.
+            Box::pin(store_pending_params(state, ctx, &request.call, &reply, &message)).await?;
+        } else {
+            record_arguments(state, ctx, &request.call, &reply, &message);
+        }
+        reply
+    };
+    let exclusive = message.model_call.as_ref().filter(|call| call.exclusive);
+    let response = proto::PreExecResponse {
+        context_window: exclusive.map_or(0, |call| {
+            state.prices.context_window(&message.model, &call.provider)
+        }),
+        request_id: message.request_id,
+        approval_expires_at_ns: approval_expiry(&state.cluster, ctx, &reply).await?,
+        ..signed_response(&state.cluster, &reply)?
+    };
+    count(&state.metrics, &reply);
+    state
+        .metrics
+        .verdict_seconds
+        .observe(started.elapsed().as_secs_f64());
+    otlp::record_verdict(&response);
+    Ok(response)
+}
+
+/// Applies load shedding to a unary call, and returns the guard that counts it as in flight. Fails
+/// if the call is shed. Returns `None` for a streamed call, because streams are slowed by
+/// backpressure instead.
+fn shed<'d>(state: &'d ServerState, ctx: &RequestContext) -> Result<Option<InFlightGuard<'d>>, RpcError> {
+    if ctx.rpc == Rpc::PreExecStream {
+        return Ok(None);
+    }
+    let (organization, identity) = (ctx.identity.organization(), ctx.caller.quota_key.name());
+    match state.limits.shedder.enter(organization, identity, Instant::now()) {
+        None => Err(state.cluster.unavailable(&Unavailable::Overloaded)),
+        admitted => Ok(admitted),
+    }
+}
+
+/// Evaluates the policy rules and commits the call, retrying if the rules changed in between.
+///
+/// INVARIANT: stale rules never decide a call. The evaluation results identify the rules from which
+/// they were computed. If those rules are no longer current, the state machine makes no decision
+/// and asks this node to evaluate the call again.
+async fn decide(
+    state: &ServerState,
+    ctx: &RequestContext,
+    request: &ParsedPreExec<'_>,
+) -> Result<VerdictReply, RpcError> {
+    // Until this node has seen a call to which rules apply, it assumes that there are none. If that
+    // is wrong, the state machine asks for an evaluation, as it does for stale rules.
+    let mut rules = if state.rules_in_use.load(Ordering::Relaxed) {
+        // This cached read is not a consistent snapshot. That is safe, because the state machine
+        // rejects results that do not match the current rules.
+        evaluate_rules(state, &state.node.reader().cached(), request).unwrap_or_default()
+    } else {
+        None
+    };
+    for _ in 0..=MAX_REEVALUATIONS {
+        // The inner `Err` is the request to evaluate the call again. It contains the log position
+        // that this node must apply in order to see the current rules.
+        let position = match state
+            .propose(
+                ctx,
+                PreExec {
+                    rules,
+                    ..request.call.clone()
+                },
+            )
+            .await?
+        {
+            Ok(reply) => return Ok(reply),
+            Err(position) => position,
+        };
+        state.rules_in_use.store(true, Ordering::Relaxed);
+        if !state.cluster.wait_applied(ctx, position.log_index).await {
+            break;
+        }
+        rules = state
+            .cluster
+            .read_local(|view| evaluate_rules(state, view, request))?;
+    }
+    let reason =
+        "the policy rules of this session kept changing while the call was evaluated; retry the call";
+    Err(RpcError::unavailable(reason))
+}
+
+/// Evaluates the policy rules of a parsed request. If an inspector (an analyzer of tool arguments)
+/// panics, this counts the panic in the metrics.
+fn evaluate_rules<R: Rows>(
+    state: &ServerState,
+    rows: &R,
+    request: &ParsedPreExec<'_>,
+) -> Result<Option<RuleFacts>, Fault> {
+    // The state machine denies a halted call without the results, and asks for them if the halt has
+    // been released in the meantime.
+    let id = &request.call.session;
+    if state.node.progress().halt_epoch > 0
+        && let Some(session) = rows.session(id)?
+        && ActiveHalts::load(rows, &session, Some(id))?.halt.is_some()
+    {
+        return Ok(None);
+    }
+    let mut inspectors = Inspectors::default();
+    let facts = evaluate_call(
+        rows,
+        &request.call,
+        &request.rule_input,
+        &state.protected,
+        &mut inspectors,
+    );
+    state
+        .metrics
+        .inspector_faults_total
+        .inc_by(inspectors.panics.into());
+    facts
+}
+
+/// Withholds an ALLOW if a halt was engaged after it was committed.
+///
+/// INVARIANT: a node never sends an ALLOW for a scope that it knows to be halted.
+async fn recheck_halts(
+    state: &ServerState,
+    ctx: &RequestContext,
+    request: &ParsedPreExec<'_>,
+    mut reply: VerdictReply,
+) -> Result<VerdictReply, RpcError> {
+    // If the ALLOW is withheld and the call has a request ID, the call is proposed once more. It
+    // then gets a DENY, which is recorded in the audit log. The loop runs at most twice, because
+    // that second verdict must be checked too. Any other withheld ALLOW becomes an error.
+    for may_retry in [request.call.request.is_some(), false] {
+        if reply.verdict != Verdict::Allow {
+            return Ok(reply);
+        }
+        state.emergency.check()?;
+        if !halted_since(state, ctx, &reply.session, reply.position.halt_epoch).await? {
+            return Ok(reply);
+        }
+        state.metrics.withheld_allows_total.inc();
+        if !may_retry {
+            break;
+        }
+        reply = Box::pin(decide(state, ctx, request)).await?;
+    }
+    Err(halted_in_flight())
+}
+
+/// Revalidates a buffered ALLOW immediately before it is sent. Other verdicts always pass.
+///
+/// # Errors
+/// Fails if the emergency stop is engaged, if the caller's credential has expired or been revoked,
+/// or if the session was halted after the verdict was committed.
+pub async fn revalidate(
+    state: &ServerState,
+    ctx: &RequestContext,
+    response: &proto::PreExecResponse,
+) -> Result<(), RpcError> {
+    if response.verdict() != proto::Verdict::Allow {
+        return Ok(());
+    }
+    state.emergency.check()?;
+    state.admission.authenticate(&ctx.caller)?;
+    let session = SessionId::parse(&response.session_id)
+        .map_err(|_| RpcError::internal("internal error: the verdict has an invalid session ID"))?;
+    if halted_since(state, ctx, &session, response.halt_epoch).await? {
+        state.metrics.withheld_allows_total.inc();
+        return Err(halted_in_flight());
+    }
+    Ok(())
+}
+
+/// How long after a request's arrival the node trusts its local state for the final halt check.
+/// After that time, it must catch up with the leader first.
+///
+/// This protects against a node that is suspended between committing an ALLOW and sending it. The
+/// handler that engages a halt waits longer than this for unresponsive nodes
+/// (`halts::CONFIRM_TIMEOUT_MIN`). By the time the operator gets a response, every earlier request
+/// on such a node is therefore too old to use the local state, and its check finds the halt.
+pub const LOCAL_STATE_MAX_AGE: Duration = Duration::from_millis(150);
+
+/// Returns whether the session is stopped by a halt that was engaged after `epoch`, which is a
+/// value of the cluster's counter of kill switch changes.
+///
+/// If the request is older than [`LOCAL_STATE_MAX_AGE`], this process may have been suspended and
+/// missed a halt, so it first catches up with the leader.
+pub async fn halted_since(
+    state: &ServerState,
+    ctx: &RequestContext,
+    id: &SessionId,
+    epoch: u64,
+) -> Result<bool, RpcError> {
+    if ctx.arrived.elapsed() >= LOCAL_STATE_MAX_AGE {
+        // An empty linearizable read returns once this node has caught up.
+        Box::pin(state.cluster.read(ctx, |_| Ok(()))).await?;
+    }
+    if state.node.progress().halt_epoch <= epoch {
+        return Ok(false);
+    }
+    state.cluster.read_local(|view| match view.session(id)? {
+        Some(session) => Ok(query::halted(view, id, &session)?.is_some()),
+        // The session no longer exists, so the call would run unmonitored.
+        None => Ok(true),
+    })
+}
+
+/// Returns the error that replaces a withheld ALLOW.
+pub fn halted_in_flight() -> RpcError {
+    RpcError::unavailable(
+        "the kill switch was engaged after the call was allowed but before the response was sent; the call must not run",
+    )
+}
+
+/// Stores the parameters of a call that is waiting for approval outside the Raft log, so that
+/// approvers can see them.
+///
+/// The call that opened the approval request determines which values are secret. A call that repeats
+/// it stores its parameters only if no reachable node has them.
+async fn store_pending_params(
+    state: &ServerState,
+    ctx: &RequestContext,
+    call: &PreExec,
+    reply: &VerdictReply,
+    message: &proto::PreExecRequest,
+) -> Result<(), RpcError> {
+    let (Some(id), Some(organization), Some(digest)) =
+        (&reply.approval_id, ctx.identity.organization(), call.digest)
+    else {
+        return Ok(());
+    };
+    let params_json = match call.model_call {
+        Some(_) => haltgate_wire::agent::model_call::PARAMS_JSON,
+        None => message.params_json.as_slice(),
+    };
+    if params_json.is_empty() {
+        return Ok(());
+    }
+    state.cluster.wait_applied(ctx, reply.position.log_index).await;
+    let approval = state.cluster.read_local(|view| view.approval(id))?;
+    // The verdict can also refer to an approval request that belongs to a different call.
+    if approval
+        .as_ref()
+        .is_some_and(|approval| approval.digest != Some(digest))
+    {
+        return Ok(());
+    }
+    // The approval is valid only for the directory and tags of the call that opened it.
+    let is_same_directory = approval
+        .as_ref()
+        .is_some_and(|approval| approval.tags == call.tags);
+    let is_first =
+        !reply.replayed && approval.is_some_and(|approval| approval.call_number == reply.call_number);
+    let stored = state.node.pending_params();
+    if is_first
+        || stored
+            .get(organization, id, ParamsKind::Call, digest)
+            .await
+            .is_none()
+    {
+        record_arguments(state, ctx, call, reply, message);
+        let mut params = marked_params(params_json, &message.secret_params);
+        if is_same_directory {
+            params.directory.clone_from(&message.cwd);
+        }
+        stored
+            .put(organization.clone(), id.clone(), ParamsKind::Call, &params)
+            .await;
+    }
+    Ok(())
+}
+
+/// Queues the call's arguments for recording if its guard records the call. This never waits.
+fn record_arguments(
+    state: &ServerState,
+    ctx: &RequestContext,
+    call: &PreExec,
+    reply: &VerdictReply,
+    message: &proto::PreExecRequest,
+) {
+    let (Some(retention), Some(digest), false) = (
+        reply.argument_retention,
+        call.digest,
+        message.params_json.is_empty(),
+    ) else {
+        return;
+    };
+    let (stage, approval) = match (reply.verdict, reply.approval_id.clone()) {
+        (Verdict::Deny, _) => (Stage::Denied, None),
+        (Verdict::Allow, None) => (Stage::Allowed, None),
+        (Verdict::Allow, approval) => (Stage::Approved, approval),
+        (Verdict::Hitl, approval) => (Stage::Requested, approval),
+    };
+    let record = NewRecord {
+        session: reply.session.clone(),
+        call_number: reply.call_number,
+        tool: call.tool.clone(),
+        stage,
+        approval,
+        digest,
+        params: marked_params(&message.params_json, &message.secret_params),
+        attributes: Some(CallAttributes {
+            tags: message.tags.clone().into_iter().collect(),
+            cwd: Some(message.cwd.clone()).filter(|path| !path.is_empty()),
+            project_dir: Some(message.project_dir.clone()).filter(|path| !path.is_empty()),
+            estimate: call.estimate,
+        }),
+        called_at: reply.position.time,
+        retention,
+    };
+    state.node.arguments().record(&ctx.caller.quota_key, record);
+}
+
+/// Returns the expiry time of the call's approval request in Unix nanoseconds, or 0 if there is
+/// none.
+async fn approval_expiry(
+    cluster: &ClusterAccess,
+    ctx: &RequestContext,
+    reply: &VerdictReply,
+) -> Result<i64, RpcError> {
+    let (Verdict::Hitl, Some(id)) = (reply.verdict, &reply.approval_id) else {
+        return Ok(0);
+    };
+    cluster.wait_applied(ctx, reply.position.log_index).await;
+    let approval = cluster.read_local(|view| view.approval(id))?;
+    Ok(approval.map_or(0, |approval| {
+        haltgate_wire::agent::nanoseconds(approval.expires_at)
+    }))
+}
+
+/// Builds the response. If the ALLOW includes a ticket, which is a single-use authorization to
+/// execute the call, this also signs the ticket.
+fn signed_response(access: &ClusterAccess, reply: &VerdictReply) -> Result<proto::PreExecResponse, RpcError> {
+    let mut response = haltgate_wire::agent::pre_exec_response(reply);
+    if let Some(allowed) = &reply.authorization {
+        let cluster = access.read_local(|view| view.cluster())?;
+        let chain_id = cluster.map(|cluster| cluster.chain_id).unwrap_or_default();
+        response.authorization = haltgate_wire::agent::ticket::authorization(
+            allowed,
+            &chain_id,
+            &access.node.signing_key().signer(),
+        );
+    }
+    Ok(response)
+}
+
+fn count(metrics: &Metrics, reply: &VerdictReply) {
+    if reply.replayed {
+        metrics.replays_total.inc();
+    }
+    let labels = [reply.verdict.as_str(), reply.reason.kind()];
+    metrics.verdicts_total.with_label_values(&labels).inc();
+}

@@ -1,0 +1,317 @@
+//! Tests of the daily quota of bytes that an organization may add to the audit log.
+
+#![expect(
+    clippy::unwrap_used,
+    clippy::panic,
+    reason = "a panic in a helper fails the test"
+)]
+
+use std::process::Command;
+
+use haltgate_server::{Config, Running};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_wire::proto::haltgate::admin::v1::budgets_set_request::Limit;
+use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use haltgate_wire::proto::shackle::v1 as shackle;
+use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use haltgate_wire::{Code, RpcError};
+use tonic::Status;
+use tonic::transport::Channel;
+
+use crate::fixture::{TestNode, call};
+
+type Agent = ShackleDaemonClient<Channel>;
+
+/// A quota of 1 MiB for `acme`, whose halted agents then have a tenth of that.
+const LIMITS: &str =
+    "[limits]\naudit_mib_per_day_by_organization = { acme = 1 }\ncalls_per_second_per_session = 0\n";
+
+/// Repeats a request until it is rate limited. Returns the number of earlier requests and the error.
+async fn until_limited<T>(mut request: impl AsyncFnMut(u64) -> Result<T, Status>) -> (u64, RpcError) {
+    for sent in 0..20_000 {
+        if let Err(error) = request(sent)
+            .await
+            .map_err(|status| RpcError::from_status(&status))
+            && error.code == Code::RateLimited
+        {
+            assert!(
+                error.message.contains("audit log quota") && error.retry_after_ms > 0,
+                "{error:?}"
+            );
+            return (sent, error);
+        }
+    }
+    panic!("the quota was never reached")
+}
+
+async fn open_session(node: &TestNode, identity: &str) -> Result<(Agent, String), Status> {
+    let mut agent = ShackleDaemonClient::new(node.connect(identity).await.unwrap());
+    let session = agent.register(shackle::RegisterRequest::default()).await?;
+    Ok((agent, session.into_inner().session_id))
+}
+
+async fn engage(node: &TestNode, scope: &str) {
+    let engage = admin::HaltsEngageRequest {
+        request_id: "halt".to_owned(),
+        scope: scope.to_owned(),
+        mode: admin::HaltMode::Halt.into(),
+        reason: "test".to_owned(),
+        ..Default::default()
+    };
+    let operator = node.connect("org/acme/operator/olga").await.unwrap();
+    HaltsClient::new(operator).engage(engage).await.unwrap();
+}
+
+async fn restart(node: &mut TestNode) {
+    node.server.take().unwrap().stop().await;
+    // The stopped node's tasks can keep its data directory locked, so start from a copy.
+    let copy = Command::new("cp")
+        .args(["-Rp", "data", "copy"])
+        .current_dir(&node.dir)
+        .status();
+    assert!(copy.unwrap().success());
+    let mut config = Config::load(&node.dir.join("node.toml")).unwrap();
+    config.node.data_dir = node.dir.join("copy");
+    node.server = Some(Running::start(config).await.unwrap());
+}
+
+fn report(session: &str, call_number: u64) -> shackle::PostExecNotification {
+    shackle::PostExecNotification {
+        session_id: session.to_owned(),
+        call_number,
+        success: true,
+        actual_cost_nanos: Some(7),
+        ..Default::default()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn halted_agent_exhausts_only_its_own_small_quota() {
+    let mut node = TestNode::start(LIMITS).await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
+    agent.pre_exec(call(&session, 1)).await.unwrap();
+    engage(&node, "org/acme/agent/bot-1").await;
+    // A halt's denial is evaluated again on each retry, so one call is enough to fill the log.
+    let (denials, error) = until_limited(async |_| agent.pre_exec(call(&session, 2)).await).await;
+    assert!((50..300).contains(&denials), "{denials}");
+    assert!(error.message.contains("kill switch"), "{error}");
+
+    // The outcome of the earlier call is recorded, and the organization's other agents still work.
+    agent.post_exec(report(&session, 1)).await.unwrap();
+    let (mut other, other_session) = open_session(&node, "org/acme/agent/bot-2").await.unwrap();
+    let allowed = other.pre_exec(call(&other_session, 1)).await.unwrap();
+    assert_eq!(allowed.into_inner().verdict(), shackle::Verdict::Allow);
+
+    drop((agent, other));
+    restart(&mut node).await;
+    let mut agent = node.agent().await.unwrap();
+    let (mut verdicts, request) = (0, call(&session, 2));
+    until_limited(async |_| agent.pre_exec(request.clone()).await.inspect(|_| verdicts += 1)).await;
+    assert_eq!(verdicts, 0, "a restart must not reset the usage");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn exhausted_quota_blocks_writes_but_not_reports_stops_or_other_tenants() {
+    let node = TestNode::start(LIMITS).await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
+    agent.pre_exec(call(&session, 1)).await.unwrap();
+    let (_, error) = until_limited(async |round| {
+        let send = async |index| {
+            agent
+                .clone()
+                .pre_exec(call(&session, 2 + round * 50 + index))
+                .await
+        };
+        let responses = futures::future::join_all((0..50).map(send)).await;
+        responses.into_iter().collect::<Result<Vec<_>, _>>()
+    })
+    .await;
+    assert!(error.message.contains("limits.audit_mib_per_day"), "{error}");
+
+    agent.post_exec(report(&session, 1)).await.unwrap();
+    let mut budgets = BudgetsClient::new(node.connect("cluster/admin/root").await.unwrap());
+    let scope = "org/acme".to_owned();
+    let account = budgets.get(admin::BudgetsGetRequest { scope }).await.unwrap();
+    assert_eq!(account.into_inner().account.unwrap().spent_nanos, 7);
+    let end = shackle::EndSessionRequest {
+        session_id: session.clone(),
+        ..Default::default()
+    };
+    agent.end_session(end.clone()).await.unwrap();
+
+    // Rejected requests write nothing. Neither do reports and ends that change nothing, although
+    // they still get their usual responses.
+    let before = node.last_log_index().await.unwrap();
+    for _ in 0..20 {
+        let code = |status: Status| RpcError::from_status(&status).code;
+        assert_eq!(
+            agent
+                .pre_exec(call(&session, 9_000))
+                .await
+                .map(drop)
+                .map_err(code),
+            Err(Code::RateLimited)
+        );
+        let registered = open_session(&node, "org/acme/agent/bot-2").await;
+        assert_eq!(registered.map(drop).map_err(code), Err(Code::RateLimited));
+        agent.post_exec(report(&session, 1)).await.unwrap();
+        assert_ne!(
+            code(agent.post_exec(report(&session, 9_000)).await.unwrap_err()),
+            Code::RateLimited
+        );
+        agent.end_session(end.clone()).await.unwrap();
+    }
+    // The timers of the ended session may write a few entries.
+    assert!(node.last_log_index().await.unwrap() <= before + 5);
+    let metrics = node.http_get("/metrics").unwrap();
+    assert!(
+        metrics.contains("haltgate_rate_limited_total{limit=\"audit_quota\"}"),
+        "{metrics}"
+    );
+
+    engage(&node, "org/acme").await;
+    open_session(&node, "org/globex/agent/bot-1").await.unwrap();
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_without_an_audit_entry_count_toward_the_quota() {
+    let node = TestNode::start(LIMITS).await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
+    engage(&node, "org/acme").await;
+    // A report for an unknown call is refused, but only after it has been written to the Raft log.
+    let unknown = shackle::PostExecNotification {
+        model_used: "m".repeat(250),
+        ..report(&session, 9_000)
+    };
+    for _ in 0..400 {
+        agent.post_exec(unknown.clone()).await.unwrap_err();
+    }
+    let (verdicts, _) = until_limited(async |_| agent.pre_exec(call(&session, 1)).await).await;
+    assert_eq!(verdicts, 0);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn users_can_tighten_limits_after_their_quota_is_used_up() {
+    let node = TestNode::start(LIMITS).await.unwrap();
+    let operator = node.connect("org/acme/operator/olga").await.unwrap();
+    let set = async |id: &str, limit| {
+        let request = admin::BudgetsSetRequest {
+            request_id: id.to_owned(),
+            scope: "org/acme/agent/bot-1".to_owned(),
+            limit: Some(limit),
+            justification: "j".repeat(1_000),
+        };
+        BudgetsClient::new(operator.clone()).set(request).await.map(drop)
+    };
+    let put = async |id: &str, file: &str| {
+        let request = admin::GuardsPutRequest {
+            request_id: id.to_owned(),
+            scope: "org/acme".to_owned(),
+            config: Some(toml::from_str(file).unwrap()),
+            ..Default::default()
+        };
+        GuardsClient::new(operator.clone()).put(request).await.map(drop)
+    };
+    let adjust = async |id: &str, amount_nanos| {
+        let request = admin::BudgetsAdjustRequest {
+            request_id: id.to_owned(),
+            scope: "org/acme/agent/bot-1".to_owned(),
+            amount_nanos,
+            justification: "test".to_owned(),
+        };
+        BudgetsClient::new(operator.clone())
+            .adjust(request)
+            .await
+            .map(drop)
+    };
+    put("first", "max_total_calls = 9").await.unwrap();
+    let mut sent = 0;
+    while is_accepted(async || set(&format!("fill-{sent}"), Limit::AmountNanos(100)).await).await {
+        sent += 1;
+        assert!(sent < 2_000, "the quota was never reached");
+    }
+
+    // The second round retries the requests of the first.
+    for _ in 0..2 {
+        assert!(is_accepted(async || set("lower", Limit::AmountNanos(50)).await).await);
+        assert!(is_accepted(async || put("tighten", "max_total_calls = 5").await).await);
+    }
+    assert!(
+        is_accepted(async || put(
+            "rule",
+            "max_total_calls = 5\nrules = [{ id = 'no', tools = ['pay'] }]"
+        )
+        .await)
+        .await
+    );
+    assert!(is_accepted(async || adjust("charge", 10).await).await);
+    assert!(!is_accepted(async || adjust("refund", -10).await).await);
+    assert!(!is_accepted(async || set("raise", Limit::AmountNanos(60)).await).await);
+    assert!(!is_accepted(async || put("mixed", "max_total_calls = 4").await).await);
+    assert!(is_accepted(async || set("suspend", Limit::Suspended(())).await).await);
+    assert!(!is_accepted(async || set("resume", Limit::AmountNanos(1)).await).await);
+
+    // A detector can stop a running agent, but cannot keep adding reports and halts.
+    let detector = node.connect("org/acme/detector/spend").await.unwrap();
+    for (id, agent, severity, expected) in [
+        ("low", "bot-1", admin::Severity::Low, false),
+        ("invented", "nobody", admin::Severity::High, false),
+        ("stop", "bot-1", admin::Severity::High, true),
+        ("again", "bot-1", admin::Severity::High, false),
+    ] {
+        let request = admin::DetectorsReportRequest {
+            request_id: id.to_owned(),
+            scope: format!("org/acme/agent/{agent}"),
+            severity: severity.into(),
+            reason: "test".to_owned(),
+        };
+        let client = admin::detectors_client::DetectorsClient::new(detector.clone());
+        let send = async || client.clone().report(request.clone()).await.map(drop);
+        assert_eq!(is_accepted(send).await, expected, "{id}");
+    }
+    engage(&node, "org/acme").await;
+    node.stop().await;
+}
+
+/// Returns whether a request succeeds, or `false` if the audit quota rejects it. It is repeated if
+/// it exceeds the separate rate limit of admin commands.
+async fn is_accepted(request: impl AsyncFn() -> Result<(), Status>) -> bool {
+    loop {
+        let Err(status) = request().await else {
+            return true;
+        };
+        let error = RpcError::from_status(&status);
+        assert_eq!(error.code, Code::RateLimited, "{error}");
+        if error.message.contains("audit log quota") {
+            return false;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partial_reports_of_a_halted_agent_count_toward_its_own_quota() {
+    let node = TestNode::start(LIMITS).await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
+    agent.pre_exec(call(&session, 1)).await.unwrap();
+    engage(&node, "org/acme/agent/bot-1").await;
+    for part in 0..400 {
+        let partial = shackle::PostExecNotification {
+            partial: true,
+            request_id: format!("part-{part}"),
+            ..report(&session, 1)
+        };
+        agent.post_exec(partial).await.unwrap();
+    }
+    let (verdicts, _) = until_limited(async |_| agent.pre_exec(call(&session, 2)).await).await;
+    assert_eq!(verdicts, 0);
+    node.stop().await;
+}

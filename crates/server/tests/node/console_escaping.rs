@@ -1,0 +1,168 @@
+//! Checks that the console escapes stored text, which prevents cross-site scripting (XSS).
+//!
+//! The API would reject the hostile names that this test uses, so the console runs against a mock
+//! gRPC service that returns them.
+
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::to_bytes;
+use axum::http::Request;
+use haltgate_console::{AuthenticatedUser, Login};
+use haltgate_http_api::{AdapterMetrics, RpcClient, Rpcs};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::audit::v1 as audit;
+use haltgate_wire::proto::shackle::v1::{ApprovalStatus, AuditEntry, SessionState};
+use haltgate_wire::rpc::{Rpc, Unary};
+use tonic::body::Body;
+use tonic::server::Grpc;
+use tonic::{Response, Status};
+use tonic_prost::ProstCodec;
+use tower::{ServiceExt as _, service_fn};
+
+const HOSTILE: &str = "javascript:\"><img onerror=x></textarea><script>\u{202e}\u{2066}\0";
+
+#[derive(Debug)]
+struct NoMetrics;
+
+impl AdapterMetrics for NoMetrics {
+    fn record_verdict(&self, _: &str, _: &str) {}
+}
+
+/// Builds a message in which the given fields contain [`HOSTILE`].
+macro_rules! hostile {
+    ($message:path: $($field:ident)*) => {{
+        use $message as Message;
+        Message { $($field: HOSTILE.to_owned(),)* ..Default::default() }
+    }};
+}
+
+/// Renders `page` against a mock that responds to the RPC `M` with `reply`, and asserts that the
+/// hostile text is escaped. Returns the page.
+async fn assert_escaped<M: Unary>(page: &str, reply: M::Reply) -> String
+where
+    M::Reply: Clone + Sync,
+{
+    let rpcs = service_fn(move |request: Request<Body>| {
+        let reply = (request.uri().path() == M::RPC.route()).then(|| reply.clone());
+        let handler = service_fn(move |_: tonic::Request<()>| {
+            std::future::ready(reply.clone().map(Response::new).ok_or(Status::not_found("")))
+        });
+        async {
+            Ok(Grpc::new(ProstCodec::<M::Reply, ()>::default())
+                .unary(handler, request)
+                .await)
+        }
+    });
+    let user = AuthenticatedUser {
+        name: HOSTILE.to_owned(),
+        approver_name: None,
+        organization: None,
+        allowed_rpcs: Rpc::ALL.iter().copied().collect(),
+        login: Login::Certificate,
+        signed_in_ago: Duration::ZERO,
+    };
+    let request = Request::get(format!("/console{page}")).extension(Arc::new(user));
+    let pages = haltgate_console::router(RpcClient::new(Rpcs::new(rpcs), Arc::new(NoMetrics)));
+    let response = pages.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+    assert_eq!(response.status(), 200, "{page}");
+    let bytes = to_bytes(response.into_body(), usize::MAX).await.unwrap();
+    let text = std::str::from_utf8(&bytes).unwrap();
+    let (_, main) = text.split_once("<main").unwrap();
+    assert!(main.contains("&lt;script&gt;<mark>\\u202e</mark>"), "{text}");
+    for raw in [
+        "<img on",
+        "<script>",
+        "x></textarea>",
+        "href=\"javascript",
+        "action=\"javascript",
+        "\u{202e}",
+        "\u{2066}",
+        "\0",
+    ] {
+        assert!(!text.contains(raw), "{raw:?}: {text}");
+    }
+    text.to_owned()
+}
+
+#[tokio::test]
+async fn hostile_stored_values_are_escaped() {
+    let approval = hostile!(admin::Approval: approval_id session_id agent_id requested_by tool_name reason decided_by note);
+    let list = admin::ApprovalsListResponse {
+        approvals: vec![admin::Approval {
+            status: ApprovalStatus::Pending.into(),
+            ..approval.clone()
+        }],
+        ..Default::default()
+    };
+    assert_escaped::<admin::ApprovalsListRequest>("/approvals", list).await;
+    let one = admin::ApprovalsGetResponse {
+        approval: Some(approval),
+        ..Default::default()
+    };
+    assert_escaped::<admin::ApprovalsGetRequest>("/approvals/a", one).await;
+    let halts = admin::HaltsListResponse {
+        halts: vec![hostile!(admin::Halt: scope reason incident_id engaged_by release_requested_by)],
+        ..Default::default()
+    };
+    assert_escaped::<admin::HaltsListRequest>("/stop", halts).await;
+    let keys = admin::CredentialsListResponse {
+        credentials: vec![hostile!(admin::Credential: key_id identity issued_by)],
+        ..Default::default()
+    };
+    assert_escaped::<admin::CredentialsListRequest>("/keys", keys).await;
+    let session = admin::SessionsGetResponse {
+        session: Some(hostile!(SessionState: session_id agent_id last_tool_name)),
+        ..Default::default()
+    };
+    assert_escaped::<admin::SessionsGetRequest>("/sessions/a", session).await;
+}
+
+#[tokio::test]
+async fn hostile_names_in_charts_are_escaped() {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos();
+    let row = admin::UsageRow {
+        start_ns: now.try_into().unwrap(),
+        cost_nanos: 1_000_000_000,
+        ..hostile!(admin::UsageRow: organization_id agent_id model tool)
+    };
+    let usage = admin::UsageGetResponse {
+        rows: vec![row],
+        ..Default::default()
+    };
+    for page in ["", "?range=today", "/agents", "/agents/acme/bot-1"] {
+        assert_escaped::<admin::UsageGetRequest>(page, usage.clone()).await;
+    }
+}
+
+#[tokio::test]
+async fn search_results_are_escaped_and_report_a_lagging_index() {
+    let hit = audit::AuditSearchHit {
+        entry: Some(
+            hostile!(AuditEntry: session_id agent_id tool_name operator_id kind reason detail approval_id),
+        ),
+        ..hostile!(audit::AuditSearchHit: session_name model)
+    };
+    let hits = audit::AuditSearchResponse {
+        hits: vec![hit],
+        indexed_sequence: 5,
+        head_sequence: 1_200,
+        ..Default::default()
+    };
+    let sessions = audit::AuditFindSessionsResponse {
+        sessions: vec![hostile!(audit::AuditSession: session_id name organization_id agent_id)],
+        indexed_sequence: 5,
+        head_sequence: 1_200,
+        ..Default::default()
+    };
+    for page in [
+        assert_escaped::<audit::AuditSearchRequest>("/audit", hits.clone()).await,
+        assert_escaped::<audit::AuditSearchRequest>("/approvals/history", hits.clone()).await,
+        assert_escaped::<audit::AuditSearchRequest>("/approvals/a", hits).await,
+        assert_escaped::<audit::AuditFindSessionsRequest>("/sessions", sessions).await,
+    ] {
+        assert!(page.contains("It has 5 of 1,200 audit entries"), "{page}");
+    }
+}

@@ -1,0 +1,174 @@
+//! Tests how reported usage is priced, from the price table and from guards.
+
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a panic in a helper fails the test"
+)]
+
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use serde_json::{Value, json};
+use tonic::transport::Channel;
+
+use crate::at_most_once::post;
+use crate::fixture::TestNode;
+use crate::http_api::{CALLS, start_with_api_key};
+
+const OUTCOME: &str = "/v1/calls/outcome";
+
+/// Makes a model call, reports `usage` for it, and returns the response to the report.
+async fn settle(node: &TestNode, key: &str, id: &str, model: &str, usage: &Value) -> Value {
+    let call = json!({ "input_tokens": 10, "max_output_tokens": 10 });
+    let body = json!({ "session_key": "run", "model": model, "model_call": call });
+    let (_, response) = post(node, key, id, CALLS, &body).await;
+    assert_eq!(response["verdict"], "ALLOW", "{response}");
+    report(node, key, id, usage).await.1
+}
+
+/// Reports 10,000 input tokens and 1,000 output tokens, unless `usage` has other counts.
+async fn report(node: &TestNode, key: &str, id: &str, usage: &Value) -> (u16, Value) {
+    let mut body =
+        json!({ "session_key": "run", "call": id, "ok": true, "tokens_in": 10_000, "tokens_out": 1_000 });
+    body.as_object_mut()
+        .unwrap()
+        .extend(usage.as_object().unwrap().clone());
+    post(node, key, "", OUTCOME, &body).await
+}
+
+async fn put_price(user: &Channel, scope: &str, model: &str, usd: f64) {
+    let row = json!({ "model": model, "price": { "input_usd": usd, "output_usd": usd, "cache_write_usd": 2.0 * usd } });
+    let put = admin::GuardsPutRequest {
+        request_id: haltgate_client::request_id(),
+        scope: scope.to_owned(),
+        config: Some(serde_json::from_value(json!({ "model_prices": [row] })).unwrap()),
+        ..Default::default()
+    };
+    GuardsClient::new(user.clone()).put(put).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn report_is_charged_at_the_price_of_its_model() {
+    let (node, root, key) = start_with_api_key().await;
+    let opus = "claude-opus-5";
+    let long_writes = json!({ "cache_write_1h_tokens": 10_000 });
+    // Each row has the requested model, the report, the charge and the field of its warning.
+    let rows = [
+        (opus, json!({}), "0.075", ""),
+        (opus, json!({ "model": "gpt-4o-2024-08-06" }), "0.035", ""),
+        (opus, json!({ "model": "a-deployment" }), "0.075", ""),
+        (
+            opus,
+            json!({ "tokens_cached": 8_000, "tokens_cache_write": 2_000 }),
+            "0.0415",
+            "",
+        ),
+        (opus, json!({ "usage_details": long_writes }), "0.125", ""),
+        (
+            opus,
+            json!({ "price_context": { "speed": "FAST", "service_tier": null } }),
+            "0.15",
+            "",
+        ),
+        (
+            opus,
+            json!({ "price_context": { "speed": "very fast" } }),
+            "0.15",
+            "price_context",
+        ),
+        (
+            opus,
+            json!({ "tokens_in": 0, "tokens_cache_write": 8_000 }),
+            "0.075",
+            "tokens_cache_write",
+        ),
+        (
+            opus,
+            json!({ "usage_details": { "web_searches": 1, "other": {} } }),
+            "0.085",
+            "usage_details",
+        ),
+        (
+            opus,
+            json!({ "usage_details": { "output_audio_tokens": 2_000 } }),
+            "0.10",
+            "usage_details",
+        ),
+        (opus, json!({ "usage_estimated": true }), "0.075", ""),
+        ("unknown", json!({ "tokens_cached": 10_000 }), "0.09", ""),
+    ];
+    for (number, (model, usage, charged, field)) in rows.iter().enumerate() {
+        let response = settle(&node, &key.key, &format!("call-{number}"), model, usage).await;
+        let warning = response["warnings"][0].as_str().unwrap_or_default();
+        assert_eq!(response["charged"], *charged, "{usage}: {response}");
+        assert_eq!(warning.split(':').next(), Some(*field), "{usage}: {response}");
+    }
+    let get = admin::BudgetsGetRequest {
+        scope: "org/acme".to_owned(),
+    };
+    let account = BudgetsClient::new(root)
+        .get(get)
+        .await
+        .unwrap()
+        .into_inner()
+        .account;
+    assert_eq!(
+        account.unwrap().estimated_nanos,
+        165_000_000,
+        "only the last two are estimates"
+    );
+
+    // The hold of a settled call no longer names the requested model, so this retry has another
+    // quote than the original report, as it would on a node with another table.
+    let (status, response) = report(&node, &key.key, "call-2", &rows[2].1).await;
+    assert_eq!((status, &response["charged"]), (200, &json!("0.075")));
+    let other_usage = json!({ "price_context": { "speed": "fast" } });
+    assert_eq!(report(&node, &key.key, "call-0", &other_usage).await.0, 409);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn higher_price_of_the_requested_deployment_is_charged() {
+    let (node, root, key) = start_with_api_key().await;
+    put_price(&root, "org/acme", "my-deployment", 20.0).await;
+    let usage = json!({ "model": "gpt-4o-2024-08-06" });
+    let response = settle(&node, &key.key, "call", "my-deployment", &usage).await;
+    assert_eq!(response["charged"], "0.22", "{response}");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tenant_cannot_price_below_the_operator() {
+    let (node, root, key) = start_with_api_key().await;
+    let tenant = node.connect("org/acme/operator/olga").await.unwrap();
+    let (org, agent) = ("org/acme", "org/acme/agent/bot-1");
+    let usage = json!({ "model": "gpt-4o-2024-08-06", "tokens_cache_write": 1_000 });
+    // Each row sets the price of `gpt-4o`, and has the resulting charge and source of the price.
+    let rows = [
+        (&tenant, org, 0.0, "0.035", ""),
+        (&tenant, org, 20.0, "0.24", org),
+        (&root, org, 1.0, "0.012", org),
+        (&tenant, agent, 0.5, "0.012", org),
+        (&tenant, org, 1.0, "0.035", ""),
+        (&root, "default", 2.0, "0.024", "default"),
+    ];
+    for (number, (user, scope, usd, charged, source)) in rows.into_iter().enumerate() {
+        put_price(user, scope, "gpt-4o", usd).await;
+        let response = settle(&node, &key.key, &format!("call-{number}"), "gpt-4o", &usage).await;
+        assert_eq!(response["charged"], charged, "row {number}: {response}");
+        let get = admin::GuardsGetRequest {
+            scope: agent.to_owned(),
+            effective: true,
+            model: "gpt-4o".to_owned(),
+            ..Default::default()
+        };
+        let response = GuardsClient::new(tenant.clone()).get(get).await.unwrap();
+        assert_eq!(
+            response.into_inner().prices.unwrap().guard,
+            source,
+            "row {number}"
+        );
+    }
+    node.stop().await;
+}

@@ -1,0 +1,112 @@
+//! Limits the allocations and disk writes of a leader for each verdict.
+//!
+//! The counters cover the whole process, including the background tasks and the test's own client.
+//! The test therefore needs a separate process, which cargo-nextest provides.
+
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+
+use std::alloc::System;
+use std::time::Duration;
+
+use futures::future::join_all;
+use haltgate_wire::proto::shackle::v1 as sp;
+use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
+
+use crate::fixture::{TestNode, call};
+
+#[global_allocator]
+static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+
+/// This counts the allocations of Rust code, but not those inside RocksDB and SQLite. The measured
+/// value is 97. The margin covers the batch sizes and the moment at which entries move to the audit
+/// history, both of which depend on the speed of the machine.
+const ALLOCATIONS_MAX: usize = 125;
+const DISK_BYTES_MAX: usize = 1_000;
+
+const STREAMS: usize = 4;
+const SESSIONS_PER_STREAM: usize = 32;
+const CALLS_PER_SESSION: usize = 128;
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
+async fn streamed_verdict_stays_within_its_allocations_and_disk_writes() {
+    let limits = "[limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n\
+                  calls_per_second_per_session = 0\ndeadline_ms = 30000\n";
+    let node = TestNode::start(limits).await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let mut streams = Vec::new();
+    for _ in 0..STREAMS {
+        let mut sessions = Vec::new();
+        for _ in 0..SESSIONS_PER_STREAM {
+            sessions.push(node.fund_and_register(&mut agent).await.unwrap());
+        }
+        let numbers = (1..).take(CALLS_PER_SESSION);
+        let calls = numbers.flat_map(|number| sessions.iter().map(move |id| allowed_call(id, number)));
+        streams.push((agent.clone(), Vec::from_iter(calls)));
+    }
+
+    let before = (allocations(), disk_bytes());
+    let allowed = streams.into_iter().map(|(mut agent, calls)| async move {
+        let responses = agent.pre_exec_stream(tokio_stream::iter(calls)).await;
+        let (mut responses, mut allowed) = (responses.unwrap().into_inner(), 0);
+        while let Some(response) = responses.message().await.unwrap() {
+            allowed += usize::from(response.verdict() == sp::Verdict::Allow);
+        }
+        allowed
+    });
+    let verdicts: usize = join_all(allowed).await.into_iter().sum();
+    assert_eq!(verdicts, STREAMS * SESSIONS_PER_STREAM * CALLS_PER_SESSION);
+    // Include the background work for these calls, whose progress would otherwise depend on timing.
+    while !is_idle(&node) {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+    // Stopping the node writes the state that is still in memory.
+    drop(agent);
+    node.stop().await;
+
+    let allocations = (allocations() - before.0) / verdicts;
+    let disk_bytes = (disk_bytes() - before.1) / verdicts;
+    println!("{allocations} allocations and {disk_bytes} bytes on disk per verdict");
+    assert!(
+        allocations <= ALLOCATIONS_MAX,
+        "{allocations} allocations per verdict"
+    );
+    assert!(disk_bytes <= DISK_BYTES_MAX, "{disk_bytes} bytes per verdict");
+}
+
+/// Returns a cheap call that has only the digest of its parameters, as in the benchmark.
+fn allowed_call(session: &str, number: u64) -> sp::PreExecRequest {
+    let call = call(session, number);
+    sp::PreExecRequest {
+        tool_name: format!("tool_{}", number % 8),
+        tool_params_hash: haltgate_decision::Digest::sha256(format!("{session}{number}").as_bytes())
+            .as_bytes()
+            .to_vec(),
+        params_json: Vec::new(),
+        estimated_cost_usd: 0.000_001,
+        ..call
+    }
+}
+
+/// Returns whether all audit entries are sealed and indexed.
+fn is_idle(node: &TestNode) -> bool {
+    let metrics = node.http_get("/metrics").unwrap();
+    let value = |name| metrics.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+    value("haltgate_audit_sealed_sequence ") == value("haltgate_audit_sequence ")
+        && value("haltgate_audit_index_lag_entries ") == "0"
+}
+
+fn allocations() -> usize {
+    let stats = ALLOCATOR.stats();
+    stats.allocations + stats.reallocations
+}
+
+/// Returns the bytes that this process has sent to storage. Writes to a file system in memory do
+/// not count.
+fn disk_bytes() -> usize {
+    let counters = std::fs::read_to_string("/proc/self/io").unwrap();
+    let value = counters
+        .lines()
+        .find_map(|line| line.strip_prefix("write_bytes: "));
+    value.unwrap().parse().unwrap()
+}

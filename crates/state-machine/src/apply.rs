@@ -1,0 +1,186 @@
+//! The entry point of the state machine, which applies one batch of commands.
+//!
+//! Each Raft log entry contains a batch. The replicated state consists of records called *rows*,
+//! and commands write their changes to an in-memory *overlay* that the caller stores afterward. A
+//! *refusal* rejects one command, whereas a *fault* stops the node.
+
+use haltgate_audit::Entry;
+use haltgate_audit::signed_command::is_token;
+
+use crate::apply_context::{ApplyContext, ApplyError, ApplyInput, ApplyResult};
+use crate::command::{Batch, Command};
+use crate::event::Event;
+use crate::refusal::{AccessError, Refusal};
+use crate::row::reply::Reply;
+use crate::row::{Credential, Fault, Read as _, Revoked, Rows};
+use crate::row_overlay::Overlay;
+use crate::step::audit_usage::UsageCounter;
+use crate::step::{command_signature, credential};
+use crate::work_limit::Shares;
+use crate::{op, version};
+
+/// The results of a batch, apart from the row changes, which are left in the overlay.
+#[derive(Debug, Default)]
+pub struct Applied {
+    /// One reply per command, in order.
+    pub replies: Vec<Reply>,
+    /// The new audit entries, already linked into the audit chain.
+    pub entries: Vec<Entry>,
+    /// The events to publish after the changes are written.
+    pub events: Vec<Event>,
+}
+
+/// Applies the commands of one log entry in order. Each command sees the changes of the previous
+/// ones.
+///
+/// This function is deterministic: the same rows, input and batch produce the same replies, audit
+/// entries and rows on every replica.
+///
+/// # Errors
+/// Returns a [`Fault`] if the rows are corrupt or unreadable, or if this binary does not support
+/// the active state machine version. The node must then stop. An invalid command never causes a
+/// fault; its reply is a [`Refusal`].
+pub fn apply<'c, R: Rows>(
+    rows: &mut Overlay<'_, R>,
+    context: impl Into<ApplyInput<'c>>,
+    batch: &Batch,
+) -> Result<Applied, Fault> {
+    let mut replies = Vec::with_capacity(batch.commands.len());
+    let mut ctx = ApplyContext::open(rows, context.into())?;
+    let mut shares = Shares::default();
+    let mut usage = UsageCounter::default();
+    for (ordinal, command) in (0..).zip(&batch.commands) {
+        // The first batch determines the version that the cluster starts with.
+        if !ctx.initialized {
+            ctx.cluster.version = batch.version;
+        }
+        let active = ctx.version();
+        version::check(active)?;
+        // Skip a command that was built for another state machine version, and report the active
+        // version in its reply.
+        if batch.version != active {
+            replies.push(Reply::OtherVersion(active));
+            continue;
+        }
+        if let Err(refusal) = shares.check(command) {
+            replies.push(Reply::Refused(refusal));
+            continue;
+        }
+        ctx.begin(batch, ordinal);
+        ctx.limit_steps();
+        let steps_before = ctx.rows.steps().get();
+        let admitted = check_not_revoked(&mut ctx, command);
+        let admitted = admitted.and_then(|()| command_signature::check_signature(&mut ctx, command));
+        let reply = match admitted.and_then(|()| dispatch(&mut ctx, command)) {
+            Ok(reply) => reply,
+            Err(ApplyError::Refused(refusal)) => Reply::Refused(refusal),
+            Err(ApplyError::Fault(fault)) => return Err(fault),
+        };
+        ctx.end();
+        usage.count(&ctx, command, &reply)?;
+        shares.count(command, ctx.rows.steps().get().saturating_sub(steps_before));
+        replies.push(reply);
+    }
+    usage.save(&mut ctx);
+    let (entries, events) = ctx.close();
+    Ok(Applied {
+        replies,
+        entries,
+        events,
+    })
+}
+
+/// Refuses a command from a revoked caller. Checking this in log order makes a revocation effective
+/// immediately, even for commands accepted by a node that has not applied it yet.
+fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult<()> {
+    let Some(caller) = command.by() else {
+        return Ok(());
+    };
+    // `cluster.revoked` is unset if nothing is revoked, which saves the lookup.
+    if ctx.cluster.revoked.is_some() {
+        for key in caller.revocation_keys() {
+            if ctx.rows.get::<Revoked>(key)?.is_some() {
+                return Err(ctx.permission_denied(caller, AccessError::CertificateRevoked));
+            }
+        }
+    }
+    // Without an API key, a proxy can only finish the calls that it has started.
+    if caller.is_proxy_itself() && !matches!(command, Command::PostExec(_) | Command::RenewHolds(_)) {
+        return Err(ctx.permission_denied(caller, AccessError::Cluster));
+    }
+    // A caller that used an API key or a console login also needs that credential to be valid.
+    match &caller.credential {
+        // Logging out twice succeeds, so that the request can be retried if its reply is lost.
+        Some(id)
+            if matches!(command, Command::EndConsole(end) if end.only.as_ref() == Some(id))
+                && ctx.find::<Credential>(id)?.is_none() =>
+        {
+            Ok(())
+        }
+        Some(id) if !credential::is_valid(ctx, id, caller, command)? => {
+            Err(ctx.permission_denied(caller, AccessError::CredentialInvalid))
+        }
+        _ if is_token(&caller.name) && !credential::token_permits(ctx, caller, command)? => {
+            Err(ctx.permission_denied(caller, AccessError::TokenLimits))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Calls the handler for a command.
+fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
+    match command {
+        Command::Init(init) => op::cluster::init(ctx, init),
+        // All other commands require an initialized cluster.
+        _ if !ctx.initialized => Err(Refusal::NotInitialized.into()),
+        Command::Register(register) => op::register_session::apply(ctx, register),
+        Command::Delegate(delegate) => op::register_session::delegate::apply(ctx, delegate),
+        Command::PreExec(call) => op::pre_exec::apply(ctx, call),
+        Command::PostExec(report) => op::post_exec::apply(ctx, report),
+        Command::RecordHeartbeats(heartbeats) => op::session::record_heartbeats(ctx, heartbeats),
+        Command::RenewHolds(renew) => op::session::renew_holds(ctx, renew),
+        Command::EndSession(end) => op::session::end(ctx, end),
+        Command::FireTimers => op::fire_timers::apply(ctx),
+        Command::SetBudget(set) => op::budget::set(ctx, set),
+        Command::GrantBudget(grant) => op::budget::grant(ctx, grant),
+        Command::DeleteBudget(delete) => op::budget::delete(ctx, delete),
+        Command::SetMeter(set) => op::set_meter::apply(ctx, set),
+        Command::AllocateBudget(allocate) => op::allocation::allocate(ctx, allocate),
+        Command::ReturnAllocation(command) => op::allocation::return_to_source(ctx, command),
+        Command::PutGuard(put) => op::put_guard::apply(ctx, put),
+        Command::PutBundle(bundle) => op::put_guard::apply_bundle(ctx, bundle),
+        Command::ClearLabels(clear) => op::session::clear_labels(ctx, clear),
+        Command::Engage(engage) => op::kill_switch::engage(ctx, engage),
+        Command::Release(release) => op::kill_switch::release(ctx, release),
+        Command::DetectorReport(report) => op::detector::report(ctx, report),
+        Command::CheckIn(command) => op::detector::check_in(ctx, command),
+        Command::RequireCheckIn(command) => op::detector::require(ctx, command),
+        Command::Session(action) => op::session::control(ctx, action),
+        Command::RegisterKey(key) => op::audit_log::register_key(ctx, key),
+        Command::RecordRetention(record) => op::audit_log::record_retention(ctx, record),
+        Command::Seal(seal) => op::audit_log::seal(ctx, seal),
+        Command::RecordMembership(change) => op::cluster::record_membership(ctx, change),
+        Command::RecordAuthFailure(failure) => op::audit_log::record_auth_failure(ctx, failure),
+        Command::AdjustSpend(adjust) => op::budget::adjust_spend(ctx, adjust),
+        Command::Redeem(redeem) => op::redeem_ticket::apply(ctx, redeem),
+        Command::Decide(decide) => op::decide_approval::apply(ctx, decide),
+        Command::RevealSecrets(reveal) => op::decide_approval::reveal_secrets(ctx, reveal),
+        Command::ViewArguments(view) => op::recorded_arguments::view(ctx, view),
+        Command::EraseArguments(erase) => op::recorded_arguments::erase(ctx, erase),
+        Command::ActivateVersion(activate) => op::cluster::activate_version(ctx, activate),
+        Command::ResetLatch(reset) => op::session::reset_latch(ctx, reset),
+        Command::AbortCall(command) => op::open_call::abort(ctx, command),
+        Command::ReconcileCall(command) => op::open_call::reconcile(ctx, command),
+        Command::RetireKey(retire) => op::audit_log::retire_key(ctx, retire),
+        Command::SetRevocation(command) => op::set_revocation::apply(ctx, command),
+        Command::SetAuthorities(set) => op::cluster::set_authorities(ctx, set),
+        Command::IssueCredential(command) => op::api_key::issue(ctx, command),
+        Command::RevokeCredential(command) => op::api_key::revoke(ctx, command),
+        Command::IssueToken(command) => op::service_token::issue(ctx, command),
+        Command::RevokeToken(command) => op::service_token::revoke(ctx, command),
+        Command::OpenConsole(command) => op::console_session::open(ctx, command),
+        Command::TouchConsoleSession(touch) => op::console_session::touch(ctx, touch),
+        Command::EndConsole(command) => op::console_session::end(ctx, command),
+        Command::AdvanceChannelCursor(advance) => op::audit_log::advance_cursor(ctx, advance),
+    }
+}

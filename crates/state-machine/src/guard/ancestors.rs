@@ -1,0 +1,128 @@
+//! Finds the ancestors of a guard that is being written, and checks the guard against them.
+//!
+//! A guard is a set of limits and policy rules. A named guard is one that sessions register under
+//! by name, and it can have a parent. The ceiling is the cluster operator's guard, which applies to
+//! every session. A policy key is a public key that a guard lists in order to require signatures on
+//! changes. A label is a mark on a session that policy rules can test, for example that it has read
+//! untrusted data. A signal is a finding from inspecting a call's parameters, such as
+//! `sql.drop_table`.
+
+use std::collections::BTreeSet;
+
+use haltgate_decision::policy::Effect;
+use haltgate_decision::tool_catalog::Kind;
+use haltgate_decision::{Keyword, Signal, Signals};
+
+use crate::guard::applicable_guards::{GuardPath, ancestry};
+use crate::row::{Fault, Guard, Read as _, Rows, SharedGuard};
+use crate::scope::GuardScope;
+
+/// Returns the other guards that apply wherever this guard applies: the ceiling, the default guard,
+/// the organization's guard and the guard's ancestors. A parent that does not exist yet is skipped.
+pub(crate) fn on_path(
+    rows: &(impl Rows + ?Sized),
+    scope: &GuardScope,
+    guard: &Guard,
+) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
+    let higher = match scope {
+        GuardScope::Ceiling | GuardScope::Run(..) | GuardScope::Delegation(..) => return Ok(Vec::new()),
+        GuardScope::Default | GuardScope::Organization(_) => GuardScope::Default,
+        GuardScope::Agent(organization, _) | GuardScope::Named(organization, _) => {
+            GuardScope::Organization(organization.clone())
+        }
+    };
+    let mut ancestors = GuardPath::for_scope(rows, &higher, None)?.guards().to_vec();
+    ancestors.extend(parents(rows, scope, guard)?);
+    ancestors.retain(|(other, _)| other != scope);
+    Ok(ancestors)
+}
+
+/// Returns the guard's parent and that parent's ancestors, or nothing if the parent does not exist.
+pub(crate) fn parents(
+    rows: &(impl Rows + ?Sized),
+    scope: &GuardScope,
+    guard: &Guard,
+) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
+    if let (Some(organization), Some(parent)) = (scope.organization(), &guard.parent) {
+        let parent_scope = GuardScope::Named(organization.clone(), parent.clone());
+        if rows.guard(&parent_scope)?.is_some() {
+            return ancestry(rows, organization, Some(parent));
+        }
+    }
+    Ok(Vec::new())
+}
+
+/// Returns the guards whose policy keys must sign a change to this guard. These are the guards
+/// above it, the guard that it replaces, and the parents of that guard. The result can contain
+/// duplicates.
+pub(crate) fn guards_that_must_sign(
+    rows: &(impl Rows + ?Sized),
+    scope: &GuardScope,
+    guard: &Guard,
+) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
+    let mut signers = on_path(rows, scope, guard)?;
+    if let Some(replaced) = rows.guard(scope)? {
+        signers.extend(parents(rows, scope, &replaced)?);
+        signers.push((scope.clone(), replaced));
+    }
+    Ok(signers)
+}
+
+/// Returns a warning for each label, tool type or signal that a guard's rules test but that neither
+/// the guard nor its ancestors can produce. These are not errors, because a descendant may produce
+/// it.
+pub fn lint_warnings(
+    rows: &(impl Rows + ?Sized),
+    scope: &GuardScope,
+    guard: &Guard,
+) -> Result<Vec<String>, Fault> {
+    let ancestors = on_path(rows, scope, guard)?;
+    // Collect the labels and tool types that the guard and its ancestors can produce.
+    let all = || ancestors.iter().map(|(_, ancestor)| &**ancestor).chain([guard]);
+    let added_labels: BTreeSet<&Keyword> = all().flat_map(Guard::added_labels).collect();
+    let tools = || all().flat_map(Guard::catalog);
+    let types: BTreeSet<&Keyword> = tools().filter_map(|tool| tool.tool_type.as_ref()).collect();
+    let mut warnings = Vec::new();
+    for rule in &guard.rules {
+        let id = &rule.id;
+        for label in rule.required_labels() {
+            if !added_labels.contains(label) {
+                warnings.push(format!(
+                    "rule {id}: no tool or rule in this guard or its ancestors adds the label {label}"
+                ));
+            }
+        }
+        for name in rule.given.iter().flat_map(|given| &given.types) {
+            if !types.contains(name) {
+                warnings.push(format!(
+                    "rule {id}: no tool in this guard or its ancestors has the type {name}"
+                ));
+            }
+        }
+    }
+    // A signal's name starts with the kind of parameter that produces it. Warn if a rule that stops
+    // calls tests only signals of a kind for which no tool has a parameter.
+    let all_signals: Signals = Signal::ALL.iter().copied().collect();
+    let rules = guard.rules.iter().filter(|rule| rule.effect != Effect::Note);
+    let tested_signals: Vec<Signals> = rules
+        .map(|rule| rule.matching_signals(all_signals))
+        .filter(|signals| *signals != Signals::NONE)
+        .collect();
+    // URLs are left out, because every string is searched for them.
+    for kind in [Kind::Shell, Kind::Sql, Kind::Path, Kind::Mail] {
+        let is_inspected = tools()
+            .flat_map(|tool| &tool.inspect)
+            .any(|inspect| inspect.kind == kind);
+        let is_of_kind = |signal: Signal| signal.as_str().starts_with(kind.as_str());
+        if !is_inspected
+            && tested_signals
+                .iter()
+                .any(|signals| signals.iter().all(is_of_kind))
+        {
+            warnings.push(format!(
+                "rules on {kind}.*: no tool in this guard or its ancestors has a parameter that is inspected as {kind}"
+            ));
+        }
+    }
+    Ok(warnings)
+}

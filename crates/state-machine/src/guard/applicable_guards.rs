@@ -1,0 +1,561 @@
+//! The guard path of a session, and the effective guard that results from it.
+//!
+//! A guard is a set of limits and policy rules, and a session's guard path is the list of all
+//! guards that apply to it. From the highest to the lowest, these are the ceiling (the cluster
+//! operator's guard for all tenants), the default guard, the organization's guard, the agent's
+//! guard, and the named guard that the session registered under. Each is preceded by its ancestors.
+//! The limits that the caller supplied for the session's run come last, followed by the guard of
+//! each delegation from the root down to the session.
+//!
+//! The effective guard combines the settings of the guards that are enforced (section 9 of the
+//! specification). A guard in observe mode has no part in it.
+
+use haltgate_decision::breaker::session_limits::Rate;
+use haltgate_decision::facts::Mode;
+use haltgate_decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
+
+use crate::command::PreExec;
+use crate::guard::inheritance::{
+    combine, conversation_settings, guard_limiting_subagents, limits_repeats, lowest_budget,
+};
+use crate::guard::run_limits;
+use crate::row::guard::{LatchScope, Setting, SettingSet};
+use crate::row::session::SharedBy;
+use crate::row::shared_guard::{Combination, CombinationVariant};
+use crate::row::{Account, BudgetScope, Fault, Guard, Key, Read, Record, Rows, Session, SharedGuard, Window};
+use crate::scope::{AccountId, GuardScope};
+use crate::session_tree;
+
+/// The maximum depth of a guard tree.
+pub const GUARD_DEPTH_MAX: usize = 16;
+
+/// The guards that apply to a session, outermost first, followed by the ceiling if there is one and
+/// by the limits of the run. The path is never empty.
+#[derive(Debug, Clone)]
+pub struct GuardPath {
+    guards: Vec<(GuardScope, SharedGuard)>,
+    combined: Combination,
+    /// The ancestors of a delegated session, from its parent to the root.
+    ancestors: Vec<Record<Session>>,
+}
+
+impl GuardPath {
+    /// Loads the current guard path of a session.
+    pub fn for_session(rows: &(impl Rows + ?Sized), session: &Session) -> Result<Self, Fault> {
+        Self::for_call(rows, session, false)
+    }
+
+    /// Loads the guard path for a call. In a shared session, loop detection applies only to a call
+    /// that identifies its conversation.
+    pub(crate) fn for_call(
+        rows: &(impl Rows + ?Sized),
+        session: &Session,
+        in_conversation: bool,
+    ) -> Result<Self, Fault> {
+        let scope = GuardScope::Agent(session.organization.clone(), session.agent.clone());
+        let mut guards = load_guards(rows, &scope, session.guard.as_ref())?;
+        let ancestors = session_tree::ancestors(rows, session)?;
+        let root = ancestors.last().map_or(session, |root| &root.row);
+        let mut layers = match root.limit_layers.and_then(|count| Some((count, root.run_id()?))) {
+            Some((count, run)) => run_limits::layers(rows, &run, count)?,
+            None => Vec::new(),
+        };
+        if let Some(delegation) = &session.delegation {
+            for id in delegation
+                .ancestors
+                .iter()
+                .rev()
+                .skip(1)
+                .chain([&delegation.session])
+            {
+                let scope = GuardScope::Delegation(session.organization.clone(), id.clone());
+                layers.extend(rows.guard(&scope)?.map(|guard| (scope, guard)));
+            }
+        }
+        let variant = CombinationVariant {
+            is_granted_by_key: session.shared_by.map(|by| by == SharedBy::ApiKey),
+            limit_layers: layers.len(),
+            in_conversation: in_conversation && session.shared_by.is_some(),
+        };
+        guards.extend(layers);
+        Ok(Self {
+            combined: cached_combination(&guards, variant),
+            guards,
+            ancestors,
+        })
+    }
+
+    /// Loads the guard path for a session of an agent that registers under the guard `named`.
+    pub fn for_agent(
+        rows: &(impl Rows + ?Sized),
+        organization: &OrganizationId,
+        agent: &AgentId,
+        named: Option<&GuardId>,
+    ) -> Result<Self, Fault> {
+        Self::for_scope(
+            rows,
+            &GuardScope::Agent(organization.clone(), agent.clone()),
+            named,
+        )
+    }
+
+    /// Loads the guards that apply wherever the guard of `scope` applies, followed by the guard
+    /// `named` and its ancestors. The scope does not need to have a stored guard.
+    pub fn for_scope(
+        rows: &(impl Rows + ?Sized),
+        scope: &GuardScope,
+        named: Option<&GuardId>,
+    ) -> Result<Self, Fault> {
+        let guards = load_guards(rows, scope, named)?;
+        Ok(Self {
+            combined: cached_combination(&guards, CombinationVariant::default()),
+            guards,
+            ancestors: Vec::new(),
+        })
+    }
+
+    /// Returns the ancestors of a delegated session as they were when the path was loaded, from its
+    /// parent to the root.
+    pub fn ancestors(&self) -> &[Record<Session>] {
+        &self.ancestors
+    }
+
+    /// Returns the root of a delegated session's tree, or `None` for any other session.
+    pub fn root(&self) -> Option<&Record<Session>> {
+        self.ancestors.last()
+    }
+
+    /// Returns whether the path belongs to a session that many runs share.
+    pub fn is_shared(&self) -> bool {
+        self.combined.is_shared
+    }
+
+    /// Returns whether this is a shared session in which only policy rules trip the circuit
+    /// breaker.
+    pub(crate) fn trips_only_on_rules(&self) -> bool {
+        self.combined.is_shared && !self.combined.is_latch_retained
+    }
+
+    /// Returns whether each conversation has its own call history. A delegated worker cannot use
+    /// conversations to leave the history that it shares with its root.
+    pub(crate) fn separates_conversations(&self) -> bool {
+        match self.root() {
+            Some(_) => !self.ignores_subagents(),
+            None => !self.effective().breakers.ignore_subagents,
+        }
+    }
+
+    /// Returns whether an enforced guard sets `max_overdraft`.
+    pub(crate) fn has_explicit_overdraft(&self) -> bool {
+        self.enforced()
+            .any(|(_, guard)| guard.explicit_settings().contains(&Setting::max_overdraft))
+    }
+
+    /// Returns whether an enforced guard sets a repeat limit.
+    pub(crate) fn has_explicit_repeat_limit(&self) -> bool {
+        self.enforced().any(|(_, guard)| limits_repeats(guard))
+    }
+
+    /// Returns whether the effective value of `setting` may reduce what is charged to `accounts`.
+    /// An account other than the session's can have a limit that the author of a tenant's guard
+    /// does not control, so only the ceiling and the default guard can permit that.
+    pub(crate) fn may_reduce_charges<'a>(
+        &self,
+        setting: &Setting,
+        mut accounts: impl Iterator<Item = &'a AccountId>,
+    ) -> bool {
+        accounts.all(|id| matches!(id, AccountId::Session(_)))
+            || self.enforced().any(|(scope, guard)| {
+                scope.organization().is_none() && guard.explicit_settings().contains(setting)
+            })
+    }
+
+    /// Returns the combination of the guards that are enforced. Only its merged settings are
+    /// meaningful; the others must be read from the individual guards.
+    pub fn effective(&self) -> &Guard {
+        &self.combined.effective
+    }
+
+    /// Returns the combination that would apply if every guard were enforced, or `None` if no guard
+    /// is in observe mode. It must be used only to record what those guards would do.
+    pub fn observed(&self) -> Option<&Guard> {
+        self.combined.observed.as_deref()
+    }
+
+    /// Iterates over the guards that are not in observe mode, from the ceiling down.
+    pub fn enforced(&self) -> impl Iterator<Item = &(GuardScope, SharedGuard)> + Clone {
+        enforced(&self.guards)
+    }
+
+    /// Iterates over the rate limits, each of which applies as it was written. `Mode::Observe`
+    /// includes those of guards in observe mode.
+    pub(crate) fn rates(&self, mode: Mode) -> impl Iterator<Item = Rate> {
+        self.in_mode(mode).filter_map(|guard| guard.rate)
+    }
+
+    /// Iterates over the call windows of a tool, in the same way as [`rates`](Self::rates).
+    pub(crate) fn windows<'p>(&'p self, tool: &'p ToolName, mode: Mode) -> impl Iterator<Item = Window> + 'p {
+        self.in_mode(mode).flat_map(move |guard| guard.windows_for(tool))
+    }
+
+    /// Iterates over the enforced guards. `Mode::Observe` includes those in observe mode.
+    pub(crate) fn in_mode(&self, mode: Mode) -> impl Iterator<Item = &Guard> {
+        let all = self.guards.iter().map(|(_, guard)| &**guard);
+        all.filter(move |guard| mode == Mode::Observe || guard.mode == Mode::Enforce)
+    }
+
+    /// Returns the lowest budget that the guards set for one kind of account, and the mode in which
+    /// it applies. A budget in observe mode counts only if no enforced guard sets one.
+    pub fn budget(&self, account: BudgetScope) -> Option<(NanoUsd, Mode)> {
+        match lowest_budget(self.enforced(), account) {
+            Some(budget) => Some((budget, Mode::Enforce)),
+            // An organization's account is always enforced, so observe mode cannot open it.
+            None if account == BudgetScope::Organization => None,
+            None => lowest_budget(highest_first(&self.guards), account).map(|budget| (budget, Mode::Observe)),
+        }
+    }
+
+    /// Returns the highest enforced guard that sets a budget for one kind of account.
+    pub(crate) fn guard_with_budget(&self, account: BudgetScope) -> Option<&GuardScope> {
+        let sets_budget = |count| lowest_budget(self.enforced().take(count), account).is_some();
+        let (_, (scope, _)) = (1..)
+            .zip(self.enforced())
+            .find(|(count, _)| sets_budget(*count))?;
+        Some(scope)
+    }
+
+    /// Returns whether repeats and loops are counted for all subagents together.
+    pub fn ignores_subagents(&self) -> bool {
+        self.combined.effective.breakers.ignore_subagents || self.guard_limiting_subagents().is_some()
+    }
+
+    /// Returns the highest guard whose repeat limit or loop detector implies `ignore_subagents`.
+    /// The effective guard does not include this, so that a single guard never needs to be copied.
+    pub fn guard_limiting_subagents(&self) -> Option<&GuardScope> {
+        guard_limiting_subagents(self.enforced())
+    }
+
+    /// Returns the individual guards, outermost first, then the ceiling and the run's limits.
+    pub fn guards(&self) -> &[(GuardScope, SharedGuard)] {
+        &self.guards
+    }
+
+    /// Iterates over the limits that the caller supplied for the session's run.
+    pub fn run_limits(&self) -> impl Iterator<Item = &Guard> {
+        let layers = self.guards.iter().filter(|(scope, _)| scope.is_caller_supplied());
+        layers.map(|(_, guard)| &**guard)
+    }
+
+    /// Iterates over the guards from the ceiling down, with their indexes in `guards`.
+    pub(crate) fn top_down(&self) -> impl Iterator<Item = (usize, &Guard)> {
+        ranked(&self.guards).map(|(index, (_, guard))| (index, &**guard))
+    }
+
+    /// Returns whether any guard has policy rules.
+    pub fn has_rules(&self) -> bool {
+        self.guards.iter().any(|(_, guard)| !guard.rules.is_empty())
+    }
+
+    /// Returns whether any guard requires content inspection.
+    pub fn requires_inspection(&self) -> bool {
+        self.guards.iter().any(|(_, guard)| guard.requires_inspection())
+    }
+
+    /// Returns the expected cost of a call. The highest listed price of the tool is a minimum,
+    /// which the caller's estimate can only raise. For an unlisted tool, the estimate replaces the
+    /// default cost, unless the guard requires that a call costs at least its hold.
+    pub fn price(&self, tool: &ToolName, estimate: Option<NanoUsd>) -> NanoUsd {
+        let listed = self.listed_price(
+            |_, guard| guard.prices.tool_cost(tool),
+            &Setting::default_cost,
+            |guard| guard.default_cost,
+        );
+        match listed {
+            Some(listed) => listed.max(estimate.unwrap_or_default()),
+            None => self.estimate_or_default(estimate, self.combined.effective.default_cost),
+        }
+    }
+
+    /// Returns the number of tokens that a call is expected to use.
+    pub(crate) fn expected_tokens(&self, estimate: Option<u64>) -> u64 {
+        self.estimate_or_default(estimate, self.combined.effective.default_tokens.unwrap_or(0))
+    }
+
+    /// Chooses between the caller's estimate and the guard's default. `settle_at_least_hold` is for
+    /// agents that are not trusted, and would have no effect if they could choose a hold of zero.
+    fn estimate_or_default<T: Ord>(&self, estimate: Option<T>, default: T) -> T {
+        match estimate {
+            Some(estimate) if self.combined.effective.settle_at_least_hold => estimate.max(default),
+            Some(estimate) => estimate,
+            None => default,
+        }
+    }
+
+    /// Returns the highest price that an enforced guard lists for an item, if any does.
+    ///
+    /// `setting` is the price for unlisted items, and `unlisted` reads it from a guard. That price
+    /// is a minimum if a guard sets it and neither that guard nor a higher one lists the item. A
+    /// lower guard could otherwise reduce the price by listing the item.
+    pub(super) fn listed_price(
+        &self,
+        listed: impl Fn(&GuardScope, &Guard) -> Option<NanoUsd>,
+        setting: &Setting,
+        unlisted: impl Fn(&Guard) -> NanoUsd,
+    ) -> Option<NanoUsd> {
+        let (mut highest, mut minimum) = (None, NanoUsd::ZERO);
+        for (scope, guard) in self.enforced() {
+            highest = highest.max(listed(scope, guard));
+            if highest.is_none() && guard.explicit_settings().contains(setting) {
+                minimum = minimum.max(unlisted(guard));
+            }
+        }
+        highest.map(|highest| highest.max(minimum))
+    }
+
+    /// Iterates over the named guards on the path, outermost first.
+    pub fn named(&self) -> impl DoubleEndedIterator<Item = (&GuardId, &Guard)> {
+        self.guards
+            .iter()
+            .filter_map(|(scope, guard)| Some((scope.named()?, &**guard)))
+    }
+
+    /// Returns the account that is charged in place of the account `id`. If a guard on the path has
+    /// an allocation (a sub-budget) from `id`, that is the allocation. Otherwise it is `id` itself.
+    pub(crate) fn payer(
+        &self,
+        rows: &(impl Rows + ?Sized),
+        id: &AccountId,
+    ) -> Result<Option<Account>, Fault> {
+        let account = rows.account(id)?;
+        let has_allocations = account
+            .as_ref()
+            .is_some_and(|account| account.allocated.is_some());
+        if let Some(organization) = id.organization().filter(|_| has_allocations) {
+            for (guard, _) in self.named().rev() {
+                let candidate = rows.account(&AccountId::Guard(organization.clone(), guard.clone()))?;
+                if candidate.as_ref().and_then(Account::source) == Some(id) {
+                    return Ok(candidate);
+                }
+            }
+        }
+        Ok(account)
+    }
+
+    /// Returns whether the named guard is on the path.
+    pub fn contains(&self, id: &str) -> bool {
+        self.named().any(|(named, _)| named.as_str() == id)
+    }
+
+    /// Returns the call's tool, or the first hosted tool of a model call, if some guard does not
+    /// allow it. `Mode::Observe` includes the guards in observe mode.
+    pub(crate) fn refused_tool<'c>(&self, call: &'c PreExec, mode: Mode) -> Option<&'c ToolName> {
+        let tools = match &call.model_call {
+            Some(model_call) => model_call.hosted_tools.as_slice(),
+            None => std::slice::from_ref(&call.tool),
+        };
+        tools
+            .iter()
+            .find(|tool| !self.in_mode(mode).all(|guard| guard.allows(tool)))
+    }
+
+    /// Returns whether this is a model call whose model some guard does not allow.
+    pub(crate) fn refuses_model(&self, call: &PreExec, mode: Mode) -> bool {
+        let model = call.model.as_deref().unwrap_or_default();
+        call.model_call.is_some()
+            && !self
+                .in_mode(mode)
+                .all(|guard| guard.allows_model(model, &call.model_aliases))
+    }
+
+    /// Returns the digest of all guards on the path. Rule results and tickets are valid only for
+    /// the digest that they were created with.
+    pub fn digest(&self) -> Digest {
+        self.combined.digest
+    }
+}
+
+/// Loads the guards of [`GuardPath::for_scope`], outermost first and followed by the ceiling.
+fn load_guards(
+    rows: &(impl Rows + ?Sized),
+    scope: &GuardScope,
+    named: Option<&GuardId>,
+) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
+    let default = rows.guard(&GuardScope::Default)?;
+    let default = default.ok_or(Fault::Missing(Key::Guard(GuardScope::Default)))?;
+    let mut guards = Vec::new();
+    if let Some(organization) = scope.organization() {
+        let mut add = |(scope, guard)| {
+            if guards.iter().all(|(known, _)| *known != scope) {
+                guards.push((scope, guard));
+            }
+        };
+        for scope in [GuardScope::Organization(organization.clone()), scope.clone()] {
+            if let Some(guard) = rows.guard(&scope)? {
+                ancestry(rows, organization, guard.parent.as_ref())?
+                    .into_iter()
+                    .for_each(&mut add);
+                add((scope, guard));
+            }
+        }
+        ancestry(rows, organization, named)?.into_iter().for_each(add);
+    }
+    // A default guard that sets nothing is left out if the organization or the agent has a
+    // guard. Most paths then have a single guard, which needs no combining.
+    let sets_nothing = default.deleted || default.explicit_settings() == SettingSet::of(&[Setting::version]);
+    if !sets_nothing || guards.iter().all(|(scope, _)| scope.named().is_some()) {
+        guards.insert(0, (GuardScope::Default, default));
+    }
+    guards.extend(
+        rows.guard(&GuardScope::Ceiling)?
+            .map(|ceiling| (GuardScope::Ceiling, ceiling)),
+    );
+    Ok(guards)
+}
+
+/// Returns the combination of a path's guards, which the innermost one caches.
+///
+/// The limits of a run or a delegation cache nothing. Agents can create any number of them, and each
+/// would keep a copy of the guards above it that the row cache does not account for.
+fn cached_combination(all: &[(GuardScope, SharedGuard)], variant: CombinationVariant) -> Combination {
+    let (guards, layers) = all.split_at(all.len().saturating_sub(variant.limit_layers));
+    let variant = CombinationVariant {
+        limit_layers: 0,
+        ..variant
+    };
+    let mut combined = match guards.iter().rfind(|(scope, _)| *scope != GuardScope::Ceiling) {
+        Some((_, guard)) => guard.cached_combination(guards, variant, || combination(guards, variant)),
+        None => combination(guards, variant),
+    };
+    if !layers.is_empty() {
+        for guard in std::iter::once(&mut combined.effective).chain(&mut combined.observed) {
+            *guard = run_limits::tightened(guard, layers).into();
+        }
+        combined.digest = combined_digest(all);
+    }
+    combined
+}
+
+/// Combines the guards of a path that has no limits of a run or a delegation.
+fn combination(guards: &[(GuardScope, SharedGuard)], variant: CombinationVariant) -> Combination {
+    let effective = match guards {
+        // A single guard needs no combining, so reuse it instead of copying it.
+        [(_, only)] if only.mode == Mode::Enforce => only.clone(),
+        guards => combine(enforced(guards)).into(),
+    };
+    let is_observed = guards.iter().any(|(_, guard)| guard.mode == Mode::Observe);
+    let observed = is_observed.then(|| combine(highest_first(guards)).into());
+    // If many runs of the agent share the session, switch off the limits that assume a single run. A
+    // guard can withdraw that permission while the session is open.
+    let retained = variant
+        .is_granted_by_key
+        .filter(|by_key| effective.shared_session.unwrap_or(*by_key))
+        .map(|by_key| settings_above_shared_grant(guards, by_key));
+    let for_session = |mut guard: SharedGuard| {
+        if let Some(retained) = retained {
+            let retained = match variant.in_conversation && !guard.breakers.ignore_subagents {
+                true => retained.union(conversation_settings()),
+                false => retained,
+            };
+            guard = guard.for_shared_session(retained).into();
+        }
+        guard
+    };
+    Combination {
+        is_shared: retained.is_some(),
+        is_latch_retained: retained.is_some_and(|retained| retained.contains(&Setting::latch_scope))
+            && effective.latch_scope == LatchScope::Agent,
+        effective: for_session(effective),
+        observed: observed.map(for_session),
+        digest: combined_digest(guards),
+    }
+}
+
+/// Returns the settings that still apply to a shared session. These are the settings of the guards
+/// that rank above the guard or API key that permitted the session. An API key ranks below the
+/// ceiling and the default guard, and above the guards of its organization.
+fn settings_above_shared_grant(guards: &[(GuardScope, SharedGuard)], is_granted_by_key: bool) -> SettingSet {
+    let higher = enforced(guards).take_while(|(scope, guard)| {
+        guard.shared_session != Some(true) && (!is_granted_by_key || scope.organization().is_none())
+    });
+    higher.fold(SettingSet::EMPTY, |settings, (_, guard)| {
+        settings.union(guard.explicit_settings())
+    })
+}
+
+fn combined_digest(guards: &[(GuardScope, SharedGuard)]) -> Digest {
+    match guards {
+        [(_, only)] => only.digest(),
+        many => Digest::sha256_all(many.iter().map(|(_, guard)| guard.digest())),
+    }
+}
+
+/// Iterates over the guards of a path with their indexes, but moves the ceiling to the front.
+fn ranked(
+    guards: &[(GuardScope, SharedGuard)],
+) -> impl Iterator<Item = (usize, &(GuardScope, SharedGuard))> + Clone {
+    let all = guards.iter().enumerate();
+    let ceiling = all
+        .clone()
+        .filter(|(_, (scope, _))| *scope == GuardScope::Ceiling);
+    ceiling.chain(all.filter(|(_, (scope, _))| *scope != GuardScope::Ceiling))
+}
+
+fn highest_first(
+    guards: &[(GuardScope, SharedGuard)],
+) -> impl Iterator<Item = &(GuardScope, SharedGuard)> + Clone {
+    ranked(guards).map(|(_, guard)| guard)
+}
+
+fn enforced(
+    guards: &[(GuardScope, SharedGuard)],
+) -> impl Iterator<Item = &(GuardScope, SharedGuard)> + Clone {
+    highest_first(guards).filter(|(_, guard)| guard.mode == Mode::Enforce)
+}
+
+/// Returns a named guard and its ancestors, outermost first. The result is empty if `named` is
+/// `None`.
+pub(crate) fn ancestry(
+    rows: &(impl Rows + ?Sized),
+    organization: &OrganizationId,
+    named: Option<&GuardId>,
+) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
+    let mut ancestry = Vec::new();
+    let mut next = named.cloned();
+    while let Some(id) = next.take() {
+        let scope = GuardScope::Named(organization.clone(), id);
+        let key = Key::Guard(scope.clone());
+        // INVARIANT: a parent is created before its children and never changes, and no tree is
+        // deeper than the limit. Anything else means that the rows are corrupt.
+        if ancestry.len() >= GUARD_DEPTH_MAX {
+            return Err(Fault::Missing(key));
+        }
+        // An ended session can outlive its guard. The row that records the deletion has the parent.
+        let guard = rows.guard_or_deletion(&scope)?.ok_or(Fault::Missing(key))?;
+        next.clone_from(&guard.parent);
+        ancestry.push((scope, guard));
+    }
+    ancestry.reverse();
+    Ok(ancestry)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{CombinationVariant, Guard, GuardScope, SharedGuard, cached_combination};
+
+    #[test]
+    fn combination_with_run_limits_is_not_cached() {
+        let is_cached = |limit_layers| {
+            let guards = [GuardScope::Ceiling, GuardScope::Default, GuardScope::Default]
+                .map(|scope| (scope, SharedGuard::from(Guard::default())));
+            let variant = CombinationVariant {
+                is_granted_by_key: None,
+                limit_layers,
+                in_conversation: false,
+            };
+            let [first, second] = [(); 2].map(|()| cached_combination(&guards, variant));
+            std::ptr::eq::<Guard>(&raw const *first.effective, &raw const *second.effective)
+        };
+        assert!(is_cached(0));
+        assert!(!is_cached(1));
+    }
+}

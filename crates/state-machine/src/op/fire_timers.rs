@@ -1,0 +1,74 @@
+//! Fires the timers that are due at the current log time.
+//!
+//! The command has no arguments. Timers are rows that are ordered by time, so every replica finds
+//! the same ones. Each command does a bounded amount of work, and its reply shows the leader
+//! whether more remains.
+//!
+//! Log time is the cluster's clock, which the leader writes into each Raft log entry. A hold is the
+//! budget that is reserved for an allowed call until its actual cost is reported. A meter limits an
+//! account's cost, tokens or calls per calendar period.
+
+use haltgate_decision::Timestamp;
+
+use crate::apply_context::{ApplyContext, ApplyResult};
+use crate::row::reply::Reply;
+use crate::row::{Fault, Hold, IdempotencyRecord, Key, Timer};
+use crate::step::outcomes::enforce_deadline;
+use crate::step::session::{WORK_PER_COMMAND_MAX, check_idle, continue_ending, remove};
+use crate::step::{
+    approval, credential, detectors, guard_audit, halts, hold_expiry, labels, meters, revocation, runs, usage,
+};
+
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
+    let first = Key::Timer(Timestamp::ZERO, Timer::first());
+    let until = Key::Timer(ctx.now().just_after(), Timer::first());
+    let timers = ctx.scan(&first, &until, WORK_PER_COMMAND_MAX)?;
+    let mut row_budget = WORK_PER_COMMAND_MAX;
+    let mut has_more = timers.len() == WORK_PER_COMMAND_MAX;
+    for (key, _) in timers {
+        if row_budget == 0 || ctx.is_out_of_steps() {
+            has_more = true;
+            break;
+        }
+        let Key::Timer(_, timer) = &key else {
+            return Err(Fault::WrongRow(key).into());
+        };
+        let timer = timer.clone();
+        ctx.delete_key(key);
+        let processed = fire(ctx, timer, row_budget)?;
+        row_budget = row_budget.saturating_sub(processed.max(1));
+    }
+    Ok(Reply::TimersFired(has_more || ctx.is_out_of_steps()))
+}
+
+/// Fires one timer and returns the number of rows that it processed. `row_budget` is the
+/// approximate number of rows that it may process.
+fn fire(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Result<usize, Fault> {
+    match timer {
+        Timer::SessionIdle(id) => return check_idle(ctx, id, row_budget),
+        Timer::SessionEnd(id) => return continue_ending(ctx, &id, row_budget),
+        Timer::SessionRemoval(id) => return remove(ctx, id, row_budget),
+        Timer::RestoredGuards => return guard_audit::record_restored(ctx),
+        Timer::PeriodEnd(id) => return meters::end_periods(ctx, &id),
+        Timer::UsageHourEnd(owner) => return usage::end_hours(ctx, &owner),
+        Timer::UsageExpiry(interval, start) => return usage::expire(ctx, interval, start, row_budget),
+        Timer::HoldExpiry(id, number) => {
+            let hold = ctx.find::<Hold>(&(id.clone(), number))?;
+            let metered = hold.and_then(|hold| hold.row.metered).unwrap_or_default();
+            hold_expiry::expire_hold(ctx, &id, number, "hold expired")?;
+            // Each meter of the hold may add an audit entry.
+            return Ok(metered.charges.iter().map(|(_, charges)| charges.len()).sum());
+        }
+        Timer::CallDeadline(id, number) => enforce_deadline(ctx, &id, number)?,
+        Timer::ApprovalExpiry(id) => approval::expire(ctx, &id)?,
+        Timer::ApprovalRemoval(id) => approval::remove(ctx, id)?,
+        Timer::LabelsExpiry(organization, agent) => labels::expire(ctx, organization, agent)?,
+        Timer::Revocation(key) => revocation::cancel_pending_actions(ctx, &key)?,
+        Timer::RunExpiry(id) => runs::expire(ctx, &id)?,
+        Timer::DrainEnd(scope) => halts::end_drain(ctx, &scope)?,
+        Timer::CheckInDeadline(id) => detectors::handle_deadline(ctx, &id)?,
+        Timer::RequestExpiry(requester, request) => ctx.remove::<IdempotencyRecord>(&(requester, request)),
+        Timer::CredentialExpiry(id) => credential::expire(ctx, &id)?,
+    }
+    Ok(1)
+}

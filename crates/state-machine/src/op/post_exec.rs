@@ -1,0 +1,633 @@
+//! Handles PostExec, in which an agent reports the cost and outcome of a call.
+//!
+//! Allowing the call reserved its estimated cost, which is called a hold. The report settles the
+//! hold by replacing it with the actual cost (section 11 of the specification). A call can have
+//! several partial reports and one final report. If the hold has already expired, a late final
+//! report replaces the amount that was charged at expiry.
+//!
+//! For example, a call holds $10 and a partial report charges $3. The hold then expires, which
+//! charges the other $7. If a late final report says $2, the $7 is replaced by $2, so that report
+//! charges -$5 and the call has cost $5 in total.
+//!
+//! A report states what has already happened, so a problem with one of its optional fields only
+//! results in a warning, and the cost is still recorded. A report is refused if it matches no
+//! unsettled call. A report that the tool paused or never started is ignored if another attempt
+//! received the call's ALLOW.
+//!
+//! A guard is a set of limits and policy rules. A session's guard path is the list of all guards
+//! that apply to it. A meter limits an account's cost, tokens or calls per calendar period. A label
+//! is a mark on a session that policy rules can test, for example that it has read untrusted data.
+
+use std::collections::BTreeSet;
+
+use haltgate_audit::facts::{CostSource, Map as _, Usage};
+use haltgate_audit::{Detail, Entry, Kind};
+use haltgate_decision::session_labels::LABELS_MAX;
+use haltgate_decision::{Digest, Keyword, NanoUsd};
+
+use crate::apply_context::{ApplyContext, ApplyResult};
+use crate::command::{Execution, PostExec};
+use crate::event::Event;
+use crate::guard::applicable_guards::GuardPath;
+use crate::guard::model_price::PriceSource;
+use crate::refusal::{ConflictError, InvalidError, NotFoundError, PreconditionError};
+use crate::row::guard::{DEFAULT_MAX_OVERDRAFT, Setting, not_negative_or_unset};
+use crate::row::price::Quote;
+use crate::row::reply::{Reply, ReportWarning, Settled};
+use crate::row::usage::UsageName;
+use crate::row::{
+    Call, Fault, Hold, IdempotencyRecord, LISTED_REPORTS_MAX, Phase, Record, Requester, Session, UsageTotals,
+};
+use crate::step::accounts::{Settle, exclusive_allowance, max_delegated_charge, own_available, settle};
+use crate::step::counters_and_breaker::{
+    forget_incomplete_call, record_activity, record_outcome, trip_if_over_limit,
+};
+use crate::step::dedup::{check_owner, close_call, find_allowed_in_predecessors, find_call_by_request};
+use crate::step::hold_expiry::cancel_timer;
+use crate::step::run_limits::BeforeSettlement;
+use crate::step::{conversations, labels, meters, outcomes, tree_counters, usage};
+
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
+    let session = ctx.session_for_agent(&report.by, &report.session)?;
+    not_negative_or_unset("actual_cost", &report.actual)?;
+    if report.partial && report.request.is_none() {
+        return Err(InvalidError::PartialWithoutRequestId.into());
+    }
+    let session = session_of_call(ctx, report, session)?;
+    let requester = Requester::Session(session.id.clone());
+    let (mut report, mut warnings) = (report.clone(), Vec::new());
+    report.session.clone_from(&session.id);
+    // A final report does not depend on its request ID, because a call is settled only once.
+    if !report.partial && has_reused_request_id(ctx, &requester, &report)? {
+        report.request = None;
+        warnings.push(ReportWarning::RequestIdReused);
+    }
+    let request = report.request.clone();
+    ctx.idempotent(requester, request.as_ref(), |ctx| {
+        let call = find_call(ctx, &report)?;
+        check_owner(ctx, &call, &report.by, report.attempt.as_ref())?;
+        // A call's ID is the pair of its session ID and its number.
+        report.call_number = call.id.1;
+        let path = GuardPath::for_session(&*ctx.rows, &session)?;
+        let mut settled = match check_phase(&report, &call)? {
+            Some(unchanged) => Settled {
+                remaining: own_available(ctx, &path, &session)?,
+                position: ctx.position(0),
+                ..unchanged
+            },
+            None => settle_call(ctx, &report, session, call, &path)?,
+        };
+        settled.warnings.append(&mut warnings);
+        Ok(Reply::Settled(settled))
+    })
+}
+
+/// Returns the session in which the report's call was allowed. An agent that knows only its session
+/// key reports to the run's latest session, which may have replaced that session.
+fn session_of_call(
+    ctx: &ApplyContext<'_>,
+    report: &PostExec,
+    named: Record<Session>,
+) -> ApplyResult<Record<Session>> {
+    let Some(request) = report.call.as_ref().filter(|_| named.predecessors.is_some()) else {
+        return Ok(named);
+    };
+    if find_call_by_request(ctx, &named.id, request)?.is_some_and(|call| call.phase.was_allowed()) {
+        return Ok(named);
+    }
+    let Some(call) = find_allowed_in_predecessors(ctx, &named, request)? else {
+        return Ok(named);
+    };
+    // A session that is past its retention period is treated as if it had been deleted.
+    let earlier = ctx.find::<Session>(&call.id.0)?;
+    Ok(earlier
+        .filter(|earlier| !earlier.is_past_retention(ctx.now()))
+        .unwrap_or(named))
+}
+
+/// Returns whether the report's request ID belongs to a different request.
+fn has_reused_request_id(
+    ctx: &ApplyContext<'_>,
+    requester: &Requester,
+    report: &PostExec,
+) -> Result<bool, Fault> {
+    let Some(request) = &report.request else {
+        return Ok(false);
+    };
+    let recorded = ctx.find::<IdempotencyRecord>(&(requester.clone(), request.id.clone()))?;
+    Ok(recorded.is_some_and(|recorded| recorded.payload != request.payload))
+}
+
+/// Finds the report's call, either by its number or by the request ID of its PreExec.
+fn find_call(ctx: &ApplyContext<'_>, report: &PostExec) -> ApplyResult<Record<Call>> {
+    let call = match &report.call {
+        Some(request_id) => find_call_by_request(ctx, &report.session, request_id)?,
+        None => ctx.find::<Call>(&(report.session.clone(), report.call_number))?,
+    };
+    call.ok_or_else(|| match &report.call {
+        // If a client is canceled while it waits for a verdict, its report can arrive first.
+        _ if report.execution == Execution::NotStarted => NotFoundError::Call.into(),
+        Some(request_id) => PreconditionError::UnknownCallRequest(request_id.clone()).into(),
+        None => PreconditionError::CallNotAllowed(report.call_number).into(),
+    })
+}
+
+/// Checks that the report is valid in the call's phase. Returns the reply if the report changes
+/// nothing, and `None` if it must be applied. The caller fills in the reply's balance and position.
+fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
+    let number = report.call_number;
+    let unchanged = Settled::default();
+    match call.phase {
+        // Nothing is held for a call that was never allowed, so there is nothing to release.
+        Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval | Phase::Cancelled => {
+            match report.execution {
+                Execution::NotStarted => Ok(Some(unchanged)),
+                Execution::Completed | Execution::Paused | Execution::Aborted | Execution::Unknown => {
+                    Err(PreconditionError::CallNotAllowed(number).into())
+                }
+            }
+        }
+        _ if is_release_by_other_attempt(report, call) => Ok(Some(Settled {
+            warnings: vec![ReportWarning::OtherAttempt],
+            ..unchanged
+        })),
+        // The call was already settled by an identical report.
+        Phase::Settled { charged, .. } if !report.partial && call.phase == settled_phase(report, charged) => {
+            Ok(Some(Settled {
+                charged,
+                replayed: true,
+                ..unchanged
+            }))
+        }
+        Phase::Settled { charged, .. } => Err(ConflictError::AlreadySettled(number, charged).into()),
+        Phase::Allowed | Phase::Expired(_) => Ok(None),
+    }
+}
+
+/// Returns whether the report would release the hold for an attempt other than the one that
+/// received the ALLOW. The tool may be running elsewhere. A completed report is always applied,
+/// because its cost and labels must not be lost.
+fn is_release_by_other_attempt(report: &PostExec, call: &Call) -> bool {
+    !report.execution.has_run() && report.attempt != call.attempt
+}
+
+/// Applies a report to its call. This charges the accounts and meters, updates the session, which
+/// can trip its circuit breaker, and writes the audit entry.
+fn settle_call(
+    ctx: &mut ApplyContext<'_>,
+    report: &PostExec,
+    mut session: Record<Session>,
+    mut call: Record<Call>,
+    path: &GuardPath,
+) -> ApplyResult<Settled> {
+    let number = report.call_number;
+    let available_before = own_available(ctx, path, &session)?;
+    let mut hold = ctx.require::<Hold>(&call.id)?;
+    let charge = Charge::new(report, path, &call, &hold);
+    let before = BeforeSettlement::of(&hold);
+    // The audit entry records the part of the cost that exceeds this limit as `uncharged`.
+    let limit = max_charge(ctx, report, &session, path, &call, &hold)?;
+    let (amount, mut usage) = charge_accounts_and_meters(ctx, report, &mut hold, &charge, limit)?;
+    before.carry_over(ctx, &session, &hold, tokens(report))?;
+    let remaining = own_available(ctx, path, &session)?;
+    update_session(ctx, report, path, &mut session, &call, amount)?;
+    let (known_labels, unknown_labels) = partition_labels(report, path);
+    labels::add_to_session(ctx, &mut session, path, known_labels.iter())?;
+    usage.labels = known_labels.into_iter().take(LABELS_MAX).collect();
+    if let Some(succeeded) = usage.success {
+        let guards = path.guards().iter().map(|(_, guard)| guard);
+        session.update_successes(&call.tool, succeeded, ctx.now(), guards);
+    }
+    let released_tokens = hold.model_tokens.filter(|_| !report.partial && !charge.is_late);
+    if let Some(mut root) = tree_counters::root(ctx, &session)? {
+        root.held.release(before.released(&hold), released_tokens);
+        let tokens = match charge.is_late {
+            true => tree_counters::uncounted_tokens(&mut hold, tokens(report)),
+            false => tokens(report),
+        };
+        before.carry_over(ctx, &root, &hold, tokens)?;
+        record_outcome_on_root(report, path, &mut root, &call);
+        tree_counters::count_usage(ctx, root, path, amount, tokens)?;
+    } else {
+        session.held.release(before.released(&hold), released_tokens);
+        if charge.is_late && !report.partial {
+            session.held.unreported_tokens = session
+                .held
+                .unreported_tokens
+                .saturating_sub(hold.tokens_at_expiry());
+        }
+        trip_if_over_limit(ctx, &mut session, path.effective(), number)?;
+    }
+    let uncharged = charge.amount.saturating_sub(amount).max(NanoUsd::ZERO);
+    let detail = Detail::Settled {
+        held: hold.amount,
+        charged: hold.charged,
+        success: report.success && report.execution == Execution::Completed,
+        uncharged,
+        overdraft: NanoUsd::ZERO.saturating_sub(remaining.unwrap_or(NanoUsd::ZERO)),
+    };
+    let kind = match (report.partial, charge.is_late, report.execution) {
+        (true, _, _) => "partial",
+        (false, true, _) => "late",
+        (false, false, execution) if execution.has_run() => "settled",
+        (false, false, execution) => execution.as_str(),
+    };
+    let request = report.request.as_ref();
+    let sequence = ctx.record(Entry {
+        call_number: number,
+        tool_name: call.tool.as_str().to_owned(),
+        budget_before: available_before.unwrap_or(NanoUsd::ZERO),
+        budget_after: remaining.unwrap_or(NanoUsd::ZERO),
+        request_id: request.map_or(String::new(), |request| request.id.as_str().to_owned()),
+        reason: kind.to_owned(),
+        detail: detail.to_string(),
+        facts: Some(usage.bytes()),
+        ..ctx.session_entry(Kind::Settlement, &session)
+    });
+    count_usage(ctx, &session, &call, &hold, &usage, amount, charge.replaced)?;
+    let is_fallback = charge.price_source == Some(PriceSource::Fallback);
+    ctx.emit(Event::Settled {
+        uncharged,
+        is_fallback,
+    });
+    let mut settled = Settled {
+        charged: hold.charged,
+        remaining,
+        replayed: false,
+        position: ctx.position(sequence),
+        warnings: warnings(&unknown_labels, charge.amount, amount),
+    };
+    // The verdict of a model call has already warned about the fallback price.
+    if is_fallback && !call.tool.is_model_call() && !usage.model.is_empty() {
+        settled.warnings.push(ReportWarning::FallbackPrice);
+    }
+    if let Phase::Expired(charged_at_expiry) = &mut call.phase {
+        *charged_at_expiry = charged_at_expiry.saturating_sub(charge.replaced);
+    }
+    outcomes::record_report(ctx, &mut session, &call, report)?;
+    save_call_and_hold(ctx, report, &session, call, hold);
+    ctx.save(session);
+    Ok(settled)
+}
+
+/// Adds a report to the usage totals. `amount` is what the report charged, after subtracting
+/// `replaced`, the part of the charge at expiry that it replaces.
+fn count_usage(
+    ctx: &mut ApplyContext<'_>,
+    session: &Session,
+    call: &Call,
+    hold: &Hold,
+    reported: &Usage<'_>,
+    amount: NanoUsd,
+    replaced: NanoUsd,
+) -> Result<(), Fault> {
+    let requested_model = hold.model.as_deref();
+    // The charge at expiry was counted before the report could name a model.
+    if replaced != NanoUsd::ZERO {
+        let refund = UsageTotals {
+            cost: NanoUsd::ZERO.saturating_sub(replaced),
+            ..UsageTotals::default()
+        };
+        usage::count(
+            ctx,
+            session,
+            UsageName::for_call(&call.tool, requested_model),
+            refund,
+        )?;
+    }
+    let totals = UsageTotals {
+        cost: amount.saturating_add(replaced),
+        input_tokens: reported.tokens_in,
+        output_tokens: reported.tokens_out,
+        ..UsageTotals::default()
+    };
+    let model = requested_model.or(Some(reported.model));
+    usage::count(ctx, session, UsageName::for_call(&call.tool, model), totals)
+}
+
+fn warnings(unknown_labels: &[Keyword], requested: NanoUsd, charged: NanoUsd) -> Vec<ReportWarning> {
+    let mut warnings = Vec::new();
+    if let Some(first) = unknown_labels.first() {
+        warnings.push(ReportWarning::UnknownLabels(first.clone(), unknown_labels.len()));
+    }
+    if requested > charged {
+        warnings.push(ReportWarning::Uncharged(requested.saturating_sub(charged)));
+    } else if requested < charged {
+        warnings.push(ReportWarning::NotRefunded(charged.saturating_sub(requested)));
+    }
+    warnings
+}
+
+/// Charges the accounts and meters. Returns the amount that was charged, and the usage facts for
+/// the audit entry.
+fn charge_accounts_and_meters<'r>(
+    ctx: &mut ApplyContext<'_>,
+    report: &'r PostExec,
+    hold: &mut Hold,
+    charge: &Charge<'_>,
+    limit: NanoUsd,
+) -> ApplyResult<(NanoUsd, Usage<'r>)> {
+    let amount = charge.amount.min(limit);
+    let failed_without_cost = !report.success && report.actual == Some(NanoUsd::ZERO);
+    let (account_settlement, meter_settlement) = match report.partial {
+        // The meters keep what they were charged at expiry until the final report replaces it.
+        true if charge.is_late => (Settle::Part(amount), meters::Settlement::Expired),
+        true => (Settle::Part(amount), meters::Settlement::Partial),
+        false if charge.is_released => (Settle::Close(amount), meters::Settlement::Released),
+        false if failed_without_cost => (Settle::Close(amount), meters::Settlement::WithoutUsage),
+        false => (Settle::Close(amount), meters::Settlement::Final),
+    };
+    // Accounts track how much of their spend is only an estimate. An exact cost removes the
+    // estimate that it replaces.
+    let usage = report.usage.as_ref();
+    let usage_estimated = usage.is_some_and(|usage| usage.is_estimated);
+    let is_exact = match charge.source {
+        CostSource::Reported | CostSource::Priced => {
+            !usage_estimated && charge.price_source != Some(PriceSource::Fallback)
+        }
+        CostSource::Held | CostSource::Expired => false,
+    };
+    let estimated = match is_exact {
+        true => NanoUsd::ZERO.saturating_sub(charge.replaced),
+        false => amount,
+    };
+    let amount = settle(ctx, hold, account_settlement, estimated)?;
+    let quote = quote(report);
+    let model = match usage.map_or("", |usage| &usage.model) {
+        "" => quote
+            .and_then(|quote| quote.requested_model.as_deref())
+            .unwrap_or_default(),
+        model => model,
+    };
+    let model_names = usage
+        .map(|usage| usage.model_aliases.restricted_names(model))
+        .unwrap_or_default();
+    let is_completed = report.execution == Execution::Completed;
+    let usage = Usage {
+        basis: Some(charge.source),
+        labels: Vec::new(),
+        success: (report.execution.has_run() && !report.partial).then_some(report.success && is_completed),
+        model,
+        tokens_in: report.tokens_in,
+        tokens_out: report.tokens_out,
+        duration_ms: usage.map_or(0, |usage| usage.duration_ms),
+        tokens_cached: report.tokens().cached,
+        tokens_cache_write: report.tokens().cache_write,
+        usage_estimated,
+        usage_details: usage.map(|usage| usage.details.clone()).unwrap_or_default(),
+        price_source: charge.price_source.map_or("", PriceSource::as_str),
+        price_table: quote.map_or("", |quote| &quote.table),
+        priced_as: quote
+            .and_then(|quote| quote.listed.as_ref())
+            .map_or("", |listed| &listed.model),
+        error_signal: report.success && report.error_signal,
+        closed_periods: meters::settle(ctx, hold, meter_settlement, &model_names, tokens(report))?,
+        execution: (!is_completed).then_some(report.execution),
+    };
+    Ok((amount, usage))
+}
+
+/// Returns the phase of a call that this final report has settled.
+fn settled_phase(report: &PostExec, charged: NanoUsd) -> Phase {
+    Phase::Settled {
+        charged,
+        reported: report.actual,
+        tokens: tokens(report),
+        usage_fingerprint: usage_fingerprint(report),
+    }
+}
+
+/// Saves the call and its hold after a partial report, or closes them after a final one.
+fn save_call_and_hold(
+    ctx: &mut ApplyContext<'_>,
+    report: &PostExec,
+    session: &Session,
+    mut call: Record<Call>,
+    hold: Record<Hold>,
+) {
+    if call.reports.len() < LISTED_REPORTS_MAX {
+        call.reports
+            .extend(report.request.iter().map(|request| request.id.clone()));
+    }
+    if report.partial {
+        ctx.save(hold);
+        ctx.save(call);
+        return;
+    }
+    cancel_timer(ctx, &hold);
+    ctx.remove::<Hold>(&hold.id);
+    call.phase = settled_phase(report, hold.charged);
+    call.allowed_under = None;
+    call.succeeded = (report.success && report.execution == Execution::Completed).then_some(true);
+    close_call(ctx, session, call);
+}
+
+/// Updates the session's counters.
+fn update_session(
+    ctx: &mut ApplyContext<'_>,
+    report: &PostExec,
+    path: &GuardPath,
+    session: &mut Session,
+    call: &Record<Call>,
+    amount: NanoUsd,
+) -> Result<(), Fault> {
+    record_activity(session, ctx.now());
+    session.cost = session.cost.saturating_add(amount);
+    session.tokens = session.tokens.saturating_add(tokens(report));
+    // A partial report does not tell whether the call succeeded.
+    if report.partial {
+        return Ok(());
+    }
+    // The detectors examine only tool calls.
+    if call.tool.is_model_call() {
+        return conversations::record_response(ctx, call, report.result);
+    }
+    let mut conversation = conversations::of_call(ctx, call)?;
+    let history = conversation
+        .as_mut()
+        .map(|conversation| &mut conversation.history);
+    match report.execution {
+        Execution::Completed | Execution::Aborted | Execution::Unknown => {
+            record_outcome(session, history, report)
+        }
+        Execution::NotStarted | Execution::Paused => forget_incomplete_call(session, history, path, call),
+    }
+    if let Some(conversation) = conversation {
+        ctx.save(conversation);
+    }
+    Ok(())
+}
+
+/// Passes the outcome of a delegated session's tool call to the detectors of its root.
+fn record_outcome_on_root(report: &PostExec, path: &GuardPath, root: &mut Session, call: &Record<Call>) {
+    if report.partial || call.tool.is_model_call() {
+        return;
+    }
+    let call_number = tree_counters::history_number(&report.session, report.call_number);
+    if report.execution.has_run() {
+        record_outcome(
+            root,
+            None,
+            &PostExec {
+                call_number,
+                ..report.clone()
+            },
+        );
+    } else if path.ignores_subagents() {
+        let call = Record::new((report.session.clone(), call_number), call.row.clone());
+        forget_incomplete_call(root, None, path, &call);
+    }
+}
+
+/// Splits the reported labels into those that a guard defines and the others. Agents cannot invent
+/// labels.
+fn partition_labels(report: &PostExec, path: &GuardPath) -> (Vec<Keyword>, Vec<Keyword>) {
+    let Some(reported) = &report.labels else {
+        return Default::default();
+    };
+    let defined = BTreeSet::from_iter(path.guards().iter().flat_map(|(_, guard)| guard.used_labels()));
+    reported
+        .iter()
+        .cloned()
+        .partition(|label| defined.contains(label))
+}
+
+/// What a report adds to the charges of its call.
+struct Charge<'p> {
+    /// The amount to add. It is negative if a late report is lower than the charge at expiry.
+    amount: NanoUsd,
+    source: CostSource,
+    /// Where the price came from, if the amount was computed from the usage.
+    price_source: Option<PriceSource<'p>>,
+    /// The part of the charge at expiry that the report replaces.
+    replaced: NanoUsd,
+    /// Whether the hold had already expired.
+    is_late: bool,
+    /// Whether the hold is released because the tool paused or never started.
+    is_released: bool,
+}
+
+impl<'p> Charge<'p> {
+    /// Computes the charge of a report.
+    ///
+    /// A final report adds to the partial ones and replaces what was charged at expiry. The rest of
+    /// the hold is charged instead if the final cost is unknown, or if it is lower and the guard
+    /// requires that a call costs at least its hold (`at_least`).
+    fn new(report: &PostExec, path: &'p GuardPath, call: &Call, hold: &Hold) -> Self {
+        let (is_late, charged_at_expiry) = match call.phase {
+            Phase::Expired(charged) => (true, charged),
+            _ => (false, NanoUsd::ZERO),
+        };
+        // A redeemed ticket shows that the tool started, whatever the agent says.
+        let is_redeemed = call
+            .ticket
+            .as_ref()
+            .is_some_and(|ticket| ticket.redeemed_by.is_some());
+        let has_run = report.execution.has_run();
+        let at_least = hold.at_least || (is_redeemed && !has_run);
+        let is_released = !has_run && !at_least;
+        let reported = report.actual.map(|actual| (actual, CostSource::Reported));
+        let priced = usage_cost(path, report, hold);
+        let known = reported.or(priced.map(|(cost, _)| (cost, CostSource::Priced)));
+        let partial_charges = hold.charged.saturating_sub(charged_at_expiry);
+        let rest_of_hold = hold.amount.saturating_sub(partial_charges).max(NanoUsd::ZERO);
+        let (cost, source) = match known {
+            Some(known) if report.partial || !at_least || known.0 >= rest_of_hold => known,
+            None if report.partial => (NanoUsd::ZERO, CostSource::Held),
+            None if is_released => (NanoUsd::ZERO, CostSource::Reported),
+            Some(_) | None => (rest_of_hold, CostSource::Held),
+        };
+        // A late partial report replaces only as much as it reports, because more cost may follow.
+        let replaced = match report.partial {
+            true => charged_at_expiry.min(cost),
+            false => charged_at_expiry,
+        };
+        Self {
+            amount: cost.saturating_sub(replaced),
+            source,
+            price_source: priced
+                .filter(|_| source == CostSource::Priced)
+                .map(|(_, source)| source),
+            replaced,
+            is_late,
+            is_released,
+        }
+    }
+}
+
+fn tokens(report: &PostExec) -> u64 {
+    report.tokens_in.saturating_add(report.tokens_out)
+}
+
+fn quote(report: &PostExec) -> Option<&Quote> {
+    report.usage.as_ref()?.quote.as_deref()
+}
+
+/// Returns a 64-bit fingerprint of the report's usage, model and labels, to recognize a retry. It
+/// does not cover the quote, because the retry can reach a node with another price table.
+fn usage_fingerprint(report: &PostExec) -> u64 {
+    let counts = report.tokens();
+    let mut text = format!("{} {}", counts.input, counts.output);
+    if (counts.cached, counts.cache_write) != (0, 0) {
+        text = format!("{text}/{}/{}", counts.cached, counts.cache_write);
+    }
+    if let Some(usage) = &report.usage {
+        text.extend(usage.details.iter().map(|detail| format!("\r{detail}")));
+        text.extend(usage.is_estimated.then_some('~'));
+    }
+    if let Some(model) = &report.model {
+        text = format!("{text} {model}");
+    }
+    if report.execution != Execution::Completed {
+        text = format!("{text}\t{}", report.execution);
+    }
+    text.extend(report.labels.iter().flatten().map(|label| format!("\n{label}")));
+    Digest::sha256(text.as_bytes()).leading_numbers().0
+}
+
+/// Prices the reported usage, for a report without a cost. Returns `None` if the agent declared the
+/// cost unknown, or if the report has neither tokens nor other units with a price.
+fn usage_cost<'p>(path: &'p GuardPath, report: &PostExec, hold: &Hold) -> Option<(NanoUsd, PriceSource<'p>)> {
+    let model = report.model.as_ref().filter(|_| report.actual.is_none())?;
+    let no_quote = Quote::default();
+    let quote = quote(report).unwrap_or(&no_quote);
+    let mut priced = path.usage_cost(model, report.tokens(), quote);
+    // A guard may have a higher price for the requested name, such as that of a deployment.
+    if let Some(requested) = &hold.model {
+        let as_requested = path.usage_cost(requested, report.tokens(), quote);
+        if matches!(as_requested.1, PriceSource::Guard(_)) && as_requested.0 > priced.0 {
+            priced = as_requested;
+        }
+    }
+    (tokens(report) > 0 || priced.0 > NanoUsd::ZERO).then_some(priced)
+}
+
+/// Returns the most that can still be charged for a call: its hold plus the guard's
+/// `max_overdraft`, minus earlier charges. The calls of a delegation also share that overdraft.
+fn max_charge(
+    ctx: &ApplyContext<'_>,
+    report: &PostExec,
+    session: &Record<Session>,
+    path: &GuardPath,
+    call: &Call,
+    hold: &Hold,
+) -> Result<NanoUsd, Fault> {
+    // A proxy reports what the provider bills, so its report needs no limit.
+    if report.by.is_proxy_itself() {
+        return Ok(NanoUsd::MAX);
+    }
+    let mut max_overdraft = path.effective().max_overdraft;
+    if !path.may_reduce_charges(&Setting::max_overdraft, hold.accounts.iter()) {
+        max_overdraft = max_overdraft.max(DEFAULT_MAX_OVERDRAFT);
+    }
+    let remaining = hold
+        .amount
+        .saturating_add(max_overdraft)
+        .saturating_sub(hold.charged);
+    let limit = match session.delegation {
+        Some(_) => remaining.min(max_delegated_charge(ctx, session, path, hold, max_overdraft)?),
+        None if call.is_exclusive() => remaining.saturating_add(exclusive_allowance(ctx, path, hold)?),
+        None => remaining,
+    };
+    Ok(limit.max(NanoUsd::ZERO))
+}

@@ -1,0 +1,391 @@
+//! Handles Register, which opens a session, resumes one by its ID, or finds one by its session key
+//! (section 14 of the specification).
+//!
+//! A guard is a set of limits and policy rules. A named guard is one that sessions register under
+//! by name, and it can have a parent. A session's guard path is the list of all guards that apply
+//! to it. The effective guard combines the settings of those that are enforced. A halt is an
+//! engaged kill switch. A session is stale if it has sent no recent call or heartbeat. A session
+//! trips when its circuit breaker opens, and its calls are then denied until an operator resets it.
+
+pub(crate) mod delegate;
+mod worker;
+
+use haltgate_audit::facts::{Bytes, Map as _};
+use haltgate_audit::{Detail, Entry, Kind};
+use haltgate_decision::{Reason, SessionId};
+
+use crate::active_halts::{ActiveHalts, full_scope};
+use crate::apply_context::{ApplyContext, ApplyError, ApplyResult};
+use crate::command::Register;
+use crate::event::Event;
+use crate::guard::applicable_guards::GuardPath;
+use crate::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
+use crate::row::guard::{DEFAULT_MAX_AGENT_SESSIONS, DEFAULT_MAX_ORGANIZATION_SESSIONS};
+use crate::row::key::session_index_range;
+use crate::row::reply::{Registered, Reply};
+use crate::row::run::WORKER_KEY_PREFIX;
+use crate::row::scope_state::AGENT_GUARDS_MAX;
+use crate::row::steps::GuardSteps;
+use crate::row::{
+    Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Run, Session,
+    SessionStatus, StoredReply, Timer,
+};
+use crate::scope::{AccountId, GuardScope, RunId, Scope};
+use crate::session_lookup;
+use crate::step::counters_and_breaker::trip;
+use crate::step::{accounts, run_limits, runs, session};
+
+/// Registers a session. `resume`, `reuse` and `open` each return the session's ID, its effective
+/// guard and the sequence number of the audit entry, which is 0 if none was written.
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult {
+    let by = &register.by;
+    if let Some(id) = by.delegated_session() {
+        return worker::register(ctx, register, id);
+    }
+    if !by.may_act_as(&register.organization, &register.agent) {
+        let scope = Scope::Agent(register.organization.clone(), register.agent.clone());
+        return Err(ctx.permission_denied(by, AccessError::Scope(scope)));
+    }
+    if register
+        .session_key
+        .as_ref()
+        .is_some_and(|key| key.as_str().starts_with(WORKER_KEY_PREFIX))
+    {
+        return Err(InvalidError::ReservedSessionKey.into());
+    }
+    let obsolete = take_obsolete_reply(ctx, register)?;
+    let result = ctx.idempotent(Requester::identity(by), register.request.as_ref(), |ctx| {
+        if let Some(limits) = &register.limits {
+            ctx.rows
+                .steps()
+                .add(GuardSteps::new(limits, limits.body().len()).total);
+        }
+        let limits = session_lookup::new_limits(&*ctx.rows, register)??;
+        let found = session_lookup::by_key(&*ctx.rows, register, ctx.now())?;
+        // Load the session again, because its staleness depends on the current log time.
+        let found = found.map(|(id, _)| ctx.require::<Session>(&id)).transpose()?;
+        let (session, mut guard, mut sequence) = match (&register.resume, found) {
+            (Some(id), _) => resume(ctx, register, id)?,
+            (None, Some(session)) => reuse(ctx, register, session)?,
+            (None, None) => open(ctx, register, None)?,
+        };
+        if let Some(run) = session_lookup::run_id(register).filter(|_| !limits.is_empty()) {
+            run_limits::write(ctx, &run, limits)?;
+            let limited = ctx.require::<Session>(&session)?;
+            guard = GuardPath::for_session(&*ctx.rows, &limited)?.effective().clone();
+            sequence = ctx.chain.head.sequence;
+        }
+        Ok(Reply::Registered(Box::new(Registered {
+            session,
+            guard,
+            position: ctx.position(sequence),
+        })))
+    });
+    // A refused command must not change the state.
+    if let (Err(_), Some(record)) = (&result, obsolete) {
+        ctx.save(record);
+    }
+    result
+}
+
+/// Removes and returns the stored reply of this request if its session no longer exists, so that a
+/// retry opens a new session instead of returning an unusable ID.
+fn take_obsolete_reply(
+    ctx: &mut ApplyContext<'_>,
+    register: &Register,
+) -> ApplyResult<Option<Record<IdempotencyRecord>>> {
+    let Some(request) = &register.request else {
+        return Ok(None);
+    };
+    let id = (Requester::identity(&register.by), request.id.clone());
+    if let Some(recorded) = ctx.find::<IdempotencyRecord>(&id)?
+        && let StoredReply::Reply(reply) = recorded.row.clone().reply_for(request)?
+        && let Reply::Registered(registered) = *reply
+    {
+        match ctx.session(&registered.session) {
+            Ok(_) => {}
+            Err(ApplyError::Refused(_)) => {
+                ctx.remove::<IdempotencyRecord>(&id);
+                return Ok(Some(recorded));
+            }
+            Err(fault @ ApplyError::Fault(_)) => return Err(fault),
+        }
+    }
+    Ok(None)
+}
+
+/// Resumes an existing session of the agent, and makes it active again if it is stale.
+fn resume(
+    ctx: &mut ApplyContext<'_>,
+    register: &Register,
+    id: &SessionId,
+) -> ApplyResult<(SessionId, Guard, u64)> {
+    let is_owner =
+        |session: &Session| session.organization == register.organization && session.agent == register.agent;
+    let mut session = ctx.session_where(&register.by, id, is_owner)?;
+    match session.status {
+        SessionStatus::Terminated => return Err(Refusal::SessionNotFound.into()),
+        SessionStatus::Stale => session.status = SessionStatus::Active,
+        SessionStatus::Active | SessionStatus::Paused => {}
+    }
+    session.last_activity = ctx.now();
+    let path = GuardPath::for_session(&*ctx.rows, &session)?;
+    check_required_guards(&path)?;
+    let guard = path.effective().clone();
+    let sequence = ctx.record(Entry {
+        facts: software(register),
+        ..ctx.session_entry(Kind::SessionResumed, &session)
+    });
+    ctx.save(session);
+    Ok((id.clone(), guard, sequence))
+}
+
+/// Returns the session that was found by its key. This includes a session that an operator ended,
+/// so that its calls are denied. An audit entry is written only if a stale session is resumed.
+fn reuse(
+    ctx: &mut ApplyContext<'_>,
+    register: &Register,
+    session: Record<Session>,
+) -> ApplyResult<(SessionId, Guard, u64)> {
+    if register.guard.is_some() && register.guard != session.guard {
+        return Err(PreconditionError::SessionKeyInUse.into());
+    }
+    if session.is_ending() {
+        return Err(Refusal::Busy.into());
+    }
+    // A drain lets existing sessions continue, so it postpones the renewal.
+    if session_lookup::needs_renewal(&*ctx.rows, register, &session, ctx.now())?
+        && ActiveHalts::load(&*ctx.rows, &session, Some(&session.id))?
+            .drain
+            .is_none()
+    {
+        return open(ctx, register, Some(session));
+    }
+    if session.status == SessionStatus::Stale {
+        return resume(ctx, register, &session.id);
+    }
+    let path = GuardPath::for_session(&*ctx.rows, &session)?;
+    Ok((session.id, path.effective().clone(), 0))
+}
+
+/// Opens a new session and creates its budget account if necessary. If the agent has reached its
+/// session limit, this ends one of its stale sessions to make room. `renewed` is the open session
+/// of the same run, if the new session replaces one.
+fn open(
+    ctx: &mut ApplyContext<'_>,
+    register: &Register,
+    renewed: Option<Record<Session>>,
+) -> ApplyResult<(SessionId, Guard, u64)> {
+    let mut session = Session::new(
+        register.organization.clone(),
+        register.agent.clone(),
+        register.metadata.clone(),
+        ctx.now(),
+    );
+    session.guard.clone_from(&register.guard);
+    session.key.clone_from(&register.session_key);
+    session.limit_layers = runs::of_session(ctx, &session)?.and_then(|run| run.limit_layers());
+    check_named_guard(ctx, register)?;
+    let mut path = GuardPath::for_session(&*ctx.rows, &session)?;
+    session.shared_by = session_lookup::shared_by(&*ctx.rows, register, &path)?;
+    if session.shared_by.is_some() {
+        path = GuardPath::for_session(&*ctx.rows, &session)?;
+    }
+    check_required_guards(&path)?;
+    let (replaced, reason) = match renewed {
+        Some(renewed) => (Some(renewed), "replaced by a new session of its run"),
+        None => (
+            check_capacity(ctx, &session, &path)?,
+            "evicted while stale to make room for a new session",
+        ),
+    };
+    check_guard_count(ctx, &session, &path)?;
+    let guard = path.effective().clone();
+    check_run_counts(ctx, &session, &guard)?;
+    let id = new_session_id(ctx)?;
+    if let Some(replaced) = replaced {
+        // The limit of 0 leaves its holds to a timer, so that this registration stays cheap.
+        session::terminate(ctx, replaced, "", reason, 0)?;
+    }
+    let mut session = Record::new(id.clone(), session);
+    let previous = runs::enter(ctx, &mut session)?;
+    accounts::open_for_session(ctx, &session, &path)?;
+    run_limits::enter(ctx, &mut session, &path)?;
+    let opened = Detail::SessionOpened {
+        guard: register.guard.as_ref().map_or(String::new(), ToString::to_string),
+        shared_session: path.is_shared(),
+        session_key: session.key.as_ref().map_or(String::new(), ToString::to_string),
+    };
+    let sequence = ctx.record(Entry {
+        policy_digest: path.digest().as_bytes().to_vec(),
+        detail: opened.to_string(),
+        reason: previous.map_or(String::new(), |previous| format!("continues session/{previous}")),
+        facts: software(register),
+        ..ctx.session_entry(Kind::SessionRegistered, &session)
+    });
+    // A new session starts out tripped if an earlier session of its agent has tripped and has not
+    // been reset.
+    if guard.latch_scope == LatchScope::Agent {
+        let agent = ctx.rows.scope_state(&session.agent_scope())?;
+        if agent.is_some_and(|agent| agent.is_latched()) {
+            trip(ctx, &mut session, Reason::CircuitOpen, 0)?;
+        }
+    }
+    // Joining a halted named guard makes that halt apply to the agent's other sessions too, so an
+    // event must announce the change.
+    let enters_a_halt = session.guard.is_some()
+        && ActiveHalts::load_with_path(&*ctx.rows, &session, None, &path)?
+            .blocking_scope()
+            .is_some();
+    ctx.schedule(ctx.now().plus(session.ttl()), Timer::SessionIdle(id.clone()));
+    session::insert(ctx, session)?;
+    if enters_a_halt {
+        ctx.emit(Event::ApplicableHaltsChanged);
+    }
+    ctx.emit(Event::SessionOpened);
+    Ok((id, guard, sequence))
+}
+
+/// Encodes the agent's description of its software for the audit entry.
+fn software(register: &Register) -> Option<Bytes> {
+    Some(register.software.as_ref()?.bytes())
+}
+
+/// Generates a session ID. A collision is refused, so that no seed can give a caller another
+/// session's rows.
+fn new_session_id(ctx: &mut ApplyContext<'_>) -> ApplyResult<SessionId> {
+    let generated = SessionId::parse(&ctx.generate_id("ses_")).ok();
+    match generated {
+        Some(id) if ctx.rows.session(&id)?.is_none() && ctx.rows.get::<RunId>(&id)?.is_none() => Ok(id),
+        Some(_) | None => Err(InvalidError::SessionIdCollision.into()),
+    }
+}
+
+/// Checks that the agent may register under the named guard. A missing guard gets the same error,
+/// so that agents cannot probe for guard names.
+fn check_named_guard(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<()> {
+    let Some(named) = &register.guard else {
+        return Ok(());
+    };
+    let scope = GuardScope::Named(register.organization.clone(), named.clone());
+    match ctx.rows.guard(&scope)? {
+        Some(guard) if guard.permits_agent(&register.agent) => Ok(()),
+        Some(_) | None => Err(ctx.permission_denied(&register.by, AccessError::Scope(scope.into()))),
+    }
+}
+
+/// Checks that every `required_guard` is on the path, so that an agent cannot avoid its guard tree.
+fn check_required_guards(path: &GuardPath) -> Result<(), Refusal> {
+    for (_, guard) in path.enforced() {
+        if let Some(required) = &guard.required_guard
+            && !path.contains(required.as_str())
+        {
+            return Err(PreconditionError::GuardRequired(required.clone()).into());
+        }
+    }
+    Ok(())
+}
+
+/// Checks that no kill switch in drain mode refuses new sessions, and that the agent and its
+/// organization are below their session limits. Returns the stale session to evict, if one must end
+/// to make room.
+fn check_capacity(
+    ctx: &mut ApplyContext<'_>,
+    session: &Session,
+    path: &GuardPath,
+) -> ApplyResult<Option<Record<Session>>> {
+    let halts = ActiveHalts::load_with_path(&*ctx.rows, session, None, path)?;
+    if let Some(scope) = halts.drain {
+        let drained = full_scope(&scope, session, None).map_or(String::new(), |scope| scope.to_string());
+        return Err(PreconditionError::Draining(drained).into());
+    }
+    let guard = path.effective();
+    let agent = session.agent_scope();
+    let open = ctx.rows.scope_state(&agent)?.unwrap_or_default().open;
+    let max = guard.max_agent_sessions.unwrap_or(DEFAULT_MAX_AGENT_SESSIONS);
+    let mut to_evict = None;
+    if open >= max {
+        // If the limit was lowered, evicting one session may not be enough.
+        if open.saturating_sub(1) < max {
+            to_evict = find_stale_session(ctx, session)?;
+        }
+        if to_evict.is_none() {
+            return Err(PreconditionError::TooManySessions(agent, open).into());
+        }
+    }
+    let organization = AccountId::Organization(session.organization.clone());
+    let open = ctx.rows.scope_state(&organization)?.unwrap_or_default().open;
+    let max = guard
+        .max_organization_sessions
+        .unwrap_or(DEFAULT_MAX_ORGANIZATION_SESSIONS);
+    if open.saturating_sub(u32::from(to_evict.is_some())) >= max {
+        return Err(PreconditionError::TooManySessions(organization, open).into());
+    }
+    Ok(to_evict)
+}
+
+/// Refuses a new run if the agent has too many stopped or labeled runs. The rows of such runs
+/// cannot be deleted early, so this check limits their number. Existing runs can always continue.
+fn check_run_counts(ctx: &ApplyContext<'_>, session: &Session, guard: &Guard) -> ApplyResult<()> {
+    if let Some(run) = session.run_id()
+        && ctx.rows.get::<Run>(&run)?.is_some()
+    {
+        return Ok(());
+    }
+    let agent = session.agent_scope();
+    let state = ctx.rows.scope_state(&agent)?.unwrap_or_default();
+    if state.stopped_runs >= guard.max_stopped_runs {
+        return Err(PreconditionError::TooManyStoppedRuns(agent, state.stopped_runs).into());
+    }
+    if state.labeled_runs >= guard.max_labeled_runs {
+        return Err(PreconditionError::TooManyLabeledRuns(agent, state.labeled_runs).into());
+    }
+    Ok(())
+}
+
+/// Finds a stale session of the agent that can be evicted.
+///
+/// Many clients never end their sessions, and a busy agent can reach its limit within the hour that
+/// they take to expire. Only a sample is examined, starting at a random ID, because a full scan
+/// would let repeated registrations slow down every replica.
+fn find_stale_session(
+    ctx: &mut ApplyContext<'_>,
+    new_session: &Session,
+) -> ApplyResult<Option<Record<Session>>> {
+    const SAMPLE_SIZE: usize = 64;
+    let index_key = |id| Key::SessionIndex(new_session.organization.clone(), new_session.agent.clone(), id);
+    let (first, last) = session_index_range(&new_session.organization, Some(&new_session.agent));
+    let start = SessionId::parse(&ctx.generate_id("ses_")).map_or(first.clone(), index_key);
+    let mut found = ctx.scan(&start, &last, SAMPLE_SIZE)?;
+    // Wrap around to the start of the range if the sample is not full yet.
+    let missing = SAMPLE_SIZE.saturating_sub(found.len());
+    found.extend(ctx.scan(&first, &start, missing)?);
+    for (key, _) in found {
+        let Key::SessionIndex(_, _, id) = key else {
+            return Err(Fault::WrongRow(key).into());
+        };
+        let session = ctx.find::<Session>(&id)?;
+        // Evicting a parent would end its children, which may be active.
+        let stale =
+            session.filter(|session| session.status == SessionStatus::Stale && session.children.is_none());
+        if stale.is_some() || ctx.is_out_of_steps() {
+            return Ok(stale);
+        }
+    }
+    Ok(None)
+}
+
+/// Checks that the agent's sessions do not run under too many different named guards, because every
+/// call checks each of those guards for a halt.
+fn check_guard_count(ctx: &ApplyContext<'_>, session: &Session, path: &GuardPath) -> ApplyResult<()> {
+    if session.guard.is_none() {
+        return Ok(());
+    }
+    let agent = ctx.rows.scope_state(&session.agent_scope())?;
+    let known = agent.and_then(|state| state.guards).unwrap_or_default();
+    let new = path.named().filter(|(guard, _)| !known.contains_key(*guard));
+    if known.len().saturating_add(new.count()) > AGENT_GUARDS_MAX {
+        return Err(PreconditionError::TooManyGuards(AGENT_GUARDS_MAX).into());
+    }
+    Ok(())
+}

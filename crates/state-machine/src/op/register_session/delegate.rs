@@ -1,0 +1,309 @@
+//! Handles Delegate, which opens a child session with a part of its parent's rights (section 14.2
+//! of the specification).
+
+use haltgate_audit::{Detail, Entry, Kind};
+use haltgate_decision::tool_catalog::LEVEL_MAX;
+use haltgate_decision::{CredentialId, Digest, Limit, NanoUsd, Reason, SessionId, Timestamp, ToolName};
+
+use super::{check_capacity, new_session_id};
+use crate::apply_context::{ApplyContext, ApplyResult};
+use crate::command::{AgentPattern, Delegate, Principal};
+use crate::event::Event;
+use crate::guard::applicable_guards::GuardPath;
+use crate::guard::charged_accounts::is_only_observed;
+use crate::refusal::{InvalidError, PreconditionError};
+use crate::row::account::Reservation;
+use crate::row::delegation::{DEFAULT_DELEGATION_TTL, Delegation, TREE_SESSIONS_MAX, credential_id};
+use crate::row::reply::{Registered, Reply};
+use crate::row::{
+    Account, Credential, Fault, Guard, Record, Requester, SESSION_RETENTION, Session, SharedGuard, Timer,
+};
+use crate::scope::{AccountId, GuardScope};
+use crate::session_tree;
+use crate::step::counters_and_breaker::record_activity;
+use crate::step::{accounts, guard_audit, session};
+use crate::stops::{Stops, denial};
+use crate::work_limit::{self, BRANCH_STEPS_MAX};
+
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &Delegate) -> ApplyResult {
+    let parent = ctx.session_for_agent(&command.by, &command.parent)?;
+    // All workers of an agent have the same identity, so request IDs are scoped by the parent.
+    let requester = Requester::Identity(format!("session/{}", parent.id));
+    ctx.idempotent(requester, &command.request, |ctx| open(ctx, command, parent))
+}
+
+fn open(ctx: &mut ApplyContext<'_>, command: &Delegate, mut parent: Record<Session>) -> ApplyResult {
+    let path = GuardPath::for_session(&*ctx.rows, &parent)?;
+    let guard = child_guard(ctx, command, &path)?;
+    let expires_at = expiry(ctx, command, &parent, path.effective())?;
+    check_running(ctx, &parent, &path)?;
+    check_tree_size(ctx, &parent, &path)?;
+    let ancestors = Vec::from_iter([&parent.id].into_iter().chain(parent.ancestors()).cloned());
+    let source = match command.budget {
+        Some(budget) => budget_source(ctx, &ancestors, &path, budget)?,
+        None => None,
+    };
+    let evicted = check_capacity(ctx, &parent, &path)?;
+    let id = new_session_id(ctx)?;
+    let key_id = credential_id(&id).ok_or(InvalidError::SessionIdCollision)?;
+    if ctx.find::<Credential>(&key_id)?.is_some() {
+        return Err(InvalidError::SessionIdCollision.into());
+    }
+
+    if let Some(evicted) = evicted {
+        session::terminate(
+            ctx,
+            evicted,
+            "",
+            "evicted while stale to make room for a new session",
+            0,
+        )?;
+    }
+    if let Some(budget) = command.budget {
+        open_account(ctx, &id, budget, source);
+    }
+    if let Some(secret) = command.secret {
+        issue_credential(ctx, command, &id, key_id, secret, expires_at)?;
+    }
+    let inherited_owner = parent
+        .delegation
+        .as_ref()
+        .and_then(|parent| parent.budget_owner.clone());
+    let child = Session {
+        guard: parent.guard.clone(),
+        shared_by: parent.shared_by,
+        delegation: Some(Box::new(Delegation {
+            ancestors,
+            session: id.clone(),
+            expires_at,
+            budget_owner: command.budget.map(|_| id.clone()).or(inherited_owner),
+        })),
+        ..Session::new(
+            parent.organization.clone(),
+            parent.agent.clone(),
+            Default::default(),
+            ctx.now(),
+        )
+    };
+    parent.children.get_or_insert_default().push(id.clone());
+    record_activity(&mut parent, ctx.now());
+    ctx.save(parent);
+    insert(ctx, command, Record::new(id, child), guard, expires_at)
+}
+
+/// Saves the new session and its guard, and records both in the audit log.
+fn insert(
+    ctx: &mut ApplyContext<'_>,
+    command: &Delegate,
+    child: Record<Session>,
+    guard: SharedGuard,
+    expires_at: Timestamp,
+) -> ApplyResult {
+    let id = child.id.clone();
+    let scope = GuardScope::Delegation(child.organization.clone(), id.clone());
+    ctx.save(Record::new(scope.clone(), guard.clone()));
+    let path = GuardPath::for_session(&*ctx.rows, &child)?;
+    let opened = Detail::SessionOpened {
+        guard: child.guard.as_ref().map_or(String::new(), ToString::to_string),
+        shared_session: path.is_shared(),
+        session_key: String::new(),
+    };
+    ctx.record(Entry {
+        policy_digest: path.digest().as_bytes().to_vec(),
+        detail: opened.to_string(),
+        reason: format!(
+            "delegated by session/{} until {}",
+            command.parent,
+            expires_at.utc()
+        ),
+        ..ctx.session_entry(Kind::SessionRegistered, &child)
+    });
+    let entry = ctx.session_entry(Kind::LimitsSet, &child);
+    let sequence = guard_audit::record(ctx, &scope, &guard, entry);
+    ctx.schedule(expires_at, Timer::SessionIdle(id.clone()));
+    session::insert(ctx, child)?;
+    ctx.emit(Event::SessionOpened);
+    Ok(Reply::Registered(Box::new(Registered {
+        session: id,
+        guard: path.effective().clone(),
+        position: ctx.position(sequence),
+    })))
+}
+
+/// Builds and validates the child's guard. The parent's guards apply to the child in any case, so
+/// the comparison with them only reports a mistake early.
+fn child_guard(
+    ctx: &ApplyContext<'_>,
+    command: &Delegate,
+    path: &GuardPath,
+) -> Result<SharedGuard, InvalidError> {
+    let guard = Guard {
+        version: 1,
+        allowed_tools: command.tools.clone(),
+        budget: command.budget,
+        max_level: command.max_level,
+        ..Guard::default()
+    };
+    guard.check()?;
+    guard.check_size()?;
+    let max_level = path.effective().max_level.unwrap_or(LEVEL_MAX);
+    if command.max_level > Some(max_level) {
+        return Err(InvalidError::AboveMaximum("max_level".to_owned(), max_level));
+    }
+    let guard = SharedGuard::from(guard);
+    let supplied = path
+        .guards()
+        .iter()
+        .filter(|(scope, _)| scope.is_caller_supplied());
+    let steps = supplied
+        .map(|(_, layer)| layer)
+        .chain([&guard])
+        .map(|layer| layer.steps().total)
+        .sum();
+    work_limit::check("tools", steps, BRANCH_STEPS_MAX)?;
+    let names = command
+        .tools
+        .iter()
+        .flatten()
+        .filter(|pattern| !pattern.as_str().contains('*'));
+    let names = Vec::from_iter(names.filter_map(|name| ToolName::parse(name.as_str()).ok()));
+    ctx.rows.steps().add(path.permission_steps("tools", &names)?);
+    match names
+        .iter()
+        .find(|tool| !path.enforced().all(|(_, guard)| guard.allows(tool)))
+    {
+        Some(tool) => Err(InvalidError::DelegatedTool(tool.to_string())),
+        None => Ok(guard),
+    }
+}
+
+/// Returns the time at which the child ends, which is never after the end of its parent.
+fn expiry(
+    ctx: &ApplyContext<'_>,
+    command: &Delegate,
+    parent: &Session,
+    guard: &Guard,
+) -> Result<Timestamp, InvalidError> {
+    let max = guard.max_delegation_ttl;
+    let ttl = command.ttl.unwrap_or(DEFAULT_DELEGATION_TTL.min(max));
+    if ttl > max || ttl.nanos() == 0 {
+        return Err(InvalidError::DelegationTtl(max.secs()));
+    }
+    let parent_end = parent
+        .delegation
+        .as_ref()
+        .map_or(Timestamp::MAX, |parent| parent.expires_at);
+    Ok(ctx.now().plus(ttl).min(parent_end))
+}
+
+/// Checks that nothing stops the parent or one of its ancestors.
+fn check_running(ctx: &ApplyContext<'_>, parent: &Record<Session>, path: &GuardPath) -> ApplyResult<()> {
+    let stops = Stops::load(&*ctx.rows, &parent.id, parent, path, ctx.now())?;
+    let start = stops.check_start(&*ctx.rows, parent, path, None)?;
+    let cause = match denial(&start.facts()).or_else(|| stops.new_child_denial(parent)) {
+        None => return Ok(()),
+        Some(Reason::SessionTerminated) => return Err(PreconditionError::SessionEnded.into()),
+        Some(Reason::RunHalted(_)) => "the kill switch is engaged; an admin must release it",
+        Some(Reason::CircuitOpen) => "the circuit breaker is open; an operator must reset it",
+        Some(Reason::SessionPaused) => "the session is paused; retry after it has been resumed",
+        Some(Reason::SessionStale) => "the session is stale; register it again",
+        Some(reason) => &format!("the session's calls are denied with {reason}; ask an operator"),
+    };
+    Err(PreconditionError::DelegatorStopped(cause.to_owned()).into())
+}
+
+fn check_tree_size(ctx: &ApplyContext<'_>, parent: &Record<Session>, path: &GuardPath) -> ApplyResult<()> {
+    let guard = path.effective();
+    if parent.depth() >= guard.max_delegation_depth {
+        return Err(PreconditionError::DelegationDepth(guard.max_delegation_depth).into());
+    }
+    if u32::try_from(parent.children().len()).unwrap_or(u32::MAX) >= guard.max_delegation_fanout {
+        return Err(PreconditionError::DelegationFanout(guard.max_delegation_fanout).into());
+    }
+    if session_tree::subtree(&*ctx.rows, path.root().unwrap_or(parent))?.len() >= TREE_SESSIONS_MAX {
+        return Err(PreconditionError::DelegationTreeSize(TREE_SESSIONS_MAX).into());
+    }
+    Ok(())
+}
+
+/// Returns the nearest enforced account of an ancestor, and checks that it covers the budget.
+/// Nothing is reserved on shared accounts, because one session could then block all others.
+fn budget_source(
+    ctx: &ApplyContext<'_>,
+    ancestors: &[SessionId],
+    path: &GuardPath,
+    budget: NanoUsd,
+) -> ApplyResult<Option<Record<Account>>> {
+    for id in ancestors {
+        let account = ctx.find::<Account>(&AccountId::Session(id.clone()))?;
+        if let Some(account) = account.filter(|account| !is_only_observed(account, path)) {
+            if !accounts::covers(&account, budget) || !accounts::fits(&account, budget) {
+                let available = accounts::audited_balance(&account);
+                return Err(PreconditionError::DelegatedBudget(budget, available).into());
+            }
+            return Ok(Some(account));
+        }
+    }
+    Ok(None)
+}
+
+fn open_account(
+    ctx: &mut ApplyContext<'_>,
+    child: &SessionId,
+    budget: NanoUsd,
+    source: Option<Record<Account>>,
+) {
+    let mut account = accounts::new_account(ctx, Limit::Amount(budget));
+    if let Some(mut source) = source {
+        account.reservation = Some(Box::new(Reservation {
+            source: source.id.clone(),
+            unused: budget,
+        }));
+        source.held = source.held.saturating_add(budget);
+        ctx.save(source);
+    }
+    ctx.save(Record::new(AccountId::Session(child.clone()), account));
+}
+
+/// Stores the child's credential, which is deleted with the child's row. It remains valid after the
+/// session has ended, so that a late report does not lose its cost and labels.
+///
+/// The holder keeps the name, the certificate keys and the API key of the caller that delegated
+/// first, so that revoking any of them also revokes this credential. It does not outlive them either.
+fn issue_credential(
+    ctx: &mut ApplyContext<'_>,
+    command: &Delegate,
+    child: &SessionId,
+    id: CredentialId,
+    secret: Digest,
+    expires_at: Timestamp,
+) -> Result<(), Fault> {
+    let by = &command.by;
+    let (api_key, latest_expiry) = match (&by.credential, by.delegated_session()) {
+        (Some(presented), Some(_)) => {
+            let presented = ctx.require::<Credential>(presented)?.row;
+            (presented.holder.credential, presented.expires_at)
+        }
+        (presented, _) => (
+            presented.clone(),
+            command.certificate_expires_at.unwrap_or(Timestamp::MAX),
+        ),
+    };
+    let credential = Credential {
+        holder: Principal {
+            agents: vec![AgentPattern::Delegated(child.clone())],
+            credential: api_key,
+            signature: None,
+            ..by.clone()
+        },
+        secret,
+        issued_by: by.name.clone(),
+        issued_at: ctx.now(),
+        expires_at: expires_at.plus(SESSION_RETENTION).min(latest_expiry),
+        console: None,
+        shared_sessions: false,
+        token_access: None,
+    };
+    ctx.save(Record::new(id, credential));
+    Ok(())
+}

@@ -1,0 +1,183 @@
+//! Revokes or reinstates an identity or certificate.
+//!
+//! A revocation key names what is revoked: an identity such as `org/acme/agent/bot-1` or `node/3`,
+//! a certificate's serial number (`serial/...`), or a public key (`spki/...`). A tenant is a caller
+//! that belongs to an organization, and a cluster operator is one that does not.
+//!
+//! The change increments the halt epoch, the counter that nodes already watch for kill switch
+//! changes. That is how they notice it.
+
+use haltgate_audit::{Entry, Kind};
+use haltgate_decision::OrganizationId;
+
+use crate::apply_context::{ApplyContext, ApplyResult};
+use crate::command::SetRevocation;
+use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
+use crate::row::key::revocation_range;
+use crate::row::reply::{CommitPosition, Reply};
+use crate::row::{
+    Key, PendingAction, PendingRelease, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX,
+    Read as _, Record, Requester, Revoked,
+};
+use crate::step::credential::organization_name;
+use crate::step::{pending_actions, revocation};
+
+/// A tenant may have at most the free capacity of the revocation list, divided by this number.
+const FREE_CAPACITY_DIVISOR: usize = 16;
+
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
+    let error = || AccessError::Identity(command.revocation_key.clone());
+    let organization = key_organization(&command.revocation_key)?;
+    ctx.check_access(&command.by, organization.as_ref(), error)?;
+    // INVARIANT: the caller is not revoked and cannot revoke itself, so at least one admin remains
+    // who can undo the revocation.
+    for key in command.caller_keys.iter().chain([&command.by.name]) {
+        if ctx.rows.get::<Revoked>(key)?.is_some() {
+            let error = AccessError::RevokedCaller(command.revocation_key.clone());
+            return Err(ctx.permission_denied(&command.by, error));
+        }
+    }
+    if command.revocation_key == command.by.name || command.caller_keys.contains(&command.revocation_key) {
+        return Err(PreconditionError::SelfRevocation.into());
+    }
+    ctx.idempotent(
+        Requester::identity(&command.by),
+        &command.request,
+        |ctx| match command.revoke {
+            true => revoke(ctx, command),
+            false => reinstate(ctx, command),
+        },
+    )
+}
+
+fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
+    let existing = ctx.rows.get::<Revoked>(&command.revocation_key)?;
+    let is_tenant = command.by.organization.is_some();
+    let revoked_by_cluster_operator = existing.as_ref().is_some_and(is_by_cluster_operator);
+    // INVARIANT: revoking again never removes the requirement that two users reinstate. Revoking
+    // needs no signature, so it must not be able to weaken a protection.
+    let was_two_person = existing.as_ref().is_some_and(|revoked| revoked.two_person);
+    let adds_two_person =
+        command.two_person && !was_two_person && !(is_tenant && revoked_by_cluster_operator);
+    // Revoking again has no effect, unless it adds the two-person rule or a cluster operator takes
+    // over a tenant's revocation. The tenant can then no longer undo it.
+    if existing.is_some() && (is_tenant || revoked_by_cluster_operator) && !adds_two_person {
+        return Ok(Reply::Done(ctx.position(0)));
+    }
+    // INVARIANT: two concurrent node revocations never destroy the quorum together.
+    //
+    // Before a node's revocation is proposed, the proposer checks that a quorum would remain.
+    // `quorum_checked_at` is the halt epoch at that check. If another node has been revoked at a
+    // later epoch, the check is out of date.
+    if command.quorum_checked_at.is_some() && ctx.cluster.node_revoked_at > command.quorum_checked_at {
+        return Err(PreconditionError::ConcurrentNodeRevocation.into());
+    }
+    if existing.is_none() {
+        check_capacity(ctx, command)?;
+        ctx.cluster.revoked = Some(ctx.cluster.revoked.unwrap_or(0).saturating_add(1));
+    }
+    // A cluster operator's revocation keeps its original owner.
+    let original = existing.filter(is_by_cluster_operator);
+    let revoked = Revoked {
+        by: original.map_or_else(|| command.by.name.clone(), |original| original.by),
+        at: ctx.now(),
+        reason: command.reason.clone(),
+        two_person: was_two_person || command.two_person,
+        reinstate_requested: None,
+    };
+    ctx.save(Record::new(command.revocation_key.clone(), revoked));
+    pending_actions::forget(ctx, &PendingAction::Reinstatement(command.revocation_key.clone()))?;
+    revocation::cancel_pending_actions(ctx, &command.revocation_key)?;
+    ctx.cluster.halt_epoch = ctx.cluster.halt_epoch.saturating_add(1);
+    if command.quorum_checked_at.is_some() {
+        ctx.cluster.node_revoked_at = Some(ctx.cluster.halt_epoch);
+    }
+    record(ctx, command, Kind::IdentityRevoked).map(Reply::Done)
+}
+
+/// Removes a revocation. Under the two-person rule, the first user's command only records a
+/// request.
+fn reinstate(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
+    let (key, user) = (&command.revocation_key, &command.by.name);
+    let revoked = ctx.find::<Revoked>(key)?;
+    let mut revoked = revoked.ok_or_else(|| NotFoundError::Revocation(key.clone()))?;
+    if command.by.organization.is_some() && is_by_cluster_operator(&revoked) {
+        return Err(ctx.permission_denied(&command.by, AccessError::RevokedByClusterOperator(key.clone())));
+    }
+    // The user's remaining service tokens would otherwise work again.
+    if ctx.rows.read(&Key::UnfinishedRevocation(key.clone()))?.is_some() {
+        return Err(Refusal::Busy.into());
+    }
+    let first_request = revoked.reinstate_requested.as_ref();
+    let is_confirmed = first_request.is_some_and(|request| request.is_confirmed_by(user, ctx.now()));
+    if revoked.two_person && !is_confirmed {
+        revoked.reinstate_requested = Some(PendingRelease {
+            by: user.clone(),
+            at: ctx.now(),
+        });
+        ctx.save(revoked);
+        pending_actions::record(ctx, PendingAction::Reinstatement(key.clone()), &command.by)?;
+        return record(ctx, command, Kind::ReinstateRequested).map(Reply::NeedsSecondApprover);
+    }
+    ctx.remove::<Revoked>(key);
+    pending_actions::forget(ctx, &PendingAction::Reinstatement(key.clone()))?;
+    let remaining = ctx.cluster.revoked.unwrap_or(0).saturating_sub(1);
+    ctx.cluster.revoked = (remaining > 0).then_some(remaining);
+    ctx.cluster.halt_epoch = ctx.cluster.halt_epoch.saturating_add(1);
+    record(ctx, command, Kind::IdentityReinstated).map(Reply::Done)
+}
+
+fn is_by_cluster_operator(revoked: &Revoked) -> bool {
+    revoked.by.starts_with("cluster/")
+}
+
+/// Records the command in the audit log.
+fn record(ctx: &mut ApplyContext<'_>, command: &SetRevocation, kind: Kind) -> ApplyResult<CommitPosition> {
+    let sequence = ctx.record(Entry {
+        organization_id: organization_name(key_organization(&command.revocation_key)?.as_ref()),
+        detail: command.revocation_key.clone(),
+        ..ctx.admin_entry(kind, &command.by, &command.request, &command.reason)
+    });
+    Ok(ctx.position(sequence))
+}
+
+/// Checks the size of the revocation list, which every node stores in memory. An organization
+/// cannot use up the capacity of other organizations or of the cluster operator.
+fn check_capacity(ctx: &ApplyContext<'_>, command: &SetRevocation) -> ApplyResult<()> {
+    // A tenant has its own limit, and must also leave some of the list free for cluster operators.
+    // Its limit shrinks as the list fills, so that there is room for tenants with few revocations.
+    let total = usize::try_from(ctx.cluster.revoked.unwrap_or(0)).unwrap_or(usize::MAX);
+    let is_full = match &command.by.organization {
+        Some(organization) => {
+            let free = REVOKED_MAX
+                .saturating_sub(REVOKED_PER_ORGANIZATION_MAX)
+                .saturating_sub(total);
+            let (first, last) = revocation_range(Some(organization));
+            let limit = REVOKED_PER_ORGANIZATION_MAX.min(free.div_ceil(FREE_CAPACITY_DIVISOR));
+            ctx.scan(&first, &last, REVOKED_PER_ORGANIZATION_MAX)?.len() >= limit
+        }
+        None => total >= REVOKED_MAX,
+    };
+    if is_full {
+        return Err(PreconditionError::TooManyRevocations.into());
+    }
+    Ok(())
+}
+
+/// Validates a revocation key and returns its organization. Cluster-wide roles, nodes, serial
+/// numbers and public keys have none.
+pub(crate) fn key_organization(key: &str) -> Result<Option<OrganizationId>, InvalidError> {
+    let is_hex =
+        |text: &str| !text.is_empty() && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    let parts: Vec<&str> = key.split('/').collect();
+    match parts.as_slice() {
+        _ if key.len() > REVOCATION_KEY_BYTES_MAX => Err(InvalidError::IdentityFormat),
+        ["org", organization, _role, name] if !name.is_empty() => OrganizationId::parse(organization)
+            .map(Some)
+            .map_err(|_| InvalidError::IdentityFormat),
+        ["cluster", role, name] if !role.is_empty() && !name.is_empty() => Ok(None),
+        ["node", id] if id.parse::<u32>().is_ok() => Ok(None),
+        ["serial" | "spki", digits] if is_hex(digits) => Ok(None),
+        _ => Err(InvalidError::IdentityFormat),
+    }
+}

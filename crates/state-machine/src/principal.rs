@@ -1,0 +1,135 @@
+//! The authenticated caller of a command.
+
+use std::fmt;
+
+use haltgate_audit::signed_command::{Signature, TOKEN_SEPARATOR, parse_user};
+use haltgate_decision::{AgentId, CredentialId, OrganizationId, SessionId};
+
+/// The reserved organization in which kill switch drills run. No certificate belongs to it.
+pub const PROBE_ORGANIZATION: &str = "haltgate.probe";
+
+haltgate_decision::stored! {
+    /// A caller's identity, which the receiving node took from a client certificate, an API key or
+    /// a console session.
+    pub struct Principal {
+        /// The identity's path, such as `org/acme/agent/bot-1` or `cluster/admin/root`.
+        0 name: String,
+        /// The caller's organization, or `None` for a cluster-wide role.
+        1 organization: Option<OrganizationId>,
+        /// The agents that the caller may act as.
+        2 agents: Vec<AgentPattern>,
+        /// The API key or console token that the caller presented instead of a certificate.
+        3 credential: Option<CredentialId>,
+        /// The user's signature over the enclosing command. It is never stored in a row.
+        4 signature: Option<Box<Signature>>,
+        /// The keys other than `name` under which a certificate can be revoked: its serial
+        /// number and its public key. To keep commands small, an agent has them only in PreExec and
+        /// Delegate.
+        /// For a service token, these are all keys of its issuer and a key for the token itself.
+        5 certificate_keys: Option<Vec<String>>,
+        /// The identity of the LLM proxy that sent the command. It equals `name` if the proxy acts
+        /// for itself, and not for the holder of an API key.
+        6 proxy: Option<String>,
+    }
+
+    /// A set of agents within one organization.
+    pub enum AgentPattern {
+        /// The agent with this ID.
+        0 Exact(AgentId),
+        /// All agents whose IDs start with this prefix.
+        1 Prefix(String),
+        /// Permits only this delegated session and its descendants. The pattern matches no agent
+        /// ID, so `may_act_as` rejects the caller.
+        140 Delegated(SessionId),
+    }
+}
+
+impl AgentPattern {
+    /// Returns whether the agent is in the set.
+    pub fn matches(&self, agent: &AgentId) -> bool {
+        match self {
+            AgentPattern::Exact(id) => id == agent,
+            AgentPattern::Delegated(_) => false,
+            AgentPattern::Prefix(prefix) => agent.as_str().starts_with(prefix.as_str()),
+        }
+    }
+}
+
+/// Formats the pattern as it appears in a certificate, such as `bot-1` or `bot-*`.
+impl fmt::Display for AgentPattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            AgentPattern::Exact(id) => id.fmt(f),
+            AgentPattern::Delegated(id) => write!(f, "session/{id}"),
+            AgentPattern::Prefix(prefix) => write!(f, "{prefix}*"),
+        }
+    }
+}
+
+impl Principal {
+    /// Creates the principal of a node, or of a user with a cluster-wide role.
+    pub fn cluster_wide(name: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            organization: None,
+            agents: Vec::new(),
+            credential: None,
+            signature: None,
+            certificate_keys: None,
+            proxy: None,
+        }
+    }
+
+    /// Creates the principal of an agent that uses its own certificate.
+    pub fn agent(organization: &OrganizationId, agent: &AgentId) -> Self {
+        Self {
+            name: format!("org/{organization}/agent/{agent}"),
+            organization: Some(organization.clone()),
+            agents: vec![AgentPattern::Exact(agent.clone())],
+            credential: None,
+            signature: None,
+            certificate_keys: None,
+            proxy: None,
+        }
+    }
+
+    /// Returns the organization and the name of a detector, or `None` for any other role. A detector
+    /// that uses a service token has the name of the token.
+    pub fn detector_id(&self) -> Option<(OrganizationId, AgentId)> {
+        parse_user(&self.name).filter(|(_, role)| *role == "detector")?;
+        let name = self.name.rsplit(['/', TOKEN_SEPARATOR]).next()?;
+        Some((self.organization.clone()?, AgentId::parse(name).ok()?))
+    }
+
+    /// Iterates over the keys whose revocation applies to this principal.
+    pub fn revocation_keys(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.name)
+            .chain(self.certificate_keys.iter().flatten())
+            .chain(&self.proxy)
+    }
+
+    /// Returns whether the caller is an LLM proxy that acts for itself.
+    pub fn is_proxy_itself(&self) -> bool {
+        self.proxy.as_ref() == Some(&self.name)
+    }
+
+    /// Returns the delegated session whose credential the caller presented, if it did.
+    pub fn delegated_session(&self) -> Option<&SessionId> {
+        match self.agents.as_slice() {
+            [AgentPattern::Delegated(id)] => Some(id),
+            _ => None,
+        }
+    }
+
+    /// Returns whether this principal may act as the agent.
+    pub fn may_act_as(&self, organization: &OrganizationId, agent: &AgentId) -> bool {
+        self.organization.as_ref() == Some(organization)
+            && self.agents.iter().any(|pattern| pattern.matches(agent))
+    }
+
+    /// Returns whether this principal may access the organization. A cluster-wide role may access
+    /// all organizations.
+    pub fn may_access(&self, organization: &OrganizationId) -> bool {
+        self.organization.as_ref().is_none_or(|id| id == organization)
+    }
+}

@@ -1,0 +1,72 @@
+//! Queries for check-in requirements and for the integrity of a scope.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use haltgate_decision::{AgentId, HaltMode, OrganizationId, Timestamp};
+
+use super::{List, Listed, Page, scan};
+use crate::active_halts::ActiveHalts;
+use crate::principal::Principal;
+use crate::row::key::check_in_range;
+use crate::row::{CheckInRequirement, DetectorId, Fault, Key, Read as _, Row, Rows, Session};
+use crate::scope::{GuardScope, Scope};
+
+/// Lists the check-in requirements that the caller may access, each with its detector's name.
+///
+/// # Errors
+/// Fails if the rows cannot be read.
+pub fn check_in_requirements<R: Rows>(
+    rows: &R,
+    by: &Principal,
+    page: Page<DetectorId>,
+) -> Result<Listed<(AgentId, CheckInRequirement), DetectorId>, Fault> {
+    let (mut from, until) = check_in_range(by.organization.as_ref());
+    if let Some(cursor) = &page.after {
+        // A forged cursor must not reach another tenant's rows.
+        from = Key::CheckIn(cursor.clone()).clamp(from, until.clone());
+    }
+    let mut list = List::new(page.limit);
+    scan(rows, from, &until, |key, row| {
+        Ok(match (key, row) {
+            (Key::CheckIn(id), Row::CheckInRequirement(row)) if page.after.as_ref() != Some(&id) => {
+                list.push(Some((id.1.clone(), row)), id)
+            }
+            _ => ControlFlow::Continue(()),
+        })
+    })?;
+    Ok(list.listed())
+}
+
+/// Returns the strictest mode that a detector has engaged in `scope` or in a scope that contains it.
+///
+/// # Errors
+/// Fails if the rows cannot be read.
+pub fn detector_mode<R: Rows>(rows: &R, scope: &Scope) -> Result<Option<HaltMode>, Fault> {
+    let for_session = |session: Session, id| Ok(ActiveHalts::load(rows, &session, id)?.detector_mode);
+    let new_session = |organization: &OrganizationId, agent: &AgentId| {
+        Session::new(
+            organization.clone(),
+            agent.clone(),
+            BTreeMap::new(),
+            Timestamp::ZERO,
+        )
+    };
+    let enclosing = match scope {
+        Scope::Global => Ok(None),
+        Scope::Organization(_) => detector_mode(rows, &Scope::Global),
+        Scope::Agent(organization, agent) => for_session(new_session(organization, agent), None),
+        Scope::Run(run) => for_session(new_session(&run.organization, &run.agent), None),
+        Scope::Session(id) => rows
+            .session(id)?
+            .map_or(Ok(None), |session| for_session(session, Some(id))),
+        Scope::Guard(organization, name) => {
+            let guard = rows.guard(&GuardScope::Named(organization.clone(), name.clone()))?;
+            match guard.and_then(|guard| guard.parent.clone()) {
+                Some(parent) => detector_mode(rows, &Scope::Guard(organization.clone(), parent)),
+                None => detector_mode(rows, &Scope::Organization(organization.clone())),
+            }
+        }
+    };
+    Ok(enclosing?.max(rows.halt(scope)?.and_then(|halt| halt.detector_mode)))
+}

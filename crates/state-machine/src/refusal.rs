@@ -1,0 +1,545 @@
+//! The reasons for which the state machine refuses a command, and their messages.
+//!
+//! A refusal is an ordinary reply. Every replica computes the same one, and the leader sends it to
+//! the node that forwarded the command, so these types have a CBOR encoding. An error from another
+//! crate has no such encoding and is carried as its message.
+//!
+//! The message of an [`AccessError`] is also written to the audit log, where it is hashed. Changing
+//! one therefore needs a new [state machine version](crate::version).
+//!
+//! A guard is a set of limits and policy rules. A halt is an engaged kill switch. A meter limits an
+//! account's cost, tokens or calls per calendar period. A label is a mark on a session that policy
+//! rules can test, for example that it has read untrusted data. A cluster operator is a caller that
+//! belongs to no organization.
+
+use haltgate_audit::signed_command::CommandKind;
+use haltgate_decision::{
+    ApprovalId, CredentialId, GuardId, Keyword, MeterName, NanoUsd, OrganizationId, RequestId, SessionId,
+    Timestamp,
+};
+use minicbor::{Decode, Encode};
+
+use crate::row::approval::ApprovalStatus;
+use crate::scope::{AccountId, GuardScope, RunId, Scope};
+
+/// The reason why a command was not executed. Each variant maps to one API error code.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]
+pub enum Refusal {
+    /// The command arrived before `Init`.
+    #[error("the cluster is not initialized; run `haltgate init`")]
+    #[n(0)]
+    NotInitialized,
+    /// `Init` arrived a second time.
+    #[error("the cluster is already initialized")]
+    #[n(1)]
+    AlreadyInitialized,
+    /// The session does not exist, has expired, or belongs to another organization.
+    #[error("session not found")]
+    #[n(2)]
+    SessionNotFound,
+    /// The caller is not authorized. The attempt is recorded in the audit log.
+    #[error("permission denied for {0}")]
+    #[n(3)]
+    PermissionDenied(#[n(0)] AccessError),
+    /// The command contradicts an earlier one.
+    #[error(transparent)]
+    #[n(4)]
+    Conflict(
+        #[n(0)]
+        #[from]
+        ConflictError,
+    ),
+    /// The command has an invalid value.
+    #[error(transparent)]
+    #[n(5)]
+    Invalid(
+        #[n(0)]
+        #[from]
+        InvalidError,
+    ),
+    /// The command refers to something that does not exist.
+    #[error(transparent)]
+    #[n(6)]
+    NotFound(
+        #[n(0)]
+        #[from]
+        NotFoundError,
+    ),
+    /// The command is valid, but the current state does not permit it.
+    #[error(transparent)]
+    #[n(7)]
+    Precondition(
+        #[n(0)]
+        #[from]
+        PreconditionError,
+    ),
+    /// A model call does not fit now, but more would be available without other calls' holds.
+    /// The value names the budget or limit.
+    #[error("other calls have reserved what is left of {0}; retry when they have finished")]
+    #[n(8)]
+    BudgetHeld(#[n(0)] String),
+    /// The command had no effect, because earlier work of its caller or its session must finish first.
+    #[error("the cluster is still busy with earlier requests of this organization; retry the request")]
+    #[n(9)]
+    Busy,
+}
+
+haltgate_decision::stored! {
+    /// The resource or action that a caller was not authorized for.
+    ///
+    /// Each message completes the sentence "permission denied for …" of
+    /// [`Refusal::PermissionDenied`], as in "permission denied for signing key k1". A reason
+    /// follows the colon, unless the resource is simply outside the caller's scope.
+    #[derive(thiserror::Error)]
+    #[expect(missing_docs, reason = "the message describes each variant")]
+    pub enum AccessError {
+        #[error("cluster")]
+        0 Cluster,
+        #[error("{0}")]
+        1 Scope(Scope),
+        #[error("guard {0}")]
+        2 Guard(GuardScope),
+        #[error("approval/{0}")]
+        3 Approval(ApprovalId),
+        #[error("API key {0}")]
+        4 ApiKey(CredentialId),
+        #[error("the API keys of {0}")]
+        5 ApiKeys(String),
+        #[error("signing key {0}")]
+        6 SigningKey(String),
+        #[error("the console sessions of {0}")]
+        7 ConsoleSessions(String),
+        #[error("identity {0}")]
+        8 Identity(String),
+        #[error("any command: the caller's certificate was revoked")]
+        9 CertificateRevoked,
+        #[error("any command: the caller's API key or console session has expired or was revoked")]
+        10 CredentialInvalid,
+        #[error("{rpc}: {reason}")]
+        11 Rpc { 0 rpc: String, 1 reason: String },
+        #[error("approval/{0}: a requester cannot decide on its own call")]
+        12 SelfApproval(ApprovalId),
+        #[error("guard {0}: the change must be signed with one of the policy_keys of {1}")]
+        13 GuardSignatureMissing(GuardScope, GuardScope),
+        #[error("guard {0}: only a cluster operator can raise an organization's budget")]
+        14 GuardRaisesBudget(GuardScope),
+        #[error("{0}: only a cluster operator can raise an organization's budget")]
+        15 RaisesBudget(AccountId),
+        #[error("{0}: a cluster operator engaged this halt, so only a cluster operator can release it")]
+        16 HaltedByClusterOperator(Scope),
+        #[error("session/{0}: a cluster operator paused it, so only a cluster operator can resume it")]
+        17 PausedByClusterOperator(SessionId),
+        #[error("{0}: a cluster operator allocated it, so only a cluster operator can return it")]
+        18 AllocatedByClusterOperator(AccountId),
+        #[error("{0}#{1}: a cluster operator set this meter, so only a cluster operator can change it")]
+        19 MeterSetByClusterOperator(AccountId, MeterName),
+        #[error("identity {0}: a cluster operator revoked it, so only a cluster operator can reinstate it")]
+        20 RevokedByClusterOperator(String),
+        #[error("{0}: the caller's role does not permit this command")]
+        21 Role(CommandKind),
+        #[error("{0}: {1}")]
+        22 Signature(CommandKind, ProofError),
+        #[error("identity {0}: the caller's own certificate was revoked")]
+        23 RevokedCaller(String),
+        #[error("{0}: only a cluster operator can delete an organization's budget")]
+        24 DeletesBudget(AccountId),
+        #[error("the detector {0}: a cluster operator set its check-in requirement, so only a cluster operator can change it")]
+        160 CheckInSetByClusterOperator(String),
+        #[error("issuing the service token {0}: a token cannot have a permission that its issuer lacks; choose your own role and organization")]
+        80 TokenExceedsIssuer(String),
+        #[error("service token {0}: only its issuer or an admin can revoke it")]
+        81 Token(CredentialId),
+        #[error("this command: it is outside the limits of the service token")]
+        82 TokenLimits,
+        #[error("approval/{0}: the caller is not an eligible approver; the request needs {1}")]
+        130 NotEligible(ApprovalId, String),
+        #[error("guard {0}: only an operator, an admin or one of the guard's owners can change it")]
+        131 NotGuardOwner(GuardScope),
+        #[error(
+            "guard {0}: an owner can change only limits, rules and levels; leave owners, agents, parent_guard_id, \
+             budget_usd, policy_keys, ticket_ttl_seconds, tools, workspace, polling_tools and ignore_subagents unchanged"
+        )]
+        132 OperatorSetting(GuardScope),
+        #[error("call {1} of session/{0}: only the party that made the call can report it or renew its hold")]
+        133 NotCallOwner(SessionId, u64),
+    }
+
+    /// The reason why an admin command has no valid proof that its user signed it.
+    #[derive(thiserror::Error)]
+    #[expect(missing_docs, reason = "the message describes each variant")]
+    pub enum ProofError {
+        #[error("the command is not signed")]
+        0 Unsigned,
+        #[error(
+            "the command is not signed, but require_signed_commands is enabled; use the CLI or a console \
+             session opened with `haltgate console`, both of which sign commands, or exempt the user with \
+             `haltgate command-signing set --signing-exempt`"
+        )]
+        1 SignatureRequired,
+        #[error(
+            "the command was signed at {}, but the cluster time is {}; correct the clock that is wrong",
+            .0.utc(), .1.utc()
+        )]
+        2 ClockSkew(Timestamp, Timestamp),
+        #[error("{0}")]
+        3 Verification(String),
+        #[error("the signer's certificate was revoked ({0})")]
+        4 Revoked(String),
+    }
+
+    /// The way in which a command contradicts an earlier one.
+    #[derive(thiserror::Error)]
+    #[expect(missing_docs, reason = "the message describes each variant")]
+    pub enum ConflictError {
+        #[error("request_id {0} was already used for a different request; use a new request_id")]
+        0 RequestIdReused(RequestId),
+        #[error("call_number {0} was already used by another request in this session")]
+        1 CallNumberReused(u64),
+        #[error("the final cost of call {0} was already recorded as {1} USD; use `haltgate budget adjust` to change the amount")]
+        2 AlreadySettled(u64, NanoUsd),
+        #[error("approval {0} is already {1}")]
+        3 ApprovalClosed(ApprovalId, ApprovalStatus),
+        #[error("approval {0} has expired")]
+        4 ApprovalExpired(ApprovalId),
+        #[error("the approval request differs from the one that you reviewed (info_digest does not match); fetch the request and review it again")]
+        5 InfoDigestMismatch,
+        #[error("guard {scope} is at version {current}, not {expected}; fetch the current version and apply your change again")]
+        6 GuardVersion { 0 scope: GuardScope, 1 current: u64, 2 expected: u64 },
+        #[error("API key {0} already exists")]
+        7 ApiKeyExists(CredentialId),
+        #[error("cannot create the console sign-in token, because its ID is already in use; request a new sign-in link")]
+        8 ConsoleTokenExists,
+        #[error(
+            "cannot add signatures for entries {from} to {to}: the range must start at the first unsigned entry and end within the audit log, which has {head} entries \
+             and is signed up to entry {sealed_to}"
+        )]
+        9 SealRange { 0 from: u64, 1 to: u64, 2 sealed_to: u64, 3 head: u64 },
+        #[error("service token {0} already exists")]
+        80 TokenExists(CredentialId),
+        #[error("you have already approved {0}; it needs the approval of a different user")]
+        130 AlreadyVoted(ApprovalId),
+        // The SDKs look for "has the approval request", and then keep the session open.
+        #[error(
+            "call {0} has the approval request {1}, but differs from the original call; to use that request, send the same \
+             tool, arguments, options and proposal (including the IDs of its evidence), or use a new ID to ask again"
+        )]
+        200 PendingCallChanged(RequestId, ApprovalId),
+    }
+
+    /// An invalid value in a command.
+    #[derive(thiserror::Error)]
+    #[expect(missing_docs, reason = "the message describes each variant")]
+    pub enum InvalidError {
+        #[error("call_number {number} is too high: it is more than {max} above the session's highest call number, {highest}")]
+        0 CallNumberTooHigh { 0 number: u64, 1 highest: u64, 2 max: u64 },
+        #[error("call_number {number} is too old: it is more than {max} below the session's highest call number, {highest}")]
+        1 CallNumberTooLow { 0 number: u64, 1 highest: u64, 2 max: u64 },
+        #[error("{0} must not be negative")]
+        2 Negative(String),
+        #[error("{0} must be greater than zero")]
+        3 NotPositive(String),
+        #[error("{0} must not have more than {1} entries")]
+        4 TooManyEntries(String, usize),
+        #[error("a partial cost report requires a request_id, so that a retry is not charged twice")]
+        5 PartialWithoutRequestId,
+        #[error("cannot approve the call with modified parameters: the nonce given for the modified call (the field successor.nonce) was already used in this session; choose a new nonce, or omit the field")]
+        7 SuccessorNonceUsed,
+        #[error("failed to generate a unique session ID; retry the registration")]
+        8 SessionIdCollision,
+        #[error("the budget limit must be `unlimited`, `suspended` or an amount greater than zero")]
+        9 LimitNotPositive,
+        #[error("the budget adjustment must not be zero")]
+        10 ZeroAdjustment,
+        #[error("the adjustment would make the spend of {0} negative or too large")]
+        11 AdjustmentOutOfRange(AccountId),
+        #[error("granting this amount would make the account's budget limit too large")]
+        12 GrantOverflow,
+        #[error("cannot allocate budget from {0}, because that account is not the organization or an ancestor of the guard {1}")]
+        14 SourceNotAncestor(AccountId, GuardId),
+        #[error("meter.{} {}", .0.field(), .0)]
+        15 Meter(MeterError),
+        #[error("an account cannot have more than {0} meters")]
+        16 TooManyMeters(usize),
+        #[error("the guard has {0} bytes, but the limit is {1}; move some of its rules to a parent guard or a child guard")]
+        17 GuardTooLarge(usize, usize),
+        #[error("{0}: too expensive to evaluate ({1} steps together with what it is combined with, but the limit is {2}); use fewer or shorter items, and fewer patterns with several wildcards")]
+        170 TooExpensive(String, usize, usize),
+        #[error("{0}")]
+        18 Breakers(String),
+        #[error("{0}")]
+        19 PolicyRules(String),
+        #[error("guard {0} and its ancestors use more than {1} different labels")]
+        20 TooManyLabels(GuardScope, usize),
+        #[error("the ceiling (the guard that applies to every session in the cluster) cannot have a budget or use observe mode")]
+        21 CeilingSettings,
+        #[error("guard {0} cannot have a parent, because it does not belong to an organization")]
+        22 ParentWithoutOrganization(GuardScope),
+        #[error("the parent guard {0} does not exist; create it first")]
+        23 ParentMissing(GuardScope),
+        #[error("cannot set this parent: guard {0} would be its own ancestor")]
+        24 GuardCycle(GuardScope),
+        #[error("cannot add a guard below {0}, because guards can be nested at most {1} levels deep")]
+        25 TreeTooDeep(GuardScope, usize),
+        #[error("a TTL is valid only when the kill switch is engaged in drain mode; a halt or pause lasts until it is released")]
+        26 TtlWithoutDrain,
+        #[error("scope must be an organization, an agent or a named guard")]
+        160 CheckInScope,
+        #[error("period_seconds must be between 10 and 86,400 (one day)")]
+        161 CheckInPeriod,
+        #[error("cannot reset the circuit breaker for this scope: the scope must be an agent or a named guard")]
+        27 LatchScope,
+        #[error("an API key can be issued only to an agent, or to a sidecar (a proxy that acts for agents) that lists at least one agent")]
+        28 ApiKeyHolder,
+        #[error("ttl_seconds must be between 3,600 (one hour) and 34,560,000 (400 days)")]
+        29 CredentialTtl,
+        #[error("cannot sign in: the token does not belong to a console sign-in link")]
+        30 NotConsoleLink,
+        #[error("an identity must have the form org/ORG/ROLE/NAME, cluster/ROLE/NAME, node/ID, serial/HEX or spki/HEX")]
+        31 IdentityFormat,
+        #[error("{0}")]
+        32 TrustStore(String),
+        #[error("cannot register the signing key: {0}")]
+        33 SigningKey(String),
+        #[error("invalid signatures for the audit log: {0}")]
+        34 Seal(String),
+        #[error("invalid audit log ID (chain ID): {0}")]
+        35 ChainId(String),
+        #[error("node {from} cannot register a signing key for node {owner}")]
+        36 ForeignSigningKey { 0 from: String, 1 owner: String },
+        #[error("the command-signing CAs can only be set on the leader; send the request directly to the leader node")]
+        37 ForwardedTrustStore,
+        #[error("node {from} cannot change the audit retention of node {owner}")]
+        90 ForeignRetention { 0 from: String, 1 owner: String },
+        #[error("audit entry {0} cannot be pruned, because it is not sealed")]
+        91 UnsealedPruning(u64),
+        #[error("a command that deletes a guard must not have any settings")]
+        38 DeletionWithSettings,
+        #[error("the limits of a run cannot have a setting that could loosen a guard or affect other runs")]
+        60 ForbiddenLimit,
+        #[error("limits require a session key, because they belong to a run")]
+        61 LimitsWithoutSessionKey,
+        #[error("session_key: the prefix \"delegated:\" is reserved for the runs of workers; choose another key")]
+        62 ReservedSessionKey,
+        #[error("argument_retention_days must be 1 to {0}; to record nothing, set record_arguments = \"none\"")]
+        100 ArgumentRetention(u32),
+        #[error("tools: cannot delegate {0}, because the parent session may not call it; remove it from the list")]
+        140 DelegatedTool(String),
+        #[error("ttl_seconds must be from 1 to {0}; choose a shorter TTL, or raise the guard's max_delegation_ttl_seconds")]
+        141 DelegationTtl(u64),
+        #[error("{0} must be at most {1}")]
+        142 AboveMaximum(String, u32),
+        #[error("{0}")]
+        130 Levels(String),
+        #[error("owners can be set only in a named guard (org/ORG/guard/NAME) whose settings cannot loosen other guards")]
+        131 Owners,
+    }
+
+    /// An invalid meter setting. Each message follows the name of the invalid
+    /// [`field`](MeterError::field), as in "meter.amount must be greater than zero".
+    #[derive(thiserror::Error)]
+    #[expect(missing_docs, reason = "the message describes each variant")]
+    pub enum MeterError {
+        #[error("must be greater than zero")]
+        0 Amount,
+        #[error("must be within 14 hours of UTC")]
+        1 Offset,
+        #[error("must have at most {0} tool patterns, with a total length of at most {1} bytes")]
+        2 Tools(usize, usize),
+        #[error("must have at most {0} model patterns, with a total length of at most {1} bytes")]
+        3 Models(usize, usize),
+        #[error("must have at most {0} different percentages from 1 to 100")]
+        4 Alerts(usize),
+        #[error("must be a valid time zone, and cannot be combined with a fixed offset")]
+        5 TimeZone,
+        #[error("is required with METER_UNIT_ARGUMENT, and cannot be combined with another unit")]
+        6 ArgumentUnit,
+        #[error("must be a path such as `payment.amount`, with at most {0} visible ASCII characters")]
+        7 ArgumentPath(usize),
+        #[error("requires a list of the tools that have this argument, and cannot be combined with models")]
+        8 ArgumentTools,
+    }
+
+    /// Something that a command refers to and that does not exist.
+    #[derive(thiserror::Error)]
+    #[expect(missing_docs, reason = "the message describes each variant")]
+    pub enum NotFoundError {
+        #[error("{0} has no budget account; create one with `haltgate budget set`")]
+        0 Account(AccountId),
+        #[error("guard {0} not found")]
+        1 Guard(GuardScope),
+        #[error("meter {0}#{1} not found")]
+        2 Meter(AccountId, MeterName),
+        #[error("approval {0} not found")]
+        3 Approval(ApprovalId),
+        #[error("API key {0} not found")]
+        4 ApiKey(CredentialId),
+        #[error("{0} is not halted")]
+        5 Halt(Scope),
+        #[error("the detector {0} has no check-in requirement for {1}; run `haltgate detector list` to see the requirements")]
+        160 CheckIn(String, Scope),
+        #[error("identity {0} is not revoked")]
+        6 Revocation(String),
+        #[error("call {0} of this session does not need to be reconciled; run `haltgate session unresolved` to see the calls that do")]
+        150 TrackedCall(u64),
+        #[error("this session has not received the call that the report describes; retry the report if the call may still be in flight")]
+        7 Call,
+        #[error("service token {0} not found; run `haltgate token list` to see the IDs")]
+        80 Token(CredentialId),
+    }
+
+    /// The part of the current state that prevents a command.
+    #[derive(thiserror::Error)]
+    #[expect(missing_docs, reason = "the message describes each variant")]
+    pub enum PreconditionError {
+        #[error("this session_key is already used by a session that has a different guard; end that session or use another session_key")]
+        0 SessionKeyInUse,
+        #[error("sessions of this agent must register under the guard {0} or one of its descendants")]
+        1 GuardRequired(GuardId),
+        #[error("{0} accepts no new sessions, because its kill switch is engaged in drain mode")]
+        2 Draining(String),
+        #[error("cannot open a session: {0} has {1} open sessions, the most that its guard allows; end a session or raise the limit")]
+        3 TooManySessions(AccountId, u32),
+        #[error("cannot open a session with another guard: the sessions of one agent can use at most {0} different guards at once; end some sessions")]
+        4 TooManyGuards(usize),
+        #[error("the session has ended")]
+        5 SessionEnded,
+        #[error("the session's circuit breaker is not tripped")]
+        6 NotTripped,
+        #[error("call {0} is not a running tool call; run `haltgate session calls` to see the calls that can be aborted")]
+        150 CallNotRunning(u64),
+        #[error("the session is not paused")]
+        8 NotPaused,
+        #[error("the session has no labels")]
+        9 NoLabels,
+        #[error("the session has no label {0}")]
+        10 LabelNotSet(Keyword),
+        #[error("{0} is not blocked by a tripped circuit breaker, so there is nothing to reset")]
+        11 NotLatched(AccountId),
+        #[error("this session has no call with request_id {0}")]
+        12 UnknownCallRequest(RequestId),
+        #[error("cannot report the cost of call {0}, because no call with that number was allowed in this session")]
+        13 CallNotAllowed(u64),
+        #[error("cannot check whether a guard sets the budget of account {0}, because the organization has more than {1} agent guards; suspend the account with `haltgate budget set` instead")]
+        15 TooManyAgentGuards(AccountId, usize),
+        #[error("this operation requires a budget amount, but account {0} is suspended or unlimited; set its budget to an amount first")]
+        16 NoLimitAmount(AccountId),
+        #[error("cannot change account {0}, because its budget was allocated from another account; return the allocated budget to that account first")]
+        17 IsAllocation(AccountId),
+        #[error("account {0} is not a budget allocation: its budget was not allocated from another account")]
+        18 NotAllocation(AccountId),
+        #[error("cannot allocate budget from {0}, because its own budget was allocated from another account")]
+        19 NestedAllocation(AccountId),
+        #[error("cannot allocate budget to {0}, because it already has an allocation, has spent money or has budget reserved for calls")]
+        20 AllocationTargetInUse(AccountId),
+        #[error("cannot allocate {1} USD, because account {0} does not have that much budget available")]
+        21 InsufficientBudget(AccountId, NanoUsd),
+        #[error("cannot return the allocation to {0}: its spending ({1} USD) would be added to that account's, and the sum exceeds the largest amount that can be stored; first reduce the account's recorded spending with `haltgate budget adjust`")]
+        22 ReturnOverflow(AccountId, NanoUsd),
+        #[error("a meter's unit, argument, period and time zone cannot be changed; create a meter with a new name and remove this one")]
+        23 MeterChanged,
+        #[error("the parent of guard {0} cannot be changed; create a new guard under the new parent")]
+        24 ParentChanged(GuardScope),
+        #[error("cannot change the parent of the agent's guard: the agent would no longer be under {0}, which is halted; release the halt first")]
+        25 LeavesHaltedGuard(Scope),
+        #[error("this request_id was already used for a halt on {0}, and that halt has since been released; use a new request_id to engage a new halt")]
+        26 HaltAlreadyReleased(Scope),
+        #[error("the organization has reached the limit of {0} check-in requirements; remove some first")]
+        160 TooManyCheckIns(usize),
+        #[error("organization {0} has reached the limit of {1} API keys; revoke some first")]
+        27 TooManyApiKeys(OrganizationId, usize),
+        #[error("{0} has reached the limit of {1} console sessions; end those sessions with `haltgate console revoke`")]
+        28 TooManyConsoleSessions(String, usize),
+        #[error("you cannot revoke your own identity; another admin must do it")]
+        29 SelfRevocation,
+        #[error("cannot revoke this node, because another node was revoked while this request was being processed; check which nodes remain, then try again")]
+        30 ConcurrentNodeRevocation,
+        #[error("the revocation list is full; to make room, reinstate revoked identities whose certificates have expired (those certificates stay unusable)")]
+        31 TooManyRevocations,
+        #[error("cannot retire the signing key: {0}")]
+        32 RetireKey(String),
+        #[error("this node's signing key was retired; give the node a new key")]
+        33 SigningKeyRetired,
+        #[error("cannot activate state machine version {requested}: versions must be activated one at a time and in order, and the active version is {active}")]
+        34 VersionNotNext { 0 active: u32, 1 requested: u32 },
+        #[error("the cluster's members changed while a new state machine version was being activated (the members were {confirmed:?} and are now {members:?}); try again")]
+        35 MembersChanged { 0 members: Vec<u64>, 1 confirmed: Vec<u64> },
+        #[error("cannot start a new run: {0} has {1} stopped runs, the most that its guard allows (max_stopped_runs); an operator must review them with `haltgate session runs {0}` and clear them with `haltgate session clear-runs {0}`")]
+        36 TooManyStoppedRuns(AccountId, u32),
+        #[error("cannot start a new run: {0} has {1} idle runs with labels, the most that its guard allows (max_labeled_runs); an operator must raise the limit or clear them with `haltgate session clear-runs {0} --labels`")]
+        37 TooManyLabeledRuns(AccountId, u32),
+        #[error("cannot delete guard {0}, because its kill switch is engaged; release it first")]
+        38 GuardHalted(GuardScope),
+        #[error("cannot delete guard {0}, because guard {1} names it in parent_guard_id or required_guard; change or delete that guard first")]
+        39 GuardHasDependent(GuardScope, GuardScope),
+        #[error("cannot delete guard {0}, because it has open sessions ({1}); remove its `agents` key to keep new sessions out, and end the open ones with `haltgate session terminate`")]
+        40 GuardHasSessions(GuardScope, u32),
+        #[error("cannot delete guard {0}, because budget is allocated to it; return the allocation with `haltgate budget return` first")]
+        41 GuardHasAllocation(GuardScope),
+        #[error("cannot create guard {0} under a different parent yet, because the cluster still stores ended sessions of the deleted guard with that name; use another name, or wait until those sessions are removed")]
+        42 DeletedGuardInUse(GuardScope),
+        #[error("cannot check whether the guard is in use, because organization {0} has more than {1} agents; remove the guard's `agents` key to retire it, and use a new name for its replacement")]
+        43 TooManyToCheck(OrganizationId, usize),
+        #[error("cannot delete account {0}, because {1} USD is reserved for running calls or allocations; suspend the account, wait for its calls to finish and return its allocations")]
+        44 AccountHasHolds(AccountId, NanoUsd),
+        #[error("cannot delete account {0}, because it has meters; remove them with `haltgate budget meter remove` first")]
+        45 AccountHasMeters(AccountId),
+        #[error("cannot delete account {0}, because guard {1} sets its budget; remove budget_usd from that guard first, or change the limit with `haltgate budget set`")]
+        46 AccountHasGuard(AccountId, GuardScope),
+        #[error("cannot add these limits, because {0} has already been registered with {1} different sets of rules, tool lists or rates; register with limits that the run already has, or use a new session key")]
+        60 TooManyLimitLayers(RunId, u8),
+        #[error("cannot delete account {0}, because it enforces the budget of a run; change its limit with `haltgate budget set`")]
+        61 AccountOfRun(AccountId),
+        #[error("the organization already has {0} erasures of single agents and sessions; erase the older arguments of the whole organization with `haltgate arguments erase org/ORG --older-than AGE`, which replaces the erasures that it covers")]
+        70 TooManyErasures(usize),
+        #[error("the limit of {0} service tokens has been reached; revoke some first")]
+        80 TooManyTokens(usize),
+        #[error("cannot delegate, because {0}")]
+        140 DelegatorStopped(String),
+        #[error("cannot delegate, because the guard's max_delegation_depth is {0}; make the calls in this session, or raise the limit")]
+        141 DelegationDepth(u32),
+        #[error("cannot delegate, because the guard's max_delegation_fanout is {0}; end a child of this session first")]
+        142 DelegationFanout(u32),
+        #[error("cannot delegate, because a delegation tree can have at most {0} open sessions; end one of them first")]
+        143 DelegationTreeSize(usize),
+        #[error("budget: cannot delegate {0} USD, because the parent session has {1} USD available; delegate less, or end another child")]
+        144 DelegatedBudget(NanoUsd, NanoUsd),
+        #[error("cannot change account {0}, because its budget was delegated; terminate the session to return the budget")]
+        145 IsDelegatedBudget(AccountId),
+        #[error("cannot edit the call of approval {0}, because it needs several approvers; reject it with a note that tells the agent what to change")]
+        130 EditNeedsSeveralApprovers(ApprovalId),
+        #[error("cannot escalate approval {0}, because the guards permit no level above {1}; approve, reject or defer it")]
+        131 NoHigherLevel(ApprovalId, u32),
+        #[error("cannot revoke approval {0}, because it has not been granted; reject it instead")]
+        132 NotGranted(ApprovalId),
+        #[error("approval {0} has enough votes from your group; it still needs {1}")]
+        133 VoteNotNeeded(ApprovalId, String),
+    }
+}
+
+impl InvalidError {
+    /// Returns the request field that the API reports with this error, if there is one.
+    pub fn field(&self) -> Option<&str> {
+        match self {
+            Self::TooExpensive(field, ..) => Some(field),
+            Self::CallNumberTooHigh { .. } | Self::CallNumberTooLow { .. } => Some("call_number"),
+            Self::CheckInScope => Some("scope"),
+            Self::CheckInPeriod => Some("period_seconds"),
+            _ => None,
+        }
+    }
+}
+
+impl MeterError {
+    /// Returns the name of the invalid field of the meter.
+    pub const fn field(&self) -> &'static str {
+        match self {
+            Self::Amount => "amount",
+            Self::Offset => "offset_minutes",
+            Self::TimeZone => "time_zone",
+            Self::Tools(..) => "tools",
+            Self::Models(..) => "models",
+            Self::Alerts(_) => "alerts",
+            Self::ArgumentUnit | Self::ArgumentPath(_) | Self::ArgumentTools => "argument",
+        }
+    }
+}

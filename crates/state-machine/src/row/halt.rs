@@ -1,0 +1,96 @@
+//! The state of the kill switch at one scope (section 13 of the specification).
+//!
+//! An engaged kill switch is called a halt. Its mode determines whether it denies calls, requires
+//! approval for them (pause), or only refuses new sessions (drain). Every change increments a
+//! cluster-wide counter, the halt epoch.
+//!
+//! A scope names what something applies to, such as `org/acme` for an organization. Log time is the
+//! cluster's clock, which the leader writes into each Raft log entry. A tenant is a caller that
+//! belongs to an organization, and a cluster operator is one that does not.
+
+use haltgate_audit::signed_command::user_name;
+use haltgate_decision::{DurationNs, HaltMode, Timestamp};
+
+/// The time within which a second user must confirm a release under the two-person rule.
+pub const SECOND_APPROVAL_TIMEOUT: DurationNs = DurationNs::from_secs(3600);
+/// The number of changes that are retained in a halt's row.
+pub const HALT_HISTORY_MAX: usize = 32;
+
+haltgate_decision::stored! {
+    /// The kill switch at one scope. The row remains after a release, for its history and epoch.
+    pub struct Halt {
+        /// Whether the halt is in effect.
+        0 engaged: bool,
+        /// The reason given when the halt was first engaged. Later reasons are only in `history`.
+        1 reason: String,
+        /// The incident ID of the first engagement.
+        2 incident_id: String,
+        /// The identity that first engaged the halt.
+        3 by: String,
+        /// The log time of the first engagement.
+        4 at: Timestamp,
+        /// The halt epoch of the latest change.
+        5 epoch: u64,
+        /// The latest [`HALT_HISTORY_MAX`] changes. The audit log has all of them.
+        6 history: Vec<HaltChange>,
+        /// The strictest mode that has been engaged.
+        7 mode: HaltMode,
+        /// The log time at which a drain expires.
+        8 until: Option<Timestamp>,
+        /// Whether a release requires two users.
+        9 two_person: bool,
+        /// The first user's release request.
+        10 release_requested: Option<PendingRelease>,
+        /// Whether the halt has been engaged in drain mode, even if `mode` is now stricter.
+        11 drains: bool,
+        /// The identity of the first cluster operator who engaged this halt, if any did. A tenant
+        /// cannot release such a halt, even if the tenant engaged it first.
+        12 cluster_operator: Option<String>,
+        /// The strictest mode that a detector has engaged, which determines the scope's integrity.
+        13 detector_mode: Option<HaltMode>,
+    }
+}
+
+impl Halt {
+    /// Returns whether the halt was already engaged before the change with this epoch.
+    pub fn was_engaged_before(&self, epoch: u64) -> bool {
+        let previous = self.history.iter().rfind(|change| change.epoch < epoch);
+        previous.is_some_and(|change| change.engaged)
+    }
+}
+
+impl PendingRelease {
+    /// Returns whether `name` can confirm this release. That requires a different user than the
+    /// requester, and a request that has not expired. Certificates and service tokens with the same
+    /// user name count as one user.
+    pub fn is_confirmed_by(&self, name: &str, now: Timestamp) -> bool {
+        now < self.at.plus(SECOND_APPROVAL_TIMEOUT)
+            && !user_name(&self.by).eq_ignore_ascii_case(user_name(name))
+    }
+}
+
+haltgate_decision::stored! {
+    /// The first of two requests under the two-person rule.
+    pub struct PendingRelease {
+        /// The identity that made the request.
+        0 by: String,
+        /// The log time of the request.
+        1 at: Timestamp,
+    }
+
+    /// One engagement or release in a halt's history.
+    pub struct HaltChange {
+        /// Whether the halt was engaged after this change.
+        0 engaged: bool,
+        /// The reason that was given.
+        1 reason: String,
+        /// The identity that made the change, or an empty string if a drain expired.
+        2 by: String,
+        /// The log time of the change.
+        3 at: Timestamp,
+        /// The halt epoch of the change.
+        4 epoch: u64,
+        /// The incident ID that was given.
+        5 incident_id: String,
+    }
+}

@@ -1,0 +1,260 @@
+//! Row keys, including timers.
+//!
+//! A guard is a set of limits and policy rules. A halt is an engaged kill switch. A drain is a halt
+//! that only refuses new sessions. A hold is the budget that is reserved for an allowed call until
+//! its actual cost is reported. A meter limits an account's cost, tokens or calls per calendar
+//! period. A seal is a signature over a range of audit entries. Log time is the cluster's
+//! clock, which the leader writes into each Raft log entry.
+
+use haltgate_decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};
+
+use crate::principal::Principal;
+use crate::row::detector::DetectorId;
+use crate::row::pending_action::PendingAction;
+use crate::row::usage::{Interval, Label, UsageName, UsageOwner};
+use crate::scope::{AccountId, GuardScope, RunId, Scope};
+
+/// A 128-bit hash of a run and of the request ID, tool and parameters of a call.
+pub type CallFingerprint = (u64, u64);
+
+haltgate_decision::stored! {
+    /// The key of one row.
+    ///
+    /// The derived ordering equals the byte ordering of the keys on disk (`store::db_keys`), so a
+    /// scan returns the same rows from an in-memory map and from RocksDB. The CBOR encoding is used
+    /// only for the digest of state changes, and is not stored.
+    #[derive(PartialOrd, Ord, Hash)]
+    pub enum Key {
+        /// The cluster-wide settings and counters.
+        0 Cluster,
+        /// The head of the audit chain.
+        1 Chain,
+        /// The guard of a scope.
+        2 Guard(GuardScope),
+        /// The halt of a scope.
+        3 Halt(Scope),
+        /// A budget account.
+        4 Account(AccountId),
+        /// A session.
+        5 Session(SessionId),
+        /// An index of sessions by organization and agent.
+        6 SessionIndex(OrganizationId, AgentId, SessionId),
+        /// A call, by its session and call number.
+        7 Call(SessionId, u64),
+        /// A hold, by its session and call number.
+        8 Hold(SessionId, u64),
+        /// A block of 256 nonces of a session. The number is `nonce >> 8`.
+        9 Nonces(SessionId, u64),
+        /// The idempotency record of a request.
+        10 Request(Requester, RequestId),
+        /// A timer, ordered by the log time at which it is due.
+        11 Timer(Timestamp, Timer),
+        /// The audit signing keys.
+        12 Keys,
+        /// The seal whose range ends at this sequence number.
+        13 Seal(u64),
+        /// An approval.
+        14 Approval(ApprovalId),
+        /// An index of approvals by organization.
+        15 ApprovalIndex(OrganizationId, ApprovalId),
+        /// The state that an organization, agent or named guard shares across its sessions.
+        16 ScopeState(AccountId),
+        /// A revocation, by its revocation key.
+        17 Revoked(String),
+        /// A run, by its agent and session key.
+        18 Run(RunId),
+        /// An API key, console link or console session.
+        19 Credential(CredentialId),
+        /// An index of API keys by organization.
+        20 CredentialIndex(OrganizationId, CredentialId),
+        /// An index of console sessions and links by the user's identity.
+        21 ConsoleIndex(String, CredentialId),
+        /// The cursor of a notification channel, by the channel's name.
+        22 Channel(String),
+        /// The command-signing CAs.
+        23 Authorities,
+        /// The usage of an agent in the current hour, for one model and tool.
+        50 CurrentUsage(UsageOwner, UsageName),
+        /// The usage of an agent in the period that starts at this time.
+        51 UsagePeriod(Interval, Timestamp, UsageOwner),
+        /// The number of an organization's agents that have usage rows today.
+        52 UsageAgents(OrganizationId),
+        /// An index of runs by the IDs of their sessions.
+        24 RunIndex(SessionId),
+        /// An action of a user that has not taken effect yet.
+        25 PendingAction(PendingAction),
+        /// The bytes that an organization has added to the logs today.
+        26 AuditUsage(OrganizationId),
+        /// An API key that was revoked before it expired.
+        27 RevokedCredential(CredentialId),
+        /// An index of pending actions by each revocation key of the user who is responsible.
+        28 PendingActionIndex(String, PendingAction),
+        /// An index of service tokens by organization, which is empty for cluster-wide tokens.
+        80 TokenIndex(String, CredentialId),
+        /// The tombstone of erased arguments, by the ID of its scope.
+        40 Erasure(String),
+        /// The calls of an agent whose outcome is not known.
+        150 TrackedCalls(OrganizationId, AgentId),
+        /// The check-in requirement of a detector.
+        160 CheckIn(DetectorId),
+        /// An index of the calls that the sessions of each run have allowed.
+        161 AllowedCall(CallFingerprint),
+        /// An index entry for a named guard and a guard that has it as its parent or requires it.
+        /// The number is the complement of the steps of that guard's branch.
+        170 GuardDependent(GuardScope, u64, Box<GuardScope>),
+        /// An index entry for a session and one of its open descendants.
+        171 Descendant(SessionId, SessionId),
+        /// Marks a revocation key whose pending actions have not all been canceled yet.
+        172 UnfinishedRevocation(String),
+        /// A conversation, by its session and slot.
+        173 Conversation(SessionId, u64),
+        /// The slot of a conversation, by its session and one of its markers.
+        174 ConversationIndex(SessionId, u64),
+    }
+
+    /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
+    #[derive(PartialOrd, Ord, Hash)]
+    pub enum Requester {
+        /// The calls and reports of one session.
+        0 Session(SessionId),
+        /// All other commands of one identity.
+        1 Identity(String),
+    }
+
+    /// Work that becomes due at a log time.
+    #[derive(PartialOrd, Ord, Hash)]
+    pub enum Timer {
+        /// Settles the hold of a call that was not reported in time.
+        0 HoldExpiry(SessionId, u64),
+        /// Ends the session if it has been idle for too long, and otherwise schedules itself again.
+        1 SessionIdle(SessionId),
+        /// Settles the remaining holds of an ended session.
+        2 SessionEnd(SessionId),
+        /// Deletes the rows of an ended session.
+        3 SessionRemoval(SessionId),
+        /// Deletes an idempotency record.
+        4 RequestExpiry(Requester, RequestId),
+        /// Expires an approval.
+        5 ApprovalExpiry(ApprovalId),
+        /// Deletes a finished approval.
+        6 ApprovalRemoval(ApprovalId),
+        /// Releases a drain that has a TTL.
+        7 DrainEnd(Scope),
+        /// Deletes an expired API key, console link or console session.
+        8 CredentialExpiry(CredentialId),
+        /// Deletes an agent's retained labels if all have expired, and otherwise schedules itself
+        /// again.
+        9 LabelsExpiry(OrganizationId, AgentId),
+        /// Deletes a run that is idle and not stopped.
+        10 RunExpiry(RunId),
+        /// Writes more guard bodies to the new audit chain after a restore.
+        13 RestoredGuards,
+        /// Closes the periods of the account's meters that have ended.
+        14 PeriodEnd(AccountId),
+        /// Adds an agent's current usage to the rows for its hour and its day.
+        20 UsageHourEnd(UsageOwner),
+        /// Deletes the usage rows of the period that starts at this time.
+        21 UsageExpiry(Interval, Timestamp),
+        /// Aborts a call that has not been reported by its deadline.
+        150 CallDeadline(SessionId, u64),
+        /// Pauses the scope of a detector that has not checked in.
+        160 CheckInDeadline(DetectorId),
+        /// Continues to cancel the pending actions of a revocation key.
+        170 Revocation(String),
+    }
+}
+
+/// Returns the bounds for scanning the session index of one agent, or of the whole organization if
+/// `agent` is `None`.
+pub(crate) fn session_index_range(organization: &OrganizationId, agent: Option<&AgentId>) -> (Key, Key) {
+    let first_agent = agent.cloned().unwrap_or_else(AgentId::below_all);
+    let last_agent = agent.cloned().unwrap_or_else(AgentId::above_all);
+    let first = Key::SessionIndex(organization.clone(), first_agent, SessionId::below_all());
+    let last = Key::SessionIndex(organization.clone(), last_agent, SessionId::above_all());
+    (first, last)
+}
+
+/// Returns the bounds for scanning the current usage of one agent, of one organization, or of all
+/// organizations.
+pub(crate) fn current_usage_range(
+    organization: Option<&OrganizationId>,
+    agent: Option<&Label>,
+) -> (Key, Key) {
+    let (first, until) = UsageOwner::range(organization, agent);
+    let key = |owner| Key::CurrentUsage(owner, UsageName::default());
+    (key(first), key(until))
+}
+
+/// Returns the bounds for scanning the usage in one period of one agent, of one organization, or of
+/// all organizations.
+pub(crate) fn usage_period_range(
+    interval: Interval,
+    start: Timestamp,
+    organization: Option<&OrganizationId>,
+    agent: Option<&Label>,
+) -> (Key, Key) {
+    let (first, until) = UsageOwner::range(organization, agent);
+    let key = |owner| Key::UsagePeriod(interval, start, owner);
+    (key(first), key(until))
+}
+
+/// Returns the bounds for scanning the check-in requirements of one or all organizations.
+pub(crate) fn check_in_range(organization: Option<&OrganizationId>) -> (Key, Key) {
+    let first = organization.cloned().unwrap_or_else(OrganizationId::below_all);
+    let last = organization.cloned().unwrap_or_else(OrganizationId::above_all);
+    (
+        Key::CheckIn((first, AgentId::below_all())),
+        Key::CheckIn((last, AgentId::above_all())),
+    )
+}
+
+/// Returns the bounds for scanning all pending actions.
+pub(crate) fn pending_action_range() -> (Key, Key) {
+    let (first, last) = PendingAction::bounds();
+    (Key::PendingAction(first), Key::PendingAction(last))
+}
+
+/// Returns the bounds for scanning the whole index of pending actions.
+pub(crate) fn pending_action_index_range() -> (Key, Key) {
+    let (first, last) = PendingAction::bounds();
+    (
+        Key::PendingActionIndex(String::new(), first),
+        Key::PendingActionIndex(char::MAX.to_string(), last),
+    )
+}
+
+/// Returns the bounds for scanning the revocations of one organization, or all revocations if
+/// `organization` is `None`.
+pub(crate) fn revocation_range(organization: Option<&OrganizationId>) -> (Key, Key) {
+    let (first, last) = match organization {
+        // `0` is the character after `/`, so this range covers the prefix.
+        Some(id) => (format!("org/{id}/"), format!("org/{id}0")),
+        None => (String::new(), char::MAX.to_string()),
+    };
+    (Key::Revoked(first), Key::Revoked(last))
+}
+
+impl Requester {
+    /// Returns the namespace for the commands of an identity.
+    pub fn identity(by: &Principal) -> Self {
+        Self::Identity(by.name.clone())
+    }
+}
+
+impl Timer {
+    /// Returns the smallest timer, for use as a scan bound.
+    pub fn first() -> Self {
+        Self::HoldExpiry(SessionId::below_all(), 0)
+    }
+}
+
+/// Returns the range of the token index for one organization, or for all tokens. The empty string
+/// selects the cluster-wide tokens.
+pub(crate) fn token_index_range(organization: Option<&str>) -> (Key, Key) {
+    let first = organization.unwrap_or_default().to_owned();
+    let last = organization.map_or_else(|| char::MAX.to_string(), str::to_owned);
+    (
+        Key::TokenIndex(first, CredentialId::below_all()),
+        Key::TokenIndex(last, CredentialId::above_all()),
+    )
+}

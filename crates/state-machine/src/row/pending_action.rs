@@ -1,0 +1,42 @@
+//! The actions of users that have not taken effect yet.
+//!
+//! Revoking a user must cancel everything that the user left pending. This table lists those
+//! actions, so that a revocation does not have to search every halt and approval. A row exists only
+//! while its action is pending. `Key::PendingActionIndex` finds the actions of one user.
+
+use haltgate_decision::{ApprovalId, CredentialId};
+
+use crate::scope::Scope;
+
+haltgate_decision::stored! {
+    /// Something that a user has done and that can still take effect later.
+    #[derive(PartialOrd, Ord, Hash)]
+    pub enum PendingAction {
+        /// The approval of a call that has not run yet.
+        0 Approval(ApprovalId),
+        /// The first of two requests to release the halt of a scope.
+        1 Release(Scope),
+        /// The first of two requests to reinstate a revocation key.
+        2 Reinstatement(String),
+        /// A console session or sign-in link.
+        3 ConsoleSession(CredentialId),
+        /// A service token that the user issued.
+        4 Token(CredentialId),
+    }
+
+    /// The user who is responsible for a [`PendingAction`].
+    pub struct Actor {
+        /// The user's identity, and the revocation keys of the certificate that the user presented.
+        0 revocation_keys: Vec<String>,
+    }
+}
+
+impl PendingAction {
+    /// Returns values that sort before and after all actions.
+    pub(crate) fn bounds() -> (Self, Self) {
+        (
+            Self::Approval(ApprovalId::below_all()),
+            Self::Token(CredentialId::above_all()),
+        )
+    }
+}

@@ -1,0 +1,404 @@
+//! Sessions, with their counters, circuit breaker state and pending calls (section 14 of the
+//! specification).
+//!
+//! A guard is a set of limits and policy rules. A session trips when its circuit breaker opens, and
+//! its calls are then denied until an operator resets it. A session key is a name that a client
+//! chooses, so that it can find its session without storing the ID. A ticket is a single-use
+//! authorization to run an allowed call. A label is a mark on a session that policy rules can test,
+//! for example that it has read untrusted data. Log time is the cluster's clock, which the leader
+//! writes into each Raft log entry. SP/1.0 is the published protocol that Haltgate implements and
+//! extends.
+
+use std::collections::BTreeMap;
+
+use haltgate_decision::breaker::session_limits::{self, RateWindow};
+use haltgate_decision::policy::{Prerequisite, Successes};
+use haltgate_decision::{
+    AgentId, ApprovalId, DurationNs, GuardId, Labels, NanoUsd, OrganizationId, Outcomes, Reason, SessionId,
+    SessionKey, Timestamp, ToolName,
+};
+
+use crate::principal::Principal;
+use crate::row::budget_hold::HeldTotals;
+use crate::row::call_history::CallHistories;
+use crate::row::cluster::Cluster;
+use crate::row::conversation::Conversations;
+use crate::row::copy_on_write::CopyOnWrite;
+use crate::row::delegation::Delegation;
+use crate::row::guard::BudgetScope;
+use crate::row::outcome::AbortedCall;
+use crate::row::shared_guard::SharedGuard;
+use crate::scope::AccountId;
+
+/// The time without activity after which a session is stale: three heartbeats of 30 seconds (SP/1.0
+/// §4.5).
+pub const SESSION_STALE_AFTER: DurationNs = DurationNs::from_secs(90);
+/// The time without activity after which a session ends.
+pub const SESSION_TTL: DurationNs = DurationNs::from_secs(24 * 3600);
+/// The time without activity after which a session with a session key ends. It is shorter because
+/// clients rarely end such sessions, and the key simply opens a new one.
+pub const KEYED_SESSION_TTL: DurationNs = DurationNs::from_secs(3600);
+/// How long an ended session is retained, for late reports and queries.
+pub const SESSION_RETENTION: DurationNs = DurationNs::from_secs(3600);
+/// How long a session with a session key is retained after an operator has terminated it. During
+/// this time, registering with the key returns the ended session, so the agent cannot simply start
+/// over.
+pub const KEYED_SESSION_RETENTION: DurationNs = DurationNs::from_secs(24 * 3600);
+/// The number of rejected approvals that a session remembers, so that repeating a rejected call
+/// does not create a new approval request.
+pub const REJECTED_MAX: usize = 16;
+/// The maximum number of enforced call windows that a session has open at once. A call that needs a
+/// further one is denied, so inventing tool names does not evade the limit. Guards in observe mode
+/// can add at most as many again.
+pub const WINDOWS_MAX: usize = 256;
+/// The number of consecutive paused or unstarted calls that do not count as repeats. Further ones
+/// do count, so that an agent cannot hide a loop by reporting every call as paused.
+pub const INCOMPLETE_CALLS_MAX: u32 = 100;
+/// The value that replaces [`INCOMPLETE_CALLS_MAX`] if a guard sets a repeat limit.
+pub const INCOMPLETE_CALLS_WITH_LIMIT_MAX: u32 = 3;
+/// The number of earlier sessions of a run in which the call of a report is looked up. Each of them
+/// costs one read.
+pub const PREDECESSORS_MAX: usize = 4;
+
+haltgate_decision::stored! {
+    /// A session, which is one run of an agent or, if it has a session key, a part of one.
+    pub struct Session {
+        /// The agent's organization.
+        0 organization: OrganizationId,
+        /// The agent that owns the session.
+        1 agent: AgentId,
+        /// The status. See [`Session::at`] for how a session becomes stale.
+        2 status: SessionStatus,
+        /// The log time of the registration.
+        3 opened_at: Timestamp,
+        /// The log time of the last call, report or heartbeat.
+        4 last_activity: Timestamp,
+        /// The metadata that the agent supplied at registration.
+        5 metadata: BTreeMap<String, String>,
+        /// The number of allowed calls.
+        6 total_calls: u64,
+        /// The value of `total_calls` when an operator last reset a circuit breaker that
+        /// `max_total_calls` had tripped. Only the calls since then count toward that limit.
+        7 total_calls_base: u64,
+        /// The log time of the first allowed call, since the session was opened or its timeout was
+        /// reset.
+        8 first_call_at: Option<Timestamp>,
+        /// The recent allowed calls of the agent and of its subagents.
+        9 histories: CopyOnWrite<CallHistories>,
+        /// The current call windows by tool and length. [`WINDOWS_MAX`] limits their number.
+        10 windows: BTreeMap<(ToolName, DurationNs), session_limits::Window>,
+        /// Set while the circuit breaker is tripped.
+        11 trip: Option<Trip>,
+        /// The highest call number so far, or 0 before the first call.
+        12 highest_call: u64,
+        /// The pending calls. There is one if the whole session pauses, and otherwise at most
+        /// `OPEN_APPROVALS_MAX`.
+        13 waiting: Vec<PendingCall>,
+        /// The log time at which the session ended. Its rows are deleted after
+        /// [`Session::retention`].
+        14 ended_at: Option<Timestamp>,
+        /// Whether an operator paused the session. The end of an approval does not lift such a
+        /// pause.
+        15 paused_by_operator: bool,
+        /// The named guard that the session registered under.
+        16 guard: Option<GuardId>,
+        /// The allowed calls within the longest sliding rate window.
+        18 rate: RateWindow,
+        /// The outcomes of the latest calls, for the error rate.
+        19 outcomes: Outcomes,
+        /// The number of consecutive denials.
+        20 denials: u32,
+        /// The input and output tokens that have been reported.
+        21 tokens: u64,
+        /// The total cost of the settled calls.
+        22 cost: NanoUsd,
+        /// Tickets whose verdict has an audit sequence number up to this one can no longer be
+        /// redeemed.
+        24 tickets_void_to: u64,
+        /// The cluster operator who paused the session. If this is set, a tenant cannot resume it.
+        25 paused_by_cluster_operator: Option<String>,
+        /// The aborted calls that the agent has not reported yet, oldest first.
+        26 aborted_calls: Option<Vec<AbortedCall>>,
+        /// The number of calls that were reported as paused or not started since the last completed
+        /// call. See [`INCOMPLETE_CALLS_MAX`].
+        27 incomplete_calls: u32,
+        /// The session key, which identifies the session's run.
+        28 key: Option<SessionKey>,
+        /// The latest rejected approvals, newest first, up to [`REJECTED_MAX`].
+        29 rejected: Option<Vec<ApprovalId>>,
+        /// The source of the permission to share this session, or `None` if it is not shared.
+        30 shared_by: Option<SharedBy>,
+        /// The session's labels, or `None` if it has none.
+        31 labels: Option<Labels>,
+        /// Whether an operator terminated the session, so that its key opens no new session until
+        /// this one is deleted.
+        32 blocks_key: bool,
+        /// After the session has ended, the call number below which no hold is open.
+        41 settled_below: Option<u64>,
+        /// The latest sessions of the same run that still existed when this one was opened, newest
+        /// first. Their calls can be reported through this session.
+        33 predecessors: Option<Vec<SessionId>>,
+        /// The number of guards that store the limits of the session's run, or `None` if the run
+        /// has no limits.
+        34 limit_layers: Option<u8>,
+        /// Set if another session created this one by delegating.
+        35 delegation: Option<Box<Delegation>>,
+        /// The open sessions to which this one has delegated, or `None` if there are none.
+        36 children: Option<Vec<SessionId>>,
+        /// The successful calls that rules look for, or `None` if there are none.
+        37 successes: Option<Box<Successes>>,
+        /// What the holds of the session and its descendants reserve. Only a root's value is current.
+        38 held: HeldTotals,
+        /// The number from which calls below the window must still be deleted, after a jump.
+        39 undeleted_from: Option<u64>,
+        /// Set once the session tracks a conversation.
+        42 conversations: Option<Conversations>,
+    }
+
+    /// The source of the permission for a shared session. Such a session represents many runs, so
+    /// loops are detected only within its conversations.
+    #[derive(Copy)]
+    #[cbor(index_only)]
+    pub enum SharedBy {
+        /// A guard that sets `shared_session`. The permission ends when that setting is removed.
+        0 Guard,
+        /// The API key that opened the session.
+        1 ApiKey,
+    }
+}
+
+impl Session {
+    /// Creates a new, active session.
+    pub fn new(
+        organization: OrganizationId,
+        agent: AgentId,
+        metadata: BTreeMap<String, String>,
+        now: Timestamp,
+    ) -> Self {
+        Self {
+            organization,
+            agent,
+            status: SessionStatus::Active,
+            opened_at: now,
+            last_activity: now,
+            metadata,
+            total_calls: 0,
+            total_calls_base: 0,
+            first_call_at: None,
+            histories: CopyOnWrite::default(),
+            windows: BTreeMap::new(),
+            trip: None,
+            highest_call: 0,
+            waiting: Vec::new(),
+            ended_at: None,
+            paused_by_operator: false,
+            guard: None,
+            tickets_void_to: 0,
+            paused_by_cluster_operator: None,
+            incomplete_calls: 0,
+            aborted_calls: None,
+            predecessors: None,
+            limit_layers: None,
+            delegation: None,
+            children: None,
+            successes: None,
+            held: HeldTotals::default(),
+            undeleted_from: None,
+            conversations: None,
+            blocks_key: false,
+            settled_below: None,
+            key: None,
+            rejected: None,
+            shared_by: None,
+            labels: None,
+            rate: RateWindow::default(),
+            outcomes: Outcomes::default(),
+            denials: 0,
+            tokens: 0,
+            cost: NanoUsd::ZERO,
+        }
+    }
+
+    /// Returns the session as of the current log time, with the status `Stale` if it is active and
+    /// has been idle for too long.
+    ///
+    /// Staleness is computed on read, so it needs no write or audit entry. A session is not stale
+    /// while a call is pending. Idle time counts only from the start of the leader's term, so that
+    /// an outage does not make all sessions stale.
+    #[must_use]
+    pub fn at(self, cluster: &Cluster) -> Self {
+        let Some(term) = cluster.leader_term else {
+            return self;
+        };
+        let last_seen = self.last_activity.max(term.since);
+        let is_idle = cluster.now >= last_seen.plus(SESSION_STALE_AFTER) && self.waiting.is_empty();
+        match self.status {
+            // A delegated session has a TTL instead, because its worker may start much later.
+            SessionStatus::Active if is_idle && self.delegation.is_none() => Self {
+                status: SessionStatus::Stale,
+                ..self
+            },
+            _ => self,
+        }
+    }
+
+    /// Returns how long the session can be idle before it ends. A paused session always gets the
+    /// longer time, because it is waiting for a user.
+    pub fn ttl(&self) -> DurationNs {
+        match self.status {
+            SessionStatus::Active | SessionStatus::Stale if self.key.is_some() => KEYED_SESSION_TTL,
+            _ => SESSION_TTL,
+        }
+    }
+
+    /// Returns how long the session's rows are retained after it ends.
+    pub fn retention(&self) -> DurationNs {
+        match self.blocks_key {
+            true => KEYED_SESSION_RETENTION,
+            false => SESSION_RETENTION,
+        }
+    }
+
+    /// Returns whether the session has been terminated, but a timer must still end its descendants.
+    /// None of them can make a call in the meantime.
+    pub(crate) fn is_ending(&self) -> bool {
+        self.status == SessionStatus::Terminated && self.ended_at.is_none()
+    }
+
+    /// Returns whether the session has ended and its retention period is over.
+    pub(crate) fn is_past_retention(&self, now: Timestamp) -> bool {
+        let deleted_from = self.ended_at.map(|ended| ended.plus(self.retention()));
+        deleted_from.is_some_and(|from| now >= from)
+    }
+
+    /// Returns the trip that happened in this session. A trip that the session inherited from its
+    /// run is excluded, because the scopes count it with the session in which it happened.
+    pub fn own_trip(&self) -> Option<&Trip> {
+        self.trip.as_ref().filter(|trip| trip.origin.is_none())
+    }
+
+    /// Returns the ID under which the account and the shared state of the session's agent are
+    /// stored.
+    pub(crate) fn agent_scope(&self) -> AccountId {
+        AccountId::Agent(self.organization.clone(), self.agent.clone())
+    }
+
+    /// Updates the successes that the rules of `guards` look for with the outcome of a call.
+    pub(crate) fn update_successes<'g>(
+        &mut self,
+        tool: &ToolName,
+        succeeded: bool,
+        now: Timestamp,
+        guards: impl Iterator<Item = &'g SharedGuard>,
+    ) {
+        let mut prerequisites = guards.flat_map(|guard| guard.prerequisites()).peekable();
+        if tool.is_model_call() || (self.successes.is_none() && prerequisites.peek().is_none()) {
+            return;
+        }
+        self.successes
+            .get_or_insert_default()
+            .record(tool, succeeded, now, prerequisites);
+        self.successes.take_if(|successes| successes.reports.is_empty());
+    }
+
+    /// Forgets the success of a tool that is about to run again. Another call could otherwise rely on
+    /// it while the report of a failure is still on its way.
+    pub(crate) fn cancel_success(&mut self, tool: &ToolName) {
+        self.update_successes(tool, false, Timestamp::ZERO, std::iter::empty());
+    }
+
+    /// Returns whether a successful call of this session meets the prerequisite at the time `now`.
+    pub(crate) fn has_succeeded(&self, prerequisite: &Prerequisite, now: Timestamp) -> bool {
+        self.successes
+            .as_ref()
+            .is_some_and(|successes| successes.satisfy(prerequisite, now))
+    }
+
+    /// Returns the sessions above a delegated session, from its parent to the root.
+    pub fn ancestors(&self) -> &[SessionId] {
+        self.delegation
+            .as_ref()
+            .map_or(&[], |delegation| &delegation.ancestors)
+    }
+
+    /// Returns the number of the session's ancestors.
+    pub(crate) fn depth(&self) -> u32 {
+        u32::try_from(self.ancestors().len()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the open sessions to which this one has delegated.
+    pub fn children(&self) -> &[SessionId] {
+        self.children.as_deref().unwrap_or_default()
+    }
+
+    /// Returns whether the caller may make requests for this session, whose ID is `id`.
+    pub fn is_usable_by(&self, id: &SessionId, by: &Principal) -> bool {
+        match by.delegated_session() {
+            Some(own) => own == id || self.ancestors().contains(own),
+            None if by.is_proxy_itself() => by.may_access(&self.organization),
+            None => by.may_act_as(&self.organization, &self.agent),
+        }
+    }
+
+    /// Returns whether the caller may redeem this session's tickets. Any agent of the organization
+    /// may, but the credential of a delegated session is limited to its own subtree.
+    pub fn accepts_redeemer(&self, id: &SessionId, by: &Principal) -> bool {
+        by.organization.as_ref() == Some(&self.organization)
+            && (by.delegated_session().is_none() || self.is_usable_by(id, by))
+    }
+
+    /// Returns the account that a budget scope selects for this session. A delegated session uses
+    /// the nearest delegated budget, or else the same account as its root.
+    pub fn account(&self, id: &SessionId, scope: BudgetScope) -> AccountId {
+        if let Some(owner) = self
+            .delegation
+            .as_ref()
+            .and_then(|delegation| delegation.budget_owner.as_ref())
+        {
+            return AccountId::Session(owner.clone());
+        }
+        let id = self.ancestors().last().unwrap_or(id);
+        match scope {
+            BudgetScope::Session => AccountId::Session(id.clone()),
+            BudgetScope::Agent => self.agent_scope(),
+            BudgetScope::Organization => AccountId::Organization(self.organization.clone()),
+        }
+    }
+}
+
+haltgate_decision::stored! {
+    /// The state of a session.
+    #[derive(Copy)]
+    pub enum SessionStatus {
+        /// Calls are evaluated normally.
+        0 Active,
+        /// An operator paused the session, or it is waiting for an approval.
+        1 Paused,
+        /// The session has ended.
+        2 Terminated,
+        /// The session missed its heartbeats. Its calls are denied until the agent registers again.
+        3 Stale,
+    }
+
+    /// The trip of a circuit breaker. Only the first trip is stored.
+    pub struct Trip {
+        /// The reason for the trip.
+        0 reason: Reason,
+        /// The log time of the trip.
+        1 at: Timestamp,
+        /// The call that caused the trip. It is 0 if the session started out tripped because an
+        /// earlier session of its agent had tripped, or if a call of a descendant caused the trip.
+        2 call_number: u64,
+        /// The earlier session of the same run in which the circuit breaker tripped. It is `None`
+        /// if the breaker tripped in this session.
+        3 origin: Option<SessionId>,
+    }
+
+    /// A call that is pending approval.
+    pub struct PendingCall {
+        /// The number of the call.
+        0 call_number: u64,
+        /// The approval that it is waiting for.
+        1 approval_id: ApprovalId,
+    }
+}

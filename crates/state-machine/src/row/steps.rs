@@ -1,0 +1,191 @@
+//! Estimates the [steps](crate::work_limit) that guards and meters cost.
+//!
+//! The weights are upper estimates, which `make bench-commands` checks. The weight of a list of
+//! patterns is the number of times that one command can match it.
+
+use haltgate_decision::{MatchCost, Pattern, ToolPattern};
+
+use crate::row::account::Account;
+use crate::row::guard::Guard;
+use crate::row::meter::Meter;
+
+/// The steps to read or write a small row.
+pub(crate) const ROW_STEPS: usize = 60;
+/// The most steps for the guards of a tenant's bundle, each of which is hashed several times.
+pub(crate) const BUNDLE_STEPS_MAX: usize = 250_000;
+/// The length of the longest ordinary tool name, in bytes. An ordinary name has at most two
+/// spellings. The limits on guards and meters ensure that such a name is never too expensive.
+pub(crate) const ORDINARY_NAME_BYTES: usize = 64;
+/// The lengths of the longest tool name and the longest model name, in bytes.
+const TOOL_BYTES_MAX: usize = 512;
+const MODEL_BYTES_MAX: usize = 256;
+/// The steps to decode an item of a list, or to add it to a set.
+pub(crate) const ITEM_STEPS: usize = 16;
+/// The steps to decode, copy and encode a rule, apart from its lists.
+const RULE_STEPS: usize = 96;
+
+/// What a guard adds to the cost of a command.
+#[derive(Debug)]
+pub(crate) struct GuardSteps {
+    /// The steps to load the guard and to apply it to a report or to a call with an ordinary name.
+    pub total: usize,
+    /// The setting with the largest part of `total`, by its name in a guard file.
+    pub field: &'static str,
+    /// The cost for each spelling of a call's tool.
+    pub restrictions: MatchCost,
+    /// The cost for each tool that `allowed_tools` must permit.
+    pub permissions: MatchCost,
+}
+
+impl GuardSteps {
+    /// Estimates the cost of a guard whose encoding has `bytes` bytes.
+    pub fn new(guard: &Guard, bytes: usize) -> Self {
+        let (rules, catalog) = (|| guard.rules.iter(), || guard.catalog().iter());
+        let restrictions = [
+            (
+                "tool_overrides",
+                tools(guard.tool_limits.iter().map(|limit| &limit.tool)).times(10),
+            ),
+            (
+                "tool_prices",
+                tools(guard.prices.tools.iter().map(|price| &price.tool)).times(2),
+            ),
+            ("tools", tools(catalog().map(|entry| &entry.tool)).times(4)),
+            // These entries are matched again to find out whether a call polls.
+            (
+                "tools",
+                tools(catalog().filter(|entry| entry.read_only).map(|entry| &entry.tool)).times(2),
+            ),
+            ("rules", tools(rules().flat_map(|rule| &rule.tools)).times(2)),
+            (
+                "breakers.polling_tools",
+                tools(&guard.breakers.polling_tools).times(4),
+            ),
+        ];
+        let permissions = tools(guard.allowed_tools.iter().flatten()).times(4);
+        let inspections = catalog().flat_map(|entry| &entry.inspect);
+        let inspected: usize = inspections
+            .map(|inspect| inspect.allowlist.len() + inspect.path.len())
+            .sum();
+        let operations: usize = guard
+            .types
+            .iter()
+            .flatten()
+            .map(|row| row.operations.len() + 1)
+            .sum();
+        let eligible = guard
+            .levels
+            .iter()
+            .map(|row| user_pattern_steps(&row.eligible))
+            .max();
+        let others = [
+            ("allowed_tools", permissions.steps(ORDINARY_NAME_BYTES)),
+            // A report is never refused for its cost, so these lists assume the longest names.
+            (
+                "rules",
+                tools(guard.prerequisites().map(|wanted| &wanted.tool))
+                    .times(4)
+                    .steps(TOOL_BYTES_MAX),
+            ),
+            (
+                "evidence_tools",
+                tools(guard.evidence_tools.iter().flatten())
+                    .times(48)
+                    .steps(TOOL_BYTES_MAX),
+            ),
+            (
+                "allowed_models",
+                texts(guard.allowed_models.iter().flatten())
+                    .times(4)
+                    .steps(MODEL_BYTES_MAX),
+            ),
+            (
+                "model_prices",
+                texts(guard.prices.models.iter().map(|row| &row.model))
+                    .times(8)
+                    .steps(MODEL_BYTES_MAX),
+            ),
+            // Validation matches each of these patterns against every signal.
+            (
+                "rules",
+                texts(rules().flat_map(|rule| rule.signals.iter().flatten()))
+                    .times(16)
+                    .steps(MODEL_BYTES_MAX),
+            ),
+            (
+                "rules",
+                guard.used_labels().count() * 2 * ITEM_STEPS + guard.rules.len() * RULE_STEPS,
+            ),
+            ("tools", (inspected + catalog().len()) * ITEM_STEPS),
+            // The types are checked again for the catalog of each lower guard.
+            ("types", operations * 256),
+            (
+                "allowed_types",
+                guard
+                    .allowed_types
+                    .as_ref()
+                    .map_or(0, |types| types.len().pow(2) * 8),
+            ),
+            // Each of a session's approval requests has a copy of one level's list.
+            ("levels", eligible.unwrap_or(0) * 128),
+            (
+                if guard.rules.len() < catalog().len() {
+                    "tools"
+                } else {
+                    "rules"
+                },
+                bytes,
+            ),
+        ];
+        let ordinary = restrictions.map(|(field, cost)| (field, cost.times(2).steps(ORDINARY_NAME_BYTES)));
+        let parts = ordinary.into_iter().chain(others);
+        Self {
+            total: parts.clone().map(|(_, steps)| steps).sum(),
+            field: parts
+                .max_by_key(|(_, steps)| *steps)
+                .map_or("rules", |(field, _)| field),
+            restrictions: restrictions.into_iter().map(|(_, cost)| cost).sum(),
+            permissions,
+        }
+    }
+}
+
+fn tools<'p>(patterns: impl IntoIterator<Item = &'p ToolPattern>) -> MatchCost {
+    patterns.into_iter().map(ToolPattern::cost).sum()
+}
+
+fn texts<'p>(patterns: impl IntoIterator<Item = &'p Pattern>) -> MatchCost {
+    patterns.into_iter().map(Pattern::cost).sum()
+}
+
+pub(crate) fn user_pattern_steps(patterns: &[Pattern]) -> usize {
+    patterns
+        .iter()
+        .map(|pattern| ITEM_STEPS + pattern.as_str().len() / 4)
+        .sum()
+}
+
+impl Meter {
+    /// Returns the cost for each spelling of a call's tool.
+    pub(crate) fn tool_cost(&self) -> MatchCost {
+        texts(&self.tools).times(3)
+    }
+
+    /// Returns the steps that the meter adds to a report, or to a call with an ordinary name. The
+    /// fixed part includes the audit entries for an alert and for the end of a period.
+    pub(crate) fn steps(&self) -> usize {
+        let transitions = self.time_zone.as_ref().map_or(0, |zone| zone.transitions.len());
+        2_000
+            + transitions * 64
+            + self.tool_cost().times(2).steps(ORDINARY_NAME_BYTES)
+            + texts(&self.models).times(8).steps(MODEL_BYTES_MAX)
+    }
+}
+
+impl Account {
+    /// Returns the steps of the meters that tenants have set.
+    pub(crate) fn tenant_meter_steps(&self) -> usize {
+        let meters = self.meters().iter().filter(|state| !state.by_cluster_operator);
+        meters.map(|state| state.meter.steps()).sum()
+    }
+}

@@ -1,0 +1,111 @@
+//! Finds the session that a registration continues, and decides whether a new session is shared.
+//!
+//! Both the Register command and the read-only lookup that precedes it use these functions, so that
+//! they always agree. A shared session represents many runs, so loop detection does not apply to
+//! it.
+
+use haltgate_decision::{DurationNs, SessionId, Timestamp};
+
+use crate::command::Register;
+use crate::guard::applicable_guards::GuardPath;
+use crate::guard::run_limits;
+use crate::refusal::{InvalidError, Refusal};
+use crate::row::session::SharedBy;
+use crate::row::{Credential, Fault, Guard, Read as _, Rows, Run, Session};
+use crate::scope::RunId;
+
+const DAY: DurationNs = DurationNs::from_secs(24 * 3600);
+
+/// Returns the session that the request's session key refers to. That is the open session of the
+/// run, or a session that an operator has terminated and whose calls must be denied.
+pub(crate) fn by_key(
+    rows: &(impl Rows + ?Sized),
+    register: &Register,
+    now: Timestamp,
+) -> Result<Option<(SessionId, Session)>, Fault> {
+    let Some(run) = run_id(register) else {
+        return Ok(None);
+    };
+    let Some(id) = rows.get::<Run>(&run)?.and_then(|run| run.session) else {
+        return Ok(None);
+    };
+    let has_key = |session: &Session| {
+        session.delegation.is_none()
+            && (session.ended_at.is_none() || session.blocks_key && !session.is_past_retention(now))
+    };
+    Ok(rows.session(&id)?.filter(has_key).map(|session| (id, session)))
+}
+
+/// Returns the run that a registration names, or `None` if it has no session key.
+pub(crate) fn run_id(register: &Register) -> Option<RunId> {
+    Some(RunId {
+        organization: register.organization.clone(),
+        agent: register.agent.clone(),
+        key: register.session_key.clone()?,
+    })
+}
+
+/// Returns whether a worker's registration adds its delegated session to a worker run. Only the first
+/// key counts. A key that a gateway or proxy uses for all of its callers does not identify a worker.
+pub fn joins_worker_run(register: &Register, child: &Session) -> bool {
+    let names_one_run = register.session_key.is_some() && !register.shared_session && !register.renew_daily;
+    names_one_run && child.key.is_none() && child.ended_at.is_none()
+}
+
+/// Returns the guards that must be written so that the run has the registration's limits.
+pub(crate) fn new_limits(
+    rows: &(impl Rows + ?Sized),
+    register: &Register,
+) -> Result<Result<Vec<(u8, Guard)>, Refusal>, Fault> {
+    match (&register.limits, run_id(register)) {
+        (None, _) => Ok(Ok(Vec::new())),
+        (Some(_), None) => Ok(Err(InvalidError::LimitsWithoutSessionKey.into())),
+        (Some(limits), Some(run)) => run_limits::changes(rows, &run, limits),
+    }
+}
+
+/// Returns whether a registration with `renew_daily` replaces the open session of its run. It does
+/// so on a new UTC day, and also as soon as a shared session has been permitted.
+///
+/// Ending a session cancels its approvals, so the renewal waits while a call is pending. It waits
+/// for at most one more day, because a busy session might always have such a call.
+pub(crate) fn needs_renewal(
+    rows: &(impl Rows + ?Sized),
+    register: &Register,
+    session: &Session,
+    now: Timestamp,
+) -> Result<bool, Fault> {
+    // A renewal would end the session's descendants, which can take several commands.
+    if !register.renew_daily || session.ended_at.is_some() || session.children.is_some() {
+        return Ok(false);
+    }
+    let day = |time: Timestamp| time.nanos().checked_div(DAY.nanos());
+    if !session.waiting.is_empty() {
+        return Ok(day(session.opened_at.plus(DAY)) < day(now));
+    }
+    if day(session.opened_at) < day(now) {
+        return Ok(true);
+    }
+    let path = GuardPath::for_session(rows, session)?;
+    Ok(!path.is_shared() && shared_by(rows, register, &path)?.is_some())
+}
+
+/// Returns whether a guard or an API key permits a registration to open a shared session. Returns
+/// `None` if the registration does not ask for one, if neither permits it, or if a guard forbids
+/// it.
+pub(crate) fn shared_by(
+    rows: &(impl Rows + ?Sized),
+    register: &Register,
+    path: &GuardPath,
+) -> Result<Option<SharedBy>, Fault> {
+    let setting = path.effective().shared_session;
+    if !register.shared_session || setting == Some(false) {
+        return Ok(None);
+    }
+    if let Some(id) = &register.by.credential
+        && rows.get::<Credential>(id)?.is_some_and(|key| key.shared_sessions)
+    {
+        return Ok(Some(SharedBy::ApiKey));
+    }
+    Ok(setting.map(|_| SharedBy::Guard))
+}

@@ -1,0 +1,153 @@
+//! Validation and removal of API keys, service tokens, console links and console sessions.
+//!
+//! All four are stored as a `Credential`. A console link is a single-use token that a browser
+//! exchanges for a session in the web console.
+
+use haltgate_audit::{Entry, Kind};
+use haltgate_decision::{CredentialId, OrganizationId};
+
+use crate::apply_context::ApplyContext;
+use crate::command::Command;
+use crate::principal::Principal;
+use crate::row::{
+    CONSOLE_SESSIONS_MAX, Credential, Fault, Key, PendingAction, Record, RevokedCredential, Timer,
+    TokenAccess,
+};
+use crate::step::pending_actions;
+
+/// Returns whether the credential that a caller presented is valid for a command. A console link is
+/// valid only for opening a console session.
+///
+/// INVARIANT: no command runs with a credential that expired or was revoked earlier in the log,
+/// even if the node that received the command had not applied that change yet.
+pub(crate) fn is_valid(
+    ctx: &ApplyContext<'_>,
+    id: &CredentialId,
+    by: &Principal,
+    command: &Command,
+) -> Result<bool, Fault> {
+    let found = ctx.find::<Credential>(id)?;
+    if let Some(key) = found.as_ref().and_then(|found| found.issuing_key())
+        && ctx
+            .find::<Credential>(key)?
+            .is_none_or(|key| ctx.now() >= key.expires_at)
+    {
+        return Ok(false);
+    }
+    let opens_console = matches!(command, Command::OpenConsole(_));
+    Ok(found.is_some_and(|found| {
+        let is_link = found.console.as_ref().is_some_and(|console| console.is_link);
+        found.holder.name == by.name && ctx.now() < found.expires_at && is_link == opens_console
+    }))
+}
+
+/// Returns whether a command is within the limits of the service token that its caller presented.
+/// The server's `check_token_limits` applies the same limits to RPCs, including those that only read.
+pub(crate) fn token_permits(
+    ctx: &ApplyContext<'_>,
+    by: &Principal,
+    command: &Command,
+) -> Result<bool, Fault> {
+    let found = by
+        .credential
+        .as_ref()
+        .map(|id| ctx.find::<Credential>(id))
+        .transpose()?
+        .flatten();
+    // The revocation keys tie the caller's pending actions to the token and to its issuer.
+    let found = found.filter(|found| found.holder.certificate_keys == by.certificate_keys);
+    Ok(found
+        .and_then(|found| found.token_access)
+        .is_some_and(|access| match command {
+            Command::Engage(_) => true,
+            Command::IssueToken(_) | Command::OpenConsole(_) => false,
+            Command::IssueCredential(_) => access == TokenAccess::WithApiKeys,
+            _ => access != TokenAccess::HaltsOnly,
+        }))
+}
+
+/// Replaces an API key or a service token with the record of its revocation.
+pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, credential: Record<Credential>) -> Result<(), Fault> {
+    let (id, expires_at) = (credential.id.clone(), credential.expires_at);
+    let (holder, secret) = (credential.holder.clone(), credential.secret);
+    remove(ctx, credential)?;
+    ctx.save(Record::new(id.clone(), RevokedCredential { holder, secret }));
+    ctx.schedule(expires_at, Timer::CredentialExpiry(id));
+    Ok(())
+}
+
+/// Deletes an expired credential, or the record of its revocation. The end of a console session is
+/// audited.
+pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(), Fault> {
+    let Some(credential) = ctx.find::<Credential>(id)? else {
+        ctx.remove::<RevokedCredential>(id);
+        return Ok(());
+    };
+    if let Some(console) = &credential.console
+        && !console.is_link
+    {
+        let holder = &credential.holder;
+        ctx.record(Entry {
+            detail: format!("{id} of {}", holder.name),
+            reason: "expired".to_owned(),
+            organization_id: organization_name(holder.organization.as_ref()),
+            ..ctx.entry(Kind::ConsoleEnded)
+        });
+    }
+    remove(ctx, credential)
+}
+
+/// Deletes a credential with its timer and index entry.
+pub(crate) fn remove(ctx: &mut ApplyContext<'_>, credential: Record<Credential>) -> Result<(), Fault> {
+    let Record { id, row } = credential;
+    ctx.cancel(row.expires_at, Timer::CredentialExpiry(id.clone()));
+    match (row.console, row.holder.organization) {
+        (Some(_), _) => {
+            ctx.delete_key(Key::ConsoleIndex(row.holder.name, id.clone()));
+            pending_actions::forget(ctx, &PendingAction::ConsoleSession(id.clone()))?;
+        }
+        (None, organization) if row.token_access.is_some() => {
+            ctx.delete_key(Key::TokenIndex(
+                organization_name(organization.as_ref()),
+                id.clone(),
+            ));
+            pending_actions::forget(ctx, &PendingAction::Token(id.clone()))?;
+        }
+        (None, Some(organization)) => ctx.delete_key(Key::CredentialIndex(organization, id.clone())),
+        (None, None) => {}
+    }
+    ctx.remove::<Credential>(&id);
+    Ok(())
+}
+
+/// Returns the IDs of a user's console sessions and links.
+pub(crate) fn console_sessions(ctx: &ApplyContext<'_>, user: &str) -> Result<Vec<CredentialId>, Fault> {
+    let all = [CredentialId::below_all(), CredentialId::above_all()];
+    let [first, last] = all.map(|id| Key::ConsoleIndex(user.to_owned(), id));
+    let found = ctx.scan(&first, &last, CONSOLE_SESSIONS_MAX)?;
+    let ids = found.into_iter().filter_map(|(key, _)| match key {
+        Key::ConsoleIndex(_, id) => Some(id),
+        _ => None,
+    });
+    Ok(ids.collect())
+}
+
+/// Deletes a user's console sessions and links, or only the given one, and returns their IDs.
+pub(crate) fn end_console(
+    ctx: &mut ApplyContext<'_>,
+    user: &str,
+    only: Option<&CredentialId>,
+) -> Result<Vec<CredentialId>, Fault> {
+    let mut ids = console_sessions(ctx, user)?;
+    ids.retain(|id| only.is_none_or(|only| only == id));
+    for id in &ids {
+        let credential = ctx.require::<Credential>(id)?;
+        remove(ctx, credential)?;
+    }
+    Ok(ids)
+}
+
+/// Returns an organization's ID for an audit entry, which is an empty string if there is none.
+pub(crate) fn organization_name(organization: Option<&OrganizationId>) -> String {
+    organization.map_or(String::new(), |id| id.as_str().to_owned())
+}

@@ -1,0 +1,177 @@
+//! Engages the kill switch, for an operator's command, a detector's report or a missed check-in.
+
+use haltgate_audit::{Detail, Entry, Kind};
+use haltgate_decision::HaltMode;
+
+use crate::apply_context::{ApplyContext, ApplyResult};
+use crate::command::{Engage, Principal};
+use crate::event::Event;
+use crate::refusal::{InvalidError, NotFoundError, PreconditionError};
+use crate::row::reply::{HaltReply, Reply};
+use crate::row::{Halt, Read as _, Record, Run, RunHalt, Timer};
+use crate::scope::{GuardScope, Scope};
+use crate::step::halts;
+use crate::step::runs::{self, Target};
+
+/// Engages the kill switch. `scope` and `organization` are the results of [`resolve`].
+pub(crate) fn engage_once(
+    ctx: &mut ApplyContext<'_>,
+    engage: &Engage,
+    scope: &Scope,
+    organization: String,
+) -> ApplyResult {
+    if engage.ttl.is_some() && engage.mode != HaltMode::Drain {
+        return Err(InvalidError::TtlWithoutDrain.into());
+    }
+    let mut halt = match ctx.find::<Halt>(scope)? {
+        Some(halt) if halt.engaged => merge_into(ctx, engage, halt),
+        released => Record::new(scope.clone(), new_halt(ctx, engage, released)),
+    };
+    if let Scope::Run(id) = scope {
+        let session = match &engage.scope {
+            Scope::Session(id) => Some(id.clone()),
+            _ => None,
+        };
+        let mut run = ctx.find_or_default::<Run>(id)?;
+        run.session = run.session.take().or_else(|| session.clone());
+        run.halt.get_or_insert(RunHalt { session });
+        runs::save(ctx, run)?;
+    }
+    // Remember a drain separately from the mode, so that new sessions stay refused even if a
+    // stricter mode is also engaged.
+    halt.drains |= engage.mode == HaltMode::Drain;
+    // A caller without an organization is a cluster operator. A tenant cannot release a halt that a
+    // cluster operator has engaged.
+    if engage.by.organization.is_none() {
+        halt.cluster_operator
+            .get_or_insert_with(|| engage.by.name.clone());
+    }
+    // Engaging the halt again cancels a pending two-person release.
+    halts::cancel_release_request(ctx, &mut halt)?;
+    if let Some(until) = halt.until {
+        ctx.schedule(until, Timer::DrainEnd(scope.clone()));
+    }
+    halts::record_change(
+        ctx,
+        &mut halt,
+        &engage.by.name,
+        &engage.reason,
+        &engage.incident_id,
+    );
+    let sequence = ctx.record(Entry {
+        organization_id: organization,
+        detail: Detail::Engaged {
+            scope: engage.scope.to_string(),
+            mode: engage.mode,
+            stricter_mode: Some(halt.mode).filter(|mode| *mode != engage.mode),
+            epoch: halt.epoch,
+            incident_id: engage.incident_id.clone(),
+        }
+        .to_string(),
+        ..ctx.admin_entry(Kind::HaltEngaged, &engage.by, &engage.request, &engage.reason)
+    });
+    ctx.emit(Event::Engaged {
+        scope: scope.clone(),
+        mode: halt.mode,
+        epoch: halt.epoch,
+    });
+    Ok(save_and_reply(ctx, halt, sequence))
+}
+
+/// Creates the halt for a scope that is not currently halted. The history of the scope's earlier
+/// halts is carried over.
+fn new_halt(ctx: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Halt>>) -> Halt {
+    let earlier = released.map(|halt| halt.row);
+    Halt {
+        engaged: true,
+        reason: engage.reason.clone(),
+        incident_id: engage.incident_id.clone(),
+        by: engage.by.name.clone(),
+        at: ctx.now(),
+        epoch: ctx.cluster.halt_epoch,
+        drains: earlier.as_ref().is_some_and(|halt| halt.drains),
+        history: earlier.map(|halt| halt.history).unwrap_or_default(),
+        mode: engage.mode,
+        until: engage.ttl.map(|ttl| ctx.now().plus(ttl)),
+        two_person: engage.two_person,
+        release_requested: None,
+        cluster_operator: None,
+        detector_mode: None,
+    }
+}
+
+/// Updates a halt that is engaged a second time. The stricter mode wins. The halt expires only if
+/// both engagements are drains with a TTL, and it then expires at the later time.
+fn merge_into(ctx: &mut ApplyContext<'_>, engage: &Engage, mut halt: Record<Halt>) -> Record<Halt> {
+    halts::cancel_timer(ctx, &halt);
+    let is_drain = halt.mode == HaltMode::Drain && engage.mode == HaltMode::Drain;
+    halt.mode = halt.mode.max(engage.mode);
+    halt.until = match (halt.until, engage.ttl) {
+        (Some(until), Some(ttl)) if is_drain => Some(until.max(ctx.now().plus(ttl))),
+        _ => None,
+    };
+    halt.two_person |= engage.two_person;
+    halt
+}
+
+/// Checks that the caller may change the halt of a scope. Returns the scope under which that halt
+/// is stored, and the ID of its organization for the audit entry.
+pub(crate) fn resolve(
+    ctx: &mut ApplyContext<'_>,
+    by: &Principal,
+    scope: &Scope,
+) -> ApplyResult<(Scope, String)> {
+    if let Scope::Session(id) = scope {
+        let target = Target::find(ctx, by, id)?;
+        // A worker can have a halt of its own from before it joined its run.
+        let has_own_halt = ctx.rows.halt(scope)?.is_some_and(|halt| halt.engaged);
+        let stored = target
+            .run
+            .filter(|_| !has_own_halt)
+            .map_or_else(|| scope.clone(), |run| Scope::Run(run.id));
+        return Ok((stored, target.organization.to_string()));
+    }
+    // Check access first, so that a caller cannot learn which guards another organization has.
+    let organization_id = ctx.check_scope_access(by, scope)?;
+    if let Scope::Guard(organization, guard) = scope {
+        let guard_scope = GuardScope::Named(organization.clone(), guard.clone());
+        if ctx.rows.guard(&guard_scope)?.is_none() {
+            return Err(NotFoundError::Guard(guard_scope).into());
+        }
+    }
+    Ok((scope.clone(), organization_id))
+}
+
+pub(crate) fn save_and_reply(ctx: &mut ApplyContext<'_>, halt: Record<Halt>, sequence: u64) -> Reply {
+    let reply = HaltReply {
+        reason: halt.reason.clone(),
+        engaged: halt.engaged,
+        position: ctx.position(sequence),
+        mode: halt.mode,
+        needs_second_approver: halt.release_requested.is_some(),
+        halt: None,
+    };
+    ctx.save(halt);
+    Reply::Halt(reply)
+}
+
+/// Adds the halt's current state to the reply of an engagement. `requested` is the scope in the
+/// command, and `stored` is the result of [`resolve`].
+pub(crate) fn with_current_halt(
+    ctx: &ApplyContext<'_>,
+    reply: Reply,
+    requested: &Scope,
+    stored: &Scope,
+) -> ApplyResult {
+    let Reply::Halt(reply) = reply else {
+        return Ok(reply);
+    };
+    // A retry must not report success if the halt has been released in the meantime.
+    match ctx.rows.halt(stored)?.filter(|halt| halt.engaged) {
+        Some(halt) => Ok(Reply::Halt(HaltReply {
+            halt: Some(Box::new(halt)),
+            ..reply
+        })),
+        None => Err(PreconditionError::HaltAlreadyReleased(requested.clone()).into()),
+    }
+}

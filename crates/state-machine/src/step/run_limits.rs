@@ -1,0 +1,255 @@
+//! Stores the limits that a caller supplies for its run, and carries what the run has used from one
+//! session to the next (section 14.1 of the specification).
+//!
+//! The run's budget is enforced by the account of its open session. That account starts with the
+//! spend of the earlier sessions, including their open holds. If a call of an earlier session is
+//! settled later, the difference is added to that account, or to the run if no session is open.
+//!
+//! A run consists of all sessions that an agent opens with the same session key. A guard is a set
+//! of limits and policy rules, and a layer is one of the guards that store a run's limits. A hold
+//! is the budget that is reserved for an allowed call until its actual cost is reported.
+
+use haltgate_audit::Kind;
+use haltgate_decision::{Limit, NanoUsd};
+
+use crate::apply_context::ApplyContext;
+use crate::guard::applicable_guards::GuardPath;
+use crate::guard::charged_accounts::is_only_observed;
+use crate::row::account::RunBudget;
+use crate::row::run::{LIMITED_RUNS_MAX, RunUsage};
+use crate::row::{Account, Fault, Guard, Hold, Read as _, Record, Run, Session, SharedGuard};
+use crate::scope::{AccountId, GuardScope, RunId};
+use crate::step::{accounts, guard_audit, runs};
+
+/// Writes new or tightened layers, and applies them to the run's open session.
+pub(crate) fn write(ctx: &mut ApplyContext<'_>, id: &RunId, layers: Vec<(u8, Guard)>) -> Result<(), Fault> {
+    let mut run = ctx.require::<Run>(id)?;
+    let session = run.session.as_ref().map(|id| ctx.find::<Session>(id));
+    let Some(mut session) = session.transpose()?.flatten() else {
+        return Ok(());
+    };
+    let limits = run.limits.get_or_insert_default();
+    let mut budget = None;
+    for (layer, guard) in layers {
+        let scope = GuardScope::Run(id.clone(), layer);
+        if let Some(earlier) = ctx.rows.guard(&scope)? {
+            guard_audit::record_replaced(ctx, &scope, &earlier);
+        }
+        let entry = ctx.session_entry(Kind::LimitsSet, &session);
+        guard_audit::record(ctx, &scope, &guard, entry);
+        limits.layers = limits.layers.max(layer.saturating_add(1));
+        budget = budget.or(guard.budget);
+        ctx.save(Record::new(scope, SharedGuard::from(guard)));
+    }
+    // The session has ended if an operator terminated it. The limits then apply to the next one.
+    if run.is_open {
+        session.limit_layers = run.limit_layers();
+        if let Some(budget) = budget {
+            let path = GuardPath::for_session(&*ctx.rows, &session)?;
+            limit_account(ctx, &session, &path, budget, NanoUsd::ZERO)?;
+        }
+        ctx.save(session);
+    }
+    runs::save(ctx, run)
+}
+
+/// Gives a new session what its run has used of its limits. The accounts that the session's guards
+/// open must already exist.
+pub(crate) fn enter(
+    ctx: &mut ApplyContext<'_>,
+    session: &mut Record<Session>,
+    path: &GuardPath,
+) -> Result<(), Fault> {
+    if session.limit_layers.is_none() {
+        return Ok(());
+    }
+    let run = runs::of_session(ctx, session)?;
+    let used = run.and_then(|run| run.row.limits).unwrap_or_default().used;
+    if let Some(budget) = path.run_limits().find_map(|limits| limits.budget) {
+        limit_account(ctx, session, path, budget, used.spent)?;
+    }
+    // The guards use the same counters, so only those that the limits need are continued.
+    let needs = |is_set: fn(&Guard) -> bool| path.run_limits().any(is_set);
+    if needs(|limits| limits.max_total_calls.is_some()) {
+        session.total_calls = used.calls;
+    }
+    if needs(|limits| limits.max_tokens.is_some()) {
+        session.tokens = used.tokens;
+    }
+    if needs(|limits| limits.max_cost.is_some()) {
+        session.cost = used.cost;
+    }
+    if needs(|limits| limits.timeout.is_some()) {
+        session.first_call_at = used.first_call_at;
+    }
+    if needs(|limits| limits.rate.is_some()) {
+        session.rate = used.rate;
+    }
+    if needs(|limits| limits.window.is_some() || limits.tool_limits.iter().any(|tool| tool.window.is_some()))
+    {
+        session.windows = used.windows;
+    }
+    Ok(())
+}
+
+/// Stores with the run what a session that is ending has used.
+pub(crate) fn leave(ctx: &mut ApplyContext<'_>, session: &Record<Session>) -> Result<(), Fault> {
+    let Some(mut run) = limited_run(ctx, session)? else {
+        return Ok(());
+    };
+    let account = budget_account(ctx, session)?;
+    let agent = ctx.rows.scope_state(&session.agent_scope())?.unwrap_or_default();
+    let limits = run.limits.get_or_insert_default();
+    limits.is_retained |= agent.limited_runs.unwrap_or(0) < LIMITED_RUNS_MAX;
+    limits.used = RunUsage {
+        spent: account.map_or(NanoUsd::ZERO, |account| {
+            account.spent.saturating_add(account.held)
+        }),
+        calls: session.total_calls.saturating_sub(session.total_calls_base),
+        tokens: session.tokens,
+        cost: session.cost,
+        first_call_at: session.first_call_at,
+        rate: session.rate.clone(),
+        windows: session.windows.clone(),
+    };
+    runs::save(ctx, run)
+}
+
+/// The amounts of a hold before a settlement.
+#[derive(Clone, Copy)]
+pub(crate) struct BeforeSettlement {
+    charged: NanoUsd,
+    open: NanoUsd,
+}
+
+impl BeforeSettlement {
+    pub fn of(hold: &Hold) -> Self {
+        Self {
+            charged: hold.charged,
+            open: hold.open,
+        }
+    }
+
+    /// Returns the amount that the settled `hold` no longer reserves.
+    pub fn released(self, hold: &Hold) -> NanoUsd {
+        self.open.saturating_sub(hold.open)
+    }
+
+    /// Adds the effect of the settlement to the run, if the call's session has already ended.
+    /// `hold` is the settled hold, and `tokens` are the tokens that were reported.
+    pub fn carry_over(
+        self,
+        ctx: &mut ApplyContext<'_>,
+        session: &Record<Session>,
+        hold: &Hold,
+        tokens: u64,
+    ) -> Result<(), Fault> {
+        if session.ended_at.is_none() {
+            return Ok(());
+        }
+        let Some(mut run) = limited_run(ctx, session)? else {
+            return Ok(());
+        };
+        let cost = hold.charged.saturating_sub(self.charged);
+        // The run already counts the part of the hold that was open as spent.
+        let spent = match budget_account(ctx, session)? {
+            Some(account) if hold.accounts.contains(&account.id) => cost.saturating_sub(self.released(hold)),
+            Some(_) | None => NanoUsd::ZERO,
+        };
+        let add = |sum: NanoUsd, amount| sum.saturating_add(amount).max(NanoUsd::ZERO);
+        let Some(mut open) = runs::open_session(ctx, &run)? else {
+            let used = &mut run.limits.get_or_insert_default().used;
+            (used.spent, used.cost) = (add(used.spent, spent), add(used.cost, cost));
+            used.tokens = used.tokens.saturating_add(tokens);
+            return runs::save(ctx, run);
+        };
+        if let Some(mut account) = budget_account(ctx, &open)? {
+            add_earlier_spend(&mut account, spent);
+            ctx.save(account);
+        }
+        let path = GuardPath::for_session(&*ctx.rows, &open)?;
+        if path.run_limits().any(|limits| limits.max_tokens.is_some()) {
+            open.tokens = open.tokens.saturating_add(tokens);
+        }
+        if path.run_limits().any(|limits| limits.max_cost.is_some()) {
+            open.cost = add(open.cost, cost);
+        }
+        ctx.save(open);
+        Ok(())
+    }
+}
+
+/// Loads the run of a session that has limits.
+fn limited_run(ctx: &ApplyContext<'_>, session: &Session) -> Result<Option<Record<Run>>, Fault> {
+    if session.limit_layers.is_none() {
+        return Ok(None);
+    }
+    Ok(runs::of_session(ctx, session)?.filter(|run| run.limits.is_some()))
+}
+
+/// Loads the session's account if it enforces the budget of a run.
+fn budget_account(
+    ctx: &ApplyContext<'_>,
+    session: &Record<Session>,
+) -> Result<Option<Record<Account>>, Fault> {
+    let account = ctx.find::<Account>(&AccountId::Session(session.id.clone()))?;
+    Ok(account.filter(|account| account.run_budget.is_some()))
+}
+
+/// Makes the session's account enforce the run's budget, and creates the account if necessary.
+/// `earlier` is the spend of the run's earlier sessions that the account does not have yet.
+fn limit_account(
+    ctx: &mut ApplyContext<'_>,
+    session: &Record<Session>,
+    path: &GuardPath,
+    budget: NanoUsd,
+    earlier: NanoUsd,
+) -> Result<(), Fault> {
+    let id = AccountId::Session(session.id.clone());
+    let account = ctx.rows.account(&id)?.unwrap_or_else(|| Account {
+        spent: session.cost.max(NanoUsd::ZERO),
+        ..accounts::new_account(ctx, Limit::Unlimited)
+    });
+    let mut account = Record::new(id, account);
+    // An account has one limit, so an enforced budget replaces one that is only observed.
+    if is_only_observed(&account, path) {
+        account.limit = Limit::Unlimited;
+    }
+    account.observed = None;
+    let session_limit = match account.run_budget {
+        // An operator may have raised the limit since, which the same budget must not undo.
+        Some(known) if known.total <= budget => return Ok(()),
+        Some(known) => known.session_limit,
+        None => account.granted(),
+    };
+    account.run_budget = Some(RunBudget {
+        total: budget,
+        session_limit,
+    });
+    if account.limit != Limit::Suspended {
+        account.limit = Limit::Amount(account.granted().map_or(budget, |limit| limit.min(budget)));
+    }
+    add_earlier_spend(&mut account, earlier);
+    ctx.save(account);
+    Ok(())
+}
+
+/// Adds spend of the run's earlier sessions to the account. A negative amount is a refund. The
+/// session's own limit moves by the same amount, because it covers only this session's calls.
+fn add_earlier_spend(account: &mut Account, amount: NanoUsd) {
+    let Some(budget) = &mut account.run_budget else {
+        return;
+    };
+    let max = NanoUsd::MAX.saturating_sub(account.held);
+    let spent = account.spent.saturating_add(amount).max(NanoUsd::ZERO).min(max);
+    let amount = spent.saturating_sub(account.spent);
+    let before = budget.limit();
+    budget.session_limit = budget.session_limit.map(|limit| limit.saturating_add(amount));
+    // Applying only the difference preserves any change that an operator has made to the limit.
+    if let Limit::Amount(limit) = &mut account.limit {
+        let difference = budget.limit().saturating_sub(before);
+        *limit = limit.saturating_add(difference).max(NanoUsd::ZERO);
+    }
+    account.spent = spent;
+    account.add_estimated(NanoUsd::ZERO);
+}

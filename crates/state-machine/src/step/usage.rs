@@ -1,0 +1,197 @@
+//! Maintains the usage totals, whose rows [`crate::row::usage`] describes.
+//!
+//! INVARIANT: each audit entry for a verdict, a settlement, an expired hold or an adjustment is
+//! counted exactly once, by the command that writes the entry and in the hour of its timestamp.
+
+use haltgate_audit::Entry;
+use haltgate_audit::facts::{Adjustment, Map as _};
+use haltgate_decision::{NanoUsd, Timestamp, Verdict};
+
+use crate::apply_context::ApplyContext;
+use crate::command::PreExec;
+use crate::row::key::{current_usage_range, usage_period_range};
+use crate::row::usage::{AGENTS_MAX, Interval, Label, OTHER, UsageName, UsageOwner};
+use crate::row::{Fault, Key, Record, Row, Session, Timer, UsageAgents, UsagePeriod, UsageTotals};
+use crate::scope::AccountId;
+
+/// Counts a verdict.
+pub(crate) fn count_verdict(
+    ctx: &mut ApplyContext<'_>,
+    session: &Session,
+    call: &PreExec,
+    verdict: Verdict,
+) -> Result<(), Fault> {
+    let totals = UsageTotals {
+        allowed: u64::from(verdict == Verdict::Allow),
+        denied: u64::from(verdict == Verdict::Deny),
+        approval_requests: u64::from(verdict == Verdict::Hitl),
+        ..UsageTotals::default()
+    };
+    let name = UsageName::for_call(&call.tool, call.model.as_deref());
+    count(ctx, session, name, totals)
+}
+
+/// Adds to the usage of a session's agent.
+pub(crate) fn count(
+    ctx: &mut ApplyContext<'_>,
+    session: &Session,
+    name: UsageName,
+    totals: UsageTotals,
+) -> Result<(), Fault> {
+    let owner = UsageOwner {
+        organization: session.organization.clone(),
+        agent: Label::from_shared(session.agent.to_shared()),
+    };
+    add(ctx, (owner, name), totals)
+}
+
+/// Counts an adjustment to an account, and adds its amount and its agent to its audit entry.
+pub(crate) fn count_adjustment(
+    ctx: &mut ApplyContext<'_>,
+    account: &AccountId,
+    amount: NanoUsd,
+    entry: &mut Entry,
+) -> Result<(), Fault> {
+    let (organization, agent) = match account {
+        AccountId::Organization(organization) | AccountId::Guard(organization, _) => {
+            (organization.clone(), None)
+        }
+        AccountId::Agent(organization, agent) => (organization.clone(), Some(agent.clone())),
+        AccountId::Session(id) => {
+            let session = ctx.require::<Session>(id)?.row;
+            (session.organization, Some(session.agent))
+        }
+    };
+    entry.agent_id = agent.map(|agent| agent.to_string()).unwrap_or_default();
+    entry.facts = Some(Adjustment { amount }.bytes());
+    let owner = UsageOwner {
+        organization,
+        agent: Label::new(&entry.agent_id),
+    };
+    let totals = UsageTotals {
+        cost: amount,
+        adjusted: amount,
+        ..UsageTotals::default()
+    };
+    add(ctx, (owner, UsageName::default()), totals)
+}
+
+/// Adds to a row of the current hour. If the row exists, no other row is read or written.
+fn add(
+    ctx: &mut ApplyContext<'_>,
+    mut id: (UsageOwner, UsageName),
+    totals: UsageTotals,
+) -> Result<(), Fault> {
+    let mut current = find_current(ctx, &id)?;
+    if current.is_none() {
+        id = apply_limits(ctx, id)?;
+        current = find_current(ctx, &id)?;
+    }
+    if current.is_none() {
+        ctx.schedule(Interval::Hour.end(ctx.now()), Timer::UsageHourEnd(id.0.clone()));
+    }
+    let mut row = current.unwrap_or_default();
+    row.add(&totals);
+    row.last_activity = ctx.now();
+    ctx.save(Record::new(id, row));
+    Ok(())
+}
+
+/// Loads a row of the current hour. If the row belongs to an earlier hour whose timer has not fired
+/// yet, this ends that hour.
+fn find_current(
+    ctx: &mut ApplyContext<'_>,
+    id: &(UsageOwner, UsageName),
+) -> Result<Option<UsageTotals>, Fault> {
+    let found = ctx.find::<UsageTotals>(id)?.map(|record| record.row);
+    if found.is_some_and(|row| row.last_activity < Interval::Hour.start(ctx.now())) {
+        end_hours(ctx, &id.0)?;
+        return Ok(None);
+    }
+    Ok(found)
+}
+
+/// Returns the agent and the name under which usage is counted today, and lists them in the rows
+/// that enforce the daily limits.
+fn apply_limits(
+    ctx: &mut ApplyContext<'_>,
+    (mut owner, name): (UsageOwner, UsageName),
+) -> Result<(UsageOwner, UsageName), Fault> {
+    let today = Interval::Day.start(ctx.now());
+    let mut day = ctx.find_or_default::<UsagePeriod>(&(Interval::Day, today, owner.clone()))?;
+    if day.entries.is_empty() {
+        let mut agents = ctx.find_or_default::<UsageAgents>(&owner.organization)?;
+        let count = if agents.day == today { agents.count } else { 0 };
+        if count < AGENTS_MAX {
+            (agents.day, agents.count) = (today, count.saturating_add(1));
+            ctx.save(agents);
+        } else {
+            owner.agent = Label::new(OTHER);
+            day = ctx.find_or_default(&(Interval::Day, today, owner.clone()))?;
+        }
+    }
+    let name = day.limit(name);
+    if !day.lists(&name) {
+        add_to_period(ctx, day, &name, &UsageTotals::default());
+    }
+    Ok((owner, name))
+}
+
+/// Moves an agent's usage in the hours that have ended to the rows for those hours and their days.
+/// Returns the number of rows that it examined, which the limit on names bounds.
+pub(crate) fn end_hours(ctx: &mut ApplyContext<'_>, owner: &UsageOwner) -> Result<usize, Fault> {
+    let (first, until) = current_usage_range(Some(&owner.organization), Some(&owner.agent));
+    let rows = ctx.scan(&first, &until, usize::MAX)?;
+    let (examined, this_hour) = (rows.len(), Interval::Hour.start(ctx.now()));
+    for (key, row) in rows {
+        let (Key::CurrentUsage(_, name), Row::UsageTotals(totals)) = (&key, &row) else {
+            return Err(Fault::WrongRow(key));
+        };
+        if totals.last_activity >= this_hour {
+            continue;
+        }
+        for interval in [Interval::Hour, Interval::Day] {
+            let id = (interval, interval.start(totals.last_activity), owner.clone());
+            let period = ctx.find_or_default(&id)?;
+            add_to_period(ctx, period, name, totals);
+        }
+        ctx.delete_key(key);
+    }
+    Ok(examined)
+}
+
+fn add_to_period(
+    ctx: &mut ApplyContext<'_>,
+    mut period: Record<UsagePeriod>,
+    name: &UsageName,
+    totals: &UsageTotals,
+) {
+    if period.entries.is_empty() {
+        // All agents share the timer of a period.
+        let (interval, start, _) = period.id;
+        ctx.schedule(interval.expiry(start), Timer::UsageExpiry(interval, start));
+    }
+    period.add(name, totals);
+    ctx.save(period);
+}
+
+/// Deletes at most `row_budget` rows of an expired period, and schedules its timer again if there
+/// may be more. Returns the number of deleted rows.
+pub(crate) fn expire(
+    ctx: &mut ApplyContext<'_>,
+    interval: Interval,
+    start: Timestamp,
+    row_budget: usize,
+) -> Result<usize, Fault> {
+    let (first, until) = usage_period_range(interval, start, None, None);
+    let rows = ctx.scan(&first, &until, row_budget)?;
+    let deleted = rows.len();
+    for (key, _) in rows {
+        ctx.delete_key(key);
+    }
+    if deleted == row_budget {
+        // Scheduling at the current time lets the other timers that are due fire first.
+        ctx.schedule(ctx.now(), Timer::UsageExpiry(interval, start));
+    }
+    Ok(deleted)
+}

@@ -1,0 +1,240 @@
+//! Classifies every command, and sends those that are not part of an agent's ordinary work.
+
+use haltgate_decision::{AgentId, CredentialId, Digest, DurationNs, NanoUsd, SessionId};
+use haltgate_state_machine::command::{
+    AbortCall, AdjustSpend, AllocateBudget, ClearLabels, ControlSession, DeleteBudget, EraseArguments,
+    IssueCredential, IssueToken, ReconcileCall, Redeem, ReturnAllocation, RevokeCredential, RevokeToken,
+    SessionAction,
+};
+use haltgate_state_machine::row::delegation::credential_id;
+use haltgate_state_machine::row::erasure::{ERASURES_PER_ORGANIZATION_MAX, Erasure, ErasureScope};
+use haltgate_state_machine::row::outcome::ReconciledOutcome;
+use haltgate_state_machine::row::{CREDENTIAL_TTL_MAX, CREDENTIALS_MAX, Key, Row, TOKENS_MAX, TokenAccess};
+use haltgate_state_machine::{AccountId, Command, Reply, Scope};
+
+use crate::inputs::keywords;
+use crate::tenant::{Tenant, agent, agent_id, guard_id, organization, user};
+
+/// Returns the name under which the search reports a command, or `None` if it does not search for
+/// it. A new command must either be sent by a trial or be listed here with a reason.
+pub fn kind(command: &Command) -> Option<&'static str> {
+    Some(match command {
+        Command::Register(_) => "register",
+        Command::Delegate(_) => "delegate",
+        Command::PreExec(call) if call.conversation.is_some() => "conversation",
+        Command::PreExec(call) if call.model_call.is_some() => "model call",
+        Command::PreExec(_) => "tool call",
+        Command::PostExec(_) => "report",
+        Command::RecordHeartbeats(_) => "heartbeats",
+        Command::RenewHolds(_) => "renew holds",
+        Command::Redeem(_) => "ticket",
+        Command::EndSession(_) => "end session",
+        Command::FireTimers => "timers",
+        Command::SetBudget(_) | Command::AdjustSpend(_) | Command::DeleteBudget(_) => "budget",
+        Command::AllocateBudget(_) | Command::ReturnAllocation(_) => "allocation",
+        Command::SetMeter(_) => "meter",
+        Command::PutGuard(_) => "guard",
+        Command::PutBundle(_) => "bundle",
+        Command::Engage(_) => "halt",
+        Command::Session(_) | Command::ClearLabels(_) => "control",
+        Command::AbortCall(_) | Command::ReconcileCall(_) => "open call",
+        Command::Decide(_) => "approve",
+        Command::SetRevocation(_) => "revoke",
+        Command::IssueCredential(_) | Command::RevokeCredential(_) => "API key",
+        Command::IssueToken(_) | Command::RevokeToken(_) => "token",
+        Command::EraseArguments(_) => "erasure",
+        // These use the same rows as `SetBudget`, `Engage` or `Decide`.
+        Command::GrantBudget(_)
+        | Command::Release(_)
+        | Command::DetectorReport(_)
+        | Command::RevealSecrets(_) => return None,
+        // These use only a few small rows, or a list of at most 64.
+        Command::ResetLatch(_)
+        | Command::CheckIn(_)
+        | Command::RequireCheckIn(_)
+        | Command::OpenConsole(_)
+        | Command::TouchConsoleSession(_)
+        | Command::EndConsole(_)
+        | Command::ViewArguments(_)
+        | Command::RecordAuthFailure(_) => return None,
+        // Only nodes and cluster-wide users send these.
+        Command::Init(_)
+        | Command::RegisterKey(_)
+        | Command::RetireKey(_)
+        | Command::Seal(_)
+        | Command::RecordMembership(_)
+        | Command::ActivateVersion(_)
+        | Command::AdvanceChannelCursor(_)
+        | Command::SetAuthorities(_)
+        | Command::RecordRetention(_) => return None,
+    })
+}
+
+pub fn key_id(number: usize) -> CredentialId {
+    CredentialId::parse(&format!("{number:032}")).unwrap()
+}
+
+impl Tenant {
+    /// Issues the maximum number of service tokens as the user `operator`.
+    pub fn issue_tokens(&mut self) {
+        for number in 0..TOKENS_MAX {
+            let reply = self.send(Command::IssueToken(IssueToken {
+                by: user("operator"),
+                id: key_id(number),
+                secret: Digest::sha256(b"secret"),
+                name: agent_id(),
+                role: "operator".into(),
+                organization: None,
+                access: TokenAccess::Standard,
+                valid_for: CREDENTIAL_TTL_MAX,
+                request: self.request(),
+            }));
+            assert!(matches!(reply, Reply::Issued(_)), "{reply:?}");
+        }
+    }
+
+    /// Sends the commands for API keys, erasures and tokens while their lists are full.
+    pub fn use_full_lists(&mut self) {
+        for number in 1..CREDENTIALS_MAX {
+            self.store.write(
+                Key::CredentialIndex(organization(), key_id(TOKENS_MAX + number)),
+                Some(Row::Empty),
+            );
+        }
+        self.send(Command::IssueCredential(IssueCredential {
+            by: user("admin"),
+            id: key_id(TOKENS_MAX),
+            holder: agent(),
+            secret: Digest::sha256(b"secret"),
+            valid_for: CREDENTIAL_TTL_MAX,
+            request: self.request(),
+            shared_sessions: false,
+        }));
+        for number in 1..ERASURES_PER_ORGANIZATION_MAX {
+            let scope =
+                ErasureScope::Agent(organization(), AgentId::parse(&format!("{number:064}")).unwrap());
+            let (key, until) = (Key::Erasure(scope.id()), self.now);
+            self.store
+                .write(key, Some(Row::Erasure(Erasure { scope, until })));
+        }
+        for scope in [
+            Scope::Agent(organization(), agent_id()),
+            Scope::Organization(organization()),
+        ] {
+            self.send(Command::EraseArguments(EraseArguments {
+                by: user("admin"),
+                scope,
+                session_organization: None,
+                older_than: DurationNs::from_secs(0),
+                reason: "test".into(),
+                request: self.request(),
+            }));
+        }
+        self.issue_tokens();
+        self.send(Command::RevokeToken(RevokeToken {
+            by: user("admin"),
+            id: key_id(0),
+            reason: "test".into(),
+            request: self.request(),
+        }));
+        self.revoke("operator");
+        self.wait(0, 12);
+    }
+
+    /// Makes a call, redeems its ticket, aborts it and reconciles it.
+    pub fn manage_call(&mut self, session: &SessionId) {
+        let Reply::Verdict(verdict) = self.call(self.tool_call(session, "pay")) else {
+            return;
+        };
+        let call_number = verdict.call_number;
+        if let Some(authorization) = &verdict.authorization {
+            self.send(Command::Redeem(Redeem {
+                by: agent(),
+                session: session.clone(),
+                call_number,
+                ticket: authorization.ticket.id.clone(),
+                request: self.request(),
+            }));
+        }
+        self.send(Command::AbortCall(AbortCall {
+            by: user("operator"),
+            session: session.clone(),
+            call_number,
+            justification: "test".into(),
+            request: self.request(),
+        }));
+        self.send(Command::ReconcileCall(ReconcileCall {
+            by: user("operator"),
+            session: session.clone(),
+            call_number,
+            justification: "test".into(),
+            request: self.request(),
+            organization: organization(),
+            agent: agent_id(),
+            outcome: ReconciledOutcome::Executed,
+        }));
+    }
+
+    /// Measures an operator's commands for a session, without applying them.
+    pub fn measure_controls(&mut self, session: &SessionId) {
+        for action in [
+            SessionAction::Pause,
+            SessionAction::Resume,
+            SessionAction::ResetCircuit,
+            SessionAction::Terminate,
+        ] {
+            self.measure(&Command::Session(ControlSession {
+                by: user("operator"),
+                session: session.clone(),
+                action,
+                justification: "test".into(),
+                request: self.request(),
+            }));
+        }
+        self.measure(&Command::ClearLabels(ClearLabels {
+            by: user("operator"),
+            session: session.clone(),
+            labels: keywords(0..32).into_iter().collect(),
+            justification: "test".into(),
+            request: self.request(),
+        }));
+        self.measure(&Command::RevokeCredential(RevokeCredential {
+            by: user("admin"),
+            id: credential_id(session).unwrap(),
+            reason: "test".into(),
+            request: self.request(),
+        }));
+    }
+
+    /// Changes the agent's account, and allocates a part of the organization's to a new guard.
+    pub fn manage_budgets(&mut self, guard: usize) {
+        let (account, amount) = (AccountId::Agent(organization(), agent_id()), NanoUsd::new(1));
+        self.measure(&Command::AdjustSpend(AdjustSpend {
+            by: user("operator"),
+            account: account.clone(),
+            amount,
+            request: self.request(),
+            justification: "test".into(),
+        }));
+        self.measure(&Command::DeleteBudget(DeleteBudget {
+            by: user("operator"),
+            account,
+            request: self.request(),
+            justification: "test".into(),
+        }));
+        self.send(Command::AllocateBudget(AllocateBudget {
+            by: user("operator"),
+            account: AccountId::Organization(organization()),
+            guard: guard_id(guard),
+            amount,
+            request: self.request(),
+            justification: "test".into(),
+        }));
+        self.send(Command::ReturnAllocation(ReturnAllocation {
+            by: user("operator"),
+            account: AccountId::Guard(organization(), guard_id(guard)),
+            request: self.request(),
+            justification: "test".into(),
+        }));
+    }
+}

@@ -1,0 +1,596 @@
+//! Tests the read-only queries: pagination, tenant isolation, and the lookup of halts and guards.
+//!
+//! A scope names what something applies to, such as `org/acme` for an organization. A guard is a
+//! set of limits and policy rules. A halt is an engaged kill switch. A hold is the budget that is
+//! reserved for an allowed call until its actual cost is reported. A latch is a tripped circuit
+//! breaker that also blocks other sessions of an agent or guard until an operator resets it. The
+//! number 9 that is passed to `sessions` is an arbitrary log index.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::str::FromStr;
+
+use haltgate_decision::{
+    AgentId, ApprovalId, Digest, NanoUsd, OrganizationId, Reason, SessionId, Timestamp, ToolName,
+};
+use haltgate_state_machine::Guard;
+use haltgate_state_machine::command::{Limit, Principal};
+use haltgate_state_machine::query::{
+    AccountFilter, Listed, Page, SessionFilter, accounts, approvals, guards, halted, halts, latched,
+    open_holds, revoked, sessions,
+};
+use haltgate_state_machine::row::{
+    Account, Approval, ApprovalStatus, Halt, HaltMode, Hold, Key, Latch, Revoked, Row, ScopeState, Session,
+    SessionStatus,
+};
+use haltgate_state_machine::{AccountId, GuardScope, Scope, Unsettled};
+
+type Table = BTreeMap<Key, Row>;
+
+fn org(name: &str) -> OrganizationId {
+    OrganizationId::parse(name).unwrap()
+}
+
+fn agent(name: &str) -> AgentId {
+    AgentId::parse(name).unwrap()
+}
+
+fn id(name: &str) -> SessionId {
+    SessionId::parse(name).unwrap()
+}
+
+fn principal(organization: Option<&str>) -> Principal {
+    Principal {
+        name: "p".to_owned(),
+        organization: organization.map(org),
+        agents: Vec::new(),
+        credential: None,
+        signature: None,
+        certificate_keys: None,
+        proxy: None,
+    }
+}
+
+fn page<T>(limit: usize, after: Option<T>) -> Page<T> {
+    Page { limit, after }
+}
+
+fn session(organization: &str, agent_id: &str) -> Session {
+    Session::new(
+        org(organization),
+        agent(agent_id),
+        BTreeMap::new(),
+        Timestamp::ZERO,
+    )
+}
+
+fn halt(engaged: bool) -> Row {
+    Row::Halt(Halt {
+        detector_mode: None,
+        engaged,
+        reason: "r".to_owned(),
+        incident_id: String::new(),
+        by: "b".to_owned(),
+        at: Timestamp::ZERO,
+        epoch: 1,
+        history: Vec::new(),
+        mode: HaltMode::Halt,
+        until: None,
+        two_person: false,
+        release_requested: None,
+        drains: false,
+        cluster_operator: None,
+    })
+}
+
+/// Returns rows for two organizations: acme has two agents and three sessions, and globex has one
+/// of each. The rows also include guards, accounts and halts. The halt of `org/acme` is released,
+/// and all others are engaged.
+fn sample_rows() -> Table {
+    let mut rows = Table::new();
+    rows.insert(
+        Key::Guard(GuardScope::Default),
+        Row::SharedGuard(Guard::default().into()),
+    );
+    rows.insert(
+        Key::Guard(GuardScope::Organization(org("acme"))),
+        Row::SharedGuard(Guard::default().into()),
+    );
+    rows.insert(
+        Key::Guard(GuardScope::Organization(org("globex"))),
+        Row::SharedGuard(Guard::default().into()),
+    );
+    for (name, organization, agent_id) in [
+        ("s1", "acme", "bot-1"),
+        ("s2", "acme", "bot-2"),
+        ("s3", "acme", "bot-1"),
+        ("s4", "globex", "bot-1"),
+    ] {
+        let row = session(organization, agent_id);
+        rows.insert(
+            Key::SessionIndex(org(organization), agent(agent_id), id(name)),
+            Row::Empty,
+        );
+        rows.insert(Key::Session(id(name)), Row::Session(Box::new(row)));
+        let account = Account::new(Limit::Amount(NanoUsd::new(5)));
+        rows.insert(Key::Account(AccountId::Session(id(name))), Row::Account(account));
+    }
+    for account in ["org/acme", "org/globex", "org/acme/agent/bot-1"] {
+        rows.insert(
+            Key::Account(account.parse().unwrap()),
+            Row::Account(Account::new(Limit::Unlimited)),
+        );
+    }
+    for scope in [
+        "global",
+        "org/acme",
+        "org/globex",
+        "session/s4",
+        "org/acme/agent/bot-1",
+    ] {
+        rows.insert(Key::Halt(scope.parse().unwrap()), halt(scope != "org/acme"));
+    }
+    rows
+}
+
+#[test]
+fn lists_are_limited_to_the_callers_organization() {
+    let rows = sample_rows();
+    let halts_visible_to = |caller_org| {
+        let listed = halts(&rows, &principal(caller_org), page(10, None)).unwrap();
+        listed
+            .items
+            .into_iter()
+            .map(|(scope, _)| scope.to_string())
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(
+        halts_visible_to(None),
+        ["global", "org/globex", "org/acme/agent/bot-1", "session/s4"]
+    );
+    assert_eq!(halts_visible_to(Some("acme")), ["global", "org/acme/agent/bot-1"]);
+    assert_eq!(
+        halts_visible_to(Some("globex")),
+        ["global", "org/globex", "session/s4"]
+    );
+
+    let accounts_visible_to = |caller_org, below: Option<&str>| {
+        let filter = AccountFilter {
+            below: below.map(|text| text.parse().unwrap()),
+            page: page(10, None),
+        };
+        let listed = accounts(&rows, &principal(caller_org), filter).unwrap();
+        listed
+            .items
+            .into_iter()
+            .map(|(id, _)| id.to_string())
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(accounts_visible_to(None, None).len(), 7);
+    assert_eq!(
+        accounts_visible_to(Some("acme"), None),
+        [
+            "org/acme",
+            "org/acme/agent/bot-1",
+            "session/s1",
+            "session/s3",
+            "session/s2"
+        ]
+    );
+    assert_eq!(
+        accounts_visible_to(None, Some("org/acme/agent/bot-1")),
+        ["org/acme/agent/bot-1", "session/s1", "session/s3"]
+    );
+    assert_eq!(accounts_visible_to(None, Some("session/s2")), ["session/s2"]);
+    assert_eq!(
+        accounts_visible_to(Some("globex"), Some("org/acme")),
+        Vec::<String>::new()
+    );
+
+    let guards_visible_to = |caller_org| {
+        let listed = guards(&rows, &principal(caller_org), page(10, None)).unwrap();
+        listed
+            .items
+            .into_iter()
+            .map(|(scope, _)| scope.to_string())
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(guards_visible_to(Some("acme")), ["default", "org/acme"]);
+    assert_eq!(guards_visible_to(None), ["default", "org/acme", "org/globex"]);
+}
+
+#[test]
+fn pages_are_contiguous_and_the_last_has_no_token() {
+    let rows = sample_rows();
+    let mut filter = SessionFilter {
+        scope: None,
+        statuses: Vec::new(),
+        tripped: false,
+        page: page(2, None),
+    };
+    let mut seen = Vec::new();
+    loop {
+        let listed = sessions(&rows, &principal(None), &filter, 9).unwrap();
+        assert!(listed.items.len() <= 2);
+        seen.extend(listed.items.into_iter().map(|view| view.id.to_string()));
+        match listed.next {
+            Some(next) => filter.page.after = Some(next),
+            None => break,
+        }
+    }
+    assert_eq!(seen, ["s1", "s3", "s2", "s4"]);
+    assert!(
+        filter
+            .page
+            .after
+            .as_ref()
+            .is_some_and(|cursor| cursor.session == id("s3")),
+        "expected exactly two pages of two sessions"
+    );
+
+    let mut second_filter = SessionFilter {
+        page: page(10, None),
+        ..filter.clone()
+    };
+    let listed = sessions(&rows, &principal(Some("globex")), &second_filter, 9).unwrap();
+    assert_eq!(listed.items.len(), 1);
+    second_filter.scope = Some(Scope::Agent(org("acme"), agent("bot-1")));
+    assert_eq!(
+        sessions(&rows, &principal(None), &second_filter, 9)
+            .unwrap()
+            .items
+            .len(),
+        2
+    );
+    second_filter.statuses = vec![SessionStatus::Stale];
+    assert_eq!(
+        sessions(&rows, &principal(None), &second_filter, 9)
+            .unwrap()
+            .items
+            .len(),
+        0
+    );
+}
+
+#[test]
+fn latches_of_removed_sessions_are_listed_per_organization() {
+    let mut rows = sample_rows();
+    let latch = Some(Latch {
+        reason: Reason::Timeout,
+        at: Timestamp::ZERO,
+        session: id("gone"),
+    });
+    let tripped = |latch| {
+        Row::ScopeState(ScopeState {
+            tripped: 1,
+            latch,
+            ..ScopeState::default()
+        })
+    };
+    for (scope, latch) in [
+        ("org/acme/agent/bot-1", latch.clone()),
+        // This session still exists, so the session list reports its trip.
+        ("org/acme/agent/bot-2", None),
+        ("org/acme/guard/team", latch.clone()),
+        ("org/globex/agent/bot-1", latch),
+    ] {
+        rows.insert(Key::ScopeState(scope.parse().unwrap()), tripped(latch));
+    }
+    let latches_visible_to = |caller_org| {
+        let scopes = latched(&rows, &principal(caller_org)).unwrap();
+        scopes.iter().map(ToString::to_string).collect::<Vec<_>>()
+    };
+    assert_eq!(
+        latches_visible_to(Some("acme")),
+        ["org/acme/agent/bot-1", "org/acme/guard/team"]
+    );
+    assert_eq!(latches_visible_to(Some("initech")), Vec::<String>::new());
+    assert_eq!(
+        latches_visible_to(None),
+        [
+            "org/acme/agent/bot-1",
+            "org/globex/agent/bot-1",
+            "org/acme/guard/team"
+        ]
+    );
+}
+
+/// Pages through every list as `caller`, and returns all items and page tokens.
+fn listed_items(rows: &Table, caller: &Principal, limit: usize) -> Vec<String> {
+    fn collect_pages<T, P: Display + FromStr>(
+        listed_items: &mut Vec<String>,
+        limit: usize,
+        list: impl Fn(Page<P>) -> Listed<T, P>,
+        name: impl Fn(&T) -> String,
+    ) {
+        let mut after = None;
+        loop {
+            let listed = list(page(limit, after));
+            listed_items.extend(listed.items.iter().map(&name));
+            let token = listed.next.map(|next| next.to_string());
+            listed_items.push(format!("token {token:?}"));
+            after = token.map(|token| token.parse::<P>().ok().unwrap());
+            if after.is_none() {
+                return;
+            }
+        }
+    }
+    let mut listed_items = Vec::new();
+    collect_pages(
+        &mut listed_items,
+        limit,
+        |page| halts(rows, caller, page).unwrap(),
+        |(scope, _)| scope.to_string(),
+    );
+    collect_pages(
+        &mut listed_items,
+        limit,
+        |page| accounts(rows, caller, AccountFilter { below: None, page }).unwrap(),
+        |(id, _)| id.to_string(),
+    );
+    collect_pages(
+        &mut listed_items,
+        limit,
+        |page| guards(rows, caller, page).unwrap(),
+        |(scope, _)| scope.to_string(),
+    );
+    collect_pages(
+        &mut listed_items,
+        limit,
+        |page| revoked(rows, caller, page).unwrap(),
+        |(revocation_key, _)| revocation_key.clone(),
+    );
+    let mut after = None;
+    loop {
+        let listed = approvals(rows, caller, false, page(limit, after)).unwrap();
+        listed_items.extend(listed.items.iter().map(|(id, _)| id.to_string()));
+        listed_items.push(format!("token {:?}", listed.next));
+        after = listed.next;
+        if after.is_none() {
+            break;
+        }
+    }
+    let all_sessions = |page| SessionFilter {
+        scope: None,
+        statuses: Vec::new(),
+        tripped: false,
+        page,
+    };
+    collect_pages(
+        &mut listed_items,
+        limit,
+        |page| sessions(rows, caller, &all_sessions(page), 9).unwrap(),
+        |view| view.id.to_string(),
+    );
+    listed_items
+}
+
+fn pending_approval(organization: &str) -> Row {
+    Row::Approval(Box::new(Approval {
+        ballot: None,
+        proposal: None,
+        session: id("s1"),
+        organization: org(organization),
+        agent: agent("bot-1"),
+        requested_by: "b".to_owned(),
+        call_number: 1,
+        tool: ToolName::parse("pay").unwrap(),
+        digest: None,
+        nonce: 1,
+        estimate: NanoUsd::ZERO,
+        reason: Reason::HitlAllCalls,
+        policy_digest: Digest::sha256(b""),
+        opened_at: Timestamp::ZERO,
+        expires_at: Timestamp::ZERO,
+        info_digest: Digest::sha256(b""),
+        status: ApprovalStatus::Pending,
+        decided: None,
+        successor: None,
+        findings: None,
+        calls_before: 0,
+        subagent: None,
+        tags: None,
+        metering: Box::default(),
+    }))
+}
+
+#[test]
+fn approval_metering_encoding_is_stable() {
+    let Row::Approval(mut approval) = pending_approval("acme") else {
+        panic!("expected an approval row")
+    };
+    let id = haltgate_decision::ApprovalId::parse("a").unwrap();
+    let before = approval.review_bytes(&id);
+    let metering = &mut approval.metering;
+    (metering.model, metering.tokens, metering.exceeded_meter) = ("m".to_owned(), 7, "s".to_owned());
+    // The stored encoding is the CBOR array ["m", 7, "s"].
+    assert_eq!(
+        haltgate_decision::hex(&minicbor::to_vec(metering).unwrap()),
+        "83616d076173"
+    );
+    // The reviewed details gain the same three fields, each with a 4-byte length prefix.
+    assert_eq!(
+        haltgate_decision::hex(approval.review_bytes(&id).strip_prefix(&*before).unwrap()),
+        "000000016d0000000800000000000000070000000173"
+    );
+}
+
+#[test]
+fn lists_are_unaffected_by_other_tenants_rows() {
+    let belongs_to_acme = |key: &Key| match key {
+        Key::Session(id) | Key::Account(AccountId::Session(id)) | Key::Halt(Scope::Session(id)) => {
+            !["s4"].contains(&id.as_str())
+        }
+        Key::SessionIndex(owner, ..) | Key::ApprovalIndex(owner, _) => *owner == org("acme"),
+        Key::Account(id) => id.organization() == Some(&org("acme")),
+        Key::Halt(scope) => scope.organization().is_none_or(|owner| *owner == org("acme")),
+        Key::Guard(scope) => scope.organization().is_none_or(|owner| *owner == org("acme")),
+        _ => true,
+    };
+    let revoked = || {
+        Row::Revoked(Revoked {
+            by: "b".to_owned(),
+            at: Timestamp::ZERO,
+            reason: String::new(),
+            two_person: false,
+            reinstate_requested: None,
+        })
+    };
+    let mut shared = sample_rows();
+    shared.insert(Key::Revoked("org/acme/agent/bot-9".to_owned()), revoked());
+    shared.insert(Key::Halt("session/s2".parse().unwrap()), halt(true));
+    for (organization, name) in [
+        ("acme", "apr_1"),
+        ("globex", "apr_2"),
+        ("acme", "apr_3"),
+        ("acme", "apr_4"),
+    ] {
+        let name = ApprovalId::parse(name).unwrap();
+        shared.insert(Key::ApprovalIndex(org(organization), name.clone()), Row::Empty);
+        shared.insert(Key::Approval(name), pending_approval(organization));
+    }
+    let acme_only: Table = shared
+        .clone()
+        .into_iter()
+        .filter(|(key, _)| belongs_to_acme(key))
+        .collect();
+    // Add more rows than one page scans, sorted before, between and after the tenant's rows.
+    for number in 0..8_000_u32 {
+        for other in ["aaa", "acme-2", "zzz"] {
+            let (other, name) = (org(other), id(&format!("s{number:04}")));
+            let account = AccountId::Agent(other.clone(), agent(&format!("b{number}")));
+            shared.insert(
+                Key::Account(account),
+                Row::Account(Account::new(Limit::Unlimited)),
+            );
+            let approval = ApprovalId::parse(&format!("apr_{number}")).unwrap();
+            shared.insert(Key::ApprovalIndex(other.clone(), approval), Row::Empty);
+            shared.insert(Key::Halt(Scope::Session(name)), halt(true));
+            shared.insert(Key::Revoked(format!("org/{other}/agent/b{number}")), revoked());
+        }
+    }
+    let caller = principal(Some("acme"));
+    for limit in [1, 2, 3, 100] {
+        assert_eq!(
+            listed_items(&shared, &caller, limit),
+            listed_items(&acme_only, &caller, limit),
+            "pages of {limit}"
+        );
+    }
+    // Make sure that the comparison above was not between empty lists.
+    assert!(listed_items(&acme_only, &caller, 100).len() > 16);
+}
+
+#[test]
+fn long_list_is_paginated_without_gaps() {
+    let mut rows = Table::new();
+    for number in 0..1_234_u32 {
+        let key = Key::Account(AccountId::Session(id(&format!("s{number:04}"))));
+        rows.insert(key, Row::Account(Account::new(Limit::Unlimited)));
+    }
+    let mut after = None;
+    let mut count = 0;
+    loop {
+        let listed = accounts(
+            &rows,
+            &principal(None),
+            AccountFilter {
+                below: None,
+                page: page(1_000, after),
+            },
+        )
+        .unwrap();
+        count += listed.items.len();
+        after = listed.next;
+        if after.is_none() {
+            break;
+        }
+    }
+    assert_eq!(count, 1_234);
+}
+
+#[test]
+fn outermost_engaged_halt_is_reported() {
+    let mut rows = sample_rows();
+    let bot = session("acme", "bot-1");
+    let level = |rows: &Table| {
+        halted(rows, &id("s1"), &bot)
+            .unwrap()
+            .map(|(level, _)| level.to_string())
+    };
+    assert_eq!(level(&rows).as_deref(), Some("global"));
+    rows.insert(Key::Halt(Scope::Global), halt(false));
+    assert_eq!(level(&rows).as_deref(), Some("agent"));
+    rows.insert(Key::Halt("org/acme/agent/bot-1".parse().unwrap()), halt(false));
+    assert_eq!(level(&rows), None);
+    rows.insert(Key::Halt("session/s1".parse().unwrap()), halt(true));
+    assert_eq!(level(&rows).as_deref(), Some("session"));
+}
+
+#[test]
+fn scope_without_a_guard_inherits_the_higher_ones() {
+    let rows = sample_rows();
+    for (scope, lowest) in [
+        ("org/acme/agent/bot-1", "org/acme"),
+        ("org/other/agent/bot-1", "default"),
+    ] {
+        let path =
+            haltgate_state_machine::GuardPath::for_scope(&rows, &scope.parse().unwrap(), None).unwrap();
+        assert_eq!(path.enforced().last().unwrap().0.to_string(), lowest, "{scope}");
+    }
+}
+
+#[test]
+fn open_holds_are_counted_on_every_account_of_their_path() {
+    let mut rows = sample_rows();
+    let hold = |open| {
+        Row::Hold(Hold {
+            model: None,
+            model_tokens: None,
+            amount: NanoUsd::new(3),
+            open: NanoUsd::new(open),
+            charged: NanoUsd::ZERO,
+            accounts: vec![AccountId::Session(id("s1")), AccountId::Organization(org("acme"))],
+            expires_at: Timestamp::ZERO,
+            unsettled: Unsettled::Charge,
+            at_least: false,
+            metered: None,
+            allocations: None,
+            taken: 0,
+        })
+    };
+    rows.insert(Key::Hold(id("s1"), 1), hold(3));
+    rows.insert(Key::Hold(id("s1"), 2), hold(3));
+    rows.insert(Key::Hold(id("s1"), 3), hold(0));
+    // Another tenant's holds sort first, and are more than one count examines.
+    rows.extend((0..100_000).map(|number| (Key::Hold(id("a-session"), number), hold(0))));
+    let with_holds = Account {
+        held: NanoUsd::new(6),
+        ..Account::new(Limit::Unlimited)
+    };
+    for (account, expected) in [
+        ("session/s1", 2),
+        ("org/acme", 2),
+        ("org/globex", 0),
+        ("session/s2", 0),
+    ] {
+        assert_eq!(
+            open_holds(&rows, &account.parse().unwrap(), &with_holds).unwrap(),
+            expected,
+            "{account}"
+        );
+    }
+    let without_holds = Account::new(Limit::Unlimited);
+    assert_eq!(
+        open_holds(&rows, &"org/acme".parse().unwrap(), &without_holds).unwrap(),
+        0
+    );
+}
+
+#[test]
+fn cursor_after_the_tenants_rows_gives_an_empty_page() {
+    let cursor = (org("globex"), ApprovalId::parse("apr_1").unwrap());
+    let acme = principal(Some("acme"));
+    let listed = approvals(&sample_rows(), &acme, true, page(10, Some(cursor))).unwrap();
+    assert_eq!((listed.items.len(), listed.next), (0, None));
+}

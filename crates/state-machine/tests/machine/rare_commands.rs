@@ -1,0 +1,92 @@
+//! Generates the commands that `Step` does not cover: API keys, revocations, console sessions,
+//! channel cursors, key retirement and bundles.
+
+use haltgate_decision::{AgentId, CredentialId, Digest, DurationNs, OrganizationId};
+use haltgate_state_machine::Command;
+use haltgate_state_machine::command::{
+    AdvanceChannelCursor, EndConsole, IssueCredential, OpenConsole, Principal, PutBundle, RetireKey,
+    RevokeCredential, SetRevocation, TouchConsoleSession,
+};
+
+use super::sample_values::{GUARDS, guards, request, root, user};
+
+/// Derives a command from `number`. The commands share a few IDs so that they interact.
+pub fn rare_command(number: u32) -> Command {
+    let hash = Digest::sha256(&number.to_be_bytes());
+    // `random` derives a number below `bound` from one byte of the hash. Bytes 0 and 1 choose among
+    // three credential IDs, byte 2 chooses the command, and byte 3 chooses its variation.
+    let random = |byte: usize, bound: usize| usize::from(hash.as_bytes()[byte]) % bound;
+    let credential_id = |byte| CredentialId::parse(&random(byte, 3).to_string().repeat(32)).unwrap();
+    let (id, other_id, secret, text) = (
+        credential_id(0),
+        credential_id(1),
+        Digest::sha256(&[]),
+        "test".to_owned(),
+    );
+    let (by, request) = (root(), request(&format!("rare-{number}"), ""));
+    match random(2, 9) {
+        0 => Command::IssueCredential(IssueCredential {
+            by,
+            id,
+            holder: Principal::agent(
+                &OrganizationId::parse("acme").unwrap(),
+                &AgentId::parse("bot-1").unwrap(),
+            ),
+            secret,
+            valid_for: DurationNs::from_secs(3_600),
+            shared_sessions: false,
+            request,
+        }),
+        1 => Command::RevokeCredential(RevokeCredential {
+            by,
+            id,
+            reason: text,
+            request,
+        }),
+        2 => Command::SetRevocation(SetRevocation {
+            by,
+            revocation_key: user(1).name,
+            revoke: random(3, 2) == 0,
+            reason: text,
+            request,
+            caller_keys: Vec::new(),
+            two_person: false,
+            quorum_checked_at: None,
+        }),
+        3 => Command::OpenConsole(OpenConsole {
+            by: Principal {
+                credential: (random(3, 2) == 0).then_some(other_id),
+                ..user(1)
+            },
+            id,
+            secret,
+            revocation_keys: Vec::new(),
+            until: None,
+            key: Some([7; 32].into()),
+        }),
+        4 => Command::TouchConsoleSession(TouchConsoleSession { id }),
+        5 => Command::EndConsole(EndConsole {
+            by,
+            user: user(1),
+            only: None,
+            reason: text,
+        }),
+        6 => Command::AdvanceChannelCursor(AdvanceChannelCursor {
+            channel: text,
+            to: u64::from(number % 100),
+        }),
+        7 => Command::RetireKey(RetireKey {
+            by,
+            key_id: "0".repeat(16),
+            justification: text,
+            request,
+        }),
+        _ => Command::PutBundle(PutBundle {
+            by,
+            guards: vec![("org/globex".parse().unwrap(), guards(random(3, GUARDS)))],
+            request,
+            justification: text,
+            signature: Vec::new(),
+        }),
+    }
+}

@@ -1,0 +1,309 @@
+//! A fixture with one session of `acme/bot-1` under the guard `g`. The session has made three
+//! calls, with the arguments A, B and A.
+//!
+//! A guard is a set of limits and policy rules. Amounts are in nanodollars.
+
+use std::collections::BTreeMap;
+
+use haltgate_decision::breaker::session_limits::Rate;
+use haltgate_decision::{
+    AgentId, ApprovalId, Breakers, Digest, DurationNs, NanoUsd, OrganizationId, SessionId,
+};
+use haltgate_decision::{GuardId, ToolName};
+use haltgate_state_machine::command::{
+    AdjustSpend, AgentPattern, ApprovalDecision, ControlSession, Decide, Engage, Init, Limit, PostExec,
+    PreExec, Principal, PutGuard, Register, Request, RuleFacts, SessionAction, SetBudget,
+};
+use haltgate_state_machine::reply::{Reply, VerdictReply};
+use haltgate_state_machine::row::{HaltMode, Key, Row, Session};
+use haltgate_state_machine::{Command, Guard, GuardPath, GuardScope, PauseScope, TripPolicy, Window};
+
+use crate::log_batches::{batch, run};
+
+/// An in-memory state machine and the session that the test uses.
+pub struct World {
+    rows: BTreeMap<Key, Row>,
+    index: usize,
+    pub session: SessionId,
+}
+
+/// The number and nonce of the call under test. The earlier calls use 1, 2 and 3.
+pub const CALL_NUMBER: u64 = 10;
+
+impl World {
+    /// Creates the fixture, with enough money in every account.
+    pub fn with_default_guard(default_guard: Guard) -> Self {
+        let mut world = Self {
+            rows: BTreeMap::new(),
+            index: 0,
+            session: SessionId::parse("none").unwrap(),
+        };
+        world.apply(Command::Init(Init {
+            chain_id: "chain".into(),
+            by: root(),
+            default_guard,
+            allow_unbudgeted_organizations: false,
+            authorities: None,
+        }));
+        world.fund("org/acme", Limit::Amount(NanoUsd::new(1_000)));
+        world.fund("org/acme/agent/bot-1", Limit::Amount(NanoUsd::new(1_000)));
+        world.put_guard(lenient_guard());
+        let registered = world.apply(Command::Register(Register {
+            by: bot(),
+            organization: acme(),
+            agent: AgentId::parse("bot-1").unwrap(),
+            resume: None,
+            request: None,
+            metadata: BTreeMap::new(),
+            guard: Some(GuardId::parse("g").unwrap()),
+            session_key: None,
+            shared_session: false,
+            renew_daily: false,
+            limits: None,
+            software: None,
+        }));
+        let Reply::Registered(registered) = registered else {
+            panic!("{registered:?}")
+        };
+        world.session = registered.session;
+        world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(1_000)));
+        for (number, arguments) in [(1, "a"), (2, "b"), (3, "a")] {
+            let call = PreExec {
+                call_number: number,
+                nonce: number,
+                digest: Some(Digest::sha256(arguments.as_bytes())),
+                estimate: Some(NanoUsd::new(1)),
+                ..world.base_call()
+            };
+            assert_eq!(world.call(call).reason.code(), "within_thresholds");
+        }
+        world
+    }
+
+    /// Applies one command, and checks that it is not refused and that the invariants still hold.
+    pub fn apply(&mut self, command: Command) -> Reply {
+        self.index += 1;
+        let batch = batch(self.index, 1, vec![command]);
+        let mut applied = run(&mut self.rows, &[], self.index, &batch);
+        assert_eq!(
+            haltgate_state_machine::invariants::violations(&self.rows),
+            Vec::<String>::new()
+        );
+        let reply = applied.replies.pop().unwrap();
+        assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
+        reply
+    }
+
+    pub fn call(&mut self, call: PreExec) -> VerdictReply {
+        match self.apply(Command::PreExec(call)) {
+            Reply::Verdict(reply) => reply,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Returns the call under test, before any rule setup changes it. It repeats the arguments A.
+    pub fn base_call(&self) -> PreExec {
+        PreExec {
+            estimate: Some(NanoUsd::new(5)),
+            ..PreExec::new(
+                bot(),
+                self.session.clone(),
+                CALL_NUMBER,
+                ToolName::parse("search").unwrap(),
+                Some(Digest::sha256(b"a")),
+            )
+        }
+    }
+
+    /// Returns the policy rule results that a node would attach to a call, with `matched` as the
+    /// result for the guard `g`.
+    pub fn rule_results(&self, matched: haltgate_decision::policy::Matched) -> RuleFacts {
+        let Some(Row::Session(session)) = self.rows.get(&Key::Session(self.session.clone())) else {
+            panic!("the session does not exist")
+        };
+        let session: &Session = session;
+        let guard_path = GuardPath::for_session(&self.rows, session).unwrap();
+        RuleFacts {
+            policy_digest: guard_path.digest(),
+            // The session has two guards: the default guard, where nothing matches, and then `g`.
+            matched: vec![haltgate_decision::policy::Matched::default(), matched],
+            inspected: None,
+            amounts: None,
+        }
+    }
+
+    pub fn session_account(&self) -> String {
+        format!("session/{}", self.session)
+    }
+
+    pub fn put_guard(&mut self, guard: Guard) {
+        let request = self.request();
+        self.apply(Command::PutGuard(PutGuard {
+            by: root(),
+            scope: "org/acme/guard/g".parse::<GuardScope>().unwrap(),
+            guard,
+            request,
+            justification: String::new(),
+        }));
+    }
+
+    pub fn fund(&mut self, account: &str, limit: Limit) {
+        let request = self.request();
+        self.apply(Command::SetBudget(SetBudget {
+            by: root(),
+            account: account.parse().unwrap(),
+            limit,
+            request,
+            justification: String::new(),
+        }));
+    }
+
+    /// Charges `amount` nanodollars to the session's account.
+    pub fn adjust(&mut self, amount: i64) {
+        let request = self.request();
+        self.apply(Command::AdjustSpend(AdjustSpend {
+            by: root(),
+            account: self.session_account().parse().unwrap(),
+            amount: NanoUsd::new(amount),
+            request,
+            justification: String::new(),
+        }));
+    }
+
+    pub fn engage(&mut self, scope: &str, mode: HaltMode) {
+        let request = self.request();
+        self.apply(Command::Engage(Engage {
+            by: root(),
+            scope: scope.parse().unwrap(),
+            reason: "stop".into(),
+            incident_id: String::new(),
+            request,
+            mode,
+            ttl: None,
+            two_person: false,
+        }));
+    }
+
+    pub fn terminate(&mut self) {
+        let request = self.request();
+        self.apply(Command::Session(ControlSession {
+            by: root(),
+            session: self.session.clone(),
+            action: SessionAction::Terminate,
+            justification: "test".into(),
+            request,
+        }));
+    }
+
+    /// Trips the circuit breaker by settling the first call at the session's cost limit.
+    pub fn trip(&mut self) {
+        self.put_guard(Guard {
+            max_cost: Some(NanoUsd::new(1)),
+            ..lenient_guard()
+        });
+        self.apply(Command::PostExec(PostExec {
+            by: bot(),
+            session: self.session.clone(),
+            call_number: 1,
+            actual: Some(NanoUsd::new(1)),
+            success: true,
+            error_signal: false,
+            partial: false,
+            request: None,
+            tokens_in: 0,
+            tokens_out: 0,
+            model: None,
+            result: None,
+            call: None,
+            usage: None,
+            execution: haltgate_state_machine::command::Execution::Completed,
+            attempt: None,
+            labels: None,
+        }));
+        self.put_guard(lenient_guard());
+    }
+
+    /// Approves a pending call.
+    pub fn approve(&mut self, id: &ApprovalId) {
+        let Some(Row::Approval(approval)) = self.rows.get(&Key::Approval(id.clone())) else {
+            panic!("approval {id} does not exist")
+        };
+        let info_digest = approval.info_digest;
+        let request = self.request();
+        self.apply(Command::Decide(Decide {
+            by: Principal {
+                name: "org/acme/approver/ann".into(),
+                organization: Some(acme()),
+                agents: Vec::new(),
+                credential: None,
+                signature: None,
+                certificate_keys: None,
+                proxy: None,
+            },
+            approval: id.clone(),
+            decision: ApprovalDecision::Approve,
+            info_digest,
+            note: String::new(),
+            request,
+        }));
+    }
+
+    fn request(&self) -> Request {
+        let id = format!("r{}", self.index);
+        Request {
+            id: haltgate_decision::RequestId::parse(&id).unwrap(),
+            payload: Digest::sha256(id.as_bytes()),
+        }
+    }
+}
+
+/// Returns the guard `g` before any rule setup tightens it. Its counters are enabled, but its
+/// limits are too high to deny a call.
+pub fn lenient_guard() -> Guard {
+    Guard {
+        agents: vec![AgentPattern::Exact(AgentId::parse("bot-1").unwrap())],
+        trip_policy: TripPolicy::Never,
+        pause_scope: PauseScope::Call,
+        rate: Some(Rate {
+            calls: 1_000,
+            span: DurationNs::from_secs(60),
+        }),
+        window: Some(Window {
+            duration: DurationNs::from_secs(60),
+            max_calls: 1_000,
+        }),
+        breakers: Breakers {
+            name_streak: Some(60),
+            ..Breakers::off()
+        },
+        ..Guard::unlimited()
+    }
+}
+
+pub fn root() -> Principal {
+    Principal {
+        name: "cluster/admin/root".into(),
+        organization: None,
+        agents: Vec::new(),
+        credential: None,
+        signature: None,
+        certificate_keys: None,
+        proxy: None,
+    }
+}
+
+pub fn bot() -> Principal {
+    Principal {
+        name: "org/acme/agent/bot-1".into(),
+        organization: Some(acme()),
+        agents: vec![AgentPattern::Exact(AgentId::parse("bot-1").unwrap())],
+        credential: None,
+        signature: None,
+        certificate_keys: None,
+        proxy: None,
+    }
+}
+
+fn acme() -> OrganizationId {
+    OrganizationId::parse("acme").unwrap()
+}

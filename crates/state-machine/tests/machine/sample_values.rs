@@ -1,0 +1,505 @@
+//! The fixed sets of principals, scopes, guards, arguments and request IDs that random steps choose
+//! from.
+//!
+//! A principal is an authenticated caller. A scope names what something applies to, such as
+//! `org/acme` for an organization. A guard is a set of limits and policy rules. A meter limits an
+//! account's cost, tokens or calls per calendar period. A label is a mark on a session that policy
+//! rules can test, for example that it has read untrusted data.
+
+use haltgate_decision::Keyword;
+use haltgate_decision::RuleSet;
+use haltgate_decision::breaker::session_limits::Rate;
+use haltgate_decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
+use haltgate_decision::facts::Mode;
+use haltgate_decision::policy::{
+    self, Decimal, Effect, Expr, LabelTest, Predicate, Scalar, StateCondition, Test,
+};
+use haltgate_decision::tool_catalog::{Catalog, ToolFact};
+use haltgate_decision::{
+    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, OrganizationId, PerBillion, Period,
+    RequestId, Rule, RuleId, ToolPattern,
+};
+use haltgate_state_machine::command::{
+    AgentPattern, AllocateBudget, MeterChange, Principal, Request, ReturnAllocation, SetMeter,
+};
+use haltgate_state_machine::row::level::Level;
+use haltgate_state_machine::row::meter::{Meter, Unit};
+use haltgate_state_machine::row::outcome::UnresolvedPolicy;
+use haltgate_state_machine::row::proposal::{Evidence, Proposal};
+use haltgate_state_machine::{
+    AccountId, BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy,
+    Unsettled, Window,
+};
+
+/// The agents, as pairs of organization and agent ID.
+pub const AGENTS: [(&str, &str); 3] = [("acme", "bot-1"), ("acme", "bot-2"), ("globex", "bot-1")];
+/// The scopes at which steps write guards. `team` is the parent of `left`.
+pub const GUARD_SCOPES: [&str; 5] = [
+    "org/acme/guard/left",
+    "org/acme/guard/team",
+    "org/acme",
+    "org/acme/agent/bot-1",
+    "default",
+];
+/// The scopes at which steps engage the kill switch, in addition to sessions.
+pub const SCOPES: [&str; 6] = [
+    "org/acme/guard/left",
+    "org/acme/guard/team",
+    "org/acme/agent/bot-1",
+    "org/globex",
+    "org/acme",
+    "global",
+];
+/// The accounts that steps change, in addition to session accounts.
+pub const ACCOUNTS: [&str; 7] = [
+    "org/acme",
+    "org/globex",
+    "org/acme/agent/bot-1",
+    "org/acme/agent/bot-2",
+    "org/globex/agent/bot-1",
+    "org/acme/guard/team",
+    "org/acme/guard/left",
+];
+
+pub fn root() -> Principal {
+    principal("cluster/admin/root", None)
+}
+
+fn principal(name: &str, organization: Option<&str>) -> Principal {
+    Principal {
+        name: name.into(),
+        organization: organization.map(|id| OrganizationId::parse(id).unwrap()),
+        agents: Vec::new(),
+        credential: None,
+        signature: None,
+        certificate_keys: None,
+        proxy: None,
+    }
+}
+
+/// The number of users: two admins of acme, one of globex, and two cluster admins.
+pub const USERS: usize = 5;
+
+pub fn user(index: usize) -> Principal {
+    match index {
+        0 => principal("org/acme/admin/ann", Some("acme")),
+        1 => principal("org/acme/admin/bob", Some("acme")),
+        2 => principal("org/globex/admin/cem", Some("globex")),
+        3 => principal("cluster/admin/eve", None),
+        _ => root(),
+    }
+}
+
+pub fn agent_principal(index: usize) -> Principal {
+    let (organization, agent) = AGENTS[index];
+    Principal {
+        agents: vec![AgentPattern::Exact(AgentId::parse(agent).unwrap())],
+        ..principal(&format!("org/{organization}/agent/{agent}"), Some(organization))
+    }
+}
+
+pub fn request(id: &str, payload: &str) -> Request {
+    Request {
+        id: RequestId::parse(id).unwrap(),
+        payload: Digest::sha256(payload.as_bytes()),
+    }
+}
+
+pub fn admin_request(id: u16, payload: &str) -> Request {
+    request(&format!("o{id}"), payload)
+}
+
+/// Returns the Nth set of call arguments, as JSON.
+pub fn arguments(number: u8) -> Vec<u8> {
+    format!("{{\"a\":{number}}}").into_bytes()
+}
+
+pub fn digest(number: u8) -> Digest {
+    haltgate_decision::params::inspect(&arguments(number))
+        .digest
+        .unwrap()
+}
+
+/// Returns the Nth test guard, with a parent and an agent list that suit `scope`.
+pub fn guard_at(scope: &GuardScope, index: usize) -> Guard {
+    let mut guard = guards(index);
+    match scope {
+        GuardScope::Named(_, id) => {
+            guard.parent = (id.as_str() == "left").then(|| GuardId::parse("team").unwrap());
+            // Guard 9 lists no agents, which denies the sessions that already use the scope.
+            if index != 9 {
+                guard.agents = vec![AgentPattern::Prefix("bot".into())];
+            }
+        }
+        GuardScope::Organization(_) if index.is_multiple_of(2) => guard.parent = GuardId::parse("team").ok(),
+        GuardScope::Organization(_) | GuardScope::Agent(..) => {}
+        GuardScope::Default | GuardScope::Ceiling | GuardScope::Run(..) | GuardScope::Delegation(..) => {}
+    }
+    guard
+}
+
+/// The number of test guards.
+pub const GUARDS: usize = 24;
+
+/// Returns the Nth test guard. Each one enables different limits.
+pub fn guards(index: usize) -> Guard {
+    let tool_1 = || ToolPattern::parse("tool-1").unwrap();
+    let guard = Guard {
+        default_cost: NanoUsd::new(2),
+        hold_ttl: DurationNs::from_secs(60),
+        max_repeat_calls: Some(3),
+        pause_scope: PauseScope::Session,
+        ..Guard::default()
+    };
+    let budget = |nanos| Some(NanoUsd::new(nanos));
+    match index {
+        0 => guard,
+        1 => Guard {
+            budget: budget(12),
+            unsettled: Unsettled::Release,
+            ..guard
+        },
+        2 => Guard {
+            hitl: HitlRule::Always,
+            ..guard
+        },
+        3 => Guard {
+            max_total_calls: Some(3),
+            ..guard
+        },
+        4 => Guard {
+            window: Some(Window {
+                duration: DurationNs::from_secs(60),
+                max_calls: 2,
+            }),
+            max_repeat_calls: None,
+            ..guard
+        },
+        5 => Guard {
+            trip_policy: TripPolicy::EveryDenial,
+            settle_at_least_hold: true,
+            ..guard
+        },
+        6 => Guard {
+            budget: budget(9),
+            hitl: HitlRule::OnDeny,
+            on_deny_rules: RuleSet::EMPTY.with(Rule::R6).with(Rule::Q1),
+            ..guard
+        },
+        7 => Guard {
+            max_repeat_calls: Some(1),
+            trip_policy: TripPolicy::Never,
+            ..guard
+        },
+        8 => Guard {
+            hitl: HitlRule::Always,
+            pause_scope: PauseScope::Call,
+            ticket_ttl: Some(DurationNs::from_secs(60)),
+            ..guard
+        },
+        9 | 10 => Guard {
+            ticket_ttl: Some(DurationNs::from_secs(60)),
+            pause_scope: PauseScope::Call,
+            warn_at: Some(PerBillion::ZERO),
+            unresolved: if index == 10 {
+                UnresolvedPolicy::Block
+            } else {
+                UnresolvedPolicy::Ignore
+            },
+            call_deadline: Some(DurationNs::from_secs(45)),
+            ..Guard::unlimited()
+        },
+        11 => Guard {
+            mode: Mode::Observe,
+            budget: budget(6),
+            max_total_calls: Some(2),
+            max_repeat_calls: Some(1),
+            rules: rules(),
+            ..guard
+        },
+        12 => Guard {
+            rules: rules(),
+            ..guard
+        },
+        13 => Guard {
+            breakers: Breakers {
+                name_streak: Some(2),
+                storm: Some(Storm {
+                    calls: 3,
+                    window: 5,
+                    ..Storm::default()
+                }),
+                cycle: Some(Cycle {
+                    longest: 2,
+                    rounds: 1,
+                }),
+                error_rate: Some(ErrorRate {
+                    outcomes: 2,
+                    ratio: PerBillion::ONE,
+                }),
+                denials: Some(4),
+                ..Breakers::default()
+            },
+            max_repeat_calls: None,
+            ..guard
+        },
+        14 => Guard {
+            latch_scope: LatchScope::Agent,
+            max_agent_sessions: Some(2),
+            max_organization_sessions: Some(3),
+            ..guard
+        },
+        15 => Guard {
+            tool_limits: vec![ToolLimit {
+                tool: tool_1(),
+                max_repeat_calls: Some(1),
+                window: None,
+                ask: true,
+            }],
+            pause_scope: PauseScope::Call,
+            approval_ttl: DurationNs::from_secs(60),
+            ..guard
+        },
+        16 => Guard {
+            require_params: true,
+            rate: Some(Rate {
+                calls: 3,
+                span: DurationNs::from_secs(60),
+            }),
+            timeout: Some(DurationNs::from_secs(600)),
+            max_cost: budget(20),
+            max_tokens: Some(50),
+            max_overdraft: budget(3).unwrap(),
+            ..guard
+        },
+        17 => Guard {
+            budget: budget(10),
+            probabilistic: Some(PerBillion::ONE),
+            ..guard
+        },
+        18 => Guard {
+            budget: budget(50),
+            budget_scope: BudgetScope::Agent,
+            hitl: HitlRule::OnThreshold(PerBillion::from_percent(70).unwrap()),
+            ..guard
+        },
+        20 => with_labels(guard),
+        22 => with_levels(guard),
+        23 => Guard {
+            rules: vec![policy::Rule {
+                tools: vec![tool_1()],
+                given: Some(StateCondition {
+                    not_succeeded: Some(policy::Prerequisite {
+                        tool: ToolPattern::parse("tool-0").unwrap(),
+                        within: Some(DurationNs::from_secs(60)),
+                    }),
+                    ..StateCondition::default()
+                }),
+                ..policy::Rule::new(RuleId::parse("order").unwrap(), Effect::Deny { trips: false })
+            }],
+            ..guard
+        },
+        21 => Guard {
+            mode: Mode::Observe,
+            allowed_types: Some(vec![Keyword::parse("other").unwrap()]),
+            ..with_labels(guard)
+        },
+        _ => Guard {
+            allowed_tools: Some(vec![ToolPattern::parse("tool-0").unwrap()]),
+            unresolved: UnresolvedPolicy::Serialize,
+            ..guard
+        },
+    }
+}
+
+/// Returns three policy rules: one denies a call and trips the circuit breaker, one requires
+/// approval, and one sets the cost of all tools.
+fn rules() -> Vec<policy::Rule> {
+    let rule = |id: &str, tool: &str, when: Vec<Predicate>, effect| policy::Rule {
+        tools: vec![ToolPattern::parse(tool).unwrap()],
+        when,
+        ..policy::Rule::new(RuleId::parse(id).unwrap(), effect)
+    };
+    let argument_equals = |number: i64| Predicate {
+        path: vec!["a".to_owned()],
+        test: Test::Equals(Scalar::Number(Decimal::parse(&number.to_string()).unwrap())),
+    };
+    vec![
+        rule(
+            "no-zero",
+            "tool-1",
+            vec![argument_equals(0)],
+            Effect::Deny { trips: true },
+        ),
+        rule("ask-one", "tool-0", vec![argument_equals(1)], Effect::Ask),
+        rule("cost", "*", Vec::new(), Effect::Cost(NanoUsd::new(3))),
+    ]
+}
+
+/// Returns a command about a detector of acme. The kinds 0 to 2 are reports, 3 is a check-in, 4 sets
+/// the check-in requirement, and the others remove it.
+pub fn detector_command(kind: usize, scope: haltgate_state_machine::Scope, id: u16) -> Command {
+    use haltgate_state_machine::command::{CheckIn, DetectorReport, RequireCheckIn};
+    let by = principal("org/acme/detector/spend", Some("acme"));
+    let request = admin_request(id, &format!("detector {kind} {scope}"));
+    match haltgate_state_machine::row::detector::Severity::ALL.get(kind) {
+        Some(&severity) => Command::DetectorReport(DetectorReport {
+            by,
+            scope,
+            severity,
+            reason: "stop".into(),
+            request,
+        }),
+        None if kind == 3 => Command::CheckIn(CheckIn { by }),
+        None => Command::RequireCheckIn(RequireCheckIn {
+            by: user(0),
+            detector: AgentId::parse("spend").unwrap(),
+            scope,
+            period_seconds: (kind == 4).then_some(60),
+            justification: String::new(),
+            request,
+        }),
+    }
+}
+
+/// Returns a command that sets the Nth test meter or, if `amount` is zero, removes it.
+pub fn set_meter(account: AccountId, index: usize, amount: i64, id: u16) -> Command {
+    let name = haltgate_decision::MeterName::parse(&format!("m{index}")).unwrap();
+    let pattern_if_index = |wanted, text| {
+        Vec::from_iter((index == wanted).then(|| haltgate_decision::Pattern::parse(text).unwrap()))
+    };
+    let meter = Meter {
+        name: name.clone(),
+        unit: [Unit::Usd, Unit::Tokens, Unit::Calls, Unit::Usd, Unit::Argument][index],
+        period: [Period::Hour, Period::Hour, Period::Day, Period::Week, Period::Day][index],
+        // With this offset, the first hourly period ends one minute after log time starts.
+        time_zone: None,
+        offset_minutes: -1,
+        tools: [pattern_if_index(2, "*-1"), pattern_if_index(4, "tool-*")].concat(),
+        argument: (index == 4).then(|| "a".to_owned()),
+        models: pattern_if_index(3, "model-*"),
+        amount: if index == 4 {
+            amount.saturating_mul(250_000)
+        } else {
+            amount
+        },
+        alerts: vec![50, 100],
+    };
+    Command::SetMeter(SetMeter {
+        by: root(),
+        request: admin_request(id, &format!("meter {account} {index} {amount}")),
+        account,
+        change: if amount > 0 {
+            MeterChange::Put(meter)
+        } else {
+            MeterChange::Remove(name)
+        },
+        justification: String::new(),
+    })
+}
+
+/// Returns a command that allocates budget to a guard. If `amount` is `None`, the command gives the
+/// allocation back to its source instead. `kind` selects the source account and the guard.
+pub fn allocation(kind: usize, amount: Option<i64>, id: u16) -> Command {
+    // The source is an index into `ACCOUNTS`: 0 is the organization and 5 is the guard `team`.
+    let (source, guard) = [(0, "team"), (0, "left"), (5, "left")][kind];
+    let (by, justification) = (root(), String::new());
+    let request = admin_request(id, &format!("allocation {kind} {amount:?}"));
+    match amount {
+        Some(amount) => Command::AllocateBudget(AllocateBudget {
+            by,
+            account: ACCOUNTS[source].parse().unwrap(),
+            guard: haltgate_decision::GuardId::parse(guard).unwrap(),
+            amount: NanoUsd::new(amount),
+            request,
+            justification,
+        }),
+        None => Command::ReturnAllocation(ReturnAllocation {
+            by,
+            account: format!("org/acme/guard/{guard}").parse().unwrap(),
+            request,
+            justification,
+        }),
+    }
+}
+
+/// Adds approval levels to a guard. The tool, the arguments and the proposal each add 10 points.
+fn with_levels(guard: Guard) -> Guard {
+    let rule = |id: &str, expr: &str, irreversible| policy::Rule {
+        expr: Some(Expr::parse(expr).unwrap()),
+        given: Some(StateCondition {
+            irreversible,
+            ..StateCondition::default()
+        }),
+        points: Some(10),
+        ..policy::Rule::new(RuleId::parse(id).unwrap(), Effect::Note)
+    };
+    let level = |level: u32, eligible: &str| Level {
+        level,
+        points: Some(level * 10),
+        approvers: 2,
+        eligible: vec![haltgate_decision::Pattern::parse(eligible).unwrap()],
+        evidence: level - 1,
+        ttl: Some(DurationNs::from_secs(600)),
+    };
+    Guard {
+        rules: vec![
+            rule("tool", "tool == 'tool-1'", false),
+            rule("arguments", "args.a == 2", false),
+            rule("proposal", "true", true),
+        ],
+        levels: vec![
+            level(1, "approver/*"),
+            level(2, "cluster/approver/*"),
+            level(3, "approver/*"),
+        ],
+        max_level: Some(2),
+        pause_scope: PauseScope::Call,
+        ticket_ttl: Some(DurationNs::from_secs(60)),
+        ..guard
+    }
+}
+
+/// Returns a proposal that cites the first request IDs that calls use.
+pub fn proposal(irreversible: bool) -> Box<Proposal> {
+    let cite = |id| Evidence::Call {
+        session: None,
+        request: RequestId::parse(&format!("r{id}")).unwrap(),
+    };
+    Box::new(Proposal {
+        evidence: (0..8).map(cite).collect(),
+        irreversible,
+        ..Proposal::default()
+    })
+}
+
+/// Adds label rules to a guard. Each call to `tool-0` adds the label `untrusted` to the session.
+/// After the label has been added twice, a rule denies some calls and adds the label `blocked`.
+fn with_labels(guard: Guard) -> Guard {
+    let keyword = |keyword| Keyword::parse(keyword).unwrap();
+    let untrusted_source = ToolFact {
+        tool_type: Some(keyword("web")),
+        adds_labels: vec![keyword("untrusted")],
+        ..ToolFact::new(ToolPattern::parse("tool-0").unwrap())
+    };
+    let test = LabelTest {
+        label: keyword("untrusted"),
+        at_least: 2,
+    };
+    let tainted = policy::Rule {
+        expr: Expr::parse("args.a == 2 || 'tool.unlisted' in signals").ok(),
+        given: Some(StateCondition {
+            labels: vec![test],
+            ..StateCondition::default()
+        }),
+        labels: Some(vec![keyword("blocked")]),
+        points: Some(7),
+        ..policy::Rule::new(RuleId::parse("tainted").unwrap(), Effect::Deny { trips: false })
+    };
+    Guard {
+        tools: Some(Catalog([untrusted_source].into())),
+        rules: rules().into_iter().chain([tainted]).collect(),
+        label_hold: Some(DurationNs::from_secs(60)),
+        ..guard
+    }
+}
