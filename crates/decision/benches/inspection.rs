@@ -24,7 +24,7 @@ const TARGET: Duration = Duration::from_micros(100);
 const ROUNDS: usize = 21;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let default = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/content/commands.jsonl");
+    let default = "../../tests/content/commands.jsonl";
     let file = std::env::var("HALTGATE_SHELL_CORPUS").unwrap_or_else(|_| default.to_owned());
     let lines = std::fs::read_to_string(&file).map_err(|error| format!("cannot read {file}: {error}"))?;
     let mut calls = Vec::new();

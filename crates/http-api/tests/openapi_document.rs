@@ -5,7 +5,7 @@ use std::path::Path;
 
 #[test]
 fn committed_openapi_document_is_up_to_date() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/openapi.json");
+    let file = Path::new("../../docs/openapi.json");
     let contract = format!("{:#}\n", haltgate_http_api::openapi_document());
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         std::fs::write(&file, &contract).unwrap();

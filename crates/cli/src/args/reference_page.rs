@@ -6,7 +6,7 @@ use super::CONNECTION_HEADING;
 use super::help_page::tests::{examples, walk};
 use super::help_page::{EXIT_STATUSES, GROUPS, command};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/cli.md");
+const PAGE: &str = "../../docs/reference/cli.md";
 
 const INTRODUCTION: &str = "\
 <!-- Generated from crates/cli/src/args.rs. Do not edit. To regenerate this page, run:

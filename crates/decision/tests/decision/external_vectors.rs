@@ -303,7 +303,7 @@ fn published_strings_blocked_by_agent_circuit_breaker_are_flagged() {
 }
 
 fn data_dir() -> PathBuf {
-    let default_dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/conformance");
+    let default_dir = "../../../shared/conformance";
     #[expect(
         clippy::disallowed_methods,
         reason = "the test reads the location of its data from the environment"

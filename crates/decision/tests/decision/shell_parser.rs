@@ -173,7 +173,7 @@ fn assert_same_commands(scripts: impl Iterator<Item = String>, limit: usize) -> 
     reason = "the test reads the location of its data from the environment"
 )]
 fn corpus_is_parsed_like_shfmt_parses_it() {
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/content");
+    let directory = "../../tests/content";
     let files = match std::env::var("HALTGATE_SHELL_CORPUS") {
         Ok(file) => vec![file],
         Err(_) => vec![

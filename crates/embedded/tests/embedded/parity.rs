@@ -4,7 +4,7 @@
 use haltgate_embedded::{Decision, Haltgate, NanoUsd, Registration, proto};
 use serde_json::{Value, json};
 
-const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/parity");
+const DIRECTORY: &str = "../../tests/data/parity";
 
 #[test]
 fn recorded_calls_get_the_verdicts_of_a_cluster() {

@@ -50,7 +50,7 @@ fn cost(model: &str, counts: [u64; 5], details: &PriceDetails) -> Option<i64> {
 fn built_in_version_names_the_locked_crate() {
     let version = BUILT_IN_VERSION.strip_prefix("genai-prices-").unwrap();
     let (version, _supplement) = version.split_once('+').unwrap();
-    let lock = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../Cargo.lock")).unwrap();
+    let lock = std::fs::read_to_string("../../Cargo.lock").unwrap();
     assert!(lock.contains(&format!("name = \"genai-prices\"\nversion = \"{version}\"")));
 }
 

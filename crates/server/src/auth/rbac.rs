@@ -231,10 +231,7 @@ mod tests {
     /// Returns the rows of the role table in section 3 of the specification: the RPCs, the
     /// organization roles and the cluster-wide roles.
     fn specified_roles() -> Vec<[String; 3]> {
-        let spec = std::fs::read_to_string(concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../docs/internals/specification.md"
-        ))
+        let spec = std::fs::read_to_string("../../docs/internals/specification.md")
         .unwrap();
         let rows = spec
             .lines()

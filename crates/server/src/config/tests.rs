@@ -306,10 +306,7 @@ fn lowest_listed_id_bootstraps() {
 
 #[test]
 fn configuration_reference_lists_every_key() {
-    let document = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../docs/reference/configuration.md"
-    );
+    let document = "../../docs/reference/configuration.md";
     let document = std::fs::read_to_string(document).unwrap();
     // Each key is the first cell of a table row, in backquotes.
     let rows = document.lines().filter_map(|line| line.strip_prefix("| `"));

@@ -26,7 +26,7 @@ use crate::{rare_commands, step};
 const BATCHES: usize = 600;
 
 fn directory() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/recorded_logs")
+    PathBuf::from("tests/recorded_logs")
 }
 
 /// The batches of a log and the fingerprint of the resulting state, which covers the head of the

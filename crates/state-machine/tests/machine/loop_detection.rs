@@ -10,7 +10,7 @@ use haltgate_state_machine::{BreakerSimulator, Guard};
 
 #[test]
 fn loop_detectors_match_the_table() {
-    let text = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/loop_detection.json")).unwrap();
+    let text = std::fs::read("tests/loop_detection.json").unwrap();
     // The second argument is the maximum nesting depth.
     let table = Value::parse(&text, 16).unwrap();
     let cases = table.field("cases").and_then(Value::as_array).unwrap();
@@ -45,7 +45,7 @@ fn loop_detectors_match_the_table() {
 /// repeat, and does not count calls without a reported outcome.
 #[test]
 fn default_guard_is_more_lenient_than_the_standard_settings() {
-    let text = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/loop_detection.json")).unwrap();
+    let text = std::fs::read("tests/loop_detection.json").unwrap();
     let table = Value::parse(&text, 16).unwrap();
     let changes = br#"{"max_repeat_calls": 4, "unreported_streak_threshold": 0}"#;
     let expected = with_settings(standard(&table), &Value::parse(changes, 1).unwrap());

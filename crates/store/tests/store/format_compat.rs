@@ -31,7 +31,7 @@ async fn status(store: &Store) -> String {
 
 #[tokio::test]
 async fn data_directories_of_earlier_binaries_open_and_replay() {
-    let archives = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data_fixtures")).unwrap();
+    let archives = fs::read_dir(Path::new("tests/data_fixtures")).unwrap();
     let archives = Vec::from_iter(archives.map(|file| file.unwrap().path()));
     assert!(!archives.is_empty());
     for archive in archives {

@@ -573,7 +573,7 @@ fn agent() -> AgentId {
 /// Reads the reference cases, which are stored outside the repository, in the directory
 /// `HALTGATE_CONFORMANCE`.
 fn read_published_cases() -> String {
-    let default = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/conformance");
+    let default = "../../../shared/conformance";
     let directory = std::env::var("HALTGATE_CONFORMANCE").unwrap_or_else(|_| default.to_owned());
     let compressed = std::fs::File::open(PathBuf::from(directory).join("decide_vectors.jsonl.gz"))
         .expect("cannot open the reference cases");

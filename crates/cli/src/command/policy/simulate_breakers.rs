@@ -491,7 +491,7 @@ mod tests {
     use super::{REPORTING_MODES, Rates, Reporting, first_stop, read, replay, setting_rows, variations};
 
     /// Synthetic sessions: three productive ones, and one for each kind of loop.
-    const SESSIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sessions.jsonl");
+    const SESSIONS: &str = "tests/sessions.jsonl";
 
     #[test]
     fn default_guard_stops_loops_but_not_productive_sessions() {
@@ -523,12 +523,9 @@ mod tests {
     #[test]
     #[ignore = "needs the recorded sessions, which are not in the repository; set HALTGATE_CONFORMANCE"]
     fn published_sessions_give_the_documented_stop_rates() {
-        let default_dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/conformance");
+        let default_dir = "../../../shared/conformance";
         let dir = std::env::var("HALTGATE_CONFORMANCE").unwrap_or_else(|_| default_dir.to_owned());
-        let page = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../docs/internals/loop-detection.md"
-        );
+        let page = "../../docs/internals/loop-detection.md";
         let page = std::fs::read_to_string(page).unwrap();
         let corpora = read(&Path::new(&dir).join("sessions_dev.jsonl.gz")).unwrap();
         for (name, varied) in variations(&Guard::default()) {

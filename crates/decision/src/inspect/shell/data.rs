@@ -348,7 +348,7 @@ mod tests {
 
     #[test]
     fn every_program_file_is_embedded() {
-        let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/data/programs")).unwrap();
+        let files = std::fs::read_dir("data/programs").unwrap();
         assert_eq!(files.count(), super::PROGRAM_FILES.len());
     }
 }
