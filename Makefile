@@ -41,7 +41,7 @@ release: setup-compiler ## Build fully optimized binaries, with RocksDB compiled
 
 .PHONY: dist
 dist: setup-dist release ## Build the archive, .deb, wheels, chart and image in dist/.
-	@scripts/build-packages
+	@scripts/release/build-packages
 
 .PHONY: docs
 docs: setup-docs ## Build the documentation site in target/book.
@@ -50,7 +50,7 @@ docs: setup-docs ## Build the documentation site in target/book.
 .PHONY: screenshots
 screenshots: build setup-screenshots ## Update docs/images; with ALL=DIR, capture every console page there.
 	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/debug/haltgate UV_PYTHON_DOWNLOADS=never \
-	  uv run --quiet --script scripts/capture-screenshots $(if $(ALL),--all $(ALL))
+	  uv run --quiet --script scripts/generate/screenshots $(if $(ALL),--all $(ALL))
 
 ##@ Check (CI runs `make lint test`)
 
@@ -61,22 +61,22 @@ lint: setup-build setup-test setup-lint ## Check formatting, lints, doc comments
 	@$(STEP) shellcheck shellcheck --external-sources $$(git grep -lE '^(#!.*sh$$|# shellcheck shell)')
 	@$(STEP) workflows  $(MAKE) lint-workflows
 	@$(STEP) ruff       ruff check --quiet . $$(git grep -l '^#!.*python' scripts)
-	@$(STEP) typescript scripts/test-typescript-sdk lint
-	@$(STEP) reference  scripts/generate-guard-reference --check
-	@$(STEP) licenses   scripts/check-dependencies
-	@$(STEP) monitoring scripts/test-monitoring
-	@$(STEP) chart      scripts/test-helm-chart
+	@$(STEP) typescript scripts/test/typescript lint
+	@$(STEP) reference  scripts/generate/guard-reference --check
+	@$(STEP) licenses   scripts/release/check-dependencies
+	@$(STEP) monitoring scripts/test/monitoring
+	@$(STEP) chart      scripts/test/helm-chart
 	@$(STEP) clippy     $(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	@RUSTDOCFLAGS="-D warnings" $(STEP) rustdoc $(CARGO) doc --locked --workspace --no-deps --quiet
 
 .PHONY: test
 test: build-tests ## Run the unit, integration and SDK tests and a short simulation.
-	@$(STEP) tests      scripts/test-rust
+	@$(STEP) tests      scripts/test/rust
 	@$(STEP) doctests   $(CARGO) test --locked --workspace --doc --quiet
-	@$(STEP) presets    scripts/test-presets
-	@$(STEP) simulation scripts/simulate 0..20
-	@$(STEP) sdk        scripts/test-python-sdk
-	@$(STEP) typescript scripts/test-typescript-sdk
+	@$(STEP) presets    scripts/test/presets
+	@$(STEP) simulation scripts/test/simulate 0..20
+	@$(STEP) sdk        scripts/test/python
+	@$(STEP) typescript scripts/test/typescript
 
 .PHONY: fmt
 fmt: setup-test ## Format the Rust and protobuf sources.
@@ -85,7 +85,7 @@ fmt: setup-test ## Format the Rust and protobuf sources.
 
 .PHONY: dashboards
 dashboards: ## Regenerate the Grafana dashboards after a change to deploy/grafana.
-	@scripts/test-monitoring generate
+	@scripts/test/monitoring generate
 
 .PHONY: proto-baseline
 proto-baseline: setup-test ## Update the protobuf baseline after a change to proto/.
@@ -105,40 +105,40 @@ test-processes: build-tests build-next ## Run all tests on real processes, inclu
 .PHONY: test-simulation
 test-simulation: build-tests build-next ## Run 200 seeds of the simulation, including upgrades.
 	@$(STEP) versions $(CARGO) test --locked --workspace --test cross_version $(NEXT_FEATURES)
-	@$(STEP) simulation scripts/simulate upgrades 0..200
+	@$(STEP) simulation scripts/test/simulate upgrades 0..200
 
 .PHONY: test-chaos
 test-chaos: build-tests ## Run real nodes under network, disk and process faults.
-	@$(STEP) chaos scripts/test-chaos
+	@$(STEP) chaos scripts/test/chaos
 
 .PHONY: test-injected-bugs
 test-injected-bugs: build-tests build-next ## Check that the simulation and chaos tests find injected bugs.
-	@$(STEP) simulation-bugs scripts/simulate bugs
-	@$(STEP) chaos-bugs scripts/test-chaos bugs
+	@$(STEP) simulation-bugs scripts/test/simulate bugs
+	@$(STEP) chaos-bugs scripts/test/chaos bugs
 
 .PHONY: test-fuzz
 test-fuzz: setup-build setup-test ## Fuzz the parsers and inspectors briefly.
-	@$(STEP) fuzz scripts/fuzz --smoke
+	@$(STEP) fuzz scripts/test/fuzz --smoke
 
 .PHONY: test-frameworks
 test-frameworks: build-tests ## Test three Python adapters; FRAMEWORKS=all tests every integration.
-	@$(STEP) frameworks scripts/test-python-sdk $(or $(FRAMEWORKS),pinned)
+	@$(STEP) frameworks scripts/test/python $(or $(FRAMEWORKS),pinned)
 
 .PHONY: test-typescript
 test-typescript: build-tests ## Test the four TypeScript adapters with the real frameworks.
-	@$(STEP) typescript scripts/test-typescript-sdk adapters
+	@$(STEP) typescript scripts/test/typescript adapters
 
 .PHONY: test-proxy
 test-proxy: build-tests ## Test the LLM proxy's prices, and its budgets under load and failures.
-	@$(STEP) proxy scripts/test-model-calls proxy
+	@$(STEP) proxy scripts/test/model-calls proxy
 
 .PHONY: test-clients
 test-clients: build-tests ## Run the providers' SDKs and five coding agents through the proxy.
-	@$(STEP) clients scripts/test-model-calls clients
+	@$(STEP) clients scripts/test/model-calls clients
 
 .PHONY: test-coding-agents
 test-coding-agents: build-tests ## Run five coding agents with the hooks and the MCP proxy.
-	@$(STEP) coding-agents scripts/test-model-calls agents
+	@$(STEP) coding-agents scripts/test/model-calls agents
 
 .PHONY: test-shell-parser
 test-shell-parser: setup-build setup-test ## Compare the shell inspector with shfmt and Bash.
@@ -146,33 +146,33 @@ test-shell-parser: setup-build setup-test ## Compare the shell inspector with sh
 
 .PHONY: test-mcp
 test-mcp: build-tests ## Run the official MCP clients and the conformance tool through the MCP proxy.
-	@$(STEP) mcp scripts/test-mcp clients
+	@$(STEP) mcp scripts/test/mcp clients
 
 .PHONY: test-llama
 test-llama: build-tests ## Compare recorded tokens with those of llama-server. Needs micromamba.
-	@$(STEP) llama scripts/test-model-calls llama
+	@$(STEP) llama scripts/test/model-calls llama
 
 .PHONY: test-console
 test-console: build-tests ## Test the web console in Chromium.
-	@$(STEP) console scripts/test-console
+	@$(STEP) console scripts/test/console
 
 .PHONY: test-dashboards
 test-dashboards: build-tests ## Run every dashboard query on a live Prometheus, and check the spend.
-	@$(STEP) dashboards scripts/test-monitoring dashboards
+	@$(STEP) dashboards scripts/test/monitoring dashboards
 
 .PHONY: test-monitoring
 test-monitoring: build-tests ## Trigger every alert on real nodes and follow its runbook (an hour).
-	@$(STEP) thresholds scripts/test-monitoring thresholds
-	@$(STEP) alerts scripts/test-monitoring all
+	@$(STEP) thresholds scripts/test/monitoring thresholds
+	@$(STEP) alerts scripts/test/monitoring all
 
 .PHONY: test-kubernetes
 test-kubernetes: setup-test $(if $(HALTGATE_BIN),,build) ## Test the Helm chart on a real Kubernetes; SCENARIOS=NAME selects tests.
-	@$(STEP) chart scripts/test-helm-chart all
-	@$(STEP) kubernetes scripts/test-kubernetes $(if $(SCENARIOS),-k '$(SCENARIOS)')
+	@$(STEP) chart scripts/test/helm-chart all
+	@$(STEP) kubernetes scripts/test/kubernetes $(if $(SCENARIOS),-k '$(SCENARIOS)')
 
 .PHONY: test-packages
 test-packages: setup-test dist ## Install and run each package on a minimal Debian system.
-	@$(STEP) packages scripts/test-packages
+	@$(STEP) packages scripts/test/packages
 
 .PHONY: test-load
 test-load: build-tests ## Test mass expiry and noisy neighbors. Needs an idle machine.
@@ -182,27 +182,27 @@ test-load: build-tests ## Test mass expiry and noisy neighbors. Needs an idle ma
 
 .PHONY: simulate
 simulate: build-tests ## Run SEEDS new simulation seeds (default 1000) and log the results.
-	@scripts/simulate more $(or $(SEEDS),1000)
+	@scripts/test/simulate more $(or $(SEEDS),1000)
 
 .PHONY: chaos
 chaos: build-tests ## Run new chaos seeds for an hour and log the results; RUN sets the arguments.
-	@scripts/test-chaos more $(or $(RUN),--seeds 12 --minutes 5)
+	@scripts/test/chaos more $(or $(RUN),--seeds 12 --minutes 5)
 
 .PHONY: fuzz
 fuzz: setup-build setup-test ## Fuzz for hours and log the results; RUNS and TARGETS limit the work.
-	@scripts/fuzz $(if $(RUNS),--runs $(RUNS)) $(TARGETS)
+	@scripts/test/fuzz $(if $(RUNS),--runs $(RUNS)) $(TARGETS)
 
 .PHONY: bench
 bench: release setup-bench ## Compare with Redis, etcd and the binary that BEFORE names; LOADS selects loads.
-	@scripts/bench --repeats $(or $(REPEATS),5) $(if $(LOADS),--loads $(LOADS))
+	@scripts/bench/cluster --repeats $(or $(REPEATS),5) $(if $(LOADS),--loads $(LOADS))
 
 .PHONY: bench-report
 bench-report: ## Produce the tables and the chart of the last `make bench` from its saved results.
-	@scripts/bench --report
+	@scripts/bench/cluster --report
 
 .PHONY: score-presets
 score-presets: build ## Measure the error rates of the presets; CASES names another data directory.
-	@scripts/score-presets $(CARGO_TARGET_DIR)/debug/haltgate $(CASES)
+	@scripts/bench/presets $(CARGO_TARGET_DIR)/debug/haltgate $(CASES)
 
 .PHONY: bench-commands
 bench-commands: setup-build ## Search for a tenant's slowest command; DURATION replaces 600 seconds.
@@ -251,17 +251,17 @@ bench-console: setup-build setup-test ## Time console pages on a node with 5 mil
 
 .PHONY: bench-proxy
 bench-proxy: release setup-test ## Compare the LLM proxy with the LiteLLM proxy.
-	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate scripts/test-model-calls bench
+	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate scripts/test/model-calls bench
 
 .PHONY: bench-mcp
 bench-mcp: release setup-test ## Measure the latency and memory of the MCP proxy.
-	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate scripts/test-mcp bench
+	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate scripts/test/mcp bench
 
 .PHONY: bench-local
 bench-local: release setup-test ## Measure the startup, call latency and memory of local mode.
-	@scripts/test-typescript-sdk build
+	@scripts/test/typescript build
 	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate UV_PYTHON_DOWNLOADS=never \
-	  uv run --quiet --no-project --with ./sdk/python python -B scripts/bench-local
+	  uv run --quiet --no-project --with ./sdk/python python -B scripts/bench/local
 
 # The remaining targets are steps of the targets above.
 

@@ -92,7 +92,7 @@ jobs:
           name=haltgate-$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
           mkdir -p assets "$name/bin" "$name/share/doc/haltgate"
           cp target/release/haltgate "$name/bin"
-          scripts/collect-licenses | cat NOTICE LICENSE - > "$name/share/doc/haltgate/copyright"
+          scripts/release/collect-licenses | cat NOTICE LICENSE - > "$name/share/doc/haltgate/copyright"
           tar -czf assets/haltgate-aarch64-macos.tar.gz "$name"
       - uses: actions/upload-artifact@v4
         with:

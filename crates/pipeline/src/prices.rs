@@ -22,7 +22,7 @@ use haltgate_wire::proto::shackle::v1 as proto;
 /// crate, and then that of the Python package from which the supplement was generated.
 pub const BUILT_IN_VERSION: &str = "genai-prices-0.2.1+0.4.1";
 
-/// The models that are newer than the crate. `scripts/update-price-supplement` generates the file.
+/// The models that are newer than the crate. `scripts/generate/price-supplement` generates the file.
 static SUPPLEMENT: LazyLock<Option<Calculator>> =
     LazyLock::new(|| Calculator::from_json(include_str!("prices/supplement.json")).ok());
 

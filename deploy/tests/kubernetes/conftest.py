@@ -1,4 +1,4 @@
-"""Fixtures for the scenarios. scripts/test-kubernetes runs them in the cluster's network."""
+"""Fixtures for the scenarios. scripts/test/kubernetes runs them in the cluster's network."""
 
 import functools
 import json
@@ -21,7 +21,7 @@ SLOW_VOLUME_SECONDS = 50
 def release(tmp_path, monkeypatch, request):
     release = Release(tmp_path)
     # On a running cluster, `up` only replenishes the volumes.
-    release.run(f"{ROOT}/scripts/local-kubernetes {STATE} up")
+    release.run(f"{ROOT}/scripts/test/local-kubernetes {STATE} up")
     # This process does not use the cluster's DNS, but it must verify the Service's full name.
     resolve, address = socket.getaddrinfo, functools.cache(release.address)
 

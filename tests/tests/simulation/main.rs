@@ -1,6 +1,6 @@
 //! Runs a simulated cluster under random faults. See docs/internals/testing.md.
 //!
-//! `scripts/simulate` runs each seed in a separate process, because process-wide state, such as
+//! `scripts/test/simulate` runs each seed in a separate process, because process-wide state, such as
 //! Tokio's task counter, would otherwise make a result depend on the seeds that ran before it.
 
 #![expect(
@@ -68,7 +68,7 @@ fn seed_preserves_invariants() {
         }
     }
     let counts = outcome.unwrap_or_else(|error| panic!("{error}"));
-    // `scripts/simulate` adds up these lines over many seeds. Printing a zero for every kind of
+    // `scripts/test/simulate` adds up these lines over many seeds. Printing a zero for every kind of
     // fault lets it report the kinds that never occurred.
     for (event, count) in FAULTS.map(|(kind, _)| (kind, 0)).into_iter().chain(counts) {
         println!("count {event} {count}");

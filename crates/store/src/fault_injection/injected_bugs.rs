@@ -1,8 +1,8 @@
 //! Deliberate bugs, which show that the simulation and the chaos tests can detect real ones. See
 //! docs/internals/testing.md.
 //!
-//! Two scripts read the list of variants from this file. `scripts/simulate` searches for every
-//! variant that has no trailing comment. `scripts/test-chaos` searches for the others. Their
+//! Two scripts read the list of variants from this file. `scripts/test/simulate` searches for every
+//! variant that has no trailing comment. `scripts/test/chaos` searches for the others. Their
 //! comments give the scenario that must fail, and a regular expression that its failure message
 //! must match.
 //!

@@ -1,6 +1,6 @@
 //! Checks that data directories written by earlier binaries can still be opened.
 //!
-//! `scripts/make-data-fixture` creates each archive in `tests/data_fixtures` by running a node and
+//! `scripts/generate/data-fixture` creates each archive in `tests/data_fixtures` by running a node and
 //! stopping it. The file `expected` in the archive contains the status that the node last reported.
 
 use std::fs;

@@ -1,6 +1,6 @@
 """Tests of the web console in a real browser, against a real three-node cluster.
 
-Run them with `scripts/test-console`, which installs their dependencies.
+Run them with `scripts/test/console`, which installs their dependencies.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ FREE_MODELS = 'model_prices = [{ model = "*", price = { input_usd = 0, output_us
 ENVIRONMENTS = Path(sys.prefix).parent
 pytestmark = pytest.mark.skipif(
     not all((ENVIRONMENTS / name).exists() for name in FRAMEWORKS.values()),
-    reason="needs the environments that `scripts/test-python-sdk all` creates",
+    reason="needs the environments that `scripts/test/python all` creates",
 )
 
 

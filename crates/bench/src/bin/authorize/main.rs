@@ -1,7 +1,7 @@
 //! Runs the `authorize-v1` workload against Redis or etcd, as a baseline for Haltgate's results.
 //!
 //! Each implementation uses the approach that the system's documentation recommends.
-//! `scripts/bench` starts the servers.
+//! `scripts/bench/cluster` starts the servers.
 //!
 //! The workload sends tool calls, which the system under test must allow or deny and then record.
 

@@ -1,5 +1,5 @@
 # JSON Schemas for the `spec` of each custom resource that the Helm chart creates.
-# scripts/test-helm-chart rejects any resource or field that is not listed here.
+# scripts/test/helm-chart rejects any resource or field that is not listed here.
 cert-manager.io/v1/Certificate:
   additionalProperties: false
   required: [secretName, privateKey, issuerRef]
