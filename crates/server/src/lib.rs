@@ -21,7 +21,6 @@
 
 #![deny(missing_docs)]
 
-mod audit_index;
 pub mod auth;
 pub mod config;
 mod grpc;
@@ -37,8 +36,6 @@ mod telemetry;
 mod tls;
 mod verdict_pipeline;
 
-#[cfg(feature = "testing")]
-pub use audit_index::{AuditIndex, SampleLog};
 pub use config::{Config, ConfigError};
 pub use haltgate_cluster::PROBE_ORGANIZATION;
 pub use haltgate_cluster::{Clock, SystemClock};

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use haltgate_search::AuditIndex;
 use haltgate_cluster::{Clock, Node, PeerIdentity, RejoinOutcome, Setup, SystemClock, SystemEntropy};
 use haltgate_state_machine::command::Principal;
 use haltgate_store::Store;
@@ -30,7 +31,6 @@ use tonic::service::{InterceptorLayer, Routes, RoutesBuilder};
 use tonic::{Request, Status};
 use tower::Layer as _;
 
-use crate::audit_index::{self, AuditIndex};
 use crate::config::{Config, ConfigError, LimitsSection};
 use crate::grpc::service::cluster::bootstrap_config;
 use crate::grpc::{dispatch, middleware};
@@ -234,7 +234,7 @@ impl Running {
             Some(bytes_max) => Store::volatile(&config.node.data_dir, bytes_max, options)?,
             None => Store::open(&config.node.data_dir, options)?,
         };
-        let index_dir = config.node.data_dir.join(audit_index::DIRECTORY);
+        let index_dir = config.node.data_dir.join(haltgate_search::DIRECTORY);
         let audit_index = AuditIndex::new((!store.disk_monitor.is_memory()).then_some(index_dir));
         let signer = audit_signing_key::load_or_renew(&config.signing_key(), &store.reader.keys()?)?;
         // Bind before Raft starts, so that a node that cannot listen never announces itself to its

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use haltgate_search::{AuditIndex, Indexer};
 use haltgate_audit::signed_command::{Signature, Statement};
 use haltgate_cluster::{Clock as _, Node, Priority, QuotaPool, SystemClock};
 use haltgate_decision::SessionId;
@@ -30,7 +31,6 @@ use haltgate_wire::RpcError;
 use haltgate_wire::rpc::Rpc;
 use tokio::sync::Semaphore;
 
-use crate::audit_index::{AuditIndex, Indexer};
 use crate::auth::admission::{Admission, RequestContext};
 use crate::auth::failure_audit::AuthFailureLog;
 use crate::auth::rbac;

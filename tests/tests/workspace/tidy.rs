@@ -16,7 +16,7 @@ use source_file_helpers::{
 };
 
 /// The workspace crates that each crate may depend on. See docs/internals/architecture.md.
-const LAYERS: [(&str, &[&str]); 22] = [
+const LAYERS: [(&str, &[&str]); 23] = [
     // `decision` and `wire` use `conformance`, and `daemon` uses `client`, only in their tests.
     ("decision", &["conformance"]),
     ("conformance", &["decision"]),
@@ -41,6 +41,10 @@ const LAYERS: [(&str, &[&str]); 22] = [
         "cluster",
         &["store", "wire", "state-machine", "audit", "decision"],
     ),
+    (
+        "search",
+        &["cluster", "store", "policy-sim", "wire", "audit", "decision"],
+    ),
     ("logging", &[]),
     ("http-client", &[]),
     (
@@ -60,6 +64,7 @@ const LAYERS: [(&str, &[&str]); 22] = [
     (
         "server",
         &[
+            "search",
             "notify",
             "http-client",
             "console",

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use haltgate_search::{AuditIndex, IndexError};
 use haltgate_decision::OrganizationId;
 use haltgate_state_machine::row::Read as _;
 use haltgate_store::StateReader;
@@ -13,7 +14,6 @@ use haltgate_wire::proto::haltgate::audit::v1 as proto;
 use haltgate_wire::rpc::Rpc;
 use haltgate_wire::{RpcError, audit_search};
 
-use crate::audit_index::{AuditIndex, IndexError};
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::{self, Target};
 use crate::state::ServerState;

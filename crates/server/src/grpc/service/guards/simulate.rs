@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use haltgate_search::{IndexError, SimulationEntries};
 use haltgate_audit::{Entry, Kind};
 use haltgate_decision::OrganizationId;
 use haltgate_state_machine::command::{PutGuard, ViewArguments};
@@ -19,7 +20,6 @@ use haltgate_wire::admin::policy_simulation::{self, Tally};
 use haltgate_wire::proto::haltgate::admin::v1 as proto;
 use haltgate_wire::rpc::Rpc;
 
-use crate::audit_index::{IndexError, SimulationEntries};
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::{self, Target};
 use crate::grpc::middleware::REQUEST_TIMEOUT_MAX;

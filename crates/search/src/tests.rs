@@ -15,10 +15,10 @@ use haltgate_wire::proto::haltgate::audit::v1::{
 };
 use haltgate_wire::proto::shackle::v1 as shackle;
 
-use super::database::{Database, SELECT_CALL, SELECT_SESSION};
-use super::postings::{Field, SELECT_POSTINGS};
-use super::query::{SELECT_APPROVAL, SELECT_DENIALS, find_sessions_sql, session_range_sql};
-use super::{AHEAD_TIMEOUT, AuditIndex, IndexError, Log, SampleLog};
+use crate::database::{Database, SELECT_CALL, SELECT_SESSION};
+use crate::postings::{Field, SELECT_POSTINGS};
+use crate::query::{SELECT_APPROVAL, SELECT_DENIALS, find_sessions_sql, session_range_sql};
+use crate::{AHEAD_TIMEOUT, AuditIndex, IndexError, Log, SampleLog};
 
 fn log(length: u64) -> SampleLog {
     SampleLog {

@@ -9,7 +9,7 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
-use haltgate_server::{AuditIndex, SampleLog};
+use haltgate_search::{AuditIndex, SampleLog};
 use haltgate_wire::agent::nanoseconds;
 use haltgate_wire::audit_search;
 use haltgate_wire::proto::haltgate::audit::v1 as proto;

@@ -3,13 +3,13 @@
 use std::ops::Range;
 
 use haltgate_audit::Kind;
-use haltgate_state_machine::policy_sim::{GUARD_KINDS, SESSION_KINDS};
+use haltgate_policy_sim::{GUARD_KINDS, SESSION_KINDS};
 use haltgate_wire::audit_search::Filter;
 use rusqlite::{Connection, params};
 
-use super::postings::{Matcher, blocks, filter_terms};
-use super::query::time_range;
-use super::{AuditIndex, IndexError, Log};
+use crate::postings::{Matcher, blocks, filter_terms};
+use crate::query::time_range;
+use crate::{AuditIndex, IndexError, Log};
 
 /// The maximum number of entries about sessions, which bounds the memory of a simulation.
 const SESSION_ENTRIES_MAX: usize = 200_000;

@@ -10,8 +10,8 @@ use haltgate_audit::ChainHead;
 use haltgate_wire::proto::haltgate::audit::v1::AuditSession;
 use rusqlite::{Connection, OptionalExtension as _, Row};
 
-use super::IndexError;
-use super::postings::BLOCK_ENTRIES;
+use crate::IndexError;
+use crate::postings::BLOCK_ENTRIES;
 
 /// The version of the schema and of its contents. An index with another version is rebuilt.
 const VERSION: i64 = 2;

@@ -10,7 +10,7 @@ use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{NanoUsd, Timestamp, ToolName, Verdict};
 use haltgate_store::StoreError;
 
-use super::Log;
+use crate::Log;
 
 const OPEN_SESSIONS: u64 = 50;
 /// A session has a registration, two entries for each call, and an entry for its end.

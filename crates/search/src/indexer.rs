@@ -9,8 +9,8 @@ use haltgate_cluster::Node;
 use haltgate_store::{DiskSpace, StoreError};
 use tokio::sync::{Mutex, Semaphore};
 
-use super::postings::BLOCK_ENTRIES;
-use super::{AuditIndex, IndexError};
+use crate::postings::BLOCK_ENTRIES;
+use crate::{AuditIndex, IndexError};
 
 /// How often the thread looks for new entries. A search wakes it earlier. Polling keeps the index
 /// out of the request path, and collects the entries into larger transactions.
@@ -21,6 +21,7 @@ const WAIT_ENTRIES_MAX: u64 = 4 * BLOCK_ENTRIES;
 /// An index together with the thread that updates it.
 #[derive(Debug)]
 pub struct Indexer {
+    /// The index that the thread updates.
     pub index: AuditIndex,
     /// Admits one query at a time. The others wait here, where they occupy no thread and can be
     /// canceled.
@@ -34,6 +35,7 @@ pub struct Indexer {
 }
 
 impl Indexer {
+    /// Creates an indexer. Its thread starts in [`run`](Self::run).
     pub fn new(index: AuditIndex) -> Self {
         Self {
             index,

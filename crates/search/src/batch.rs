@@ -10,9 +10,9 @@ use haltgate_wire::agent::nanoseconds;
 use haltgate_wire::proto::haltgate::audit::v1::AuditSession;
 use rusqlite::{Connection, params};
 
-use super::database::{Call, Database, SELECT_CALL, SELECT_SESSION, Session};
-use super::postings::{BLOCK_ENTRIES, Field, Term, encode_offset, entry_terms};
-use super::{IndexError, Log};
+use crate::database::{Call, Database, SELECT_CALL, SELECT_SESSION, Session};
+use crate::postings::{BLOCK_ENTRIES, Field, Term, encode_offset, entry_terms};
+use crate::{IndexError, Log};
 
 /// The maximum number of entries in one transaction. Each transaction rewrites the pages of all
 /// active sessions, so larger ones save CPU time and disk writes. These entries need about 12 MiB of

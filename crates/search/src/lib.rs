@@ -8,6 +8,12 @@
 //! The request path shares no lock or queue with the index. A low-priority thread (`indexer`) polls
 //! the log and adds new entries (`batch`). If that thread is slow or fails, searches (`query`)
 //! report that the index is behind, and verdicts are not affected.
+//!
+//! This crate contains the index, its queries and the thread that updates it. The format of an
+//! entry belongs in `audit`, the log itself in `store`, the parsing of search requests in `wire`,
+//! and the RPC handlers and their authorization in `server`.
+
+#![deny(missing_docs)]
 
 mod batch;
 mod database;

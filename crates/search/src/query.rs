@@ -12,9 +12,9 @@ use haltgate_wire::proto::haltgate::audit::v1 as proto;
 use prost::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, Statement, params};
 
-use super::database::{Call, Database, SELECT_CALL, SELECT_SESSION, Session};
-use super::postings::{self, BLOCK_ENTRIES, Field, Matcher, blocks, filter_terms};
-use super::{AuditIndex, IndexError, Log};
+use crate::database::{Call, Database, SELECT_CALL, SELECT_SESSION, Session};
+use crate::postings::{self, BLOCK_ENTRIES, Field, Matcher, blocks, filter_terms};
+use crate::{AuditIndex, IndexError, Log};
 
 /// The number of blocks after which a page ends even if it is not full, so that a search of a very
 /// long log does not delay other searches. They contain about 17 million entries.
@@ -139,7 +139,7 @@ fn read_permitted(log: &impl Log, sequence: u64, filter: &Filter) -> Result<Entr
 
 /// Returns the indexed entries that are in the filter's time range. Log time never decreases, so a
 /// binary search of the log finds them.
-pub(super) fn time_range(
+pub fn time_range(
     database: &Database,
     log: &impl Log,
     filter: &Filter,

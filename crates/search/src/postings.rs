@@ -13,7 +13,7 @@ use haltgate_decision::{ToolName, Verdict};
 use haltgate_wire::audit_search::{Filter, VALUE_BYTES_MAX};
 use rusqlite::{Connection, OptionalExtension as _, Statement, params};
 
-use super::IndexError;
+use crate::IndexError;
 
 /// The number of entries in a block. Larger blocks make searches faster, but each batch rewrites
 /// the lists of the current block.
