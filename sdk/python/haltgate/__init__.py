@@ -10,9 +10,9 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from haltgate._model_call import ModelCall
+from haltgate._models.call import ModelCall
+from haltgate._models.usage import Usage, estimate_input_tokens
 from haltgate._proposal import Proposal, SignedEvidence
-from haltgate._usage import Usage, estimate_input_tokens
 from haltgate.client import Call, Haltgate, Session
 from haltgate.verdict import (
     Approval,
@@ -25,8 +25,8 @@ from haltgate.verdict import (
 )
 
 if TYPE_CHECKING:
-    from haltgate._approvals import ApprovalRequest
-    from haltgate._inspection import (
+    from haltgate._local.approvals import ApprovalRequest
+    from haltgate._local.inspection import (
         AuditResult,
         Evaluation,
         check,
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
         export_audit,
         verify_audit,
     )
-    from haltgate._run import Run, RunState
-    from haltgate._runtime import current_session, guard, init, run, shutdown
+    from haltgate._local.run import Run, RunState
+    from haltgate._local.runtime import current_session, guard, init, run, shutdown
     from haltgate.aio import AsyncCall, AsyncHaltgate, AsyncSession
 
 __all__ = [
@@ -77,10 +77,10 @@ __all__ = [
 # would double the time that importing this package takes.
 _LAZY_MODULES = {
     "aio": "AsyncCall AsyncHaltgate AsyncSession",
-    "_approvals": "ApprovalRequest",
-    "_inspection": "AuditResult Evaluation check evaluate export_audit verify_audit",
-    "_run": "Run RunState",
-    "_runtime": "current_session guard init run shutdown",
+    "_local.approvals": "ApprovalRequest",
+    "_local.inspection": "AuditResult Evaluation check evaluate export_audit verify_audit",
+    "_local.run": "Run RunState",
+    "_local.runtime": "current_session guard init run shutdown",
 }
 
 

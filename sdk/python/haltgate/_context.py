@@ -19,8 +19,8 @@ from contextvars import ContextVar, Token
 from types import FrameType
 from typing import Any, NamedTuple
 
-from haltgate._client_logic import unavailable
-from haltgate._http import log
+from haltgate._transport.client_logic import unavailable
+from haltgate._transport.http import log
 
 # The value `None` means that the context is known to be outside any run.
 _run: ContextVar[Any] = ContextVar("haltgate_run")

@@ -13,9 +13,9 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from haltgate._client_logic import parse_strict_json
-from haltgate._http import log
 from haltgate._params import dump_json, encode_params
+from haltgate._transport.client_logic import parse_strict_json
+from haltgate._transport.http import log
 from haltgate.verdict import Denied
 
 _FUNCTION = re.compile(

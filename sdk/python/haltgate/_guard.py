@@ -17,12 +17,12 @@ from inspect import Parameter
 from typing import Any, TypeVar
 
 from haltgate._abort import aborted_error
-from haltgate._client_logic import Money, Wait
 from haltgate._dispatcher import Slots, find_slots
 from haltgate._edits import apply_edit, unusable_edit
 from haltgate._params import has_json_form, unrepresentable
 from haltgate._proposal import Proposal, proposal_fields
 from haltgate._session import BaseSession, call_fields
+from haltgate._transport.client_logic import Money, Wait
 from haltgate.verdict import Denied
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -16,8 +16,8 @@ from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
-from haltgate._client_logic import format_dollars
-from haltgate._http import log
+from haltgate._transport.client_logic import format_dollars
+from haltgate._transport.http import log
 
 # These are the limits of the HTTP API.
 _MAX_ERROR_BYTES = 4096

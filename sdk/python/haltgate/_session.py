@@ -8,7 +8,7 @@ stores the token of the attempt that it allowed, and marks an ALLOW as `replayed
 tool therefore runs at most once for each call ID, even across threads, processes and crashes.
 
 Methods that need a response from the cluster return `Steps`, which each client executes with its
-own kind of I/O (see `haltgate._client_logic`). Yielding a number from such a method sleeps for that
+own kind of I/O (see `haltgate._transport.client_logic`). Yielding a number from such a method sleeps for that
 many seconds.
 
 A session is one run of an agent, and a verdict is the cluster's decision about one tool call:
@@ -32,7 +32,14 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from haltgate._abort import Aborts
-from haltgate._client_logic import (
+from haltgate._edits import apply_edit
+from haltgate._models.call import DEFAULT_OUTPUT_TOKENS, HoldRenewer, ModelCall, OpenStreams
+from haltgate._outcome import CANCELED, build_outcome, describe_error, report_cost, token_count
+from haltgate._params import EncodedParams, dump_json, encode_params, has_path
+from haltgate._proposal import Proposal, proposal_fields
+from haltgate._trace import Span
+from haltgate._transport.blocking import Transport
+from haltgate._transport.client_logic import (
     Money,
     Steps,
     Wait,
@@ -45,14 +52,9 @@ from haltgate._client_logic import (
     unavailable,
     validate_id,
 )
-from haltgate._edits import apply_edit
-from haltgate._http import Request, log
-from haltgate._model_call import DEFAULT_OUTPUT_TOKENS, HoldRenewer, ModelCall, OpenStreams
-from haltgate._outbox import Report
-from haltgate._outcome import CANCELED, build_outcome, describe_error, report_cost, token_count
-from haltgate._params import EncodedParams, dump_json, encode_params, has_path
-from haltgate._proposal import Proposal, proposal_fields
-from haltgate._requests import (
+from haltgate._transport.http import Request, log
+from haltgate._transport.outbox import Report
+from haltgate._transport.requests import (
     CallRequest,
     already_allowed_error,
     denial_error,
@@ -60,9 +62,7 @@ from haltgate._requests import (
     outcome_request,
     session_path,
 )
-from haltgate._trace import Span
-from haltgate._transport import Transport
-from haltgate._watcher import Watcher
+from haltgate._transport.watcher import Watcher
 from haltgate.verdict import Denied, Unavailable, Verdict
 
 if TYPE_CHECKING:
@@ -268,7 +268,7 @@ class BaseSession(Generic[CallType]):
             TypeError: `client` is not supported.
         """
         # Most agents never need this module, so it does not add to the time of their import.
-        from haltgate._wrap import wrap_client
+        from haltgate._models.wrap import wrap_client
 
         wrapped: T = wrap_client(client, self, subagent)
         return wrapped

@@ -12,9 +12,9 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from haltgate._client_logic import Cluster, Steps, encode_json, new_id
-from haltgate._http import Request
 from haltgate._params import encode_params
+from haltgate._transport.client_logic import Cluster, Steps, encode_json, new_id
+from haltgate._transport.http import Request
 from haltgate.verdict import Denied
 
 _LABEL = b"haltgate ticket v1\n"

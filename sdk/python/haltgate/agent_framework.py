@@ -28,13 +28,13 @@ from agent_framework import (
 from agent_framework._mcp import MCPTool
 from agent_framework.exceptions import ToolException, UserInputRequiredException
 
-from haltgate import _interception
-from haltgate._adapter import AnySession, Authorizer, Estimate, Origin, refusal
-from haltgate._arguments import Arguments, schema_validator, tool_name, with_defaults
-from haltgate._client_logic import Wait
-from haltgate._interception import assigned, intercept
-from haltgate._metering import Meter, attribute, count
-from haltgate._usage import Usage
+from haltgate._adapters import interception
+from haltgate._adapters.arguments import Arguments, schema_validator, tool_name, with_defaults
+from haltgate._adapters.authorizer import AnySession, Authorizer, Estimate, Origin, refusal
+from haltgate._adapters.interception import assigned, intercept
+from haltgate._adapters.metering import Meter, attribute, count
+from haltgate._models.usage import Usage
+from haltgate._transport.client_logic import Wait
 from haltgate.verdict import Denied, RunStopped
 
 _INVOCATION_KEY = "haltgate_invocation"
@@ -260,7 +260,7 @@ async def _run_authorized(
         name = tool_name(remote_name, mcp_server=server.name)
         arguments = Arguments(values, lambda raw: complete(tool._prepare_arguments(raw)))
     else:
-        arguments = _interception.validated_arguments(values, complete, tool.input_model)
+        arguments = interception.validated_arguments(values, complete, tool.input_model)
     subagent = invocation.subagent
     origin = Origin(subagent, subagent, resume_key=invocation.context.metadata.get("call_id"))
     async with invocation.authorizer.call_async(name, arguments, origin) as execution:
@@ -270,7 +270,7 @@ async def _run_authorized(
         try:
             with (
                 assigned(_invocation, invocation._replace(subagent=name)),
-                _interception.limit_to_one_send(server is not None),
+                interception.limit_to_one_send(server is not None),
             ):
                 result = await run(tool, {**execution.values, **injected})
         except UserInputRequiredException:
@@ -310,7 +310,7 @@ _middleware.categorize_middleware = functools.partial(
 )
 _agents.__dict__["categorize_middleware"] = _middleware.categorize_middleware
 intercept(ChatMiddlewareLayer, "_get_chat_middleware_pipeline", _get_chat_pipeline)
-intercept(FunctionTool, "_prepare_arguments", _interception.record_validation)
+intercept(FunctionTool, "_prepare_arguments", interception.record_validation)
 intercept(FunctionTool, "invoke", _invoke)
 intercept(FunctionTool, "_invoke_function", _invoke_function)
-intercept(MCPTool, "_invoke_tool", _interception.send_once)
+intercept(MCPTool, "_invoke_tool", interception.send_once)

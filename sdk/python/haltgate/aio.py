@@ -14,9 +14,21 @@ from contextlib import suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from haltgate._client_logic import Attempt, Money, Steps, Wait, parse_wait, run_async, run_limits
 from haltgate._guard import guard_decorator
-from haltgate._http import (
+from haltgate._params import encode_params
+from haltgate._proposal import Proposal, proposal_fields
+from haltgate._session import BaseCall, BaseSession, call_fields
+from haltgate._ticket import redeem_ticket
+from haltgate._transport.client_logic import (
+    Attempt,
+    Money,
+    Steps,
+    Wait,
+    parse_wait,
+    run_async,
+    run_limits,
+)
+from haltgate._transport.http import (
     Credentials,
     Endpoint,
     HttpProtocol,
@@ -27,12 +39,8 @@ from haltgate._http import (
     log,
     verify_node_certificate,
 )
-from haltgate._network import Address, Route
-from haltgate._params import encode_params
-from haltgate._proposal import Proposal, proposal_fields
-from haltgate._session import BaseCall, BaseSession, call_fields
-from haltgate._threads import run_in_thread
-from haltgate._ticket import redeem_ticket
+from haltgate._transport.network import Address, Route
+from haltgate._transport.threads import run_in_thread
 from haltgate.client import Haltgate, options_from_env
 from haltgate.verdict import Verdict
 

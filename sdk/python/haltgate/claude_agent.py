@@ -32,11 +32,11 @@ from claude_agent_sdk._internal.transport.subprocess_cli import (
     _protect_settings_file,
 )
 
-from haltgate._adapter import AnySession, Authorizer, Estimate, Execution, Origin
-from haltgate._arguments import Arguments, canonical, schema_validator
-from haltgate._claude_turn import Turn
-from haltgate._client_logic import Wait, parse_wait
-from haltgate._interception import assigned, intercept
+from haltgate._adapters.arguments import Arguments, canonical, schema_validator
+from haltgate._adapters.authorizer import AnySession, Authorizer, Estimate, Execution, Origin
+from haltgate._adapters.claude_turn import Turn
+from haltgate._adapters.interception import assigned, intercept
+from haltgate._transport.client_logic import Wait, parse_wait
 from haltgate.verdict import Denied, RunStopped
 
 # Claude Code's timeout for the hook exceeds the approval wait by this many seconds.

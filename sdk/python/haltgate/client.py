@@ -17,14 +17,14 @@ import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from haltgate._client_logic import Cluster, Money, Wait, parse_wait, run_limits
 from haltgate._guard import guard_decorator
-from haltgate._http import Credentials, StrPath, log
 from haltgate._params import encode_params
 from haltgate._proposal import Proposal, proposal_fields
 from haltgate._session import BaseCall, BaseSession, call_fields
 from haltgate._ticket import redeem_ticket
-from haltgate._transport import Transport
+from haltgate._transport.blocking import Transport
+from haltgate._transport.client_logic import Cluster, Money, Wait, parse_wait, run_limits
+from haltgate._transport.http import Credentials, StrPath, log
 from haltgate.verdict import Verdict
 
 if TYPE_CHECKING:

@@ -29,13 +29,18 @@ from crewai.tools.tool_failure import ToolFailure, detect_tool_failure, failure_
 from crewai.types.usage_metrics import UsageMetrics
 from crewai.utilities.string_utils import sanitize_tool_name
 
-from haltgate import _interception
-from haltgate._adapter import Authorizer, Estimate, Execution, Origin
-from haltgate._arguments import Arguments, function_parameters, schema_validator, with_defaults
-from haltgate._client_logic import Wait
-from haltgate._interception import assigned, intercept
-from haltgate._metering import Meter, attribute
-from haltgate._usage import Usage
+from haltgate._adapters import interception
+from haltgate._adapters.arguments import (
+    Arguments,
+    function_parameters,
+    schema_validator,
+    with_defaults,
+)
+from haltgate._adapters.authorizer import Authorizer, Estimate, Execution, Origin
+from haltgate._adapters.interception import assigned, intercept
+from haltgate._adapters.metering import Meter, attribute
+from haltgate._models.usage import Usage
+from haltgate._transport.client_logic import Wait
 from haltgate.client import Session
 from haltgate.verdict import Denied, RunStopped
 
@@ -237,7 +242,7 @@ class _ToolCall:
     def request(self) -> tuple[str, Arguments, Origin]:
         name, tool = self._entry_point.name, self._entry_point.tool
         model = getattr(tool, "args_schema", None)
-        arguments = _interception.validated_arguments(self._values(), self._complete, model)
+        arguments = interception.validated_arguments(self._values(), self._complete, model)
         # Different names, such as `Send Mail` and `sendMail`, can have the same normalized form.
         origin = Origin(subagent=_role.get(), owner=f"{_role.get()}: {name}")
         return sanitize_tool_name(name), arguments, origin
@@ -266,7 +271,7 @@ class _ToolCall:
     def running(self, execution: Execution) -> Iterator[None]:
         with (
             assigned(_running, _Running(self._entry_point, execution)),
-            _interception.limit_to_one_send(self._is_mcp),
+            interception.limit_to_one_send(self._is_mcp),
         ):
             yield
 
@@ -437,9 +442,9 @@ intercept(BaseLLM, "_track_token_usage_internal", _record_usage)
 intercept(BaseLLM, "_emit_stream_chunk_event", _record_chunk)
 BaseTool.__getattribute__ = _get_attribute  # type: ignore[method-assign]
 CrewStructuredTool.__getattribute__ = _get_attribute  # type: ignore[method-assign]
-intercept(BaseTool, "_validate_kwargs", _interception.record_validation)
-intercept(CrewStructuredTool, "_parse_args", _interception.record_validation)
+intercept(BaseTool, "_validate_kwargs", interception.record_validation)
+intercept(CrewStructuredTool, "_parse_args", interception.record_validation)
 intercept(BaseLLM, "_handle_tool_execution", _with_guarded_functions)
 intercept(LLM, "_handle_tool_call", _with_guarded_functions)
-intercept(MCPClient, "_call_tool_impl", _interception.send_once)
-intercept(MCPToolWrapper, "_execute_tool", _interception.send_once)
+intercept(MCPClient, "_call_tool_impl", interception.send_once)
+intercept(MCPToolWrapper, "_execute_tool", interception.send_once)

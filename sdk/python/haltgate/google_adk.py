@@ -23,12 +23,19 @@ from google.adk.tools.function_tool import FunctionTool
 from google.adk.tools.tool_context import ToolContext
 from google.adk.workflow._errors import NodeInterruptedError
 
-from haltgate._adapter import AnySession, Authorizer, Estimate, Execution, Origin, refusal
-from haltgate._arguments import Arguments, schema_validator, with_defaults
-from haltgate._client_logic import Wait
-from haltgate._interception import assigned, intercept
-from haltgate._metering import Meter, attribute, check_run, count
-from haltgate._usage import Usage
+from haltgate._adapters.arguments import Arguments, schema_validator, with_defaults
+from haltgate._adapters.authorizer import (
+    AnySession,
+    Authorizer,
+    Estimate,
+    Execution,
+    Origin,
+    refusal,
+)
+from haltgate._adapters.interception import assigned, intercept
+from haltgate._adapters.metering import Meter, attribute, check_run, count
+from haltgate._models.usage import Usage
+from haltgate._transport.client_logic import Wait
 from haltgate.verdict import Denied, RunStopped
 
 _PLUGIN_NAME = "haltgate"

@@ -27,21 +27,28 @@ from langgraph.prebuilt.tool_node import _get_all_injected_args
 from langgraph.types import Command
 from pydantic import PrivateAttr
 
-from haltgate import _auto_metering
 from haltgate._abort import CallAborted
-from haltgate._adapter import AnySession, Authorizer, Estimate, Execution, Origin, refusal
-from haltgate._arguments import (
+from haltgate._adapters.arguments import (
     Arguments,
     model_aliases,
     schema_validator,
     tool_name,
     with_defaults,
 )
-from haltgate._client_logic import Wait
-from haltgate._interception import assigned
-from haltgate._langgraph import ToolStep
-from haltgate._metering import Meter, attribute, count
-from haltgate._usage import Usage
+from haltgate._adapters.authorizer import (
+    AnySession,
+    Authorizer,
+    Estimate,
+    Execution,
+    Origin,
+    refusal,
+)
+from haltgate._adapters.interception import assigned
+from haltgate._adapters.langgraph import ToolStep
+from haltgate._adapters.metering import Meter, attribute, count
+from haltgate._local import auto_metering
+from haltgate._models.usage import Usage
+from haltgate._transport.client_logic import Wait
 from haltgate.verdict import ApprovalPending, Denied, RunStopped
 
 Result = ToolMessage | Command[Any]
@@ -194,7 +201,7 @@ class _ModelCallback(BaseCallbackHandler):
     def on_llm_start(self, serialized: Any, prompts: Any, *, run_id: UUID, **kwargs: Any) -> None:
         # A provider's client cannot take over the call of a callback, so it would count again.
         package = _PROVIDER_PACKAGES.get(attribute(kwargs, "metadata.ls_provider"))
-        if package and _auto_metering.covers(package, self._authorizer.session):
+        if package and auto_metering.covers(package, self._authorizer.session):
             return
         if not _is_metered.get():
             self._meters[run_id] = Meter(

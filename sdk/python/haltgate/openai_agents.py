@@ -40,14 +40,14 @@ from agents.tool import (
 from agents.tool_context import ToolContext
 from pydantic import ValidationError
 
-from haltgate import _adapter
 from haltgate._abort import CallAborted
-from haltgate._adapter import AnySession, Estimate, Origin
-from haltgate._arguments import Arguments, opaque_defaults, schema_validator, tool_name
-from haltgate._client_logic import Wait
-from haltgate._interception import intercept
-from haltgate._metering import Meter, attribute, count
-from haltgate._usage import Usage
+from haltgate._adapters import authorizer as authorizer_module
+from haltgate._adapters.arguments import Arguments, opaque_defaults, schema_validator, tool_name
+from haltgate._adapters.authorizer import AnySession, Estimate, Origin
+from haltgate._adapters.interception import intercept
+from haltgate._adapters.metering import Meter, attribute, count
+from haltgate._models.usage import Usage
+from haltgate._transport.client_logic import Wait
 from haltgate.verdict import Denied, RunStopped
 
 _Invoker = Callable[[ToolContext[Any], str], Awaitable[Any]]
@@ -95,7 +95,7 @@ class _RunStopped(RunStopped, AgentsException):
     """A `RunStopped` that the SDK does not convert to a `UserError`."""
 
 
-class _AgentWrapper(_adapter.Authorizer):
+class _AgentWrapper(authorizer_module.Authorizer):
     """Creates guarded copies of agents, tools and handoffs."""
 
     def __init__(

@@ -20,17 +20,17 @@ from pydantic_ai.toolsets import AbstractToolset, ToolsetTool, WrapperToolset
 from pydantic_ai.toolsets.function import FunctionToolsetTool
 
 from haltgate._abort import CallAborted
-from haltgate._adapter import AnySession, Authorizer, Estimate, Execution, Origin
-from haltgate._arguments import (
+from haltgate._adapters.arguments import (
     Arguments,
     function_parameters,
     opaque_defaults,
     schema_validator,
     tool_name,
 )
-from haltgate._client_logic import Wait
-from haltgate._metering import Meter, attribute, count
-from haltgate._usage import Usage
+from haltgate._adapters.authorizer import AnySession, Authorizer, Estimate, Execution, Origin
+from haltgate._adapters.metering import Meter, attribute, count
+from haltgate._models.usage import Usage
+from haltgate._transport.client_logic import Wait
 from haltgate.verdict import ApprovalPending, Denied
 
 _ToolFunction = Callable[[dict[str, Any], RunContext[Any]], Awaitable[Any]]

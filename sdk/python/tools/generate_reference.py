@@ -43,14 +43,14 @@ uses the following terms:
 
 # Each section has a title, the module from which users import its names, and its source file.
 SECTIONS = [
-    ("Three-line start", "haltgate", "_runtime"),
-    ("Runs", "haltgate", "_run"),
-    ("Local approvals", "haltgate", "_approvals"),
-    ("Inspection", "haltgate", "_inspection"),
+    ("Three-line start", "haltgate", "_local/runtime"),
+    ("Runs", "haltgate", "_local/run"),
+    ("Local approvals", "haltgate", "_local/approvals"),
+    ("Inspection", "haltgate", "_local/inspection"),
     ("Synchronous client", "haltgate", "client"),
     ("Asyncio client", "haltgate", "aio"),
-    ("Model calls", "haltgate", "_model_call"),
-    ("Token usage", "haltgate", "_usage"),
+    ("Model calls", "haltgate", "_models/call"),
+    ("Token usage", "haltgate", "_models/usage"),
     ("Verdicts and exceptions", "haltgate", "verdict"),
     ("Testing", "haltgate.testing", "testing/__init__"),
     ("pytest fixtures", "", "testing/pytest_plugin"),
@@ -92,7 +92,7 @@ def render_page() -> Iterator[str]:
     # Public classes are documented together with the members that they inherit from these.
     bases = {
         node.name: node
-        for node in parse("_session") + parse("_transport")
+        for node in parse("_session") + parse("_transport/blocking")
         if isinstance(node, ast.ClassDef)
     }
     for title, module, source in SECTIONS:
@@ -110,7 +110,12 @@ def render_page() -> Iterator[str]:
                 yield from render_docstring(node)
     yield "## Type aliases"
     yield "These names appear in the signatures above. `StrPath` is a `str` or an `os.PathLike`."
-    sources = "_client_logic", "_adapter", "_runtime", "_approvals"
+    sources = (
+        "_transport/client_logic",
+        "_adapters/authorizer",
+        "_local/runtime",
+        "_local/approvals",
+    )
     yield "\n".join(render_attributes([node for source in sources for node in parse(source)]))
 
 

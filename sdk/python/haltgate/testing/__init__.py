@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from haltgate._client_logic import Attempt, unavailable
-from haltgate._http import Response
+from haltgate._transport.client_logic import Attempt, unavailable
+from haltgate._transport.http import Response
 from haltgate.aio import AsyncHaltgate
 from haltgate.client import Haltgate
 

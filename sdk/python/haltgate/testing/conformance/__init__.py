@@ -26,7 +26,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from haltgate._adapter import AnySession
+from haltgate._adapters.authorizer import AnySession
 
 TOOLS = ("free", "banned", "gated")
 """The tool names. `free` is allowed, `banned` is denied, and `gated` needs approval."""

@@ -102,7 +102,7 @@ def main() -> int:
     name = args.adapter.replace("-", "_")
     driver = importlib.import_module(f"haltgate.testing.conformance.{name}")
     # Add the hooks that `check_adapter_errors` needs, and reload the driver so that it uses them.
-    for module in "_adapter", name:
+    for module in "_adapters.authorizer", name:
         instrument(sys.modules[f"haltgate.{module}"])
     importlib.reload(driver)
     cluster: Cluster = FakeCluster()

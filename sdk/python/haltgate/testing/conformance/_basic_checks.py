@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
-from haltgate._client_logic import Attempt
-from haltgate._http import Response
+from haltgate._transport.client_logic import Attempt
+from haltgate._transport.http import Response
 from haltgate.testing import _verdict_response, allow
 from haltgate.testing.conformance import FAILING_AMOUNT, SLOW_AMOUNT
 from haltgate.testing.conformance._cluster import EDIT_NOTE

@@ -13,7 +13,7 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, Base64Bytes, BaseModel, ConfigDict, Field, SecretStr
 
-from haltgate._http import Response
+from haltgate._transport.http import Response
 from haltgate.testing.conformance import FAILURE_RESULT_AMOUNT, SLOW_AMOUNT, Tools
 from haltgate.testing.conformance._trial import CheckSkipped, Target, Trial, require, wait_until
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from unittest import mock
 
-from haltgate._http import Response
+from haltgate._transport.http import Response
 from haltgate.testing.conformance import CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS
 from haltgate.testing.conformance._cluster import RealCluster
 from haltgate.testing.conformance._trial import CheckSkipped, Target, Trial, require

@@ -16,9 +16,9 @@ from types import ModuleType
 from typing import Any
 from urllib.parse import unquote
 
-from haltgate._client_logic import Attempt
-from haltgate._http import Response
 from haltgate._params import TYPES_KEY, dump_json, encode_params
+from haltgate._transport.client_logic import Attempt
+from haltgate._transport.http import Response
 from haltgate.aio import AsyncHaltgate
 from haltgate.client import Haltgate
 from haltgate.testing.conformance import Scenario, Tools, short_name

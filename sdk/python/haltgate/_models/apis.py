@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Any, Literal
 
+from haltgate._models.usage import Usage, estimate_input_tokens, estimate_text_tokens
 from haltgate._outcome import token_count
-from haltgate._usage import Usage, estimate_input_tokens, estimate_text_tokens
 from haltgate.verdict import Denied
 
 Json = dict[str, Any]

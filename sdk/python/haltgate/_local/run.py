@@ -14,13 +14,13 @@ from time import monotonic
 from typing import TYPE_CHECKING, TypeVar
 
 from haltgate import _context
-from haltgate._approvals import Approver
-from haltgate._client_logic import Steps, Wait, encode_json, new_id, parse_wait
-from haltgate._http import Request, StrPath, log
-from haltgate._interception import assigned
-from haltgate._limits import DEFAULT_RULES, Limits, has_prices, read_guard_file
-from haltgate._requests import CallRequest, session_path
-from haltgate._transport import Transport
+from haltgate._adapters.interception import assigned
+from haltgate._local.approvals import Approver
+from haltgate._local.limits import DEFAULT_RULES, Limits, has_prices, read_guard_file
+from haltgate._transport.blocking import Transport
+from haltgate._transport.client_logic import Steps, Wait, encode_json, new_id, parse_wait
+from haltgate._transport.http import Request, StrPath, log
+from haltgate._transport.requests import CallRequest, session_path
 from haltgate.client import Session
 from haltgate.verdict import Unavailable, Verdict
 

@@ -14,9 +14,9 @@ from decimal import Decimal
 from fnmatch import fnmatch
 from typing import Any
 
-from haltgate._client_logic import Money, Wait, format_dollars, parse_wait
-from haltgate._http import StrPath, log
-from haltgate._private_node import run_command
+from haltgate._local.private_node import run_command
+from haltgate._transport.client_logic import Money, Wait, format_dollars, parse_wait
+from haltgate._transport.http import StrPath, log
 
 Limits = dict[str, Any]
 

@@ -17,8 +17,8 @@ from types import ModuleType
 from typing import Any
 
 from haltgate import _context
-from haltgate._interception import assigned, intercept
-from haltgate._model_call import enclosing_call
+from haltgate._adapters.interception import assigned, intercept
+from haltgate._models.call import enclosing_call
 
 _GOOGLE = "google.genai._api_client"
 _MODULES = ("openai._base_client", "anthropic._base_client", _GOOGLE)
@@ -123,7 +123,7 @@ class _MeteredAttribute:
         # Google's SDK has no single method through which all requests pass.
         if not (_is_enabled and inner and (self._is_google or _requesting.get() is client)):
             return inner
-        from haltgate._metered_http import is_metered, metered_client
+        from haltgate._models.metered_http import is_metered, metered_client
 
         if is_metered(inner):
             return inner
@@ -157,7 +157,7 @@ async def _request_async(
 
 @contextmanager
 def _sending(client: object) -> Iterator[None]:
-    from haltgate._wrap import unwrapping_denials
+    from haltgate._models.wrap import unwrapping_denials
 
     with assigned(_requesting, client), unwrapping_denials():
         yield
@@ -165,7 +165,7 @@ def _sending(client: object) -> Iterator[None]:
 
 def _refuse_mutual_tls(original: Callable[..., Any], api: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Denies a request that Google's SDK would send without its httpx client."""
-    from haltgate._model_apis import not_metered
+    from haltgate._models.apis import not_metered
 
     has_mtls = getattr(api, "_use_google_auth_sync", bool)() or not api._async_httpx_client
     if _is_enabled and has_mtls:

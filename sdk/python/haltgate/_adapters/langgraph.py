@@ -47,7 +47,7 @@ from langgraph.errors import GraphInterrupt
 from langgraph.prebuilt.tool_node import ToolCallRequest
 from langgraph.types import Interrupt
 
-from haltgate._http import log
+from haltgate._transport.http import log
 
 # The key that marks a saved call. Its value is the ID of the task that the call belongs to.
 _TASK_KEY = "haltgate_task"

@@ -18,12 +18,12 @@ from contextvars import ContextVar
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Protocol
 
-from haltgate._client_logic import Steps, encode_json, new_attempt_token, new_id
-from haltgate._http import Request, log
+from haltgate._models.usage import Usage
 from haltgate._outcome import build_outcome, token_count
-from haltgate._requests import CallRequest, denial_error, outcome_request, session_path
-from haltgate._transport import Transport
-from haltgate._usage import Usage
+from haltgate._transport.blocking import Transport
+from haltgate._transport.client_logic import Steps, encode_json, new_attempt_token, new_id
+from haltgate._transport.http import Request, log
+from haltgate._transport.requests import CallRequest, denial_error, outcome_request, session_path
 from haltgate.verdict import Denied, RunStopped, Unavailable, Verdict, stops_run
 
 if TYPE_CHECKING:

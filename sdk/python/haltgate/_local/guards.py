@@ -13,9 +13,9 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from haltgate._http import StrPath
-from haltgate._limits import Limits, guard_file_path, with_max_repeats
-from haltgate._private_node import NodeAddress
+from haltgate._local.limits import Limits, guard_file_path, with_max_repeats
+from haltgate._local.private_node import NodeAddress
+from haltgate._transport.http import StrPath
 
 _LIMITS_SCOPE = "org/local"
 _FILE_SCOPE = "org/local/agent/app"

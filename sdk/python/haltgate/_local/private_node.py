@@ -19,8 +19,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from haltgate._client_logic import Attempt, unavailable
-from haltgate._http import Connection, PrivateNodeProtocol, Request, Response, StrPath
+from haltgate._transport.client_logic import Attempt, unavailable
+from haltgate._transport.http import Connection, PrivateNodeProtocol, Request, Response, StrPath
 from haltgate.client import Haltgate
 from haltgate.verdict import Unavailable
 
@@ -197,7 +197,7 @@ def _wheel_binary() -> str | None:
             if file.name == "haltgate" and (path := shutil.which(str(file.locate()))):
                 return path
     # `pip install --target` records a wrong path for the script.
-    return shutil.which("haltgate", path=os.path.join(os.path.dirname(__file__), "..", "bin"))
+    return shutil.which("haltgate", path=os.path.join(os.path.dirname(__file__), "..", "..", "bin"))
 
 
 def _environment() -> dict[str, str]:

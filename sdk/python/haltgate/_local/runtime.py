@@ -14,12 +14,12 @@ import warnings
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Literal, TypeVar, overload
 
-from haltgate import _auto_metering, _context
-from haltgate._approvals import ApprovalCallback, Approver
-from haltgate._client_logic import Money, Wait, parse_wait
+from haltgate import _context
 from haltgate._guard import guard_decorator
-from haltgate._http import StrPath, log
-from haltgate._limits import (
+from haltgate._local import auto_metering
+from haltgate._local.approvals import ApprovalCallback, Approver
+from haltgate._local.guards import delete_guards, numeric_limits, store_guards
+from haltgate._local.limits import (
     DEFAULT_RULES,
     Limits,
     collect_limits,
@@ -30,10 +30,11 @@ from haltgate._limits import (
     read_guard_file,
     warn_about_unused_rules,
 )
-from haltgate._local_guards import delete_guards, numeric_limits, store_guards
-from haltgate._private_node import LocalClient, NodeAddress, PrivateNode
+from haltgate._local.private_node import LocalClient, NodeAddress, PrivateNode
+from haltgate._local.run import Run
 from haltgate._proposal import Proposal
-from haltgate._run import Run
+from haltgate._transport.client_logic import Money, Wait, parse_wait
+from haltgate._transport.http import StrPath, log
 from haltgate.client import Haltgate
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -276,7 +277,7 @@ def shutdown() -> None:
     leaves the parent's session and node running.
     """
     _stop()
-    _auto_metering.disable()
+    auto_metering.disable()
 
 
 def _current(warns: bool) -> Run:
@@ -289,7 +290,7 @@ def _session_for_tool() -> Run:
     session = current_session()
     if session._may_have_unused_budget:
         session._may_have_unused_budget = False
-        if _may_warn_about_prices and not (_has_priced_tool or _auto_metering.has_clients()):
+        if _may_warn_about_prices and not (_has_priced_tool or auto_metering.has_clients()):
             _may_warn_about_prices = False
             warnings.warn(
                 "haltgate: a budget is set, but nothing has a price, so the budget cannot stop "
@@ -336,9 +337,9 @@ def _cluster_client() -> Haltgate | None:
 def _activate(session: Run, meter_models: bool) -> None:
     _context.set_default(session)
     if meter_models:
-        _auto_metering.enable()
+        auto_metering.enable()
     else:
-        _auto_metering.disable()
+        auto_metering.disable()
     # multiprocessing copies this dictionary to every process that it starts.
     vars(multiprocessing.current_process())["_config"]["haltgate"] = _Inheritance()
 
@@ -374,7 +375,7 @@ class _Inheritance:
         session = _current(warns=False)
         approver = session._approver
         local = approver and (approver.node, approver.mode, approver.terminal)
-        meter_models = _auto_metering.is_enabled()
+        meter_models = auto_metering.is_enabled()
         return _join_parent, (session._key, session._limits, _init_limits, local, meter_models)
 
 

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NoReturn
 
-from haltgate._metered_http import MeteringSession, WrappedDenial, metered_client
-from haltgate._model_apis import not_metered
+from haltgate._models.apis import not_metered
+from haltgate._models.metered_http import MeteringSession, WrappedDenial, metered_client
 
 # WebSocket connections do not use the HTTP client. No library can connect to this URL.
 _WEBSOCKET_URL = "haltgate-cannot-meter-websockets://invalid"

@@ -19,8 +19,8 @@ from contextlib import closing, suppress
 from typing import Any, Protocol
 
 from haltgate._abort import Aborts
-from haltgate._http import Connection, HttpProtocol, Request, RetryableError
-from haltgate._transport import Transport
+from haltgate._transport.blocking import Transport
+from haltgate._transport.http import Connection, HttpProtocol, Request, RetryableError
 from haltgate.verdict import Unavailable
 
 # All times are in seconds.

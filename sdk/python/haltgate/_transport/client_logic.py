@@ -25,9 +25,9 @@ from time import monotonic
 from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 from urllib.parse import quote
 
-from haltgate._http import Endpoint, Request, Response, RetryableError
-from haltgate._network import Route
 from haltgate._params import EncodedParams, dump_json, parse_number
+from haltgate._transport.http import Endpoint, Request, Response, RetryableError
+from haltgate._transport.network import Route
 from haltgate.verdict import Approval, Denied, Successor, Unavailable, Verdict
 
 T = TypeVar("T")

@@ -19,8 +19,8 @@ from datetime import timedelta
 from time import monotonic
 from typing import Any, Protocol
 
-from haltgate._model_apis import ModelRequest, ResponseMeter, check_query, find_api, is_free
-from haltgate._model_call import (
+from haltgate._models.apis import ModelRequest, ResponseMeter, check_query, find_api, is_free
+from haltgate._models.call import (
     DEFAULT_OUTPUT_TOKENS,
     FALLBACK_OUTPUT_TOKENS,
     LIMIT_ERROR,

@@ -26,11 +26,11 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from haltgate import _context
-from haltgate._arguments import Arguments, canonical
-from haltgate._client_logic import Money, Wait
+from haltgate._adapters.arguments import Arguments, canonical
 from haltgate._edits import changed_names, describe_edit
 from haltgate._params import encode_params
-from haltgate._requests import ends_run
+from haltgate._transport.client_logic import Money, Wait
+from haltgate._transport.requests import ends_run
 from haltgate.aio import AsyncCall, AsyncSession
 from haltgate.client import Call, Session
 from haltgate.verdict import ApprovalPending, Denied, RunStopped, Unavailable

@@ -12,8 +12,8 @@ import threading
 from contextlib import closing, suppress
 from time import monotonic
 
-from haltgate._client_logic import Cluster
-from haltgate._http import Connection, Credentials, Request, Response
+from haltgate._transport.client_logic import Cluster
+from haltgate._transport.http import Connection, Credentials, Request, Response
 
 # The number of responses from followers that start a search. A short-lived client sends fewer
 # requests, and would gain less than the additional connections cost.

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import quote
 
-from haltgate._client_logic import encode_json
-from haltgate._http import Request
+from haltgate._transport.client_logic import encode_json
+from haltgate._transport.http import Request
 from haltgate.verdict import ApprovalPending, Denied, RunStopped, Verdict, stops_run
 
 

@@ -15,9 +15,9 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any
 
-from haltgate._adapter import Authorizer
-from haltgate._metering import Meter, attribute, check_run, count
-from haltgate._usage import Usage, estimate_input_tokens
+from haltgate._adapters.authorizer import Authorizer
+from haltgate._adapters.metering import Meter, attribute, check_run, count
+from haltgate._models.usage import Usage, estimate_input_tokens
 from haltgate.verdict import Denied
 
 

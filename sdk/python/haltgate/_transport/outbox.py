@@ -21,8 +21,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-from haltgate._client_logic import TEMPORARY_REASONS
-from haltgate._http import Request, StrPath, log
+from haltgate._transport.client_logic import TEMPORARY_REASONS
+from haltgate._transport.http import Request, StrPath, log
 from haltgate.verdict import Unavailable
 
 # An outcome is retried for this many seconds. The cluster accepts it even after the call's budget

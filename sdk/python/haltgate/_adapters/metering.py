@@ -20,18 +20,18 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
-from haltgate._adapter import Authorizer, cancel_on_halt
-from haltgate._client_logic import Steps, encode_json, new_attempt_token, new_id
-from haltgate._interception import assigned
-from haltgate._model_call import (
+from haltgate._adapters.authorizer import Authorizer, cancel_on_halt
+from haltgate._adapters.interception import assigned
+from haltgate._models.call import (
     DEFAULT_OUTPUT_TOKENS,
     FALLBACK_OUTPUT_TOKENS,
     LIMIT_ERROR,
     ModelCall,
     enclosing_call,
 )
-from haltgate._requests import CallRequest
-from haltgate._usage import Usage, estimate_input_tokens, estimate_text_tokens
+from haltgate._models.usage import Usage, estimate_input_tokens, estimate_text_tokens
+from haltgate._transport.client_logic import Steps, encode_json, new_attempt_token, new_id
+from haltgate._transport.requests import CallRequest
 from haltgate.verdict import Denied, RunStopped, Unavailable, stops_run
 
 if TYPE_CHECKING:

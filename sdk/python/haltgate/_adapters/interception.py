@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from haltgate._arguments import Arguments, copy_containers
+from haltgate._adapters.arguments import Arguments, copy_containers
 
 _ORIGINAL = "_haltgate_original"
 

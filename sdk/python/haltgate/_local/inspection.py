@@ -8,10 +8,16 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NoReturn
 
 from haltgate import _context
-from haltgate._http import StrPath
-from haltgate._limits import DEFAULT_RULES, collect_limits, dollars, rules_of, with_max_repeats
+from haltgate._local.limits import (
+    DEFAULT_RULES,
+    collect_limits,
+    dollars,
+    rules_of,
+    with_max_repeats,
+)
+from haltgate._local.private_node import LocalClient, run_command, try_command
 from haltgate._params import dump_json, encode_params
-from haltgate._private_node import LocalClient, run_command, try_command
+from haltgate._transport.http import StrPath
 
 
 def check(

@@ -20,11 +20,19 @@ import weakref
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from haltgate._client_logic import Attempt, Cluster, Steps, fail_closed, run_async
-from haltgate._http import Connection, Credentials, Endpoint, Request, Response, StrPath, log
-from haltgate._leader_search import LeaderSearch
-from haltgate._outbox import Outbox
-from haltgate._threads import run_in_thread
+from haltgate._transport.client_logic import Attempt, Cluster, Steps, fail_closed, run_async
+from haltgate._transport.http import (
+    Connection,
+    Credentials,
+    Endpoint,
+    Request,
+    Response,
+    StrPath,
+    log,
+)
+from haltgate._transport.leader_search import LeaderSearch
+from haltgate._transport.outbox import Outbox
+from haltgate._transport.threads import run_in_thread
 
 T = TypeVar("T")
 

@@ -19,8 +19,8 @@ from urllib.parse import urlsplit
 
 import h11
 
-from haltgate._network import Address, Route, authority, time_until
 from haltgate._trace import traceparent
+from haltgate._transport.network import Address, Route, authority, time_until
 
 log = logging.getLogger("haltgate")
 

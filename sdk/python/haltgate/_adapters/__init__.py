@@ -1,0 +1,1 @@
+"""The code behind the framework adapters, whose public modules are in `haltgate` itself."""

@@ -1,0 +1,1 @@
+"""Local mode: `init`, `run`, `guard`, and everything that uses the `haltgate` executable."""

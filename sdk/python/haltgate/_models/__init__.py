@@ -1,0 +1,1 @@
+"""Metering of model calls: the provider APIs, token usage and wrapped clients."""

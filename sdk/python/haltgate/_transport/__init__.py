@@ -1,0 +1,1 @@
+"""Communication with the nodes: connections, retries, failover and background delivery."""
