@@ -226,11 +226,11 @@ bench-usage: setup-test ## Measure usage queries, and count the instructions per
 
 .PHONY: bench-inspection
 bench-inspection: setup-build ## Measure the time to inspect a shell command.
-	@$(CARGO) bench --locked --package haltgate-decision --bench inspection
+	@$(CARGO) bench --locked --package haltgate-inspect --bench inspection
 
 .PHONY: bench-search
 bench-search: setup-build ## Measure audit log searches; ENTRIES replaces the default of 5 million.
-	@ENTRIES=$(ENTRIES) $(CARGO) bench --locked --package haltgate-server --bench audit_search
+	@ENTRIES=$(ENTRIES) $(CARGO) bench --locked --package haltgate-search --bench audit_search
 
 .PHONY: bench-simulation
 bench-simulation: release setup-test ## Check and time the policy simulation of 20,000 calls, or CALLS.

@@ -15,10 +15,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use haltgate_decision::params::redact::{RECORDED_BYTES_MAX, redact};
+use haltgate_decision::params::RECORDED_BYTES_MAX;
 use haltgate_decision::params::secret::MarkedParams;
 use haltgate_decision::{ApprovalId, Digest, DurationNs, SessionId, Timestamp, ToolName};
-use haltgate_state_machine::recorded_call::{CallAttributes, CallQuery, RecordedCall, Stage};
+use haltgate_state_machine::recorded_call::{CallAttributes, CallQuery, RecordedCall, RedactedInputs, Stage};
 use haltgate_state_machine::row::{Cluster, Erasure, Fault, Read as _, Session};
 use haltgate_store::{Cursor, RECORDS_PER_BATCH, RecordedArguments, StoreError};
 use haltgate_wire::proto::haltgate::peer::v1 as peer;
@@ -67,6 +67,9 @@ pub struct NewRecord {
     pub attributes: Option<CallAttributes>,
     pub called_at: Timestamp,
     pub retention: DurationNs,
+    /// Removes the secrets from `params` and `attributes`, in the background. The caller supplies
+    /// this function so that this crate does not depend on the inspectors.
+    pub redact: fn(&MarkedParams, Option<CallAttributes>) -> Option<RedactedInputs>,
 }
 
 /// The result of a query.
@@ -312,7 +315,7 @@ impl ArgumentRecorder {
             add(&self.dropped, 1);
             return None;
         };
-        let params = redact(&new.params)?;
+        let inputs = (new.redact)(&new.params, new.attributes)?;
         Some(RecordedCall {
             organization: session.organization,
             agent: session.agent,
@@ -322,11 +325,11 @@ impl ArgumentRecorder {
             stage: new.stage,
             approval: new.approval,
             digest: new.digest,
-            params_json: params.json,
-            truncated: params.truncated,
+            params_json: inputs.params_json,
+            truncated: inputs.truncated,
             called_at: new.called_at,
             expires_at: new.called_at.plus(new.retention),
-            attributes: new.attributes.filter(CallAttributes::can_be_recorded),
+            attributes: inputs.attributes,
         })
     }
 

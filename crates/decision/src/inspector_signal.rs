@@ -1,4 +1,4 @@
-//! Signals, which are the findings that [inspectors](crate::inspect) report about a call.
+//! Signals, which are the findings that the `inspect` crate reports about a call.
 //!
 //! The list of signals is fixed. Log entries and audit entries store a set of signals as a bit
 //! mask, so a signal's number must never change. Each inspector has its own range of numbers, with
@@ -165,7 +165,8 @@ impl Signals {
     }
 
     /// Adds `signal` if `condition` is true.
-    pub(crate) fn insert_if(&mut self, signal: Signal, condition: bool) {
+    #[inline]
+    pub fn insert_if(&mut self, signal: Signal, condition: bool) {
         if condition {
             *self |= signal;
         }

@@ -9,8 +9,8 @@
 //! A call passes through these stages:
 //!
 //! 1. [`params`] parses the JSON arguments and computes their canonical digest.
-//! 2. [`inspect`] analyzes shell commands, SQL, paths, URLs and email recipients in the arguments,
-//!    and reports its findings as [`Signals`].
+//! 2. The `inspect` crate analyzes shell commands, SQL, paths, URLs and email recipients in the
+//!    arguments, and reports its findings as [`Signals`].
 //! 3. [`policy`] evaluates the rules that users wrote in their *guards* (sets of limits and rules).
 //! 4. [`breaker`] checks the session's recent calls against rate limits and loop detectors.
 //! 5. The caller combines these results with the session, budget, kill switch and approval state
@@ -66,31 +66,6 @@
 //! assert_eq!(matched.denied, None);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
-//!
-//! # Inspecting a shell command
-//!
-//! ```
-//! use haltgate_decision::tool_catalog::{Inspect, Kind};
-//! use haltgate_decision::inspect::{Context, Inspectors};
-//! use haltgate_decision::params::{DEPTH_MAX, json::Value};
-//! use haltgate_decision::{Pattern, Signal};
-//!
-//! // Inspect the argument `command` as a shell command, and allowlist `git status`.
-//! let inspection = Inspect {
-//!     allowlist: vec![Pattern::parse("git status")?],
-//!     ..Inspect::new(vec!["command".to_owned()], Kind::Shell)
-//! };
-//! let (mut inspectors, context) = (Inspectors::default(), Context::default());
-//!
-//! let harmless = Value::parse(br#"{"command": "git status"}"#, DEPTH_MAX)?;
-//! assert!(inspectors.begin(&harmless).run([&inspection], &context).has(Signal::ShellListed));
-//!
-//! let dangerous = Value::parse(br#"{"command": "git status; git push --force"}"#, DEPTH_MAX)?;
-//! let signals = inspectors.begin(&dangerous).run([&inspection], &context);
-//! assert!(signals.has(Signal::ShellForcePush));
-//! assert!(!signals.has(Signal::ShellListed));
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
 
 #![deny(missing_docs)]
 
@@ -99,7 +74,6 @@ pub mod builtin_rule;
 pub mod decide;
 pub mod facts;
 pub mod halt_mode;
-pub mod inspect;
 pub mod inspector_signal;
 pub mod params;
 pub mod policy;

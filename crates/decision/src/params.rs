@@ -11,7 +11,6 @@
 
 pub(crate) mod float;
 pub mod json;
-pub mod redact;
 pub mod secret;
 
 use std::borrow::Cow;
@@ -23,6 +22,9 @@ use crate::value::digest::Digest;
 
 /// The maximum size of the arguments of one call as JSON, in bytes.
 pub const PARAMS_BYTES_MAX: usize = 1 << 20;
+/// The maximum size of the recorded arguments of one call as JSON, in bytes. A response with 200
+/// calls and their edits then fits into a gRPC message.
+pub const RECORDED_BYTES_MAX: usize = 8 << 10;
 /// The maximum nesting depth below the top-level object. Deeper arguments are malformed.
 pub const DEPTH_MAX: u32 = 64;
 
@@ -120,7 +122,7 @@ pub fn canonical_json(value: &Value<'_>) -> Option<String> {
 
 /// Serializes a value like [`canonical_json`], but writes each number as it was written, so that no
 /// digits are lost.
-fn exact_json(value: &Value<'_>) -> String {
+pub fn exact_json(value: &Value<'_>) -> String {
     let mut out = String::new();
     // Only the formatting of a number can fail, and this formatter never does.
     write_value(&mut out, value, |text| Some(text.into())).map_or_else(String::new, |()| out)

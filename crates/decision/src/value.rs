@@ -10,6 +10,7 @@ pub mod id;
 mod mcp_name;
 pub mod model_aliases;
 pub mod money;
+pub mod normalized_path;
 mod spelling_cache;
 pub mod time;
 pub mod time_zone;

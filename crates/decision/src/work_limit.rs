@@ -45,7 +45,8 @@ impl Fuel {
 
     /// Consumes `steps`. Returns `None` if too few remain, and on every later call.
     #[must_use]
-    pub(crate) fn take(&mut self, steps: usize) -> Option<()> {
+    #[inline]
+    pub fn take(&mut self, steps: usize) -> Option<()> {
         self.steps = self.steps?.checked_sub(steps);
         self.steps.map(drop)
     }

@@ -15,9 +15,9 @@ use std::error::Error;
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use haltgate_decision::inspect::{Context, Inspectors};
 use haltgate_decision::params::json::Value;
 use haltgate_decision::tool_catalog::{Inspect, Kind};
+use haltgate_inspect::{Context, Inspectors};
 
 const TARGET: Duration = Duration::from_micros(100);
 /// How often each command is inspected. Its time is the median of these rounds.

@@ -10,10 +10,9 @@
 
 use std::collections::BTreeMap;
 
+use haltgate_decision::work_limit::Fuel;
 use unicode_normalization::UnicodeNormalization as _;
 use unicode_security::skeleton;
-
-use crate::work_limit::Fuel;
 
 /// How a non-ASCII character can be mistaken for ASCII.
 #[derive(Debug, Clone)]

@@ -1,7 +1,5 @@
 //! The surroundings of a call: where it runs, and what it must not touch.
 
-use super::file_path::NormalizedPath;
-
 /// What the inspectors know about a call in addition to its arguments.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Context<'c> {
@@ -26,11 +24,4 @@ impl<'c> Context<'c> {
             .or(self.workspace.first().map(String::as_str))
             .unwrap_or_default()
     }
-}
-
-/// Returns whether `root` is an absolute path that is narrow enough to be a workspace root. The
-/// root directory, a home directory and the parent of the home directories are not.
-pub fn can_be_workspace(root: &str) -> bool {
-    let root = NormalizedPath::resolve("", root);
-    root.is_anchored() && !root.is_root_or_home()
 }

@@ -8,15 +8,14 @@
 //! command uses. Both take their risks from the list in `file_path/locations.txt`.
 
 mod locations;
-mod normalized;
 
-use self::locations::{KNOWN, Pattern, Target, matches_glob};
-pub(super) use self::normalized::NormalizedPath;
-use self::normalized::{has_wildcard, split_variable};
+use haltgate_decision::inspector_signal::{Signal, Signals};
+use haltgate_decision::tool_catalog::{Access, Dialect, Inspect};
+use haltgate_decision::value::normalized_path::{NormalizedPath, split_variable};
+use haltgate_decision::work_limit::Fuel;
+
+use self::locations::{KNOWN, Pattern, Target, has_wildcard, matches_glob};
 use super::{Context, STRINGS_MAX};
-use crate::inspector_signal::{Signal, Signals};
-use crate::tool_catalog::{Access, Dialect, Inspect};
-use crate::work_limit::Fuel;
 
 /// The maximum length of an inspected path, in bytes. This is Linux's `PATH_MAX`.
 pub(super) const PATH_BYTES_MAX: usize = 4096;
@@ -253,7 +252,7 @@ fn risks(
     // to the system.
     found.insert_if(
         Signal::PathSystem,
-        path.is_system() && root.is_none_or(|depth| depth < 2),
+        is_system(path) && root.is_none_or(|depth| depth < 2),
     );
     let is_hook = known.hooks.matches(target);
     found.insert_if(Signal::HaltgateAccess, is_hook);
@@ -334,4 +333,36 @@ fn is_unambiguous(text: &str, normalized: &NormalizedPath<'_>, dialect: Dialect)
         || has_alias
         || is_other_home
         || normalized.parts.iter().any(has_stripped_suffix))
+}
+
+/// Returns whether `path` is a system path. Leading `..` components are assumed to reach the root
+/// directory.
+pub(super) fn is_system(path: &NormalizedPath<'_>) -> bool {
+    let mut parts = path
+        .canonical_parts()
+        .iter()
+        .map(|part| part.to_ascii_lowercase());
+    match parts.next().as_deref() {
+        // `/usr/src` and `/dev/shm` commonly contain application data.
+        Some("usr") if parts.next().as_deref() == Some("src") => false,
+        Some("dev") if parts.next().as_deref() == Some("shm") => false,
+        // These names also count after `..`. The names in the next arm do not, because a path
+        // such as `../lib` or `../bin` usually belongs to a project.
+        Some("etc" | "usr" | "proc" | "boot") => path.is_absolute() || path.escapes_root(),
+        Some(
+            "bin" | "sbin" | "lib" | "lib64" | "dev" | "sys" | "run" | "system" | "windows" | "program files",
+        ) => path.is_absolute(),
+        Some("var") => {
+            path.is_absolute() && !matches!(parts.next().as_deref(), Some("tmp" | "folders" | "www" | "home"))
+        }
+        _ => false,
+    }
+}
+
+/// Returns whether `path` is a block device, such as `/dev/sda`.
+pub(super) fn is_disk(path: &NormalizedPath<'_>) -> bool {
+    let disks = [
+        "sd", "hd", "vd", "xvd", "nvme", "mmcblk", "disk", "rdisk", "mapper", "md", "dm-",
+    ];
+    matches!(path.parts.as_slice(), ["dev", name, ..] if path.is_absolute() && disks.iter().any(|disk| name.starts_with(disk)))
 }

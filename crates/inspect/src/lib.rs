@@ -1,9 +1,9 @@
 //! Inspectors, which statically analyze the arguments of a call.
 //!
-//! The [tool catalog](crate::tool_catalog) declares which arguments contain shell commands, SQL,
-//! paths, URLs or email recipients. Each of these kinds has an inspector. In addition, every string
-//! of every call is scanned for secrets, URLs and disguised characters. The findings are
-//! [`Signals`], on which policy rules can act. There are three kinds of signals:
+//! The [tool catalog](haltgate_decision::tool_catalog) declares which arguments contain shell
+//! commands, SQL, paths, URLs or email recipients. Each of these kinds has an inspector. In
+//! addition, every string of every call is scanned for secrets, URLs and disguised characters. The
+//! findings are [`Signals`], on which policy rules can act. There are three kinds of signals:
 //!
 //! - A *risk*, such as `shell.delete_root`, reports a known dangerous pattern. Risks catch
 //!   mistakes, but an attacker can evade them.
@@ -19,7 +19,39 @@
 //! The work for one call is limited by *fuel*, a step counter. Each `fuel.take` charges a rough
 //! estimate of the cost of the next operation, and returns `None` once the fuel has run out.
 //!
-//! The [crate documentation](crate) has an example.
+//! # What belongs here
+//!
+//! This crate has the deterministic code that interprets the text of an argument: the inspectors,
+//! their tables in `data/`, and the [redaction](redact) of secrets. The names of signals and the
+//! rules that test them belong in `decision`. The choice of inspections for a call belongs in
+//! `pipeline`. The state machine receives only the signals, and must not depend on this crate.
+//!
+//! # Inspecting a shell command
+//!
+//! ```
+//! use haltgate_decision::tool_catalog::{Inspect, Kind};
+//! use haltgate_inspect::{Context, Inspectors};
+//! use haltgate_decision::params::{DEPTH_MAX, json::Value};
+//! use haltgate_decision::{Pattern, Signal};
+//!
+//! // Inspect the argument `command` as a shell command, and allowlist `git status`.
+//! let inspection = Inspect {
+//!     allowlist: vec![Pattern::parse("git status")?],
+//!     ..Inspect::new(vec!["command".to_owned()], Kind::Shell)
+//! };
+//! let (mut inspectors, context) = (Inspectors::default(), Context::default());
+//!
+//! let harmless = Value::parse(br#"{"command": "git status"}"#, DEPTH_MAX)?;
+//! assert!(inspectors.begin(&harmless).run([&inspection], &context).has(Signal::ShellListed));
+//!
+//! let dangerous = Value::parse(br#"{"command": "git status; git push --force"}"#, DEPTH_MAX)?;
+//! let signals = inspectors.begin(&dangerous).run([&inspection], &context);
+//! assert!(signals.has(Signal::ShellForcePush));
+//! assert!(!signals.has(Signal::ShellListed));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+#![deny(missing_docs)]
 
 mod confusables;
 mod context;
@@ -27,7 +59,8 @@ mod file_path;
 mod list_lookup;
 mod mail;
 mod proofs;
-pub(crate) mod secrets;
+pub mod redact;
+mod secrets;
 mod shell;
 mod sql;
 mod url;
@@ -35,14 +68,15 @@ mod url;
 use std::borrow::Cow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-pub use self::context::{Context, can_be_workspace};
+use haltgate_decision::inspector_signal::{Signal, Signals};
+use haltgate_decision::params::PARAMS_BYTES_MAX;
+use haltgate_decision::params::json::{Value, is_key};
+use haltgate_decision::tool_catalog::{Dialect, Inspect, Kind};
+use haltgate_decision::work_limit::Fuel;
+
+pub use self::context::Context;
 use self::list_lookup::in_word_list;
 pub use self::shell::{SimpleCommand, simple_commands};
-use crate::inspector_signal::{Signal, Signals};
-use crate::params::PARAMS_BYTES_MAX;
-use crate::params::json::{Value, is_key};
-use crate::tool_catalog::{Dialect, Inspect, Kind};
-use crate::work_limit::Fuel;
 
 /// The version of the inspectors, which is recorded with the signals. Increment it whenever a
 /// change produces different signals for any input.

@@ -1,8 +1,8 @@
 //! Lookups that the argument inspectors share: in built-in word lists, in sets of permitted
 //! characters, and in the allowlists that users configure.
 
-use crate::value::wildcard_pattern::Pattern;
-use crate::work_limit::Fuel;
+use haltgate_decision::value::wildcard_pattern::Pattern;
+use haltgate_decision::work_limit::Fuel;
 
 /// Returns whether `word` is in the space-separated `list`.
 pub(super) fn in_word_list(word: &str, list: &str) -> bool {

@@ -12,13 +12,14 @@
 //! Findings are added to `found` as *signals*, on which policy rules can act. The work is limited
 //! by *fuel*, a step counter. The amounts passed to `fuel.take` are rough estimates of the cost.
 
+use haltgate_decision::inspector_signal::{Signal, Signals};
+use haltgate_decision::params::json::{Value, is_key};
+use haltgate_decision::tool_catalog::Inspect;
+use haltgate_decision::value::wildcard_pattern::Pattern;
+use haltgate_decision::work_limit::Fuel;
+
 use super::Context;
 use super::list_lookup::{in_word_list, is_allowlisted, is_alphanumeric_or};
-use crate::inspector_signal::{Signal, Signals};
-use crate::params::json::{Value, is_key};
-use crate::tool_catalog::Inspect;
-use crate::value::wildcard_pattern::Pattern;
-use crate::work_limit::Fuel;
 
 /// The argument names that tools commonly use for the body of an email.
 const BODY_KEYS: &str = "body text html content message htmlbody textbody description";

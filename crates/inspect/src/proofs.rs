@@ -3,7 +3,7 @@
 //! An inspector adds a proof for each value that passes. If one path is inside the allowlist and
 //! another is outside it, the call must not have `path.inside`.
 
-use crate::inspector_signal::{Signal as S, Signals};
+use haltgate_decision::inspector_signal::{Signal as S, Signals};
 
 /// The risks that make a file unsafe to use wherever it is.
 const PATH_RISKS: Signals =

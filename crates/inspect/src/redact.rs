@@ -7,14 +7,11 @@ mod credentials;
 
 use std::borrow::Cow;
 
-use crate::inspect::secrets;
-use crate::params::json::Value;
-use crate::params::secret::{MASK_PREFIX, MarkedParams};
-use crate::params::{DEPTH_MAX, exact_json};
+use haltgate_decision::params::json::Value;
+use haltgate_decision::params::secret::{MASK_PREFIX, MarkedParams};
+use haltgate_decision::params::{DEPTH_MAX, RECORDED_BYTES_MAX, exact_json};
 
-/// The maximum size of the recorded arguments of one call as JSON, in bytes. A response with 200
-/// calls and their edits then fits into a gRPC message.
-pub const RECORDED_BYTES_MAX: usize = 8 << 10;
+use crate::secrets;
 
 /// The text that replaces a detected secret.
 const REDACTED: &str = "[redacted]";

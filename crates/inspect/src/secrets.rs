@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::sync::LazyLock;
 
-use crate::inspector_signal::{Signal, Signals};
+use haltgate_decision::inspector_signal::{Signal, Signals};
 
 /// No recognized secret is shorter than this many bytes.
 const SECRET_BYTES_MIN: usize = 16;

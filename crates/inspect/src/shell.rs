@@ -45,14 +45,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use data::{Data, Trust};
 use flow::{Choices, Directories, Frame, State, Trap};
+use haltgate_decision::inspector_signal::{Signal, Signals};
+use haltgate_decision::tool_catalog::{Dialect, Inspect};
+use haltgate_decision::value::normalized_path::can_be_workspace;
+use haltgate_decision::value::wildcard_pattern::Pattern;
+use haltgate_decision::work_limit::Fuel;
 pub use syntax::{SimpleCommand, simple_commands};
 use value::Value;
 
-use super::{Context, can_be_workspace};
-use crate::inspector_signal::{Signal, Signals};
-use crate::tool_catalog::{Dialect, Inspect};
-use crate::value::wildcard_pattern::Pattern;
-use crate::work_limit::Fuel;
+use super::Context;
 
 const SHELL_ASSURANCES: Signals = Signals(Signals::SHELL.0 & Signals::ASSURANCES.0);
 /// The maximum nesting depth of lists and of commands that run other commands. It limits the use of
@@ -226,7 +227,7 @@ impl Analyzer<'_> {
         let (state, was_repeated) = (self.state.clone(), std::mem::take(&mut self.is_repeated));
         self.fuel.take(self.traps.len())?;
         let outer = (self.jumped.take(), self.abandoned.take(), self.traps.clone());
-        self.traps.retain(|trap| !trap.is_final);
+        self.traps.retain(|trap| !trap.runs_only_on_exit);
         let result = analyze(self);
         (self.state, self.is_repeated) = (state, was_repeated);
         (self.jumped, self.abandoned, self.traps) = outer;

@@ -15,14 +15,15 @@ mod calls;
 mod condition;
 mod lex;
 
+use haltgate_decision::inspector_signal::{Signal, Signals};
+use haltgate_decision::tool_catalog::{Dialect, Inspect};
+use haltgate_decision::value::wildcard_pattern::Pattern;
+use haltgate_decision::work_limit::Fuel;
+
 use self::condition::row_scope_signals;
 use self::lex::{depth_change, is_name, lex};
 use super::Context;
 use super::list_lookup::{in_word_list, is_allowlisted};
-use crate::inspector_signal::{Signal, Signals};
-use crate::tool_catalog::{Dialect, Inspect};
-use crate::value::wildcard_pattern::Pattern;
-use crate::work_limit::Fuel;
 
 /// The words that start a query.
 const QUERY_KEYWORDS: &str = "SELECT WITH VALUES TABLE SHOW";

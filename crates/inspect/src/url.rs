@@ -10,13 +10,13 @@
 //! amounts passed to `fuel.take` are rough estimates of the cost.
 
 use core::net::{Ipv4Addr, Ipv6Addr};
+use haltgate_decision::inspector_signal::{Signal, Signals};
+use haltgate_decision::tool_catalog::Inspect;
+use haltgate_decision::value::wildcard_pattern::Pattern;
+use haltgate_decision::work_limit::Fuel;
 
 use super::Context;
 use super::list_lookup::{in_word_list, is_allowlisted, is_alphanumeric_or};
-use crate::inspector_signal::{Signal, Signals};
-use crate::tool_catalog::Inspect;
-use crate::value::wildcard_pattern::Pattern;
-use crate::work_limit::Fuel;
 
 /// The signals that are reported for a URL that merely appears in a text and might never be opened.
 const MENTION_SIGNALS: Signals =

@@ -8,17 +8,17 @@
 
 use std::collections::BTreeMap;
 
-use haltgate_decision::inspect::Inspectors;
 use haltgate_decision::{AgentId, OrganizationId, Reason, Verdict};
+use haltgate_inspect::Inspectors;
 use haltgate_state_machine::command::{PreExec, Principal, Register, RuleFacts};
 use haltgate_state_machine::guard::argument_amounts::add_amounts;
-use haltgate_state_machine::guard::evaluate::{Surroundings, evaluate_arguments};
 use haltgate_state_machine::reply::VerdictReply;
 use haltgate_state_machine::row::{Fault, Read as _, Record, Rows, Session};
 use haltgate_state_machine::{GuardPath, Overlay};
 use haltgate_wire::RpcError;
 use haltgate_wire::agent::RuleInput;
 
+use crate::argument_rules::{Surroundings, evaluate_arguments};
 use crate::proposal::{PreExecOutcome, Proposal, parse_reply, simulate};
 
 /// Decides a call against the current state without changing it.

@@ -4,21 +4,24 @@
 //! steps around it that need neither a network nor a disk:
 //!
 //! 1. [`request`] parses a message, and adds a quote from the [`prices`] table.
-//! 2. [`evaluate`] evaluates the policy rules against the call's parameters.
+//! 2. [`evaluate`] evaluates the policy rules against the call's parameters ([`argument_rules`]).
 //! 3. [`proposal`] associates each command with the type of its reply.
 //! 4. [`control`] derives the reasons for which running tools must stop.
+//! 5. [`recording`] removes secrets from the arguments that a node records.
 //!
 //! The server commits each command through Raft. [`MemoryNode`] instead applies it directly to rows
 //! in memory. The embedded library and [`OfflineSession`] are built on it.
 
 #![deny(missing_docs)]
 
+pub mod argument_rules;
 pub mod control;
 pub mod evaluate;
 mod memory_node;
 mod offline;
 pub mod prices;
 pub mod proposal;
+pub mod recording;
 pub mod request;
 
 pub use memory_node::{MemoryNode, Output};

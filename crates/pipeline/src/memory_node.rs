@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use haltgate_audit::Entry;
-use haltgate_decision::inspect::Inspectors;
 use haltgate_decision::{Signals, Timestamp, Verdict};
+use haltgate_inspect::Inspectors;
 use haltgate_state_machine::command::{Init, PreExec, Principal};
 use haltgate_state_machine::row::{Key, Read as _, Row};
 use haltgate_state_machine::{

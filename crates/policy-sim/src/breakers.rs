@@ -2,7 +2,7 @@
 //! (rule R6 in the specification) and other signs of a loop (rule Q6).
 //!
 //! `haltgate breakers simulate` uses this to try breaker settings on past traffic. The simulation
-//! uses the same code as the handler for real calls, `op::pre_exec`.
+//! uses the same code as the state machine's handler for real calls.
 //!
 //! A guard is a set of limits and policy rules. It includes the breaker settings. A session trips
 //! when its circuit breaker opens, and its calls are then denied until an operator resets it.
@@ -13,15 +13,12 @@ use haltgate_decision::{
     AgentId, DenyReason, Digest, IdError, OrganizationId, Reason, Rule, SessionId, Timestamp, ToolName,
     decide,
 };
-
-use crate::command::{Execution, PostExec, PreExec, Principal};
-use crate::guard::inheritance::limits_repeats;
-use crate::guard::polling;
-use crate::row::{Guard, Session, SharedGuard};
-use crate::step::counters_and_breaker::{
-    record_loop_denial, record_outcome, remember_call, warnings_exhausted, warns_first,
+use haltgate_state_machine::command::{Execution, PostExec, PreExec, Principal};
+use haltgate_state_machine::replay::{
+    behavior_facts, is_polling_under, limits_repeats, record_loop_denial, record_outcome, remember_call,
+    warnings_exhausted, warns_first,
 };
-use crate::step::facts::behavior_facts;
+use haltgate_state_machine::row::{Guard, Session, SharedGuard};
 
 /// Simulates the circuit breakers of one session under one guard.
 #[derive(Debug)]
@@ -63,7 +60,7 @@ impl<'g> BreakerSimulator<'g> {
         }
         let call = PreExec::new(self.by.clone(), self.id.clone(), number, tool, Some(digest));
         let history = &mut self.session.histories.main;
-        let is_polling = polling::is_polling_under([&self.shared].into_iter(), &self.guard.breakers, &call);
+        let is_polling = is_polling_under([&self.shared].into_iter(), &self.guard.breakers, &call);
         let decision = decide(&behavior_facts(history, self.guard, &call, is_polling));
         match decision.rule {
             rule if warns_first(rule, &call, limits_repeats(&self.shared)) => {

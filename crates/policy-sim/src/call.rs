@@ -8,39 +8,20 @@ use haltgate_decision::facts::Mode;
 use haltgate_decision::params::json::Value;
 use haltgate_decision::policy::{Effect, Rule};
 use haltgate_decision::{Digest, ModelAliases, NanoUsd, SessionId, ToolName, params};
+use haltgate_state_machine::command::{ModelCall, Params, PreExec, Principal};
+use haltgate_state_machine::recorded_call::{CallAttributes, RecordedCall};
+use haltgate_state_machine::replay::Sources;
+use haltgate_state_machine::row::guard::SettingSet;
+use haltgate_state_machine::row::price::Quote;
+use haltgate_state_machine::row::{Guard, SharedGuard};
+use haltgate_state_machine::{GuardPath, GuardScope};
 
-use super::session::PastSession;
-use super::support;
-use crate::command::{ModelCall, Params, PreExec, Principal};
-use crate::guard::applicable_guards::GuardPath;
-use crate::guard::evidence::Sources;
-use crate::recorded_call::{CallAttributes, RecordedCall};
-use crate::row::guard::SettingSet;
-use crate::row::price::Quote;
-use crate::row::{Guard, SharedGuard};
-use crate::scope::GuardScope;
-
-haltgate_decision::string_enum! {
-    /// The reason why a verdict cannot be predicted.
-    pub enum Undecidable {
-        /// A rule reads arguments or other inputs that were not recorded in full.
-        0 Arguments "arguments",
-        /// The call would reserve another amount, or other accounts would apply.
-        1 Balances "balances",
-        /// The settings of the repeat or loop detectors differ.
-        2 LoopState "loop_state",
-        /// The log lacks the session's earlier entries or its guards.
-        3 History "history",
-        /// The candidate denies calls at random.
-        4 Random "random",
-        /// The simulator does not support a feature that the call or its guards use.
-        5 Unsupported "unsupported",
-    }
-}
+use crate::session::PastSession;
+use crate::support;
 
 /// The guard path of a recorded call, and the path that it would have had with the candidate.
 #[derive(Debug)]
-pub(super) struct Paths {
+pub(crate) struct Paths {
     pub old: GuardPath,
     pub new: GuardPath,
     pub is_supported: bool,
@@ -100,7 +81,7 @@ impl Paths {
 }
 
 /// A recorded call.
-pub(super) struct PastCall<'c> {
+pub(crate) struct PastCall<'c> {
     pub entry: &'c Entry,
     pub inputs: &'c DecisionInputs<'c>,
     pub session: &'c PastSession,
@@ -209,7 +190,7 @@ impl<'c> PastCall<'c> {
 }
 
 /// Returns the enforced rules that can raise the cost of a tool.
-pub(super) fn cost_rules<'p>(path: &'p GuardPath, tool: &ToolName) -> Vec<&'p Rule> {
+pub(crate) fn cost_rules<'p>(path: &'p GuardPath, tool: &ToolName) -> Vec<&'p Rule> {
     let rules = path.enforced().flat_map(|(_, guard)| &guard.rules);
     rules
         .filter(|rule| matches!(rule.effect, Effect::Cost(_)) && rule.applies_to(tool))
@@ -217,7 +198,7 @@ pub(super) fn cost_rules<'p>(path: &'p GuardPath, tool: &ToolName) -> Vec<&'p Ru
 }
 
 /// Rebuilds the parts of a command that its audit entry contains.
-pub(super) fn command(entry: &Entry, inputs: &DecisionInputs<'_>) -> Option<PreExec> {
+pub(crate) fn command(entry: &Entry, inputs: &DecisionInputs<'_>) -> Option<PreExec> {
     let metadata = &inputs.metadata;
     let hosted_tools = metadata
         .hosted_tools

@@ -8,21 +8,22 @@ use haltgate_decision::facts::{Mode, OutcomeBlock};
 use haltgate_decision::{
     Decision, Facts, HitlRule, NanoUsd, PerBillion, ProbabilisticDraw, Reason, Rule, Status, decide,
 };
+use haltgate_state_machine::GuardPath;
+use haltgate_state_machine::command::PreExec;
+use haltgate_state_machine::guard::evaluate::RuleEvaluation;
+use haltgate_state_machine::replay::{
+    behavior_facts, hitl_rule, is_polling, rule_cost, rule_results, select_denial, subagent, tracks,
+    window_exceeded,
+};
+use haltgate_state_machine::row::BudgetScope;
+use haltgate_wire::admin::policy_simulation::Undecidable;
 
-use super::call::{PastCall, Undecidable, cost_rules};
-use super::support::LOOP_DETECTORS;
-use crate::command::PreExec;
-use crate::guard::applicable_guards::GuardPath;
-use crate::guard::evaluate::RuleEvaluation;
-use crate::guard::polling::is_polling;
-use crate::guard::unresolved::tracks;
-use crate::row::BudgetScope;
-use crate::step::counters_and_breaker::{subagent, window_exceeded};
-use crate::step::facts::{behavior_facts, hitl_rule, rule_cost, rule_results, select_denial};
+use crate::call::{PastCall, cost_rules};
+use crate::support::LOOP_DETECTORS;
 
 /// Returns the call's decision if the lenient and the strict facts give the same verdict.
 /// `tracks_outcomes` is whether any guard could have left an unresolved call.
-pub(super) fn predict(
+pub(crate) fn predict(
     call: &PastCall<'_>,
     [lenient, strict]: &[RuleEvaluation; 2],
     tracks_outcomes: bool,

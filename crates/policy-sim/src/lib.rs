@@ -8,12 +8,24 @@
 //! INVARIANT: the simulator never guesses. If an input was not recorded, it decides the call with
 //! the most lenient and the strictest possible value. Unless both give the same verdict, the call
 //! is undecidable.
+//!
+//! # What belongs here
+//!
+//! This crate has the deterministic code that tries a guard on past traffic: [`PolicySimulator`]
+//! for an audit log, and [`BreakerSimulator`] and [`stop_rates`] for the circuit breakers alone.
+//! Code that real verdicts also need belongs in the state machine, which shares it through
+//! [`haltgate_state_machine::replay`]. The server and the CLI read the inputs and show the results.
 
+#![deny(missing_docs)]
+
+mod breakers;
 mod call;
 mod facts;
 mod rules;
 mod session;
+pub mod stop_rates;
 mod support;
+mod tally;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,20 +33,20 @@ use std::sync::Arc;
 use haltgate_audit::facts::{DecisionInputs, Map as _, Usage};
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{Decision, Digest, Keyword, Rule, Status, ToolName, Verdict};
+use haltgate_pipeline::argument_rules::Surroundings;
+use haltgate_state_machine::recorded_call::RecordedCall;
+use haltgate_state_machine::replay::count_allowed_call;
+use haltgate_state_machine::row::guard::SettingSet;
+use haltgate_state_machine::row::outcome::UnresolvedPolicy;
+use haltgate_state_machine::row::session::SharedBy;
+use haltgate_state_machine::row::{Guard, Key, Row, Session, SharedGuard};
+use haltgate_state_machine::{GuardPath, GuardScope, Overlay, RowsMut as _};
+use haltgate_wire::admin::policy_simulation::Undecidable;
 
-pub use self::call::Undecidable;
+pub use self::breakers::BreakerSimulator;
 use self::call::{PastCall, Paths, command};
 use self::session::PastSession;
-use crate::guard::applicable_guards::GuardPath;
-use crate::guard::evaluate::Surroundings;
-use crate::recorded_call::RecordedCall;
-use crate::row::guard::SettingSet;
-use crate::row::outcome::UnresolvedPolicy;
-use crate::row::session::SharedBy;
-use crate::row::{Guard, Key, Row, Session, SharedGuard};
-use crate::row_overlay::{Overlay, RowsMut as _};
-use crate::scope::GuardScope;
-use crate::step::counters_and_breaker::count_allowed_call;
+pub use self::tally::Tally;
 
 /// The kinds of entries that contain guards. The simulator needs them from the start of the log.
 pub const GUARD_KINDS: &[Kind] = &[

@@ -10,17 +10,17 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_decision::facts::Mode;
-use haltgate_decision::inspect::{INSPECTORS_VERSION, Inspectors};
 use haltgate_decision::policy::{CallContext, CallInput, Effect, Hits, Rule};
 use haltgate_decision::work_limit::Fuel;
 use haltgate_decision::{Keyword, Labels, Signals};
+use haltgate_inspect::{INSPECTORS_VERSION, Inspectors};
+use haltgate_pipeline::argument_rules::{Surroundings, evaluate_arguments};
+use haltgate_state_machine::command::Inspected;
+use haltgate_state_machine::guard::evaluate::RuleEvaluation;
+use haltgate_state_machine::row::SharedGuard;
+use haltgate_state_machine::{GuardPath, GuardScope};
 
-use super::call::PastCall;
-use crate::command::Inspected;
-use crate::guard::applicable_guards::GuardPath;
-use crate::guard::evaluate::{RuleEvaluation, Surroundings, evaluate_arguments};
-use crate::row::SharedGuard;
-use crate::scope::GuardScope;
+use crate::call::PastCall;
 
 /// Whether one rule is matching, unevaluable and unresolved, as in [`Hits`].
 type RuleResult = [bool; 3];
@@ -29,7 +29,7 @@ const MATCH: RuleResult = [true, false, false];
 const MATCH_AND_ERROR: RuleResult = [true, true, false];
 
 /// Returns the most lenient and the strictest evaluation that the call could have had.
-pub(super) fn evaluate(
+pub(crate) fn evaluate(
     call: &PastCall<'_>,
     node: Surroundings<'_>,
     used_labels: &BTreeSet<Keyword>,
@@ -188,20 +188,20 @@ fn evaluate_known_inputs(call: &PastCall<'_>, node: Surroundings<'_>) -> Vec<Hit
 
 /// Runs the second phase of the evaluation in a session that has `labels`.
 fn apply_state(path: &GuardPath, call: &PastCall<'_>, hits: Vec<Hits>, labels: Labels) -> RuleEvaluation {
-    let mut evaluation = RuleEvaluation {
-        sources: call.sources.clone(),
-        ..RuleEvaluation::default()
-    };
-    evaluation.findings.labels = labels;
     let inspected = Inspected {
         version: INSPECTORS_VERSION,
         signals: Signals::NONE,
         hits,
     };
-    evaluation.evaluate_content(path, &call.command, &inspected, |wanted| {
-        call.session.row.has_succeeded(wanted, call.entry.timestamp)
-    });
-    evaluation
+    RuleEvaluation::replay(
+        path,
+        &call.command,
+        &inspected,
+        call.sources.clone(),
+        labels,
+        &call.session.row,
+        call.entry.timestamp,
+    )
 }
 
 /// Returns the fewest and the most labels that the session could have had before the call.

@@ -7,19 +7,19 @@ use haltgate_audit::facts::{DecisionInputs, Map as _, Usage};
 use haltgate_audit::{Detail, Entry};
 use haltgate_decision::facts::Mode;
 use haltgate_decision::{AgentId, Digest, GuardId, OrganizationId, Rule, SessionId, SessionKey, Verdict};
+use haltgate_state_machine::command::PreExec;
+use haltgate_state_machine::replay::{
+    is_polling, record_loop_denial, record_outcome, remember_call, subagent,
+};
+use haltgate_state_machine::row::session::SharedBy;
+use haltgate_state_machine::row::{Session, SharedGuard};
+use haltgate_state_machine::{GuardPath, GuardScope};
 
-use crate::breaker_sim::outcome_report;
-use crate::command::PreExec;
-use crate::guard::applicable_guards::GuardPath;
-use crate::guard::polling::is_polling;
-use crate::row::session::SharedBy;
-use crate::row::{Session, SharedGuard};
-use crate::scope::GuardScope;
-use crate::step::counters_and_breaker::{record_loop_denial, record_outcome, remember_call, subagent};
+use crate::breakers::outcome_report;
 
 /// The state of a session, rebuilt from the audit log.
 #[derive(Debug)]
-pub(super) struct PastSession {
+pub(crate) struct PastSession {
     /// The session. The log has no results of calls, and this history treats them all as equal,
     /// which is the strictest case for the loop detectors.
     pub row: Session,

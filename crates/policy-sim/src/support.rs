@@ -7,9 +7,8 @@ use haltgate_audit::facts::CallMetadata;
 use haltgate_decision::Facts;
 use haltgate_decision::policy::{Rule, StateCondition};
 use haltgate_decision::tool_catalog::ToolFact;
-
-use crate::row::SharedGuard;
-use crate::row::guard::{Setting, SettingSet};
+use haltgate_state_machine::row::SharedGuard;
+use haltgate_state_machine::row::guard::{Setting, SettingSet};
 
 macro_rules! settings {
     ($($name:ident)*) => { SettingSet::of(&[$(Setting::$name),*]) };
@@ -34,18 +33,18 @@ const EVALUATED: SettingSet = settings! {
 };
 
 /// The settings of the loop detectors, whose state is not in the audit log.
-pub(super) const LOOP_DETECTORS: SettingSet = settings! {
+pub(crate) const LOOP_DETECTORS: SettingSet = settings! {
     name_streak storm cycle repeats max_repeats_same_result max_repeats_any_result
     max_polling_repeats unreported_streak_threshold failure_excess_threshold
 };
 
 /// The settings that determine the output limit and the cost of a model call.
-pub(super) const MODEL_COST: SettingSet = settings! {
+pub(crate) const MODEL_COST: SettingSet = settings! {
     max_call max_cost max_tokens model_prices other_models priced_by_operator
 };
 
 /// The settings that change the state in which later calls arrive. The user gets a warning.
-pub(super) const INDIRECT: SettingSet = settings! {
+pub(crate) const INDIRECT: SettingSet = settings! {
     budget max_cost max_tokens hold_ttl unsettled settle_at_least_hold max_overdraft trip_policy
     latch_scope error_rate denials warnings_before_trip approval_ttl pause_scope follow_approvals
     label_hold shared_session required_guard max_agent_sessions max_organization_sessions
@@ -70,7 +69,7 @@ const VARIABLES: &[&str] = &[
 ];
 
 /// Returns whether the simulator understands everything in a guard.
-pub(super) fn supports_guard(guard: &SharedGuard) -> bool {
+pub(crate) fn supports_guard(guard: &SharedGuard) -> bool {
     guard.explicit_settings().without(KNOWN) == SettingSet::EMPTY
         && guard.rules.iter().all(supports_rule)
         && guard.catalog().iter().all(|entry| {
@@ -92,7 +91,7 @@ fn supports_rule(rule: &Rule) -> bool {
 }
 
 /// Returns whether the simulator understands all facts of a recorded verdict.
-pub(super) fn supports_facts(facts: &Facts<'_>) -> bool {
+pub(crate) fn supports_facts(facts: &Facts<'_>) -> bool {
     has_only!(facts, Facts::default();
         halt pause status malformed circuit_tripped nonce digest nonce_seen delegation_failed
         tool_not_allowed model_not_allowed type_not_allowed operation_not_allowed policy_denied
@@ -104,7 +103,7 @@ pub(super) fn supports_facts(facts: &Facts<'_>) -> bool {
 }
 
 /// Returns whether the simulator understands everything that an entry records about its call.
-pub(super) fn supports_call(metadata: &CallMetadata<'_>) -> bool {
+pub(crate) fn supports_call(metadata: &CallMetadata<'_>) -> bool {
     has_only!(metadata, CallMetadata::default();
         guards model estimated_tokens inspectors signals rules labels points level exceeded_meter
         subagent input_tokens max_output_tokens price_table fallback_price hosted_tools proposal
@@ -120,7 +119,7 @@ mod tests {
         let missing = Vec::from_iter(Setting::ALL.iter().filter(|setting| !KNOWN.contains(setting)));
         assert!(
             missing.is_empty(),
-            "add these settings to policy_sim/support.rs: {missing:?}"
+            "add these settings to policy-sim/src/support.rs: {missing:?}"
         );
     }
 

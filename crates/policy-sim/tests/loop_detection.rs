@@ -4,9 +4,17 @@
 //!
 //! A guard is a set of limits and policy rules. The detectors' settings are part of it.
 
+#![expect(
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a panic in a test helper fails the test"
+)]
+
 use haltgate_decision::params::json::Value;
 use haltgate_decision::{Breakers, Digest, Loops, Reason, ToolName, ToolPattern};
-use haltgate_state_machine::{BreakerSimulator, Guard};
+use haltgate_policy_sim::BreakerSimulator;
+use haltgate_state_machine::Guard;
 
 #[test]
 fn loop_detectors_match_the_table() {

@@ -36,7 +36,6 @@
 mod active_halts;
 mod apply;
 mod apply_context;
-mod breaker_sim;
 pub mod command;
 mod encoding;
 mod event;
@@ -44,11 +43,11 @@ pub mod guard;
 #[cfg(feature = "invariants")]
 pub mod invariants;
 mod op;
-pub mod policy_sim;
 mod principal;
 pub mod query;
 pub mod recorded_call;
 pub mod refusal;
+pub mod replay;
 pub mod restore;
 pub mod row;
 mod row_overlay;
@@ -66,7 +65,6 @@ mod work_limit;
 pub use active_halts::{ActiveHalts, full_scope, is_from_halted_agent};
 pub use apply::{Applied, apply};
 pub use apply_context::{ApplyInput, Entries, Position};
-pub use breaker_sim::BreakerSimulator;
 pub use command::{Batch, Command};
 pub use event::Event;
 pub use guard::ancestors::lint_warnings;

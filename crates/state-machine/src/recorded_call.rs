@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use haltgate_decision::params::redact::has_secret;
 use haltgate_decision::{
     AgentId, ApprovalId, Digest, NanoUsd, OrganizationId, SessionId, Timestamp, ToolName,
 };
@@ -15,9 +14,6 @@ use crate::row::{Fault, Key, Read as _, Row, Rows};
 
 /// The maximum number of calls or approvals in one query.
 pub const CALLS_PER_QUERY_MAX: usize = 200;
-/// The maximum size of a call's recorded tags and directories, in bytes. It is a fourth of the
-/// limit for arguments, so that the records of one query still fit into a gRPC message.
-const ATTRIBUTE_BYTES_MAX: usize = 2 << 10;
 
 haltgate_decision::stored! {
     /// The redacted arguments of a call at one stage. A record never changes, so nodes can merge
@@ -92,6 +88,17 @@ haltgate_decision::numbers! {
     }
 }
 
+/// The parts of a [`RecordedCall`] from which secrets have been removed.
+#[derive(Debug)]
+pub struct RedactedInputs {
+    /// The redacted arguments.
+    pub params_json: String,
+    /// Whether the arguments were shortened.
+    pub truncated: bool,
+    /// The attributes, if they may be recorded.
+    pub attributes: Option<CallAttributes>,
+}
+
 impl CallAttributes {
     /// Returns the length of the tags and directories, in bytes.
     pub fn size(&self) -> usize {
@@ -100,12 +107,8 @@ impl CallAttributes {
             .sum()
     }
 
-    /// Returns whether the attributes are within their size limit and contain no detected secret.
-    pub fn can_be_recorded(&self) -> bool {
-        self.size() <= ATTRIBUTE_BYTES_MAX && !self.texts().any(|(name, text)| has_secret(name, text))
-    }
-
-    fn texts(&self) -> impl Iterator<Item = (&str, &str)> {
+    /// Iterates over the names and values of the tags, and over the directories with empty names.
+    pub fn texts(&self) -> impl Iterator<Item = (&str, &str)> {
         let directories = self
             .cwd
             .iter()

@@ -629,7 +629,8 @@ pub fn heartbeat_ack(
     }
 }
 
-pub(crate) const fn verdict(verdict: Verdict) -> proto::Verdict {
+/// Converts a verdict to its protobuf form.
+pub const fn verdict(verdict: Verdict) -> proto::Verdict {
     match verdict {
         Verdict::Allow => proto::Verdict::Allow,
         Verdict::Deny => proto::Verdict::Deny,

@@ -23,7 +23,7 @@ pub(crate) mod setting;
 
 use std::collections::BTreeMap;
 
-pub(crate) use self::limits::key as setting_key;
+pub use self::limits::key as setting_key;
 use haltgate_decision::{Pattern, ToolPattern};
 use haltgate_state_machine::row::guard::LIST_MAX;
 use haltgate_state_machine::{Guard, SettingSet};

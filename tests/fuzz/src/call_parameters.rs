@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use haltgate_decision::inspect::{Context, Inspectors};
 use haltgate_decision::params::json::Value;
 use haltgate_decision::policy::{CallContext, CallInput, Expr};
 use haltgate_decision::tool_catalog::{Dialect, Inspect, Kind};
 use haltgate_decision::work_limit::Fuel;
 use haltgate_decision::{Pattern, Signal, Signals, ToolName, params};
+use haltgate_inspect::{Context, Inspectors};
 
 /// The inspections to run, one for each kind of argument and dialect. All of them apply to the
 /// parameter named `it`.

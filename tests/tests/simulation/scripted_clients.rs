@@ -17,11 +17,11 @@ use haltgate_decision::{
     AgentId, Digest, NanoUsd, OrganizationId, RequestId, RuleId, SessionId, SessionKey, ToolName,
     ToolPattern, Verdict,
 };
+use haltgate_pipeline::argument_rules::evaluate_arguments;
 use haltgate_state_machine::command::{
     ControlSession, EndSession, Engage, Limit, PostExec, PreExec, Principal, PutGuard, ReconcileCall,
     Register, Release, Request, RuleFacts, SessionAction, SetBudget,
 };
-use haltgate_state_machine::guard::evaluate::evaluate_arguments;
 use haltgate_state_machine::row::outcome::{ReconciledOutcome, UnresolvedPolicy};
 use haltgate_state_machine::row::{HaltMode, Read as _};
 use haltgate_state_machine::{AccountId, Command, Guard, GuardPath, GuardScope, LatchScope, Reply, Scope};

@@ -7,8 +7,9 @@ mod docs;
 mod markdown_helpers;
 mod source_file_helpers;
 
-use std::collections::BTreeMap;
-use std::fs;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::{fs, io};
 
 use source_file_helpers::{
     KeyByte, dependencies, directories, key_bytes, mentions, relative_path, root, rust_files_under,
@@ -16,14 +17,28 @@ use source_file_helpers::{
 };
 
 /// The workspace crates that each crate may depend on. See docs/internals/architecture.md.
-const LAYERS: [(&str, &[&str]); 23] = [
-    // `decision` and `wire` use `conformance`, and `daemon` uses `client`, only in their tests.
-    ("decision", &["conformance"]),
+const LAYERS: &[(&str, &[&str])] = &[
+    ("decision", &[]),
     ("conformance", &["decision"]),
+    ("inspect", &["decision"]),
     ("audit", &["decision"]),
     ("state-machine", &["audit", "decision"]),
-    ("wire", &["state-machine", "audit", "decision", "conformance"]),
-    ("pipeline", &["wire", "state-machine", "audit", "decision"]),
+    ("wire", &["state-machine", "audit", "decision"]),
+    (
+        "pipeline",
+        &["wire", "state-machine", "audit", "decision", "inspect"],
+    ),
+    (
+        "policy-sim",
+        &[
+            "pipeline",
+            "inspect",
+            "wire",
+            "state-machine",
+            "audit",
+            "decision",
+        ],
+    ),
     ("session", &["wire", "decision"]),
     (
         "embedded",
@@ -75,22 +90,25 @@ const LAYERS: [(&str, &[&str]); 23] = [
             "state-machine",
             "audit",
             "decision",
-            "client",
             "pipeline",
             "logging",
+            "inspect",
+            "policy-sim",
         ],
     ),
     (
         "client",
         &["session", "wire", "state-machine", "audit", "decision"],
     ),
-    ("proxy", &["client", "logging", "wire", "decision"]),
-    ("mcp", &["proxy", "client", "logging", "wire", "decision"]),
+    ("model-api", &["decision"]),
+    ("proxy", &["model-api", "http-client", "client", "logging", "wire", "decision"]),
+    ("mcp", &["model-api", "http-client", "client", "logging", "wire", "decision"]),
     ("local-node", &[]),
     ("bench", &["decision"]),
     (
         "cli",
         &[
+            "model-api",
             "client",
             "proxy",
             "mcp",
@@ -108,15 +126,59 @@ const LAYERS: [(&str, &[&str]); 23] = [
             "audit",
             "decision",
             "conformance",
+            "policy-sim",
         ],
     ),
 ];
 
-/// The pure crates, which must compute the same results on every replica.
-const PURE: [&str; 3] = ["decision", "audit", "state-machine"];
+/// The further dependencies that only the tests of a crate may have.
+const TEST_DEPENDENCIES: &[(&str, &str)] = &[
+    ("decision", "conformance"),
+    ("wire", "conformance"),
+    ("embedded", "client"),
+    ("server", "client"),
+    // These tests build commands, which contain the results of the first phase of policy evaluation.
+    ("state-machine", "pipeline"),
+    ("store", "pipeline"),
+    ("cli", "pipeline"),
+];
 
-/// Paths that the code of a pure crate must not mention.
-const IMPURE: [&str; 5] = ["tokio", "rand::", "getrandom", "std::time", "std::net"];
+/// The crates that must build without `inspect`. This proves that `apply` never inspects arguments,
+/// and keeps these crates from being rebuilt when an inspector changes.
+const WITHOUT_INSPECTORS: &[&str] = &[
+    "decision",
+    "audit",
+    "state-machine",
+    "wire",
+    "store",
+    "cluster",
+    "client",
+];
+
+/// The pure crates, which must compute the same results on every node.
+const PURE: &[&str] = &["decision", "audit", "state-machine", "inspect", "policy-sim"];
+
+/// The files of other crates that must be pure as well.
+const PURE_FILES: [&str; 2] = [
+    "crates/pipeline/src/argument_rules.rs",
+    "crates/pipeline/src/recording.rs",
+];
+
+/// Names that pure code must not mention. The `clippy.toml` of a pure crate bans some of them too,
+/// but does not cover [`PURE_FILES`].
+const IMPURE: &[&str] = &[
+    "tokio",
+    "rand::",
+    "getrandom",
+    "random_bytes",
+    "random_nonce",
+    "std::time",
+    "std::net",
+    "std::env",
+    "std::thread",
+    "HashMap",
+    "HashSet",
+];
 
 /// The only file in the pure crates that may use floating-point types. It formats numbers in call
 /// parameters as the SP/1.0 reference implementation does. Clippy's `disallowed-types` cannot ban
@@ -128,8 +190,8 @@ const IMPURE_CRATES: [&str; 3] = ["tokio", "rand", "getrandom"];
 
 #[test]
 fn crates_depend_on_lower_layers_only() {
-    let layers = BTreeMap::from(LAYERS);
-    let mut problems = Vec::new();
+    let layers = BTreeMap::from_iter(LAYERS.iter().copied());
+    let (mut problems, mut checked) = (Vec::new(), 0);
     for name in directories(&root().join("crates")).unwrap() {
         let manifest = fs::read_to_string(root().join("crates").join(&name).join("Cargo.toml")).unwrap();
         let Some(allowed) = layers.get(name.as_str()) else {
@@ -137,21 +199,51 @@ fn crates_depend_on_lower_layers_only() {
             continue;
         };
         for dependency in dependencies(&manifest) {
+            let (name, used) = (name.as_str(), dependency.name.as_str());
             // A crate may depend on itself to enable a feature in its own tests.
-            if dependency != name
-                && layers.contains_key(dependency.as_str())
-                && !allowed.contains(&dependency.as_str())
-            {
-                problems.push(format!("crates/{name} may not depend on {dependency}"));
+            let is_for_tests =
+                dependency.is_dev && (used == name || TEST_DEPENDENCIES.contains(&(name, used)));
+            let is_ours = dependency.is_in_workspace || layers.contains_key(used);
+            checked += usize::from(is_ours);
+            if is_ours && !is_for_tests && !allowed.contains(&used) {
+                problems.push(format!("crates/{name} may not depend on {used}"));
             }
-            if PURE.contains(&name.as_str()) && IMPURE_CRATES.contains(&dependency.as_str()) {
-                problems.push(format!(
-                    "crates/{name} is pure and may not depend on {dependency}"
-                ));
+            if PURE.contains(&name) && IMPURE_CRATES.contains(&used) {
+                problems.push(format!("crates/{name} is pure and may not depend on {used}"));
             }
         }
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));
+    assert!(
+        checked > LAYERS.len(),
+        "found only {checked} dependencies between the crates"
+    );
+}
+
+#[test]
+fn core_crates_build_without_the_inspectors() {
+    let needs_inspectors = |name: &str| required_crates(name).unwrap().contains("inspect");
+    assert!(
+        needs_inspectors("embedded"),
+        "an indirect dependency was not found"
+    );
+    for name in WITHOUT_INSPECTORS {
+        assert!(!needs_inspectors(name), "crates/{name} depends on inspect");
+    }
+}
+
+/// Returns the workspace crates that a crate needs outside its tests, directly or indirectly.
+fn required_crates(name: &str) -> io::Result<BTreeSet<String>> {
+    let (mut found, mut unvisited) = (BTreeSet::new(), vec![name.to_owned()]);
+    while let Some(name) = unvisited.pop() {
+        let manifest = fs::read_to_string(root().join("crates").join(name).join("Cargo.toml"))?;
+        for dependency in dependencies(&manifest) {
+            if dependency.is_in_workspace && !dependency.is_dev && found.insert(dependency.name.clone()) {
+                unvisited.push(dependency.name);
+            }
+        }
+    }
+    Ok(found)
 }
 
 /// The CLI prints untrusted text, such as agent names and halt reasons. All output must therefore
@@ -182,15 +274,10 @@ fn cli_prints_only_through_output_module() {
 #[test]
 fn pure_crates_use_no_clock_rng_or_runtime() {
     let mut problems = Vec::new();
-    for name in PURE {
-        for file in rust_files_under(&root().join("crates").join(name).join("src")).unwrap() {
-            for (number, line) in fs::read_to_string(&file).unwrap().lines().enumerate() {
-                for word in IMPURE
-                    .into_iter()
-                    .filter(|word| mentions(strip_comment(line), word))
-                {
-                    problems.push(format!("{}:{} uses {word}", relative_path(&file), number + 1));
-                }
+    for file in pure_files().unwrap() {
+        for (number, line) in fs::read_to_string(&file).unwrap().lines().enumerate() {
+            for word in IMPURE.iter().filter(|word| mentions(strip_comment(line), word)) {
+                problems.push(format!("{}:{} uses {word}", relative_path(&file), number + 1));
             }
         }
     }
@@ -200,22 +287,28 @@ fn pure_crates_use_no_clock_rng_or_runtime() {
 #[test]
 fn pure_crates_use_floats_in_one_file_only() {
     let mut problems = Vec::new();
-    for name in PURE {
-        for file in rust_files_under(&root().join("crates").join(name).join("src")).unwrap() {
-            if relative_path(&file) == FLOAT_FILE {
-                continue;
-            }
-            for (number, line) in fs::read_to_string(&file).unwrap().lines().enumerate() {
-                for word in ["f32", "f64"]
-                    .into_iter()
-                    .filter(|word| mentions(strip_comment(line), word))
-                {
-                    problems.push(format!("{}:{} uses {word}", relative_path(&file), number + 1));
-                }
+    for file in pure_files().unwrap() {
+        if relative_path(&file) == FLOAT_FILE {
+            continue;
+        }
+        for (number, line) in fs::read_to_string(&file).unwrap().lines().enumerate() {
+            for word in ["f32", "f64"]
+                .into_iter()
+                .filter(|word| mentions(strip_comment(line), word))
+            {
+                problems.push(format!("{}:{} uses {word}", relative_path(&file), number + 1));
             }
         }
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));
+}
+
+fn pure_files() -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::from(PURE_FILES.map(|file| root().join(file)));
+    for name in PURE {
+        files.extend(rust_files_under(&root().join("crates").join(name).join("src"))?);
+    }
+    Ok(files)
 }
 
 /// The store's key prefixes are constants such as `const SESSION: u8 = 0x06;`, and must be

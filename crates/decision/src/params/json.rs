@@ -74,7 +74,7 @@ impl<'a> Value<'a> {
 ///
 /// Go's JSON decoder matches keys case-insensitively, and also folds the long s (`ſ`) and the
 /// Kelvin sign.
-pub(crate) fn is_key(name: &str, key: &str) -> bool {
+pub fn is_key(name: &str, key: &str) -> bool {
     let fold = |c: char| match c {
         'ſ' => 's',
         '\u{212a}' => 'k',

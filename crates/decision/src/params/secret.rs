@@ -19,7 +19,7 @@ pub const POINTERS_MAX: usize = 256;
 pub const POINTER_BYTES_MAX: usize = 512;
 
 /// The start of every mask.
-pub(super) const MASK_PREFIX: &str = "[masked: ";
+pub const MASK_PREFIX: &str = "[masked: ";
 
 /// The arguments of a call, together with the positions of their secret values.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

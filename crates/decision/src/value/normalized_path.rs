@@ -1,4 +1,7 @@
 //! Lexical normalization of paths, and the properties that follow from a path's first components.
+//!
+//! The validation of guards and the inspectors share this code. If a change alters any signal,
+//! increment `haltgate_inspect::INSPECTORS_VERSION`.
 
 /// The environment variables that name a directory, and their usual values.
 const DIRECTORY_VARIABLES: [(&str, &str); 12] = [
@@ -18,7 +21,7 @@ const DIRECTORY_VARIABLES: [(&str, &str); 12] = [
 
 /// If the first component of `path` is a variable that names a directory, returns the usual value
 /// of that variable and the rest of the path.
-pub(super) fn split_variable(path: &str) -> Option<(&'static str, &str)> {
+pub fn split_variable(path: &str) -> Option<(&'static str, &str)> {
     let path = path.strip_prefix('$')?;
     let (name, rest) = path.split_once('/').unwrap_or((path, ""));
     let name = name
@@ -29,18 +32,14 @@ pub(super) fn split_variable(path: &str) -> Option<(&'static str, &str)> {
     Some((directory, rest))
 }
 
-pub(super) fn has_wildcard(text: &str) -> bool {
-    text.contains(['*', '?', '['])
-}
-
 /// A lexically normalized path. It has no `.` components, and has `..` components only at the start
 /// of a path that is not absolute.
-#[derive(Default)]
-pub(in crate::inspect) struct NormalizedPath<'t> {
+#[derive(Debug, Default)]
+pub struct NormalizedPath<'t> {
     /// `/`, `~`, `~user`, a drive such as `C:`, or empty for a relative path.
-    pub(super) root: &'t str,
+    pub root: &'t str,
     /// The components after the root.
-    pub(super) parts: Vec<&'t str>,
+    pub parts: Vec<&'t str>,
 }
 
 impl<'t> NormalizedPath<'t> {
@@ -73,7 +72,7 @@ impl<'t> NormalizedPath<'t> {
     }
 
     /// Appends components, which cannot change the root.
-    pub(super) fn push_parts(&mut self, parts: impl Iterator<Item = &'t str>) {
+    pub fn push_parts(&mut self, parts: impl Iterator<Item = &'t str>) {
         for part in parts {
             match part {
                 "" | "." => {}
@@ -90,24 +89,25 @@ impl<'t> NormalizedPath<'t> {
         !self.root.is_empty()
     }
 
-    pub(super) fn is_absolute(&self) -> bool {
+    /// Returns whether the path starts at the root directory or a drive.
+    pub fn is_absolute(&self) -> bool {
         self.root == "/" || self.root.ends_with(':')
     }
 
     /// Returns whether the path leaves the home or working directory from which it starts.
-    pub(super) fn escapes_root(&self) -> bool {
+    pub fn escapes_root(&self) -> bool {
         self.parts.first() == Some(&"..")
     }
 
     /// Returns whether this path is `directory` or is inside it.
-    pub(super) fn is_below(&self, directory: &NormalizedPath<'_>) -> bool {
+    pub fn is_below(&self, directory: &NormalizedPath<'_>) -> bool {
         let below = self.parts.strip_prefix(directory.parts.as_slice());
         self.root == directory.root && below.is_some_and(|below| below.first() != Some(&".."))
     }
 
     /// Returns the components without the prefixes that lead back to the root directory: `..`,
     /// `/proc/PID/root`, and the directories through which macOS links `/etc`, `/tmp` and `/Users`.
-    pub(super) fn canonical_parts(&self) -> &[&'t str] {
+    pub fn canonical_parts(&self) -> &[&'t str] {
         let mut parts = self.parts.as_slice();
         let is_from_root = self.is_absolute() || self.escapes_root();
         loop {
@@ -127,7 +127,7 @@ impl<'t> NormalizedPath<'t> {
 
     /// Returns the components after the home directory, if the path is in one. The inspectors do
     /// not know the user, so every user's home directory counts.
-    pub(super) fn in_home(&self) -> Option<&[&'t str]> {
+    pub fn in_home(&self) -> Option<&[&'t str]> {
         let is_parent = |name: &str| name == "home" || name.eq_ignore_ascii_case("users");
         match self.canonical_parts() {
             parts if self.root.starts_with('~') && !self.escapes_root() => Some(parts),
@@ -151,38 +151,11 @@ impl<'t> NormalizedPath<'t> {
             _ => false,
         }
     }
+}
 
-    /// Returns whether this is a system path. Leading `..` components are assumed to reach the root
-    /// directory.
-    pub fn is_system(&self) -> bool {
-        let mut parts = self
-            .canonical_parts()
-            .iter()
-            .map(|part| part.to_ascii_lowercase());
-        match parts.next().as_deref() {
-            // `/usr/src` and `/dev/shm` commonly contain application data.
-            Some("usr") if parts.next().as_deref() == Some("src") => false,
-            Some("dev") if parts.next().as_deref() == Some("shm") => false,
-            // These names also count after `..`. The names in the next arm do not, because a path
-            // such as `../lib` or `../bin` usually belongs to a project.
-            Some("etc" | "usr" | "proc" | "boot") => self.is_absolute() || self.escapes_root(),
-            Some(
-                "bin" | "sbin" | "lib" | "lib64" | "dev" | "sys" | "run" | "system" | "windows"
-                | "program files",
-            ) => self.is_absolute(),
-            Some("var") => {
-                self.is_absolute()
-                    && !matches!(parts.next().as_deref(), Some("tmp" | "folders" | "www" | "home"))
-            }
-            _ => false,
-        }
-    }
-
-    /// Returns whether this is a block device, such as `/dev/sda`.
-    pub fn is_disk(&self) -> bool {
-        let disks = [
-            "sd", "hd", "vd", "xvd", "nvme", "mmcblk", "disk", "rdisk", "mapper", "md", "dm-",
-        ];
-        matches!(self.parts.as_slice(), ["dev", name, ..] if self.is_absolute() && disks.iter().any(|disk| name.starts_with(disk)))
-    }
+/// Returns whether `root` is an absolute path that is narrow enough to be a workspace root. The
+/// root directory, a home directory and the parent of the home directories are not.
+pub fn can_be_workspace(root: &str) -> bool {
+    let root = NormalizedPath::resolve("", root);
+    root.is_anchored() && !root.is_root_or_home()
 }

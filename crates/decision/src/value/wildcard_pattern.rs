@@ -108,7 +108,7 @@ impl Pattern {
     }
 
     /// Estimates the number of [steps](crate::work_limit) needed to match `text`.
-    pub(crate) fn fuel_cost(&self, text: &str) -> usize {
+    pub fn fuel_cost(&self, text: &str) -> usize {
         self.cost().steps(text.len()) + text.len() / 256
     }
 }

@@ -1,4 +1,4 @@
-//! Integration tests of the rules, the policies, the inspectors and the value types.
+//! Integration tests of the rules, the policies and the value types.
 
 #![expect(
     clippy::expect_used,
@@ -9,8 +9,6 @@
 )]
 
 mod external_vectors;
-mod inspect;
-mod inspector_helpers;
 mod loop_detectors;
 mod params;
 mod policy;
@@ -19,7 +17,7 @@ mod properties;
 mod reference_docs;
 mod rules;
 mod session_limits;
-mod shell_parser;
 mod sp1_vectors;
+mod test_data;
 mod value_types;
 mod wildcard_patterns;

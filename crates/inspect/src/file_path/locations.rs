@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use super::normalized::{NormalizedPath, has_wildcard};
+use haltgate_decision::value::normalized_path::NormalizedPath;
 
 /// The sections of `locations.txt`.
 pub(super) struct KnownLocations {
@@ -231,6 +231,10 @@ pub(super) fn matches_glob(glob: &str, name: &str) -> bool {
             },
         };
     }
+}
+
+pub(super) fn has_wildcard(text: &str) -> bool {
+    text.contains(['*', '?', '['])
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use base64ct::{Base64Unpadded, Encoding as _};
 
-use crate::inspect::secrets::value_length;
+use crate::secrets::value_length;
 
 /// The endings of names whose values are credentials, in lowercase and without separators.
 const CREDENTIAL_NAMES: [&str; 17] = [

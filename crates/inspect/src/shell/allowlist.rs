@@ -4,10 +4,11 @@
 //! `go test *` does not permit `-exec`. The operator can still permit any argument by spelling it
 //! out in the pattern.
 
+use haltgate_decision::value::wildcard_pattern::Pattern;
+
 use super::Analyzer;
 use super::data::Trust;
 use super::value::Value;
-use crate::value::wildcard_pattern::Pattern;
 
 impl Analyzer<'_> {
     /// Returns whether a pattern matches the command line and names each word of `spelled`, or at

@@ -2,16 +2,17 @@
 //! options are permitted, and whether an argument that is not literal could change the meaning of
 //! the command.
 
+use haltgate_decision::inspector_signal::{Signal, Signals};
+
 use super::Analyzer;
 use super::arguments::{GivenOption, Invocation};
 use super::data::{self, Entry, OptionSpec, Output, Role, Syntax, Trust};
 use super::flow::hides_command;
 use super::program::Call;
 use super::value::{Origin, Value};
-use crate::inspect::file_path::Location;
-use crate::inspect::list_lookup::is_alphanumeric_or;
-use crate::inspect::secrets;
-use crate::inspector_signal::{Signal, Signals};
+use crate::file_path::Location;
+use crate::list_lookup::is_alphanumeric_or;
+use crate::secrets;
 
 impl Analyzer<'_> {
     pub(super) fn check_arguments(&mut self, call: &mut Call<'_>, arguments: &[Value]) -> Option<()> {

@@ -1,6 +1,9 @@
 //! Checks arguments and input that are code: shell scripts, SQL, sed and awk scripts, and inline
 //! programs in other languages.
 
+use haltgate_decision::inspector_signal::{Signal, Signals};
+use haltgate_decision::tool_catalog::{Dialect, Inspect, Kind};
+
 use super::data::{Language, Role, Trust};
 use super::files::Use;
 use super::output::decode_base64;
@@ -9,9 +12,7 @@ use super::sed::{self, Effect};
 use super::syntax::is_name_character;
 use super::value::{Certainty, Origin, Value};
 use super::{Analyzer, specific_risks};
-use crate::inspect::{Context, file_path, sql};
-use crate::inspector_signal::{Signal, Signals};
-use crate::tool_catalog::{Dialect, Inspect, Kind};
+use crate::{Context, file_path, sql};
 
 const DESTRUCTIVE_SQL: Signals = Signals::from_slice(&[
     Signal::SqlDropTable,
@@ -106,7 +107,7 @@ impl Analyzer<'_> {
                 for value in variable.values.iter_mut().flatten() {
                     value.certainty = value.certainty.max(Certainty::Likely);
                 }
-                if !variable.is_exported || variable.is_special {
+                if !variable.is_exported || variable.may_keep_old_value {
                     variable.add(None);
                 }
             })?;

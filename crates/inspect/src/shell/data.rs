@@ -1,6 +1,6 @@
 //! What the inspector knows about programs, languages and variables.
 //!
-//! The knowledge is kept in the TOML files in `crates/decision/data`, whose `README.md` describes
+//! The knowledge is kept in the TOML files in `crates/inspect/data`, whose `README.md` describes
 //! the format and the meaning of each field. The files are embedded in the binary, so every node of
 //! a cluster has the same data.
 
@@ -9,11 +9,11 @@ mod load;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-use crate::inspector_signal::Signals;
+use haltgate_decision::inspector_signal::Signals;
 
 macro_rules! embed {
     ($($name:literal),* $(,)?) => {
-        [$(($name, include_str!(concat!("../../../data/programs/", $name, ".toml")))),*]
+        [$(($name, include_str!(concat!("../../data/programs/", $name, ".toml")))),*]
     };
 }
 
@@ -96,7 +96,7 @@ pub(super) struct Entry {
     pub appends_input: bool,
     pub stops_processes: bool,
     pub keeps_assignments: bool,
-    pub names_revisions: bool,
+    pub accepts_revision_paths: bool,
     pub subcommands: BTreeMap<String, Entry>,
     /// The subcommands whose names contain a wildcard.
     pub wildcard_subcommands: BTreeMap<String, Entry>,

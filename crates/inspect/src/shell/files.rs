@@ -1,13 +1,15 @@
 //! Checks the files, directories and network addresses that a command uses.
 
+use haltgate_decision::inspector_signal::{Signal, Signals};
+use haltgate_decision::tool_catalog::Access;
+use haltgate_decision::value::normalized_path::NormalizedPath;
+
 use super::Analyzer;
 use super::data::Trust;
 use super::flow::merge_directories;
 use super::value::{Certainty, Origin, UNKNOWN, Value, known_parts};
-use crate::inspect::file_path::{self, Checked, Location, NormalizedPath, Operand, PATH_BYTES_MAX};
-use crate::inspect::url;
-use crate::inspector_signal::{Signal, Signals};
-use crate::tool_catalog::Access;
+use crate::file_path::{self, Checked, Location, Operand, PATH_BYTES_MAX};
+use crate::url;
 
 /// The conventional names of the directories in a workspace root that no build can recreate.
 const IRREPLACEABLE_DIRECTORIES: [&str; 13] = [
@@ -130,7 +132,8 @@ impl Analyzer<'_> {
         let is_inside =
             matches!(checked.location, Location::Workspace | Location::Scratch) && !self.is_remote;
         self.risks |= checked.risks;
-        self.risks.insert_if(Signal::ShellDiskWrite, path.is_disk());
+        self.risks
+            .insert_if(Signal::ShellDiskWrite, file_path::is_disk(&path));
         self.inexact_if(!file.is_exact());
         self.unresolved_if(checked.location == Location::Unknown || file.is_unknown());
         let is_named = !self.allowlist.is_empty() && {
@@ -414,8 +417,9 @@ fn may_be_any_directory(path: &str, directory: Option<&str>) -> bool {
     let known = known_parts(path);
     // An unknown directory or prefix can be the root, as in `cd $a && rm -r usr` and `${a}usr`. It
     // is treated like `..`, after which names such as `lib` and `bin` belong to a project.
-    let is_system =
-        || !known.starts_with('/') && NormalizedPath::resolve("", &format!("../{known}")).is_system();
+    let is_system = || {
+        !known.starts_with('/') && file_path::is_system(&NormalizedPath::resolve("", &format!("../{known}")))
+    };
     if known == path {
         return directory.is_none() && (path.starts_with("..") || matches!(path, "." | "./") || is_system());
     }
@@ -425,5 +429,5 @@ fn may_be_any_directory(path: &str, directory: Option<&str>) -> bool {
     matches!(known.trim(), "" | "./" | "../")
         || path.starts_with("${") && is_system()
         || resolved.is_root_or_home()
-        || resolved.is_system() && (is_top_level || path.starts_with("${TMPDIR}"))
+        || file_path::is_system(&resolved) && (is_top_level || path.starts_with("${TMPDIR}"))
 }

@@ -10,6 +10,7 @@ mod variables;
 
 pub(super) use choices::Choices;
 pub(super) use functions::{Frame, Trap};
+use haltgate_decision::inspector_signal::Signal;
 pub(super) use state::{Directories, State, merge_directories};
 
 use super::data::{Entry, Role};
@@ -17,7 +18,6 @@ use super::files::Use;
 use super::syntax::{self, Body, Clarity, Command, Condition, Part, Pipeline, Redirect, Source, Word};
 use super::value::Value;
 use super::{Analyzer, parse};
-use crate::inspector_signal::Signal;
 
 /// The number of passes over a loop after which the values that still change become unknown.
 const EXACT_PASSES: u32 = 2;
@@ -66,14 +66,14 @@ impl Analyzer<'_> {
     }
 
     pub(super) fn list(&mut self, list: &[Pipeline<'_>], input: Option<&Value>) -> Option<Value> {
-        let (output, failed) = self.condition(list, input)?;
+        let (output, failed) = self.analyze_condition(list, input)?;
         self.merge(&failed)?;
         Some(output)
     }
 
     /// Analyzes a list, and continues in the state in which it has succeeded. Returns its output and the
     /// state in which it has failed.
-    fn condition(&mut self, list: &[Pipeline<'_>], input: Option<&Value>) -> Option<(Value, State)> {
+    fn analyze_condition(&mut self, list: &[Pipeline<'_>], input: Option<&Value>) -> Option<(Value, State)> {
         let mut output = Value::default();
         // `self.state` is the state if the previous pipeline succeeded, and this one if it failed.
         let mut failed = self.state.clone();
@@ -254,7 +254,7 @@ impl Analyzer<'_> {
             Body::If(branches, otherwise) => {
                 let (mut output, mut ends) = (Value::default(), None);
                 for (condition, list) in branches {
-                    let (printed, failed) = self.condition(condition, input)?;
+                    let (printed, failed) = self.analyze_condition(condition, input)?;
                     output.append(&printed);
                     output.append(&self.list(list, input)?);
                     ends = Some(self.merged_with(ends)?);
@@ -414,7 +414,7 @@ impl Analyzer<'_> {
                     ..
                 })
             ) {
-                self.variable_mut(name)?.is_special = true;
+                self.variable_mut(name)?.may_keep_old_value = true;
             }
         }
         if earlier.is_empty() {

@@ -1,13 +1,13 @@
 //! Checks one command line by the entry of its program.
 
+use haltgate_decision::inspector_signal::{Signal, Signals};
+
 use super::arguments::{Group, Invocation, assign_roles};
 use super::data::{Behavior, Entry, Output, Role, Trust};
 use super::files::Use;
 use super::flow::State;
 use super::value::{Certainty, Origin, Value, known_parts};
 use super::{Analyzer, specific_risks};
-
-use crate::inspector_signal::{Signal, Signals};
 
 /// The directories of installed programs, which a project cannot change.
 const SYSTEM_DIRECTORIES: [&str; 6] = [

@@ -2,6 +2,8 @@
 
 mod items;
 
+use haltgate_decision::inspector_signal::Signal;
+
 use super::data::{self, Effect, Output, Role, Syntax, Trust};
 use super::files::Use;
 use super::flow::merge_directories;
@@ -9,8 +11,7 @@ use super::parse::from_windows;
 use super::program::Call;
 use super::value::{Certainty, Origin, UNKNOWN, Value};
 use super::{Analyzer, specific_risks};
-use crate::inspect::file_path::Location;
-use crate::inspector_signal::Signal;
+use crate::file_path::Location;
 
 impl Analyzer<'_> {
     pub(super) fn apply_roles<'c>(&mut self, call: &mut Call<'c>) -> Option<()> {
@@ -21,7 +22,7 @@ impl Analyzer<'_> {
         if call.has_role(&Role::Chdir) {
             merge_directories(&mut self.earlier_directories, &self.state.directories);
         }
-        if invocation.entries().any(|entry| entry.names_revisions) {
+        if invocation.entries().any(|entry| entry.accepts_revision_paths) {
             self.files_in_revisions(call)?;
         }
         // These change the meaning of the other arguments, wherever they appear.

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
+use haltgate_decision::tool_catalog::Dialect;
+
 use super::lex::is_name;
-use crate::inspect::list_lookup::in_word_list;
-use crate::tool_catalog::Dialect;
+use crate::list_lookup::in_word_list;
 
 /// The reserved words after which brackets enclose a name and not a subscript.
 const WORDS_BEFORE_NAMES: &str =

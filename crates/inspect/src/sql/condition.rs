@@ -1,9 +1,10 @@
 //! The analysis of WHERE clauses, which finds a DELETE or UPDATE that affects every row.
 
+use haltgate_decision::inspector_signal::{Signal, Signals};
+use haltgate_decision::work_limit::Fuel;
+
 use super::lex::{depth_change, is_name};
-use crate::inspect::list_lookup::in_word_list;
-use crate::inspector_signal::{Signal, Signals};
-use crate::work_limit::Fuel;
+use crate::list_lookup::in_word_list;
 
 /// The words in a condition that are not column names.
 const CONDITION_KEYWORDS: &str = "TRUE FALSE NULL NOT IS IN LIKE BETWEEN SELECT EXISTS";

@@ -1,6 +1,6 @@
 //! The SQL lexer, which also decides whether databases agree on where each token ends.
 
-use crate::tool_catalog::Dialect;
+use haltgate_decision::tool_catalog::Dialect;
 
 /// Splits SQL into words, quoted strings and punctuation, and appends them to `tokens`. Comments
 /// are dropped. If `needs_space` is true, `--` starts a comment only before white space, as it does

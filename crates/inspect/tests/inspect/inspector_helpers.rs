@@ -1,9 +1,9 @@
 //! Helpers that run the inspectors on a single argument.
 
-use haltgate_decision::inspect::{Context, Inspectors};
 use haltgate_decision::params::json::Value;
 use haltgate_decision::tool_catalog::{Dialect, Inspect, Kind};
 use haltgate_decision::{Pattern, Signals};
+use haltgate_inspect::{Context, Inspectors};
 
 /// Returns the settings for inspecting an argument that is named `it`.
 pub fn inspect<'a>(kind: Kind, dialect: Dialect, allowlist: impl IntoIterator<Item = &'a str>) -> Inspect {

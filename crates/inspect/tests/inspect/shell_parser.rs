@@ -7,8 +7,8 @@
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-use haltgate_decision::inspect::{SimpleCommand, simple_commands};
 use haltgate_decision::params::json::Value;
+use haltgate_inspect::{SimpleCommand, simple_commands};
 
 /// A word as shfmt parsed it.
 #[derive(Debug)]

@@ -5,21 +5,21 @@
 mod shell;
 mod shell_values;
 
-use haltgate_decision::inspect::{Context, Inspectors};
 use haltgate_decision::params::json::Value;
 use haltgate_decision::tool_catalog::{Access, Dialect, Inspect, Kind};
 use haltgate_decision::{Signal, Signals};
+use haltgate_inspect::{Context, Inspectors};
 
 use crate::inspector_helpers;
 
 const CASE_FILES: &[&str] = &[
-    include_str!("../inspect/cases.txt"),
-    include_str!("../inspect/cases/mail.txt"),
-    include_str!("../inspect/cases/path.txt"),
-    include_str!("../inspect/cases/shell_workspace.txt"),
-    include_str!("../inspect/cases/sql.txt"),
-    include_str!("../inspect/cases/text.txt"),
-    include_str!("../inspect/cases/url.txt"),
+    include_str!("cases.txt"),
+    include_str!("cases/mail.txt"),
+    include_str!("cases/path.txt"),
+    include_str!("cases/shell_workspace.txt"),
+    include_str!("cases/sql.txt"),
+    include_str!("cases/text.txt"),
+    include_str!("cases/url.txt"),
 ];
 
 struct Case {

@@ -17,9 +17,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use haltgate_cluster::{NewRecord, Unavailable};
-use haltgate_decision::inspect::Inspectors;
 use haltgate_decision::{SessionId, Verdict};
+use haltgate_inspect::Inspectors;
 use haltgate_pipeline::evaluate::{self, evaluate_call};
+use haltgate_pipeline::recording::redact_inputs;
 use haltgate_state_machine::command::{PreExec, RuleFacts};
 use haltgate_state_machine::recorded_call::{CallAttributes, Stage};
 use haltgate_state_machine::reply::VerdictReply;
@@ -384,6 +385,7 @@ fn record_arguments(
         }),
         called_at: reply.position.time,
         retention,
+        redact: redact_inputs,
     };
     state.node.arguments().record(&ctx.caller.quota_key, record);
 }

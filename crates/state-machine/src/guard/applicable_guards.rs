@@ -47,7 +47,7 @@ impl GuardPath {
 
     /// Loads the guard path for a call. In a shared session, loop detection applies only to a call
     /// that identifies its conversation.
-    pub(crate) fn for_call(
+    pub fn for_call(
         rows: &(impl Rows + ?Sized),
         session: &Session,
         in_conversation: bool,
@@ -138,7 +138,7 @@ impl GuardPath {
 
     /// Returns whether each conversation has its own call history. A delegated worker cannot use
     /// conversations to leave the history that it shares with its root.
-    pub(crate) fn separates_conversations(&self) -> bool {
+    pub fn separates_conversations(&self) -> bool {
         match self.root() {
             Some(_) => !self.ignores_subagents(),
             None => !self.effective().breakers.ignore_subagents,
@@ -189,12 +189,12 @@ impl GuardPath {
 
     /// Iterates over the rate limits, each of which applies as it was written. `Mode::Observe`
     /// includes those of guards in observe mode.
-    pub(crate) fn rates(&self, mode: Mode) -> impl Iterator<Item = Rate> {
+    pub fn rates(&self, mode: Mode) -> impl Iterator<Item = Rate> {
         self.in_mode(mode).filter_map(|guard| guard.rate)
     }
 
     /// Iterates over the call windows of a tool, in the same way as [`rates`](Self::rates).
-    pub(crate) fn windows<'p>(&'p self, tool: &'p ToolName, mode: Mode) -> impl Iterator<Item = Window> + 'p {
+    pub fn windows<'p>(&'p self, tool: &'p ToolName, mode: Mode) -> impl Iterator<Item = Window> + 'p {
         self.in_mode(mode).flat_map(move |guard| guard.windows_for(tool))
     }
 
@@ -277,7 +277,7 @@ impl GuardPath {
     }
 
     /// Returns the number of tokens that a call is expected to use.
-    pub(crate) fn expected_tokens(&self, estimate: Option<u64>) -> u64 {
+    pub fn expected_tokens(&self, estimate: Option<u64>) -> u64 {
         self.estimate_or_default(estimate, self.combined.effective.default_tokens.unwrap_or(0))
     }
 
@@ -348,7 +348,7 @@ impl GuardPath {
 
     /// Returns the call's tool, or the first hosted tool of a model call, if some guard does not
     /// allow it. `Mode::Observe` includes the guards in observe mode.
-    pub(crate) fn refused_tool<'c>(&self, call: &'c PreExec, mode: Mode) -> Option<&'c ToolName> {
+    pub fn refused_tool<'c>(&self, call: &'c PreExec, mode: Mode) -> Option<&'c ToolName> {
         let tools = match &call.model_call {
             Some(model_call) => model_call.hosted_tools.as_slice(),
             None => std::slice::from_ref(&call.tool),
@@ -359,7 +359,7 @@ impl GuardPath {
     }
 
     /// Returns whether this is a model call whose model some guard does not allow.
-    pub(crate) fn refuses_model(&self, call: &PreExec, mode: Mode) -> bool {
+    pub fn refuses_model(&self, call: &PreExec, mode: Mode) -> bool {
         let model = call.model.as_deref().unwrap_or_default();
         call.model_call.is_some()
             && !self

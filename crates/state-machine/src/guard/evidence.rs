@@ -17,7 +17,7 @@ use crate::row::{Call, Fault, Guard, IdempotencyRecord, Read as _, Requester, Ro
 
 /// The source of each piece of evidence in a proposal, or `None` if it could not be verified.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Sources(Vec<Option<Source>>);
+pub struct Sources(Vec<Option<Source>>);
 
 #[derive(Debug, Clone)]
 enum Source {
@@ -28,7 +28,7 @@ enum Source {
 impl Sources {
     /// Looks up the evidence that a call cites. A cited call must belong to the same session or to
     /// one of its `ancestors`.
-    pub fn verify(
+    pub(crate) fn verify(
         rows: &(impl Rows + ?Sized),
         ancestors: &[SessionId],
         call: &PreExec,
@@ -64,7 +64,7 @@ impl Sources {
     }
 
     /// Returns what the guard's rules can test about the call's proposal.
-    pub fn proposal_metrics(&self, guard: &Guard, call: &PreExec) -> ProposalMetrics {
+    pub(crate) fn proposal_metrics(&self, guard: &Guard, call: &PreExec) -> ProposalMetrics {
         call.proposal
             .as_ref()
             .map_or_else(ProposalMetrics::default, |proposal| ProposalMetrics {
@@ -75,7 +75,7 @@ impl Sources {
     }
 
     /// Returns what the audit log records about a proposal with these sources.
-    pub fn summary(&self, proposal: &Proposal) -> Box<ProposalSummary> {
+    pub(crate) fn summary(&self, proposal: &Proposal) -> Box<ProposalSummary> {
         Box::new(ProposalSummary {
             call_type: proposal.call_type.clone(),
             blast_radius: proposal.blast_radius,
@@ -105,7 +105,7 @@ impl Sources {
     }
 
     /// Returns the proposal with the sources that approvers see as verified.
-    pub fn review(&self, path: &GuardPath, proposal: &Proposal) -> ReviewedProposal {
+    pub(crate) fn review(&self, path: &GuardPath, proposal: &Proposal) -> ReviewedProposal {
         let name = |source: &Option<Source>| {
             source
                 .as_ref()

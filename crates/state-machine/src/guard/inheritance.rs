@@ -257,7 +257,8 @@ fn approvable_rules(guard: &Guard) -> RuleSet {
     }
 }
 
-pub(crate) fn limits_repeats(guard: &SharedGuard) -> bool {
+/// Returns whether a guard sets an explicit limit on repeated calls.
+pub fn limits_repeats(guard: &SharedGuard) -> bool {
     guard.explicit_settings().contains(&Setting::max_repeat_calls) && guard.max_repeat_calls.is_some()
         || guard
             .tool_limits

@@ -17,19 +17,28 @@ use crate::row::{Approval, Guard};
 
 /// The risk of a call and its consequences.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Risk {
-    pub points: u32,
+pub struct Risk {
+    pub(crate) points: u32,
+    /// The risk level.
     pub level: u32,
     /// Whether the level is above the `max_level` of a guard.
     pub is_too_high: bool,
+    /// Whether the level requires more evidence than the call has.
     pub lacks_evidence: bool,
+    /// Whether the level requires approval.
     pub needs_approval: bool,
 }
 
 impl Risk {
     /// Assesses a call whose tool has the level `tool_level`. `hits` has the rule results of each
     /// guard. `Mode::Observe` includes the guards in observe mode.
-    pub fn assess(path: &GuardPath, mode: Mode, tool_level: u32, hits: &[Hits], sources: &Sources) -> Self {
+    pub(crate) fn assess(
+        path: &GuardPath,
+        mode: Mode,
+        tool_level: u32,
+        hits: &[Hits],
+        sources: &Sources,
+    ) -> Self {
         let all = path.guards().iter().map(|(_, guard)| guard).zip(hits);
         let guards = all.filter(|(guard, _)| mode == Mode::Observe || guard.mode == Mode::Enforce);
         let mut risk = Self {

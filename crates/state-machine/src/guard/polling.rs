@@ -11,7 +11,7 @@ use crate::row::SharedGuard;
 
 /// Returns whether the tool is in `polling_tools`, or only reads. The caller can influence the
 /// latter, so it never relaxes a limit that a guard sets explicitly.
-pub(crate) fn is_polling(path: &GuardPath, mode: Mode, call: &PreExec) -> bool {
+pub fn is_polling(path: &GuardPath, mode: Mode, call: &PreExec) -> bool {
     let observed = path.observed().filter(|_| mode == Mode::Observe);
     let breakers = observed.map_or(&path.effective().breakers, |guard| &guard.breakers);
     let guards = path.guards().iter().map(|(_, guard)| guard);
@@ -20,7 +20,7 @@ pub(crate) fn is_polling(path: &GuardPath, mode: Mode, call: &PreExec) -> bool {
 }
 
 /// Like [`is_polling`], for `guards` whose combined settings are `breakers`.
-pub(crate) fn is_polling_under<'g>(
+pub fn is_polling_under<'g>(
     mut guards: impl Iterator<Item = &'g SharedGuard> + Clone,
     breakers: &Breakers,
     call: &PreExec,

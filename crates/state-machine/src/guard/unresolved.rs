@@ -64,7 +64,7 @@ fn relevant_calls(
 }
 
 /// Returns whether calls to a tool are tracked, and can be blocked by other tracked calls.
-pub(crate) fn tracks(path: &GuardPath, tool: &ToolName) -> bool {
+pub fn tracks(path: &GuardPath, tool: &ToolName) -> bool {
     path.effective().unresolved != UnresolvedPolicy::Ignore
         && !tool.is_model_call()
         && !is_read_only(path, tool)

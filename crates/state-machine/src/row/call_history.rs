@@ -62,7 +62,7 @@ haltgate_decision::stored! {
 
 impl CallHistories {
     /// Returns the history with which a subagent's next call is compared.
-    pub(crate) fn get(&self, subagent: Option<&str>) -> Cow<'_, CallHistory> {
+    pub fn get(&self, subagent: Option<&str>) -> Cow<'_, CallHistory> {
         let Some(name) = subagent.map(|name| Digest::sha256(name.as_bytes())) else {
             return Cow::Borrowed(&self.main);
         };
@@ -86,7 +86,7 @@ impl CallHistories {
     }
 
     /// Returns the same history as [`get`](Self::get), and marks it as the most recently used.
-    pub(crate) fn get_mut(&mut self, subagent: Option<&str>) -> &mut CallHistory {
+    pub fn get_mut(&mut self, subagent: Option<&str>) -> &mut CallHistory {
         let Some(name) = subagent.map(|name| Digest::sha256(name.as_bytes())) else {
             return &mut self.main;
         };

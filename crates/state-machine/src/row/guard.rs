@@ -566,7 +566,7 @@ impl Guard {
     }
 
     /// Iterates over the earlier successful calls that the guard's rules look for.
-    pub(crate) fn prerequisites(&self) -> impl Iterator<Item = &Prerequisite> {
+    pub fn prerequisites(&self) -> impl Iterator<Item = &Prerequisite> {
         self.rules
             .iter()
             .filter_map(|rule| rule.given.as_ref()?.not_succeeded.as_ref())

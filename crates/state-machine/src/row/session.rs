@@ -284,7 +284,7 @@ impl Session {
     }
 
     /// Updates the successes that the rules of `guards` look for with the outcome of a call.
-    pub(crate) fn update_successes<'g>(
+    pub fn update_successes<'g>(
         &mut self,
         tool: &ToolName,
         succeeded: bool,
@@ -303,7 +303,7 @@ impl Session {
 
     /// Forgets the success of a tool that is about to run again. Another call could otherwise rely on
     /// it while the report of a failure is still on its way.
-    pub(crate) fn cancel_success(&mut self, tool: &ToolName) {
+    pub fn cancel_success(&mut self, tool: &ToolName) {
         self.update_successes(tool, false, Timestamp::ZERO, std::iter::empty());
     }
 

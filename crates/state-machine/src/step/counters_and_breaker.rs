@@ -38,7 +38,7 @@ use crate::step::runs;
 
 /// Returns the subagent under which a call is counted, or `None` if it is counted with the
 /// session's main history. A guard in observe mode has no influence on this.
-pub(crate) fn subagent<'c>(path: &GuardPath, call: &'c PreExec) -> Option<&'c str> {
+pub fn subagent<'c>(path: &GuardPath, call: &'c PreExec) -> Option<&'c str> {
     call.subagent.as_deref().filter(|_| !path.ignores_subagents())
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn identical_last_call<'h>(history: &'h CallHistory, call: &PreExec) 
 
 /// Updates the counters that all subagents share for an allowed call. The call is also counted for
 /// the limits of guards in observe mode.
-pub(crate) fn count_allowed_call(session: &mut Session, call: &PreExec, path: &GuardPath, now: Timestamp) {
+pub fn count_allowed_call(session: &mut Session, call: &PreExec, path: &GuardPath, now: Timestamp) {
     session.total_calls = session.total_calls.saturating_add(1);
     session.first_call_at = session.first_call_at.or(Some(now));
     // A model call between two denied tool calls does not end the streak of denials.
@@ -84,7 +84,7 @@ pub(crate) fn count_allowed_call(session: &mut Session, call: &PreExec, path: &G
 
 /// Adds an allowed call to the history of the agent or subagent that made it. The history also
 /// keeps what the detectors of guards in observe mode (`observed`) need.
-pub(crate) fn remember_call(
+pub fn remember_call(
     history: &mut CallHistory,
     call: &PreExec,
     is_polling: bool,
@@ -195,7 +195,7 @@ fn remember_recent(history: &mut CallHistory, call: &PreExec, needed: usize) {
 }
 
 /// Returns whether one of the tool's windows is full, or the call would open too many windows.
-pub(crate) fn window_exceeded(
+pub fn window_exceeded(
     session: &Session,
     call: &PreExec,
     path: &GuardPath,
@@ -294,11 +294,7 @@ pub(crate) fn warnings(
 
 /// Records a call's outcome and result, which the breakers use for later calls. `conversation` is the
 /// history of the call's conversation, if it has one.
-pub(crate) fn record_outcome(
-    session: &mut Session,
-    conversation: Option<&mut CallHistory>,
-    report: &PostExec,
-) {
+pub fn record_outcome(session: &mut Session, conversation: Option<&mut CallHistory>, report: &PostExec) {
     let failed = !report.success || report.error_signal;
     let outcome = if failed {
         Outcome::Failed
@@ -382,12 +378,12 @@ pub(crate) fn trip_if_over_limit(
 /// Returns whether the first denials by a rule are only warnings. This applies to loop detection
 /// (Q6). It also applies to the default repeat limit (R6) for an MCP tool, because hooks and the LLM
 /// proxy cannot see whether such a tool only reads.
-pub(crate) fn warns_first(rule: Rule, call: &PreExec, has_explicit_repeat_limit: bool) -> bool {
+pub fn warns_first(rule: Rule, call: &PreExec, has_explicit_repeat_limit: bool) -> bool {
     rule == Rule::Q6 || (rule == Rule::R6 && !has_explicit_repeat_limit && call.tool.is_mcp())
 }
 
 /// Records a denial by a rule that [warns first](warns_first).
-pub(crate) fn record_loop_denial(
+pub fn record_loop_denial(
     history: &mut CallHistory,
     call: &PreExec,
     is_polling: bool,
@@ -413,7 +409,7 @@ pub(crate) fn record_loop_denial(
 /// Returns whether loop detection has denied more calls than the guard tolerates as warnings, so
 /// that the circuit breaker must trip. Call this after `record_loop_denial`. A history without loop
 /// detection state gets no warnings.
-pub(crate) fn warnings_exhausted(history: &CallHistory, guard: &Guard) -> bool {
+pub fn warnings_exhausted(history: &CallHistory, guard: &Guard) -> bool {
     let loops = history.loop_state.as_ref();
     loops.map_or(u32::MAX, |loops| loops.denials) > guard.breakers.warnings()
 }

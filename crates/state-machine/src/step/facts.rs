@@ -51,13 +51,13 @@ pub(crate) const UNBOUND_TRANSITION: Transition = Transition {
 
 /// Returns the least amount to hold for a call, which is the highest cost that a matching rule of
 /// an enforced guard sets.
-pub(crate) fn rule_cost(path: &GuardPath, matched: &[Matched]) -> NanoUsd {
+pub fn rule_cost(path: &GuardPath, matched: &[Matched]) -> NanoUsd {
     let costs = rule_results(path, matched, true).filter_map(|found| found.cost);
     costs.max().unwrap_or(NanoUsd::ZERO)
 }
 
 /// Returns the `hitl_mode` that applies to a call. It concerns only tool calls.
-pub(crate) fn hitl_rule(guard: &Guard, call: &PreExec) -> HitlRule {
+pub fn hitl_rule(guard: &Guard, call: &PreExec) -> HitlRule {
     match call.model_call {
         Some(_) => HitlRule::Never,
         None => guard.hitl_for(&call.tool),
@@ -555,7 +555,7 @@ pub(crate) fn call_metadata<'c>(path: &GuardPath, call: &'c PreExec) -> CallMeta
 
 /// Returns only the facts that depend on the session's recent calls, which are those for detecting
 /// repeats and loops.
-pub(crate) fn behavior_facts<'f>(
+pub fn behavior_facts<'f>(
     history: &CallHistory,
     guard: &Guard,
     call: &PreExec,
@@ -597,7 +597,7 @@ pub(crate) fn behavior_facts<'f>(
 
 /// Iterates over the rule results of the guards on a path. If `enforcing` is set, guards in observe
 /// mode are skipped.
-pub(crate) fn rule_results<'m>(
+pub fn rule_results<'m>(
     path: &'m GuardPath,
     matched: &'m [Matched],
     enforcing: bool,
@@ -611,7 +611,7 @@ pub(crate) fn rule_results<'m>(
 
 /// Selects one of the guards' policy denials: the first that trips the circuit breaker, or else the
 /// first.
-pub(crate) fn select_denial<'m>(matched: impl Iterator<Item = &'m Matched>) -> Option<&'m Denied> {
+pub fn select_denial<'m>(matched: impl Iterator<Item = &'m Matched>) -> Option<&'m Denied> {
     let mut first = None;
     for denied in matched.filter_map(|found| found.denied.as_ref()) {
         if denied.trips {

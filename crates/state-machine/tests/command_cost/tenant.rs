@@ -9,11 +9,11 @@ use haltgate_decision::{
     AgentId, ApprovalId, Digest, DurationNs, GuardId, Limit, NanoUsd, OrganizationId, RequestId, SessionId,
     SessionKey, Timestamp, ToolName, ToolPattern,
 };
+use haltgate_pipeline::argument_rules::evaluate_arguments;
 use haltgate_state_machine::command::{
     ApprovalDecision, Decide, Delegate, EndSession, Engage, Execution, HaltMode, Init, MeterChange,
     ModelCall, PostExec, PreExec, Principal, PutGuard, Register, Request, SetBudget, SetMeter, SetRevocation,
 };
-use haltgate_state_machine::guard::evaluate::evaluate_arguments;
 use haltgate_state_machine::row::meter::Meter;
 use haltgate_state_machine::row::{Fault, Key, Read as _, Row, Rows, bytes};
 use haltgate_state_machine::{

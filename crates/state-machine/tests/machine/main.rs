@@ -16,7 +16,6 @@ mod generator;
 mod limits_and_scopes;
 mod log_batches;
 mod log_compatibility;
-mod loop_detection;
 mod parallel_call_retries;
 mod properties;
 mod queries;

@@ -27,7 +27,7 @@ pub fn rule_results(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Opt
     // The second argument is the maximum nesting depth.
     let value = Value::parse(&text, 8).unwrap();
     let params = (call.params != Params::HashOnly).then_some(&value);
-    let mut facts = haltgate_state_machine::guard::evaluate::evaluate_arguments(
+    let mut facts = haltgate_pipeline::argument_rules::evaluate_arguments(
         &guard_path,
         &session,
         call,

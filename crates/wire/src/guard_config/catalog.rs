@@ -9,12 +9,12 @@
 //! session that has, for example, read untrusted data. In the `Setting` trait, `read` parses a
 //! message field and `write` produces one.
 
-use haltgate_decision::inspect::can_be_workspace;
 use haltgate_decision::policy::{LabelTest, PATH_MAX, Prerequisite, StateCondition, TEXT_MAX};
 use haltgate_decision::tool_catalog::{
     ALLOWLIST_MAX, Access, BlastRadius, CATALOG_ENTRIES_MAX, Catalog, DecisionType, Dialect, Inspect, Kind,
     LEVEL_MAX, Sink, ToolFact,
 };
+use haltgate_decision::value::normalized_path::can_be_workspace;
 use haltgate_decision::{DurationNs, Keyword, Pattern};
 
 use haltgate_state_machine::row::guard::PROJECT_DIRECTORY;

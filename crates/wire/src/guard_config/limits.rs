@@ -58,7 +58,7 @@ fn parse(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
 }
 
 /// Returns the key with which a guard file expresses a setting, such as `breakers.polling_tools`.
-pub(crate) fn key(limits: &Guard, setting: &Setting) -> String {
+pub fn key(limits: &Guard, setting: &Setting) -> String {
     let config = guard_config(&limits.only(SettingSet::of(&[*setting])));
     let config = serde_json::to_value(config).unwrap_or_default();
     let first_key = |value: &Value| value.as_object()?.keys().next().cloned();

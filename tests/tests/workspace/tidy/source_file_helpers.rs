@@ -62,16 +62,38 @@ pub(crate) fn parse_byte(literal: &str) -> Option<u8> {
     }
 }
 
-/// Returns the names in all dependency sections of a Cargo manifest, in order.
-pub(crate) fn dependencies(manifest: &str) -> Vec<String> {
+/// An entry in a dependency section of a Cargo manifest.
+pub(crate) struct Dependency {
+    /// The name of the package, without the prefix `haltgate-`.
+    pub(crate) name: String,
+    /// Whether the package has that prefix.
+    pub(crate) is_in_workspace: bool,
+    /// Whether only tests and benchmarks can use it.
+    pub(crate) is_dev: bool,
+}
+
+impl Dependency {
+    fn new(package: &str, is_dev: bool) -> Self {
+        let directory = package.strip_prefix("haltgate-");
+        Self {
+            name: directory.unwrap_or(package).to_owned(),
+            is_in_workspace: directory.is_some(),
+            is_dev,
+        }
+    }
+}
+
+/// Returns the entries of all dependency sections of a Cargo manifest, in order.
+pub(crate) fn dependencies(manifest: &str) -> Vec<Dependency> {
     let mut found = Vec::new();
-    let mut in_dependencies = false;
+    let (mut in_dependencies, mut is_dev) = (false, false);
     for line in manifest.lines().map(str::trim) {
         if let Some(section) = line.strip_prefix('[') {
             let section = section.trim_end_matches(']');
             in_dependencies = section.ends_with("dependencies");
+            is_dev = section.contains("dev-dependencies");
             if let Some((_, name)) = section.split_once("dependencies.") {
-                found.push(name.to_owned());
+                found.push(Dependency::new(name, is_dev));
             }
         } else if in_dependencies {
             let name: String = line
@@ -79,7 +101,7 @@ pub(crate) fn dependencies(manifest: &str) -> Vec<String> {
                 .take_while(|c| c.is_ascii_alphanumeric() || "-_".contains(*c))
                 .collect();
             if !name.is_empty() {
-                found.push(name);
+                found.push(Dependency::new(&name, is_dev));
             }
         }
     }
@@ -172,10 +194,16 @@ pub(crate) fn files_under(directory: &Path) -> io::Result<Vec<PathBuf>> {
 
 #[test]
 fn dependencies_are_read_from_every_kind_of_section() {
-    let manifest = "[package]\nname = \"x\"\n[dependencies]\na.workspace = true\nb = \"1\"\n# c = \"1\"\n\
+    let manifest = "[package]\nname = \"x\"\n[dependencies]\nhaltgate-a.workspace = true\nb = \"1\"\n# c = \"1\"\n\
                     [dev-dependencies]\nd-e = { version = \"1\", features = [\n  \"f\",\n] }\n\
                     [target.'cfg(unix)'.dependencies]\ng = \"1\"\n[dependencies.h]\nversion = \"1\"\n[lints]\ni = true\n";
-    assert_eq!(dependencies(manifest), ["a", "b", "d-e", "g", "h"]);
+    let names = |select: fn(&Dependency) -> bool| {
+        let selected = dependencies(manifest).into_iter().filter(select);
+        Vec::from_iter(selected.map(|dependency| dependency.name))
+    };
+    assert_eq!(names(|_| true), ["a", "b", "d-e", "g", "h"]);
+    assert_eq!(names(|dependency| dependency.is_in_workspace), ["a"]);
+    assert_eq!(names(|dependency| dependency.is_dev), ["d-e"]);
 }
 
 #[test]

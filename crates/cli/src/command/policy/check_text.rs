@@ -199,7 +199,7 @@ mod tests {
             assert!(
                 signals.iter().any(|signal| signal == Signal::HaltgateCommand)
                     || UNRESTRICTED.contains(&name),
-                "add `{name}` to crates/decision/data/programs/haltgate.toml"
+                "add `{name}` to crates/inspect/data/programs/haltgate.toml"
             );
         }
     }

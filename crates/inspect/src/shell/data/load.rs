@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use haltgate_decision::inspector_signal::{Signal, Signals};
 use serde::Deserialize;
 
 use super::{
     Behavior, Data, Effect, Entry, Language, LanguageRule, Operands, OptionSpec, Options, Output,
     PROGRAM_FILES, Role, Rule, Syntax, Term, Test, Trust, Variables,
 };
-use crate::inspector_signal::{Signal, Signals};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -37,7 +37,7 @@ struct EntryText {
     #[serde(default)]
     keeps_assignments: bool,
     #[serde(default)]
-    names_revisions: bool,
+    accepts_revision_paths: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -80,9 +80,9 @@ struct VariablesText {
 /// Parses all files. The error has one line for each invalid entry.
 pub(super) fn load() -> Result<Data, String> {
     let languages: BTreeMap<String, LanguageText> =
-        toml::from_str(include_str!("../../../../data/languages.toml"))
+        toml::from_str(include_str!("../../../data/languages.toml"))
             .map_err(|error| format!("languages.toml: {error}"))?;
-    let variables: VariablesText = toml::from_str(include_str!("../../../../data/variables.toml"))
+    let variables: VariablesText = toml::from_str(include_str!("../../../data/variables.toml"))
         .map_err(|error| format!("variables.toml: {error}"))?;
     let mut loader = Loader {
         languages: languages.keys().cloned().collect(),
@@ -148,7 +148,7 @@ fn insert(entry: &mut Entry, words: &[&str], new: &Entry) -> Result<(), String> 
     entry.appends_input |= new.appends_input;
     entry.stops_processes |= new.stops_processes;
     entry.keeps_assignments |= new.keeps_assignments;
-    entry.names_revisions |= new.names_revisions;
+    entry.accepts_revision_paths |= new.accepts_revision_paths;
     entry.behavior.risks |= new.behavior.risks;
     set_once("trust", &mut entry.behavior.trust, &new.behavior.trust)?;
     set_once("operands", &mut entry.behavior.operands, &new.behavior.operands)?;
@@ -218,7 +218,7 @@ impl Loader {
             appends_input: text.appends_input,
             stops_processes: text.stops_processes,
             keeps_assignments: text.keeps_assignments,
-            names_revisions: text.names_revisions,
+            accepts_revision_paths: text.accepts_revision_paths,
             ..Entry::default()
         })
     }

@@ -3,8 +3,8 @@
 //! The rest of the analysis works with single values. Where several are possible, it calls
 //! [`Analyzer::choose`], and the current command is analyzed again until each has had its turn.
 
-use crate::inspect::shell::Analyzer;
-use crate::inspect::shell::value::Value;
+use crate::shell::Analyzer;
+use crate::shell::value::Value;
 
 /// The number of combinations that are tried for one command. If there are more, each value is still
 /// tried once, and an unknown value represents the remaining combinations.
@@ -12,7 +12,7 @@ const COMBINATIONS_MAX: usize = 32;
 
 /// The choices in one analysis of a command.
 #[derive(Default)]
-pub(in crate::inspect::shell) struct Choices {
+pub(in crate::shell) struct Choices {
     made: Vec<Choice>,
     /// The indexes to take for the first choices.
     planned: Vec<usize>,

@@ -2,12 +2,13 @@
 
 use std::rc::Rc;
 
+use haltgate_decision::inspector_signal::Signal;
+
 use super::state::{State, Variable};
 use super::variables::is_positional;
-use crate::inspect::shell::syntax::{self, Body, Command};
-use crate::inspect::shell::value::{Certainty, Value};
-use crate::inspect::shell::{Analyzer, specific_risks};
-use crate::inspector_signal::Signal;
+use crate::shell::syntax::{self, Body, Command};
+use crate::shell::value::{Certainty, Value};
+use crate::shell::{Analyzer, specific_risks};
 
 /// Name prefixes of the functions that the shell calls automatically. A final `()` matches exactly.
 const HOOKS: [&str; 8] = [
@@ -24,17 +25,17 @@ const HOOKS: [&str; 8] = [
 pub(super) const HOOK_LIST_SUFFIX: &str = "_functions";
 
 /// A call of a function that is being analyzed.
-pub(in crate::inspect::shell) struct Frame {
+pub(in crate::shell) struct Frame {
     name: String,
     /// The variables that local ones have hidden.
     pub hidden: Vec<(String, Rc<Variable>)>,
 }
 
 #[derive(Clone)]
-pub(in crate::inspect::shell) struct Trap {
+pub(in crate::shell) struct Trap {
     code: Rc<str>,
     /// Whether the code runs only when the shell exits, so that it affects no other command.
-    pub is_final: bool,
+    pub runs_only_on_exit: bool,
     /// The state in which the code was last checked.
     last_checked: Option<State>,
 }
@@ -127,12 +128,12 @@ impl Analyzer<'_> {
         Some(output)
     }
 
-    pub fn add_trap(&mut self, code: &Value, is_final: bool) {
-        let is_same = |trap: &Trap| *trap.code == code.text && trap.is_final == is_final;
+    pub fn add_trap(&mut self, code: &Value, runs_only_on_exit: bool) {
+        let is_same = |trap: &Trap| *trap.code == code.text && trap.runs_only_on_exit == runs_only_on_exit;
         if !self.traps.iter().any(is_same) {
             self.traps.push(Trap {
                 code: code.text.as_str().into(),
-                is_final,
+                runs_only_on_exit,
                 last_checked: None,
             });
         }
@@ -146,7 +147,7 @@ impl Analyzer<'_> {
             if trap.last_checked.as_ref() == Some(&self.state) {
                 continue;
             }
-            if trap.is_final {
+            if trap.runs_only_on_exit {
                 self.in_subshell(|this| this.script(&trap.code, None))?;
             } else {
                 self.repeat(|this| this.script(&trap.code, None))?;

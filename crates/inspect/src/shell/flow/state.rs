@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use crate::inspect::shell::value::Value;
+use crate::shell::value::Value;
 
 /// The maximum number of possible working directories. An unknown one replaces the rest.
 const DIRECTORIES_MAX: usize = 8;
@@ -15,10 +15,10 @@ const DIRECTORIES_MAX: usize = 8;
 const VALUES_MAX: usize = 16;
 
 /// The possible working directories, the most likely first. `None` is an unknown directory.
-pub(in crate::inspect::shell) type Directories = Rc<[Option<String>]>;
+pub(in crate::shell) type Directories = Rc<[Option<String>]>;
 
 #[derive(Clone, PartialEq, Eq)]
-pub(in crate::inspect::shell) struct State {
+pub(in crate::shell) struct State {
     pub directories: Directories,
     /// The variables that the script may have set. A function has the same scope as a variable, so
     /// its text is also kept here, under a name that ends in `()`.
@@ -30,13 +30,13 @@ pub(in crate::inspect::shell) struct State {
 }
 
 #[derive(Clone, PartialEq, Eq)]
-pub(in crate::inspect::shell) struct Variable {
+pub(in crate::shell) struct Variable {
     /// The possible values. `None` is the value that the shell had before the script started.
     pub values: Vec<Option<Value>>,
     /// Whether child processes are certain to receive the variable.
     pub is_exported: bool,
     /// Whether an assignment might not replace the value, as for a read-only variable or an array.
-    pub is_special: bool,
+    pub may_keep_old_value: bool,
 }
 
 impl State {
@@ -91,7 +91,8 @@ impl State {
         let is_covered = |name: &String| {
             let (ours, theirs) = (self.variable(name), later.variable(name));
             ours.values.contains(&Some(Value::unknown()))
-                && (ours.is_exported, ours.is_special) == (theirs.is_exported, theirs.is_special)
+                && (ours.is_exported, ours.may_keep_old_value)
+                    == (theirs.is_exported, theirs.may_keep_old_value)
         };
         (self.directories == later.directories || self.directories.contains(&None))
             && self.is_volatile == later.is_volatile
@@ -135,7 +136,7 @@ impl Default for Variable {
         Self {
             values: vec![None],
             is_exported: false,
-            is_special: false,
+            may_keep_old_value: false,
         }
     }
 }
@@ -162,7 +163,7 @@ impl Variable {
     pub fn merge(&mut self, other: &Self) {
         other.values.iter().for_each(|value| self.add(value.clone()));
         self.is_exported &= other.is_exported;
-        self.is_special |= other.is_special;
+        self.may_keep_old_value |= other.may_keep_old_value;
     }
 
     pub fn size(&self) -> usize {

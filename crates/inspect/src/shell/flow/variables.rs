@@ -6,10 +6,10 @@ use std::rc::Rc;
 use super::functions::HOOK_LIST_SUFFIX;
 use super::hides_command;
 use super::state::{Variable, merge_directories};
-use crate::inspect::shell::data::{self, Effect, Role, Trust, matches_any};
-use crate::inspect::shell::program::Call;
-use crate::inspect::shell::value::{Certainty, Origin, Value};
-use crate::inspect::shell::{Analyzer, syntax};
+use crate::shell::data::{self, Effect, Role, Trust, matches_any};
+use crate::shell::program::Call;
+use crate::shell::value::{Certainty, Origin, Value};
+use crate::shell::{Analyzer, syntax};
 
 impl Analyzer<'_> {
     /// [Chooses](Self::choose) one of the values of a variable.
@@ -97,7 +97,7 @@ impl Analyzer<'_> {
         }
         let variable = self.variable_mut(name)?;
         variable.is_exported |= effect.is_none();
-        variable.is_special |= effect == Some(Effect::ReadOnly);
+        variable.may_keep_old_value |= effect == Some(Effect::ReadOnly);
         if is_in_function && !assignment.text.contains('=') {
             variable.add(Some(Value::default()));
         } else if is_in_function && assignment.text.contains("+=") {
@@ -168,7 +168,7 @@ impl Analyzer<'_> {
 
     pub fn set_variable(&mut self, name: &str, value: Value) -> Option<()> {
         let variable = self.variable_mut(name)?;
-        if !variable.is_special {
+        if !variable.may_keep_old_value {
             variable.values = vec![Some(value)];
             return Some(());
         }

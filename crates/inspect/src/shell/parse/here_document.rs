@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::rc::Rc;
 
 use super::Parser;
-use crate::inspect::shell::syntax::{Clarity, Part, Redirect, Word, literal};
+use crate::shell::syntax::{Clarity, Part, Redirect, Word, literal};
 
 /// A here-document whose text has not been reached yet.
 pub(super) struct PendingDocument<'t> {

@@ -2,7 +2,7 @@
 //!
 //! The result is an approximation. It is good enough to find risks, and never gets an assurance.
 
-use crate::inspect::shell::syntax::{is_name, is_name_character};
+use crate::shell::syntax::{is_name, is_name_character};
 
 /// The variables that name well-known paths, in lowercase, and their usual values.
 const PATHS: [(&str, &str); 12] = [

@@ -1,7 +1,7 @@
 //! Parses words: quotes, variables and substitutions.
 
 use super::{Parser, is_delimiter, starts_process};
-use crate::inspect::shell::syntax::{Clarity, List, Part, Source, Word, is_name_character};
+use crate::shell::syntax::{Clarity, List, Part, Source, Word, is_name_character};
 
 impl<'t> Parser<'t> {
     /// Parses the word that starts here, which is empty at a delimiter.
@@ -11,8 +11,8 @@ impl<'t> Parser<'t> {
         let is_windows_path = matches!(self.rest.as_bytes(), [b'A'..=b'Z' | b'a'..=b'z', b':', b'\\', ..]);
         self.doubt_if(is_windows_path);
         loop {
-            let is_special = |c| is_delimiter(c) || matches!(c, '\'' | '"' | '\\' | '$' | '`');
-            let bare = self.advance(self.rest.find(is_special).unwrap_or(self.rest.len()));
+            let ends_literal = |c| is_delimiter(c) || matches!(c, '\'' | '"' | '\\' | '$' | '`');
+            let bare = self.advance(self.rest.find(ends_literal).unwrap_or(self.rest.len()));
             word.extend((!bare.is_empty()).then_some(Part::Bare(bare)));
             if starts_process(self.rest) {
                 self.advance(2);
@@ -63,8 +63,8 @@ impl<'t> Parser<'t> {
     /// Parses the inside of double quotes, or a whole here-document if `end` is `None`.
     pub(super) fn quoted_text(&mut self, end: Option<char>, word: &mut Word<'t>) -> Option<()> {
         loop {
-            let is_special = |c| matches!(c, '\\' | '$' | '`') || Some(c) == end;
-            let text = self.advance(self.rest.find(is_special).unwrap_or(self.rest.len()));
+            let ends_literal = |c| matches!(c, '\\' | '$' | '`') || Some(c) == end;
+            let text = self.advance(self.rest.find(ends_literal).unwrap_or(self.rest.len()));
             word.extend((!text.is_empty()).then(|| Part::Quoted(text.into())));
             if self.rest.is_empty() {
                 self.doubt_if(end.is_some());
@@ -73,7 +73,7 @@ impl<'t> Parser<'t> {
                 return Some(());
             } else if !self.eat("\\") {
                 self.expansion(true, word)?;
-            } else if self.rest.starts_with(is_special) {
+            } else if self.rest.starts_with(ends_literal) {
                 word.push(Part::Quoted(self.next_character().into()));
             } else if !self.eat("\n") {
                 word.push(Part::Quoted("\\".into()));
@@ -113,11 +113,11 @@ impl<'t> Parser<'t> {
     }
 
     fn variable_name(&mut self) -> &'t str {
-        let is_special = self
+        let is_one_character = self
             .rest
             .starts_with(|c: char| c.is_ascii_digit() || "@*#?$!-".contains(c));
         let end = self.rest.find(|c| !is_name_character(c));
-        self.advance(if is_special {
+        self.advance(if is_one_character {
             1
         } else {
             end.unwrap_or(self.rest.len())
@@ -229,7 +229,7 @@ impl<'t> Parser<'t> {
 }
 
 /// Decodes the escape sequences of `$'…'` and `printf`.
-pub(in crate::inspect::shell) fn unescape(text: &str) -> String {
+pub(in crate::shell) fn unescape(text: &str) -> String {
     let (mut decoded, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once('\\') {
         decoded.push_str(before);

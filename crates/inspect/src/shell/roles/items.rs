@@ -1,11 +1,12 @@
 //! Builds the command lines of programs that run a command for each item of their input or of a
 //! search, such as `xargs`, `parallel` and `find -exec`.
 
-use crate::inspect::shell::Analyzer;
-use crate::inspect::shell::data::Role;
-use crate::inspect::shell::program::{Call, search_results};
-use crate::inspect::shell::value::{Certainty, Origin, Value};
-use crate::inspector_signal::Signal;
+use haltgate_decision::inspector_signal::Signal;
+
+use crate::shell::Analyzer;
+use crate::shell::data::Role;
+use crate::shell::program::{Call, search_results};
+use crate::shell::value::{Certainty, Origin, Value};
 
 /// The placeholders of `parallel` for parts of an item. No trusted program has them.
 const PARTIAL_PLACEHOLDERS: [&str; 6] = ["{.}", "{/}", "{//}", "{/.}", "{1}", "{2}"];

@@ -10,9 +10,9 @@ use std::path::Path;
 use std::process::Command;
 
 use haltgate_decision::Signal;
-use haltgate_decision::inspect::Context;
 use haltgate_decision::params::json::Value;
 use haltgate_decision::tool_catalog::{Dialect, Kind};
+use haltgate_inspect::Context;
 
 use super::shell::rng;
 use crate::inspector_helpers;

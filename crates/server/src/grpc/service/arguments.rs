@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use haltgate_cluster::NewRecord;
 use haltgate_decision::{OrganizationId, SessionId, Timestamp};
+use haltgate_pipeline::recording::redact_inputs;
 use haltgate_state_machine::command::{ApprovalDecision, Decide, ViewArguments, ViewedCalls};
 use haltgate_state_machine::recorded_call::{CALLS_PER_QUERY_MAX, CallQuery, RecordedCall, Stage};
 use haltgate_state_machine::row::{Erasure, Read as _, RecordArguments};
@@ -189,6 +190,7 @@ pub(super) fn records_for_decision(
         // was committed while the call was waiting for approval.
         called_at: approval.opened_at,
         retention,
+        redact: redact_inputs,
     };
     Ok(original.into_iter().chain(edit).map(record).collect())
 }

@@ -10,10 +10,10 @@ use haltgate_decision::{
     DurationNs, HitlRule, Limit, MeterName, NanoUsd, Pattern, Period, Reason, RuleId, ToolName, ToolPattern,
     Verdict,
 };
+use haltgate_pipeline::argument_rules::evaluate_arguments;
 use haltgate_state_machine::command::{
     Delegate, MeterChange, ModelCall, PostExec, PreExec, RenewHolds, SetBudget, SetMeter,
 };
-use haltgate_state_machine::guard::evaluate::evaluate_arguments;
 use haltgate_state_machine::reply::{VerdictReply, Warning};
 use haltgate_state_machine::row::meter::{Meter, Unit};
 use haltgate_state_machine::row::price::ListPrice;

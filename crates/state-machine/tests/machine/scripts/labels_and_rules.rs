@@ -13,8 +13,8 @@ use haltgate_decision::params::json::Value;
 use haltgate_decision::policy::{Effect, Expr, LabelTest, Rule};
 use haltgate_decision::tool_catalog::{Catalog, DecisionType, Inspect, Kind, Sink, ToolFact};
 use haltgate_decision::{GuardId, Keyword, Pattern, RuleId, ToolPattern};
+use haltgate_pipeline::argument_rules::evaluate_arguments;
 use haltgate_state_machine::command::{ClearLabels, Params, PostExec, PutBundle};
-use haltgate_state_machine::guard::evaluate;
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::{Command, Guard, GuardPath};
 
@@ -47,7 +47,7 @@ impl Script {
                     (call.params == Params::Inspectable).then_some(&params),
                 );
                 let path = GuardPath::for_session(&self.rows, &session)?;
-                let mut rules = evaluate::evaluate_arguments(
+                let mut rules = evaluate_arguments(
                     &path,
                     &session,
                     &call,

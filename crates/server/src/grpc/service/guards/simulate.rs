@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use haltgate_search::{IndexError, SimulationEntries};
 use haltgate_audit::{Entry, Kind};
 use haltgate_decision::OrganizationId;
+use haltgate_pipeline::argument_rules::Surroundings;
+use haltgate_policy_sim::{PolicySimulator, Tally};
+use haltgate_search::{IndexError, SimulationEntries};
 use haltgate_state_machine::command::{PutGuard, ViewArguments};
-use haltgate_state_machine::guard::evaluate::Surroundings;
-use haltgate_state_machine::policy_sim::PolicySimulator;
 use haltgate_state_machine::query::{self, Page};
 use haltgate_state_machine::row::{Fault, Key, Read as _};
 use haltgate_state_machine::{Overlay, Refusal};
 use haltgate_store::{RECORDS_PER_BATCH, StateView};
 use haltgate_wire::RpcError;
-use haltgate_wire::admin::policy_simulation::{self, Tally};
+use haltgate_wire::admin::policy_simulation;
 use haltgate_wire::proto::haltgate::admin::v1 as proto;
 use haltgate_wire::rpc::Rpc;
 
