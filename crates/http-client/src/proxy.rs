@@ -1,24 +1,19 @@
-//! Connections through a forward HTTP proxy.
-
-use std::io;
+//! The setting for a forward HTTP proxy.
 
 use base64ct::{Base64, Encoding as _};
-use http_body_util::Empty;
-use hyper::body::Bytes;
-use hyper::header::{HOST, HeaderValue, PROXY_AUTHORIZATION};
-use hyper::upgrade::Upgraded;
-use hyper::{HeaderMap, Request, Uri};
-use hyper_util::rt::TokioIo;
+use hyper::Uri;
+use hyper::header::HeaderValue;
 use percent_encoding::percent_decode_str;
+use reqwest::{Proxy, Url};
 use serde::Deserialize;
-use tokio::net::TcpStream;
 
 /// A forward proxy, written as `http://[USER:PASSWORD@]HOST:PORT`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct HttpProxy {
-    /// The host and the port.
-    pub(crate) address: String,
+    /// The host, in the normalized form in which the resolver receives it.
+    pub(crate) host: String,
+    port: u16,
     /// The credentials. They are marked as sensitive, so that `Debug` omits them.
     authorization: Option<HeaderValue>,
 }
@@ -44,42 +39,27 @@ impl TryFrom<String> for HttpProxy {
             let value = HeaderValue::try_from(format!("Basic {encoded}")).map_err(|_| InvalidProxyError)?;
             authorization.insert(value).set_sensitive(true);
         }
+        let normalized = Url::parse(&format!("http://{host}")).map_err(|_| InvalidProxyError)?;
         Ok(Self {
-            address: format!("{host}:{port}"),
+            host: normalized.host_str().ok_or(InvalidProxyError)?.to_owned(),
+            port,
             authorization,
         })
     }
 }
 
 impl HttpProxy {
-    /// Connects to the proxy, and adds its credentials to the headers of the request for it.
-    pub(crate) async fn connect(&self, headers: &mut HeaderMap) -> io::Result<TcpStream> {
-        if let Some(authorization) = &self.authorization {
-            headers.insert(PROXY_AUTHORIZATION, authorization.clone());
-        }
-        TcpStream::connect(&self.address).await
+    /// Returns `HOST:PORT`.
+    pub(crate) fn address(&self) -> String {
+        format!("{}:{}", self.host, self.port)
     }
 
-    /// Opens a tunnel to `HOST:PORT` with the CONNECT method (RFC 9110, section 9.3.6).
-    pub(crate) async fn tunnel(&self, target: &str) -> io::Result<TokioIo<Upgraded>> {
-        let request = Request::connect(target).header(HOST, target);
-        let mut request = request.body(Empty::<Bytes>::new()).map_err(io::Error::other)?;
-        let stream = TokioIo::new(self.connect(request.headers_mut()).await?);
-        let handshake = hyper::client::conn::http1::handshake(stream).await;
-        let (mut sender, connection) = handshake.map_err(io::Error::other)?;
-        let upgrade = async {
-            let response = sender.send_request(request).await.map_err(io::Error::other)?;
-            let status = response.status();
-            if !status.is_success() {
-                return Err(io::Error::other(format!(
-                    "CONNECT {target} returned HTTP {status}"
-                )));
-            }
-            hyper::upgrade::on(response).await.map_err(io::Error::other)
-        };
-        // The connection must be polled until it has handed its socket to the tunnel.
-        let connection = async { connection.with_upgrades().await.map_err(io::Error::other) };
-        let (tunnel, ()) = tokio::try_join!(upgrade, connection)?;
-        Ok(TokioIo::new(tunnel))
+    /// Returns a proxy for all requests, to which `NO_PROXY` does not apply.
+    pub(crate) fn to_reqwest(&self) -> reqwest::Result<Proxy> {
+        let proxy = Proxy::all(format!("http://{}", self.address()))?;
+        Ok(match &self.authorization {
+            Some(authorization) => proxy.custom_http_auth(authorization.clone()),
+            None => proxy,
+        })
     }
 }

@@ -2,9 +2,38 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+
+/// A DNS resolver that returns only public addresses.
+pub struct PublicResolver {
+    /// The host of the configured proxy, which may have a private address.
+    pub proxy_host: Option<String>,
+}
+
+/// All addresses of this host are private.
+#[derive(Debug, thiserror::Error)]
+#[error("{0} has no public address")]
+pub struct NoPublicAddress(pub String);
+
+impl Resolve for PublicResolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        let is_proxy = self.proxy_host.as_deref() == Some(name.as_str());
+        Box::pin(async move {
+            // The connector replaces port 0 with the port of the URL.
+            let mut addresses = Vec::from_iter(tokio::net::lookup_host((name.as_str(), 0)).await?);
+            addresses.retain(|address| is_proxy || is_public(address.ip()));
+            if addresses.is_empty() {
+                return Err(NoPublicAddress(name.as_str().to_owned()).into());
+            }
+            let addresses: Addrs = Box::new(addresses.into_iter());
+            Ok(addresses)
+        })
+    }
+}
+
 /// Returns whether an address is on the public Internet. Loopback, private, link-local (including
 /// cloud metadata services) and other special-purpose addresses are not.
-pub fn is_public(address: IpAddr) -> bool {
+fn is_public(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => is_public_v4(address),
         IpAddr::V6(address) => match embedded_ipv4(address) {

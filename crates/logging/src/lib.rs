@@ -23,7 +23,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, fmt};
 
-pub use crate::metrics::register_metrics;
+pub use crate::metrics::{PROXY_LATENCY_BUCKETS, register_metrics};
 use crate::repeats::RepeatLimit;
 use crate::writer::QueueWriter;
 pub use crate::writer::flush;

@@ -1,4 +1,4 @@
-//! The counter of dropped log lines, which belongs to the whole process.
+//! The process's counter of dropped log lines, and the histogram buckets that the proxies share.
 
 use std::sync::LazyLock;
 
@@ -8,6 +8,10 @@ use prometheus::{IntCounterVec, Opts, Registry};
 pub const UNWRITABLE: &str = "unwritable";
 /// The label for a line that was dropped because it was identical to recent lines.
 pub const REPEATED: &str = "repeated";
+/// The buckets of a proxy's latency histograms in seconds, from a fast verdict to a long response.
+pub const PROXY_LATENCY_BUCKETS: [f64; 14] = [
+    0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 15.0, 60.0, 180.0, 600.0,
+];
 
 static DROPPED: LazyLock<prometheus::Result<IntCounterVec>> = LazyLock::new(|| {
     let opts = Opts::new(

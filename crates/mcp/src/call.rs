@@ -4,24 +4,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_decision::Digest;
-use haltgate_proxy::api::Json;
+use haltgate_model_api::Json;
 use serde_json::Value;
 
 use crate::continuations::Continuation;
+use crate::json_rpc::{self, INTERNAL_ERROR, INVALID_PARAMS, Id};
 use crate::message::{
-    self, CALL_TOOL, CAPABILITIES_KEY, ClientMessage, EVALUATED_KEYS, GET_PROMPT, Id, READ_RESOURCE,
+    self, CALL_TOOL, CAPABILITIES_KEY, ClientMessage, EVALUATED_KEYS, GET_PROMPT, READ_RESOURCE,
 };
-use crate::reply::{self, APPROVAL_INPUT, INTERNAL_ERROR, INVALID_PARAMS, Outgoing};
-use crate::state::{Proxy, Transport};
-use crate::verdict::{NotAllowed, Running};
+use crate::reply::{self, APPROVAL_INPUT, Outgoing};
+use crate::running::Running;
+use crate::state::Proxy;
+use crate::transport::Transport;
+use crate::verdict::NotAllowed;
 
 /// The label of a session that has read a resource or a prompt.
 const UNTRUSTED: &str = "untrusted";
 /// How long a halt still cancels a task that a call has started on the server.
 const TASK_WATCH_TIME: Duration = Duration::from_secs(3_600);
 
-/// A request that needs a verdict. The methods return the response for the client, and use `Err`
-/// for a response that ends the call early.
+/// A request that needs a verdict.
 pub struct Call<T> {
     pub proxy: Arc<Proxy>,
     pub transport: T,
@@ -29,15 +31,18 @@ pub struct Call<T> {
     pub request: ClientMessage,
 }
 
+/// A JSON-RPC response of the proxy's own, which ends a call in place of the server's response.
+struct EarlyResponse(String);
+
 impl<T: Transport> Call<T> {
     /// Returns the response for the client. Dropping the future cancels the call.
     pub async fn run(self) -> String {
         let _timer = self.proxy.metrics.call_duration.start_timer();
-        let (Ok(response) | Err(response)) = Box::pin(self.evaluate_and_forward()).await;
+        let (Ok(response) | Err(EarlyResponse(response))) = Box::pin(self.evaluate_and_forward()).await;
         response
     }
 
-    async fn evaluate_and_forward(&self) -> Result<String, String> {
+    async fn evaluate_and_forward(&self) -> Result<String, EarlyResponse> {
         let definition = match self.request.method() == CALL_TOOL {
             true => self.check_tool().await?,
             false => Arc::default(),
@@ -79,14 +84,14 @@ impl<T: Transport> Call<T> {
                 "Haltgate stopped the call ({reason}). It may have had some of its effects. Do not retry it."
             ))),
             response = self.transport.exchange(Outgoing::forwarded(&self.id, text)) => {
-                response.map_err(|problem| self.fail(INTERNAL_ERROR, &problem))
+                response.map_err(|problem| self.fail(INTERNAL_ERROR, &problem.to_string()))
             }
         };
         self.settle(running, response?).await
     }
 
     /// Returns the definition of the tool if it may be called, or `null` if it has never had one.
-    async fn check_tool(&self) -> Result<Arc<Value>, String> {
+    async fn check_tool(&self) -> Result<Arc<Value>, EarlyResponse> {
         let name = self.request.target();
         // Such a tool would match the rules and the catalog entries for resources or prompts.
         let lowercase = name.to_ascii_lowercase();
@@ -113,7 +118,7 @@ impl<T: Transport> Call<T> {
         }
     }
 
-    fn take_continuation(&self) -> Result<Option<Continuation>, String> {
+    fn take_continuation(&self) -> Result<Option<Continuation>, EarlyResponse> {
         let state = &self.request.params()["requestState"];
         if state.is_null() {
             return Ok(None);
@@ -126,7 +131,7 @@ impl<T: Transport> Call<T> {
             .ok_or_else(|| self.fail(INVALID_PARAMS, problem))
     }
 
-    async fn authorize(&self, definition: &Value, may_send_link: bool) -> Result<Running, String> {
+    async fn authorize(&self, definition: &Value, may_send_link: bool) -> Result<Running, EarlyResponse> {
         match self
             .proxy
             .authorize(&self.request, definition, &self.transport)
@@ -146,7 +151,7 @@ impl<T: Transport> Call<T> {
             }) => {
                 let url = url.filter(|_| may_send_link);
                 let link = url.and_then(|url| self.link_response(&text, &url, &approval_id));
-                Err(link.unwrap_or_else(|| self.refuse(&text)))
+                Err(link.map_or_else(|| self.refuse(&text), EarlyResponse))
             }
         }
     }
@@ -173,7 +178,7 @@ impl<T: Transport> Call<T> {
         changed: &mut Option<Json<'static>>,
         edited: &[u8],
         definition: &Value,
-    ) -> Result<(), String> {
+    ) -> Result<(), EarlyResponse> {
         let edited = Json::parse(edited)
             .map(|json| json.to_static())
             .map_err(|error| {
@@ -206,7 +211,7 @@ impl<T: Transport> Call<T> {
     }
 
     /// Reports the outcome that the server's response shows, unless the server needs more input.
-    async fn settle(&self, mut running: Running, response: String) -> Result<String, String> {
+    async fn settle(&self, mut running: Running, response: String) -> Result<String, EarlyResponse> {
         let mut json = Json::parse_levels(response.as_bytes(), 2)
             .map_err(|error| self.fail(INTERNAL_ERROR, &format!("The MCP server's response {error}.")))?;
         // A tool that has asked for input has already run in part, so its call is never withdrawn.
@@ -287,12 +292,12 @@ impl<T: Transport> Call<T> {
         )
     }
 
-    fn refuse(&self, text: &str) -> String {
-        reply::refusal(&self.id, &self.request, text)
+    fn refuse(&self, text: &str) -> EarlyResponse {
+        EarlyResponse(reply::refusal(&self.id, &self.request, text))
     }
 
-    fn fail(&self, code: i32, message: &str) -> String {
-        reply::error(Some(&self.id), code, message)
+    fn fail(&self, code: i32, message: &str) -> EarlyResponse {
+        EarlyResponse(json_rpc::error(Some(&self.id), code, message))
     }
 }
 

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_decision::Digest;
-use haltgate_proxy::api::Json;
+use haltgate_model_api::Json;
 use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::message::REQUESTS_MAX;
-use crate::verdict::Running;
+use crate::running::Running;
 
 /// How long the client has to repeat its request. It may have to ask its user first.
 const LIFETIME: Duration = Duration::from_secs(15 * 60);

@@ -13,6 +13,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use haltgate_http_client::{BuildError, is_loopback, trusted_client};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::HeaderValue;
@@ -31,9 +32,11 @@ use self::responder::Responder;
 use self::upstream::Upstream;
 use crate::call::Call;
 use crate::id_scanner::IdScanner;
-use crate::message::{Action, ClientMessage, Id, LIST_TOOLS, MESSAGE_BYTES_MAX, REQUESTS_MAX, Rejection};
-use crate::reply::{self, HEADER_MISMATCH, INTERNAL_ERROR, INVALID_REQUEST, Outgoing};
-use crate::state::{Proxy, Transport as _};
+use crate::json_rpc::{self, INTERNAL_ERROR, INVALID_REQUEST, Id};
+use crate::message::{Action, ClientMessage, LIST_TOOLS, MESSAGE_BYTES_MAX, REQUESTS_MAX, Rejection};
+use crate::reply::{self, HEADER_MISMATCH, Outgoing};
+use crate::state::Proxy;
+use crate::transport::Transport as _;
 
 const CONNECTIONS_MAX: usize = 2 * REQUESTS_MAX;
 /// The number of sessions for which the proxy remembers that the client supports URL elicitation.
@@ -46,9 +49,15 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The reason why the proxy cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
-    /// The server's URL or token is not valid.
-    #[error("{0}")]
-    Invalid(String),
+    /// The server's URL is not valid.
+    #[error("the upstream URL must start with http:// or https://")]
+    InvalidUrl,
+    /// The server's token is not valid.
+    #[error("the upstream token must be one line of text")]
+    InvalidToken,
+    /// The client for the server cannot be created.
+    #[error(transparent)]
+    Client(#[from] BuildError),
     /// The address is not available.
     #[error("cannot listen on {0}: {1}")]
     Listen(SocketAddr, std::io::Error),
@@ -92,20 +101,19 @@ impl HttpProxy {
         url: &str,
         token: Option<&str>,
     ) -> Result<Self, HttpError> {
-        let invalid = |message: &str| HttpError::Invalid(message.to_owned());
         let url = Url::parse(url)
             .ok()
             .filter(|url| ["http", "https"].contains(&url.scheme()));
-        let url = url.ok_or_else(|| invalid("the upstream URL must start with http:// or https://"))?;
+        let url = url.ok_or(HttpError::InvalidUrl)?;
         let mut authorization = None;
         if let Some(token) = token.map(str::trim) {
             let value = HeaderValue::try_from(format!("Bearer {token}"))
                 .ok()
                 .filter(|_| !token.is_empty());
-            let mut value = value.ok_or_else(|| invalid("the upstream token must be one line of text"))?;
+            let mut value = value.ok_or(HttpError::InvalidToken)?;
             value.set_sensitive(true);
             authorization = Some(value);
-            if url.scheme() == "http" && !headers::is_loopback(&url) {
+            if url.scheme() == "http" && !is_loopback(&url) {
                 proxy.warn("the upstream token is sent unencrypted; use an https:// URL");
             }
         }
@@ -117,7 +125,7 @@ impl HttpProxy {
         let listener = Arc::new(Listener {
             proxy,
             address: socket.local_addr().map_err(failed)?,
-            client: haltgate_proxy::http_client(&url, None).map_err(HttpError::Invalid)?,
+            client: trusted_client(&url, None)?,
             url,
             authorization,
             requests: Mutex::default(),
@@ -173,7 +181,7 @@ impl Listener {
     async fn handle(self: &Arc<Self>, request: Request<Incoming>, responder: &Responder) {
         let (head, body) = request.into_parts();
         let reject =
-            |status, message: &str| responder.reject(status, reply::error(None, INVALID_REQUEST, message));
+            |status, message: &str| responder.reject(status, json_rpc::error(None, INVALID_REQUEST, message));
         if headers::is_foreign(&head.headers, self.address.ip().is_loopback()) {
             return reject(
                 StatusCode::FORBIDDEN,
@@ -222,7 +230,7 @@ impl Listener {
             Action::Cancel(_) | Action::Deliver => None,
         };
         if let Some(problem) = headers::check_routing(&head.headers, &message) {
-            let response = reply::error(id.as_ref(), HEADER_MISMATCH, &problem);
+            let response = json_rpc::error(id.as_ref(), HEADER_MISMATCH, &problem);
             return responder.reject(StatusCode::BAD_REQUEST, response).await;
         }
         upstream.uses_handshake = message.revision().is_none();
@@ -258,7 +266,7 @@ impl Listener {
             match upstream.exchange(Outgoing::forwarded(&id, request.text)).await {
                 Ok(response) if is_list => self.proxy.filter_tool_list(&id, response),
                 Ok(response) => response,
-                Err(problem) => reply::error(Some(&id), INTERNAL_ERROR, &problem),
+                Err(problem) => json_rpc::error(Some(&id), INTERNAL_ERROR, &problem.to_string()),
             }
         };
         let response = tokio::select! {
@@ -341,7 +349,8 @@ impl Drop for Registration<'_> {
 
 async fn forward(upstream: &Upstream, method: Method, body: String) {
     let response = upstream.forward(method, body).await;
-    let response = response.unwrap_or_else(|problem| reply::error(None, INTERNAL_ERROR, &problem));
+    let response =
+        response.unwrap_or_else(|problem| json_rpc::error(None, INTERNAL_ERROR, &problem.to_string()));
     upstream.responder.finish(response).await;
 }
 

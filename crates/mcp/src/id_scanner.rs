@@ -5,7 +5,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::message::Id;
+use crate::json_rpc::Id;
 
 /// The length beyond which a member is ignored.
 const MEMBER_BYTES_MAX: usize = 512;

@@ -7,6 +7,9 @@
 //!
 //! `message` decides without I/O what to do with a message. `call` takes a call through its verdict
 //! to its outcome, and [`pins`] detects changed tools. [`stdio`] and [`http`] are the transports.
+//!
+//! Everything that is specific to MCP belongs here. Finding the cluster belongs to the caller (see
+//! [`Connect`]), and the HTTP client belongs in [`haltgate_http_client`].
 
 #![deny(missing_docs)]
 
@@ -14,13 +17,16 @@ mod call;
 mod continuations;
 pub mod http;
 mod id_scanner;
+mod json_rpc;
 mod message;
 mod metrics;
 pub mod pins;
 mod reply;
+mod running;
 mod state;
 pub mod stdio;
 mod tool_list;
+mod transport;
 mod verdict;
 
-pub use state::{Config, Connect, Connection, Proxy};
+pub use state::{Config, Connect, ConnectError, Connection, Proxy};

@@ -4,13 +4,11 @@
 //! everything that JSON libraries disagree about: duplicate keys, keys that differ from a known one
 //! only in case, and messages that are both a request and a response.
 
-use std::fmt;
-
-use haltgate_proxy::api::{InvalidJson, Json};
+use haltgate_model_api::{InvalidJson, Json};
 use serde_json::Value;
 
 use crate::id_scanner::IdScanner;
-use crate::reply::{self, INVALID_PARAMS, INVALID_REQUEST, PARSE_ERROR};
+use crate::json_rpc::{self, INVALID_PARAMS, INVALID_REQUEST, Id, PARSE_ERROR};
 
 /// The size limit of a request, which is the cluster's limit for the parameters of a call.
 pub const REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -18,7 +16,6 @@ pub const REQUEST_BYTES_MAX: usize = 1 << 20;
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// The number of requests that may be in flight.
 pub const REQUESTS_MAX: usize = 1_024;
-const ID_BYTES_MAX: usize = 256;
 
 pub const CALL_TOOL: &str = "tools/call";
 pub const LIST_TOOLS: &str = "tools/list";
@@ -35,33 +32,6 @@ pub const CLIENT_INFO_KEY: &str = "io.modelcontextprotocol/clientInfo";
 pub const EVALUATED_KEYS: [&str; 3] = ["uri", "name", "arguments"];
 const ENVELOPE_KEYS: [&str; 6] = ["jsonrpc", "id", "method", "params", "result", "error"];
 const CALL_KEYS: [&str; 5] = ["name", "arguments", "uri", "requestState", "inputResponses"];
-
-/// A request ID, which is a string or an integer, as normalized JSON text.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Id(String);
-
-impl Id {
-    pub fn parse(json: &str) -> Option<Self> {
-        let value: Value = serde_json::from_str(json).ok()?;
-        let is_valid = value.is_string() || value.is_i64() || value.is_u64();
-        (is_valid && json.len() <= ID_BYTES_MAX).then(|| Self(value.to_string()))
-    }
-
-    /// Returns an ID for a request of the proxy's own. No client can guess it.
-    pub fn random() -> Self {
-        Self(format!("\"haltgate-{}\"", haltgate_client::attempt_token()))
-    }
-
-    fn from_json(value: &Json<'_>) -> Option<Self> {
-        Self::parse(&value.to_string())
-    }
-}
-
-impl fmt::Display for Id {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
 
 /// A valid message from the client.
 #[derive(Debug)]
@@ -99,7 +69,7 @@ impl Rejection {
         let id = scanned.id.as_ref().filter(|_| scanned.has_method);
         let message = format!("Haltgate did not forward the message, because it {problem}.");
         Self {
-            response: reply::error(id, code, &message),
+            response: json_rpc::error(id, code, &message),
             is_too_large: false,
         }
     }
@@ -136,7 +106,7 @@ impl ClientMessage {
             InvalidJson::NotAnObject | InvalidJson::Syntax => reject(PARSE_ERROR, "is not valid JSON"),
             error => reject(INVALID_REQUEST, &error.to_string()),
         })?;
-        let action = decide(&json).map_err(|(code, problem)| reject(code, &problem))?;
+        let action = decide(&json).map_err(|error| reject(error.code(), &error.to_string()))?;
         Ok(Self {
             text: single_line(bytes),
             json: json.to_static(),
@@ -184,27 +154,68 @@ impl ClientMessage {
     }
 }
 
-/// Returns the action for a message, or else an error code and what is wrong with the message.
-fn decide(json: &Json<'_>) -> Result<Action, (i32, String)> {
-    let invalid = |problem: &str| Err((INVALID_REQUEST, problem.to_owned()));
-    check_spelling(json, &ENVELOPE_KEYS).map_err(|problem| (INVALID_REQUEST, problem))?;
+/// What is wrong with a message. The text continues a sentence that starts with "The message".
+#[derive(Debug, thiserror::Error)]
+enum InvalidMessage {
+    #[error(transparent)]
+    EnvelopeKey(MisspelledKey),
+    #[error("does not have \"jsonrpc\": \"2.0\"")]
+    Version,
+    #[error("must have either a method, or a result or an error")]
+    AmbiguousKind,
+    #[error("has an ID that is neither an integer nor a short string")]
+    Id,
+    #[error("has a control character in its method")]
+    ControlCharacter,
+    #[error("must have an ID and exactly the method `{0}`")]
+    InexactCall(String),
+    #[error(transparent)]
+    ParameterKey(MisspelledKey),
+    #[error("does not have a string in `params.{0}`")]
+    MissingTarget(&'static str),
+    #[error("has arguments that are not an object")]
+    Arguments,
+}
+
+impl InvalidMessage {
+    fn code(&self) -> i32 {
+        match self {
+            Self::ParameterKey(_) | Self::MissingTarget(_) | Self::Arguments => INVALID_PARAMS,
+            Self::EnvelopeKey(_)
+            | Self::Version
+            | Self::AmbiguousKind
+            | Self::Id
+            | Self::ControlCharacter
+            | Self::InexactCall(_) => INVALID_REQUEST,
+        }
+    }
+}
+
+/// A key that [`check_spelling`] rejects.
+#[derive(Debug, thiserror::Error)]
+#[error("has the key `{0}`, which differs from an expected key only in case")]
+pub struct MisspelledKey(String);
+
+/// Returns the action for a message.
+fn decide(json: &Json<'_>) -> Result<Action, InvalidMessage> {
+    check_spelling(json, &ENVELOPE_KEYS).map_err(InvalidMessage::EnvelopeKey)?;
     if json["jsonrpc"].text() != "2.0" {
-        return invalid("does not have \"jsonrpc\": \"2.0\"");
+        return Err(InvalidMessage::Version);
     }
     let contains = |key| json.members().any(|(name, _)| name == key);
     let is_response = contains("result") || contains("error");
     let method = match json["method"].as_str() {
         Some(method) if !is_response => method,
         None if is_response && !contains("method") => return Ok(Action::Deliver),
-        _ => return invalid("must have either a method, or a result or an error"),
+        _ => return Err(InvalidMessage::AmbiguousKind),
     };
     let (id, params) = (Id::from_json(&json["id"]), &json["params"]);
     if contains("id") && id.is_none() {
-        return invalid("has an ID that is neither an integer nor a short string");
+        return Err(InvalidMessage::Id);
     }
     // A server that is written in C would ignore everything after a NUL character.
     if method.contains(char::is_control) {
-        return invalid("has a control character in its method");
+        return Err(InvalidMessage::ControlCharacter);
     }
     let normalized = fold_case(method.trim());
     if ![CALL_TOOL, READ_RESOURCE, GET_PROMPT].contains(&normalized.as_str()) {
@@ -215,18 +226,15 @@ fn decide(json: &Json<'_>) -> Result<Action, (i32, String)> {
         });
     }
     let Some(id) = id.filter(|_| method == normalized) else {
-        return invalid(&format!("must have an ID and exactly the method `{normalized}`"));
+        return Err(InvalidMessage::InexactCall(normalized));
     };
-    check_spelling(params, &CALL_KEYS).map_err(|problem| (INVALID_PARAMS, problem))?;
+    check_spelling(params, &CALL_KEYS).map_err(InvalidMessage::ParameterKey)?;
     let key = target_key(&method);
     if params[key].as_str().is_none() {
-        return Err((
-            INVALID_PARAMS,
-            format!("does not have a string in `params.{key}`"),
-        ));
+        return Err(InvalidMessage::MissingTarget(key));
     }
     if params.has("arguments") && !params["arguments"].is_object() {
-        return Err((INVALID_PARAMS, "has arguments that are not an object".to_owned()));
+        return Err(InvalidMessage::Arguments);
     }
     Ok(Action::Evaluate(id))
 }
@@ -237,7 +245,7 @@ fn target_key(method: &str) -> &'static str {
 
 /// Rejects a key that differs from a known key only in case. Servers that use Go's or .NET's JSON
 /// library would take it for the known key.
-pub fn check_spelling(object: &Json<'_>, known: &[&str]) -> Result<(), String> {
+pub fn check_spelling(object: &Json<'_>, known: &[&str]) -> Result<(), MisspelledKey> {
     let mut unknown = object
         .members()
         .filter(|(key, _)| !known.contains(key))
@@ -247,9 +255,7 @@ pub fn check_spelling(object: &Json<'_>, known: &[&str]) -> Result<(), String> {
     }
     let folded = Vec::from_iter(known.iter().map(|key| fold_case(key)));
     match unknown.find(|(key, _)| folded.contains(&fold_case(key))) {
-        Some((key, _)) => Err(format!(
-            "has the key `{key}`, which differs from an expected key only in case"
-        )),
+        Some((key, _)) => Err(MisspelledKey(key.to_owned())),
         None => Ok(()),
     }
 }
@@ -303,13 +309,11 @@ fn single_line(json: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Action, ClientMessage, Id, ServerMessage};
+    use super::{Action, ClientMessage, Id, Rejection, ServerMessage};
 
-    fn parse(members: &str) -> Result<Action, String> {
+    fn parse(members: &str) -> Result<Action, Rejection> {
         let message = ClientMessage::parse(format!(r#"{{"jsonrpc":"2.0",{members}}}"#).as_bytes());
-        message
-            .map(|message| message.action)
-            .map_err(|rejection| rejection.response)
+        message.map(|message| message.action)
     }
 
     #[test]
@@ -339,7 +343,7 @@ mod tests {
             (r#""method":"notifications/initialized""#, Action::Deliver),
             (r#""id":1,"result":{}"#, Action::Deliver),
         ] {
-            assert_eq!(parse(members), Ok(action), "{members}");
+            assert_eq!(parse(members).ok(), Some(action), "{members}");
         }
     }
 

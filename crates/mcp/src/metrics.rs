@@ -15,7 +15,7 @@ impl Metrics {
         let registry = Registry::new();
         haltgate_logging::register_metrics(&registry)?;
         let histogram = |name: &str, help: &str| {
-            let opts = HistogramOpts::new(name, help).buckets(haltgate_proxy::LATENCY_BUCKETS.into());
+            let opts = HistogramOpts::new(name, help).buckets(haltgate_logging::PROXY_LATENCY_BUCKETS.into());
             let histogram = Histogram::with_opts(opts)?;
             registry.register(Box::new(histogram.clone())).map(|()| histogram)
         };

@@ -12,7 +12,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use haltgate_decision::Digest;
-use haltgate_proxy::api::Json;
+use haltgate_model_api::Json;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 

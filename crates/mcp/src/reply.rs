@@ -1,16 +1,11 @@
 //! The messages that the proxy writes itself.
 
-use haltgate_proxy::api::Json;
-use serde_json::{Value, json};
+use haltgate_model_api::Json;
+use serde_json::json;
 
-use crate::message::{
-    CALL_TOOL, CANCELLED, CAPABILITIES_KEY, CLIENT_INFO_KEY, ClientMessage, Id, VERSION_KEY,
-};
+use crate::json_rpc::{INTERNAL_ERROR, INVALID_REQUEST, Id, error, response};
+use crate::message::{CALL_TOOL, CANCELLED, CAPABILITIES_KEY, CLIENT_INFO_KEY, ClientMessage, VERSION_KEY};
 
-pub const PARSE_ERROR: i32 = -32700;
-pub const INVALID_REQUEST: i32 = -32600;
-pub const INVALID_PARAMS: i32 = -32602;
-pub const INTERNAL_ERROR: i32 = -32603;
 pub const HEADER_MISMATCH: i32 = -32020;
 /// This code exists only in revision 2025-11-25.
 const URL_ELICITATION_REQUIRED: i32 = -32042;
@@ -20,10 +15,6 @@ const REFUSED: i32 = -31000;
 
 /// The key of the proxy's request in `inputRequests`.
 pub const APPROVAL_INPUT: &str = "haltgate_approval";
-
-pub fn error(id: Option<&Id>, code: i32, message: &str) -> String {
-    response(id, "error", &json!({ "code": code, "message": message }))
-}
 
 pub fn duplicate_id(id: &Id) -> String {
     let message = format!("Haltgate did not forward the request, because the ID {id} is already in flight.");
@@ -121,9 +112,4 @@ impl Outgoing {
             name: params["taskId"].as_string(),
         }
     }
-}
-
-fn response(id: Option<&Id>, member: &str, value: &Value) -> String {
-    let id = id.map_or_else(|| "null".to_owned(), Id::to_string);
-    format!(r#"{{"jsonrpc":"2.0","id":{id},"{member}":{value}}}"#)
 }

@@ -1,22 +1,23 @@
 //! The configuration of a proxy, and the state that all of its calls share.
 
+use std::collections::HashMap;
+use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use haltgate_client::GuardedSession;
 use parking_lot::Mutex;
+use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::continuations::Continuations;
-use crate::message::{ClientMessage, REQUESTS_MAX};
+use crate::message::REQUESTS_MAX;
 use crate::metrics::Metrics;
 use crate::pins::PinFile;
-use crate::reply::Outgoing;
-use crate::tool_list::CurrentTools;
 
 /// How long a proxy that is exiting waits for its outcome reports.
 const REPORT_WAIT: Duration = Duration::from_secs(1);
@@ -49,7 +50,27 @@ pub struct Connection {
 
 /// Opens the proxy's session, or returns the reason why it cannot. The proxy calls it for its first
 /// call, and again after a failure or when the session has expired.
-pub type Connect = Box<dyn Fn() -> BoxFuture<'static, Result<Connection, String>> + Send + Sync>;
+pub type Connect = Box<dyn Fn() -> BoxFuture<'static, Result<Connection, ConnectError>> + Send + Sync>;
+
+/// The reason why the proxy has no session. Calls are denied until it has one.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// The program that runs the proxy could not open its connection to the cluster.
+    #[error("{0}")]
+    Open(Box<dyn Error + Send + Sync>),
+    /// The cluster did not register the session.
+    #[error("{code}: {message}")]
+    Registration {
+        /// The error code.
+        code: String,
+        /// The explanation.
+        message: String,
+    },
+}
+
+/// The definitions that were equal to their pins when they were last listed, each with the time of
+/// that listing. The size limit of the pin file also bounds this table.
+type CurrentTools = Mutex<HashMap<String, (Instant, Arc<Value>)>>;
 
 /// The part of the proxy that does not depend on the transport.
 pub struct Proxy {
@@ -102,39 +123,5 @@ impl fmt::Debug for Proxy {
         f.debug_struct("Proxy")
             .field("config", &self.config)
             .finish_non_exhaustive()
-    }
-}
-
-/// The connections to the client and the server, as one request sees them.
-pub trait Transport: Clone + Send + Sync + 'static {
-    /// Sends a request to the server, and returns its response or a sentence that says why there is
-    /// none. Dropping the future cancels the request.
-    fn exchange(&self, request: Outgoing) -> impl Future<Output = Result<String, String>> + Send;
-
-    /// Sends a notification to the client.
-    fn notify(&self, text: String) -> impl Future<Output = ()> + Send;
-
-    /// Returns whether the client declared in its handshake that it can open a URL for its user.
-    fn handshake_allows_links(&self) -> bool;
-
-    /// Returns whether the server rejected the client's request before running it, as it does for
-    /// an unsupported revision or an expired session. That is not a failure of the tool.
-    fn was_rejected(&self) -> bool {
-        false
-    }
-
-    /// Returns an explanation if a request's headers contradict its arguments. `schema` is
-    /// the tool's input schema, which says which arguments are repeated in headers.
-    fn check_arguments(&self, _request: &ClientMessage, _schema: &serde_json::Value) -> Option<String> {
-        None
-    }
-
-    /// Updates the headers that repeat arguments, after an approver has edited the arguments.
-    fn replace_arguments(&self, _arguments: &haltgate_proxy::api::Json<'_>, _schema: &serde_json::Value) {}
-
-    /// Returns the subagent name for the client that made the request, or an empty string if the
-    /// transport has only one client.
-    fn subagent(&self) -> String {
-        String::new()
     }
 }

@@ -23,9 +23,11 @@ use tokio_util::task::TaskTracker;
 use self::lines::Line;
 use self::server_process::ServerProcess;
 use crate::call::Call;
-use crate::message::{Action, ClientMessage, Id, LIST_TOOLS, REQUESTS_MAX, Rejection, ServerMessage};
-use crate::reply::{self, INTERNAL_ERROR, Outgoing};
-use crate::state::{Proxy, Transport};
+use crate::json_rpc::{self, INTERNAL_ERROR, Id};
+use crate::message::{Action, ClientMessage, LIST_TOOLS, REQUESTS_MAX, Rejection, ServerMessage};
+use crate::reply::{self, Outgoing};
+use crate::state::Proxy;
+use crate::transport::{ExchangeError, Transport};
 
 /// How long the calls in flight may continue after the client has closed the proxy's input.
 const CLOSE_WAIT: Duration = Duration::from_secs(5);
@@ -34,10 +36,6 @@ const DRAIN_WAIT: Duration = Duration::from_millis(500);
 /// How long a request may remain unanswered after the server has printed invalid output. The output
 /// may have been a damaged response, or only a log message that precedes the response.
 const INVALID_OUTPUT_WAIT: Duration = Duration::from_secs(5);
-
-const SERVER_EXITED: &str = "The MCP server exited before it answered. Its standard error may say why.";
-const INVALID_OUTPUT: &str = "The MCP server printed something that is not a JSON-RPC message of at most 64 MiB \
-    instead of a response. The request may have had its effects. A server must write its log to standard error.";
 
 /// The reason why the proxy ended although the client had not closed it.
 #[derive(Debug, thiserror::Error)]
@@ -125,7 +123,7 @@ enum Recipient {
     /// The client, which sent a request with this method.
     Client(String),
     /// The task of a call.
-    Task(oneshot::Sender<Result<String, String>>),
+    Task(oneshot::Sender<Result<String, ExchangeError>>),
 }
 
 impl Relay {
@@ -210,8 +208,12 @@ impl Relay {
         self.calls.close();
         let finish = async {
             for id in calls.keys().filter(|_| has_server_exited) {
-                self.send_to_client(reply::error(Some(id), INTERNAL_ERROR, SERVER_EXITED))
-                    .await;
+                self.send_to_client(json_rpc::error(
+                    Some(id),
+                    INTERNAL_ERROR,
+                    &ExchangeError::ServerExited.to_string(),
+                ))
+                .await;
             }
             self.calls.wait().await;
         };
@@ -241,7 +243,7 @@ impl Relay {
                     self.proxy.observe_notification(&text);
                     self.send_to_client(text).await;
                 }
-                ServerMessage::Invalid(Some(id)) => self.answer(&id, Err(INVALID_OUTPUT.to_owned())).await,
+                ServerMessage::Invalid(Some(id)) => self.answer(&id, Err(ExchangeError::InvalidOutput)).await,
                 ServerMessage::Invalid(None) => {
                     let now = Instant::now();
                     invalid = Some((invalid.map_or(now, |(first, _)| first), now));
@@ -272,7 +274,7 @@ impl Relay {
             open.max_by_key(|(_, (sent, _))| *sent).map(|(id, _)| id.clone())
         };
         if let Some(id) = suspect {
-            self.answer(&id, Err(INVALID_OUTPUT.to_owned())).await;
+            self.answer(&id, Err(ExchangeError::InvalidOutput)).await;
             self.cancel_on_server(&id);
         }
     }
@@ -280,13 +282,13 @@ impl Relay {
     async fn fail_requests(&self) {
         let ids = Vec::from_iter(self.requests.lock().sent.keys().cloned());
         for id in ids {
-            self.answer(&id, Err(SERVER_EXITED.to_owned())).await;
+            self.answer(&id, Err(ExchangeError::ServerExited)).await;
         }
     }
 
     /// Delivers the response to a request. A response that no request is waiting for is dropped,
     /// because it has not been checked.
-    async fn answer(&self, id: &Id, response: Result<String, String>) {
+    async fn answer(&self, id: &Id, response: Result<String, ExchangeError>) {
         let request = self.requests.lock().sent.remove(id);
         let text = match (request.map(|(_, recipient)| recipient), response) {
             (None, _) => return,
@@ -295,7 +297,9 @@ impl Relay {
                 self.proxy.filter_tool_list(id, text)
             }
             (Some(Recipient::Client(_)), Ok(text)) => text,
-            (Some(Recipient::Client(_)), Err(problem)) => reply::error(Some(id), INTERNAL_ERROR, &problem),
+            (Some(Recipient::Client(_)), Err(problem)) => {
+                json_rpc::error(Some(id), INTERNAL_ERROR, &problem.to_string())
+            }
         };
         self.send_to_client(text).await;
     }
@@ -306,7 +310,7 @@ impl Relay {
             .sent
             .insert(id.clone(), (Instant::now(), recipient));
         if !self.send_to_server(text).await {
-            self.answer(id, Err(SERVER_EXITED.to_owned())).await;
+            self.answer(id, Err(ExchangeError::ServerExited)).await;
         }
     }
 
@@ -336,14 +340,12 @@ impl Relay {
 }
 
 impl Transport for Arc<Relay> {
-    async fn exchange(&self, request: Outgoing) -> Result<String, String> {
+    async fn exchange(&self, request: Outgoing) -> Result<String, ExchangeError> {
         let (sender, response) = oneshot::channel();
         let _cancel = CancelOnDrop(self, &request.id);
         self.send_request(&request.id, request.text, Recipient::Task(sender))
             .await;
-        response
-            .await
-            .unwrap_or_else(|_| Err("The request was canceled.".to_owned()))
+        response.await.unwrap_or(Err(ExchangeError::Canceled))
     }
 
     async fn notify(&self, text: String) {

@@ -3,28 +3,64 @@
 //! A client can call a tool without listing it, for example because it has cached the list. The
 //! proxy then lists the tools itself, so that every call is checked against a recent definition.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use haltgate_proxy::api::Json;
-use parking_lot::Mutex;
+use haltgate_model_api::{InvalidJson, Json};
 use serde_json::Value;
 
-use crate::message::{ClientMessage, Id, LIST_TOOLS};
-use crate::pins::{self, Definition};
-use crate::reply::{self, INTERNAL_ERROR, Outgoing};
-use crate::state::{Proxy, Transport};
+use crate::json_rpc::{self, INTERNAL_ERROR, Id};
+use crate::message::{ClientMessage, LIST_TOOLS};
+use crate::pins::{self, Definition, PinError};
+use crate::reply::Outgoing;
+use crate::state::Proxy;
+use crate::transport::{ExchangeError, Transport};
 
 /// The age after which a definition is listed again, because not all servers announce changes.
 const DEFINITION_AGE_MAX: Duration = Duration::from_secs(60);
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 const PAGES_MAX: usize = 256;
 
-/// The definitions that were equal to their pins when they were last listed, each with the time of
-/// that listing. The size limit of the pin file also bounds this table.
-#[derive(Default)]
-pub struct CurrentTools(Mutex<HashMap<String, (Instant, Arc<Value>)>>);
+/// The reason why a tool must not be called. The text follows a sentence that names the tool.
+#[derive(Debug, thiserror::Error)]
+pub enum DefinitionError {
+    #[error(transparent)]
+    Pins(#[from] UnusablePins),
+    #[error(
+        "Its definition has changed since it was first used. Ask the user to review the change with \
+         `haltgate mcp review {server}`."
+    )]
+    Changed { server: String },
+    #[error("The MCP server does not list it any more.")]
+    NotListed,
+    #[error("Its definition could not be checked. {0}")]
+    Unchecked(ListError),
+}
+
+/// The reason why the server's tools cannot be listed and compared with their pins.
+#[derive(Debug, thiserror::Error)]
+pub enum ListError {
+    #[error(transparent)]
+    Exchange(#[from] ExchangeError),
+    #[error("The MCP server did not list its tools in time.")]
+    Timeout,
+    #[error("The MCP server did not list its tools: {message}")]
+    Refused { message: String },
+    #[error("The MCP server's list of tools has more than {PAGES_MAX} pages.")]
+    TooManyPages,
+    #[error("The MCP server's list of tools {0}.")]
+    Json(#[from] InvalidJson),
+    #[error("The MCP server's list of tools is not an array.")]
+    NotAnArray,
+    #[error("The MCP server's list of tools has a tool without a name.")]
+    UnnamedTool,
+    #[error(transparent)]
+    Pins(#[from] UnusablePins),
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("Haltgate cannot compare the tools with their pins: {0}.")]
+pub struct UnusablePins(PinError);
 
 /// One page of the server's tools.
 struct Page<'a> {
@@ -38,7 +74,7 @@ impl Proxy {
     pub(crate) fn filter_tool_list(&self, id: &Id, response: String) -> String {
         let mut page = match self.check_page(&response) {
             Ok(page) => page,
-            Err(problem) => return reply::error(Some(id), INTERNAL_ERROR, &problem),
+            Err(problem) => return json_rpc::error(Some(id), INTERNAL_ERROR, &problem.to_string()),
         };
         if page.changed.is_empty() {
             return response;
@@ -60,46 +96,43 @@ impl Proxy {
     pub(crate) fn observe_notification(&self, text: &str) {
         let json = Json::parse_levels(text.as_bytes(), 1).unwrap_or_default();
         if json["method"].text() == "notifications/tools/list_changed" {
-            self.tools.0.lock().clear();
+            self.tools.lock().clear();
         }
     }
 
     /// Returns the definition of a tool, or `null` if the server has never listed it.
     ///
     /// # Errors
-    /// Fails with an explanation if the tool has a pin and is not known to be equal to it.
+    /// Fails if the tool has a pin and is not known to be equal to it.
     pub(crate) async fn current_definition(
         &self,
         name: &str,
         cause: &ClientMessage,
         transport: &impl Transport,
-    ) -> Result<Arc<Value>, String> {
+    ) -> Result<Arc<Value>, DefinitionError> {
         if let Some(definition) = self.recent_definition(name) {
             return Ok(definition);
         }
         let listed = tokio::time::timeout(LIST_TIMEOUT, self.list_until(name, cause, transport)).await;
-        let listed =
-            listed.unwrap_or_else(|_| Err("The MCP server did not list its tools in time.".to_owned()));
+        let listed = listed.unwrap_or(Err(ListError::Timeout));
         if let Ok(Some(definition)) = listed {
             return Ok(definition);
         }
-        let pins = self.config.pins.read().map_err(|error| pin_problem(&error))?;
+        let pins = self.config.pins.read().map_err(UnusablePins)?;
         // A server may ignore the case of a name, so another spelling must not avoid a pin.
         let similar = || pins.iter().find(|(pinned, _)| pinned.eq_ignore_ascii_case(name));
         match (pins.get_key_value(name).or_else(similar), listed) {
             (None, _) => Ok(Arc::default()),
-            (Some((_, pin)), _) if pin.changed.is_some() => Err(format!(
-                "Its definition has changed since it was first used. Ask the user to review the change with \
-                 `haltgate mcp review {}`.",
-                self.config.name
-            )),
-            (Some(_), Ok(_)) => Err("The MCP server does not list it any more.".to_owned()),
-            (Some(_), Err(problem)) => Err(format!("Its definition could not be checked. {problem}")),
+            (Some((_, pin)), _) if pin.changed.is_some() => Err(DefinitionError::Changed {
+                server: self.config.name.clone(),
+            }),
+            (Some(_), Ok(_)) => Err(DefinitionError::NotListed),
+            (Some(_), Err(error)) => Err(DefinitionError::Unchecked(error)),
         }
     }
 
     fn recent_definition(&self, name: &str) -> Option<Arc<Value>> {
-        let tools = self.tools.0.lock();
+        let tools = self.tools.lock();
         let (listed, definition) = tools.get(name)?;
         (listed.elapsed() < DEFINITION_AGE_MAX).then(|| Arc::clone(definition))
     }
@@ -110,7 +143,7 @@ impl Proxy {
         name: &str,
         cause: &ClientMessage,
         transport: &impl Transport,
-    ) -> Result<Option<Arc<Value>>, String> {
+    ) -> Result<Option<Arc<Value>>, ListError> {
         let mut params = Json::object();
         for _ in 0..PAGES_MAX {
             let response = transport
@@ -118,10 +151,9 @@ impl Proxy {
                 .await?;
             let page = self.check_page(&response)?.response;
             if page.has("error") {
-                return Err(format!(
-                    "The MCP server did not list its tools: {}",
-                    page["error"]["message"]
-                ));
+                return Err(ListError::Refused {
+                    message: page["error"]["message"].to_string(),
+                });
             }
             let (definition, cursor) = (self.recent_definition(name), &page["result"]["nextCursor"]);
             if definition.is_some() || cursor.text().is_empty() {
@@ -129,24 +161,21 @@ impl Proxy {
             }
             params = Json::object().with("cursor", cursor.to_static());
         }
-        Err(format!(
-            "The MCP server's list of tools has more than {PAGES_MAX} pages."
-        ))
+        Err(ListError::TooManyPages)
     }
 
-    fn check_page<'a>(&self, response: &'a str) -> Result<Page<'a>, String> {
-        let invalid = |problem: &str| format!("The MCP server's list of tools {problem}.");
-        let response = Json::parse(response.as_bytes()).map_err(|error| invalid(&error.to_string()))?;
+    fn check_page<'a>(&self, response: &'a str) -> Result<Page<'a>, ListError> {
+        let response = Json::parse(response.as_bytes())?;
         let tools = response["result"]["tools"]
             .as_list()
-            .ok_or_else(|| invalid("is not an array"))?;
+            .ok_or(ListError::NotAnArray)?;
         let definitions: Option<Vec<Definition>> = tools.iter().map(pins::definition).collect();
-        let definitions = definitions.ok_or_else(|| invalid("has a tool without a name"))?;
+        let definitions = definitions.ok_or(ListError::UnnamedTool)?;
         let changed = self.config.pins.compare(&definitions).map_err(|error| {
             self.warn(&error.to_string());
-            pin_problem(&error)
+            UnusablePins(error)
         })?;
-        let mut current = self.tools.0.lock();
+        let mut current = self.tools.lock();
         for (name, definition) in definitions {
             current.insert(name, (Instant::now(), Arc::new(definition)));
         }
@@ -159,8 +188,4 @@ impl Proxy {
         }
         Ok(Page { response, changed })
     }
-}
-
-fn pin_problem(error: &pins::PinError) -> String {
-    format!("Haltgate cannot compare the tools with their pins: {error}.")
 }

@@ -1,4 +1,4 @@
-//! Obtains the verdict for a call, and reports its outcome.
+//! Obtains the verdict for a call.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_client::{AllowedCall, RunError, UNAVAILABLE};
-use haltgate_decision::Digest;
 use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::task::TaskTracker;
 
 use crate::message::{CALL_TOOL, ClientMessage};
 use crate::reply;
-use crate::state::{Connection, Proxy, Transport};
+use crate::running::Running;
+use crate::state::{ConnectError, Connection, Proxy};
+use crate::transport::Transport;
 
 /// The time between the progress notifications of a call that is waiting for approval.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -27,41 +27,6 @@ const ANNOTATIONS: [(&str, bool); 4] = [
     ("idempotentHint", false),
     ("openWorldHint", true),
 ];
-
-/// A call that has been allowed. If it is dropped, the call is reported as aborted.
-pub struct Running {
-    pub call: AllowedCall,
-    pub has_asked_for_input: bool,
-    reports: TaskTracker,
-    has_started: bool,
-}
-
-impl Running {
-    pub fn start(&mut self) {
-        self.has_started = true;
-        self.call.start();
-    }
-
-    /// Starts to report the outcome. The future returns whether the report was accepted.
-    pub fn finish(
-        &mut self,
-        error: Option<String>,
-        hash: Option<Digest>,
-    ) -> impl Future<Output = bool> + use<> {
-        self.has_started = false;
-        let delivery = self.reports.spawn(self.call.finish(error, hash));
-        async { delivery.await.unwrap_or(false) }
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // `AllowedCall` would send this report too, but the proxy could exit before it arrives.
-        if self.has_started {
-            self.reports.spawn(self.call.abort());
-        }
-    }
-}
 
 /// The reason why a call must not be forwarded. Each variant has a text for the model.
 pub enum NotAllowed {
@@ -90,7 +55,10 @@ impl Proxy {
             count("none");
             NotAllowed::Denied(outage_text(&tool, error))
         };
-        let mut connection = self.connection(None).await.map_err(|error| unavailable(&error))?;
+        let mut connection = self
+            .connection(None)
+            .await
+            .map_err(|error| unavailable(&error.to_string()))?;
         let mut result = self
             .wait_for_verdict(&connection, call.clone(), request, transport)
             .await;
@@ -101,7 +69,7 @@ impl Proxy {
             connection = self
                 .connection(Some(&connection))
                 .await
-                .map_err(|error| unavailable(&error))?;
+                .map_err(|error| unavailable(&error.to_string()))?;
             result = self.wait_for_verdict(&connection, call, request, transport).await;
         }
         match &result {
@@ -111,12 +79,7 @@ impl Proxy {
             Err(_) => {}
         }
         match result {
-            Ok(call) => Ok(Running {
-                call,
-                has_asked_for_input: false,
-                reports: self.reports.clone(),
-                has_started: false,
-            }),
+            Ok(call) => Ok(Running::new(call, self.reports.clone())),
             Err(RunError::Hitl { reason, approval_id }) => Err(NotAllowed::Pending {
                 text: format!(
                     "The call to `{tool}` needs a person's approval ({reason}), and has not run. Ask the user to \
@@ -173,7 +136,7 @@ impl Proxy {
     }
 
     /// Returns the session, and opens it if there is none or if it is the `expired` one.
-    async fn connection(&self, expired: Option<&Arc<Connection>>) -> Result<Arc<Connection>, String> {
+    async fn connection(&self, expired: Option<&Arc<Connection>>) -> Result<Arc<Connection>, ConnectError> {
         let is_usable = |current: &Arc<_>| !expired.is_some_and(|expired| Arc::ptr_eq(expired, current));
         if let Some(current) = self.connection.lock().clone().filter(is_usable) {
             return Ok(current);

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 
-use super::filter::{self, Format, InvalidResponse, Progress, Stage};
-use super::json::Json;
-use super::request::{self, CANDIDATES_MAX, InvalidRequest, Request};
-use super::sse::Event;
-use super::tool::{CALLS_MAX, Encoding, Review, ToolResult};
-use super::usage::{Meter, Usage};
+use crate::format::{self, Format, Progress, Stage};
+use crate::invalid_response::InvalidResponse;
+use crate::json::Json;
+use crate::request::{self, CANDIDATES_MAX, InvalidRequest, Request};
+use crate::sse::Event;
+use crate::tool::{CALLS_MAX, Encoding, Review, ToolResult};
+use crate::usage::{Meter, Usage};
 
 /// The spellings of the output limit. OpenAI's reasoning models accept only the first.
 const LIMITS: [&str; 2] = ["max_completion_tokens", "max_tokens"];
@@ -33,7 +34,7 @@ const DONE: &str = "[DONE]";
 /// The field of the deprecated form of a call. A message has at most one, and it has no ID.
 const LEGACY_CALL: &str = "function_call";
 
-pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
+pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
     request::check_spelling(body, &[&LIMITS[..], &CANDIDATES, &OTHER_FIELDS].concat())?;
     request.read_openai_options(body, &body["reasoning_effort"])?;
     for field in LIMITS {
@@ -79,7 +80,7 @@ pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
     Ok(())
 }
 
-pub(super) fn set_limit(body: &mut Json, limit: u64) {
+pub(crate) fn set_limit(body: &mut Json, limit: u64) {
     if !LIMITS.iter().any(|field| body.has(field)) {
         body.set("max_completion_tokens", limit);
     }
@@ -89,12 +90,12 @@ pub(super) fn set_limit(body: &mut Json, limit: u64) {
 }
 
 /// Adds the option without which a stream reports no usage.
-pub(super) fn ask_for_usage(body: &mut Json) {
+pub(crate) fn ask_for_usage(body: &mut Json) {
     let options = body["stream_options"].clone().with("include_usage", json!(true));
     body.set("stream_options", options);
 }
 
-pub(super) struct Reader {
+pub(crate) struct Reader {
     candidates: u32,
     drops_usage_chunk: bool,
     /// The choices that have a finish reason.
@@ -123,7 +124,7 @@ impl Format for Reader {
     }
 
     fn review_body(&self, body: &mut Json, review: &mut Review) -> Result<(), InvalidResponse> {
-        filter::list(&body["choices"])?;
+        format::list(&body["choices"])?;
         for choice in body.items_mut("choices") {
             if has_call(&choice["delta"])? {
                 return Err(InvalidResponse::Malformed(
@@ -166,7 +167,7 @@ impl Format for Reader {
             read_usage(&chunk, meter);
             return Ok(false);
         }
-        let choices = filter::list(&chunk["choices"])?;
+        let choices = format::list(&chunk["choices"])?;
         for choice in choices {
             let index = choice_index(choice)?;
             meter.record_output(&choice["delta"]);
@@ -378,7 +379,7 @@ impl<'a> Call<'a> {
 }
 
 /// Returns the field of a call that has its name, the key of its arguments, and their encoding.
-pub(super) fn call_layout(call: &Json) -> (&'static str, &'static str, Encoding) {
+pub(crate) fn call_layout(call: &Json) -> (&'static str, &'static str, Encoding) {
     if call.has(LEGACY_CALL) {
         (LEGACY_CALL, "arguments", Encoding::JsonText)
     } else if call.has("custom") {
@@ -389,11 +390,11 @@ pub(super) fn call_layout(call: &Json) -> (&'static str, &'static str, Encoding)
 }
 
 fn has_call(message: &Json) -> Result<bool, InvalidResponse> {
-    Ok(!filter::list(&message["tool_calls"])?.is_empty() || has_legacy_call(message))
+    Ok(!format::list(&message["tool_calls"])?.is_empty() || has_legacy_call(message))
 }
 
 /// Some servers send an empty legacy call with every message.
-pub(super) fn has_legacy_call(message: &Json) -> bool {
+pub(crate) fn has_legacy_call(message: &Json) -> bool {
     let call = &message[LEGACY_CALL];
     let is_empty = |value: &Json| value.is_null() || value.escaped() == Some("");
     if call.is_object() {
@@ -405,7 +406,7 @@ pub(super) fn has_legacy_call(message: &Json) -> bool {
 
 /// Removes the calls from a message or a delta. A legacy call is wrapped in an object.
 fn take_calls<'a>(message: &mut Json<'a>) -> Result<Vec<Json<'a>>, InvalidResponse> {
-    filter::list(&message["tool_calls"])?;
+    format::list(&message["tool_calls"])?;
     let mut calls = message.remove("tool_calls").items().to_vec();
     if calls.iter().any(|call| call.has(LEGACY_CALL)) {
         return Err(InvalidResponse::Malformed(

@@ -1,19 +1,20 @@
 //! OpenAI's embeddings API, which has input but no output tokens.
 
-use super::estimate;
-use super::filter::{Format, InvalidResponse, Progress};
-use super::json::Json;
-use super::request::{InvalidRequest, Request, check_spelling, invalid};
-use super::sse::Event;
-use super::tool::Review;
-use super::usage::{Meter, Usage, count};
+use crate::estimate;
+use crate::format::{Format, Progress};
+use crate::invalid_response::InvalidResponse;
+use crate::json::Json;
+use crate::request::{InvalidRequest, Request, check_spelling, invalid};
+use crate::sse::Event;
+use crate::tool::Review;
+use crate::usage::{Meter, Usage, count};
 
 /// The levels of a response that contain the usage. The vectors below them are not parsed.
-pub(super) const LEVELS: usize = 2;
+pub(crate) const LEVELS: usize = 2;
 /// The tokens that mark the start and the end of each input.
 const MARKERS: u64 = 2;
 
-pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
+pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
     check_spelling(body, &["model", "input"])?;
     if !body.has("input") {
         return Err(invalid("input", "a string or an array"));
@@ -32,7 +33,7 @@ fn input_tokens(input: &Json) -> u64 {
     }
 }
 
-pub(super) struct Reader;
+pub(crate) struct Reader;
 
 impl Format for Reader {
     fn read_body(&mut self, body: &Json, meter: &mut Meter) {

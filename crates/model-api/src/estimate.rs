@@ -4,18 +4,18 @@
 //! far above it. A fixed number of bytes per token cannot do both: English has more than four, and
 //! digits can have one. The estimate therefore charges by the class of each character.
 
-use super::json::Json;
+use crate::json::Json;
 
 /// The allowance for a conversation, prompt or cache that is stored at the provider.
-pub(super) const STORED_INPUT: u64 = 64_000;
+pub(crate) const STORED_INPUT: u64 = 64_000;
 /// The allowance for the results that hosted tools add to the input.
-pub(super) const HOSTED_TOOL_INPUT: u64 = 16_000;
+pub(crate) const HOSTED_TOOL_INPUT: u64 = 16_000;
 /// The allowance for the instructions that a provider adds to a request with tools.
-pub(super) const TOOL_INSTRUCTIONS: u64 = 400;
+pub(crate) const TOOL_INSTRUCTIONS: u64 = 400;
 /// The allowance for the definition of a tool that the provider supplies, such as a text editor.
-pub(super) const BUILT_IN_TOOL: u64 = 1_500;
+pub(crate) const BUILT_IN_TOOL: u64 = 1_500;
 /// The allowance for a chat template, which can include a default system prompt.
-pub(super) const TEMPLATE: u64 = 32;
+pub(crate) const TEMPLATE: u64 = 32;
 
 /// The allowance for an image at the highest resolution that the providers accept by default.
 const IMAGE: u64 = 4_800;
@@ -67,7 +67,7 @@ const TEXT_PARTS: [&str; 9] = [
 const PAYLOAD_KEYS: [&str; 6] = ["data", "url", "file_id", "file_data", "fileUri", "file_uri"];
 
 /// Estimates the tokens of a request, or of a part of its messages.
-pub(super) fn value(json: &Json) -> u64 {
+pub(crate) fn value(json: &Json) -> u64 {
     let member = |(key, member): (&str, &Json)| match member.escaped() {
         Some(data) if is_encrypted(json, key) => length(data).div_ceil(ENCRYPTED_BYTES_PER_TOKEN),
         // In a block with a type, `input` has the arguments of a call.
@@ -100,7 +100,7 @@ fn literal_member((key, member): (&str, &Json)) -> u64 {
 
 /// Estimates the tokens that the model generated for a part of a response. Unlike [`value`], it
 /// does not count the names and identifiers that the API adds.
-pub(super) fn output(json: &Json) -> u64 {
+pub(crate) fn output(json: &Json) -> u64 {
     match json {
         Json::Null => 0,
         // Rounding up would nearly double a stream that has one token in each event.
@@ -138,7 +138,7 @@ fn is_encrypted(object: &Json, key: &str) -> bool {
 }
 
 /// Returns whether a request has a part that is not known to be text, such as an image or a file.
-pub(super) fn has_media(json: &Json) -> bool {
+pub(crate) fn has_media(json: &Json) -> bool {
     let is_unknown = |part: &Json| part.is_object() && !TEXT_PARTS.contains(&&*part["type"].text());
     json["content"].items().iter().any(is_unknown)
         || json.items().iter().any(has_media)
@@ -187,7 +187,7 @@ fn blob_allowance(blob: &Json) -> u64 {
 }
 
 /// Estimates the tokens of a text.
-pub(super) fn text(text: &str) -> u64 {
+pub(crate) fn text(text: &str) -> u64 {
     text_cost(text).div_ceil(100)
 }
 

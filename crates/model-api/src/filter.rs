@@ -6,117 +6,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use haltgate_decision::Digest;
 
-use super::json::{InvalidJson, Json};
-use super::request::Request;
-use super::sse::{Codec, Event};
-use super::tool::{Review, ToolCall, ToolVerdict};
-use super::usage::{EndedBy, Meter, Usage};
-use super::{Api, chat_completions, embeddings, generate_content, messages, responses};
+use crate::format::{Format, Progress, Stage};
+use crate::invalid_response::{BUFFER_MAX, InvalidResponse};
+use crate::json::Json;
+use crate::request::Request;
+use crate::sse::{Codec, Event};
+use crate::tool::{Review, ToolCall, ToolVerdict};
+use crate::usage::{EndedBy, Meter, Usage};
+use crate::{Api, chat_completions, embeddings, generate_content, messages, responses};
 
-/// The most bytes in a body, in one event, or in the events that are held back. It leaves room for
-/// generated images and for a full batch of embeddings.
-pub(super) const BUFFER_MAX: usize = 64 << 20;
 /// The memory that a held event takes in addition to its text, approximately.
 const EVENT_OVERHEAD: usize = 128;
 /// The status in an error event. Clients that see it stop and show the message.
 const CUT_STATUS: u16 = 402;
 /// The status in an error event for a fault of the upstream, after which a retry can succeed.
 const FAULT_STATUS: u16 = 502;
-pub(super) const KEEP_ALIVE_COMMENT: &str = ": keep-alive\n\n";
-
-/// Why a response cannot be forwarded. The message never contains text from the response.
-#[derive(Debug, Clone, Copy, thiserror::Error)]
-pub enum InvalidResponse {
-    /// The body or an event is not an acceptable JSON object.
-    #[error("the upstream's response {0}")]
-    Json(#[from] InvalidJson),
-    /// The response breaks the rules of its API in a way that could hide a tool call.
-    #[error("the upstream's response is malformed: {0}")]
-    Malformed(&'static str),
-    /// The stream ended before its final event.
-    #[error("the upstream's response ended before it was complete")]
-    Truncated,
-    /// The response exceeds a limit of the filter.
-    #[error("the upstream's response is too large or has too many tool calls")]
-    TooLarge,
-}
-
-/// The part of the filter that differs between APIs.
-pub(super) trait Format: Send + Sync {
-    /// Reads the usage of a response that is not streamed.
-    fn read_body(&mut self, body: &Json, meter: &mut Meter);
-
-    /// Reviews the tool calls of a response that is not streamed, and replaces the denied ones.
-    fn review_body(&self, body: &mut Json, review: &mut Review) -> Result<(), InvalidResponse>;
-
-    /// Reads an event, and returns whether the client should receive it.
-    fn read_event(
-        &mut self,
-        event: &Event,
-        progress: &mut Progress,
-        meter: &mut Meter,
-    ) -> Result<bool, InvalidResponse>;
-
-    /// Reviews the tool calls in the held events, and returns the events that replace them.
-    fn review_events(&self, held: &[Event], review: &mut Review) -> Result<Vec<Event>, InvalidResponse>;
-
-    /// Returns the event that carries `error`, which is in the provider's format.
-    fn error_event(&self, error: serde_json::Value) -> Event {
-        Event {
-            name: None,
-            data: error.to_string(),
-        }
-    }
-
-    /// Returns bytes that every client ignores in a stream.
-    fn keep_alive(&self) -> Bytes {
-        KEEP_ALIVE_COMMENT.into()
-    }
-}
-
-/// The stage that a response has reached.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stage {
-    Generating,
-    /// The model has stopped, but the stream needs further events to be valid.
-    Stopped,
-    /// The model has stopped, and the stream may end or continue.
-    MayEnd,
-    Complete,
-}
-
-#[derive(Debug)]
-pub(super) struct Progress {
-    /// Whether tool calls need a verdict.
-    pub checks_calls: bool,
-    /// Whether a part of a tool call that needs a verdict has arrived.
-    pub has_call: bool,
-    pub stage: Stage,
-    /// The error event with which the upstream ended the stream, without any tool call.
-    pub error: Option<Event>,
-}
-
-impl Progress {
-    pub fn is_holding(&self) -> bool {
-        self.has_call || self.stage > Stage::Generating
-    }
-
-    /// Records an event as the error that ends the stream, if it is one, and returns whether the
-    /// stream has failed. This is for the APIs whose events have no type. Their errors can also
-    /// carry output at `output_key`, which is removed because it could contain a tool call.
-    pub fn read_error(&mut self, event: &Event, data: &Json, output_key: &str) -> bool {
-        if data.has("error") || event.name.as_deref() == Some("error") {
-            let mut data = data.clone();
-            let has_output = !data.remove(output_key).is_null();
-            self.error = Some(if has_output {
-                event.with_data(&data)
-            } else {
-                event.clone()
-            });
-        }
-        self.error.is_some()
-    }
-}
 
 /// Filters a successful response on its way to the client, and reads its usage.
 ///
@@ -386,12 +290,4 @@ impl fmt::Debug for ResponseFilter {
             .field("stage", &self.progress.stage)
             .finish_non_exhaustive()
     }
-}
-
-/// Returns the elements of a list in a response. Any other value could hide a tool call from the
-/// filter, although a lenient client would find it.
-pub(super) fn list<'a>(value: &'a Json<'a>) -> Result<&'a [Json<'a>], InvalidResponse> {
-    value.as_list().ok_or(InvalidResponse::Malformed(
-        "a field that must be an array has another type",
-    ))
 }

@@ -7,26 +7,27 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::estimate;
-use super::filter::{self, Format, InvalidResponse, Progress, Stage};
-use super::json::Json;
-use super::request::{self, InvalidRequest, Request};
-use super::sse::Event;
-use super::tool::{self, CALLS_MAX, Encoding, Review, ToolResult};
-use super::usage::{Meter, Usage, count};
+use crate::estimate;
+use crate::format::{self, Format, Progress, Stage};
+use crate::invalid_response::InvalidResponse;
+use crate::json::Json;
+use crate::request::{self, InvalidRequest, Request};
+use crate::sse::Event;
+use crate::tool::{self, CALLS_MAX, Encoding, Review, ToolResult};
+use crate::usage::{Meter, Usage, count};
 
 /// The lowest thinking budget that every model accepts.
 const THINKING_BUDGET_MIN: u64 = 512;
 
 /// Returns the model and the method of a path such as `/v1beta/models/MODEL:generateContent`.
-pub(super) fn split_path(path: &str) -> Option<(&str, &str)> {
+pub(crate) fn split_path(path: &str) -> Option<(&str, &str)> {
     let (version, rest) = path.strip_prefix('/')?.split_once("/models/")?;
     let (model, method) = rest.split_once(':')?;
     let is_valid = matches!(version, "v1" | "v1beta" | "v1alpha") && !model.is_empty() && !rest.contains('/');
     is_valid.then_some((model, method))
 }
 
-pub(super) fn read_request(
+pub(crate) fn read_request(
     request: &mut Request,
     path: &str,
     query: &str,
@@ -112,7 +113,7 @@ pub(super) fn read_request(
     Ok(())
 }
 
-pub(super) fn set_limit(body: &mut Json, limit: u64) {
+pub(crate) fn set_limit(body: &mut Json, limit: u64) {
     let config_key = key(body, "generationConfig").to_owned();
     let mut config = body[&config_key].clone();
     let limit_key = key(&config, "maxOutputTokens").to_owned();
@@ -164,7 +165,7 @@ fn snake_case(name: &str) -> String {
 }
 
 /// Returns the elements of a repeated field. The API accepts a single object in place of an array.
-pub(super) fn repeated<'a>(value: &'a Json<'a>) -> &'a [Json<'a>] {
+pub(crate) fn repeated<'a>(value: &'a Json<'a>) -> &'a [Json<'a>] {
     if value.is_object() {
         std::slice::from_ref(value)
     } else {
@@ -172,7 +173,7 @@ pub(super) fn repeated<'a>(value: &'a Json<'a>) -> &'a [Json<'a>] {
     }
 }
 
-pub(super) struct Reader {
+pub(crate) struct Reader {
     candidates: u32,
     /// The candidates that have a finish reason.
     finished: BTreeSet<u64>,
@@ -237,8 +238,8 @@ impl Format for Reader {
         if progress.read_error(event, &chunk, "candidates") {
             return Ok(false);
         }
-        for candidate in filter::list(&chunk["candidates"])? {
-            let parts = filter::list(&candidate["content"]["parts"])?;
+        for candidate in format::list(&chunk["candidates"])? {
+            let parts = format::list(&candidate["content"]["parts"])?;
             progress.has_call |= progress.checks_calls && parts.iter().any(is_call);
             self.has_text |= !progress.has_call && parts.iter().any(is_text);
             let index = candidate["index"].as_u64().unwrap_or(0);
@@ -327,13 +328,13 @@ struct Rewriter {
 
 impl Rewriter {
     fn review(&mut self, response: &mut Json, review: &mut Review) -> Result<(), InvalidResponse> {
-        filter::list(&response["candidates"])?;
+        format::list(&response["candidates"])?;
         for candidate in response.items_mut("candidates") {
             let index = candidate["index"].as_u64().unwrap_or(0);
             let Some(content) = candidate.get_mut("content") else {
                 continue;
             };
-            filter::list(&content["parts"])?;
+            format::list(&content["parts"])?;
             for part in content.items_mut("parts") {
                 if is_call(part) {
                     self.review_part(part, index, review)?;

@@ -1,16 +1,12 @@
-//! Reduces the history in a request to the digests from which its conversation is recognized.
+//! The digests that connect a request to its conversation.
 
 use std::collections::HashSet;
 
 use haltgate_decision::Digest;
-use sha2::{Digest as _, Sha256};
 
-use super::json::Json;
-use super::tool::ToolCall;
-use super::{Api, chat_completions, generate_content, messages, responses, summary};
-
-/// The number of the latest call IDs that are kept, to notice that a server repeats its IDs.
-const CALL_IDS_MAX: usize = 64;
+use crate::Api;
+use crate::json::Json;
+use crate::tool::ToolCall;
 
 /// The parts of a request that connect it to earlier and later requests.
 #[derive(Debug, Clone)]
@@ -58,73 +54,9 @@ pub struct PastCall {
     pub result: Option<Digest>,
 }
 
-impl History {
-    pub(super) fn read(api: Api, body: &Json) -> Self {
-        let (field, entries) = entries(api, body);
-        // Clients put a new trace ID into the metadata of each retry.
-        let options = body
-            .members()
-            .filter(|(key, _)| ![field, "metadata", "client_metadata"].contains(key));
-        let nothing = Digest::new([0; 32]);
-        let mut end = Position {
-            prefix: Digest::sha256_all(options.map(|(_, value)| digest(value))),
-            task: nothing,
-        };
-        let (mut turn, mut last_call, mut result, mut has_text, mut starts_task) =
-            (end, None, None, false, true);
-        let (mut last_turn, mut opening) = (None, None);
-        for entry in entries {
-            let own = digest(entry);
-            end.prefix = Digest::sha256_all([end.prefix, own].into_iter());
-            if is_from_model(entry) {
-                (starts_task, last_turn) = (true, Some(turn.prefix));
-                if let Some(call) = calls(api, entry).last() {
-                    (last_call, result, has_text) = (Some((turn, *call)), None, false);
-                }
-                continue;
-            }
-            if is_user_text(entry) {
-                opening = opening.or(Some(end.prefix));
-                let earlier = if starts_task { nothing } else { end.task };
-                end.task = Digest::sha256_all([earlier, own].into_iter());
-                (has_text, starts_task) = (true, false);
-            }
-            (turn, result) = (end, Some(own));
-        }
-        // A request to the Responses API can have a result without its call.
-        let ids = entries.iter().rev().flat_map(|entry| match api {
-            Api::Responses => vec![&entry["call_id"]],
-            _ => calls(api, entry)
-                .into_iter()
-                .rev()
-                .map(|call| &call["id"])
-                .collect(),
-        });
-        let ids = Vec::from_iter(ids.filter_map(id_digest).take(CALL_IDS_MAX));
-        let conversation = &body["conversation"];
-        let needs_sentences = last_call.is_none() || has_text;
-        Self {
-            sentences: summary::sentences(if needs_sentences { entries } else { &[] }),
-            opening: opening.filter(|_| last_turn.is_none()).unwrap_or(end.prefix),
-            end,
-            last_turn,
-            last_call: last_call.map(|(position, call)| PastCall {
-                position,
-                digest: read_call(api, call).digest(api),
-                result: result.filter(|_| !has_text),
-            }),
-            last_call_id: ids.first().copied(),
-            call_ids: ids.into_iter().collect(),
-            previous_response: id_digest(&body["previous_response_id"])
-                .or_else(|| id_digest(&body["thread"]["previous_message_id"])),
-            stored_conversation: id_digest(conversation).or_else(|| id_digest(&conversation["id"])),
-        }
-    }
-}
-
 impl ToolCall {
     /// Returns a digest that stays the same when a client sends the call back in its history.
-    pub(crate) fn digest(&self, api: Api) -> Digest {
+    pub fn digest(&self, api: Api) -> Digest {
         // Gemini's clients add IDs of their own.
         let id = self.id.as_deref().filter(|_| api != Api::GenerateContent);
         let names = [id.unwrap_or_default(), &self.name].map(|text| Digest::sha256(text.as_bytes()));
@@ -136,106 +68,8 @@ impl ToolCall {
     }
 }
 
-pub(super) fn id_digest(id: &Json) -> Option<Digest> {
+pub(crate) fn id_digest(id: &Json) -> Option<Digest> {
     id.as_str()
         .filter(|id| !id.is_empty())
         .map(|id| Digest::sha256(id.as_bytes()))
-}
-
-/// Returns the name of the field that has the history, and its entries.
-fn entries<'a>(api: Api, body: &'a Json<'a>) -> (&'static str, &'a [Json<'a>]) {
-    let field = match api {
-        Api::ChatCompletions | Api::Messages => "messages",
-        Api::Responses | Api::Embeddings => "input",
-        Api::GenerateContent => "contents",
-    };
-    let value = &body[field];
-    (field, value.as_list().unwrap_or(std::slice::from_ref(value)))
-}
-
-fn is_from_model(entry: &Json) -> bool {
-    match &*entry["role"].text() {
-        "" => entry.has("type") && !entry["type"].text().ends_with("_output"),
-        role => matches!(role, "assistant" | "model"),
-    }
-}
-
-/// Returns whether an entry that is not from the model has anything from the user but tool results.
-fn is_user_text(entry: &Json) -> bool {
-    let is_result = |part: &Json| {
-        part["type"].text() == "tool_result" || part.has("functionResponse") || part.has("function_response")
-    };
-    let parts = generate_content::repeated(&entry[if entry.has("parts") { "parts" } else { "content" }]);
-    matches!(&*entry["role"].text(), "user" | "")
-        && !entry["type"].text().ends_with("_output")
-        && (parts.is_empty() || !parts.iter().all(is_result))
-}
-
-fn calls<'a>(api: Api, entry: &'a Json<'a>) -> Vec<&'a Json<'a>> {
-    match api {
-        Api::ChatCompletions if chat_completions::has_legacy_call(entry) => vec![entry],
-        Api::ChatCompletions => entry["tool_calls"].items().iter().collect(),
-        Api::Responses if entry.has("call_id") => vec![entry],
-        Api::Responses | Api::Embeddings => Vec::new(),
-        Api::Messages => entry["content"]
-            .items()
-            .iter()
-            .filter(|block| messages::is_call(block))
-            .collect(),
-        Api::GenerateContent => generate_content::repeated(&entry["parts"])
-            .iter()
-            .flat_map(|part| [&part["functionCall"], &part["function_call"]])
-            .filter(|call| call.is_object())
-            .collect(),
-    }
-}
-
-/// Reads a call in a history. A call whose arguments have another layout is recognized by its ID.
-fn read_call(api: Api, call: &Json) -> ToolCall {
-    let (id, name, arguments) = match api {
-        Api::ChatCompletions => {
-            let function = &call[chat_completions::call_layout(call).0];
-            ("id", function["name"].text().into_owned(), &function["arguments"])
-        }
-        Api::Responses | Api::Embeddings => ("call_id", responses::tool_name(call), &call["arguments"]),
-        Api::Messages => ("id", messages::tool_name(call), &call["input"]),
-        Api::GenerateContent => ("id", call["name"].text().into_owned(), &call["args"]),
-    };
-    let arguments = match arguments.as_string() {
-        Some(text) if !text.is_empty() => text,
-        None if !arguments.is_null() => arguments.to_string(),
-        Some(_) | None => "{}".to_owned(),
-    };
-    ToolCall {
-        id: call[id].as_string(),
-        name,
-        arguments: arguments.into_bytes(),
-    }
-}
-
-/// Returns a digest of the content of a value. Between requests, clients move their cache markers
-/// and turn a string into a list of one text part, so neither affects the digest.
-fn digest(value: &Json) -> Digest {
-    fn add(hasher: &mut Sha256, value: &Json) {
-        if let Json::Raw(text) = value {
-            hasher.update(text.as_bytes());
-            hasher.update(b",");
-        }
-        for item in value.items() {
-            add(hasher, item);
-        }
-        for (key, member) in value.members() {
-            match (key, member.escaped()) {
-                ("cache_control", _)
-                | ("role", Some("user"))
-                | ("type", Some("text" | "input_text" | "message")) => continue,
-                ("content" | "text", _) => {}
-                _ => hasher.update(key),
-            }
-            add(hasher, member);
-        }
-    }
-    let mut hasher = Sha256::new();
-    add(&mut hasher, value);
-    Digest::new(hasher.finalize().into())
 }

@@ -1,4 +1,4 @@
-//! The model APIs that the proxy meters. This module takes bytes and returns bytes, without I/O.
+//! The model APIs that the proxy meters. This crate takes bytes and returns bytes, without I/O.
 //!
 //! [`route`] selects the API of a path, [`Request`] extracts what the cluster needs to hold the
 //! highest possible cost, and [`ResponseFilter`] reads the usage and the tool calls of a response.
@@ -7,16 +7,26 @@
 //! Clients differ in how they assemble a streamed tool call. The filter therefore never forwards
 //! the provider's fragments. It assembles each call, and after the verdict it writes the call in
 //! one piece, so that every client receives exactly the call that was evaluated.
+//!
+//! The providers' formats and the estimates of usage belong here, and are the reference for the
+//! SDKs. Connections and requests to the cluster belong in `haltgate-proxy`. The cluster applies
+//! the prices. The MCP proxy also uses [`Json`], which keeps the text of the values that it parses.
+
+#![deny(missing_docs)]
 
 mod chat_completions;
 mod embeddings;
 mod estimate;
 mod filter;
+mod format;
 mod generate_content;
 mod history;
+mod history_reader;
+mod invalid_response;
 mod json;
 mod messages;
 mod request;
+mod request_body;
 mod responses;
 mod sse;
 mod stored_objects;
@@ -29,8 +39,9 @@ mod usage;
 use bytes::Bytes;
 use serde_json::json;
 
-pub use self::filter::{InvalidResponse, ResponseFilter};
+pub use self::filter::ResponseFilter;
 pub use self::history::{History, PastCall, Position};
+pub use self::invalid_response::InvalidResponse;
 pub use self::json::{InvalidJson, Json};
 pub use self::request::{CacheWrite, InvalidRequest, Request};
 pub use self::responses::add_missing_tool_result;

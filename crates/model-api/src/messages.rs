@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde_json::json;
 
-use super::estimate;
-use super::filter::{self, Format, InvalidResponse, Progress, Stage};
-use super::history::id_digest;
-use super::json::Json;
-use super::request::{self, InvalidRequest, Request};
-use super::sse::Event;
-use super::tool::{self, CALLS_MAX, Encoding, Review, ToolResult};
-use super::usage::{Meter, Usage, count};
+use crate::estimate;
+use crate::format::{self, Format, Progress, Stage};
+use crate::history::id_digest;
+use crate::invalid_response::InvalidResponse;
+use crate::json::Json;
+use crate::request::{self, InvalidRequest, Request};
+use crate::sse::Event;
+use crate::tool::{self, CALLS_MAX, Encoding, Review, ToolResult};
+use crate::usage::{Meter, Usage, count};
 
 const FIELDS: [&str; 12] = [
     "model",
@@ -44,7 +45,7 @@ const THINKING_BUDGET_MIN: u64 = 1024;
 /// The most content blocks in a stream, which bounds the set of their indexes.
 const BLOCKS_MAX: u64 = 65_536;
 
-pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
+pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
     request::check_spelling(body, &FIELDS)?;
     request.is_streamed = request::flag(body, "stream")?;
     request.cache_write = request::cache_control(body);
@@ -122,7 +123,7 @@ pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
     Ok(())
 }
 
-pub(super) fn set_limit(body: &mut Json, limit: u64) {
+pub(crate) fn set_limit(body: &mut Json, limit: u64) {
     let lower = |attempt: &mut Json| {
         request::lower_limit(attempt, "max_tokens", limit);
         if let Some(thinking) = attempt.get_mut("thinking") {
@@ -137,7 +138,7 @@ pub(super) fn set_limit(body: &mut Json, limit: u64) {
 }
 
 #[derive(Default)]
-pub(super) struct Reader {
+pub(crate) struct Reader {
     /// The latest value of each field of the usage. The counters of a stream are totals.
     usage: Json<'static>,
     has_started: bool,
@@ -234,7 +235,7 @@ impl Format for Reader {
                 self.read_body(&data["message"], meter);
                 // These counts are provisional, unless the message is complete already.
                 meter.is_report_current &= data["message"].has("stop_reason");
-                for block in filter::list(&data["message"]["content"])? {
+                for block in format::list(&data["message"]["content"])? {
                     self.blocks += 1;
                     progress.has_call |= progress.checks_calls && is_call(block);
                 }
@@ -371,7 +372,7 @@ fn total_usage(json: &Json) -> Option<Usage> {
 }
 
 /// Returns whether the client might run a block. That includes unknown types that look like calls.
-pub(super) fn is_call(block: &Json) -> bool {
+pub(crate) fn is_call(block: &Json) -> bool {
     match &*block["type"].text() {
         "tool_use" => true,
         "text" | "thinking" | "server_tool_use" | "mcp_tool_use" | "mcp_tool_listing" | "compaction" => false,
@@ -379,7 +380,7 @@ pub(super) fn is_call(block: &Json) -> bool {
     }
 }
 
-pub(super) fn tool_name(block: &Json) -> String {
+pub(crate) fn tool_name(block: &Json) -> String {
     let name = &block[if block.has("name") { "name" } else { "type" }];
     tool::qualified_name(&block["toolset_name"], &name.text())
 }
@@ -451,7 +452,7 @@ fn review_block(block: &mut Json, review: &mut Review) -> Result<Option<String>,
 
 /// Reviews the calls of a complete message, and returns whether any of them is allowed.
 fn review_message(message: &mut Json, review: &mut Review) -> Result<bool, InvalidResponse> {
-    filter::list(&message["content"])?;
+    format::list(&message["content"])?;
     let mut places: Vec<_> = message
         .items_mut("content")
         .iter_mut()

@@ -2,34 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use haltgate_decision::Digest;
 
-use super::history::History;
-use super::json::{InvalidJson, Json};
-use super::tool::{self, ToolResult};
-use super::{
-    Api, chat_completions, embeddings, estimate, generate_content, messages, responses, stored_objects,
-};
+use crate::Api;
+use crate::history::History;
+use crate::json::{InvalidJson, Json};
+use crate::tool::{self, ToolResult};
 
 /// The longest name of a model, in bytes.
-pub(super) const MODEL_MAX: usize = 256;
+pub(crate) const MODEL_MAX: usize = 256;
 /// The longest name of a hosted tool or a service tier that the cluster accepts, in bytes.
-pub(super) const NAME_MAX: usize = 64;
+pub(crate) const NAME_MAX: usize = 64;
 /// The most hosted tools that the cluster accepts in one call.
 const HOSTED_TOOLS_MAX: usize = 64;
 /// The most candidates that any provider generates for one request.
-pub(super) const CANDIDATES_MAX: u32 = 128;
-/// The lowest output limit that leaves room for a short answer or a tool call.
-const USEFUL_OUTPUT: u64 = 256;
-/// The lowest output limit that leaves room for some reasoning before the answer.
-const USEFUL_OUTPUT_WITH_REASONING: u64 = 1024;
+pub(crate) const CANDIDATES_MAX: u32 = 128;
 /// The most tokens that are kept for the answer when a thinking budget is lowered.
 const ANSWER_RESERVE: u64 = 8192;
 /// The number of searches that a hold covers if the request does not limit them.
 const SEARCHES_DEFAULT: u64 = 5;
-/// The levels of a request that contain output limits. The deepest is `fallbacks[].thinking`.
-const EDITED_LEVELS: usize = 4;
 const AUDIO_OUTPUT: &str = "output_audio_tokens";
 const IMAGE_OUTPUT: &str = "output_image_tokens";
 
@@ -102,123 +93,30 @@ pub struct Request {
     /// The digests of the conversation so far. A request for embeddings has none.
     pub history: Option<Box<History>>,
     /// Whether the proxy asks for a usage chunk that the client does not expect.
-    pub(super) adds_usage_chunk: bool,
+    pub(crate) adds_usage_chunk: bool,
     /// Whether the request continues a conversation that is stored at the provider, in which a
     /// denied tool call can lack a result.
     pub continues_stored_conversation: bool,
     /// Whether the model may generate reasoning tokens that the response does not show.
-    pub(super) may_reason: bool,
+    pub(crate) may_reason: bool,
 }
 
 impl Request {
-    /// Reads a request. `path` is the provider's own path, and `query` has no question mark.
-    pub fn parse(api: Api, path: &str, query: &str, body: &[u8]) -> Result<Self, InvalidRequest> {
-        let body_bytes = u64::try_from(body.len()).unwrap_or(u64::MAX);
-        let body = Json::parse(body)?;
-        let mut request = Request {
-            api,
-            model: body["model"].text().into_owned(),
-            is_streamed: false,
-            input_tokens: 0,
-            input_tokens_max: None,
-            stored_objects: stored_objects::referenced(&body),
-            max_output_tokens: None,
-            min_output_tokens: USEFUL_OUTPUT,
-            candidates: 1,
-            cache_write: CacheWrite::None,
-            price_context: BTreeMap::new(),
-            hosted_tools: Vec::new(),
-            usage_details: BTreeMap::new(),
-            tool_results: Vec::new(),
-            history: (api != Api::Embeddings).then(|| Box::new(History::read(api, &body))),
-            adds_usage_chunk: false,
-            continues_stored_conversation: false,
-            may_reason: false,
-        };
-        match api {
-            Api::ChatCompletions => chat_completions::read_request(&mut request, &body),
-            Api::Responses => responses::read_request(&mut request, &body),
-            Api::Embeddings => embeddings::read_request(&mut request, &body),
-            Api::Messages => messages::read_request(&mut request, &body),
-            Api::GenerateContent => generate_content::read_request(&mut request, path, query, &body),
-        }?;
-        if !is_valid_name(&request.model, MODEL_MAX) {
-            return Err(invalid("model", "the name of a model, of at most 256 bytes"));
-        }
-        check_spelling(&body, &["models"])?;
-        if list(&body["models"], "models")?
-            .iter()
-            .any(|model| request.is_other_model(model))
-        {
-            return Err(InvalidRequest::Unsupported(
-                "the hold covers only one model; remove `models`",
-            ));
-        }
-        if !body["tools"].items().is_empty() {
-            request.input_tokens += estimate::TOOL_INSTRUCTIONS;
-        }
-        if !request.hosted_tools.is_empty() {
-            request.input_tokens += estimate::HOSTED_TOOL_INPUT;
-        }
-        if request.stored_objects.is_empty() && request.hosted_tools.is_empty() && !estimate::has_media(&body)
-        {
-            // The provider adds the allowances above to the text, and no token is shorter than a byte.
-            request.input_tokens_max = Some(request.input_tokens + estimate::TEMPLATE + body_bytes);
-        }
-        request
-            .stored_objects
-            .extend(stored_objects::fine_tuned_models(&body));
-        if api != Api::Embeddings {
-            request.input_tokens += estimate::TEMPLATE + estimate::value(&body);
-        }
-        if request.may_reason {
-            request.min_output_tokens = request.min_output_tokens.max(USEFUL_OUTPUT_WITH_REASONING);
-        }
-        request.min_output_tokens = request
-            .min_output_tokens
-            .min(request.max_output_tokens.unwrap_or(u64::MAX));
-        Ok(request)
-    }
-
-    /// Returns the body to forward. It differs from `body` only in the output limit and the options
-    /// needed to get usage.
-    pub fn upstream_body(&self, body: Bytes, max_output_tokens: u64) -> Result<Bytes, InvalidRequest> {
-        let set_limit = match self.api {
-            Api::ChatCompletions => chat_completions::set_limit,
-            Api::Responses => responses::set_limit,
-            Api::Messages => messages::set_limit,
-            Api::GenerateContent => generate_content::set_limit,
-            Api::Embeddings => return Ok(body),
-        };
-        let keeps_limit = self.max_output_tokens.is_some_and(|own| own <= max_output_tokens);
-        if keeps_limit && !self.adds_usage_chunk {
-            return Ok(body);
-        }
-        let mut json = Json::parse_levels(&body, EDITED_LEVELS)?;
-        if !keeps_limit {
-            set_limit(&mut json, max_output_tokens);
-        }
-        if self.adds_usage_chunk {
-            chat_completions::ask_for_usage(&mut json);
-        }
-        Ok(json.to_string().into())
-    }
-
     /// Returns the unit of the image or audio output that the request asks for. Images take
     /// precedence, because they cost more.
-    pub(super) fn media_output_unit(&self) -> Option<&'static str> {
+    pub(crate) fn media_output_unit(&self) -> Option<&'static str> {
         [IMAGE_OUTPUT, AUDIO_OUTPUT]
             .into_iter()
             .find(|unit| self.usage_details.contains_key(*unit))
     }
 
     /// Returns whether `model` names a model other than the one that is checked and priced.
-    pub(super) fn is_other_model(&self, model: &Json) -> bool {
+    pub(crate) fn is_other_model(&self, model: &Json) -> bool {
         !model.is_null() && model.text() != self.model
     }
 
     /// Makes the hold use the price of audio or image output, if `modality` is one of them.
-    pub(super) fn add_output_modality(&mut self, modality: &str) {
+    pub(crate) fn add_output_modality(&mut self, modality: &str) {
         let unit = match modality.to_ascii_lowercase().as_str() {
             "audio" => AUDIO_OUTPUT,
             "image" => IMAGE_OUTPUT,
@@ -230,12 +128,12 @@ impl Request {
 
     /// Reads one spelling of the output limit. Servers differ in which one they prefer, so the
     /// highest one counts. Zero is rejected, because some servers take it to mean no limit.
-    pub(super) fn read_limit(&mut self, value: &Json, field: &'static str) -> Result<(), InvalidRequest> {
+    pub(crate) fn read_limit(&mut self, value: &Json, field: &'static str) -> Result<(), InvalidRequest> {
         self.max_output_tokens = self.max_output_tokens.max(positive_integer(value, field)?);
         Ok(())
     }
 
-    pub(super) fn read_candidates(
+    pub(crate) fn read_candidates(
         &mut self,
         value: &Json,
         field: &'static str,
@@ -247,7 +145,7 @@ impl Request {
     }
 
     /// Reads an option that selects a price.
-    pub(super) fn read_price_option(
+    pub(crate) fn read_price_option(
         &mut self,
         value: &Json,
         key: &'static str,
@@ -264,7 +162,7 @@ impl Request {
     }
 
     /// Records a tool that the provider runs. `uses` is the request's limit on its calls, if any.
-    pub(super) fn add_hosted_tool(&mut self, name: &str, uses: Option<u64>) -> Result<(), InvalidRequest> {
+    pub(crate) fn add_hosted_tool(&mut self, name: &str, uses: Option<u64>) -> Result<(), InvalidRequest> {
         if name == "image_generation" {
             return Err(InvalidRequest::Unsupported(
                 "the usage omits the fee for generated images; remove the tool `image_generation`",
@@ -291,12 +189,12 @@ impl Request {
     }
 
     /// Records a remote MCP server, under the prefix that coding agents give to its tools.
-    pub(super) fn add_mcp_server(&mut self, name: &Json) -> Result<(), InvalidRequest> {
+    pub(crate) fn add_mcp_server(&mut self, name: &Json) -> Result<(), InvalidRequest> {
         self.add_hosted_tool(&format!("mcp__{}", name.text()), None)
     }
 
     /// Reads the options that OpenAI's two APIs share.
-    pub(super) fn read_openai_options(&mut self, body: &Json, effort: &Json) -> Result<(), InvalidRequest> {
+    pub(crate) fn read_openai_options(&mut self, body: &Json, effort: &Json) -> Result<(), InvalidRequest> {
         if flag(body, "background")? {
             return Err(InvalidRequest::Unsupported(
                 "a background response reports no usage; remove `background`",
@@ -334,7 +232,7 @@ fn reasons_by_default(model: &str) -> bool {
 }
 
 /// Returns the most expensive `cache_control` marker in a request.
-pub(super) fn cache_control(json: &Json) -> CacheWrite {
+pub(crate) fn cache_control(json: &Json) -> CacheWrite {
     let marker = &json["cache_control"];
     let own = match &*marker["ttl"].text() {
         _ if marker.is_null() => CacheWrite::None,
@@ -347,7 +245,7 @@ pub(super) fn cache_control(json: &Json) -> CacheWrite {
 
 /// Rejects keys that differ from one of `fields` only in case. Servers that are written in Go
 /// accept such keys, so one could override a field that the proxy has read.
-pub(super) fn check_spelling(object: &Json, fields: &[&'static str]) -> Result<(), InvalidRequest> {
+pub(crate) fn check_spelling(object: &Json, fields: &[&'static str]) -> Result<(), InvalidRequest> {
     for (key, _) in object.members() {
         let folded = key.to_uppercase().to_lowercase();
         if let Some(field) = fields
@@ -361,13 +259,13 @@ pub(super) fn check_spelling(object: &Json, fields: &[&'static str]) -> Result<(
 }
 
 /// Removes the date from the type of a tool, as in `web_search_20250305`.
-pub(super) fn without_version(kind: &str) -> &str {
+pub(crate) fn without_version(kind: &str) -> &str {
     kind.trim_end_matches(|c: char| c.is_ascii_digit() || c == '_')
         .trim_end_matches("_preview")
 }
 
 /// Normalizes the value of an option that selects a price. Returns `None` if it is not valid.
-pub(super) fn price_option(value: &Json) -> Option<String> {
+pub(crate) fn price_option(value: &Json) -> Option<String> {
     let option = value
         .as_str()
         .filter(|option| is_valid_name(option, NAME_MAX))?
@@ -375,18 +273,18 @@ pub(super) fn price_option(value: &Json) -> Option<String> {
     Some(option.trim_start_matches("service_tier_").to_owned())
 }
 
-pub(super) fn is_valid_name(name: &str, bytes_max: usize) -> bool {
+pub(crate) fn is_valid_name(name: &str, bytes_max: usize) -> bool {
     (1..=bytes_max).contains(&name.len()) && !name.contains(char::is_control)
 }
 
-pub(super) fn flag(object: &Json, field: &'static str) -> Result<bool, InvalidRequest> {
+pub(crate) fn flag(object: &Json, field: &'static str) -> Result<bool, InvalidRequest> {
     match &object[field] {
         Json::Null => Ok(false),
         value => value.as_bool().ok_or(invalid(field, "true or false")),
     }
 }
 
-pub(super) fn positive_integer(value: &Json, field: &'static str) -> Result<Option<u64>, InvalidRequest> {
+pub(crate) fn positive_integer(value: &Json, field: &'static str) -> Result<Option<u64>, InvalidRequest> {
     match value.as_u64() {
         None if value.is_null() => Ok(None),
         Some(number @ 1..) => Ok(Some(number)),
@@ -394,12 +292,12 @@ pub(super) fn positive_integer(value: &Json, field: &'static str) -> Result<Opti
     }
 }
 
-pub(super) fn list<'a>(value: &'a Json<'a>, field: &'static str) -> Result<&'a [Json<'a>], InvalidRequest> {
+pub(crate) fn list<'a>(value: &'a Json<'a>, field: &'static str) -> Result<&'a [Json<'a>], InvalidRequest> {
     value.as_list().ok_or(invalid(field, "an array"))
 }
 
 /// Splits the `messages` of a request into the assistant's last message and those that follow it.
-pub(super) fn split_messages<'a>(
+pub(crate) fn split_messages<'a>(
     body: &'a Json<'a>,
 ) -> Result<(&'a Json<'a>, &'a [Json<'a>]), InvalidRequest> {
     let Json::Array(messages) = &body["messages"] else {
@@ -410,7 +308,7 @@ pub(super) fn split_messages<'a>(
     }))
 }
 
-pub(super) fn check_object(value: &Json, field: &'static str) -> Result<(), InvalidRequest> {
+pub(crate) fn check_object(value: &Json, field: &'static str) -> Result<(), InvalidRequest> {
     if value.is_null() || value.is_object() {
         Ok(())
     } else {
@@ -418,12 +316,12 @@ pub(super) fn check_object(value: &Json, field: &'static str) -> Result<(), Inva
     }
 }
 
-pub(super) fn invalid(field: &'static str, expected: &'static str) -> InvalidRequest {
+pub(crate) fn invalid(field: &'static str, expected: &'static str) -> InvalidRequest {
     InvalidRequest::Field { field, expected }
 }
 
 /// Lowers the limit at `key`, if there is one.
-pub(super) fn lower_limit(object: &mut Json, key: &str, limit: u64) {
+pub(crate) fn lower_limit(object: &mut Json, key: &str, limit: u64) {
     if object[key].as_u64().is_some_and(|own| own > limit) {
         object.set(key, limit);
     }
@@ -431,7 +329,7 @@ pub(super) fn lower_limit(object: &mut Json, key: &str, limit: u64) {
 
 /// Lowers a thinking budget that would use up the output limit. A budget that still fits is kept,
 /// because changing it invalidates the prompt cache.
-pub(super) fn lower_thinking_budget(thinking: &mut Json, key: &str, limit: u64, budget_min: u64) {
+pub(crate) fn lower_thinking_budget(thinking: &mut Json, key: &str, limit: u64, budget_min: u64) {
     if thinking[key].as_u64().is_some_and(|budget| budget >= limit) {
         lower_limit(
             thinking,

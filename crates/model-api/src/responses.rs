@@ -8,14 +8,15 @@ use bytes::Bytes;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
-use super::estimate;
-use super::filter::{self, Format, InvalidResponse, Progress, Stage};
-use super::history::id_digest;
-use super::json::Json;
-use super::request::{self, InvalidRequest, MODEL_MAX, Request};
-use super::sse::Event;
-use super::tool::{self, CALLS_MAX, Encoding, Review, ToolResult};
-use super::usage::{Meter, Usage};
+use crate::estimate;
+use crate::format::{self, Format, Progress, Stage};
+use crate::history::id_digest;
+use crate::invalid_response::InvalidResponse;
+use crate::json::Json;
+use crate::request::{self, InvalidRequest, MODEL_MAX, Request};
+use crate::sse::Event;
+use crate::tool::{self, CALLS_MAX, Encoding, Review, ToolResult};
+use crate::usage::{Meter, Usage};
 
 const FIELDS: [&str; 8] = [
     "model",
@@ -89,7 +90,7 @@ const MISSING_RESULT_ERRORS: [(&str, &str); 2] = [
 const MISSING_RESULT: &str = "This call has no result. The most likely reason is that Haltgate denied \
                               it, in which case it did not run.";
 
-pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
+pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
     request::check_spelling(
         body,
         &[&FIELDS[..], &STORED_INPUT_FIELDS, &FOREIGN_LIMITS].concat(),
@@ -160,7 +161,7 @@ fn read_tools(request: &mut Request, tools: &Json, uses: Option<u64>) -> Result<
     Ok(())
 }
 
-pub(super) fn set_limit(body: &mut Json, limit: u64) {
+pub(crate) fn set_limit(body: &mut Json, limit: u64) {
     body.set("max_output_tokens", limit);
 }
 
@@ -193,7 +194,7 @@ pub fn add_missing_tool_result(body: &[u8], error: &[u8]) -> Option<Bytes> {
 }
 
 #[derive(Default)]
-pub(super) struct Reader {
+pub(crate) struct Reader {
     response_id: String,
     /// Whether the client has received an event.
     has_started: bool,
@@ -227,7 +228,7 @@ impl Format for Reader {
     }
 
     fn review_body(&self, body: &mut Json, review: &mut Review) -> Result<(), InvalidResponse> {
-        filter::list(&body["output"])?;
+        format::list(&body["output"])?;
         for item in body.items_mut("output").iter_mut().filter(|item| is_call(item)) {
             self.review_item(item, review)?;
         }
@@ -250,7 +251,7 @@ impl Format for Reader {
         if data.has("response") {
             self.read_body(&data["response"], meter);
         }
-        let lists_call = filter::list(&data["response"]["output"])?.iter().any(is_call);
+        let lists_call = format::list(&data["response"]["output"])?.iter().any(is_call);
         if matches!(kind.as_str(), "error" | "response.failed") || data.has("error") {
             if data["response"].has("usage") {
                 progress.stage = Stage::Complete;
@@ -356,7 +357,7 @@ impl Format for Reader {
     /// the numbers of the other events do not change.
     fn keep_alive(&self) -> Bytes {
         if !self.has_started {
-            return filter::KEEP_ALIVE_COMMENT.into();
+            return format::KEEP_ALIVE_COMMENT.into();
         }
         let number = self.next_sequence_number.unwrap_or(0).saturating_sub(1);
         let data = json!({"type": "keepalive", "sequence_number": number});
@@ -443,7 +444,7 @@ fn is_fragment(kind: &str, data: &Json) -> bool {
         .any(|key| data.has(key))
 }
 
-pub(super) fn tool_name(item: &Json) -> String {
+pub(crate) fn tool_name(item: &Json) -> String {
     let kind = item["type"].text();
     let name = item["name"].text();
     match &*kind {

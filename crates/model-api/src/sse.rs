@@ -8,14 +8,14 @@ use std::num::NonZeroUsize;
 
 use sse_core::{SseDecoder, SseEvent};
 
-use super::filter::{BUFFER_MAX, InvalidResponse};
-use super::json::Json;
+use crate::invalid_response::{BUFFER_MAX, InvalidResponse};
+use crate::json::Json;
 
 /// The name of an event that has no `event` line.
 const UNNAMED: &str = "message";
 
 #[derive(Debug, Clone)]
-pub(super) struct Event {
+pub(crate) struct Event {
     pub name: Option<String>,
     pub data: String,
 }
@@ -55,7 +55,7 @@ impl Event {
 }
 
 #[derive(Debug)]
-pub(super) struct Codec {
+pub(crate) struct Codec {
     decoder: SseDecoder,
     /// The line ending of the upstream, once it is known.
     newline: Option<&'static str>,

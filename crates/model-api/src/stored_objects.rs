@@ -4,7 +4,7 @@
 
 use haltgate_decision::Digest;
 
-use super::json::Json;
+use crate::json::Json;
 
 /// The members that name a stored object. Here and below, keys are in the form that [`fold`] returns.
 const REFERENCE_KEYS: [&str; 16] = [
@@ -44,7 +44,7 @@ const DATA_KEYS: [&str; 12] = [
 ];
 
 /// Returns the digests of the IDs of the stored objects that a request refers to.
-pub(super) fn referenced(body: &Json) -> Vec<Digest> {
+pub(crate) fn referenced(body: &Json) -> Vec<Digest> {
     let mut ids = Vec::new();
     collect(body, &mut ids);
     let input = body["input"].items().iter().chain([&body["input"]]);
@@ -54,7 +54,7 @@ pub(super) fn referenced(body: &Json) -> Vec<Digest> {
 
 /// Returns the digests of the fine-tuned models that a request names. Unlike other stored objects,
 /// they add nothing to the input.
-pub(super) fn fine_tuned_models(body: &Json) -> Vec<Digest> {
+pub(crate) fn fine_tuned_models(body: &Json) -> Vec<Digest> {
     let nested = body
         .members()
         .filter(|(key, _)| fold(key) == "generatecontentrequest")
@@ -79,7 +79,7 @@ fn is_fine_tuned(model: &str) -> bool {
 }
 
 /// Returns the digests of the IDs of the objects that the provider may have stored for a response.
-pub(super) fn created<'a>(response: &'a Json) -> impl Iterator<Item = Digest> + 'a {
+pub(crate) fn created<'a>(response: &'a Json) -> impl Iterator<Item = Digest> + 'a {
     let items = response["output"].items().iter();
     items
         .flat_map(|item| [&item["id"], &item["container_id"]])

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use haltgate_decision::Digest;
 
-use super::json::Json;
+use crate::json::Json;
 
 /// Shorter sentences are too common to identify a summary.
 const SENTENCE_BYTES_MIN: usize = 24;
@@ -23,12 +23,12 @@ pub struct Answer(String);
 
 impl Answer {
     /// Returns the size of the text in bytes.
-    pub(super) fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         self.0.len()
     }
 
     /// Appends the text in a part of a response.
-    pub(super) fn push(&mut self, output: &Json) {
+    pub(crate) fn push(&mut self, output: &Json) {
         for_each_text(output, &mut |text| {
             let room = TEXT_BYTES_MAX.saturating_sub(self.0.len());
             self.0.push_str(start(text, room));
@@ -53,7 +53,7 @@ impl std::fmt::Debug for Answer {
 
 /// Returns the digests of the sentences in a history. The longest sentence of each text comes
 /// first, then the second longest, and so on, so that long instructions cannot displace a summary.
-pub(super) fn sentences(entries: &[Json]) -> Vec<Digest> {
+pub(crate) fn sentences(entries: &[Json]) -> Vec<Digest> {
     let mut ranked = BTreeSet::new();
     for (age, entry) in entries.iter().rev().enumerate() {
         for_each_text(entry, &mut |text| {

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{Api, InvalidRequest, InvalidResponse, Request, ResponseFilter, ToolVerdict};
-use crate::api::EndedBy;
+use crate::{Api, EndedBy, InvalidRequest, InvalidResponse, Request, ResponseFilter, ToolVerdict};
 
 const GENERATIVE_APIS: [Api; 4] = [
     Api::ChatCompletions,

@@ -2,11 +2,11 @@
 
 use sha2::{Digest as _, Sha256};
 
-use super::filter::InvalidResponse;
-use super::json::Json;
+use crate::invalid_response::InvalidResponse;
+use crate::json::Json;
 
 /// The most tool calls in one response. Each one needs a verdict from the cluster.
-pub(super) const CALLS_MAX: usize = 256;
+pub(crate) const CALLS_MAX: usize = 256;
 /// The longest error of a tool result, in bytes.
 const ERROR_MAX: usize = 4096;
 
@@ -51,7 +51,7 @@ pub struct ToolResult {
 }
 
 impl ToolResult {
-    pub(super) fn new(call_id: &Json, tool: Option<String>, content: &Json, is_error: bool) -> Self {
+    pub(crate) fn new(call_id: &Json, tool: Option<String>, content: &Json, is_error: bool) -> Self {
         // Clients move their cache markers between requests, so the markers are not content.
         let part = |part: &Json| {
             part["text"]
@@ -77,7 +77,7 @@ impl ToolResult {
 }
 
 /// Splits a conversation into the last entry of the model and the entries that follow it.
-pub(super) fn last_turn<'a>(
+pub(crate) fn last_turn<'a>(
     entries: &'a [Json<'a>],
     is_from_model: impl Fn(&Json) -> bool,
 ) -> (&'a Json<'a>, &'a [Json<'a>]) {
@@ -87,7 +87,7 @@ pub(super) fn last_turn<'a>(
 }
 
 /// Joins a namespace and a name. MCP tools get the names that the hooks of coding agents report.
-pub(super) fn qualified_name(namespace: &Json, name: &str) -> String {
+pub(crate) fn qualified_name(namespace: &Json, name: &str) -> String {
     match &*namespace.text() {
         "" | "functions" => name.to_owned(),
         server if server.starts_with("mcp__") => format!("{}__{name}", server.trim_end_matches("__")),
@@ -97,7 +97,7 @@ pub(super) fn qualified_name(namespace: &Json, name: &str) -> String {
 
 /// How a format stores the arguments of a call.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Encoding {
+pub(crate) enum Encoding {
     /// A string that contains JSON text.
     JsonText,
     /// Like `JsonText`, but the provider runs its own copy, so an approver cannot change it.
@@ -115,7 +115,7 @@ pub(super) enum Encoding {
 /// The filter reviews a response twice with the same code, first to list the calls and then to
 /// apply the verdicts. The two passes therefore cannot disagree about the calls or their order.
 #[derive(Debug)]
-pub(super) struct Review<'a> {
+pub(crate) struct Review<'a> {
     /// `None` in the first pass, which allows every call.
     verdicts: Option<&'a [ToolVerdict]>,
     pub calls: Vec<ToolCall>,

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use haltgate_decision::Digest;
 
-use super::json::Json;
-use super::request::{self, CacheWrite, MODEL_MAX, Request};
-use super::summary::Answer;
-use super::{Api, estimate, stored_objects};
+use crate::json::Json;
+use crate::request::{self, CacheWrite, MODEL_MAX, Request};
+use crate::summary::Answer;
+use crate::{Api, estimate, stored_objects};
 
 /// The highest count that is plausible. It also keeps sums of counts from overflowing.
 const COUNT_MAX: u64 = 1_000_000_000;
@@ -21,7 +21,7 @@ const HIDDEN_OUTPUT_PER_SECOND: u64 = 500;
 /// The estimated number of tokens that a provider generates before it detects a closed stream.
 const UNDELIVERED_OUTPUT: u64 = 128;
 /// The time after which a provider that fails without any output is assumed to have read the input.
-const SILENT_WORK_MIN: Duration = Duration::from_secs(10);
+const INPUT_ASSUMED_READ_AFTER: Duration = Duration::from_secs(10);
 /// Parts of the error codes with which providers reject a request because they lack capacity.
 const OVERLOAD_CODES: [&str; 9] = [
     "429",
@@ -71,7 +71,7 @@ pub struct Usage {
 
 impl Usage {
     /// Adds to a count in `details`. Returns `None` if the value is malformed.
-    pub(super) fn add_detail(&mut self, key: &str, value: &Json) -> Option<()> {
+    pub(crate) fn add_detail(&mut self, key: &str, value: &Json) -> Option<()> {
         let count = count(value)?;
         if count > 0 {
             *self.details.entry(key.to_owned()).or_default() += count;
@@ -80,7 +80,7 @@ impl Usage {
     }
 
     /// Reads the usage of OpenAI's APIs, which differ in the words for input and output.
-    pub(super) fn from_openai(json: &Json, input: &str, output: &str) -> Option<Self> {
+    pub(crate) fn from_openai(json: &Json, input: &str, output: &str) -> Option<Self> {
         let input_details = &json[&format!("{input}_tokens_details")];
         let output_details = &json[&format!("{output}_tokens_details")];
         let output_tokens = &json[&format!("{output}_tokens")];
@@ -108,7 +108,7 @@ impl Usage {
 }
 
 /// Reads a count. A missing one is zero, and a malformed one is `None`.
-pub(super) fn count(value: &Json) -> Option<u64> {
+pub(crate) fn count(value: &Json) -> Option<u64> {
     if value.is_null() {
         Some(0)
     } else {
@@ -142,7 +142,7 @@ enum ProviderError {
 
 /// Collects the usage information in a response.
 #[derive(Debug)]
-pub(super) struct Meter {
+pub(crate) struct Meter {
     /// The usage that the hold was computed for.
     held: Usage,
     /// See [`Request::input_tokens_max`].
@@ -301,7 +301,7 @@ impl Meter {
         let may_be_provoked = match self.error {
             Some(ProviderError::Other) => true,
             Some(ProviderError::Overload) => self.output_seen > 0,
-            None => !has_ended && (self.output_seen > 0 || elapsed >= SILENT_WORK_MIN),
+            None => !has_ended && (self.output_seen > 0 || elapsed >= INPUT_ASSUMED_READ_AFTER),
         };
         let charges_max_input = ended_by != EndedBy::Provider || may_be_provoked;
         let mut usage = match has_input {

@@ -210,7 +210,7 @@ impl ChannelConfig {
                 for file in &webhook.secrets {
                     secret_file::webhook_hmac(file)?;
                 }
-                HttpClient::new(webhook.ca.as_deref(), webhook.allow_private_addresses)?;
+                HttpClient::new(webhook.ca.as_deref(), webhook.allow_private_addresses, webhook.proxy.as_ref())?;
             }
             Transport::Slack(slack) => {
                 secret_file::read(&slack.token)?;

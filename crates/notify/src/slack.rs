@@ -90,7 +90,7 @@ impl Slack {
     }
 
     async fn post(&self, request: Builder, body: &Value) -> Result<Value, ChannelError> {
-        let client = HttpClient::new(None, self.allow_private_addresses)?.with_proxy(self.proxy.clone());
+        let client = HttpClient::new(None, self.allow_private_addresses, self.proxy.as_ref())?;
         let request = request.header(CONTENT_TYPE, "application/json; charset=utf-8");
         let response = http::send(&client, request, body.to_string()).await?;
         Ok(serde_json::from_slice(&response).unwrap_or_default())

@@ -46,7 +46,7 @@ impl Webhook {
             .header("webhook-timestamp", timestamp)
             .header("webhook-signature", signatures.join(" "));
         let client =
-            HttpClient::new(self.ca.as_deref(), self.allow_private_addresses)?.with_proxy(self.proxy.clone());
+            HttpClient::new(self.ca.as_deref(), self.allow_private_addresses, self.proxy.as_ref())?;
         http::send(&client, request, body).await.map(drop)
     }
 }

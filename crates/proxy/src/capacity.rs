@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use haltgate_decision::Digest;
+use haltgate_model_api::EndedBy;
 use parking_lot::Mutex;
 
-use crate::api::EndedBy;
 use crate::failure::Failure;
 
 const ORGANIZATION_FACTOR: usize = 3;

@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use haltgate_decision::OrganizationId;
+use haltgate_model_api::Provider;
 use serde::Deserialize;
-
-use crate::api::Provider;
 
 /// The names that an upstream cannot have, because they are the first segment of other paths.
 const RESERVED_NAMES: [&str; 6] = ["v1", "v1alpha", "v1beta", "livez", "readyz", "metrics"];

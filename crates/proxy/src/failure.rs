@@ -6,11 +6,10 @@
 
 use std::time::Duration;
 
+use haltgate_model_api::EndedBy;
 use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use tonic::{Code, Status};
-
-use crate::api::EndedBy;
 
 /// The suggested delay before a retry if the cluster does not suggest one.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

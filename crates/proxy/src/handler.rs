@@ -11,7 +11,6 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode};
 use tokio::time::Instant;
 
-use crate::api;
 use crate::capacity::ResponseMemory;
 use crate::cluster::conversation::Conversation;
 use crate::cluster::interrupts::Interrupts;
@@ -136,7 +135,9 @@ async fn forward<'a>(
     let Some(api) = target.api else {
         if head.method == Method::POST && state.config.shares_key(upstream) {
             let objects = body
-                .parse(&organization.parsers, |bytes| api::stored_objects(&bytes))
+                .parse(&organization.parsers, |bytes| {
+                    haltgate_model_api::stored_objects(&bytes)
+                })
                 .await?;
             organization.check_stored_objects(&upstream.name, &objects)?;
         }

@@ -5,12 +5,12 @@
 //! reservation with the reported usage. It stores nothing, and any number of proxies enforce the
 //! same budgets.
 //!
-//! [`api`] parses and rewrites the providers' formats without I/O. To follow a request through the
-//! other modules, start with `handler` and `model_call`.
+//! The listener, the forwarding and the requests to the cluster belong here. The providers' formats
+//! belong in [`haltgate_model_api`], and the HTTP client in [`haltgate_http_client`]. To follow a
+//! request, start with `handler` and `model_call`.
 
 #![deny(missing_docs)]
 
-pub mod api;
 mod capacity;
 mod cluster;
 mod config;
@@ -24,10 +24,5 @@ mod telemetry;
 
 pub use cluster::sessions::{Delegation, SingleRun};
 pub use config::{Config, Secret, StartError, TlsFiles, Traces, Upstream};
-pub use http::forwarder::{
-    REMOVED_REQUEST_HEADERS, REMOVED_RESPONSE_HEADERS, describe as describe_http_error, forwarded_headers,
-    http_client,
-};
 pub use server::Proxy;
-pub use telemetry::metrics::LATENCY_BUCKETS;
 pub use telemetry::totals::{ModelTotals, Totals, TotalsHandle};

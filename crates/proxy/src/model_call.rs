@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use haltgate_client::Settlement;
+use haltgate_model_api::{Api, EndedBy, ResponseFilter, ToolCall, ToolVerdict};
 use hyper::StatusCode;
 use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use hyper::http::request::Parts;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::api::{self, Api, EndedBy, ResponseFilter, ToolCall, ToolVerdict};
 use crate::capacity::ResponseMemory;
 use crate::cluster::conversation::Conversation;
 use crate::cluster::hold::{self, Hold, Holds};
@@ -94,7 +94,7 @@ impl<'a> ModelCall<'a> {
         let query = head.uri.query().unwrap_or_default().to_owned();
         let mut request = body
             .parse(&organization.parsers, move |bytes| {
-                api::Request::parse(api, &owned_path, &query, &bytes)
+                haltgate_model_api::Request::parse(api, &owned_path, &query, &bytes)
             })
             .await?;
         let upstream = &self.forwarder.upstream;
@@ -157,7 +157,11 @@ impl<'a> ModelCall<'a> {
     }
 
     /// Reports the tool results in a request, and then obtains its hold.
-    async fn reserve(&mut self, session: Arc<Session>, request: &mut api::Request) -> Result<Hold, Failure> {
+    async fn reserve(
+        &mut self,
+        session: Arc<Session>,
+        request: &mut haltgate_model_api::Request,
+    ) -> Result<Hold, Failure> {
         let state = self.state;
         self.conversation = Conversation::new(self.caller, state.path_secret.is_some(), request);
         let results = std::mem::take(&mut request.tool_results);
@@ -204,7 +208,7 @@ impl<'a> ModelCall<'a> {
     async fn forward(
         &mut self,
         hold: &Hold,
-        request: &api::Request,
+        request: &haltgate_model_api::Request,
         (mut head, mut body): (Parts, RequestBody),
         path: &str,
     ) -> Result<Option<reqwest::Response>, Failure> {
@@ -241,7 +245,8 @@ impl<'a> ModelCall<'a> {
             if let (StatusCode::BAD_REQUEST, Ok(error), Some(copy)) = (self.reply.status, &error, copy) {
                 (head, body) = copy;
                 let error = error.clone();
-                let add_result = move |bytes: Bytes| Ok(api::add_missing_tool_result(&bytes, &error));
+                let add_result =
+                    move |bytes: Bytes| Ok(haltgate_model_api::add_missing_tool_result(&bytes, &error));
                 if let Ok(Some(bytes)) = body.parse(&hold.session.organization.parsers, add_result).await {
                     body.bytes = bytes;
                     added_results += 1;
@@ -254,7 +259,12 @@ impl<'a> ModelCall<'a> {
         }
     }
 
-    fn new_filter(&self, hold: &Hold, request: &api::Request, is_event_stream: bool) -> ResponseFilter {
+    fn new_filter(
+        &self,
+        hold: &Hold,
+        request: &haltgate_model_api::Request,
+        is_event_stream: bool,
+    ) -> ResponseFilter {
         let check_tool_calls = self.state.config.check_tool_calls;
         ResponseFilter::new(request, hold.max_output_tokens, is_event_stream, check_tool_calls)
     }

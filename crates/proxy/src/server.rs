@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_client::Client;
+use haltgate_model_api::Provider;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -19,7 +20,6 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::Provider;
 use crate::cluster::sessions::SingleRun;
 use crate::config::{Config, Secret, StartError, TlsFiles};
 use crate::handler;

@@ -361,7 +361,7 @@ pub async fn http_api_flood(cluster: Arc<Cluster>, node: usize) {
         "Bearer {}",
         issued["key"].as_str().expect("the API key should be a string")
     );
-    let client = HttpClient::new(Some(&cluster.credentials("agent").ca), true)
+    let client = HttpClient::new(Some(&cluster.credentials("agent").ca), true, None)
         .expect("the CA certificate should load");
     let send = |number| {
         let call = format!(
@@ -384,7 +384,7 @@ pub async fn http_api_flood(cluster: Arc<Cluster>, node: usize) {
 
 /// Requests the console's session list with one browser's cookie.
 pub async fn console_flood(cluster: Arc<Cluster>, node: usize) {
-    let client = HttpClient::new(Some(&cluster.credentials("agent").ca), true)
+    let client = HttpClient::new(Some(&cluster.credentials("agent").ca), true, None)
         .expect("the CA certificate should load");
     let get = |url: &str, cookie: &str| {
         let request = web::Request::get(url).header("cookie", cookie);

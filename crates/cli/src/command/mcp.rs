@@ -11,7 +11,7 @@ use haltgate_logging::LogFormat;
 use haltgate_mcp::http::{HttpError, HttpProxy};
 use haltgate_mcp::pins::PinFile;
 use haltgate_mcp::stdio::StdioError;
-use haltgate_mcp::{Config, Connection, Proxy};
+use haltgate_mcp::{Config, ConnectError, Connection, Proxy};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::OnceCell;
 
@@ -87,7 +87,7 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
     };
     let bound = HttpProxy::bind(proxy, address, &url, token.as_deref()).await;
     let listener = bound.map_err(|error| match error {
-        HttpError::Invalid(_) => CliError::usage(error),
+        HttpError::InvalidUrl | HttpError::InvalidToken | HttpError::Client(_) => CliError::usage(error),
         HttpError::Listen(..) => CliError::failure(error).with_hint("choose another address with `--listen`"),
     })?;
     output::announce_in_background(format!("listening on {}", listener.url()));
@@ -127,19 +127,19 @@ impl Connector {
         Ok(())
     }
 
-    async fn connect(self: Arc<Self>) -> Result<Connection, String> {
+    async fn connect(self: Arc<Self>) -> Result<Connection, ConnectError> {
         let Opened {
             connection,
             session_key,
             ..
-        } = self.open().await.map_err(|error| error.to_string())?;
+        } = self.open().await.map_err(|error| ConnectError::Open(error.into()))?;
         let registration = Registration {
             session_key: Some(session_key.clone()),
             ..Registration::default()
         };
         let session = connection.client.guarded(&registration).await;
         Ok(Connection {
-            session: session.map_err(|error| format!("{}: {}", error.code.as_str(), error.message))?,
+            session: session.map_err(|error| ConnectError::Registration { code: error.code.as_str().to_owned(), message: error.message })?,
             console_url: connection.console_url(),
             approvals_command: match connection.is_local() {
                 true => "haltgate local approvals",

@@ -4,10 +4,9 @@
 //! may route. The proxy evaluates the body, so it rejects a header that says something else. It
 //! accepts a missing header, because clients of earlier revisions send none.
 
-use std::net::IpAddr;
-
 use base64ct::{Base64, Encoding as _};
-use haltgate_proxy::api::Json;
+use haltgate_http_client::{forwarding, is_loopback};
+use haltgate_model_api::Json;
 use hyper::HeaderMap;
 use hyper::header::{self, HeaderName, HeaderValue};
 use reqwest::Url;
@@ -34,14 +33,9 @@ pub fn is_foreign(headers: &HeaderMap, listens_on_loopback: bool) -> bool {
     urls.any(|url| !Url::parse(&url).is_ok_and(|url| is_loopback(&url)))
 }
 
-pub fn is_loopback(url: &Url) -> bool {
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
-}
-
 /// Returns the headers for the server. MCP forbids passing on the client's token.
 pub fn for_server(received: &HeaderMap, authorization: Option<&HeaderValue>) -> HeaderMap {
-    let mut headers = haltgate_proxy::forwarded_headers(received, &haltgate_proxy::REMOVED_REQUEST_HEADERS);
+    let mut headers = forwarding::request_headers(received);
     for name in [header::AUTHORIZATION, header::ORIGIN, header::CONTENT_ENCODING] {
         headers.remove(name);
     }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_decision::Digest;
-use haltgate_proxy::api::Json;
+use haltgate_http_client::forwarding;
+use haltgate_model_api::Json;
 use hyper::header::{self, HeaderValue};
 use hyper::{HeaderMap, Method, StatusCode};
 use parking_lot::Mutex;
@@ -14,19 +15,16 @@ use sse_core::{SseDecoder, SseEvent};
 
 use super::responder::{self, Responder};
 use super::{Listener, headers};
-use crate::message::{CANCELLED, ClientMessage, Id, MESSAGE_BYTES_MAX, ServerMessage};
+use crate::json_rpc::Id;
+use crate::message::{CANCELLED, ClientMessage, MESSAGE_BYTES_MAX, ServerMessage};
 use crate::reply::{self, Outgoing};
-use crate::state::Transport;
+use crate::transport::{ExchangeError, Transport};
 
 /// The delay before a stream is resumed, unless the server has asked for another.
 const RESUME_DELAY: Duration = Duration::from_secs(1);
 const CANCELLATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of bytes of an error page that are quoted.
 const EXCERPT_BYTES: usize = 200;
-
-const INVALID_RESPONSE: &str = "The MCP server did not send a valid JSON-RPC response of at most 64 MiB. The request may have had its effects.";
-const UNAUTHORIZED: &str = "The MCP server rejected the credentials (HTTP 401). Give `haltgate mcp` a valid token \
-    with --upstream-token-file. It does not support OAuth yet, and does not pass on the client's token.";
 
 /// One HTTP request of the client, with the means to reach the server on its behalf.
 #[derive(Clone)]
@@ -51,7 +49,7 @@ struct Position {
 
 impl Upstream {
     /// Forwards an HTTP request that has no JSON-RPC response, and returns the body for the client.
-    pub async fn forward(&self, method: Method, body: String) -> Result<String, String> {
+    pub async fn forward(&self, method: Method, body: String) -> Result<String, ExchangeError> {
         let headers = self.headers.lock().clone();
         // This status remains if the server gives no usable answer.
         self.responder.set_head(StatusCode::BAD_GATEWAY, HeaderMap::new());
@@ -65,7 +63,7 @@ impl Upstream {
         match ServerMessage::parse(&body) {
             _ if status.is_success() || body.is_empty() => Ok(String::new()),
             ServerMessage::Other(text) => Ok(text),
-            _ => Err(describe_failure(status, &body)),
+            _ => Err(status_error(status, &body)),
         }
     }
 
@@ -77,7 +75,7 @@ impl Upstream {
         headers: HeaderMap,
         body: String,
         is_relayed: bool,
-    ) -> Result<reqwest::Response, String> {
+    ) -> Result<reqwest::Response, ExchangeError> {
         let has_session = headers.contains_key(headers::SESSION_ID);
         let mut request = self
             .listener
@@ -88,20 +86,12 @@ impl Upstream {
             request = request.body(body);
         }
         let problem = match request.send().await {
-            Ok(response) if response.status() == StatusCode::UNAUTHORIZED => UNAUTHORIZED.to_owned(),
-            Ok(response) if response.status().is_redirection() => {
-                format!(
-                    "The MCP server redirects (HTTP {}). Use its final URL as --upstream.",
-                    response.status()
-                )
-            }
+            Ok(response) if response.status() == StatusCode::UNAUTHORIZED => ExchangeError::Unauthorized,
+            Ok(response) if response.status().is_redirection() => ExchangeError::Redirect(response.status()),
             Ok(response) => {
                 let status = response.status();
                 if is_relayed || (has_session && status == StatusCode::NOT_FOUND) {
-                    let mut headers = haltgate_proxy::forwarded_headers(
-                        response.headers(),
-                        &haltgate_proxy::REMOVED_RESPONSE_HEADERS,
-                    );
+                    let mut headers = forwarding::response_headers(response.headers());
                     headers.remove(header::WWW_AUTHENTICATE);
                     if let Some(session) = headers.get(headers::SESSION_ID).filter(|_| self.declares_links) {
                         self.listener.allow_links(session);
@@ -110,15 +100,14 @@ impl Upstream {
                 }
                 return Ok(response);
             }
-            Err(error) => format!(
-                "Haltgate cannot reach the MCP server: {}.",
-                haltgate_proxy::describe_http_error(error)
-            ),
+            Err(error) => ExchangeError::Unreachable {
+                cause: haltgate_http_client::describe_error(error),
+            },
         };
         Err(problem)
     }
 
-    async fn request(&self, request: Outgoing) -> Result<String, String> {
+    async fn request(&self, request: Outgoing) -> Result<String, ExchangeError> {
         let (mut headers, is_relayed) = (self.headers.lock().clone(), request.own_method.is_none());
         if let Some(method) = request.own_method {
             headers = headers::for_own_request(headers, method, request.name.as_deref());
@@ -132,8 +121,8 @@ impl Upstream {
                 ServerMessage::Response(id, text) if id == request.id => Ok(text),
                 // A server that rejects the HTTP request may not have read its ID.
                 ServerMessage::Other(text) if !status.is_success() => Ok(text),
-                _ if status.is_success() => Err(INVALID_RESPONSE.to_owned()),
-                _ => Err(describe_failure(status, &body)),
+                _ if status.is_success() => Err(ExchangeError::InvalidResponse),
+                _ => Err(status_error(status, &body)),
             };
         }
         if let Some(session) = response.headers().get(headers::SESSION_ID) {
@@ -151,13 +140,16 @@ impl Upstream {
             // does that itself, because it has to see the outcome.
             let last_event_id = position.last_event_id.as_deref().filter(|_| self.uses_handshake);
             let last_event_id = last_event_id.and_then(|id| HeaderValue::try_from(id).ok());
-            headers.insert("last-event-id", last_event_id.ok_or(INVALID_RESPONSE)?);
+            headers.insert(
+                "last-event-id",
+                last_event_id.ok_or(ExchangeError::InvalidResponse)?,
+            );
             tokio::time::sleep(position.retry.unwrap_or(RESUME_DELAY)).await;
             response = self
                 .send(Method::GET, headers.clone(), String::new(), false)
                 .await?;
             if !is_stream(&response) {
-                return Err(INVALID_RESPONSE.to_owned());
+                return Err(ExchangeError::InvalidResponse);
             }
         }
     }
@@ -169,7 +161,7 @@ impl Upstream {
         request: Option<&Id>,
         is_relayed: bool,
         position: &mut Position,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<String>, ExchangeError> {
         let mut decoder =
             SseDecoder::with_limit(NonZeroUsize::new(MESSAGE_BYTES_MAX).unwrap_or(NonZeroUsize::MIN));
         let (mut output, mut answer, mut is_damaged) = (String::new(), None, false);
@@ -185,7 +177,7 @@ impl Upstream {
             }
             let Ok(Some(mut chunk)) = response.chunk().await else {
                 return if is_damaged {
-                    Err(INVALID_RESPONSE.to_owned())
+                    Err(ExchangeError::InvalidResponse)
                 } else {
                     Ok(None)
                 };
@@ -196,7 +188,7 @@ impl Upstream {
             while answer.is_none()
                 && let Some(event) = decoder.next(&mut chunk)
             {
-                let event = match event.map_err(|_| INVALID_RESPONSE)? {
+                let event = match event.map_err(|_| ExchangeError::InvalidResponse)? {
                     SseEvent::Message(event) => event,
                     SseEvent::Retry(milliseconds) => {
                         position.retry = Some(Duration::from_millis(milliseconds.into()));
@@ -233,7 +225,7 @@ impl Upstream {
                         output.push_str(&responder::event(&id_line, &text));
                     }
                     ServerMessage::Invalid(Some(id)) if Some(&id) == request => {
-                        return Err(INVALID_RESPONSE.to_owned());
+                        return Err(ExchangeError::InvalidResponse);
                     }
                     ServerMessage::Response(..) | ServerMessage::Invalid(_) => is_damaged = request.is_some(),
                 }
@@ -256,7 +248,7 @@ impl Upstream {
 }
 
 impl Transport for Upstream {
-    async fn exchange(&self, request: Outgoing) -> Result<String, String> {
+    async fn exchange(&self, request: Outgoing) -> Result<String, ExchangeError> {
         let mut cancel = CancelOnDrop(self, self.uses_handshake.then(|| request.id.clone()));
         let response = Box::pin(self.request(request)).await;
         cancel.1 = None;
@@ -321,18 +313,25 @@ fn is_stream(response: &reqwest::Response) -> bool {
     response.status().is_success() && headers::media_type(response.headers()) == "text/event-stream"
 }
 
-async fn read_body(mut response: reqwest::Response) -> Result<Vec<u8>, String> {
+async fn read_body(mut response: reqwest::Response) -> Result<Vec<u8>, ExchangeError> {
     let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(|_| INVALID_RESPONSE)? {
+    while let Some(chunk) = response
+        .chunk()
+        .await
+        .map_err(|_| ExchangeError::InvalidResponse)?
+    {
         if body.len() + chunk.len() > MESSAGE_BYTES_MAX {
-            return Err(INVALID_RESPONSE.to_owned());
+            return Err(ExchangeError::InvalidResponse);
         }
         body.extend_from_slice(&chunk);
     }
     Ok(body)
 }
 
-fn describe_failure(status: StatusCode, body: &[u8]) -> String {
+fn status_error(status: StatusCode, body: &[u8]) -> ExchangeError {
     let excerpt = String::from_utf8_lossy(body.get(..EXCERPT_BYTES).unwrap_or(body));
-    format!("The MCP server answered with HTTP {status}: {}", excerpt.trim())
+    ExchangeError::Status {
+        status,
+        excerpt: excerpt.trim().to_owned(),
+    }
 }

@@ -1,8 +1,8 @@
 use serde_json::{Value, json};
 
 use super::{GENERATIVE_APIS, body, parse, request, text};
-use crate::api::Api::{ChatCompletions, Embeddings, GenerateContent, Messages, Responses};
-use crate::api::{Api, CacheWrite, Provider, Request, Route, estimate, route};
+use crate::Api::{ChatCompletions, Embeddings, GenerateContent, Messages, Responses};
+use crate::{Api, CacheWrite, Provider, Request, Route, estimate, route};
 
 /// Returns the body that the upstream receives if the cluster grants `limit`.
 fn forwarded(api: Api, extra: Value, limit: u64) -> Value {

@@ -4,10 +4,10 @@ use super::{
     GENERATIVE_APIS, LIMIT, block_input, block_start, chat_delta, chat_finish, completed, events,
     gemini_parts, item_event, request, run, run_body, run_stream, sse, stream_filter, stream_with_call, text,
 };
-use crate::api::Api::{ChatCompletions, GenerateContent, Messages, Responses};
-use crate::api::ToolVerdict::{Allow, Edit};
-use crate::api::filter::BUFFER_MAX;
-use crate::api::{InvalidResponse, ResponseFilter, ToolVerdict, add_missing_tool_result};
+use crate::Api::{ChatCompletions, GenerateContent, Messages, Responses};
+use crate::ToolVerdict::{Allow, Edit};
+use crate::invalid_response::BUFFER_MAX;
+use crate::{InvalidResponse, ResponseFilter, ToolVerdict, add_missing_tool_result};
 
 fn deny() -> ToolVerdict {
     ToolVerdict::Deny("Denied.".to_owned())

@@ -6,9 +6,9 @@ use super::{
     GENERATIVE_APIS, LIMIT, chat_delta, chat_finish, gemini_parts, request, run, run_body, run_stream, sse,
     stream_filter, stream_with_call,
 };
-use crate::api::Api::{ChatCompletions, Embeddings, GenerateContent, Messages, Responses};
-use crate::api::EndedBy;
-use crate::api::{ResponseFilter, Usage};
+use crate::Api::{ChatCompletions, Embeddings, GenerateContent, Messages, Responses};
+use crate::EndedBy;
+use crate::{ResponseFilter, Usage};
 
 /// Returns the input, cache read, cache write and output tokens of a usage that was reported.
 fn counts(usage: &Usage) -> [u64; 4] {

@@ -7,10 +7,10 @@
 
 use haltgate_decision::Digest;
 use haltgate_decision::breaker::loops::fingerprint;
+use haltgate_model_api::{Api, History, ResponseFilter, ToolCall};
 use haltgate_wire::agent::PREVIOUS_MARKERS_MAX;
 use haltgate_wire::proto::shackle::v1 as sp;
 
-use crate::api::{self, Api, History, ResponseFilter, ToolCall};
 use crate::cluster::bounded_map;
 use crate::http::inbound::Caller;
 
@@ -33,7 +33,7 @@ pub enum Conversation {
 }
 
 impl Conversation {
-    pub fn new(caller: &Caller, is_single_run: bool, request: &mut api::Request) -> Self {
+    pub fn new(caller: &Caller, is_single_run: bool, request: &mut haltgate_model_api::Request) -> Self {
         match (&caller.run, request.history.take()) {
             (Some(run), _) if is_single_run => Self::Named(bounded_map::key(&[run, &caller.subagent])),
             (Some(_), _) | (None, None) => Self::WholeSession,

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use haltgate_client::Client;
 use haltgate_decision::Digest;
+use haltgate_model_api::EndedBy;
 use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use parking_lot::Mutex;
@@ -21,7 +22,6 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, Streaming};
 
-use crate::api::EndedBy;
 use crate::cluster::sessions::Session;
 use crate::failure::Failure;
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_client::{Attempt, Step};
+use haltgate_model_api::{CacheWrite, Usage};
 use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use tokio::time::Instant;
 
-use crate::api::{self, CacheWrite, Usage};
 use crate::cluster::backoff::Backoff;
 use crate::cluster::conversation::Conversation;
 use crate::cluster::halt_watch::HaltWatch;
@@ -43,7 +43,11 @@ pub struct Hold {
 }
 
 /// Describes a request to the cluster, without its prompt.
-pub fn model_call(request: &api::Request, price_provider: &str, default_limit: u64) -> sp::ModelCall {
+pub fn model_call(
+    request: &haltgate_model_api::Request,
+    price_provider: &str,
+    default_limit: u64,
+) -> sp::ModelCall {
     let default_limit = default_limit.max(request.min_output_tokens);
     let max_output_tokens = request.max_output_tokens.unwrap_or(default_limit);
     let cache_write = match request.cache_write {

@@ -1,10 +1,10 @@
 //! The events that end a request early: a stop of its session, a disconnect and a shutdown.
 
 use futures::FutureExt as _;
+use haltgate_model_api::EndedBy;
 use hyper::StatusCode;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::EndedBy;
 use crate::cluster::halt_watch::StopSignal;
 use crate::failure::Failure;
 

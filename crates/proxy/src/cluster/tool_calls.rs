@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use haltgate_client::{Attempt, Denial, Step};
 use haltgate_decision::Digest;
+use haltgate_model_api::{ToolCall, ToolResult, ToolVerdict};
 use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use parking_lot::Mutex;
 
-use crate::api::{ToolCall, ToolResult, ToolVerdict};
 use crate::cluster::bounded_map::{self, BoundedMap};
 use crate::cluster::conversation::Conversation;
 use crate::cluster::interrupts::Interrupts;
@@ -332,10 +332,10 @@ fn denial(call: &ToolCall, reason: String, explanation: &str) -> Checked {
 
 #[cfg(test)]
 mod tests {
+    use haltgate_model_api::ToolResult;
     use haltgate_wire::proto::shackle::v1::PreExecRequest;
 
     use super::{AllowedCall, Attempt, DeliveredCalls, Duration, call_key, derive_request_id};
-    use crate::api::ToolResult;
 
     #[test]
     fn result_is_matched_by_call_id_or_else_by_tool_in_order() {

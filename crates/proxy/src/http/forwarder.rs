@@ -1,71 +1,28 @@
 //! Sends requests to an upstream, with its credentials and without Haltgate's.
 
-use std::error::Error;
-use std::net::IpAddr;
-use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use haltgate_http_client::forwarding::{self, contains_api_key, is_api_key};
+use haltgate_http_client::{describe_error, trusted_client};
+use haltgate_model_api::{EndedBy, InvalidJson, InvalidResponse, Provider};
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
 use parking_lot::Mutex;
 use reqwest::Url;
-use rustls::{ClientConfig, RootCertStore};
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject as _;
 
-use crate::api::{EndedBy, InvalidJson, InvalidResponse, Provider};
 use crate::capacity::ResponseMemory;
 use crate::config::{StartError, Upstream};
 use crate::failure::Failure;
-use crate::http::inbound::{KEY_HEADERS, RequestBody, is_api_key};
+use crate::http::inbound::{KEY_HEADERS, RequestBody};
 use crate::http::reply::{Cut, Reply};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest time without data from an upstream. A response that is not streamed has no data
-/// until it is complete.
-const READ_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// How long an idle connection is kept. Many servers close theirs after 5 seconds, and a request
-/// that crosses such a close would fail and be charged.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The size limit of an error, or of the response to a free request.
 const UNMETERED_BYTES_MAX: usize = 16 << 20;
 /// The shortest key that is masked in a response. Local servers often have placeholders such as
 /// `none`, which also occur in ordinary text.
 const MASKED_KEY_BYTES_MIN: usize = 8;
-
-/// The headers that describe one connection, and are never forwarded (RFC 9110, section 7.6.1).
-const CONNECTION_HEADERS: [&str; 10] = [
-    "connection",
-    "content-length",
-    "keep-alive",
-    "proxy-authenticate",
-    "proxy-authorization",
-    "proxy-connection",
-    "te",
-    "trailer",
-    "transfer-encoding",
-    "upgrade",
-];
-/// Further request headers that are not forwarded. Most of them could make the upstream serve
-/// another method or path than the one that was checked, or omit the usage.
-pub const REMOVED_REQUEST_HEADERS: [&str; 9] = [
-    "cookie",
-    "expect",
-    "host",
-    "x-goog-fieldmask",
-    "x-http-method",
-    "x-http-method-override",
-    "x-method-override",
-    "x-original-url",
-    "x-rewrite-url",
-];
-/// Further response headers that are not forwarded. A client that followed `location` would bypass
-/// the proxy, and would send its Haltgate key to the upstream.
-pub const REMOVED_RESPONSE_HEADERS: [&str; 4] =
-    ["alt-svc", "location", "set-cookie", "strict-transport-security"];
 
 /// The request headers that are forwarded with the proxy's provider key. Any other header could
 /// select a project, an account to bill or a gateway's route, as `OpenAI-Project` does.
@@ -162,7 +119,8 @@ impl Forwarder {
             value.set_sensitive(true);
             credential = Some((HeaderName::from_static(name), value));
         }
-        let client = http_client(&base_url, upstream.ca.as_deref()).map_err(|error| invalid(&error))?;
+        let client =
+            trusted_client(&base_url, upstream.ca.as_deref()).map_err(|error| invalid(&error.to_string()))?;
         Ok(Self {
             client,
             upstream,
@@ -226,7 +184,7 @@ impl Forwarder {
     }
 
     fn request_headers(&self, received: &HeaderMap) -> HeaderMap {
-        let mut headers = forwarded_headers(received, &REMOVED_REQUEST_HEADERS);
+        let mut headers = forwarding::request_headers(received);
         if self.forwards_api_key {
             for name in KEY_HEADERS.into_iter().chain(["x-haltgate-key"]) {
                 if let Some(value) = received.get(name) {
@@ -250,7 +208,7 @@ impl Forwarder {
     /// Copies the status and the headers of a response to `reply`, without sending them.
     pub fn copy_head(&self, response: &reqwest::Response, reply: &mut Reply) {
         reply.status = response.status();
-        reply.headers = forwarded_headers(response.headers(), &REMOVED_RESPONSE_HEADERS);
+        reply.headers = forwarding::response_headers(response.headers());
         if let Some(key) = self.secret_key() {
             for (name, value) in response.headers() {
                 if ACCOUNT_HEADERS.contains(&name.as_str())
@@ -301,7 +259,7 @@ impl Forwarder {
     }
 
     pub fn failure(&self, error: reqwest::Error) -> Failure {
-        Failure::upstream(&self.upstream.name, "upstream_unavailable", describe(error))
+        Failure::upstream(&self.upstream.name, "upstream_unavailable", describe_error(error))
     }
 
     /// Describes a response that the filter has rejected.
@@ -321,86 +279,12 @@ impl Forwarder {
     }
 }
 
-/// Copies the headers that may pass through the proxy, other than those in `removed`.
-pub fn forwarded_headers(headers: &HeaderMap, removed: &[&str]) -> HeaderMap {
-    let options = headers.get_all(header::CONNECTION).into_iter();
-    let options: Vec<_> = options
-        .flat_map(|value| value.to_str().unwrap_or_default().split(','))
-        .collect();
-    let is_removed = |name: &str| {
-        name.starts_with("x-haltgate-")
-            || CONNECTION_HEADERS.contains(&name)
-            || removed.contains(&name)
-            || options
-                .iter()
-                .any(|option| option.trim().eq_ignore_ascii_case(name))
-    };
-    let is_kept = |(name, value): &(&HeaderName, &HeaderValue)| {
-        !is_removed(name.as_str()) && !contains_api_key(value.as_bytes())
-    };
-    let kept = headers.iter().filter(is_kept);
-    kept.map(|(name, value)| (name.clone(), value.clone())).collect()
-}
-
-fn contains_api_key(value: &[u8]) -> bool {
-    let mut words = value.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
-    words.any(|word| std::str::from_utf8(word).is_ok_and(is_api_key))
-}
-
-/// Formats an error and its causes without the URL, whose query may contain a key.
-pub fn describe(error: reqwest::Error) -> String {
-    let error = error.without_url();
-    let causes = std::iter::successors(error.source(), |&cause| cause.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
-}
-
-/// Creates a client for `url` that follows no redirects. It trusts the CAs in the PEM file `ca`, or
-/// else those of the system.
-///
-/// # Errors
-/// Fails with a message if the CA file is unreadable or has no certificates.
-pub fn http_client(url: &Url, ca: Option<&Path>) -> Result<reqwest::Client, String> {
-    let tls = tls_config(ca, url).map_err(|error| error.to_string())?;
-    // With HTTP/2, one slow client could use up the flow control window that all streams share.
-    let mut builder = reqwest::Client::builder()
-        .tls_backend_preconfigured(tls)
-        .http1_only()
-        .redirect(reqwest::redirect::Policy::none())
-        .tcp_nodelay(true)
-        .connect_timeout(CONNECT_TIMEOUT)
-        .read_timeout(READ_TIMEOUT)
-        .pool_idle_timeout(IDLE_TIMEOUT);
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    if host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback()) {
-        builder = builder.no_proxy();
-    }
-    builder.build().map_err(describe)
-}
-
-fn tls_config(ca: Option<&Path>, url: &Url) -> Result<ClientConfig, Box<dyn Error>> {
-    let mut roots = RootCertStore::empty();
-    if let Some(file) = ca {
-        let unreadable = |error| format!("cannot read {}: {error}", file.display());
-        for certificate in CertificateDer::pem_file_iter(file).map_err(unreadable)? {
-            roots.add(certificate.map_err(unreadable)?)?;
-        }
-        if roots.is_empty() {
-            return Err(format!("{} contains no certificates", file.display()).into());
-        }
-    } else if url.scheme() == "https" {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    Ok(builder.with_root_certificates(roots).with_no_client_auth())
-}
-
 #[cfg(test)]
 mod tests {
+    use haltgate_model_api::Provider;
     use hyper::HeaderMap;
 
     use super::{Forwarder, Reply};
-    use crate::api::Provider;
     use crate::config::{Secret, Upstream};
 
     fn forwarder(provider: Provider, url: &str, key: Option<&str>) -> Forwarder {

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use haltgate_decision::Digest;
+use haltgate_http_client::forwarding::is_api_key;
+use haltgate_model_api::{Api, InvalidRequest, Json, Provider, Route};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONTENT_ENCODING, UPGRADE};
@@ -12,7 +14,6 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
 use tokio::sync::Semaphore;
 
-use crate::api::{self, Api, InvalidRequest, Json, Provider, Route};
 use crate::capacity::Reservation;
 use crate::config::{Secret, Upstream};
 use crate::failure::Failure;
@@ -119,7 +120,7 @@ impl Target {
             Provider::OpenAi | Provider::Anthropic if !path.starts_with("/v1/") => format!("/v1{path}"),
             _ => path.to_owned(),
         };
-        let api = match api::route(request.method.as_str(), &path) {
+        let api = match haltgate_model_api::route(request.method.as_str(), &path) {
             Route::Metered(api) if api.provider() == provider => Some(api),
             Route::Free if Provider::from_path(&path).is_none_or(|owner| owner == provider) => None,
             Route::Metered(_) | Route::Free | Route::Unsupported => return Err(not_found()),
@@ -205,14 +206,6 @@ impl Caller {
             subagent: text("x-haltgate-subagent"),
         })
     }
-}
-
-/// Returns whether `text` has the form of a Haltgate API key, which is `hg_<id>_<secret>`.
-pub fn is_api_key(text: &str) -> bool {
-    let is_part =
-        |part: &str| (1..=64).contains(&part.len()) && part.bytes().all(|b| b.is_ascii_alphanumeric());
-    let parts = text.strip_prefix("hg_").and_then(|rest| rest.split_once('_'));
-    parts.is_some_and(|(id, secret)| is_part(id) && is_part(secret))
 }
 
 fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {

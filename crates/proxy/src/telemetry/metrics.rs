@@ -4,6 +4,8 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use haltgate_decision::NanoUsd;
+use haltgate_logging::PROXY_LATENCY_BUCKETS;
+use haltgate_model_api::{ToolVerdict, Usage};
 use hyper::StatusCode;
 use parking_lot::Mutex;
 use prometheus::core::Collector;
@@ -13,16 +15,11 @@ use prometheus::{
 };
 
 use super::totals::truncate;
-use crate::api::{ToolVerdict, Usage};
 use crate::cluster::interrupts::DISCONNECTED;
 use crate::failure::Failure;
 
 /// The number of models that have their own label value. Further ones are counted as `other`.
 const MODELS_MAX: usize = 100;
-/// The buckets of a proxy's latency histograms in seconds, from a fast verdict to a long response.
-pub const LATENCY_BUCKETS: [f64; 14] = [
-    0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 15.0, 60.0, 180.0, 600.0,
-];
 
 pub struct Metrics {
     registry: Registry,
@@ -52,7 +49,8 @@ impl Metrics {
             registry.register(Box::new(metric.clone())).map(|()| metric)
         }
         let opts = |name: &str, help: &str| Opts::new(format!("haltgate_proxy_{name}"), help);
-        let histogram = |name, help| HistogramOpts::from(opts(name, help)).buckets(LATENCY_BUCKETS.into());
+        let histogram =
+            |name, help| HistogramOpts::from(opts(name, help)).buckets(PROXY_LATENCY_BUCKETS.into());
         let requests = opts("requests_total", "Requests that have ended, by outcome.");
         let request_duration = histogram("request_duration_seconds", "Time until a request ended.");
         let tokens = opts("tokens_total", "Tokens that were charged, by type.");
@@ -177,9 +175,9 @@ impl Metrics {
 #[cfg(test)]
 mod tests {
     use haltgate_decision::NanoUsd;
+    use haltgate_model_api::Usage;
 
     use super::{MODELS_MAX, Metrics};
-    use crate::api::Usage;
 
     #[test]
     fn number_of_model_labels_is_bounded() {

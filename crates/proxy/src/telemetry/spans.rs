@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 
+use haltgate_model_api::{Api, Usage};
 use hyper::{HeaderMap, StatusCode};
 use opentelemetry::propagation::TextMapPropagator as _;
 use opentelemetry::trace::{Span as _, SpanKind, Status, Tracer as _, TracerProvider as _};
@@ -13,7 +14,6 @@ use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider};
 
 use super::totals::truncate;
-use crate::api::{Api, Usage};
 use crate::config::{StartError, Traces};
 use crate::failure::Failure;
 use crate::http::forwarder::Forwarder;

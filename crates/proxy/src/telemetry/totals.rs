@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use haltgate_decision::NanoUsd;
+use haltgate_model_api::Usage;
 use parking_lot::Mutex;
-
-use crate::api::Usage;
 
 /// The number of rows in each table. Further ones are counted under the name `other`.
 const ROWS_MAX: usize = 256;

@@ -2,7 +2,7 @@
 
 This module performs no I/O. `ModelRequest` reads what a request can cost and lowers its output
 limit. `ResponseMeter` reads the usage from the response, or estimates it. The proxy refuses the
-same options and reads the usage in the same way (see `crates/proxy/src/api`). Only the estimates
+same options and reads the usage in the same way (see `crates/model-api`). Only the estimates
 differ.
 """
 

@@ -72,7 +72,7 @@ pub async fn send_request(
     body: Option<String>,
 ) -> Result<(StatusCode, String), CliError> {
     // Use the default CAs, and allow witnesses at private addresses.
-    let client = HttpClient::new(None, true).map_err(CliError::usage)?;
+    let client = HttpClient::new(None, true, None).map_err(CliError::usage)?;
     let request = Request::builder()
         .method(if body.is_some() { "POST" } else { "GET" })
         .uri(format!("{}{path}", url.trim_end_matches('/')))

@@ -11,16 +11,12 @@ use std::time::Duration;
 
 use haltgate_logging::LogFormat;
 use haltgate_server::Config;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::args::{Probe, Server};
 use crate::error::CliError;
 use crate::output;
 
-/// The maximum size of a probe response.
-const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn run(args: Server) -> Result<(), CliError> {
@@ -72,17 +68,17 @@ pub async fn probe(args: Probe) -> Result<(), CliError> {
         http.set_ip(IpAddr::V4(Ipv4Addr::LOCALHOST));
     }
     let path = if args.live { "/livez" } else { "/readyz" };
-    let response = match timeout(PROBE_TIMEOUT, http_get(http, path)).await {
+    let response = match timeout(PROBE_TIMEOUT, haltgate_http_client::probe(http, path)).await {
         Ok(Ok(response)) => response,
         Ok(Err(error)) => return Err(CliError::unavailable(format!("cannot reach {http}: {error}"))),
         Err(_elapsed) => return Err(CliError::unavailable(format!("the request to {http} timed out"))),
     };
-    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
-    // A healthy response has a status line such as `HTTP/1.0 200 OK`, and a body that starts with
-    // `ready` (for `/readyz`) or `ok` (for `/livez`).
-    let is_healthy = matches!(body.lines().next(), Some("ready" | "ok"));
-    if !head.starts_with("HTTP/1.") || head.split(' ').nth(1) != Some("200") || !is_healthy {
-        return Err(CliError::unavailable(output::one_line(response.trim_end())).context("the probe failed"));
+    let (head, body) = response.into_parts();
+    let body = String::from_utf8_lossy(&body);
+    // The body of a healthy response starts with `ready` (for `/readyz`) or `ok` (for `/livez`).
+    if head.status.as_u16() != 200 || !matches!(body.lines().next(), Some("ready" | "ok")) {
+        let response = format!("{:?} {}: {}", head.version, head.status, body.trim_end());
+        return Err(CliError::unavailable(output::one_line(&response)).context("the probe failed"));
     }
     for line in body.lines() {
         output::outln!("{}", output::one_line(line));
@@ -90,11 +86,3 @@ pub async fn probe(args: Probe) -> Result<(), CliError> {
     Ok(())
 }
 
-async fn http_get(address: SocketAddr, path: &str) -> io::Result<String> {
-    let mut node = TcpStream::connect(address).await?;
-    let request = format!("GET {path} HTTP/1.0\r\nhost: localhost\r\n\r\n");
-    node.write_all(request.as_bytes()).await?;
-    let (mut limited, mut response) = (node.take(RESPONSE_BYTES_MAX), String::new());
-    limited.read_to_string(&mut response).await?;
-    Ok(response)
-}

@@ -54,7 +54,7 @@ impl Api {
         let origin = Url::parse(&origin).map_err(CliError::usage)?;
         let dir = Path::new(SERVICE_ACCOUNT_DIR);
         Ok(Self {
-            http: haltgate_proxy::http_client(&origin, Some(&dir.join("ca.crt"))).map_err(CliError::usage)?,
+            http: haltgate_http_client::trusted_client(&origin, Some(&dir.join("ca.crt"))).map_err(CliError::usage)?,
             namespace: input_file::read_text(&dir.join("namespace"))?.trim().to_owned(),
             origin,
         })
@@ -141,7 +141,7 @@ impl Api {
             };
             request = request.header(CONTENT_TYPE, content_type).body(body.to_string());
         }
-        let transport_error = |error| failed(haltgate_proxy::describe_http_error(error));
+        let transport_error = |error| failed(haltgate_http_client::describe_error(error));
         let response = request.send().await.map_err(transport_error)?;
         let status = response.status();
         let bytes = response.bytes().await.map_err(transport_error)?;

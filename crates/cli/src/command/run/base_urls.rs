@@ -3,7 +3,7 @@
 //! The value that a variable had becomes the upstream of its requests. A variable that was not set
 //! shares the upstream of another variable of the same provider, or else gets the provider's own.
 
-use haltgate_proxy::api::Provider;
+use haltgate_model_api::Provider;
 use haltgate_proxy::{Proxy, Upstream};
 
 /// Returns the value of an environment variable, or `None` if it is unset or empty.

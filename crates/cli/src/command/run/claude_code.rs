@@ -9,7 +9,7 @@ use std::io;
 use std::path::Path;
 
 use haltgate_proxy::Proxy;
-use haltgate_proxy::api::Provider;
+use haltgate_model_api::Provider;
 use serde_json::{Value, json};
 
 use super::base_urls::{Route, Upstreams, Variables, base_url};

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use haltgate_proxy::Proxy;
-use haltgate_proxy::api::Provider;
+use haltgate_model_api::Provider;
 use serde_json::json;
 use toml::{Table, Value};
 

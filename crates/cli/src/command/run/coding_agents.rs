@@ -8,7 +8,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 
 use haltgate_proxy::Proxy;
-use haltgate_proxy::api::Provider;
+use haltgate_model_api::Provider;
 use serde_json::json;
 use tempfile::TempDir;
 

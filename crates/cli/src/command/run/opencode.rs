@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use haltgate_proxy::Proxy;
-use haltgate_proxy::api::Provider;
+use haltgate_model_api::Provider;
 use serde_json::{Map, Value, json};
 
 use super::base_urls::{Route, Upstreams, base_url};

@@ -51,7 +51,7 @@ impl CycleClient {
         let origin = format!("https://{}", cluster.node(index)?.https);
         let url = Url::parse(&origin).map_err(CliError::failure)?;
         Ok(Self {
-            http: haltgate_proxy::http_client(&url, Some(&cluster.layout.ca)).map_err(CliError::failure)?,
+            http: haltgate_http_client::trusted_client(&url, Some(&cluster.layout.ca)).map_err(CliError::failure)?,
             origin,
             api_key: api_key.to_owned(),
         })

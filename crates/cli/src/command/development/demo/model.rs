@@ -9,7 +9,7 @@ use axum::body::{Body, Bytes};
 use axum::routing::post;
 use futures::{StreamExt as _, stream};
 use haltgate_client::{Client, request_id};
-use haltgate_proxy::api::Provider;
+use haltgate_model_api::Provider;
 use haltgate_proxy::{Config, Proxy, SingleRun, TotalsHandle, Upstream};
 use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::{Value, json};
@@ -69,11 +69,7 @@ impl ProxiedModel {
         servers.spawn(async {
             let _ = axum::serve(listener, Router::new().fallback(post(generate))).await;
         });
-        // reqwest needs a TLS provider even for plain HTTP. It may have been installed already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let http = reqwest::Client::builder()
-            .no_proxy()
-            .build()
+        let http = haltgate_http_client::direct_client()
             .map_err(CliError::failure)?;
         Ok(Self {
             url,
