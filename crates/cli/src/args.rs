@@ -560,12 +560,7 @@ fn parse_pair(text: &str) -> Result<(String, String), FormatError> {
 
 /// Parses a duration such as `250ms`, `10s` or `30d`. A number without a unit means seconds.
 pub fn parse_duration(text: &str) -> Result<Duration, FormatError> {
-    let seconds = text.parse().map(Duration::from_secs);
-    let duration = seconds.or_else(|_| humantime::parse_duration(text)).ok();
-    // `humantime` reads `10M` as ten months, but the user probably means ten minutes.
-    duration
-        .filter(|_| !text.contains('M'))
-        .ok_or(FormatError("a duration such as 250ms, 10s, 5m, 2h or 30d"))
+    haltgate_terminal::parse_duration(text).ok_or(FormatError("a duration such as 250ms, 10s, 5m, 2h or 30d"))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use futures::TryStreamExt as _;
 use haltgate_audit::Entry;
 use haltgate_store::{Location, ObjectStorage};
+use haltgate_terminal::{output, progress};
 use haltgate_wire::audit_export::EntryLine;
 use object_store::ObjectStoreExt as _;
 use object_store::buffered::BufWriter;
@@ -18,7 +19,6 @@ use tempfile::NamedTempFile;
 use tokio::io::AsyncWriteExt as _;
 
 use crate::error::{CliError, file_error};
-use crate::{output, progress};
 
 const PREFIX: &str = "backups";
 const MANIFEST: &str = ".json";

@@ -28,11 +28,11 @@ mod setup;
 mod sidecar;
 mod usage;
 
+use haltgate_terminal::output::outln;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::{Breakers, Cli, Command, Conformance, help_page};
 use crate::error::{CliError, file_error};
-use crate::output::outln;
 
 /// Runs the command that the user selected.
 pub async fn run(cli: Cli) -> Result<(), CliError> {

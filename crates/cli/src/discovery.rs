@@ -18,14 +18,15 @@ use std::path::{Path, PathBuf};
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, FromArgMatches as _};
+use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE};
+use haltgate_local_node::NodeError;
+use haltgate_local_node::dev_node::{RunningDevNode, client_credentials};
+use haltgate_local_node::local_node::{self, LocalNode};
+use haltgate_terminal::output;
 
 use crate::args::{Cli, Command, DEV_DIR, help_page};
 use crate::command::agent_connection::{enclosing_run, variable};
-use crate::command::development::dev_node::{RunningDevNode, client_credentials};
-use crate::command::development::local_node::{self, LocalNode};
-use crate::connection::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE};
 use crate::error::CliError;
-use crate::output;
 
 /// The commands whose success on the wrong node would suggest that a real cluster is protected.
 const NEEDS_CONFIRMATION: [&str; 5] = [
@@ -250,7 +251,7 @@ fn exec_on(
 ) -> CliError {
     let mut command = match local_node::executable() {
         Ok(executable) => std::process::Command::new(executable),
-        Err(error) => return error,
+        Err(error) => return error.into(),
     };
     let [admin, approver] = ["admin", "approver"].map(|name| client_credentials(&node.dir, name));
     command
@@ -264,5 +265,5 @@ fn exec_on(
             (APPROVER_KEY_VARIABLE, approver.key),
         ]);
     }
-    CliError::failure(command.args(arguments).exec()).context("cannot run the command")
+    NodeError::Exec(command.args(arguments).exec()).into()
 }

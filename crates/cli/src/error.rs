@@ -7,8 +7,10 @@ use std::fmt::Display;
 use std::path::Path;
 use std::process::ExitCode;
 
-use haltgate_client::error_detail;
-use tonic::{Code, Status};
+use haltgate_client::remote::RequestError;
+use haltgate_local_node::NodeError;
+use haltgate_terminal::{Diagnostic, ExitStatus};
+use tonic::Status;
 
 /// A failed command. `Display` shows the message without the hint.
 #[derive(Debug, thiserror::Error)]
@@ -17,26 +19,6 @@ pub struct CliError {
     status: ExitStatus,
     message: String,
     hint: Option<String>,
-}
-
-/// The nonzero exit statuses. `EXIT_STATUSES` in args/help_page.rs describes them to users.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExitStatus {
-    /// 1: the command failed or was rejected, or the call was denied.
-    Failure,
-    /// 2: the command line or an input file is invalid.
-    Usage,
-    /// 3: the call or the command needs a person's approval.
-    NeedsApproval,
-    /// 4: the cluster or a witness is unavailable, or `haltgate call` exceeded a rate limit.
-    Unavailable,
-    /// 5: an audit export is internally consistent, but no trusted key, checkpoint or witness
-    /// covers all of it.
-    NotAuthenticated,
-    /// 6: a halt was engaged for a scope that matches no session, account or guard.
-    ScopeNotFound,
-    /// 7: a member of the cluster is unreachable or not ready, or there is no leader.
-    Degraded,
 }
 
 impl CliError {
@@ -93,34 +75,40 @@ impl CliError {
     }
 }
 
+impl Diagnostic for CliError {
+    fn exit_status(&self) -> ExitStatus {
+        self.status
+    }
+
+    fn hint(&self) -> Option<String> {
+        self.hint.clone()
+    }
+}
+
+/// Implements `From` for errors that implement [`Diagnostic`].
+macro_rules! from_diagnostic {
+    ($($error:ty,)*) => {$(
+        impl From<$error> for CliError {
+            fn from(error: $error) -> Self {
+                Self { status: error.exit_status(), message: error.to_string(), hint: error.hint() }
+            }
+        }
+    )*};
+}
+
+from_diagnostic! {
+    haltgate_client::OpenError,
+    haltgate_client::remote::RequestError,
+    haltgate_local_node::NodeError,
+    haltgate_local_node::loopback_console::ConsoleError,
+    haltgate_local_node::pki::PkiError,
+    haltgate_terminal::FileError,
+    haltgate_terminal::input_file::StdinError,
+}
+
 impl From<Status> for CliError {
     fn from(status: Status) -> Self {
-        // An error has details only if a node produced it. Transport errors have none.
-        let detail = error_detail(&status);
-        let message = match &detail {
-            // Many messages already begin with the name of the field.
-            Some(error) if error.message.starts_with(&error.field) => {
-                format!("{}: {}", error.code, error.message)
-            }
-            Some(error) => format!("{}: {}: {}", error.code, error.field, error.message),
-            None => format!("request failed ({:?}): {}", status.code(), status.message()),
-        };
-        match status.code() {
-            Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
-                Self::unavailable(message).with_hint(match detail {
-                    Some(_) => "try again, or run `haltgate status` to check the cluster",
-                    None => "check that the nodes are running, that --endpoints and --ca are correct, and that your \
-                             certificate has not expired or been revoked",
-                })
-            }
-            Code::InvalidArgument => Self::usage(message),
-            Code::Unimplemented => Self::failure("the node does not support this command")
-                .with_hint("upgrade the node to the same version as this binary"),
-            Code::PermissionDenied | Code::Unauthenticated => Self::failure(message).with_hint(
-                "run `haltgate pki inspect FILE` to see the identity and role in your certificate",
-            ),
-            _ => Self::failure(message),
-        }
+        RequestError::from(status).into()
     }
 }
 
@@ -146,20 +134,13 @@ impl From<haltgate_store::ObjectStorageError> for CliError {
 
 impl From<haltgate_server::ConfigError> for CliError {
     fn from(error: haltgate_server::ConfigError) -> Self {
-        Self::usage(error).with_hint("docs/reference/configuration.md describes every setting")
+        NodeError::from(error).into()
     }
 }
 
-impl From<haltgate_client::OpenError> for CliError {
-    fn from(error: haltgate_client::OpenError) -> Self {
-        Self::usage(error)
-            .with_hint("check --endpoints, --ca, --cert and --key, or their HALTGATE_* variables")
-    }
-}
-
-/// Returns a function for `map_err` that turns an error about a file into a usage error naming it.
+/// Like [`haltgate_terminal::file_error`], but the result can take a hint or more context.
 pub fn file_error<E: Display>(path: &Path) -> impl Fn(E) -> CliError {
-    move |error| CliError::usage(error).context(path.display())
+    move |error| haltgate_terminal::file_error(path)(error).into()
 }
 
 #[cfg(test)]

@@ -14,13 +14,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use haltgate_client::remote::Remote;
+use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::audit::v1::{AuditFindSessionsRequest, AuditFindSessionsResponse};
 use haltgate_wire::proto::shackle::v1::SessionStatus;
 
-use crate::connection::Remote;
 use crate::error::CliError;
-use crate::output;
 
 pub const SESSION_ID_PREFIX: &str = "ses_";
 const APPROVAL_ID_PREFIX: &str = "apr_";
@@ -257,7 +257,7 @@ async fn earlier_sessions(remote: &Remote, argument: &str, among: Among) -> Resu
     for _ in 0..INDEX_PAGES_MAX {
         let result = match is_strict {
             true => complete_page(remote, &request, &mut required_sequence).await,
-            false => remote.call(request.clone()).await,
+            false => remote.call(request.clone()).await.map_err(CliError::from),
         };
         let page = match result {
             Ok(page) => page,

@@ -5,22 +5,19 @@
 //! [`CliError`], which determines the exit status.
 
 mod args;
-mod atomic_file;
 mod backup_catalog;
 mod command;
 mod connection;
 mod discovery;
 mod error;
-mod input_file;
 mod lookup;
-mod loopback_console;
-mod output;
-mod progress;
+mod results;
 mod trust_anchors;
 
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
+use haltgate_terminal::output;
 
 use crate::args::Command;
 use crate::error::CliError;

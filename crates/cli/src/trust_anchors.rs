@@ -8,9 +8,9 @@ use std::fmt;
 use std::path::Path;
 
 use haltgate_audit::{Checkpoint, KeyRing, WitnessKey};
+use haltgate_terminal::{input_file, output};
 
 use crate::error::{CliError, file_error};
-use crate::{input_file, output};
 use haltgate_wire::audit_export::{KeyLine, unhex_array};
 
 /// Reads the output of `audit key list --output json`.

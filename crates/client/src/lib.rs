@@ -10,7 +10,7 @@
 //!
 //! There are two lower layers. [`Client`] exposes the individual agent RPCs, none of which can
 //! approve a call, release a halt or reset a breaker. [`Pool`] manages the connections and retries
-//! a request on other nodes with the same request ID.
+//! a request on other nodes with the same request ID. Administrative tools use [`remote`].
 //!
 //! # Example
 //!
@@ -69,6 +69,7 @@ mod client;
 mod connection_pool;
 mod leader_search;
 mod multiplex;
+pub mod remote;
 mod session_backend;
 mod tls;
 mod transport;

@@ -1,96 +1,65 @@
-//! The gRPC connection to a cluster, with helpers for paginated lists and streams.
+//! The connection through which tools administer a cluster, with helpers for lists and streams.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
-use haltgate_client::{Client, Credentials, Pool, request_id};
-use haltgate_decision::NanoUsd;
+use haltgate_audit::PublicKey;
+use haltgate_wire::ValidationError;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::audit::v1::AuditListKeysRequest;
 use haltgate_wire::proto::shackle::v1::SessionState;
 use haltgate_wire::rpc::{Rpc, ServerStreaming, Unary};
-use tonic::Streaming;
+use tonic::{Code, Status, Streaming};
 
-use crate::args::RemoteArgs;
-use crate::error::CliError;
+use crate::{Credentials, OpenError, Pool, error_detail, request_id};
 
+/// The timeout of an agent program's request. It is long enough for a leader election or a
+/// restart of the local node, and short compared to a model's response.
+pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of items to request per page.
 const PAGE_SIZE: u32 = 500;
 /// A guard can have 32 KiB, and a page must fit in a gRPC message of 4 MiB.
 const GUARD_PAGE_SIZE: u32 = 64;
-/// The variables with a second certificate and its key, for the commands that an approver runs.
+/// The variable with a second certificate, for the commands that an approver runs.
 pub const APPROVER_CERT_VARIABLE: &str = "HALTGATE_APPROVER_CERT";
+/// The variable with the key of the approver's certificate.
 pub const APPROVER_KEY_VARIABLE: &str = "HALTGATE_APPROVER_KEY";
-/// The variables with the LLM proxy's own certificate and its key.
+/// The variable with the LLM proxy's own certificate.
 pub const PROXY_CERT_VARIABLE: &str = "HALTGATE_PROXY_CERT";
+/// The variable with the key of the LLM proxy's certificate.
 pub const PROXY_KEY_VARIABLE: &str = "HALTGATE_PROXY_KEY";
 
 /// A connection pool for a cluster's nodes, and the timeout for each request.
+#[derive(Debug)]
 pub struct Remote {
+    /// The connections to the nodes.
     pub pool: Pool,
+    /// The time limit for each request, including its retries.
     pub timeout: Duration,
 }
 
-impl RemoteArgs {
-    /// Creates a connection pool for all nodes in `--endpoints`.
-    pub fn connect(&self) -> Result<Remote, CliError> {
-        Remote::new(&self.endpoints, &self.credentials(), self.timeout)
-    }
-
-    /// Like [`Self::connect`], but with [`Self::approver_credentials`].
-    pub fn connect_as_approver(&self) -> Result<Remote, CliError> {
-        Remote::new(&self.endpoints, &self.approver_credentials(), self.timeout)
-    }
-
-    /// Like [`Self::credentials`], but an approver's certificate in the environment replaces the one
-    /// in `HALTGATE_CERT`. It does not replace another certificate that was given with `--cert`.
-    pub fn approver_credentials(&self) -> Credentials {
-        let path = |name| std::env::var_os(name).map(PathBuf::from);
-        let mut credentials = self.credentials();
-        if path("HALTGATE_CERT").as_ref() == Some(&self.cert)
-            && let (Some(cert), Some(key)) = (path(APPROVER_CERT_VARIABLE), path(APPROVER_KEY_VARIABLE))
-        {
-            (credentials.cert, credentials.key) = (cert, key);
-        }
-        credentials
-    }
-
-    /// Creates a connection pool for a single node.
-    pub fn connect_to(&self, endpoint: &str) -> Result<Remote, CliError> {
-        Remote::new(&[endpoint.to_owned()], &self.credentials(), self.timeout)
-    }
-
-    /// Creates a client for the RPCs that an agent makes.
-    pub fn agent_client(&self) -> Result<Client, CliError> {
-        Ok(Client::open(&self.endpoints, &self.credentials())?.timeout(self.timeout))
-    }
-
-    pub fn credentials(&self) -> Credentials {
-        Credentials {
-            ca: self.ca.clone(),
-            cert: self.cert.clone(),
-            key: self.key.clone(),
-        }
-    }
-}
-
 impl Remote {
-    pub fn new(endpoints: &[String], credentials: &Credentials, timeout: Duration) -> Result<Self, CliError> {
+    /// Creates the pool. Each connection is opened on first use.
+    pub fn new(
+        endpoints: &[String],
+        credentials: &Credentials,
+        timeout: Duration,
+    ) -> Result<Self, OpenError> {
         let pool = Pool::open(endpoints, credentials)?;
         Ok(Self { pool, timeout })
     }
 
     /// Sends a request, retrying until a node responds. The request ID makes retries idempotent.
-    pub async fn call<M: Unary>(&self, message: M) -> Result<M::Reply, CliError> {
+    pub async fn call<M: Unary>(&self, message: M) -> Result<M::Reply, RequestError> {
         Ok(self.pool.call(&message, self.timeout).await?)
     }
 
     /// Returns the status of the first node that responds.
-    pub async fn status(&self) -> Result<admin::ClusterStatusResponse, CliError> {
+    pub async fn status(&self) -> Result<admin::ClusterStatusResponse, RequestError> {
         self.call(admin::ClusterStatusRequest::default()).await
     }
 
     /// Sets the spending limit of an account to an amount in nano-USD.
-    pub async fn set_budget(&self, scope: &str, nanos: i64, justification: &str) -> Result<(), CliError> {
+    pub async fn set_budget(&self, scope: &str, nanos: i64, justification: &str) -> Result<(), RequestError> {
         let request = admin::BudgetsSetRequest {
             request_id: request_id(),
             scope: scope.to_owned(),
@@ -100,14 +69,32 @@ impl Remote {
         self.call(request).await.map(drop)
     }
 
+    /// Returns all current and retired public signing keys.
+    pub async fn signing_keys(&self) -> Result<Vec<PublicKey>, RequestError> {
+        let response = self.call(AuditListKeysRequest {}).await?;
+        let keys = response.keys.iter().map(haltgate_wire::audit::key);
+        keys.collect::<Result<_, _>>()
+            .map_err(RequestError::InvalidResponse)
+    }
+
+    /// Retires a signing key, and returns the Raft log index of the change.
+    pub async fn retire_signing_key(&self, key_id: &str, justification: String) -> Result<u64, RequestError> {
+        let request = admin::ClusterRetireKeyRequest {
+            request_id: request_id(),
+            key_id: key_id.to_owned(),
+            justification,
+        };
+        Ok(self.call(request).await?.log_index)
+    }
+
     /// Returns the items on all pages of a list.
-    pub async fn list<M: Paginated>(&self, request: M) -> Result<Vec<M::Item>, CliError> {
+    pub async fn list<M: Paginated>(&self, request: M) -> Result<Vec<M::Item>, RequestError> {
         let pages = self.pages(request).await?;
         Ok(pages.into_iter().flat_map(M::items).collect())
     }
 
     /// Returns the response for each page of a list.
-    pub async fn pages<M: Paginated>(&self, request: M) -> Result<Vec<M::Reply>, CliError> {
+    pub async fn pages<M: Paginated>(&self, request: M) -> Result<Vec<M::Reply>, RequestError> {
         let (mut pages, mut token) = (Vec::new(), String::new());
         loop {
             let page = self.call(request.clone().page(token)).await?;
@@ -120,13 +107,43 @@ impl Remote {
     }
 
     /// Opens a server stream, retrying until a node responds.
-    pub async fn subscribe<M: ServerStreaming>(&self, message: M) -> Result<Streaming<M::Reply>, CliError> {
+    pub async fn subscribe<M: ServerStreaming>(
+        &self,
+        message: M,
+    ) -> Result<Streaming<M::Reply>, RequestError> {
         Ok(self.pool.subscribe(&message, self.timeout).await?)
+    }
+}
+
+/// A failed request. Unlike a [`Status`], it is displayed as a message for people.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    /// A node rejected the request, or no node responded.
+    #[error("{}", describe(.0))]
+    Status(#[from] Status),
+    /// A node sent an invalid response.
+    #[error(transparent)]
+    InvalidResponse(ValidationError),
+}
+
+fn describe(status: &Status) -> String {
+    if status.code() == Code::Unimplemented {
+        return "the node does not support this command".to_owned();
+    }
+    // An error has details only if a node produced it. Transport errors have none.
+    match error_detail(status) {
+        // Many messages already begin with the name of the field.
+        Some(error) if error.message.starts_with(&error.field) => {
+            format!("{}: {}", error.code, error.message)
+        }
+        Some(error) => format!("{}: {}: {}", error.code, error.field, error.message),
+        None => format!("request failed ({:?}): {}", status.code(), status.message()),
     }
 }
 
 /// A request for a paginated list.
 pub trait Paginated: Unary + Clone {
+    /// An element of the list.
     type Item;
 
     /// Returns this request for the page that `token` identifies.
@@ -174,16 +191,4 @@ paginated! {
     SessionsListRequest: sessions of SessionState;
     SessionsListRunsRequest: runs of admin::Run;
     SessionsListCallsRequest: calls of admin::OpenCall;
-}
-
-/// Parses a positive amount of US dollars, and returns it in nano-USD for use in a request.
-pub fn dollars_to_nanos(text: &str) -> Result<i64, CliError> {
-    let error = match text.parse::<NanoUsd>() {
-        Ok(amount) if amount > NanoUsd::ZERO => return Ok(amount.nanos()),
-        Ok(_) => CliError::usage("it must be greater than zero"),
-        Err(error) => {
-            CliError::usage(error).with_hint("give US dollars without a currency sign, such as 2.50")
-        }
-    };
-    Err(error.context(format!("invalid amount {text:?}")))
 }

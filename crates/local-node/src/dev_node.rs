@@ -5,27 +5,25 @@ use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, CLUSTER_TIMEOUT, Remote};
 use haltgate_client::{Credentials, request_id};
 use haltgate_server::{Config, RunError};
+use haltgate_terminal::{FileError, file_error};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
-use crate::args::{DEV_DIR, Dev, Output};
-use crate::command::access::pki;
-use crate::command::agent_connection::{CLUSTER_TIMEOUT, ProcessFile, open_if_locked};
-use crate::command::development::local_cluster::{self, Ports};
-use crate::command::development::local_node::state_dir;
-use crate::command::development::runtime_dir::RuntimeDir;
-use crate::connection::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote, dollars_to_nanos};
-use crate::error::{CliError, file_error};
-use crate::loopback_console::{ConsoleUser, LoopbackConsole};
-use crate::output::{self, outln};
+use crate::files::{self, ProcessFile, RuntimeDir, open_if_locked};
+use crate::local_cluster::{self, DEV_SETTINGS, Ports};
+use crate::local_node::state_dir;
+use crate::loopback_console::{ConsoleError, ConsoleUser, LoopbackConsole};
+use crate::{NodeError, STARTUP_TIMEOUT};
 
-const ORGANIZATION: &str = "acme";
-const AGENT: &str = "bot-1";
-/// The organization's initial budget.
-const INITIAL_BUDGET_USD: &str = "5.00";
+/// The organization that receives a budget.
+pub const ORGANIZATION: &str = "acme";
+/// The agent that receives an API key.
+pub const AGENT: &str = "bot-1";
+/// The organization's initial budget, which is $5.
+const INITIAL_BUDGET_NANOS: i64 = 5_000_000_000;
 const API_KEY_LIFETIME_DAYS: u32 = 365;
 /// The ports that the documentation and the clients' defaults assume.
 const DEFAULT_PORTS: Ports = Ports {
@@ -34,52 +32,73 @@ const DEFAULT_PORTS: Ports = Ports {
     http: 9002,
     https: 8443,
 };
-/// How long to wait for the node to become ready.
-pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for an initialized node to report that it is ready. A node under an emergency
 /// stop never does.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(5);
 const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The file that sets the environment variables for an agent.
-const AGENT_ENV_FILE: &str = "agent-env";
-/// The settings that a development node adds to its configuration file. The node logs only
-/// warnings, because its startup messages would bury the instructions for connecting. It records
-/// the arguments of all calls, because its only user wants to see what an agent did.
-pub const DEV_SETTINGS: &str = r#"
-[guard]
-record_arguments = "all"
-
-[log]
-level = "warn,openraft::replication=error,openraft::core::heartbeat=error"
-
-[cluster]
-bootstrap = true
-"#;
+pub const AGENT_ENV_FILE: &str = "agent-env";
 const API_KEY_VARIABLE: &str = "HALTGATE_API_KEY";
 /// The directory with a file for each running development node, within the state directory.
 const REGISTRY_DIR: &str = "dev-nodes";
 
-/// Runs the node. `selected_context` is the context that other commands use instead of this node.
-pub async fn run(args: Dev, selected_context: Option<String>, output: Output) -> Result<(), CliError> {
-    let file = args.dir.join("node-1.toml");
+/// The settings of a development node.
+#[derive(Debug)]
+pub struct Options {
+    /// The directory for the node's data and certificates. It is created if necessary.
+    pub dir: PathBuf,
+    /// The first of four ports. 0 selects free ports, and `None` selects the default ones.
+    pub base_port: Option<u16>,
+    /// A Unix socket on which to serve local agents too.
+    pub socket: Option<PathBuf>,
+    /// Whether to keep the data in memory.
+    pub memory: bool,
+}
+
+/// Runs the node until it stops. When it is ready, this calls `on_ready` with the node and the
+/// agent's API key, and keeps the result for as long as the node runs.
+pub async fn run<T, E: From<NodeError>>(
+    options: Options,
+    on_ready: impl AsyncFnOnce(&DevNode, &str) -> Result<T, E>,
+) -> Result<(), E> {
+    let (config, dev_node, _memory) = prepare(options)?;
+    // The node runs only while its future is polled, so poll it during the setup too.
+    let node = haltgate_server::run(config, || {});
+    tokio::pin!(node);
+    let set_up = async {
+        let key = dev_node.set_up().await?;
+        on_ready(&dev_node, &key).await
+    };
+    let _kept = tokio::select! {
+        result = &mut node => return result.map_err(node_error).map_err(E::from),
+        result = Box::pin(set_up) => result?,
+    };
+    node.await.map_err(node_error).map_err(E::from)
+}
+
+/// Creates the node's files if necessary. Also returns the temporary data directory, if any.
+fn prepare(options: Options) -> Result<(Config, DevNode, Option<RuntimeDir>), NodeError> {
+    let file = options.dir.join("node-1.toml");
     if !file.exists() {
-        let ports = match args.base_port {
+        let ports = match options.base_port {
             None => vec![DEFAULT_PORTS],
             Some(base) => local_cluster::ports(base, 1)?,
         };
-        create_ignored_dir(&args.dir)?;
-        local_cluster::write(&args.dir, &ports, DEV_SETTINGS)?;
-        add_approver_variables(&args.dir).map_err(file_error(&args.dir))?;
+        create_ignored_dir(&options.dir)?;
+        local_cluster::write(&options.dir, &ports, DEV_SETTINGS)?;
+        add_approver_variables(&options.dir).map_err(file_error(&options.dir))?;
     }
     let mut config = Config::load(&file)?;
-    let credentials = ["clients", "ca.key"].map(|name| args.dir.join(name));
+    let credentials = ["clients", "ca.key"].map(|name| options.dir.join(name));
     config.node.protected_paths.extend(credentials);
     let port = config.listen.grpc.port();
-    if args.base_port.is_some_and(|base| base != 0 && base != port) {
-        let message = format!("{} was created with --base-port {port}", args.dir.display());
-        return Err(CliError::usage(message).with_hint("use that port or a different directory"));
+    if options.base_port.is_some_and(|base| base != 0 && base != port) {
+        return Err(NodeError::DifferentBasePort {
+            dir: options.dir,
+            port,
+        });
     }
-    let memory = args.memory.then(memory_dir).transpose()?;
+    let memory = options.memory.then(memory_dir).transpose()?;
     if let Some(memory) = &memory {
         let configured = std::mem::replace(&mut config.node.data_dir, memory.path().join("data"));
         // `haltgate emergency-stop` looks for the node's control socket in the configured
@@ -88,30 +107,20 @@ pub async fn run(args: Dev, selected_context: Option<String>, output: Output) ->
             .map_err(file_error(&configured))?;
     }
     // Resolve the path relative to the working directory, not to the configuration file.
-    if let Some(socket) = args.socket {
+    if let Some(socket) = options.socket {
         let socket = std::path::absolute(socket);
-        config.listen.socket =
-            Some(socket.map_err(|error| CliError::usage(format!("invalid --socket path: {error}")))?);
+        config.listen.socket = Some(socket.map_err(NodeError::InvalidSocketPath)?);
     }
     let https = config.listen.https.map(|address| address.to_string());
     let dev_node = DevNode {
-        dir: args.dir.canonicalize().map_err(file_error(&args.dir))?,
+        dir: options.dir.canonicalize().map_err(file_error(&options.dir))?,
         grpc: config.member().client,
         https: https.unwrap_or_default(),
         http: config.member().http,
         socket: config.listen.socket.clone(),
         is_persistent: memory.is_none(),
-        open_browser: !args.no_browser,
-        selected_context,
     };
-    // The node runs only while its future is polled, so poll it during the setup too.
-    let node = haltgate_server::run(config, || {});
-    tokio::pin!(node);
-    let _registration_and_console = tokio::select! {
-        result = &mut node => return result.map_err(node_error),
-        result = Box::pin(dev_node.set_up(output)) => result?,
-    };
-    node.await.map_err(node_error)
+    Ok((config, dev_node, memory))
 }
 
 /// Waits for the node's next readiness check. Until then, `haltgate status` would report the new
@@ -131,11 +140,11 @@ async fn wait_until_ready(remote: &Remote) {
 
 /// Creates the node's directory with a `.gitignore` file, so that Git and ripgrep skip its keys. An
 /// existing directory is left unchanged, because it can contain the user's own files.
-fn create_ignored_dir(dir: &Path) -> Result<(), CliError> {
+fn create_ignored_dir(dir: &Path) -> Result<(), FileError> {
     if dir.exists() {
         return Ok(());
     }
-    pki::create_private_dir(dir)?;
+    files::create_private_dir(dir)?;
     let path = dir.join(".gitignore");
     std::fs::write(&path, "*\n").map_err(file_error(&path))
 }
@@ -152,7 +161,7 @@ fn add_approver_variables(dir: &Path) -> std::io::Result<()> {
 }
 
 /// The record by which other commands find a running development node.
-#[derive(Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct RunningDevNode {
     /// The canonical path of the node's directory.
     pub dir: PathBuf,
@@ -171,30 +180,20 @@ impl RunningDevNode {
         let read = |entry: std::fs::DirEntry| serde_json::from_reader(open_if_locked(&entry.path())?).ok();
         entries.into_iter().flatten().flatten().filter_map(read).collect()
     }
-
-    /// Adds the node to the list, for as long as the returned file exists.
-    fn register(&self) -> Result<ProcessFile, CliError> {
-        let record = serde_json::to_vec(self).map_err(CliError::failure)?;
-        ProcessFile::create(
-            &state_dir()?.join(REGISTRY_DIR),
-            &std::process::id().to_string(),
-            &record,
-        )
-    }
 }
 
 /// Converts the node's error, and adds a hint if one of its ports is already in use.
-fn node_error(error: RunError) -> CliError {
+fn node_error(error: RunError) -> NodeError {
     match &error {
-        // An existing directory keeps its ports, so the hint must name a new one.
-        RunError::Bind { source, .. } if source.kind() == ErrorKind::AddrInUse => CliError::failure(error)
-            .with_hint("stop the other process, or use free ports with `haltgate dev NEW_DIR --base-port 0`"),
-        _ => CliError::failure(error),
+        RunError::Bind { source, .. } if source.kind() == ErrorKind::AddrInUse => {
+            NodeError::DevPortInUse(error)
+        }
+        _ => NodeError::Run(error),
     }
 }
 
 /// Creates a temporary data directory, in shared memory if that is available.
-fn memory_dir() -> Result<RuntimeDir, CliError> {
+fn memory_dir() -> Result<RuntimeDir, FileError> {
     let parent = match Path::new("/dev/shm") {
         shared_memory if shared_memory.is_dir() => shared_memory.to_owned(),
         _ => std::env::temp_dir(),
@@ -203,26 +202,25 @@ fn memory_dir() -> Result<RuntimeDir, CliError> {
 }
 
 /// The addresses and files through which clients reach the node.
-struct DevNode {
-    dir: PathBuf,
-    grpc: String,
-    https: String,
-    http: String,
-    socket: Option<PathBuf>,
+#[derive(Debug)]
+pub struct DevNode {
+    /// The canonical path of the node's directory.
+    pub dir: PathBuf,
+    /// The gRPC address.
+    pub grpc: String,
+    /// The address of the HTTP API.
+    pub https: String,
+    /// The address for metrics and health checks.
+    pub http: String,
+    /// The Unix socket for local agents.
+    pub socket: Option<PathBuf>,
     /// Whether the node's data survives a restart.
-    is_persistent: bool,
-    open_browser: bool,
-    selected_context: Option<String>,
+    pub is_persistent: bool,
 }
 
 impl DevNode {
-    /// Creates the budget and the API key, and prints instructions for connecting. This also
-    /// registers the node and, in a terminal, starts the console. If the output is for a program,
-    /// it starts no console and registers only a node in the default directory.
-    async fn set_up(
-        &self,
-        output: Output,
-    ) -> Result<(Option<ProcessFile>, Option<LoopbackConsole>), CliError> {
+    /// Creates the budget and the API key, and waits until the node is ready. Returns the key.
+    async fn set_up(&self) -> Result<String, NodeError> {
         let (endpoints, credentials) = (
             std::slice::from_ref(&self.grpc),
             client_credentials(&self.dir, "admin"),
@@ -230,47 +228,36 @@ impl DevNode {
         let remote = Remote::new(endpoints, &credentials, STARTUP_TIMEOUT)?;
         let key = self.api_key(&remote).await?;
         wait_until_ready(&remote).await;
-        let value = json!({
-            "grpc": self.grpc, "https": self.https, "http": self.http, "ca": credentials.ca, "key": key,
-            "organization": ORGANIZATION, "agent": AGENT, "socket": self.socket,
-        });
+        Ok(key)
+    }
+
+    /// Lets other commands find the node, for as long as the returned file exists.
+    pub fn register(&self) -> Result<ProcessFile, NodeError> {
         let record = RunningDevNode {
             dir: self.dir.clone(),
             endpoint: self.grpc.clone(),
             url: format!("https://{}", self.https),
         };
-        if output == Output::Json {
-            // Commands must not find the temporary nodes of test suites. They do look for a node
-            // in the default directory, and would report it as stopped if it were not registered.
-            let registration = self
-                .dir
-                .ends_with(DEV_DIR)
-                .then(|| record.register().ok())
-                .flatten();
-            output::announce(&value.to_string());
-            return Ok((registration, None));
-        }
-        let registration = record.register();
-        if let Err(error) = &registration {
-            output::warning(&format!("other commands will not find this node: {error}"));
-            output::hint(&format!("run `. {}/env` before them", self.dir.display()));
-        }
-        self.print();
-        // A sign-in link must not be written to a log file, where an agent could read it.
-        if !output::is_interactive() {
-            return Ok((registration.ok(), None));
-        }
+        let record = serde_json::to_vec(&record).map_err(NodeError::Record)?;
+        let dir = state_dir()?.join(REGISTRY_DIR);
+        Ok(ProcessFile::create(
+            &dir,
+            &std::process::id().to_string(),
+            &record,
+        )?)
+    }
+
+    /// Starts a console that acts as the node's admin and approver.
+    pub async fn start_console(&self) -> Result<LoopbackConsole, ConsoleError> {
+        let endpoints = std::slice::from_ref(&self.grpc);
         let connect =
             |name| ConsoleUser::new(endpoints, &client_credentials(&self.dir, name), CLUSTER_TIMEOUT);
-        let console = LoopbackConsole::start(connect("admin")?, Some(connect("approver")?), 0).await?;
-        outln!("");
-        console.announce(self.open_browser);
-        Ok((registration.ok(), Some(console)))
+        LoopbackConsole::start(connect("admin")?, Some(connect("approver")?), 0).await
     }
 
     /// Returns the API key from an earlier start if it is still valid, and otherwise issues a new
     /// one. On the first start, this also gives the organization its budget.
-    async fn api_key(&self, remote: &Remote) -> Result<String, CliError> {
+    async fn api_key(&self, remote: &Remote) -> Result<String, NodeError> {
         let path = self.dir.join(AGENT_ENV_FILE);
         let saved_env = std::fs::read_to_string(&path).ok().filter(|_| self.is_persistent);
         if let Some(key) = saved_env.as_deref().and_then(parse_api_key) {
@@ -281,11 +268,10 @@ impl DevNode {
             }
         }
         if saved_env.is_none() {
-            let (scope, budget) = (
-                format!("org/{ORGANIZATION}"),
-                dollars_to_nanos(INITIAL_BUDGET_USD)?,
-            );
-            remote.set_budget(&scope, budget, "haltgate dev").await?;
+            let scope = format!("org/{ORGANIZATION}");
+            remote
+                .set_budget(&scope, INITIAL_BUDGET_NANOS, "haltgate dev")
+                .await?;
         }
         let issue = admin::CredentialsIssueRequest {
             request_id: request_id(),
@@ -303,33 +289,8 @@ impl DevNode {
             self.dir.join("ca.crt").display(),
             issued.key
         );
-        pki::write_private_file(&path, &text)?;
+        files::write_private_file(&path, &text)?;
         Ok(issued.key)
-    }
-
-    fn print(&self) {
-        let (dir, https, grpc) = (self.dir.display(), &self.https, &self.grpc);
-        outln!("Haltgate is running at https://{https} (gRPC {grpc}). Press Ctrl+C to stop it.");
-        if let Some(socket) = &self.socket {
-            outln!("Local agents can also connect to unix://{}", socket.display());
-        }
-        if self.is_persistent {
-            outln!("Its data and credentials are in {dir}\n");
-        } else {
-            outln!("Its data is discarded when it stops. Its credentials are in {dir}\n");
-        }
-        outln!("To connect as the agent {AGENT}, load its API key and request a verdict:");
-        outln!("  . {dir}/{AGENT_ENV_FILE}");
-        outln!("{CURL}\n");
-        if let Some(context) = &self.selected_context {
-            let context = output::one_line(context);
-            outln!("Other commands use the selected context {context} instead of finding this node.");
-            outln!("To use this node, load its variables first:");
-            outln!("  . {dir}/env");
-        } else {
-            outln!("Other commands, including `haltgate console`, find this node automatically:");
-        }
-        outln!("  haltgate budget show org/{ORGANIZATION}");
     }
 }
 
@@ -347,9 +308,6 @@ fn parse_api_key(environment: &str) -> Option<&str> {
     let (_, rest) = environment.split_once(&format!("{API_KEY_VARIABLE}='"))?;
     rest.split_once('\'').map(|(key, _)| key)
 }
-
-const CURL: &str = r#"  curl --cacert "$HALTGATE_CA" "$HALTGATE_URL/v1/calls" -H "Authorization: Bearer $HALTGATE_API_KEY" \
-    -H "Idempotency-Key: call-$RANDOM" -d '{"session_key":"first","tool":"pay","params":{"amount":3},"estimate":"3.00"}'"#;
 
 #[cfg(test)]
 mod tests {

@@ -4,42 +4,64 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use haltgate_terminal::file_error;
 use serde::Serialize;
-use serde_json::json;
 use time::Duration;
 
-use crate::args::{LocalCluster, Output};
-use crate::command::access::pki::{
-    CertificateAuthority, CertificateFiles, CertificateSpec, create_private_dir,
-};
-use crate::error::{CliError, file_error};
-use crate::output::outln;
+use crate::NodeError;
+use crate::files::create_private_dir;
+use crate::free_ports::free_ports;
+use crate::pki::{CertificateAuthority, CertificateFiles, CertificateSpec};
 
 /// The distance between the ports of consecutive nodes.
 const PORT_STEP: u16 = 10;
 const LOOPBACK: &str = "127.0.0.1";
-pub const CERTIFICATE_LIFETIME: Duration = Duration::days(365);
+pub(crate) const CERTIFICATE_LIFETIME: Duration = Duration::days(365);
+/// The settings that a development node adds to its configuration file. The node logs only
+/// warnings, because its startup messages would bury the instructions for connecting. It records
+/// the arguments of all calls, because its only user wants to see what an agent did.
+pub(crate) const DEV_SETTINGS: &str = r#"
+[guard]
+record_arguments = "all"
+
+[log]
+level = "warn,openraft::replication=error,openraft::core::heartbeat=error"
+
+[cluster]
+bootstrap = true
+"#;
 
 /// The files and addresses of a generated cluster.
 #[derive(Debug, Serialize)]
 pub struct Layout {
+    /// The nodes, in the order of their IDs.
     pub nodes: Vec<Node>,
+    /// The CA's certificate.
     pub ca: PathBuf,
+    /// The client certificates, by name.
     pub clients: BTreeMap<&'static str, Client>,
 }
 
+/// The configuration file and the addresses of one node.
 #[derive(Debug, Serialize)]
+/// The configuration file and the addresses of one node.
 pub struct Node {
+    /// The node's ID, starting at 1.
     pub id: u16,
+    /// The configuration file.
     pub config: PathBuf,
+    /// The listener for gRPC clients.
     pub grpc: String,
+    /// The listener for other nodes.
     pub peer: String,
+    /// The listener for metrics and health checks.
     pub http: String,
+    /// The listener for the HTTP API and the console.
     pub https: String,
 }
 
 impl Node {
-    pub fn new(dir: &Path, id: u16, ports: &Ports) -> Self {
+    pub(crate) fn new(dir: &Path, id: u16, ports: &Ports) -> Self {
         Self {
             id,
             config: dir.join(format!("node-{id}.toml")),
@@ -65,39 +87,21 @@ pub struct Client {
 /// One node's ports.
 #[derive(Debug, Clone, Copy)]
 pub struct Ports {
+    /// The listener for gRPC clients.
     pub grpc: u16,
+    /// The listener for other nodes.
     pub peer: u16,
+    /// The listener for metrics and health checks.
     pub http: u16,
+    /// The listener for the HTTP API and the console.
     pub https: u16,
 }
 
-pub fn run(args: &LocalCluster, output: Output) -> Result<(), CliError> {
-    let layout = write(&args.dir, &ports(args.base_port, args.nodes)?, "")?;
-    if output == Output::Json {
-        outln!("{}", json!(layout));
-        return Ok(());
-    }
-    for node in &layout.nodes {
-        outln!("haltgate server --config {} &", node.config.display());
-    }
-    if let Some(first) = layout.nodes.first() {
-        outln!("haltgate init --config {}", first.config.display());
-    }
-    let env = args.dir.join("env");
-    outln!(
-        ". {}    # sets the connection variables for a cluster admin",
-        env.display()
-    );
-    Ok(())
-}
-
 /// Returns the ports of each node, starting at `base`. If `base` is 0, free ports are selected.
-pub fn ports(base: u16, nodes: u16) -> Result<Vec<Ports>, CliError> {
+pub fn ports(base: u16, nodes: u16) -> Result<Vec<Ports>, NodeError> {
     let numbers = match base {
-        0 => haltgate_local_node::free_ports(usize::from(nodes) * 4)
-            .map_err(|error| CliError::failure(format!("cannot find free ports: {error}")))?,
-        base => consecutive_ports(base, nodes)
-            .ok_or_else(|| CliError::usage(format!("--base-port {base} is too high for {nodes} nodes")))?,
+        0 => free_ports(usize::from(nodes) * 4).map_err(NodeError::NoFreePorts)?,
+        base => consecutive_ports(base, nodes).ok_or(NodeError::BasePortTooHigh { base, nodes })?,
     };
     let (groups, _) = numbers.as_chunks::<4>();
     let to_ports = |&[grpc, peer, http, https]: &[u16; 4]| Ports {
@@ -116,7 +120,7 @@ fn consecutive_ports(base: u16, nodes: u16) -> Option<Vec<u16>> {
 }
 
 /// Writes the cluster's files to `dir`. `settings` is appended to each node's configuration.
-pub fn write(dir: &Path, ports: &[Ports], settings: &str) -> Result<Layout, CliError> {
+pub fn write(dir: &Path, ports: &[Ports], settings: &str) -> Result<Layout, NodeError> {
     create_private_dir(&dir.join("clients"))?;
     let dir = &dir.canonicalize().map_err(file_error(dir))?;
     let authority = CertificateAuthority::create(dir)?;
@@ -154,7 +158,7 @@ pub fn hosts() -> [String; 2] {
 }
 
 /// Returns the TOML configuration of `node`, which lists all `nodes` as members.
-pub fn configuration(node: &Node, nodes: &[Node], settings: &str) -> String {
+pub(crate) fn configuration(node: &Node, nodes: &[Node], settings: &str) -> String {
     let (id, grpc, peer, http, https) = (node.id, &node.grpc, &node.peer, &node.http, &node.https);
     let mut text = format!(
         "# A node of a local cluster. docs/reference/configuration.md describes every setting.\n\n\
@@ -172,7 +176,10 @@ pub fn configuration(node: &Node, nodes: &[Node], settings: &str) -> String {
 }
 
 /// Issues a client certificate for each role.
-fn clients(authority: &CertificateAuthority, dir: &Path) -> Result<BTreeMap<&'static str, Client>, CliError> {
+fn clients(
+    authority: &CertificateAuthority,
+    dir: &Path,
+) -> Result<BTreeMap<&'static str, Client>, NodeError> {
     // The sidecar is a proxy identity with which `haltgate bench` acts as all of its agents.
     let bench_agents = ["agt-*".to_owned()];
     let mut clients = BTreeMap::new();
@@ -187,7 +194,7 @@ fn clients(authority: &CertificateAuthority, dir: &Path) -> Result<BTreeMap<&'st
         };
         let files = authority.issue(&spec, &dir.join(name))?;
         clients.insert(name, Client { files, org, agent });
-        Ok::<(), CliError>(())
+        Ok::<(), NodeError>(())
     };
     issue("agent", "org/acme/agent/bot-1", Some("acme"), Some("bot-1"))?;
     issue("agent2", "org/acme/agent/bot-2", Some("acme"), Some("bot-2"))?;
@@ -210,8 +217,8 @@ impl Layout {
     }
 
     /// Returns the credentials of the client called `name`.
-    pub fn credentials(&self, name: &str) -> Result<haltgate_client::Credentials, CliError> {
-        let not_found = || CliError::failure(format!("the local cluster has no client named {name}"));
+    pub fn credentials(&self, name: &str) -> Result<haltgate_client::Credentials, NodeError> {
+        let not_found = || NodeError::UnknownClient(name.to_owned());
         let client = self.clients.get(name).ok_or_else(not_found)?;
         Ok(haltgate_client::Credentials {
             ca: self.ca.clone(),
@@ -221,7 +228,7 @@ impl Layout {
     }
 
     /// Returns a shell script that sets the connection variables for the cluster admin.
-    fn environment(&self) -> Result<String, CliError> {
+    fn environment(&self) -> Result<String, NodeError> {
         let (endpoints, admin) = (self.endpoints().join(","), self.credentials("admin")?);
         let (ca, cert, key) = (admin.ca.display(), admin.cert.display(), admin.key.display());
         Ok(format!(

@@ -10,7 +10,8 @@
 //!   lock.
 //! - A user holds `setup.lock` while it writes certificates or reads them for the first time.
 
-use std::ffi::OsString;
+use std::convert::Infallible;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, Write as _};
 use std::net::TcpListener;
@@ -19,23 +20,21 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
+use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE};
 use haltgate_client::{Client, Credentials, Pool, request_id};
 use haltgate_server::Config;
+use haltgate_terminal::{FileError, file_error, output};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use rustix::process::{Pid, Signal, getpid, kill_process, setsid};
 use tokio::process::Command;
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
-use crate::args::{Local, Output};
-use crate::atomic_file::AtomicFile;
-use crate::command::access::pki::{self, CertificateAuthority, CertificateSpec};
-use crate::command::agent_connection::open_if_locked;
-use crate::command::development::dev_node::{DEV_SETTINGS, STARTUP_TIMEOUT};
-use crate::command::development::local_cluster::{self, CERTIFICATE_LIFETIME, Node};
-use crate::connection::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE};
-use crate::error::{CliError, file_error};
-use crate::output;
+use crate::files::{AtomicFile, create_private_dir, open_if_locked};
+use crate::free_ports::free_ports;
+use crate::local_cluster::{self, CERTIFICATE_LIFETIME, DEV_SETTINGS, Node};
+use crate::pki::{CertificateAuthority, CertificateSpec};
+use crate::{NodeError, STARTUP_TIMEOUT};
 
 const ORGANIZATION_SCOPE: &str = "org/local";
 /// The scope of the agent as which all runs act.
@@ -66,57 +65,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// check and the start.
 const STARTS_MAX: u32 = 3;
 
-/// Runs a `haltgate` command as the local node's admin, or as its approver if it needs that role.
-pub async fn run(args: Local, output: Output) -> Result<(), CliError> {
-    if let Some(dir) = &args.serve {
-        return Box::pin(serve(dir, args.idle_timeout)).await;
-    }
-    if args.command == ["stop"] {
-        return stop(output).await;
-    }
-    let node = LocalNode::attach(Some(args.idle_timeout)).await?;
-    let (endpoint, admin) = (node.endpoint()?, node.credentials("admin"));
-    let approver = node.credentials("approver");
-    // The command inherits the lock, which keeps the node running until the command exits.
-    rustix::io::fcntl_setfd(&node.users, rustix::io::FdFlags::empty()).map_err(CliError::failure)?;
-    let error = std::process::Command::new(executable()?)
-        .args((output == Output::Json).then_some("--output=json"))
-        .args(args.command)
-        .env("HALTGATE_ENDPOINTS", endpoint)
-        .envs([
-            ("HALTGATE_CA", admin.ca),
-            ("HALTGATE_CERT", admin.cert),
-            ("HALTGATE_KEY", admin.key),
-            (APPROVER_CERT_VARIABLE, approver.cert),
-            (APPROVER_KEY_VARIABLE, approver.key),
-        ])
-        .exec();
-    Err(CliError::failure(error).context("cannot run the command"))
-}
-
-/// Stops the node if it is running, and waits until it has exited.
-async fn stop(output: Output) -> Result<(), CliError> {
+/// Stops the node and waits until it has exited. Returns whether it was running.
+pub async fn stop() -> Result<bool, NodeError> {
     let dir = state_dir()?;
-    let was_running = dir.exists() && terminate(&dir).await?;
-    match (output, was_running) {
-        (Output::Json, _) => output::outln!("{}", serde_json::json!({ "was_running": was_running })),
-        (Output::Table, true) => output::outln!("stopped the local node"),
-        (Output::Table, false) => output::outln!("the local node is not running"),
-    }
-    Ok(())
+    Ok(dir.exists() && terminate(&dir).await?)
 }
 
 /// Terminates the node unless it is in use. Returns whether it was running.
-async fn terminate(dir: &Path) -> Result<bool, CliError> {
+async fn terminate(dir: &Path) -> Result<bool, NodeError> {
     // This lock keeps new users from starting the node. The node also takes it briefly.
     let (users, started) = (open(dir, USERS_LOCK)?, Instant::now());
     while users.try_lock().is_err() {
         if started.elapsed() >= POLL_INTERVAL * 4 {
-            return Err(
-                CliError::failure("a run or a command is using the local node").with_hint(
-                    "end it first; to stop all runs, use `haltgate local kill engage global --reason TEXT`",
-                ),
-            );
+            return Err(NodeError::InUse);
         }
         sleep(POLL_INTERVAL / 10).await;
     }
@@ -124,7 +85,7 @@ async fn terminate(dir: &Path) -> Result<bool, CliError> {
     match pid_file.try_lock() {
         Ok(()) => return Ok(false),
         Err(TryLockError::WouldBlock) => {}
-        Err(TryLockError::Error(error)) => return Err(file_error(dir)(error)),
+        Err(TryLockError::Error(error)) => return Err(file_error(dir)(error).into()),
     }
     let text = io::read_to_string(&mut pid_file).map_err(file_error(dir))?;
     let pid = text
@@ -134,8 +95,7 @@ async fn terminate(dir: &Path) -> Result<bool, CliError> {
         .filter(|pid| *pid > 0)
         .and_then(Pid::from_raw);
     let pid = pid.ok_or_else(|| file_error(&dir.join(NODE_LOCK))("the file contains no process ID"))?;
-    kill_process(pid, Signal::TERM)
-        .map_err(|error| CliError::failure(error).context("cannot stop the local node"))?;
+    kill_process(pid, Signal::TERM).map_err(|error| NodeError::Stop(error.into()))?;
     pid_file.lock().map_err(file_error(dir))?;
     Ok(true)
 }
@@ -146,6 +106,7 @@ pub fn is_admin_certificate(path: &Path) -> bool {
 }
 
 /// A claim on the local node, which does not exit while this value exists.
+#[derive(Debug)]
 pub struct LocalNode {
     dir: PathBuf,
     users: File,
@@ -170,9 +131,9 @@ impl LocalNode {
     }
 
     /// Creates and starts the node if necessary, and waits until it answers.
-    pub async fn attach(idle_timeout: Option<Duration>) -> Result<Self, CliError> {
+    pub async fn attach(idle_timeout: Option<Duration>) -> Result<Self, NodeError> {
         let dir = state_dir()?;
-        pki::create_private_dir(&dir)?;
+        create_private_dir(&dir)?;
         fs::set_permissions(&dir, Permissions::from_mode(0o700)).map_err(file_error(&dir))?;
         let users = open(&dir, USERS_LOCK)?;
         // The node also checks the modification time, because it can miss a briefly held lock.
@@ -201,9 +162,30 @@ impl LocalNode {
     }
 
     /// Returns a client for the agent as which all runs act.
-    pub fn agent_client(&self) -> Result<Client, CliError> {
+    pub fn agent_client(&self) -> Result<Client, NodeError> {
         let _setup = self.lock_setup()?;
         Ok(Client::open(&[self.endpoint()?], &self.credentials("agent"))?)
+    }
+
+    /// Replaces this process with a `haltgate` command that acts as the node's admin and approver.
+    pub fn exec(&self, arguments: impl IntoIterator<Item: AsRef<OsStr>>) -> Result<Infallible, NodeError> {
+        let (endpoint, admin) = (self.endpoint()?, self.credentials("admin"));
+        let approver = self.credentials("approver");
+        // The command inherits the lock, which keeps the node running until the command exits.
+        rustix::io::fcntl_setfd(&self.users, rustix::io::FdFlags::empty())
+            .map_err(|error| NodeError::Process(error.into()))?;
+        let error = std::process::Command::new(executable()?)
+            .args(arguments)
+            .env("HALTGATE_ENDPOINTS", endpoint)
+            .envs([
+                ("HALTGATE_CA", admin.ca),
+                ("HALTGATE_CERT", admin.cert),
+                ("HALTGATE_KEY", admin.key),
+                (APPROVER_CERT_VARIABLE, approver.cert),
+                (APPROVER_KEY_VARIABLE, approver.key),
+            ])
+            .exec();
+        Err(NodeError::Exec(error))
     }
 
     /// Restarts the node whenever it has stopped. Requests fail closed in the meantime.
@@ -215,12 +197,12 @@ impl LocalNode {
     }
 
     /// Starts the node unless it is running. Returns whether it did.
-    fn start_if_stopped(&self) -> Result<bool, CliError> {
+    fn start_if_stopped(&self) -> Result<bool, NodeError> {
         let mut pid_file = open(&self.dir, NODE_LOCK)?;
         match pid_file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Ok(false),
-            Err(TryLockError::Error(error)) => return Err(file_error(&self.dir)(error)),
+            Err(TryLockError::Error(error)) => return Err(file_error(&self.dir)(error).into()),
         }
         drop(self.lock_setup()?);
         self.replace_taken_ports()?;
@@ -251,13 +233,13 @@ impl LocalNode {
             let node = command.stdin(pid_file.try_clone()?).spawn()?;
             writeln!(pid_file, "{}", node.id().unwrap_or_default())
         };
-        spawn().map_err(|error| CliError::failure(error).context("cannot start the local node"))?;
+        spawn().map_err(NodeError::Spawn)?;
         Ok(true)
     }
 
     /// Locks the certificates and the configuration, and creates or renews them if necessary. A
     /// running node reloads its certificate automatically.
-    fn lock_setup(&self) -> Result<File, CliError> {
+    fn lock_setup(&self) -> Result<File, NodeError> {
         let (dir, lock) = (&self.dir, open(&self.dir, SETUP_LOCK)?);
         lock.lock().map_err(file_error(dir))?;
         let is_valid = |name: &str| {
@@ -307,7 +289,7 @@ impl LocalNode {
 
     /// Replaces each port that another program has taken. The others stay the same, so that the
     /// runs that are in progress can reconnect.
-    fn replace_taken_ports(&self) -> Result<(), CliError> {
+    fn replace_taken_ports(&self) -> Result<(), NodeError> {
         let (path, listen) = (self.dir.join(CONFIG_FILE), load_config(&self.dir)?.listen);
         let addresses = [listen.grpc, listen.peer, listen.http]
             .into_iter()
@@ -315,8 +297,8 @@ impl LocalNode {
         for taken in addresses.filter(|address| TcpListener::bind(address).is_err()) {
             let mut free = taken;
             free.set_port(
-                haltgate_local_node::free_ports(1)
-                    .map_err(CliError::failure)?
+                free_ports(1)
+                    .map_err(NodeError::Process)?
                     .pop()
                     .unwrap_or_default(),
             );
@@ -328,24 +310,26 @@ impl LocalNode {
     }
 
     /// Returns a connection pool for the node's admin.
-    pub fn admin_pool(&self) -> Result<Pool, CliError> {
+    pub fn admin_pool(&self) -> Result<Pool, NodeError> {
         self.pool("admin")
     }
 
     /// Returns a connection pool for the node's approver.
-    pub fn approver_pool(&self) -> Result<Pool, CliError> {
+    pub fn approver_pool(&self) -> Result<Pool, NodeError> {
         self.pool("approver")
     }
 
-    fn pool(&self, name: &str) -> Result<Pool, CliError> {
+    fn pool(&self, name: &str) -> Result<Pool, NodeError> {
         let _setup = self.lock_setup()?;
         Ok(Pool::open(&[self.endpoint()?], &self.credentials(name))?)
     }
 
-    pub fn endpoint(&self) -> Result<String, CliError> {
+    /// Returns the node's gRPC address.
+    pub fn endpoint(&self) -> Result<String, NodeError> {
         Ok(load_config(&self.dir)?.member().client)
     }
 
+    /// Returns the credentials of `admin`, `approver` or `agent`.
     pub fn credentials(&self, name: &str) -> Credentials {
         Credentials {
             ca: self.dir.join("ca.crt"),
@@ -354,13 +338,15 @@ impl LocalNode {
         }
     }
 
-    fn startup_error(&self, status: &Status) -> CliError {
+    fn startup_error(&self, status: &Status) -> NodeError {
         let path = self.dir.join(LOG_FILE);
         let log = fs::read_to_string(&path).unwrap_or_default();
         let logged = log.lines().rev().find_map(|line| line.strip_prefix("error: "));
         let reason = logged.unwrap_or(status.message());
-        CliError::unavailable(format!("the local node did not start: {reason}"))
-            .with_hint(format!("its log is {}", path.display()))
+        NodeError::NotStarted {
+            reason: reason.to_owned(),
+            log: path,
+        }
     }
 }
 
@@ -382,9 +368,9 @@ async fn fund_organization(pool: &Pool) -> Result<(), Status> {
 }
 
 /// Runs the node in this process until it has been idle for `idle_timeout`.
-async fn serve(dir: &Path, idle_timeout: Duration) -> Result<(), CliError> {
+pub async fn serve(dir: &Path, idle_timeout: Duration) -> Result<(), NodeError> {
     // Leave the terminal's session, so that its signals do not reach the node.
-    setsid().map_err(|error| CliError::failure(error).context("cannot detach from the terminal"))?;
+    setsid().map_err(|error| NodeError::Detach(error.into()))?;
     let (mut config, users) = (load_config(dir)?, open(dir, USERS_LOCK)?);
     config.node.protected_paths.push(dir.to_owned());
     let price_table = dir.join(PRICE_TABLE_FILE);
@@ -397,7 +383,7 @@ async fn serve(dir: &Path, idle_timeout: Duration) -> Result<(), CliError> {
         std::future::pending().await
     };
     tokio::select! {
-        result = haltgate_server::run(config, || {}) => result.map_err(CliError::failure),
+        result = haltgate_server::run(config, || {}) => result.map_err(NodeError::Run),
         never = stop_when_idle => never,
     }
 }
@@ -425,17 +411,14 @@ async fn wait_until_idle(users: &File, timeout: Duration) {
 }
 
 /// Returns the node's directory, according to the XDG Base Directory Specification.
-pub fn state_dir() -> Result<PathBuf, CliError> {
+pub fn state_dir() -> Result<PathBuf, NodeError> {
     let configured = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
     let default = std::env::home_dir().map(|home| home.join(".local/state"));
     let base = configured
         .into_iter()
         .chain(default)
         .find(|path| path.is_absolute());
-    let missing = || {
-        CliError::usage("cannot find a directory for the local node").with_hint("set HOME or XDG_STATE_HOME")
-    };
-    Ok(base.ok_or_else(missing)?.join("haltgate"))
+    Ok(base.ok_or(NodeError::NoStateDir)?.join("haltgate"))
 }
 
 /// Returns the base URL of the node's console, if the node has been created and serves one.
@@ -444,7 +427,7 @@ pub fn console_url() -> Option<String> {
 }
 
 /// Reads the node's configuration. Variables do not override it, because the node is shared.
-fn load_config(dir: &Path) -> Result<Config, CliError> {
+fn load_config(dir: &Path) -> Result<Config, NodeError> {
     let path = dir.join(CONFIG_FILE);
     let text = fs::read_to_string(&path).map_err(file_error(&path))?;
     Ok(Config::parse(&text, &path, dir, std::iter::empty())?)
@@ -458,7 +441,7 @@ fn outlasts_margin(path: &Path) -> bool {
     left.is_some_and(|left| left > RENEWAL_MARGIN)
 }
 
-fn open(dir: &Path, name: &str) -> Result<File, CliError> {
+fn open(dir: &Path, name: &str) -> Result<File, FileError> {
     let path = dir.join(name);
     File::options()
         .read(true)
@@ -468,7 +451,7 @@ fn open(dir: &Path, name: &str) -> Result<File, CliError> {
         .map_err(file_error(&path))
 }
 
-pub fn executable() -> Result<PathBuf, CliError> {
-    std::env::current_exe()
-        .map_err(|error| CliError::failure(error).context("cannot find the haltgate executable"))
+/// Returns the path of the running `haltgate` binary.
+pub fn executable() -> Result<PathBuf, NodeError> {
+    std::env::current_exe().map_err(NodeError::NoExecutable)
 }

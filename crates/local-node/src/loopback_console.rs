@@ -12,6 +12,7 @@
 mod forwarding;
 mod sign_in;
 
+use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::process::Stdio;
@@ -19,10 +20,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::middleware::{from_fn, from_fn_with_state};
-use haltgate_client::Credentials;
+use haltgate_client::remote::{Remote, RequestError};
+use haltgate_client::{Credentials, OpenError};
 use haltgate_console::{AuthenticatedUser, Login};
 use haltgate_server::auth::rbac::{Target, permits};
 use haltgate_server::identity::Identity;
+use haltgate_terminal::output::{self, outln};
+use haltgate_terminal::{Diagnostic, ExitStatus};
 use haltgate_wire::rpc::Rpc;
 use tokio::net::TcpListener;
 use tokio::process::Command;
@@ -30,14 +34,12 @@ use tokio::task::JoinSet;
 
 use self::forwarding::Forwarder;
 use self::sign_in::{LINK_LIFETIME, SignIn};
-use crate::connection::Remote;
-use crate::error::CliError;
-use crate::output::{self, outln};
 
 /// How many ports to try. A port that is free for IPv4 is rarely in use for IPv6.
 const BIND_ATTEMPTS_MAX: u32 = 8;
 
 /// A user's identity, and a connection that authenticates as that user.
+#[derive(Debug)]
 pub struct ConsoleUser {
     identity: Identity,
     remote: Remote,
@@ -45,14 +47,13 @@ pub struct ConsoleUser {
 
 impl ConsoleUser {
     /// Fails if the certificate cannot be read or does not belong to a user.
-    pub fn new(endpoints: &[String], credentials: &Credentials, timeout: Duration) -> Result<Self, CliError> {
+    pub fn new(
+        endpoints: &[String],
+        credentials: &Credentials,
+        timeout: Duration,
+    ) -> Result<Self, ConsoleError> {
         let (_, name) = credentials.name()?;
-        let identity = Identity::parse_user(&name).map_err(|_| {
-            CliError::usage(format!(
-                "the certificate identifies {name}, but only users can open the console"
-            ))
-            .with_hint("pass the certificate of an admin, operator, approver or auditor in --cert")
-        })?;
+        let identity = Identity::parse_user(&name).map_err(|_| ConsoleError::NotAUser(name.clone()))?;
         let remote = Remote::new(endpoints, credentials, timeout)?;
         Ok(Self { identity, remote })
     }
@@ -80,7 +81,7 @@ impl LoopbackConsole {
         user: ConsoleUser,
         approver: Option<ConsoleUser>,
         port: u16,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self, ConsoleError> {
         // Every role may send this request. It reports connection problems in the terminal, before
         // the browser opens.
         let probe = haltgate_wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest {};
@@ -104,11 +105,7 @@ impl LoopbackConsole {
             },
             Instant::now(),
         ));
-        let (port, listeners) = bind(port).await.map_err(|error| {
-            CliError::failure(error)
-                .context("cannot listen on a loopback port for the console")
-                .with_hint("pass another port in --port, or 0 to select a free one")
-        })?;
+        let (port, listeners) = bind(port).await.map_err(ConsoleError::Listen)?;
         let link = sign_in.link(port);
         let forwarder = Forwarder {
             user,
@@ -145,6 +142,53 @@ impl LoopbackConsole {
             outln!("Open this link in a browser on this machine. It works once, within {minutes} minutes:");
         }
         outln!("  {}", self.link());
+    }
+}
+
+/// Omits the sign-in link, which is a secret.
+impl fmt::Debug for LoopbackConsole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LoopbackConsole")
+            .field("identities", &self.identities)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The reason why the console cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum ConsoleError {
+    /// The credentials or endpoints are unusable.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// A request failed.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    /// The certificate has this identity, which is not a user's.
+    #[error("the certificate identifies {0}, but only users can open the console")]
+    NotAUser(String),
+    /// The port cannot be bound.
+    #[error("cannot listen on a loopback port for the console: {0}")]
+    Listen(io::Error),
+}
+
+impl Diagnostic for ConsoleError {
+    fn exit_status(&self) -> ExitStatus {
+        match self {
+            Self::Open(error) => error.exit_status(),
+            Self::Request(error) => error.exit_status(),
+            Self::NotAUser(_) => ExitStatus::Usage,
+            Self::Listen(_) => ExitStatus::Failure,
+        }
+    }
+
+    fn hint(&self) -> Option<String> {
+        let hint = match self {
+            Self::Open(error) => return error.hint(),
+            Self::Request(error) => return error.hint(),
+            Self::NotAUser(_) => "pass the certificate of an admin, operator, approver or auditor in --cert",
+            Self::Listen(_) => "pass another port in --port, or 0 to select a free one",
+        };
+        Some(hint.to_owned())
     }
 }
 

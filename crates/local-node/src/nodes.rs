@@ -1,16 +1,11 @@
 //! Runs Haltgate nodes as child processes on the local machine.
 //!
-//! The demo, the benchmark and the process tests all use this crate to start and stop nodes. The
+//! The demo, the benchmark and the process tests all use this module to start and stop nodes. The
 //! configuration files come from `haltgate local-cluster`. Methods identify a node by its
 //! zero-based index, while log files and messages number the nodes from 1.
 
-#![deny(missing_docs)]
-
 use std::fs::OpenOptions;
-use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufRead as _, BufReader};
-use std::net::{Ipv4Addr, TcpListener};
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
@@ -100,10 +95,10 @@ impl Nodes {
         };
         command.arg("server").arg("--config").arg(&node.config);
         let mut process = command.stdout(Stdio::piped()).stderr(log).spawn()?;
-        let (stdout, (sender, receiver)) = (process.stdout.take(), mpsc::channel());
+        let (pipe, (sender, receiver)) = (process.stdout.take(), mpsc::channel());
         // A node prints `ready` once it is listening. Read that line in a thread, so that the wait
         // can time out. The thread ends after the first line or when the process exits.
-        std::thread::spawn(move || sender.send(stdout.and_then(|out| BufReader::new(out).lines().next())));
+        std::thread::spawn(move || sender.send(pipe.and_then(|out| BufReader::new(out).lines().next())));
         let (kind, message) = match receiver.recv_timeout(START_TIMEOUT) {
             Ok(Some(Ok(line))) if line == "ready" => {
                 node.process = Some(process);
@@ -158,25 +153,5 @@ impl Drop for Nodes {
         for index in 0..self.len() {
             let _ = self.kill(index);
         }
-    }
-}
-
-/// The ports to choose from. They are below Linux's ephemeral range, because an outgoing connection
-/// could take an ephemeral port while its node is not running.
-const PORTS: Range<u16> = 10_000..32_768;
-
-/// Returns `count` distinct ports that are currently free.
-///
-/// # Errors
-/// Fails if there are not enough free ports.
-pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
-    // Start at a random offset, so that concurrent searches are unlikely to pick the same ports.
-    let offset = usize::try_from(RandomState::new().hash_one(())).unwrap_or_default();
-    let all = PORTS.cycle().skip(offset % PORTS.len()).take(PORTS.len());
-    let free = all.filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
-    let free: Vec<u16> = free.take(count).collect();
-    match free.len() == count {
-        true => Ok(free),
-        false => Err(io::ErrorKind::AddrNotAvailable.into()),
     }
 }

@@ -11,8 +11,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
 use haltgate_client::{Credentials, request_id};
 use haltgate_server::{Config, PrivateNode, PrivateOptions};
+use haltgate_terminal::{file_error, output};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use rustix::fs::Mode;
 use rustix::process::{Signal, getpid, getppid, kill_process, umask};
@@ -20,15 +22,10 @@ use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::args;
-use crate::command::access::console;
-use crate::command::access::pki::{self, CertificateAuthority, CertificateSpec};
-use crate::command::development::dev_node::STARTUP_TIMEOUT;
-use crate::command::development::local_cluster;
-use crate::command::development::runtime_dir::RuntimeDir;
-use crate::connection::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
-use crate::error::{CliError, file_error};
-use crate::output;
+use crate::files::{RuntimeDir, create_private_dir};
+use crate::pki::{CertificateAuthority, CertificateSpec};
+use crate::requests::open_console;
+use crate::{NodeError, STARTUP_TIMEOUT, local_cluster};
 
 /// The version of the protocol between an SDK and this command.
 const PROTOCOL: u32 = 1;
@@ -82,21 +79,33 @@ overload_wait_ms = 0
 cache_mib = 64
 "#;
 
-pub async fn run(args: args::PrivateNode) -> Result<(), CliError> {
+/// The settings of a private node.
+#[derive(Debug)]
+pub struct Options {
+    /// The directory for the state and the audit log. Without it, they are kept in memory.
+    pub data_dir: Option<PathBuf>,
+    /// Whether to serve the console on a free loopback port.
+    pub console: bool,
+    /// The size of the data in memory above which all calls are denied.
+    pub memory_mib: u32,
+}
+
+/// Runs the node until its parent process ends or stops it.
+pub async fn run(options: Options) -> Result<(), NodeError> {
     haltgate_logging::capture_diagnostics(haltgate_logging::LogFormat::Text);
     umask(Mode::RWXG | Mode::RWXO);
-    let shutdown = shutdown_requested().map_err(CliError::failure)?;
+    let shutdown = shutdown_requested().map_err(NodeError::Process)?;
     tokio::pin!(shutdown);
     let dir = RuntimeDir::new(&temp_dir(), DIR_PREFIX)?;
     let (node, _data_dir_lock) = tokio::select! {
-        started = Box::pin(start(&args, dir.path())) => started?,
+        started = Box::pin(start(&options, dir.path())) => started?,
         () = &mut shutdown => {
             kill_after_timeout();
             return Ok(());
         }
     };
     let result = tokio::select! {
-        error = node.failed() => Err(CliError::failure(error)),
+        error = node.failed() => Err(NodeError::Run(error)),
         () = shutdown => Ok(()),
     };
     // Remove the credentials first, because the shutdown may not finish.
@@ -109,12 +118,12 @@ pub async fn run(args: args::PrivateNode) -> Result<(), CliError> {
 }
 
 /// Starts the node and prints the line for the parent. Also returns the data directory's lock.
-async fn start(args: &args::PrivateNode, dir: &Path) -> Result<(PrivateNode, Option<File>), CliError> {
+async fn start(options: &Options, dir: &Path) -> Result<(PrivateNode, Option<File>), NodeError> {
     let recording = std::env::var(RECORDING_VARIABLE).ok();
     let overrides = recording.map(|value| (RECORDING_VARIABLE.to_owned(), value));
     let mut config = Config::parse(SETTINGS, Path::new("private node"), dir, overrides.into_iter())?;
     let mut lock = None;
-    let authority = match &args.data_dir {
+    let authority = match &options.data_dir {
         None => CertificateAuthority::create(dir)?,
         Some(data_dir) => {
             let data_dir = std::path::absolute(data_dir).map_err(file_error(data_dir))?;
@@ -126,23 +135,26 @@ async fn start(args: &args::PrivateNode, dir: &Path) -> Result<(PrivateNode, Opt
     let authority_dir = config.node.data_dir.with_file_name("authority");
     config.node.protected_paths = vec![dir.to_owned(), authority_dir];
     config.tls.ca = authority.cert_path();
-    config.listen.https = args.console.then(|| SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
+    config.listen.https = options
+        .console
+        .then(|| SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     issue_certificates(&authority, dir)?;
-    let options = PrivateOptions {
+    let server_options = PrivateOptions {
         admin_socket: dir.join("admin.sock"),
-        memory_bytes_max: args.data_dir.is_none().then(|| u64::from(args.memory_mib) << 20),
+        memory_bytes_max: options
+            .data_dir
+            .is_none()
+            .then(|| u64::from(options.memory_mib) << 20),
         clock: None,
     };
-    let node = PrivateNode::start(config, options)
-        .await
-        .map_err(CliError::failure)?;
-    let announcement = announcement(dir, &authority.cert_path(), args.console).await?;
+    let node = PrivateNode::start(config, server_options).await?;
+    let announcement = announcement(dir, &authority.cert_path(), options.console).await?;
     output::announce(&announcement.to_string());
     Ok((node, lock))
 }
 
 /// Issues the API key, and returns everything that the parent needs to use the node.
-async fn announcement(dir: &Path, ca: &Path, has_console: bool) -> Result<Value, CliError> {
+async fn announcement(dir: &Path, ca: &Path, has_console: bool) -> Result<Value, NodeError> {
     let url = |socket: &str| format!("unix://{}", dir.join(socket).display());
     let credentials = |name: &str| Credentials {
         ca: ca.to_owned(),
@@ -153,7 +165,7 @@ async fn announcement(dir: &Path, ca: &Path, has_console: bool) -> Result<Value,
     let (admin, approver) = (credentials("admin"), credentials("approver"));
     let api_key = replace_api_key(&connect(&admin)?).await?;
     let console_url = match has_console {
-        true => Some(console::open(&connect(&approver)?).await?.url),
+        true => Some(open_console(&connect(&approver)?).await?.url),
         false => None,
     };
     Ok(json!({
@@ -174,7 +186,7 @@ async fn announcement(dir: &Path, ca: &Path, has_console: bool) -> Result<Value,
 }
 
 /// Revokes the API keys of earlier starts with the same data directory, and issues a new one.
-async fn replace_api_key(remote: &Remote) -> Result<String, CliError> {
+async fn replace_api_key(remote: &Remote) -> Result<String, NodeError> {
     let earlier = remote.list(admin::CredentialsListRequest::default()).await?;
     for key in earlier.into_iter().filter(|key| key.identity == AGENT) {
         let revoke = admin::CredentialsRevokeRequest {
@@ -194,7 +206,7 @@ async fn replace_api_key(remote: &Remote) -> Result<String, CliError> {
     Ok(remote.call(issue).await?.key)
 }
 
-fn issue_certificates(authority: &CertificateAuthority, dir: &Path) -> Result<(), CliError> {
+fn issue_certificates(authority: &CertificateAuthority, dir: &Path) -> Result<(), NodeError> {
     let hosts = local_cluster::hosts();
     for (name, identity) in CERTIFICATES {
         let spec = CertificateSpec {
@@ -211,7 +223,7 @@ fn issue_certificates(authority: &CertificateAuthority, dir: &Path) -> Result<()
 
 /// Opens the CA in `dir`. A missing CA is created under another name first, so that an interrupted
 /// start does not leave half of it.
-fn persistent_authority(dir: &Path) -> Result<CertificateAuthority, CliError> {
+fn persistent_authority(dir: &Path) -> Result<CertificateAuthority, NodeError> {
     if !dir.exists() {
         let unfinished = dir.with_extension("part");
         let _ = std::fs::remove_dir_all(&unfinished);
@@ -222,22 +234,20 @@ fn persistent_authority(dir: &Path) -> Result<CertificateAuthority, CliError> {
             .and_then(|()| std::fs::rename(&unfinished, dir))
             .map_err(file_error(dir))?;
     }
-    CertificateAuthority::open(dir)
+    Ok(CertificateAuthority::open(dir)?)
 }
 
 /// Creates the data directory if necessary, and locks it.
-async fn lock_data_dir(dir: &Path) -> Result<File, CliError> {
-    pki::create_private_dir(dir)?;
+async fn lock_data_dir(dir: &Path) -> Result<File, NodeError> {
+    create_private_dir(dir)?;
     let (path, started) = (dir.join("node.lock"), Instant::now());
     let lock = File::create(&path).map_err(file_error(&path))?;
     loop {
         match lock.try_lock() {
             Ok(()) => return Ok(lock),
-            Err(TryLockError::Error(error)) => return Err(file_error(&path)(error)),
+            Err(TryLockError::Error(error)) => return Err(file_error(&path)(error).into()),
             Err(TryLockError::WouldBlock) if started.elapsed() >= DATA_DIR_TIMEOUT => {
-                let message = format!("the data directory {} is in use by another node", dir.display());
-                return Err(CliError::failure(message)
-                    .with_hint("stop the program that uses it, or give each program its own directory"));
+                return Err(NodeError::DataDirInUse(dir.to_owned()));
             }
             Err(TryLockError::WouldBlock) => sleep(DATA_DIR_POLL_INTERVAL).await,
         }

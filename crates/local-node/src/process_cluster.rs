@@ -2,15 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use haltgate_local_node::Nodes;
+use haltgate_client::remote::Remote;
+use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use tempfile::TempDir;
 
-use crate::command::access::pki::private_temp_dir;
-use crate::command::cluster::bootstrap;
-use crate::command::development::local_cluster::{self, Layout};
-use crate::connection::Remote;
-use crate::error::CliError;
+use crate::files::private_temp_dir;
+use crate::local_cluster::{self, Layout};
+use crate::requests::bootstrap;
+use crate::{NodeError, Nodes};
 
 const NODES: u16 = 3;
 /// How long to wait for the nodes to start, elect a leader or catch up.
@@ -23,58 +23,67 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct ProcessCluster {
     /// This field is declared first, so that the processes are killed before `dir` is removed.
     nodes: Nodes,
+    /// The directory with the cluster's files and logs.
     pub dir: TempDir,
+    /// The addresses and credentials.
     pub layout: Layout,
 }
 
 impl ProcessCluster {
     /// Writes the cluster's files without starting any node. `settings` is appended to each node's
     /// configuration.
-    pub fn prepare(name: &str, settings: &str) -> Result<Self, CliError> {
+    pub fn prepare(name: &str, settings: &str) -> Result<Self, NodeError> {
         let dir = private_temp_dir(&std::env::temp_dir(), &format!("haltgate-{name}-"))?;
         let layout = local_cluster::write(dir.path(), &local_cluster::ports(0, NODES)?, settings)?;
-        let binary = std::env::current_exe().map_err(CliError::failure)?;
+        let binary = std::env::current_exe().map_err(NodeError::Process)?;
         let configs = layout.nodes.iter().map(|node| node.config.clone());
         let nodes = Nodes::new(dir.path(), &binary, configs);
         Ok(Self { nodes, dir, layout })
     }
 
+    /// Returns the indexes of all nodes.
     pub fn indexes(&self) -> std::ops::Range<usize> {
         0..self.nodes.len()
     }
 
     /// Starts a node and waits until it is listening.
-    pub fn spawn(&mut self, index: usize) -> Result<(), CliError> {
-        self.nodes.start(index, &[]).map_err(CliError::failure)
+    pub fn spawn(&mut self, index: usize) -> Result<(), NodeError> {
+        self.nodes.start(index, &[]).map_err(NodeError::Process)
     }
 
     /// Bootstraps the cluster. All nodes must be running.
-    pub async fn bootstrap(&self) -> Result<(), CliError> {
+    pub async fn bootstrap(&self) -> Result<(), NodeError> {
         bootstrap(&self.node(0)?.config, CLUSTER_TIMEOUT).await.map(drop)
     }
 
+    /// Returns the process ID of a started node.
     pub fn process_id(&self, index: usize) -> Option<u32> {
         self.nodes.process(index).map(std::process::Child::id)
     }
 
     /// Kills a node with SIGKILL.
-    pub fn kill(&mut self, index: usize) -> Result<(), CliError> {
-        self.nodes.kill(index).map_err(CliError::failure)
+    pub fn kill(&mut self, index: usize) -> Result<(), NodeError> {
+        self.nodes.kill(index).map_err(NodeError::Process)
     }
 
     /// Connects to all nodes with the credentials of the named client in the layout.
-    pub fn remote(&self, client: &str) -> Result<Remote, CliError> {
+    pub fn remote(&self, client: &str) -> Result<Remote, NodeError> {
         let credentials = self.layout.credentials(client)?;
-        Remote::new(&self.layout.endpoints(), &credentials, CLUSTER_TIMEOUT)
+        Ok(Remote::new(
+            &self.layout.endpoints(),
+            &credentials,
+            CLUSTER_TIMEOUT,
+        )?)
     }
 
-    pub fn node(&self, index: usize) -> Result<&local_cluster::Node, CliError> {
+    /// Returns a node's configuration file and addresses.
+    pub fn node(&self, index: usize) -> Result<&local_cluster::Node, NodeError> {
         let node = self.layout.nodes.get(index);
-        node.ok_or_else(|| CliError::failure(format!("node {} does not exist", index + 1)))
+        node.ok_or(NodeError::UnknownNode(index + 1))
     }
 
     /// Waits for a leader and returns its index.
-    pub async fn leader(&self) -> Result<usize, CliError> {
+    pub async fn leader(&self) -> Result<usize, NodeError> {
         let deadline = Instant::now() + CLUSTER_TIMEOUT;
         while Instant::now() < deadline {
             for index in self.indexes() {
@@ -87,18 +96,17 @@ impl ProcessCluster {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Err(CliError::failure("timed out waiting for a leader"))
+        Err(NodeError::NoLeader)
     }
 
     /// Waits until every node has applied all entries that the leader has applied.
-    pub async fn wait_for_catch_up(&self) -> Result<(), CliError> {
+    pub async fn wait_for_catch_up(&self) -> Result<(), NodeError> {
         let target = self.status(self.leader().await?).await?.applied_index;
         let deadline = Instant::now() + CLUSTER_TIMEOUT;
         for index in self.indexes() {
             while self.status(index).await.map_or(0, |status| status.applied_index) < target {
                 if Instant::now() > deadline {
-                    let message = format!("timed out waiting for node {} to catch up", index + 1);
-                    return Err(CliError::failure(message));
+                    return Err(NodeError::Lagging(index + 1));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -106,17 +114,18 @@ impl ProcessCluster {
         Ok(())
     }
 
-    pub async fn status(&self, index: usize) -> Result<admin::ClusterStatusResponse, CliError> {
+    /// Requests the status of one node.
+    pub async fn status(&self, index: usize) -> Result<admin::ClusterStatusResponse, NodeError> {
         let endpoint = self.node(index)?.grpc.clone();
         let credentials = self.layout.credentials("admin")?;
         let remote = Remote::new(&[endpoint], &credentials, Duration::from_secs(2))?;
-        remote.status().await
+        Ok(remote.status().await?)
     }
 
     /// Prints the last lines of each node's log.
     pub fn print_logs(&self) {
         for index in self.indexes() {
-            crate::output::note(&self.nodes.log_tail(index));
+            output::note(&self.nodes.log_tail(index));
         }
     }
 }

@@ -1,30 +1,24 @@
-//! All terminal output: human-readable text and tables, and JSON with the same field names.
+//! All output to the terminal.
 //!
 //! Names and reasons come from agents and other users, so they may contain terminal escape
 //! sequences or invisible characters. This module escapes them as `\uXXXX`, which has the same
 //! meaning inside a JSON string. No other module prints, and a test in
 //! tests/tests/workspace/tidy.rs enforces this.
-//!
-//! A timestamp field is called `NAME_ns` in JSON. Tables show it in UTC under `NAME`.
 
-use std::fmt::Display;
 use std::io::{IsTerminal as _, Write as _};
 use std::process::Stdio;
 
 use haltgate_wire::validate::{escape, is_visible};
 use serde_json::Value;
 
-use crate::args::Output;
-use crate::error::CliError;
-
-/// The suffix of JSON fields that contain nanoseconds since the Unix epoch.
-const TIMESTAMP_SUFFIX: &str = "_ns";
+use crate::Diagnostic;
+pub use crate::outln;
 
 /// Prints a sanitized line to standard output, like `println!`.
+#[macro_export]
 macro_rules! outln {
     ($($arguments:tt)*) => { $crate::output::print_line(format_args!($($arguments)*)) };
 }
-pub(crate) use outln;
 
 /// The implementation of [`outln`].
 pub fn print_line(line: std::fmt::Arguments<'_>) {
@@ -45,7 +39,8 @@ fn write(line: &str) {
             std::process::exit(CLOSED_PIPE_STATUS)
         }
         Err(cause) => {
-            error(&CliError::failure(cause).context("cannot write to standard output"));
+            diagnostic("error", &format!("cannot write to standard output: {cause}"));
+            haltgate_logging::flush();
             std::process::exit(1);
         }
     }
@@ -70,10 +65,10 @@ pub fn respond(response: &Value) -> bool {
 }
 
 /// Prints a failure and its hint to standard error.
-pub fn error(error: &CliError) {
+pub fn error(error: &impl Diagnostic) {
     diagnostic("error", &error.to_string());
     if let Some(advice) = error.hint() {
-        hint(advice);
+        hint(&advice);
     }
     // The process usually exits next.
     haltgate_logging::flush();
@@ -120,8 +115,11 @@ fn diagnostic(label: &str, message: &str) {
 /// The emphasis of a [`headline`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Style {
+    /// Bold.
     Heading,
+    /// Green.
     Good,
+    /// Bold red.
     Bad,
 }
 
@@ -167,94 +165,11 @@ fn escape_except(text: &str, is_exempt: impl Fn(char) -> bool) -> String {
     escaped
 }
 
-impl Output {
-    /// Prints the result of a command: `value` as JSON, or `message` as text.
-    pub fn summary(self, value: Value, message: impl Display) {
-        match self {
-            Self::Json => outln!("{value}"),
-            Self::Table => outln!("{message}"),
-        }
-    }
-
-    /// Prints an object as JSON, or as one line per field. `fields` is a space-separated list of
-    /// the fields to show, in order. If it is empty, all fields are shown.
-    pub fn object(self, value: &Value, fields: &str) {
-        match self {
-            Self::Json => outln!("{value}"),
-            Self::Table => print_fields(value, fields),
-        }
-    }
-
-    /// Prints objects as a JSON array or as a [`table`].
-    pub fn list(self, rows: &[Value], columns: &str) {
-        match self {
-            Self::Json => outln!("{}", Value::from(rows.to_vec())),
-            Self::Table => table(rows, columns),
-        }
-    }
-}
-
 /// Adds the fields of the JSON object `extra` to the JSON object `value`.
 pub fn add_fields(value: &mut Value, extra: Value) {
     if let (Value::Object(fields), Value::Object(extra)) = (value, extra) {
         fields.extend(extra);
     }
-}
-
-fn print_fields(value: &Value, fields: &str) {
-    let Some(object) = value.as_object() else {
-        return outln!("{}", cell(value));
-    };
-    let mut names: Vec<&str> = fields.split(' ').collect();
-    if fields.is_empty() {
-        let all = object.keys();
-        names = Vec::from_iter(all.map(|name| name.strip_suffix(TIMESTAMP_SUFFIX).unwrap_or(name)));
-    }
-    let width = names.iter().map(|name| name.len()).max().unwrap_or(0);
-    for name in names {
-        outln!("{:width$}  {}", label(name), field(value, name));
-    }
-}
-
-/// Prints objects as a table. `columns` is a space-separated list of the fields to show.
-pub fn table(rows: &[Value], columns: &str) {
-    if rows.is_empty() {
-        return outln!("no results");
-    }
-    let columns: Vec<&str> = columns.split(' ').collect();
-    let mut widths: Vec<usize> = columns.iter().map(|column| column.len()).collect();
-    let mut texts = Vec::new();
-    for row in rows {
-        let cells: Vec<String> = columns.iter().map(|column| field(row, column)).collect();
-        for (width, cell) in widths.iter_mut().zip(&cells) {
-            *width = cell.chars().count().max(*width);
-        }
-        texts.push(cells);
-    }
-    let headings = columns.iter().map(|column| label(column).to_uppercase());
-    headline(Style::Heading, &align(headings, &widths));
-    for row in texts {
-        outln!("{}", align(row.into_iter(), &widths));
-    }
-}
-
-fn align(cells: impl Iterator<Item = String>, widths: &[usize]) -> String {
-    let padded = cells.zip(widths).map(|(cell, width)| format!("{cell:width$}"));
-    Vec::from_iter(padded).join("  ").trim_end().to_owned()
-}
-
-fn label(name: &str) -> String {
-    name.replace('_', " ")
-}
-
-/// Formats the field `name`, or the timestamp `name_ns` if there is no such field.
-fn field(row: &Value, name: &str) -> String {
-    if let Some(value) = row.get(name) {
-        return cell(value);
-    }
-    let timestamp = row.get(format!("{name}{TIMESTAMP_SUFFIX}"));
-    let timestamp = timestamp.unwrap_or(&Value::Null);
-    timestamp.as_i64().map_or_else(|| cell(timestamp), utc)
 }
 
 /// Formats nanoseconds since the Unix epoch as an RFC 3339 UTC time with a precision of one second.
@@ -268,41 +183,12 @@ pub fn utc(nanos: impl Into<i128>) -> String {
     }
 }
 
-fn cell(value: &Value) -> String {
-    match value {
-        Value::Null => "-".to_owned(),
-        Value::String(text) if text.is_empty() => "-".to_owned(),
-        Value::String(text) => one_line(text),
-        Value::Bool(true) => "yes".to_owned(),
-        Value::Bool(false) => "no".to_owned(),
-        Value::Array(values) if values.is_empty() => "-".to_owned(),
-        Value::Array(values) => values.iter().map(cell).collect::<Vec<_>>().join(", "),
-        Value::Number(_) | Value::Object(_) => one_line(&value.to_string()),
-    }
-}
-
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use serde_json::json;
 
-    use super::{Style, align, cell, one_line, sanitize, styled, utc};
-
-    /// A name that writes to the clipboard, forges a line, changes the color, reverses the text
-    /// direction and contains invisible characters.
-    pub const HOSTILE: &str = "a\u{1b}]52;c;QQ==\u{7}\r\nroot\t\u{9b}31m\u{85}\u{202e}gpj\u{2066}\u{200b}\u{ad}\u{2028}\u{2029}\u{61c}\u{feff}\u{a0}\u{e0041}\u{7f}\0z";
-
-    /// Asserts that `text` is a single line without control or invisible characters.
-    pub fn assert_sanitized(text: &str) {
-        let is_unsafe = |c: char| {
-            c.is_control()
-                || matches!(
-                    c,
-                    '\u{a0}' | '\u{ad}' | '\u{61c}' | '\u{feff}' | '\u{2028}'..='\u{202e}'
-                )
-                || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2060}'..='\u{206f}' | '\u{e0000}'..='\u{e007f}')
-        };
-        assert!(!text.contains(is_unsafe), "{text:?}");
-    }
+    use super::{Style, one_line, sanitize, styled, utc};
+    use crate::testing::{HOSTILE, assert_sanitized};
 
     #[test]
     fn timestamps_are_formatted_as_utc_seconds() {
@@ -313,7 +199,6 @@ pub mod tests {
     #[test]
     fn control_and_invisible_characters_are_escaped() {
         assert_sanitized(&one_line(HOSTILE));
-        assert_sanitized(&cell(&json!([{ "name": HOSTILE }, HOSTILE])));
         assert_sanitized(&sanitize(HOSTILE).replace(['\n', '\t'], ""));
         for text in ["Zoë \"paid\" 5 € \\ 'ok'", "e\u{301}", "हिन्दी", "支付", "🙂"] {
             assert_eq!(one_line(text), text);
@@ -338,11 +223,5 @@ pub mod tests {
             styled(Style::Bad, "no quorum", true),
             "\u{1b}[1;31mno quorum\u{1b}[0m"
         );
-    }
-
-    #[test]
-    fn cells_are_padded_to_the_column_width() {
-        let cells = ["a".to_owned(), "b".to_owned()];
-        assert_eq!(align(cells.into_iter(), &[3, 3]), "a    b");
     }
 }

@@ -101,13 +101,40 @@ const LAYERS: &[(&str, &[&str])] = &[
         &["session", "wire", "state-machine", "audit", "decision"],
     ),
     ("model-api", &["decision"]),
-    ("proxy", &["model-api", "http-client", "client", "logging", "wire", "decision"]),
-    ("mcp", &["model-api", "http-client", "client", "logging", "wire", "decision"]),
-    ("local-node", &[]),
+    (
+        "proxy",
+        &[
+            "model-api",
+            "http-client",
+            "client",
+            "logging",
+            "wire",
+            "decision",
+        ],
+    ),
+    (
+        "mcp",
+        &[
+            "model-api",
+            "http-client",
+            "client",
+            "logging",
+            "wire",
+            "decision",
+        ],
+    ),
+    ("terminal", &["client", "logging", "wire", "decision"]),
+    (
+        "local-node",
+        &[
+            "terminal", "server", "console", "http-api", "client", "logging", "wire", "decision",
+        ],
+    ),
     ("bench", &["decision"]),
     (
         "cli",
         &[
+            "terminal",
             "model-api",
             "client",
             "proxy",
@@ -247,20 +274,41 @@ fn required_crates(name: &str) -> io::Result<BTreeSet<String>> {
 }
 
 /// The CLI prints untrusted text, such as agent names and halt reasons. All output must therefore
-/// pass through `output.rs`, which escapes terminal control characters.
+/// pass through `haltgate_terminal::output`, which escapes control characters. This applies to
+/// every crate that depends on `terminal`.
 #[test]
 fn cli_prints_only_through_output_module() {
-    let source = root().join("crates/cli/src");
+    /// Expressions that redirect or read the output of a child process.
+    const CHILD_OUTPUT: [&str; 3] = [
+        "?.stdout",
+        "process.stdout",
+        ".stdout(Stdio::piped()).stderr(log)",
+    ];
+
+    let mut files = Vec::new();
+    for name in directories(&root().join("crates")).unwrap() {
+        let dir = root().join("crates").join(&name);
+        // This also matches the manifest of `terminal` itself.
+        if fs::read_to_string(dir.join("Cargo.toml"))
+            .unwrap()
+            .contains("haltgate-terminal")
+        {
+            files.extend(rust_files_under(&dir.join("src")).unwrap());
+        }
+    }
+    assert!(files.iter().any(|file| file.ends_with("cli/src/main.rs")));
     let mut problems = Vec::new();
-    for file in rust_files_under(&source).unwrap() {
-        if file.ends_with("output.rs") || file.ends_with("verify/tamper_tests.rs") {
+    for file in files {
+        if file.ends_with("terminal/src/output.rs") || file.ends_with("verify/tamper_tests.rs") {
             continue;
         }
         let text = fs::read_to_string(&file).unwrap();
         let non_test_code = text.split("#[cfg(test)]").next().unwrap_or_default();
         for (number, line) in non_test_code.lines().enumerate() {
-            // This is the captured output of a child process.
-            let line = strip_comment(line).replace("?.stdout", "");
+            let code = strip_comment(line).to_owned();
+            let line = CHILD_OUTPUT
+                .iter()
+                .fold(code, |code, allowed| code.replace(allowed, ""));
             for word in ["println", "eprintln", "print!", "eprint!", "stdout", "stderr"] {
                 if mentions(&line, word) {
                     problems.push(format!("{}:{} uses {word}", relative_path(&file), number + 1));

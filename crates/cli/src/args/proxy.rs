@@ -4,8 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
-
-use crate::connection::{PROXY_CERT_VARIABLE, PROXY_KEY_VARIABLE};
+use haltgate_client::remote::{PROXY_CERT_VARIABLE, PROXY_KEY_VARIABLE};
 
 #[derive(Debug, Args)]
 pub struct Proxy {

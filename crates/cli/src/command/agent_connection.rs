@@ -3,31 +3,26 @@
 //! They use the configured cluster, or else the local node. They also choose the same session key,
 //! so that one set of limits applies to everything that a coding agent does.
 
-mod process_files;
 mod run_record;
 
 use std::path::PathBuf;
-use std::time::Duration;
 
+use haltgate_client::remote::CLUSTER_TIMEOUT;
 use haltgate_client::{Client, Credentials, attempt_token, request_id};
 use haltgate_decision::Digest;
+use haltgate_local_node::files::{ProcessFile, ancestors, open_if_locked};
+use haltgate_local_node::local_node::{self, AGENT_SCOPE, LocalNode};
 use haltgate_server::identity::Identity;
+use haltgate_terminal::input_file;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1::GuardConfig;
 use serde::{Deserialize, Serialize};
 use tonic::Code;
 
-pub use self::process_files::{ProcessFile, open_if_locked};
 pub use self::run_record::{Announcement, EnclosingRun, RunRecord, enclosing_run};
 use crate::args::AgentConnectionArgs;
-use crate::command::development::local_node::{self, AGENT_SCOPE, LocalNode};
-use crate::command::guard;
 use crate::error::CliError;
-use crate::input_file;
 
-/// The timeout of each request to the cluster. It is long enough for a leader election or a restart
-/// of the local node, and short compared to a model's response.
-pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The preset that the local agent receives if it has no guard.
 const DEFAULT_PRESET: &str = "solo";
 /// The variables in which coding agents pass their session ID to an MCP server.
@@ -190,7 +185,11 @@ impl AgentConnection {
     pub fn register_mcp_proxy(&self, name: &str) -> Result<ProcessFile, CliError> {
         let prefix = self.mcp_proxy_prefix(std::os::unix::process::parent_id(), name);
         let dir = local_node::state_dir()?.join(MCP_PROXIES_DIR);
-        ProcessFile::create(&dir, &format!("{prefix}{}", std::process::id()), b"")
+        Ok(ProcessFile::create(
+            &dir,
+            &format!("{prefix}{}", std::process::id()),
+            b"",
+        )?)
     }
 
     /// Returns whether an ancestor of this process has started a proxy for the MCP server `name`
@@ -199,13 +198,13 @@ impl AgentConnection {
         let Ok(Ok(entries)) = local_node::state_dir().map(|dir| dir.join(MCP_PROXIES_DIR).read_dir()) else {
             return false;
         };
-        let prefixes = Vec::from_iter(process_files::ancestors().map(|pid| self.mcp_proxy_prefix(pid, name)));
+        let prefixes = Vec::from_iter(ancestors().map(|pid| self.mcp_proxy_prefix(pid, name)));
         entries.flatten().any(|entry| {
             let file_name = entry.file_name();
             prefixes
                 .iter()
                 .any(|prefix| file_name.to_string_lossy().starts_with(prefix))
-                && process_files::open_if_locked(&entry.path()).is_some()
+                && open_if_locked(&entry.path()).is_some()
         })
     }
 
@@ -308,8 +307,10 @@ impl Cluster {
 
 /// Returns a guard that applies a preset, with each call's project directory as the workspace.
 pub fn preset_guard(preset: &str) -> Result<GuardConfig, CliError> {
-    guard::files::parse(&format!("extends = [\"{preset}\"]\nworkspace = [\".\"]\n"))
-        .map_err(CliError::failure)
+    haltgate_wire::guard_config::file::parse_and_validate(&format!(
+        "extends = [\"{preset}\"]\nworkspace = [\".\"]\n"
+    ))
+    .map_err(CliError::failure)
 }
 
 /// Returns whether a certificate identifies an agent.

@@ -4,8 +4,10 @@
 //! parameters, the edited call is called the successor, and it runs instead of the original.
 
 use futures::{StreamExt as _, stream};
+use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_decision::{hex, unhex};
+use haltgate_terminal::output;
 use haltgate_wire::admin::approval::{
     info_digest, marked_params, masked_info_digest, restore_secrets, secret_pointers,
 };
@@ -15,9 +17,8 @@ use haltgate_wire::proto::shackle::v1::{ApprovalStatus, Successor};
 use serde_json::{Value, json};
 
 use crate::args::{Approvals, DecideApproval, Output};
-use crate::connection::Remote;
 use crate::error::CliError;
-use crate::{lookup, output};
+use crate::lookup;
 
 /// The fields that `approvals show` prints, in the order in which an approver needs them.
 const FIELDS: &str = "approval status reason level points required_approvers votes rule_message exceeded_meter findings signals labels tool params \
@@ -397,7 +398,7 @@ fn status_name(status: ApprovalStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::{admin, preview, removed_keys, summary_line};
-    use crate::output::tests::{HOSTILE, assert_sanitized};
+    use haltgate_terminal::testing::{HOSTILE, assert_sanitized};
 
     #[test]
     fn edit_that_drops_keys_is_detected() {

@@ -2,13 +2,13 @@
 
 use haltgate_client::request_id;
 use haltgate_decision::hex;
+use haltgate_terminal::output::{self, outln};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 
 use crate::args::{Arguments, EraseArguments, Output, ShowArguments};
 use crate::error::CliError;
 use crate::lookup::{self, Among};
-use crate::output::{self, outln};
 
 pub async fn run(command: Arguments, output: Output) -> Result<(), CliError> {
     match command {

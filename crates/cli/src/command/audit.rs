@@ -10,7 +10,10 @@ use std::io::Write as _;
 use std::path::Path;
 
 use haltgate_audit::{Entry, PublicKey};
+use haltgate_client::remote::Remote;
+use haltgate_local_node::files::AtomicFile;
 use haltgate_state_machine::Scope;
+use haltgate_terminal::{output, progress};
 use haltgate_wire::proto::haltgate::audit::v1 as proto;
 use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use haltgate_wire::proto::shackle::v1::AuditEntry;
@@ -18,11 +21,8 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::args::{Audit, Output, TailAudit};
-use crate::atomic_file::AtomicFile;
-use crate::connection::Remote;
 use crate::error::{CliError, file_error};
 use crate::lookup::{self, Among};
-use crate::{output, progress};
 use haltgate_wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
 
 pub mod archive;
@@ -31,7 +31,7 @@ pub mod explain;
 mod inclusion_proof;
 mod report;
 mod search;
-pub mod signing_keys;
+mod signing_keys;
 pub mod verify;
 pub mod witness;
 
@@ -213,7 +213,7 @@ pub async fn export(remote: &Remote, path: &Path, first: u64) -> Result<u64, Cli
     if sealed == skipped {
         return Err(not_sealed(size.saturating_sub(skipped), "no file was written"));
     }
-    export.finish(&signing_keys::keys(remote).await?)?;
+    export.finish(&remote.signing_keys().await?)?;
     if sealed < size {
         let written = format!("{} ends with entry {sealed}", path.display());
         return Err(not_sealed(size.saturating_sub(sealed), &written));
@@ -375,9 +375,9 @@ fn or_dash(text: &str) -> &str {
 mod tests {
     use haltgate_audit::{Entry, Kind};
     use haltgate_decision::Timestamp;
+    use haltgate_terminal::testing::{HOSTILE, assert_sanitized};
 
     use super::row;
-    use crate::output::tests::{HOSTILE, assert_sanitized};
 
     #[test]
     fn row_escapes_hostile_names() {

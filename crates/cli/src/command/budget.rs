@@ -9,6 +9,7 @@
 use haltgate_client::request_id;
 use haltgate_decision::NanoUsd;
 use haltgate_state_machine::row::meter::{OFFSET_MINUTES_MAX, Unit};
+use haltgate_terminal::output;
 use haltgate_wire::ValidationError;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::account::Limit as AccountLimit;
@@ -20,7 +21,7 @@ use crate::args::{AccountArgs, AdjustBudget, AllocateBudget, Budget, Meter, Outp
 use crate::connection::dollars_to_nanos;
 use crate::error::CliError;
 use crate::lookup::{self, Among};
-use crate::output;
+use crate::results;
 
 const COLUMNS: &str = "scope limit spent held available overdraft estimated allocated allocated_from";
 const METER_COLUMNS: &str =
@@ -324,7 +325,7 @@ pub fn print_meters(output: Output, accounts: &[admin::Account]) {
     let meters = meters(accounts);
     if output == Output::Table && !meters.is_empty() {
         output::outln!("");
-        output::table(&meters, METER_COLUMNS);
+        results::table(&meters, METER_COLUMNS);
     }
 }
 

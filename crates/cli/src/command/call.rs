@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use haltgate_client::{Attempt, Client, Credentials, Step, attempt_token, error_detail, request_id};
 use haltgate_decision::{Digest, NanoUsd, hex};
+use haltgate_terminal::output::{self, Style};
+use haltgate_terminal::{ExitStatus, input_file};
 use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::args::{Call, CallConnection, Output};
 use crate::connection::dollars_to_nanos;
-use crate::error::{CliError, ExitStatus};
-use crate::input_file;
+use crate::error::CliError;
 use crate::lookup::SESSION_ID_PREFIX;
-use crate::output::{self, Style};
 
 const CREDENTIALS_HINT: &str = "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY (for `haltgate dev`, \
     run `. DIR/agent-env`), or pass an agent's certificate with --ca, --cert and --key";

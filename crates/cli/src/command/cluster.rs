@@ -7,16 +7,12 @@ pub mod members;
 pub mod server;
 pub mod status;
 
-use std::path::Path;
-use std::time::Duration;
-
-use haltgate_client::{Credentials, request_id};
-use haltgate_server::Config;
+use haltgate_client::request_id;
+use haltgate_local_node::requests::bootstrap;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
 use crate::args::{ActivateVersion, Init, Output, TransferLeader};
-use crate::connection::Remote;
 use crate::error::CliError;
 
 pub async fn init(args: Init, output: Output) -> Result<(), CliError> {
@@ -30,23 +26,6 @@ pub async fn init(args: Init, output: Output) -> Result<(), CliError> {
     let value = json!({ "cluster_id": response.cluster_id, "created": response.created, "members": members });
     output.summary(value, message);
     Ok(())
-}
-
-/// Bootstraps the cluster through the configured node, authenticating with that node's certificate.
-pub async fn bootstrap(config: &Path, timeout: Duration) -> Result<admin::ClusterInitResponse, CliError> {
-    let config = Config::load(config)?;
-    let credentials = Credentials {
-        ca: config.tls.ca.clone(),
-        cert: config.tls.cert.clone(),
-        key: config.tls.key.clone(),
-    };
-    let remote = Remote::new(&[config.member().client], &credentials, timeout)?;
-    let request = admin::ClusterInitRequest {
-        request_id: request_id(),
-        // An empty list selects the members in the node's configuration.
-        members: Vec::new(),
-    };
-    remote.call(request).await
 }
 
 pub async fn transfer_leader(args: TransferLeader, output: Output) -> Result<(), CliError> {

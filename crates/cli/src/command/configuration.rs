@@ -14,9 +14,11 @@ mod tests;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use haltgate_client::remote::Remote;
 use haltgate_client::{error_detail, request_id};
 use haltgate_decision::{Limit, OrganizationId};
 use haltgate_server::identity::Identity;
+use haltgate_terminal::{input_file, output};
 use haltgate_wire::guard_config::guard_config;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::budgets_set_request::Limit as BudgetChange;
@@ -28,9 +30,7 @@ use self::plan::{Plan, Step};
 use self::state::State;
 use crate::args::{Apply, Output, RemoteArgs};
 use crate::command::guard::preview::print_lint_warnings;
-use crate::connection::Remote;
 use crate::error::{CliError, file_error};
-use crate::{input_file, output};
 
 /// The number of commands in flight. It lets commands share disk writes without filling a node's
 /// queue.

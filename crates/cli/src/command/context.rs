@@ -17,16 +17,15 @@ use std::time::Duration;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use haltgate_client::{Credentials, Pool};
+use haltgate_local_node::files::{AtomicFile, create_private_dir};
+use haltgate_local_node::local_node::state_dir;
+use haltgate_terminal::output;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::args::{self, AddContext, Output, RemoteArgs, help_page};
-use crate::atomic_file::AtomicFile;
-use crate::command::access::pki::create_private_dir;
 use crate::command::agent_connection::{enclosing_run, variable};
-use crate::command::development::local_node::state_dir;
 use crate::error::{CliError, file_error};
-use crate::output;
 
 const FILE_NAME: &str = "contexts.toml";
 const CONTEXT_VARIABLE: &str = "HALTGATE_CONTEXT";

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
+use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
+use haltgate_terminal::{ExitStatus, output};
 use haltgate_wire::admin::detector::integrity_name;
 use haltgate_wire::admin::halt_text::describe_mode;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 
 use crate::args::{Detector, Output, Requirement, Severity};
-use crate::connection::Remote;
-use crate::error::{CliError, ExitStatus};
-use crate::output;
+use crate::error::CliError;
 
 pub async fn run(command: Detector, output: Output) -> Result<(), CliError> {
     match command {

@@ -7,5 +7,3 @@ pub mod dev_node;
 pub mod local_cluster;
 pub mod local_node;
 pub mod private_node;
-mod process_cluster;
-mod runtime_dir;

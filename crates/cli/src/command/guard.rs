@@ -10,8 +10,10 @@ pub mod files;
 mod import_tools;
 pub mod preview;
 
+use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_state_machine::GuardScope;
+use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1::GuardConfig;
 use serde_json::{Value, json};
@@ -19,9 +21,8 @@ use tonic::Code;
 
 use self::preview::{print_lint_warnings, print_preview, setting_json, warn_if_less_strict};
 use crate::args::{ChangeGuard, Guard, Output, PutGuard, Tools};
-use crate::connection::Remote;
 use crate::error::CliError;
-use crate::output;
+use crate::results;
 
 const COLUMNS: &str =
     "scope version mode budget_usd max_repeat_calls max_total_calls timeout_seconds hitl_mode rules";
@@ -61,7 +62,7 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
                         };
                         json!({ "key": key, "source": setting.source(), "value": value })
                     };
-                    output::table(&Vec::from_iter(settings.iter().map(row)), "key source value");
+                    results::table(&Vec::from_iter(settings.iter().map(row)), "key source value");
                 }
             }
         }
@@ -196,13 +197,12 @@ async fn preview(
     config: Option<GuardConfig>,
 ) -> Result<admin::GuardsPreviewResponse, CliError> {
     let scope = scope.to_owned();
-    remote
-        .call(admin::GuardsPreviewRequest {
-            scope,
-            config,
-            guards: Vec::new(),
-        })
-        .await
+    let request = admin::GuardsPreviewRequest {
+        scope,
+        config,
+        guards: Vec::new(),
+    };
+    Ok(remote.call(request).await?)
 }
 
 /// Formats a guard as TOML.

@@ -19,9 +19,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::select_all;
+use haltgate_client::remote::CLUSTER_TIMEOUT;
 use haltgate_client::{Client, error_detail, relay_token};
 use haltgate_http_api::Caller;
 use haltgate_http_api::hook::{self, CallContext, Decision, Phase};
+use haltgate_terminal::{input_file, output};
 use haltgate_wire::RpcError;
 use haltgate_wire::rpc::{ServerStreaming, Unary};
 use tokio::signal::unix::{SignalKind, signal};
@@ -33,10 +35,9 @@ use self::events::Input;
 use self::replies::Reply;
 use self::running_calls::RunningCall;
 use crate::args::{ApprovalPrompt, CodingAgent, Hook};
-use crate::command::agent_connection::{AgentConnection, Announcement, CLUSTER_TIMEOUT};
+use crate::command::agent_connection::{AgentConnection, Announcement};
 use crate::command::agent_settings::mcp_servers::Candidates;
 use crate::error::CliError;
-use crate::{input_file, output};
 
 /// The size limit of an event. An event after a tool contains the tool's whole result.
 const EVENT_BYTES_MAX: u64 = 64 << 20;
@@ -136,6 +137,7 @@ fn finish(agent: CodingAgent, reply: &Reply) -> ! {
 
 async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliError> {
     let parsed = input_file::read_stdin(EVENT_BYTES_MAX)
+        .map_err(CliError::from)
         .and_then(|json| Input::parse(args.agent, &json).map_err(CliError::usage));
     let mut input = match parsed {
         Ok(Some(input)) => input,

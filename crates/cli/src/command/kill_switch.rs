@@ -12,8 +12,11 @@ mod circuits;
 
 use std::time::Duration;
 
+use haltgate_client::remote::Remote;
 use haltgate_client::{error_detail, request_id};
 use haltgate_state_machine::Scope;
+use haltgate_terminal::ExitStatus;
+use haltgate_terminal::output::{self, Style};
 use haltgate_wire::admin::halt_text::{
     RUN_STOP_LIMIT, confirmation_status, describe_mode, engaged_messages, has_confirmed, mode_name,
     not_confirmed, released_messages,
@@ -24,10 +27,9 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use crate::args::{EngageKill, Kill, KillMode, Output, ReleaseKill};
-use crate::connection::Remote;
-use crate::error::{CliError, ExitStatus};
+use crate::error::CliError;
 use crate::lookup::{self, Among};
-use crate::output::{self, Style};
+use crate::results;
 
 /// The minimum timeout of a drill, which waits for unresponsive nodes.
 const DRILL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -245,7 +247,7 @@ async fn drill(remote: &Remote, output: Output) -> Result<(), CliError> {
         Output::Json => output::outln!("{value}"),
         Output::Table => {
             output::headline(if passed { Style::Good } else { Style::Bad }, &message);
-            output::table(&rows, "node reachable denied_after_ms response");
+            results::table(&rows, "node reachable denied_after_ms response");
             output::outln!("the halt was acknowledged after {engaged} ms");
         }
     }

@@ -7,19 +7,20 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use haltgate_client::Registration;
+use haltgate_local_node::files::ProcessFile;
+use haltgate_local_node::local_node;
 use haltgate_logging::LogFormat;
 use haltgate_mcp::http::{HttpError, HttpProxy};
 use haltgate_mcp::pins::PinFile;
 use haltgate_mcp::stdio::StdioError;
 use haltgate_mcp::{Config, ConnectError, Connection, Proxy};
+use haltgate_terminal::{ExitStatus, input_file, output};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::OnceCell;
 
 use crate::args::{AgentConnectionArgs, Mcp, McpCommand, Output};
-use crate::command::agent_connection::{AgentConnection, Announcement, ProcessFile};
-use crate::command::development::local_node;
-use crate::error::{CliError, ExitStatus};
-use crate::{input_file, output};
+use crate::command::agent_connection::{AgentConnection, Announcement};
+use crate::error::CliError;
 
 /// How long to wait for the first connection before starting the server. A configuration error
 /// within this time ends the command.
@@ -132,14 +133,20 @@ impl Connector {
             connection,
             session_key,
             ..
-        } = self.open().await.map_err(|error| ConnectError::Open(error.into()))?;
+        } = self
+            .open()
+            .await
+            .map_err(|error| ConnectError::Open(error.into()))?;
         let registration = Registration {
             session_key: Some(session_key.clone()),
             ..Registration::default()
         };
         let session = connection.client.guarded(&registration).await;
         Ok(Connection {
-            session: session.map_err(|error| ConnectError::Registration { code: error.code.as_str().to_owned(), message: error.message })?,
+            session: session.map_err(|error| ConnectError::Registration {
+                code: error.code.as_str().to_owned(),
+                message: error.message,
+            })?,
             console_url: connection.console_url(),
             approvals_command: match connection.is_local() {
                 true => "haltgate local approvals",

@@ -18,6 +18,7 @@ mod text_kind;
 
 use haltgate_decision::session_labels::Findings;
 use haltgate_decision::{NanoUsd, Signals};
+use haltgate_terminal::{ExitStatus, output};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use haltgate_wire::proto::shackle::v1::{PreExecResponse, Verdict};
@@ -26,9 +27,8 @@ use serde_json::json;
 use crate::args::{CheckPolicy, Output, Policy};
 use crate::command::guard::display_error;
 use crate::connection::dollars_to_nanos;
-use crate::error::{CliError, ExitStatus};
+use crate::error::CliError;
 use crate::lookup::{self, Among};
-use crate::output;
 
 pub async fn run(command: Policy, output: Output) -> Result<(), CliError> {
     match command {

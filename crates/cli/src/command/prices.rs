@@ -1,15 +1,16 @@
 //! `haltgate prices`: shows the price of a language model and the source of that price.
 
 use haltgate_decision::NanoUsd;
+use haltgate_local_node::local_node;
 use haltgate_server::prices::PriceTable;
 use haltgate_state_machine::GuardScope;
+use haltgate_terminal::output::{self, outln};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 
 use crate::args::{Output, Prices, ShowPrices};
-use crate::command::development::local_node;
 use crate::error::CliError;
-use crate::output::{self, outln};
+use crate::results;
 
 const COLUMNS: &str = "above_input_tokens input cache_read cache_write cache_write_1h output";
 
@@ -51,7 +52,7 @@ pub async fn run(Prices::Show(args): Prices, output: Output) -> Result<(), CliEr
     };
     output.object(&json!({ "model": args.model, "source": source }), "model source");
     outln!("\nUSD per million tokens:");
-    output::table(&tiers, COLUMNS);
+    results::table(&tiers, COLUMNS);
     Ok(())
 }
 

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use haltgate_client::{Client, Credentials};
+use haltgate_local_node::dev_node::client_credentials;
 use haltgate_logging::LogFormat;
 use haltgate_proxy::{Config, Proxy, StartError};
 use haltgate_server::identity::Identity;
+use haltgate_terminal::output;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args;
-use crate::command::development::dev_node::client_credentials;
 use crate::error::CliError;
-use crate::output;
 
 /// The timeout of a request to the cluster, including its retries. It covers a leader election.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);

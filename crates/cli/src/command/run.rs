@@ -23,9 +23,13 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use haltgate_client::remote::{
+    APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, PROXY_CERT_VARIABLE, PROXY_KEY_VARIABLE,
+};
 use haltgate_client::{Client, Credentials, attempt_token};
 use haltgate_decision::NanoUsd;
 use haltgate_proxy::{Proxy, SingleRun};
+use haltgate_terminal::output;
 use haltgate_wire::proto::shackle::v1 as sp;
 use tokio::process::Command;
 use tokio::sync::oneshot;
@@ -38,11 +42,8 @@ use self::opencode::OpenCode;
 use crate::args::Run;
 use crate::command::agent_connection::{AgentConnection, EnclosingRun, RunRecord, is_agent, variable};
 use crate::command::guard;
-use crate::connection::{
-    APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, PROXY_CERT_VARIABLE, PROXY_KEY_VARIABLE, dollars_to_nanos,
-};
+use crate::connection::dollars_to_nanos;
 use crate::error::CliError;
-use crate::output;
 
 /// How long requests may continue after the command has exited. Only processes that it left behind
 /// can still be waiting for them.

@@ -10,8 +10,10 @@
 mod calls;
 mod runs;
 
+use haltgate_client::remote::Remote;
 use haltgate_client::{Registration, request_id};
 use haltgate_decision::NanoUsd;
+use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use haltgate_wire::proto::shackle::v1 as sp;
@@ -19,10 +21,8 @@ use serde_json::{Value, json};
 
 use crate::args::{Output, RegisterSession, ResetCircuit, Session, SessionLabels};
 use crate::command::{budget, kill_switch};
-use crate::connection::Remote;
 use crate::error::CliError;
 use crate::lookup::{self, Among};
-use crate::output;
 
 /// The fields that `session show` prints, most important first.
 const FIELDS: &str = "session name status halted_by circuit labels open_approvals organization agent guards limits total_calls \

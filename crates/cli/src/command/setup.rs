@@ -9,8 +9,12 @@ mod originals;
 
 use std::path::{Path, PathBuf};
 
+use haltgate_client::remote::CLUSTER_TIMEOUT;
 use haltgate_client::request_id;
 use haltgate_decision::Digest;
+use haltgate_local_node::files::{AtomicFile, create_private_dir};
+use haltgate_local_node::local_node::{AGENT_SCOPE, state_dir};
+use haltgate_terminal::output::{self, outln};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::json;
@@ -18,15 +22,11 @@ use tonic::Code;
 
 use self::file_change::FileChange;
 use crate::args::{ApprovalPrompt, CodingAgent, Output, Setup};
-use crate::atomic_file::AtomicFile;
-use crate::command::access::pki;
-use crate::command::agent_connection::{AgentConnection, CLUSTER_TIMEOUT, Cluster, preset_guard};
+use crate::command::agent_connection::{AgentConnection, Cluster, preset_guard};
 use crate::command::agent_settings::hook_command::{HookCommand, path_text};
 use crate::command::agent_settings::{self, Level, installed_hooks, is_same_file};
-use crate::command::development::local_node::{AGENT_SCOPE, state_dir};
 use crate::command::guard;
 use crate::error::{CliError, file_error};
-use crate::output::{self, outln};
 
 pub async fn run(args: Setup, output: Output) -> Result<(), CliError> {
     let dir = std::env::current_dir()
@@ -430,6 +430,6 @@ async fn prepare_local_node(guard: Option<sp::GuardConfig>) -> Result<String, Cl
 
 /// Writes a file that only this user can read.
 fn write_private(path: &Path, text: &str) -> Result<(), CliError> {
-    pki::create_private_dir(path.parent().unwrap_or(path))?;
+    create_private_dir(path.parent().unwrap_or(path))?;
     AtomicFile::write_with_mode(path, text.as_bytes(), 0o600).map_err(file_error(path))
 }

@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use haltgate_client::remote::CLUSTER_TIMEOUT;
 use haltgate_client::{Client, Credentials};
+use haltgate_terminal::output;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Semaphore, watch};
@@ -22,10 +24,9 @@ use tokio::time::timeout;
 
 use self::agents::{Agents, CONNECTIONS_MAX};
 use crate::args::{self, AgentConnectionArgs};
-use crate::command::agent_connection::{AgentConnection, CLUSTER_TIMEOUT, Cluster};
+use crate::command::agent_connection::{AgentConnection, Cluster};
 use crate::command::hook::Remote;
 use crate::error::CliError;
-use crate::output;
 
 /// The longest wait for an approver. It leaves time to send the approved call to the cluster before
 /// the response is due.

@@ -3,12 +3,13 @@
 use std::cmp::Reverse;
 
 use haltgate_decision::NanoUsd;
+use haltgate_terminal::output::{self, outln};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Map, Value, json};
 
 use crate::args::{Output, Usage, UsagePeriod, UsageProperty};
 use crate::error::CliError;
-use crate::output::{self, outln};
+use crate::results;
 
 /// The columns that follow those of the groups.
 const TABLE_TOTALS: &str = "cost input_tokens output_tokens allowed denied approval_requests";
@@ -155,7 +156,7 @@ fn print_table(rows: &[admin::UsageRow], groups: &[&str], summary: &admin::Usage
         output::add_fields(&mut value, json!({ "cost": format!("{:>width$}", cost(row)) }));
         value
     }));
-    output::table(&table, &format!("{} {TABLE_TOTALS}", groups.join(" ")));
+    results::table(&table, &format!("{} {TABLE_TOTALS}", groups.join(" ")));
     let adjustments = match total.adjustment_nanos {
         0 => String::new(),
         nanos => format!(", including adjustments of {} USD", NanoUsd::new(nanos)),

@@ -9,7 +9,9 @@ use tempfile::TempPath;
 
 /// A file that replaces its destination only when [`Self::finish`] is called. Dropping it earlier
 /// leaves the destination unchanged.
+#[derive(Debug)]
 pub struct AtomicFile {
+    /// The writer for the new contents.
     pub out: BufWriter<File>,
     destination: PathBuf,
     /// `None` if the destination is a pipe or a device, which is written directly.
@@ -17,6 +19,7 @@ pub struct AtomicFile {
 }
 
 impl AtomicFile {
+    /// Replaces the file at `path` with `bytes`.
     pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
         let mut file = Self::create(path)?;
         file.out.write_all(bytes)?;
@@ -31,6 +34,7 @@ impl AtomicFile {
         file.finish()
     }
 
+    /// Starts writing a replacement for the file at `path`.
     pub fn create(path: &Path) -> io::Result<Self> {
         // Replace the target of a symbolic link, not the link itself.
         let destination = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
@@ -52,6 +56,7 @@ impl AtomicFile {
         })
     }
 
+    /// Syncs the new contents and replaces the destination.
     pub fn finish(mut self) -> io::Result<()> {
         self.out.flush()?;
         if let Some(temporary) = self.temporary {

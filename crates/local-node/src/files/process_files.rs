@@ -7,13 +7,13 @@ use std::fs::{self, File, TryLockError};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use crate::command::access::pki;
-use crate::error::{CliError, file_error};
+use haltgate_terminal::{FileError, file_error};
 
 /// Real process trees are much shallower. The limit ends a cycle that reused IDs could cause.
 const ANCESTORS_MAX: usize = 64;
 
 /// A locked file, which is removed when this value is dropped.
+#[derive(Debug)]
 pub struct ProcessFile {
     path: PathBuf,
     _lock: File,
@@ -21,8 +21,8 @@ pub struct ProcessFile {
 
 impl ProcessFile {
     /// Writes a file that only this user can read, and removes the abandoned files in `dir`.
-    pub fn create(dir: &Path, name: &str, contents: &[u8]) -> Result<Self, CliError> {
-        pki::create_private_dir(dir)?;
+    pub fn create(dir: &Path, name: &str, contents: &[u8]) -> Result<Self, FileError> {
+        super::create_private_dir(dir)?;
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let is_temporary = entry.file_name().to_string_lossy().starts_with('.');
             if !is_temporary && open_if_locked(&entry.path()).is_none() {
@@ -38,6 +38,7 @@ impl ProcessFile {
         Ok(Self { path, _lock: lock })
     }
 
+    /// Returns the path of the file.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -56,7 +57,7 @@ pub fn open_if_locked(path: &Path) -> Option<File> {
 }
 
 /// Returns the IDs of this process's ancestors, starting with its parent.
-pub(super) fn ancestors() -> impl Iterator<Item = u32> {
+pub fn ancestors() -> impl Iterator<Item = u32> {
     std::iter::successors(Some(std::os::unix::process::parent_id()), |pid| parent_of(*pid))
         .take(ANCESTORS_MAX)
 }

@@ -7,16 +7,15 @@ use std::fs::{self, DirEntry, File};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use haltgate_terminal::{FileError, file_error};
 use rustix::process::geteuid;
 use tempfile::TempDir;
-
-use crate::command::access::pki;
-use crate::error::{CliError, file_error};
 
 /// The file that is locked while a process is using the directory.
 const LOCK_FILE: &str = "in-use";
 
 /// A directory with mode 0700, which is removed when this value is dropped.
+#[derive(Debug)]
 pub struct RuntimeDir {
     dir: TempDir,
     _lock: File,
@@ -25,13 +24,13 @@ pub struct RuntimeDir {
 impl RuntimeDir {
     /// Creates a directory in `parent` whose name starts with `prefix`, and removes the abandoned
     /// directories that have the same prefix.
-    pub fn new(parent: &Path, prefix: &str) -> Result<Self, CliError> {
+    pub fn new(parent: &Path, prefix: &str) -> Result<Self, FileError> {
         for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
             if entry.file_name().to_string_lossy().starts_with(prefix) && is_abandoned(&entry) {
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
-        let dir = pki::private_temp_dir(parent, prefix)?;
+        let dir = super::private_temp_dir(parent, prefix)?;
         // Lock the file before giving it its final name, so that another process never finds it
         // unlocked.
         let unlocked = dir.path().join("new");
@@ -42,6 +41,7 @@ impl RuntimeDir {
         Ok(Self { dir, _lock: lock })
     }
 
+    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         self.dir.path()
     }

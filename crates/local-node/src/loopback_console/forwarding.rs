@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::http::{Request, Response};
+use haltgate_client::remote::Remote;
 use haltgate_http_api::{AdapterMetrics, RpcClient, Rpcs};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::rpc::{Rpc, ServerStreaming, Unary};
@@ -18,7 +19,6 @@ use tower::service_fn;
 
 use super::ConsoleUser;
 use super::sign_in::SignIn;
-use crate::connection::Remote;
 
 /// The connections over which the console's RPCs are sent.
 pub struct Forwarder {

@@ -9,6 +9,33 @@ use toml::{Table, Value};
 
 use crate::proto::shackle::v1::GuardConfig;
 
+/// Parses a guard file, and validates it as a node would.
+///
+/// # Errors
+/// Fails if the file is empty, malformed or invalid.
+pub fn parse_and_validate(text: &str) -> Result<GuardConfig, GuardFileError> {
+    if text.trim().is_empty() {
+        return Err(GuardFileError::Empty);
+    }
+    let config = parse(text)?;
+    super::guard(&config)?;
+    Ok(config)
+}
+
+/// The reason that the text of a guard file is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum GuardFileError {
+    /// The file contains only whitespace.
+    #[error("the file is empty; add at least one setting, or remove the guard with `haltgate guard delete`")]
+    Empty,
+    /// The file is not valid TOML, or has an unknown or repeated key.
+    #[error(transparent)]
+    Syntax(#[from] Error),
+    /// A setting is invalid.
+    #[error(transparent)]
+    Invalid(#[from] crate::ValidationError),
+}
+
 /// Parses a guard file without validating its settings or resolving its presets.
 ///
 /// # Errors

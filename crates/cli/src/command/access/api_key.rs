@@ -1,12 +1,12 @@
 //! `haltgate api-key`: manages the API keys of agents that have no client certificate.
 
 use haltgate_client::request_id;
+use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 
 use crate::args::{ApiKey, IssueApiKey, Output};
 use crate::error::CliError;
-use crate::output;
 
 const COLUMNS: &str = "id identity agents issued_at issued_by expires_at shared_sessions";
 

@@ -4,16 +4,16 @@
 //! Users sign admin commands with the keys of their certificates, so that a compromised node cannot
 //! issue commands in their name. The API calls these settings `Authorities`.
 
+use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_decision::Digest;
+use haltgate_terminal::{ExitStatus, output};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 use x509_parser::prelude::{FromDer as _, Pem, X509Certificate};
 
 use crate::args::{CommandSigning, Output, SetCommandSigning};
-use crate::connection::Remote;
-use crate::error::{CliError, ExitStatus, file_error};
-use crate::output;
+use crate::error::{CliError, file_error};
 
 pub async fn run(command: CommandSigning, output: Output) -> Result<(), CliError> {
     let settings = match command {
@@ -64,12 +64,16 @@ async fn set(args: SetCommandSigning) -> Result<Option<admin::Authorities>, CliE
         authorities: Some(settings.clone()),
         justification: args.justification,
     };
-    remote.call(request).await.map_err(|error| match error.status() {
-        ExitStatus::Unavailable => error,
-        _ => error.with_hint(
-            "your certificate (--cert, --key) must be valid under both the current and the new CAs",
-        ),
-    })?;
+    remote
+        .call(request)
+        .await
+        .map_err(CliError::from)
+        .map_err(|error| match error.status() {
+            ExitStatus::Unavailable => error,
+            _ => error.with_hint(
+                "your certificate (--cert, --key) must be valid under both the current and the new CAs",
+            ),
+        })?;
     Ok(Some(settings))
 }
 

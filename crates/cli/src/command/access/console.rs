@@ -1,13 +1,14 @@
 //! `haltgate console`: opens the web console, creates sign-in links, and signs users out.
 
+use haltgate_client::remote::Remote;
+use haltgate_local_node::loopback_console::{ConsoleUser, LoopbackConsole};
+use haltgate_local_node::requests::open_console;
+use haltgate_terminal::output::{self, outln};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
 use crate::args::{Console, ConsoleCommand, Output, RemoteArgs};
-use crate::connection::Remote;
 use crate::error::CliError;
-use crate::loopback_console::{ConsoleUser, LoopbackConsole};
-use crate::output::{self, outln};
 
 pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
     match (console.command, console.remote) {
@@ -37,15 +38,9 @@ async fn serve(args: &RemoteArgs, port: u16, open_browser: bool) -> Result<(), C
     tokio::signal::ctrl_c().await.map_err(CliError::failure)
 }
 
-/// Creates a single-use link with which the current user signs in to a node's console.
-pub async fn open(remote: &Remote) -> Result<admin::CredentialsOpenConsoleResponse, CliError> {
-    let secret = haltgate_server::ConsoleToken::generate().secret().to_owned();
-    remote.call(admin::CredentialsOpenConsoleRequest { secret }).await
-}
-
 /// Creates a sign-in link and prints it.
 async fn create_link(remote: &Remote, output: Output) -> Result<(), CliError> {
-    let link = open(remote).await?;
+    let link = open_console(remote).await?;
     // The request is a signed command that lets the console session act for the user.
     if link.signing_unavailable {
         output::warning(

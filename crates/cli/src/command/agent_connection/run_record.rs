@@ -11,13 +11,13 @@ use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 
+use haltgate_local_node::files::{ProcessFile, ancestors, open_if_locked};
+use haltgate_local_node::local_node::state_dir;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
-use super::process_files::{ProcessFile, ancestors, open_if_locked};
 use super::{Cluster, variable};
 use crate::args::CodingAgent;
-use crate::command::development::local_node::state_dir;
 use crate::error::CliError;
 
 const RUN_VARIABLE: &str = "HALTGATE_RUN";
@@ -129,7 +129,11 @@ impl RunRecord {
         };
         let contents = serde_json::to_vec(&run).map_err(CliError::failure)?;
         let dir = state_dir()?.join(RECORDS_DIR);
-        ProcessFile::create(&dir, &std::process::id().to_string(), &contents).map(Self)
+        Ok(Self(ProcessFile::create(
+            &dir,
+            &std::process::id().to_string(),
+            &contents,
+        )?))
     }
 
     pub fn path(&self) -> &Path {

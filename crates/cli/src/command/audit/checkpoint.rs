@@ -12,19 +12,19 @@ use haltgate_audit::transparency::merkle::Prover;
 use haltgate_audit::transparency::signed_note::NoteSignature;
 use haltgate_audit::transparency::witness;
 use haltgate_audit::{Checkpoint, Frontier, WitnessKey, canonical_encoding};
+use haltgate_client::remote::Remote;
 use haltgate_decision::hex;
+use haltgate_local_node::files::AtomicFile;
+use haltgate_terminal::{ExitStatus, output};
 use haltgate_wire::proto::haltgate::audit::v1 as proto;
 use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use hyper::StatusCode;
 use serde_json::json;
 
 use crate::args::{Output, RemoteArgs, TakeCheckpoint};
-use crate::atomic_file::AtomicFile;
+use crate::command::audit::next_entry;
 use crate::command::audit::witness::{ADD_CHECKPOINT_PATH, send_request};
-use crate::command::audit::{next_entry, signing_keys};
-use crate::connection::Remote;
-use crate::error::{CliError, ExitStatus, file_error};
-use crate::output;
+use crate::error::{CliError, file_error};
 
 /// The maximum number of attempts to obtain signatures from the nodes or from a witness. An attempt
 /// can fail because the log has grown in the meantime.
@@ -46,7 +46,7 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
         (remote, checkpoint)
     };
     let mut keys = haltgate_audit::KeyRing::default();
-    for key in signing_keys::keys(&remote).await? {
+    for key in remote.signing_keys().await? {
         keys.trust(key.public, key.node)?;
     }
     // Verify the nodes' signatures, and collect the keys that made them for the JSON output.

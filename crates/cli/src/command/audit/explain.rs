@@ -12,18 +12,18 @@ use haltgate_audit::facts::{CallMetadata, DecisionInputs};
 use haltgate_audit::signed_command::{Proof, revocation_keys};
 use haltgate_audit::verdict_replay::recompute_verdict;
 use haltgate_audit::{Entry, Kind};
+use haltgate_client::remote::Remote;
 use haltgate_decision::session_labels::Findings;
 use haltgate_decision::{Digest, Rule, hex};
 use haltgate_state_machine::Guard;
+use haltgate_terminal::output::{self, Style};
 use haltgate_wire::guard_config::guard_config;
 use haltgate_wire::proto::haltgate::admin::v1::GuardsListRequest;
 use haltgate_wire::proto::haltgate::audit::v1::{AuditGetEntryRequest, AuditSearchRequest};
 use serde_json::{Value, json};
 
 use crate::args::{Explain, Output};
-use crate::connection::Remote;
 use crate::error::{CliError, file_error};
-use crate::output::{self, Style};
 use haltgate_wire::audit_export::Line;
 
 const FIELDS: &str = "verdict sequence kind time actor signed organization agent session tool reason rule \

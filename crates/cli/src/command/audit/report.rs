@@ -6,15 +6,15 @@
 pub(super) mod evidence;
 mod html;
 
+use haltgate_local_node::files::AtomicFile;
+use haltgate_terminal::output::{self, outln};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use self::evidence::{Collector, Evidence};
 use super::verify::{self, Verification};
 use crate::args::{Framework, Output, ReportAudit, VerifyAudit};
-use crate::atomic_file::AtomicFile;
 use crate::error::{CliError, file_error};
-use crate::output::{self, outln};
 
 const DISCLAIMER: &str = "This report lists audit log entries that may serve as evidence for selected controls. It \
     does not state that any control is met, or that an organization or system is compliant. It covers only the \

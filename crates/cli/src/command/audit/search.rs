@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use haltgate_audit::{Entry, Kind};
 use haltgate_decision::{NanoUsd, Verdict};
+use haltgate_terminal::output;
 use haltgate_wire::audit_export::EntryLine;
 use haltgate_wire::pagination::PAGE_MAX;
 use haltgate_wire::proto::haltgate::audit::v1 as proto;
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 use crate::args::{Output, SearchAudit, VerdictFilter};
 use crate::error::CliError;
 use crate::lookup::{self, Among, SESSION_ID_PREFIX};
-use crate::output;
+use crate::results;
 
 /// The columns of the table. A column that is empty in every row is left out.
 const COLUMNS: &str = "sequence time agent session event tool reason cost_usd duration user detail";
@@ -145,7 +146,7 @@ fn print_table(hits: &[Hit]) {
     let columns = COLUMNS
         .split(' ')
         .filter(|column| rows.iter().any(|row| has_value(row, column)));
-    output::table(&rows, &Vec::from_iter(columns).join(" "));
+    results::table(&rows, &Vec::from_iter(columns).join(" "));
 }
 
 fn row(entry: &Entry, hit: &proto::AuditSearchHit) -> Value {

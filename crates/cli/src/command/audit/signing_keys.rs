@@ -6,14 +6,11 @@
 use std::time::Duration;
 
 use haltgate_audit::PublicKey;
-use haltgate_client::request_id;
-use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::audit::v1 as proto;
+use haltgate_client::remote::Remote;
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::args::{AuditKey, Output, RetireKey, RotateKey};
-use crate::connection::Remote;
 use crate::error::CliError;
 use haltgate_wire::audit_export::KeyLine;
 
@@ -25,7 +22,7 @@ const NEW_KEY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub async fn run(command: AuditKey, output: Output) -> Result<(), CliError> {
     match command {
         AuditKey::List(remote) => {
-            let keys = keys(&remote.connect()?).await?;
+            let keys = remote.connect()?.signing_keys().await?;
             let rows = Vec::from_iter(keys.iter().map(|key| json!(KeyLine::from(key))));
             let columns = "key_id node registered_sequence retired_sequence public_key";
             output.list(&rows, columns);
@@ -36,7 +33,10 @@ pub async fn run(command: AuditKey, output: Output) -> Result<(), CliError> {
                 key_id,
                 justification,
             } = args;
-            let log_index = retire(&remote.connect()?, &key_id, justification).await?;
+            let log_index = remote
+                .connect()?
+                .retire_signing_key(&key_id, justification)
+                .await?;
             let message = format!("signing key {key_id} retired (log index {log_index})");
             let value = json!({ "key_id": key_id, "retired": true, "log_index": log_index });
             output.summary(value, message);
@@ -54,19 +54,9 @@ pub async fn run(command: AuditKey, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Retires a key, and returns the Raft log index of the change.
-pub async fn retire(remote: &Remote, key_id: &str, justification: String) -> Result<u64, CliError> {
-    let request = admin::ClusterRetireKeyRequest {
-        request_id: request_id(),
-        key_id: key_id.to_owned(),
-        justification,
-    };
-    Ok(remote.call(request).await?.log_index)
-}
-
 /// Retires all of a node's active keys, including any from a lost disk, and waits for its new key.
 async fn rotate(remote: &Remote, node: &str, justification: String, output: Output) -> Result<(), CliError> {
-    let all_keys = keys(remote).await?;
+    let all_keys = remote.signing_keys().await?;
     let is_active_key = |key: &&PublicKey| key.node == node && key.retired_at.is_none();
     if !all_keys.iter().any(|key| key.node == node) {
         let error = CliError::failure(format!("node {node} has never had a signing key"));
@@ -75,12 +65,14 @@ async fn rotate(remote: &Remote, node: &str, justification: String, output: Outp
     let mut retired = Vec::new();
     // There is no active key if it was just retired. The node then generates one anyway.
     for old in all_keys.iter().filter(is_active_key) {
-        retire(remote, &old.key_id, justification.clone()).await?;
+        remote
+            .retire_signing_key(&old.key_id, justification.clone())
+            .await?;
         retired.push(&old.key_id);
     }
     let deadline = Instant::now() + NEW_KEY_TIMEOUT;
     let new = loop {
-        let new = keys(remote).await?.iter().find(is_active_key).cloned();
+        let new = remote.signing_keys().await?.iter().find(is_active_key).cloned();
         let sealed_to = remote.status().await?.sealed_to;
         // Wait until the new key's registration is sealed. After that it is safe to rotate the next
         // node's key.
@@ -97,11 +89,4 @@ async fn rotate(remote: &Remote, node: &str, justification: String, output: Outp
     let value = json!({ "node": node, "retired": retired, "key_id": new });
     output.summary(value, message);
     Ok(())
-}
-
-/// Returns all current and retired public signing keys.
-pub async fn keys(remote: &Remote) -> Result<Vec<PublicKey>, CliError> {
-    let response = remote.call(proto::AuditListKeysRequest {}).await?;
-    let keys = response.keys.iter().map(haltgate_wire::audit::key);
-    keys.collect::<Result<_, _>>().map_err(CliError::failure)
 }

@@ -19,6 +19,7 @@ use haltgate_audit::verdict_replay::{Replayed, Replayer};
 use haltgate_audit::{Checkpoint, KeyRing, Start, TrustAnchor, Unsealed, Verified, Verifier};
 use haltgate_decision::hex;
 use haltgate_state_machine::signed_command::SignedCommandVerifier;
+use haltgate_terminal::{ExitStatus, output, progress};
 use serde_json::{Value, json};
 
 use self::restore_link::Restores;
@@ -26,9 +27,8 @@ use crate::args::{Output, VerifyAudit};
 use crate::command::audit::archive::Record;
 use crate::command::audit::key_lines;
 use crate::command::audit::report::evidence::Collector;
-use crate::error::{CliError, ExitStatus, file_error};
+use crate::error::{CliError, file_error};
 use crate::trust_anchors::{self, Cosignature};
-use crate::{output, progress};
 use haltgate_wire::audit_export::{KeyLine, Line, unhex_array};
 
 mod restore_link;

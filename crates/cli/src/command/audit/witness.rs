@@ -22,14 +22,15 @@ use haltgate_audit::transparency::witness::{Witness, WitnessError};
 use haltgate_audit::{Checkpoint, Signer, WitnessKey};
 use haltgate_decision::Digest;
 use haltgate_http_client::HttpClient;
+use haltgate_local_node::files::AtomicFile;
+use haltgate_terminal::{input_file, output};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 
 use crate::args::{self, LatestWitnessed, Output, ServeWitness};
-use crate::atomic_file::AtomicFile;
 use crate::error::{CliError, file_error};
-use crate::{input_file, output, trust_anchors};
+use crate::trust_anchors;
 
 pub const ADD_CHECKPOINT_PATH: &str = "/add-checkpoint";
 

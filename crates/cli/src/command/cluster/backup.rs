@@ -13,9 +13,11 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::SystemTime;
 
+use haltgate_client::remote::Remote;
 use haltgate_decision::hex;
 use haltgate_server::Config;
 use haltgate_store::{Backup, ObjectStorage};
+use haltgate_terminal::{output, progress};
 use haltgate_wire::audit_export::EntryLine;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use rustix::fs::Mode;
@@ -25,9 +27,7 @@ use tempfile::NamedTempFile;
 
 use crate::args::{self, Output};
 use crate::backup_catalog::{BackupCatalog, Manifest};
-use crate::connection::Remote;
 use crate::error::CliError;
-use crate::{output, progress};
 
 /// The action that a command performed on a backup's audit log.
 #[derive(Clone, Copy)]

@@ -9,6 +9,9 @@ mod hooks;
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use haltgate_client::remote::Remote;
+use haltgate_local_node::local_node::LocalNode;
+use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use haltgate_wire::proto::haltgate::audit::v1::{AuditGetCheckpointRequest, AuditStreamRequest};
@@ -19,10 +22,7 @@ use crate::args::{CodingAgent, Doctor, Output, RemoteArgs};
 use crate::command::agent_connection::variable;
 use crate::command::agent_settings::hook_command::quote;
 use crate::command::cluster::status::{self, Problem};
-use crate::command::development::local_node::LocalNode;
-use crate::connection::Remote;
 use crate::error::CliError;
-use crate::output;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:9000";
 /// API keys that expire within this period are reported, so a weekly check finds them in time.
@@ -277,7 +277,7 @@ async fn agents_without_verdict(
 }
 
 /// Reports a check that could not run, so that empty output always means that every check passed.
-fn check_failed(subject: &str, error: &CliError) -> Vec<Problem> {
+fn check_failed(subject: &str, error: &dyn std::error::Error) -> Vec<Problem> {
     let fix = "when the cluster is available, run `haltgate doctor` again as an admin";
     vec![Problem::new(format!("cannot read the {subject}: {error}"), fix)]
 }

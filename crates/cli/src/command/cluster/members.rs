@@ -6,16 +6,16 @@
 
 use std::time::Duration;
 
+use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_server::Config;
+use haltgate_terminal::{ExitStatus, output};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::args::{Join, MemberAction, Members, Output};
-use crate::connection::Remote;
-use crate::error::{CliError, ExitStatus};
-use crate::output;
+use crate::error::CliError;
 
 pub const COLUMNS: &str = "node role reachable matched_index grpc peer http raft_id";
 /// How often `join` checks the new node's progress.
@@ -166,7 +166,7 @@ async fn wait_until_voter(
                     .await
                     .map(|()| "adding it as a learner"),
             },
-            Err(error) => Err(error),
+            Err(error) => Err(error.into()),
         };
         let progress = match step {
             Ok(progress) => progress.to_owned(),
@@ -195,7 +195,8 @@ async fn add_learner(remote: &Remote, joining: &admin::Member) -> Result<(), Cli
         request_id: request_id(),
         member: Some(joining.clone()),
     };
-    remote.call(request).await.map(drop)
+    remote.call(request).await?;
+    Ok(())
 }
 
 /// Promotes a learner to a voter, and returns the log index of the change.

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use haltgate_logging::LogFormat;
 use haltgate_server::Config;
+use haltgate_terminal::output;
 use tokio::time::timeout;
 
 use crate::args::{Probe, Server};
 use crate::error::CliError;
-use crate::output;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -85,4 +85,3 @@ pub async fn probe(args: Probe) -> Result<(), CliError> {
     }
     Ok(())
 }
-

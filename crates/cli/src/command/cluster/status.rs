@@ -15,8 +15,11 @@ mod organization;
 use std::time::Duration;
 
 use futures::future::join_all;
+use haltgate_client::remote::Remote;
 use haltgate_decision::hex;
 use haltgate_server::identity::Identity;
+use haltgate_terminal::ExitStatus;
+use haltgate_terminal::output::{self, Style, outln};
 use haltgate_wire::admin::halt_text::mode_name;
 use haltgate_wire::proto::haltgate::admin::v1::{self as admin, ClusterStatusRequest, ClusterStatusResponse};
 use serde::Serialize;
@@ -25,9 +28,8 @@ use serde_json::{Value, json};
 use crate::args::{Output, RemoteArgs, Status};
 use crate::command::cluster::members;
 use crate::command::session;
-use crate::connection::Remote;
-use crate::error::{CliError, ExitStatus};
-use crate::output::{self, Style, outln};
+use crate::error::CliError;
+use crate::results;
 
 /// The timeout of the supplementary queries, so that a slow node does not delay the report.
 const SUPPLEMENTARY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -143,7 +145,7 @@ pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
         outln!("{name:15}  {}", output::one_line(&value));
     }
     outln!("");
-    output::table(
+    results::table(
         &members::rows(&status.members, status.leader_id),
         members::COLUMNS,
     );

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use haltgate_terminal::output::outln;
 use serde::Serialize;
 use serde_json::Value;
 use similar::TextDiff;
@@ -9,7 +10,6 @@ use similar::TextDiff;
 use super::file::MeterTable;
 use super::state::{Settings, State};
 use crate::error::CliError;
-use crate::output::outln;
 
 /// The number of unchanged lines around a change, which is usually enough to show a rule's ID.
 const CONTEXT_LINES: usize = 3;

@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 use cycle::CycleClient;
 use haltgate_bench::{Call, Calls, Decider, Measurements, Pool, SharedCounters, Verdict, run_closed_loop};
 use haltgate_decision::Digest;
+use haltgate_local_node::process_cluster::ProcessCluster;
+use haltgate_terminal::output;
 use haltgate_wire::proto::shackle::v1 as sp;
 use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use resource_usage::ResourceUsage;
@@ -33,9 +35,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::args::{Bench, Output};
-use crate::command::development::process_cluster::ProcessCluster;
 use crate::error::CliError;
-use crate::output;
 
 /// The maximum number of in-flight calls per connection in an open loop. Further calls are delayed,
 /// and the delay counts toward their latency.

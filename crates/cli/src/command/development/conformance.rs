@@ -5,9 +5,10 @@
 
 use std::path::Path;
 
+use haltgate_terminal::input_file;
+use haltgate_terminal::output::outln;
+
 use crate::error::{CliError, file_error};
-use crate::input_file;
-use crate::output::outln;
 
 pub fn run(path: &Path) -> Result<(), CliError> {
     let outcomes =

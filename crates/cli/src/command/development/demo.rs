@@ -8,19 +8,19 @@ mod simulation;
 use std::time::Instant;
 
 use haltgate_audit::Unsealed;
+use haltgate_client::remote::Remote;
 use haltgate_client::{Call, Client, GuardedSession, Registration, RunError, ToolOutput, request_id};
 use haltgate_decision::NanoUsd;
+use haltgate_local_node::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
+use haltgate_terminal::input_file;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
 use crate::command::audit::export;
-use crate::command::audit::signing_keys::keys;
 use crate::command::audit::verify::{TrustedInputs, verify};
 use crate::command::development::demo::model::{MODEL, ProxiedModel, error_message};
-use crate::command::development::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
-use crate::connection::{Remote, dollars_to_nanos};
+use crate::connection::dollars_to_nanos;
 use crate::error::{CliError, file_error};
-use crate::input_file;
 
 pub async fn run() -> Result<(), CliError> {
     let cluster = ProcessCluster::prepare("demo", "")?;
@@ -70,7 +70,7 @@ impl Demo {
         self.cluster.bootstrap().await?;
         step("cluster initialized; the organization acme gets a budget of $5.00");
         let budget = dollars_to_nanos("5.00")?;
-        self.operator.set_budget("org/acme", budget, "demo").await
+        Ok(self.operator.set_budget("org/acme", budget, "demo").await?)
     }
 
     async fn cap_model_spend(&self) -> Result<(), CliError> {
@@ -235,7 +235,7 @@ impl Demo {
         ));
         self.cluster.spawn(leader)?;
         step(&format!("restarted node {}, which is catching up", leader + 1));
-        self.cluster.wait_for_catch_up().await
+        Ok(self.cluster.wait_for_catch_up().await?)
     }
 
     async fn verify_audit_log(&self) -> Result<(), CliError> {
@@ -244,7 +244,7 @@ impl Demo {
         let entries = export(&self.operator, &file, 1).await?;
         // A real auditor would have stored these keys earlier. The keys inside the export prove
         // nothing.
-        let keys = keys(&self.operator).await?;
+        let keys = self.operator.signing_keys().await?;
         let trusted = TrustedInputs::keys(keys.iter().map(|key| key.public).collect());
         let verified = verify(&file, &trusted, Unsealed::Refuse)?;
         step(&format!(
@@ -302,9 +302,9 @@ fn usd(text: &str) -> Result<NanoUsd, CliError> {
 }
 
 fn section(title: &str) {
-    crate::output::outln!("\n== {title}");
+    haltgate_terminal::output::outln!("\n== {title}");
 }
 
 fn step(line: &str) {
-    crate::output::outln!("   {line}");
+    haltgate_terminal::output::outln!("   {line}");
 }

@@ -5,28 +5,17 @@
 
 use std::path::Path;
 
+use haltgate_terminal::{input_file, output};
 use haltgate_wire::guard_config::{file, presets};
 use haltgate_wire::proto::shackle::v1::GuardConfig;
 
 use crate::args::Preset;
 use crate::error::{CliError, file_error};
-use crate::{input_file, output};
-
-/// The reason that the text of a guard file is invalid.
-#[derive(Debug, thiserror::Error)]
-pub enum GuardFileError {
-    #[error("the file is empty; add at least one setting, or remove the guard with `haltgate guard delete`")]
-    Empty,
-    #[error(transparent)]
-    Syntax(#[from] toml::de::Error),
-    #[error(transparent)]
-    Invalid(#[from] haltgate_wire::ValidationError),
-}
 
 /// Reads a guard file and validates it as a node would, so that an error can name the file.
 pub fn read(path: &Path) -> Result<GuardConfig, CliError> {
     let text = input_file::read_text(path)?;
-    let config = parse(&text).map_err(|error| {
+    let config = file::parse_and_validate(&text).map_err(|error| {
         file_error(path)(error).with_hint("docs/reference/guard-file.md describes the format")
     })?;
     warn_about_implicit_denials(&text);
@@ -67,15 +56,6 @@ pub fn read_as_limits(path: &Path) -> Result<serde_json::Value, CliError> {
     })?;
     haltgate_state_machine::guard::run_limits::check(&limits).map_err(file_error(path))?;
     serde_json::to_value(config).map_err(file_error(path))
-}
-
-pub fn parse(text: &str) -> Result<GuardConfig, GuardFileError> {
-    if text.trim().is_empty() {
-        return Err(GuardFileError::Empty);
-    }
-    let config = file::parse(text)?;
-    haltgate_wire::guard_config::guard(&config)?;
-    Ok(config)
 }
 
 /// Returns the rules and settings of presets, as text that can be appended to a guard file.

@@ -9,12 +9,12 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use haltgate_terminal::{input_file, output};
+use haltgate_wire::guard_config::file;
 use haltgate_wire::proto::shackle::v1::{Inspect, ToolFact};
 use serde_json::Value;
 
-use super::files;
 use crate::error::{CliError, file_error};
-use crate::{input_file, output};
 
 const DRAFT_HEADER: &str = "\
 # Review this draft before use. It trusts the server's own annotations and guesses inspectors from
@@ -34,7 +34,7 @@ enum ImportError {
     #[error(transparent)]
     Toml(#[from] toml::ser::Error),
     #[error(transparent)]
-    Guard(#[from] files::GuardFileError),
+    Guard(#[from] file::GuardFileError),
 }
 
 pub fn run(path: &Path, prefix: &str) -> Result<(), CliError> {
@@ -55,7 +55,7 @@ fn draft(json: &str, prefix: &str) -> Result<String, ImportError> {
     }
     let draft = toml::to_string(&BTreeMap::from([("tools", entries)]))?;
     // Check that the draft is a valid guard file.
-    files::parse(&draft)?;
+    file::parse_and_validate(&draft)?;
     Ok(draft)
 }
 
@@ -114,7 +114,7 @@ fn guess_inspector(key: &str, is_required: bool) -> Option<Inspect> {
 
 #[cfg(test)]
 mod tests {
-    use super::{draft, files};
+    use super::{draft, file};
 
     #[test]
     fn missing_annotations_default_to_the_most_dangerous() {
@@ -128,8 +128,8 @@ mod tests {
             { tool = "x.look", read_only = true },
             { tool = "x.add", sinks = ["write"] }]"#;
         assert_eq!(
-            files::parse(&draft(listed, "x.").unwrap()).unwrap(),
-            files::parse(expected).unwrap()
+            file::parse_and_validate(&draft(listed, "x.").unwrap()).unwrap(),
+            file::parse_and_validate(expected).unwrap()
         );
         for invalid in [
             r#"{"tools": [{"name": "*"}]}"#,

@@ -9,7 +9,9 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use haltgate_client::remote::CLUSTER_TIMEOUT;
 use haltgate_http_api::hook::Decision;
+use haltgate_terminal::output;
 use haltgate_wire::RpcError;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
@@ -19,9 +21,8 @@ use tokio::time::{Instant, sleep};
 use super::HookCall;
 use super::replies::Reply;
 use crate::args::CodingAgent;
-use crate::command::agent_connection::{CLUSTER_TIMEOUT, variable};
+use crate::command::agent_connection::variable;
 use crate::error::CliError;
-use crate::output;
 
 /// The longest wait between two requests. Each request resumes the session, which would otherwise
 /// become stale after 90 seconds.

@@ -1,10 +1,10 @@
 //! The hook's replies, and their form for each coding agent (docs/reference/hooks.md).
 
 use haltgate_http_api::hook::{end_turn, error_message, permission_decision};
+use haltgate_terminal::output;
 use serde_json::{Value, json};
 
 use crate::args::CodingAgent;
-use crate::output;
 
 /// The only exit status with which every coding agent blocks the tool.
 const BLOCK_STATUS: i32 = 2;

@@ -11,10 +11,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use haltgate_decision::Digest;
 use haltgate_http_api::hook::Event;
+use haltgate_local_node::files::create_private_dir;
+use haltgate_local_node::local_node::state_dir;
 use serde::{Deserialize, Serialize};
 
-use crate::command::access::pki;
-use crate::command::development::local_node::state_dir;
 use crate::error::{CliError, file_error};
 
 /// The directory of the files, within the state directory.
@@ -45,7 +45,7 @@ impl RunningCall {
     }
 
     fn store_in(&self, dir: &Path, event: &Event) -> Result<(), CliError> {
-        pki::create_private_dir(dir)?;
+        create_private_dir(dir)?;
         for old in newest_first(dir).skip(CALLS_MAX - 1) {
             let _ = fs::remove_file(old);
         }

@@ -1,12 +1,12 @@
 //! Notifies an enclosing `haltgate run` that a coding agent's hooks are active, so that its model
 //! proxy can leave the agent's tool calls to them.
 
+use haltgate_terminal::input_file;
 use serde_json::Value;
 
 use crate::args::{Hook, HookOrigin};
 use crate::command::agent_connection::{AgentConnection, Announcement, enclosing_run};
 use crate::command::agent_settings::installed_hooks;
-use crate::input_file;
 
 /// Handles the event for the start of a session. It prints nothing, because some agents pass that
 /// output to the model. After a failure, the model proxy continues to evaluate the calls.

@@ -2,6 +2,7 @@
 
 use futures::future::join_all;
 use haltgate_state_machine::Scope;
+use haltgate_terminal::{ExitStatus, output};
 use haltgate_wire::admin::halt_text::{mode_name, not_confirmed};
 use haltgate_wire::proto::haltgate::admin::v1::HaltsEngageResponse;
 use serde_json::{Value, json};
@@ -9,8 +10,7 @@ use serde_json::{Value, json};
 use super::{engage_request, note_run_stop_limit};
 use crate::args::{EngageKill, Output, RemoteArgs};
 use crate::command::context;
-use crate::error::{CliError, ExitStatus};
-use crate::output;
+use crate::error::CliError;
 
 const NOT_ENGAGED: &str = "the kill switch was NOT engaged";
 
@@ -61,7 +61,10 @@ pub async fn engage(args: &EngageKill, output: Output) -> Result<(), CliError> {
 
 async fn send(args: &EngageKill, name: String, remote: RemoteArgs) -> Outcome {
     let result = match remote.connect() {
-        Ok(connection) => connection.call(engage_request(args, &args.scope)).await,
+        Ok(connection) => connection
+            .call(engage_request(args, &args.scope))
+            .await
+            .map_err(CliError::from),
         Err(error) => Err(error),
     };
     match &result {

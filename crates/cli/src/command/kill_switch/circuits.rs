@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use haltgate_client::remote::Remote;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1::SessionState;
 use serde_json::{Value, json};
 
-use crate::connection::Remote;
 use crate::error::CliError;
 
 /// Returns a row for each tripped run, each tripped session without a run, and each agent or guard

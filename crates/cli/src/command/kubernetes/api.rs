@@ -5,12 +5,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use base64ct::{Base64, Encoding as _};
+use haltgate_terminal::input_file;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Method, StatusCode, Url};
 use serde_json::{Value, json};
 
 use crate::error::CliError;
-use crate::input_file;
 
 /// The directory in which the kubelet mounts the credentials of the pod's service account.
 const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -54,7 +54,8 @@ impl Api {
         let origin = Url::parse(&origin).map_err(CliError::usage)?;
         let dir = Path::new(SERVICE_ACCOUNT_DIR);
         Ok(Self {
-            http: haltgate_http_client::trusted_client(&origin, Some(&dir.join("ca.crt"))).map_err(CliError::usage)?,
+            http: haltgate_http_client::trusted_client(&origin, Some(&dir.join("ca.crt")))
+                .map_err(CliError::usage)?,
             namespace: input_file::read_text(&dir.join("namespace"))?.trim().to_owned(),
             origin,
         })
@@ -82,7 +83,7 @@ impl Api {
     pub async fn create(&self, kind: Kind, name: &str, mut fields: Value) -> Result<(), CliError> {
         // GitOps tools may prune an object that has the release's instance label, so it is omitted.
         let metadata = json!({ "name": name, "labels": { "app.kubernetes.io/name": "haltgate" } });
-        crate::output::add_fields(&mut fields, json!({ "metadata": metadata }));
+        haltgate_terminal::output::add_fields(&mut fields, json!({ "metadata": metadata }));
         self.send(Method::POST, kind, "", Some(fields)).await.map(drop)
     }
 

@@ -2,16 +2,17 @@
 
 use std::path::Path;
 
+use haltgate_local_node::files::private_temp_dir;
+use haltgate_local_node::pki::{self, CertificateAuthority, CertificateSpec};
 use haltgate_server::Config;
+use haltgate_terminal::output::outln;
 use rcgen::{Issuer, KeyPair};
 use serde_json::json;
 
 use super::api::{Api, Kind, SecretData};
 use super::release::NODES_MAX;
 use crate::args::ReleaseCertificates;
-use crate::command::access::pki::{self, CertificateAuthority, CertificateSpec};
 use crate::error::CliError;
-use crate::output::outln;
 
 const LOST_CA_HINT: &str = "follow \"If the CA is lost\" in docs/runbooks/restore-kubernetes.md";
 
@@ -51,7 +52,7 @@ pub async fn prepare(args: &ReleaseCertificates, config: &Path, is_external: boo
 fn check_config(path: &Path) -> Result<(), CliError> {
     let mut config = Config::load(path)?;
     super::node::check_chart_settings(&config)?;
-    let dir = pki::private_temp_dir(&std::env::temp_dir(), "haltgate-")?;
+    let dir = private_temp_dir(&std::env::temp_dir(), "haltgate-")?;
     let authority = CertificateAuthority::create(dir.path())?;
     let identity = format!("node/{}", config.node.id);
     let files = authority.issue(

@@ -5,7 +5,9 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
+use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
+use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -15,10 +17,7 @@ use super::api::{Api, Kind, number, text};
 use super::plan::{Marker, Observation, Pod, Step};
 use super::release::{CLUSTER_ID_KEY, NODES_MAX, REMOVING_KEY, RESTORE_KEY};
 use crate::args::KubernetesController;
-use crate::command::audit::signing_keys;
-use crate::connection::Remote;
 use crate::error::CliError;
-use crate::output;
 
 /// The port of the pod's readiness probe. It opens when the cluster first has the requested voters,
 /// which makes `helm --wait` wait for that.
@@ -128,7 +127,7 @@ impl Controller {
     async fn status(&self, node: u64) -> Result<admin::ClusterStatusResponse, CliError> {
         let mut remote = self.connect(node)?;
         remote.timeout = STATUS_TIMEOUT;
-        remote.status().await
+        Ok(remote.status().await?)
     }
 
     /// Performs a step and returns its description.
@@ -226,9 +225,11 @@ impl Controller {
         node: u64,
         justification: &str,
     ) -> Result<(), CliError> {
-        for key in signing_keys::keys(leader).await? {
+        for key in leader.signing_keys().await? {
             if key.node == node.to_string() && key.retired_at.is_none() {
-                signing_keys::retire(leader, &key.key_id, justification.to_owned()).await?;
+                leader
+                    .retire_signing_key(&key.key_id, justification.to_owned())
+                    .await?;
             }
         }
         let claim = format!("data-{}", self.args.release.pod(node));

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use haltgate_local_node::files::AtomicFile;
 use haltgate_server::Config;
 use haltgate_store::Identity;
+use haltgate_terminal::input_file;
 
 use super::release::RESTORE_KEY;
 use crate::args::KubernetesNode;
-use crate::atomic_file::AtomicFile;
 use crate::error::{CliError, file_error};
-use crate::input_file;
 
 /// The file on the pod's volume with the last configuration that passed validation.
 const LAST_VALID_CONFIG: &str = "/var/lib/haltgate/last-valid.toml";

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use haltgate_mcp::pins::{Pin, PinError};
+use haltgate_terminal::output::outln;
 use serde_json::{Value, json};
 
 use super::pin_file;
 use crate::args::Output;
 use crate::error::CliError;
-use crate::output::outln;
 
 pub fn review(name: &str, output: Output) -> Result<(), CliError> {
     let pins = pin_file(name)?.read().map_err(pin_error)?;

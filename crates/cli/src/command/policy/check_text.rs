@@ -9,6 +9,7 @@
 use haltgate_decision::Signals;
 use haltgate_decision::session_labels::Findings;
 use haltgate_server::OfflineSession;
+use haltgate_terminal::{ExitStatus, input_file};
 use haltgate_wire::guard_config::presets;
 use haltgate_wire::proto::shackle::v1::{
     GuardConfig, Inspect, PreExecRequest, PreExecResponse, ToolFact, Verdict,
@@ -18,8 +19,7 @@ use serde_json::json;
 use crate::args::{Check, DirectoryArgs, Output, Preset};
 use crate::command::guard::files;
 use crate::command::policy::{explanation, text_kind, verdict_result};
-use crate::error::{CliError, ExitStatus};
-use crate::input_file;
+use crate::error::CliError;
 
 /// The name of each inspector, and a description of what it reads.
 const KINDS: [(&str, &str); 5] = [

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use haltgate_decision::NanoUsd;
 use haltgate_server::OfflineSession;
+use haltgate_terminal::{input_file, output};
 use haltgate_wire::proto::shackle::v1::{GuardConfig, PreExecRequest, Verdict};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -16,7 +17,7 @@ use crate::args::Output;
 use crate::command::guard::{display_error, files};
 use crate::command::policy::{explanation, verdict_result};
 use crate::error::{CliError, file_error};
-use crate::{input_file, output};
+use crate::results;
 
 /// The maximum size of the calls on standard input.
 const INPUT_BYTES_MAX: u64 = 64 << 20;
@@ -61,7 +62,7 @@ pub fn run(path: &Path, guard: Option<&Path>, output: Output) -> Result<(), CliE
     }
     match output {
         Output::Json => output::outln!("{}", json!({ "verdict": worst.as_str_name(), "calls": rows })),
-        Output::Table => output::table(&rows, "tool verdict reason explanation"),
+        Output::Table => results::table(&rows, "tool verdict reason explanation"),
     }
     verdict_result(worst)
 }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
 use haltgate_server::OfflineSession;
+use haltgate_terminal::{input_file, output};
 use haltgate_wire::proto::shackle::v1::{GuardConfig, PreExecRequest};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -16,7 +17,6 @@ use crate::args::Output;
 use crate::command::guard::files;
 use crate::connection::dollars_to_nanos;
 use crate::error::{CliError, file_error};
-use crate::{input_file, output};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -115,6 +115,8 @@ mod tests {
 
     use clap::ValueEnum as _;
 
+    use haltgate_wire::guard_config::file::parse_and_validate;
+
     use super::{Cases, failures, files};
     use crate::args::Preset;
 
@@ -128,7 +130,7 @@ mod tests {
                 let mut cases: BTreeMap<String, Cases> =
                     toml::from_str(include_str!("../../../tests/presets/calls.toml")).unwrap();
                 let cases = cases.remove(&preset.name()).unwrap();
-                let failed = failures(cases, &files::parse(&guard).unwrap()).unwrap();
+                let failed = failures(cases, &parse_and_validate(&guard).unwrap()).unwrap();
                 assert_eq!(failed, [""; 0], "{preset:?}");
             }
         }
@@ -136,7 +138,7 @@ mod tests {
 
     #[test]
     fn built_in_catalog_describes_the_tools_of_coding_agents() {
-        let guard = files::parse("extends = ['team']\nworkspace = ['.']").unwrap();
+        let guard = parse_and_validate("extends = ['team']\nworkspace = ['.']").unwrap();
         let mut cases: Cases = toml::from_str(include_str!("../../../tests/presets/clients.toml")).unwrap();
         for case in cases.calls.iter_mut().filter(|case| case.project_dir.is_empty()) {
             case.project_dir = "/srv/app".to_owned();

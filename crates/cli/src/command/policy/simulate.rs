@@ -1,5 +1,6 @@
 //! `haltgate policy simulate`: shows how a candidate guard would have decided recorded calls.
 
+use haltgate_terminal::output::{self, outln};
 use haltgate_wire::admin::policy_simulation::VERDICTS;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
@@ -7,7 +8,7 @@ use serde_json::{Value, json};
 use crate::args::{Output, SimulatePolicy};
 use crate::command::guard::files;
 use crate::error::CliError;
-use crate::output::{self, outln};
+use crate::results;
 
 pub async fn run(args: SimulatePolicy, output: Output) -> Result<(), CliError> {
     if args.until.is_some_and(|until| until <= args.since) {
@@ -56,11 +57,11 @@ pub async fn run(args: SimulatePolicy, output: Output) -> Result<(), CliError> {
         output::hint("this guard applied to no calls in the time range; check --scope and --since");
     } else {
         outln!("");
-        output::table(&matrix, "recorded to_allow to_hitl to_deny undecidable");
+        results::table(&matrix, "recorded to_allow to_hitl to_deny undecidable");
     }
     if !examples.is_empty() {
         outln!("");
-        output::table(&examples, "sequence agent tool recorded predicted reason");
+        results::table(&examples, "sequence agent tool recorded predicted reason");
     }
     for (cause, calls, explanation) in response.causes() {
         output::note(&format!("{calls} undecidable ({cause}): {explanation}"));

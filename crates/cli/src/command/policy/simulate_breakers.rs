@@ -14,13 +14,14 @@ use std::path::Path;
 use haltgate_decision::{Digest, ToolName};
 use haltgate_policy_sim::stop_rates::{Call, Rates, Reporting, Session, Variation, first_stop, variations};
 use haltgate_state_machine::Guard;
+use haltgate_terminal::input_file;
+use haltgate_terminal::output::outln;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::args::{Output, SimulateBreakers};
 use crate::error::{CliError, file_error};
-use crate::input_file;
-use crate::output::{self, outln};
+use crate::results;
 
 /// One line of the sessions file.
 #[derive(Deserialize)]
@@ -106,7 +107,7 @@ pub fn simulate(args: &SimulateBreakers, output: Output) -> Result<(), CliError>
     }
     if *each_session {
         outln!("");
-        output::table(&stopped, "session solved stopped_at tool tripped by");
+        results::table(&stopped, "session solved stopped_at tool tripped by");
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{ExitStatus, Stdio};
 use std::task::Poll;
 
+use haltgate_terminal::output;
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, getpgrp, kill_current_process_group, kill_process,
     setrlimit, waitid,
@@ -18,8 +19,6 @@ use rustix::process::{
 use rustix::termios::tcgetpgrp;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
-
-use crate::output;
 
 const SHELL: &str = "/bin/sh";
 /// The signals that a terminal sends to the whole process group when the user presses a key.

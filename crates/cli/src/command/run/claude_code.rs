@@ -8,8 +8,9 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use haltgate_proxy::Proxy;
 use haltgate_model_api::Provider;
+use haltgate_proxy::Proxy;
+use haltgate_terminal::output;
 use serde_json::{Value, json};
 
 use super::base_urls::{Route, Upstreams, Variables, base_url};
@@ -21,7 +22,6 @@ use crate::command::agent_settings::json::{items, merge, parse};
 use crate::command::agent_settings::options::option_values;
 use crate::command::agent_settings::{CLAUDE_MANAGED_DIR, Level, claude_state_file, read, settings_files};
 use crate::error::CliError;
-use crate::output;
 
 const BASE_URL: &str = "ANTHROPIC_BASE_URL";
 /// The variables that select a cloud provider, for which Claude Code does not use the base URL.

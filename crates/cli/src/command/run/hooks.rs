@@ -6,6 +6,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
+use haltgate_terminal::output;
 use serde_json::Value;
 
 use crate::args::{ApprovalPrompt, CodingAgent};
@@ -14,7 +15,6 @@ use crate::command::agent_settings::installed_hooks::{self, handlers};
 use crate::command::agent_settings::options::option_values;
 use crate::command::agent_settings::{self, Level, json, settings_files};
 use crate::error::CliError;
-use crate::output;
 
 /// Returns the hook to add to an agent that starts in `dir` with `arguments`. If the agent will
 /// have no working hook, this prints a note with the reason.

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use haltgate_decision::NanoUsd;
 use haltgate_proxy::{Totals, TotalsHandle};
+use haltgate_terminal::output::{self, one_line};
 
 use crate::command::agent_connection::{Announcement, EnclosingRun};
-use crate::output::{self, one_line};
 
 /// Costs are shown with at most four decimal places.
 const ROUNDING_NANOS: i64 = 100_000;

@@ -1,14 +1,14 @@
 //! `haltgate session calls`, `abort`, `unresolved` and `reconcile`.
 
+use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
+use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
 use crate::args::{CallAction, Output, SessionArgs};
-use crate::connection::Remote;
 use crate::error::CliError;
 use crate::lookup::{self, Among};
-use crate::output;
 
 pub async fn list_unreported(args: SessionArgs, output: Output) -> Result<(), CliError> {
     let remote = args.remote.connect()?;
@@ -97,10 +97,9 @@ pub async fn reconcile(args: CallAction, outcome: String, output: Output) -> Res
 }
 
 async fn fetch(remote: &Remote, scope: String) -> Result<Vec<admin::OpenCall>, CliError> {
-    remote
-        .list(admin::SessionsListCallsRequest {
-            scope,
-            ..Default::default()
-        })
-        .await
+    let request = admin::SessionsListCallsRequest {
+        scope,
+        ..Default::default()
+    };
+    Ok(remote.list(request).await?)
 }

@@ -6,7 +6,9 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
+use haltgate_terminal::output;
 use haltgate_wire::admin::run::stops;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::rpc::Unary;
@@ -14,9 +16,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::args::{ClearRuns, ListRuns, Output};
-use crate::connection::Remote;
 use crate::error::CliError;
-use crate::output;
 
 const COLUMNS: &str = "run session open stopped_by labels changed_at expires_at";
 /// The number of runs that are cleared concurrently, which lets the cluster batch the commands.
@@ -104,7 +104,7 @@ async fn fetch(remote: &Remote, scope: String, labeled: bool) -> Result<Vec<admi
         labeled,
         ..Default::default()
     };
-    remote.list(request).await
+    Ok(remote.list(request).await?)
 }
 
 fn run_json(run: &admin::Run) -> Value {

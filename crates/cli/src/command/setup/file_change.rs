@@ -5,9 +5,9 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
+use haltgate_local_node::files::AtomicFile;
 use similar::TextDiff;
 
-use crate::atomic_file::AtomicFile;
 use crate::error::{CliError, file_error};
 
 /// The number of symbolic links that Linux follows in one path.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use haltgate_decision::AgentId;
+use haltgate_terminal::input_file;
 use haltgate_wire::{Code, RpcError};
 use ring::hmac;
 use serde::Deserialize;
@@ -15,7 +16,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::calls::Calls;
 use crate::error::CliError;
-use crate::input_file;
 
 /// The maximum number of connections of one agent. The reference client opens up to 100.
 pub const CONNECTIONS_MAX: usize = 512;

@@ -6,6 +6,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use haltgate_client::remote::CLUSTER_TIMEOUT;
 use haltgate_client::{Attempt, OutcomeReport, Step, attempt_token, relay_token, request_id};
 use haltgate_decision::{Digest, SessionKey};
 use haltgate_http_api::Caller as _;
@@ -19,7 +20,6 @@ use serde_json::{Value, json};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Sidecar;
-use crate::command::agent_connection::CLUSTER_TIMEOUT;
 
 /// The number of unreported calls, and of unused tokens, that are kept for one agent. It is several
 /// times the number of the agent's connections.
@@ -162,7 +162,7 @@ impl Calls {
         };
         // Newer versions of the client accept the decision only if it repeats their IDs.
         let ids = json!({ "session_id": pending.call.session_id, "request_id": pending.call.request_id });
-        crate::output::add_fields(&mut body, ids);
+        haltgate_terminal::output::add_fields(&mut body, ids);
         Ok(body)
     }
 

@@ -5,11 +5,11 @@ use std::ops::Range;
 
 use haltgate_audit::{Entry, Kind};
 use haltgate_server::PROBE_ORGANIZATION;
+use haltgate_terminal::output;
 use haltgate_wire::agent::nanoseconds;
 use serde::{Deserialize, Serialize};
 
 use crate::error::CliError;
-use crate::output;
 
 /// The number of entries that are cited for one query. It bounds the size of a report.
 const CITATIONS_MAX: usize = 1_000;

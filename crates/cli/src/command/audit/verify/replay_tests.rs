@@ -134,7 +134,7 @@ fn verdicts_of_random_commands_replay_from_the_export() {
     let mut sizes = Vec::from_iter(verdicts.iter().map(|entry| entry.facts().len()));
     sizes.sort_unstable();
     let (median, max) = (sizes[sizes.len() / 2], sizes[sizes.len() - 1]);
-    crate::output::outln!("{all:?}; size of facts: median {median} bytes, maximum {max} bytes");
+    haltgate_terminal::output::outln!("{all:?}; size of facts: median {median} bytes, maximum {max} bytes");
     assert!(median <= 300 && max <= 2_048);
 }
 

@@ -9,12 +9,12 @@ use std::path::Path;
 
 use haltgate_audit::Unsealed;
 use haltgate_store::{Location, ObjectStorage};
+use haltgate_terminal::progress;
 
 use super::{ExportChecker, Report, TrustedInputs, VERIFY_LABEL};
 use crate::backup_catalog::BackupCatalog;
 use crate::command::audit::archive::{ArchiveReader, Record};
 use crate::error::{CliError, file_error};
-use crate::progress;
 
 pub(super) async fn verify(
     location: &Location,

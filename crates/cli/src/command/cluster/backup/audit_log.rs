@@ -3,16 +3,16 @@
 use std::collections::VecDeque;
 
 use haltgate_audit::{ChainHead, Entry, chain};
+use haltgate_client::remote::Remote;
 use haltgate_store::{Backup, EntryRange, ObjectStorage, Segment};
+use haltgate_terminal::progress;
 use haltgate_wire::proto::haltgate::audit::v1 as proto;
 use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 
 use crate::backup_catalog::Manifest;
 use crate::command::audit::archive::{ArchiveReader, Record, segment_ranges};
 use crate::command::audit::next_entry;
-use crate::connection::Remote;
 use crate::error::CliError;
-use crate::progress;
 
 /// The result of copying the audit log.
 pub struct CopyResult {

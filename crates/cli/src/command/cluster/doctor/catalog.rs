@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use haltgate_client::remote::Remote;
 use haltgate_decision::{ToolName, ToolPattern};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
@@ -12,7 +13,6 @@ use haltgate_wire::proto::haltgate::audit::v1::{AuditGetCheckpointRequest, Audit
 
 use super::AUDIT_PAGE_SIZE;
 use crate::command::cluster::status::Problem;
-use crate::connection::Remote;
 use crate::error::CliError;
 
 /// The shell tools of the coding agents. They need a catalog even if no rule refers to one.

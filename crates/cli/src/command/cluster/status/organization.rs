@@ -3,6 +3,8 @@
 //! Such a user may not query the nodes or their members. This summary therefore shows the state of
 //! the organization, using only the lists that each of its roles may read.
 
+use haltgate_client::remote::Remote;
+use haltgate_terminal::output::{self, Style, outln};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1::{ApprovalStatus, SessionStatus};
 use serde_json::json;
@@ -10,9 +12,7 @@ use serde_json::json;
 use super::{Problem, halt_problem, latch_problem};
 use crate::args::Output;
 use crate::command::budget;
-use crate::connection::Remote;
 use crate::error::CliError;
-use crate::output::{self, Style, outln};
 
 /// The number of overdrawn accounts and meters that are named. Any others are only counted.
 const OVERDRAFTS_SHOWN_MAX: usize = 5;

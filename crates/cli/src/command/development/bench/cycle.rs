@@ -7,12 +7,12 @@
 use haltgate_bench::{Call, Pool, Verdict};
 use haltgate_client::{nonce, request_id};
 use haltgate_decision::Digest;
+use haltgate_local_node::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{RequestBuilder, Url};
 use serde::Deserialize;
 
-use crate::command::development::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
 use crate::error::CliError;
 
 /// The lifetime of the API key, which is one day.
@@ -51,7 +51,8 @@ impl CycleClient {
         let origin = format!("https://{}", cluster.node(index)?.https);
         let url = Url::parse(&origin).map_err(CliError::failure)?;
         Ok(Self {
-            http: haltgate_http_client::trusted_client(&url, Some(&cluster.layout.ca)).map_err(CliError::failure)?,
+            http: haltgate_http_client::trusted_client(&url, Some(&cluster.layout.ca))
+                .map_err(CliError::failure)?,
             origin,
             api_key: api_key.to_owned(),
         })

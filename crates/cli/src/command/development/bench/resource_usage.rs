@@ -1,9 +1,9 @@
 //! Measures the CPU time, disk writes and context switches of a run. Unlike throughput, these
 //! hardly depend on other load on the machine.
 
+use haltgate_local_node::process_cluster::ProcessCluster;
 use serde_json::json;
 
-use crate::command::development::process_cluster::ProcessCluster;
 use crate::error::CliError;
 
 /// Resource counters. `client`, `leader` and `followers` are CPU time in microseconds, summed over

@@ -5,11 +5,11 @@
 use std::time::{Duration, Instant};
 
 use haltgate_client::request_id;
+use haltgate_local_node::process_cluster::ProcessCluster;
 use haltgate_wire::proto::shackle::v1 as sp;
 use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use serde_json::{Value, json};
 
-use crate::command::development::process_cluster::ProcessCluster;
 use crate::error::CliError;
 
 /// How long the node may take to recover. This is far above the target of 10 seconds, so that a

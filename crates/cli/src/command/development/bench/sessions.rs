@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use haltgate_bench::Pool;
+use haltgate_client::remote::Remote;
 use haltgate_client::{Client, Registration, nonce, request_id};
+use haltgate_local_node::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
+use haltgate_wire::guard_config::file;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1 as sp;
 use tokio::task::JoinSet;
 
 use crate::args::{Bench, Preset};
-use crate::command::development::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
-use crate::command::guard::files;
-use crate::connection::Remote;
 use crate::error::CliError;
 
 const ORGANIZATION: &str = "org-0001";
@@ -61,7 +61,7 @@ pub async fn open(cluster: &ProcessCluster, args: &Bench) -> Result<Arc<Sessions
     const TOOLS: &str = r#"tools = [{ tool = "*", adds_labels = ["private"], inspect = [{ path = ["command"], as = "shell", allowlist = ["grep *"] }] }]"#;
     let mut guard = sp::GuardConfig::default();
     if args.presets {
-        guard = files::parse(TOOLS).map_err(CliError::usage)?;
+        guard = file::parse_and_validate(TOOLS).map_err(CliError::usage)?;
         guard.extends = vec![Preset::Content.name(), Preset::Flow.name()];
     }
     let (admin, scope) = (cluster.remote("admin")?, format!("org/{ORGANIZATION}"));

@@ -10,8 +10,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
 use haltgate_client::{Client, Credentials};
+use haltgate_local_node::files::{RuntimeDir, write_private_file};
+use haltgate_local_node::loopback_console::{ConsoleUser, LoopbackConsole};
+use haltgate_local_node::pki::{CertificateAuthority, CertificateSpec};
+use haltgate_local_node::{STARTUP_TIMEOUT, local_cluster, private_node};
 use haltgate_server::{Clock as _, Config, PrivateNode, PrivateOptions, SystemClock};
+use haltgate_terminal::output::{self, outln};
 use haltgate_wire::proto::haltgate::audit::v1::AuditSearchRequest;
 use rustix::fs::Mode;
 use rustix::process::umask;
@@ -19,17 +25,10 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::Output;
-use crate::command::access::pki::{self, CertificateAuthority, CertificateSpec};
 use crate::command::development::demo::simulation::clock::DemoClock;
 use crate::command::development::demo::simulation::schedule::Calendar;
 use crate::command::development::demo::simulation::{Simulation, USERS};
-use crate::command::development::dev_node::STARTUP_TIMEOUT;
-use crate::command::development::runtime_dir::RuntimeDir;
-use crate::command::development::{local_cluster, private_node};
-use crate::connection::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
 use crate::error::CliError;
-use crate::loopback_console::{ConsoleUser, LoopbackConsole};
-use crate::output::{self, outln};
 
 /// The identities of the person who runs the demo. An admin may not decide approvals.
 const VISITOR_ADMIN: &str = "cluster/admin/you";
@@ -124,7 +123,7 @@ async fn open_console(files: &Files, output: Output) -> Result<LoopbackConsole, 
         .iter()
         .map(|(name, value)| format!("export {name}='{value}'\n"));
     let env_file = files.dir.join("env");
-    pki::write_private_file(&env_file, &String::from_iter(script))?;
+    write_private_file(&env_file, &String::from_iter(script))?;
     let connect = |user| ConsoleUser::new(&[files.url("admin.sock")], user, STARTUP_TIMEOUT);
     let console = LoopbackConsole::start(connect(&admin)?, Some(connect(&approver)?), 0).await?;
     if output == Output::Json {
@@ -183,7 +182,7 @@ impl Files {
     }
 
     fn connect(&self, user: &Credentials) -> Result<Remote, CliError> {
-        Remote::new(&[self.url("admin.sock")], user, STARTUP_TIMEOUT)
+        Ok(Remote::new(&[self.url("admin.sock")], user, STARTUP_TIMEOUT)?)
     }
 
     fn url(&self, socket: &str) -> String {

@@ -12,9 +12,12 @@ mod tasks;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use haltgate_client::remote::Remote;
 use haltgate_client::{Client, request_id};
 use haltgate_decision::DurationNs;
 use haltgate_server::Clock as _;
+use haltgate_terminal::{output, progress};
+use haltgate_wire::guard_config::file;
 use haltgate_wire::proto::haltgate::admin::v1::{
     self as admin, ApprovalDecision, budgets_set_request::Limit,
 };
@@ -24,10 +27,7 @@ use self::clock::DemoClock;
 use self::schedule::{Calendar, Event};
 use self::session::Session;
 use self::tasks::{Agent, CENT, GPT_MINI, Generator, MARIA, Review, TOM, Task};
-use crate::command::guard::files;
-use crate::connection::Remote;
 use crate::error::CliError;
-use crate::{output, progress};
 
 const ORGANIZATION: &str = "org/acme";
 /// The organization's total budget and its daily limit, in nano-USD.
@@ -154,11 +154,12 @@ impl Simulation {
         let put = admin::GuardsPutRequest {
             request_id: request_id(),
             scope: scope.to_owned(),
-            config: Some(files::parse(guard).map_err(CliError::failure)?),
+            config: Some(file::parse_and_validate(guard).map_err(CliError::failure)?),
             justification: "Initial guard".to_owned(),
             ..admin::GuardsPutRequest::default()
         };
-        remote.call(put).await.map(drop)
+        remote.call(put).await?;
+        Ok(())
     }
 
     async fn play(&mut self, slot: u64, event: Event) -> Result<(), CliError> {
@@ -191,7 +192,8 @@ impl Simulation {
                     reason: reason.to_owned(),
                     ..admin::HaltsEngageRequest::default()
                 };
-                self.user(ADMIN)?.call(request).await.map(drop)
+                self.user(ADMIN)?.call(request).await?;
+                Ok(())
             }
             Event::Release(agent, justification) => {
                 let request = admin::HaltsReleaseRequest {
@@ -200,7 +202,8 @@ impl Simulation {
                     justification: justification.to_owned(),
                     ..admin::HaltsReleaseRequest::default()
                 };
-                self.user(ADMIN)?.call(request).await.map(drop)
+                self.user(ADMIN)?.call(request).await?;
+                Ok(())
             }
             Event::Grant(agent, amount_nanos, justification) => {
                 let request = admin::BudgetsGrantRequest {
@@ -209,7 +212,8 @@ impl Simulation {
                     amount_nanos,
                     justification: justification.to_owned(),
                 };
-                self.user(ADMIN)?.call(request).await.map(drop)
+                self.user(ADMIN)?.call(request).await?;
+                Ok(())
             }
         }
     }
@@ -253,7 +257,8 @@ impl Simulation {
             note: review.note.to_owned(),
             ..admin::ApprovalsDecideRequest::default()
         };
-        approver.call(request).await.map(drop)
+        approver.call(request).await?;
+        Ok(())
     }
 
     /// Returns how many nano-USD an agent must still spend to reach a percentage of its daily limit.

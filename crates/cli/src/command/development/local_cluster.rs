@@ -1,0 +1,28 @@
+//! `haltgate local-cluster`: generates the files of a cluster, and prints how to start it.
+
+use haltgate_local_node::local_cluster::{ports, write};
+use haltgate_terminal::output::outln;
+use serde_json::json;
+
+use crate::args::{LocalCluster, Output};
+use crate::error::CliError;
+
+pub fn run(args: &LocalCluster, output: Output) -> Result<(), CliError> {
+    let layout = write(&args.dir, &ports(args.base_port, args.nodes)?, "")?;
+    if output == Output::Json {
+        outln!("{}", json!(layout));
+        return Ok(());
+    }
+    for node in &layout.nodes {
+        outln!("haltgate server --config {} &", node.config.display());
+    }
+    if let Some(first) = layout.nodes.first() {
+        outln!("haltgate init --config {}", first.config.display());
+    }
+    let env = args.dir.join("env");
+    outln!(
+        ". {}    # sets the connection variables for a cluster admin",
+        env.display()
+    );
+    Ok(())
+}

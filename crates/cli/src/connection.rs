@@ -1,0 +1,73 @@
+//! Turns command-line arguments into connections and into values for requests.
+
+use std::path::PathBuf;
+
+use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
+use haltgate_client::{Client, Credentials};
+use haltgate_decision::NanoUsd;
+
+use crate::args::RemoteArgs;
+use crate::error::CliError;
+
+impl RemoteArgs {
+    /// Creates a connection pool for all nodes in `--endpoints`.
+    pub fn connect(&self) -> Result<Remote, CliError> {
+        Ok(Remote::new(&self.endpoints, &self.credentials(), self.timeout)?)
+    }
+
+    /// Like [`Self::connect`], but with [`Self::approver_credentials`].
+    pub fn connect_as_approver(&self) -> Result<Remote, CliError> {
+        Ok(Remote::new(
+            &self.endpoints,
+            &self.approver_credentials(),
+            self.timeout,
+        )?)
+    }
+
+    /// Like [`Self::credentials`], but an approver's certificate in the environment replaces the one
+    /// in `HALTGATE_CERT`. It does not replace another certificate that was given with `--cert`.
+    pub fn approver_credentials(&self) -> Credentials {
+        let path = |name| std::env::var_os(name).map(PathBuf::from);
+        let mut credentials = self.credentials();
+        if path("HALTGATE_CERT").as_ref() == Some(&self.cert)
+            && let (Some(cert), Some(key)) = (path(APPROVER_CERT_VARIABLE), path(APPROVER_KEY_VARIABLE))
+        {
+            (credentials.cert, credentials.key) = (cert, key);
+        }
+        credentials
+    }
+
+    /// Creates a connection pool for a single node.
+    pub fn connect_to(&self, endpoint: &str) -> Result<Remote, CliError> {
+        Ok(Remote::new(
+            &[endpoint.to_owned()],
+            &self.credentials(),
+            self.timeout,
+        )?)
+    }
+
+    /// Creates a client for the RPCs that an agent makes.
+    pub fn agent_client(&self) -> Result<Client, CliError> {
+        Ok(Client::open(&self.endpoints, &self.credentials())?.timeout(self.timeout))
+    }
+
+    pub fn credentials(&self) -> Credentials {
+        Credentials {
+            ca: self.ca.clone(),
+            cert: self.cert.clone(),
+            key: self.key.clone(),
+        }
+    }
+}
+
+/// Parses a positive amount of US dollars, and returns it in nano-USD for use in a request.
+pub fn dollars_to_nanos(text: &str) -> Result<i64, CliError> {
+    let error = match text.parse::<NanoUsd>() {
+        Ok(amount) if amount > NanoUsd::ZERO => return Ok(amount.nanos()),
+        Ok(_) => CliError::usage("it must be greater than zero"),
+        Err(error) => {
+            CliError::usage(error).with_hint("give US dollars without a currency sign, such as 2.50")
+        }
+    };
+    Err(error.context(format!("invalid amount {text:?}")))
+}

@@ -1,0 +1,34 @@
+//! Requests that are part of setting up a node, and that `cli` also offers as commands.
+
+use std::path::Path;
+use std::time::Duration;
+
+use haltgate_client::remote::{Remote, RequestError};
+use haltgate_client::{Credentials, request_id};
+use haltgate_server::Config;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+
+use crate::NodeError;
+
+/// Bootstraps the cluster through the configured node, authenticating with that node's certificate.
+pub async fn bootstrap(config: &Path, timeout: Duration) -> Result<admin::ClusterInitResponse, NodeError> {
+    let config = Config::load(config)?;
+    let credentials = Credentials {
+        ca: config.tls.ca.clone(),
+        cert: config.tls.cert.clone(),
+        key: config.tls.key.clone(),
+    };
+    let remote = Remote::new(&[config.member().client], &credentials, timeout)?;
+    let request = admin::ClusterInitRequest {
+        request_id: request_id(),
+        // An empty list selects the members in the node's configuration.
+        members: Vec::new(),
+    };
+    Ok(remote.call(request).await?)
+}
+
+/// Creates a single-use link with which the current user signs in to a node's console.
+pub async fn open_console(remote: &Remote) -> Result<admin::CredentialsOpenConsoleResponse, RequestError> {
+    let secret = haltgate_server::ConsoleToken::generate().secret().to_owned();
+    remote.call(admin::CredentialsOpenConsoleRequest { secret }).await
+}
