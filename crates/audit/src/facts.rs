@@ -25,7 +25,8 @@ pub use minicbor::bytes::ByteVec as Bytes;
 use minicbor::data::Type;
 use minicbor::{Decoder, Encode};
 
-use crate::entry::{Entry, Kind};
+use crate::entry::Entry;
+use crate::kind::Kind;
 
 /// The format version, which is the first byte.
 const VERSION: u8 = 1;
@@ -296,20 +297,6 @@ maps! {
         22 hosted_tools, 9 unprefixed_model, 10 model_aliases, 30 in_conversation, 31 appears_read_only,
         50 proposal, 80 proposal_summary,
     }
-    // The most common facts come first, because numbers below 24 are encoded in one byte.
-    Facts<'f> {
-        0 budget, 1 estimate, 2 max_repeat, 3 repeats, 4 same_tool, 5 last_error_signal, 6 error_amplification,
-        8 mode, 9 hitl, 10 on_deny_rules, 11 draw, 12 budget_off, 13 halt, 14 pause, 15 status,
-        16 malformed, 17 circuit_tripped, 18 nonce, 19 digest, 20 nonce_seen, 21 transition, 22 delegation_failed,
-        23 tool_not_allowed, 24 policy_denied, 25 call_limit_exceeded, 26 params_missing, 27 ancestor_denied,
-        28 ancestor_observed, 29 organization_exceeded, 30 timed_out, 31 rate_exceeded, 32 window_exceeded,
-        33 total_calls_reached, 34 name_repeat_exceeded, 35 retry_storm, 36 loop_detected, 37 opaque, 38 policy_hitl,
-        39 type_not_allowed, 40 operation_not_allowed, 41 model_not_allowed,
-        48 meter,
-        50 level_hitl, 51 level_exceeded, 52 evidence_missing, 53 approval_void,
-        64 outcome_block,
-        70 invalid_amount,
-    }
     Usage<'f> {
         0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms, 6 tokens_cached, 7 closed_periods, 8 labels,
         9 execution, 10 tokens_cache_write, 11 usage_estimated, 12 usage_details, 13 price_source, 14 price_table,
@@ -325,6 +312,13 @@ maps! {
         0 amount,
     }
 }
+
+macro_rules! facts_map {
+    ($($(#[$doc:meta])* $number:literal $field:ident: $type:ty, simulated = $simulated:literal;)*) => {
+        maps! { Facts<'f> { $($number $field,)* } }
+    };
+}
+haltgate_decision::fact_table!(facts_map);
 
 fn write_field(number: u8, value: &impl Encode<()>, buffer: &mut Vec<u8>) {
     let mut encoder = minicbor::Encoder::new(buffer);

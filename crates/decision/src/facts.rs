@@ -18,116 +18,146 @@ use crate::value::digest::Digest;
 use crate::value::money::{NanoUsd, PerBillion};
 use crate::verdict::HaltScope;
 
-/// The facts about one call at its position in the Raft log.
+/// Passes the table of all [`Facts`] to the macro `$callback`. The struct, its encoding in the
+/// audit log and the policy simulator's list of known facts are generated from this table.
 ///
-/// The default value describes an active session without limits, so the call is allowed. Haltgate's
-/// extensions to the SP/1.0 protocol are all disabled by default.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Facts<'a> {
-    /// K1: the broadest scope that includes this call and in which the kill switch is in halt mode.
-    pub halt: Option<HaltScope>,
-    /// K1: the broadest scope in which the kill switch is in pause mode, which turns ALLOW into
-    /// HITL.
-    pub pause: Option<HaltScope>,
-    /// K2, R4: the status of the session.
-    pub status: Status,
-    /// R1: the arguments cannot be canonicalized, or they do not match the digest in the request.
-    pub malformed: bool,
-    /// R2: the session's circuit breaker is open.
-    pub circuit_tripped: bool,
-    /// R4: the call's nonce, which is compared with the nonce of the approval.
-    pub nonce: Option<u64>,
-    /// R4: the digest of the call's arguments, which is compared with the digest of the approval.
-    pub digest: Option<Digest>,
-    /// R3: the nonce has already been used in this session.
-    pub nonce_seen: bool,
-    /// R4: the approver's decision about the pending call.
-    pub transition: Option<Transition>,
-    /// P1: the name of the delegation or ticket check that failed.
-    pub delegation_failed: Option<&'a str>,
-    /// P2: the tool, or a hosted tool of a model call, is not in `allowed_tools`.
-    pub tool_not_allowed: bool,
-    /// P2: the model of a model call is not in `allowed_models`.
-    pub model_not_allowed: bool,
-    /// P2: one of the tool's types is not in `allowed_types`.
-    pub type_not_allowed: bool,
-    /// P2: none of the tool's types allows its operation.
-    pub operation_not_allowed: bool,
-    /// P3: the ID of the first policy rule that denies the call.
-    pub policy_denied: Option<&'a str>,
-    /// P3: the estimated cost exceeds the per-call limit, `max_call_usd`.
-    pub call_limit_exceeded: bool,
-    /// P3: the argument that a meter adds up, if it is missing or invalid.
-    pub invalid_amount: Option<&'a str>,
-    /// P3: the guard requires the arguments, but the request does not contain them.
-    pub params_missing: bool,
-    /// U1: set if an unknown outcome or an abort prevents the call.
-    pub outcome_block: Option<OutcomeBlock>,
-    /// R5, R5b, R8, X: the account's balance, or `None` if there is no account.
-    pub budget: Option<BudgetFacts>,
-    /// R5, R5b: skips the two budget checks although `budget` is set. Only SP/1.0 test vectors need
-    /// this. They can disable the budget but keep an approval threshold, which is computed from
-    /// `budget`.
-    pub budget_off: bool,
-    /// R5b: the estimated cost of the call.
-    pub estimate: NanoUsd,
-    /// R5, R5b: set if a meter (a limit per calendar period) of the same account cannot cover the
-    /// call.
-    pub meter: Option<Shortfall>,
-    /// Q1: the first enforcing account between the session and its organization that cannot cover
-    /// the call.
-    pub ancestor_denied: Option<&'a str>,
-    /// Q1: the first account that cannot cover the call and whose guard is in observe mode.
-    pub ancestor_observed: Option<&'a str>,
-    /// Q2: the organization's account cannot cover the call.
-    pub organization_exceeded: bool,
-    /// Q3: the session has timed out.
-    pub timed_out: bool,
-    /// Q4: the session has reached its sliding-window rate limit.
-    pub rate_exceeded: bool,
-    /// Q4: the tool has reached its call limit for the current window.
-    pub window_exceeded: bool,
-    /// Q5: the session has reached its total call limit.
-    pub total_calls_reached: bool,
-    /// R6: the maximum number of consecutive identical calls, or `None` if there is no limit.
-    pub max_repeat: Option<u32>,
-    /// R6: the number of consecutive identical calls that were allowed before this one.
-    pub repeats: u32,
-    /// R6: the previous call used the same tool.
-    pub same_tool: bool,
-    /// R6: the previous identical call failed, or its error text contains a known error marker.
-    pub last_error_signal: bool,
-    /// R6: whether `last_error_signal` lowers the repeat limit by one.
-    pub error_amplification: bool,
-    /// Q6: too many consecutive calls used the same tool.
-    pub name_repeat_exceeded: bool,
-    /// Q6: the session keeps retrying without making progress.
-    pub retry_storm: bool,
-    /// Q6: the recent calls repeat earlier ones.
-    pub loop_detected: bool,
-    /// R5b, R7, R8: the guard's setting for when calls require approval.
-    pub hitl: HitlRule,
-    /// The rules, in addition to budget overrun (R5b), whose denials [`HitlRule::OnDeny`] turns
-    /// into HITL.
-    pub on_deny_rules: RuleSet,
-    /// R9: the arguments declare a context that cannot be inspected, as in `"context": "unknown"`.
-    pub opaque: bool,
-    /// P3: the ID of the first policy rule that requires approval.
-    pub policy_hitl: Option<&'a str>,
-    /// P3: the call's risk level, if that level requires approval.
-    pub level_hitl: Option<u32>,
-    /// P3: the call's risk level, if it is above the `max_level` of a guard.
-    pub level_exceeded: Option<u32>,
-    /// P3: the call has less verified evidence than its risk level requires.
-    pub evidence_missing: bool,
-    /// R4: the requirements of the call's risk level have changed since the call was approved.
-    pub approval_void: bool,
-    /// X: the inputs of probabilistic denial, if the guard enables it. It denies some calls at
-    /// random once less than a fifth of the budget remains.
-    pub draw: Option<ProbabilisticDraw>,
-    /// Whether the session's own guard enforces its rules or only observes.
-    pub mode: Mode,
+/// The number identifies the fact in the audit log. The numbers and their order are hashed, so add
+/// a new fact at the end, and never reuse a number. The most common facts come first, because
+/// numbers below 24 are encoded in one byte.
+///
+/// Set `simulated` to `true` only if no guard affects the fact, or if the policy simulator
+/// recomputes it. If it is `false`, the simulator makes no prediction for a call that has the fact.
+#[macro_export]
+macro_rules! fact_table {
+    ($callback:ident) => {
+        $callback! {
+            /// R5, R5b, R8, X: the account's balance, or `None` if there is no account.
+            0 budget: Option<BudgetFacts>, simulated = true;
+            /// R5b: the estimated cost of the call.
+            1 estimate: NanoUsd, simulated = true;
+            /// R6: the maximum number of consecutive identical calls, or `None` if there is no
+            /// limit.
+            2 max_repeat: Option<u32>, simulated = true;
+            /// R6: the number of consecutive identical calls that were allowed before this one.
+            3 repeats: u32, simulated = true;
+            /// R6: the previous call used the same tool.
+            4 same_tool: bool, simulated = true;
+            /// R6: the previous identical call failed, or its error text contains a known error
+            /// marker.
+            5 last_error_signal: bool, simulated = true;
+            /// R6: whether `last_error_signal` lowers the repeat limit by one.
+            6 error_amplification: bool, simulated = true;
+            /// Whether the session's own guard enforces its rules or only observes.
+            8 mode: Mode, simulated = false;
+            /// R5b, R7, R8: the guard's setting for when calls require approval.
+            9 hitl: HitlRule, simulated = true;
+            /// The rules, in addition to budget overrun (R5b), whose denials [`HitlRule::OnDeny`]
+            /// turns into HITL.
+            10 on_deny_rules: RuleSet, simulated = true;
+            /// X: the inputs of probabilistic denial, if the guard enables it. It denies some calls
+            /// at random once less than a fifth of the budget remains.
+            11 draw: Option<ProbabilisticDraw>, simulated = true;
+            /// R5, R5b: skips the two budget checks although `budget` is set. Only SP/1.0 test
+            /// vectors need this. They can disable the budget but keep an approval threshold, which
+            /// is computed from `budget`.
+            12 budget_off: bool, simulated = false;
+            /// K1: the broadest scope that includes this call and in which the kill switch is in
+            /// halt mode.
+            13 halt: Option<HaltScope>, simulated = true;
+            /// K1: the broadest scope in which the kill switch is in pause mode, which turns ALLOW
+            /// into HITL.
+            14 pause: Option<HaltScope>, simulated = true;
+            /// K2, R4: the status of the session.
+            15 status: Status, simulated = true;
+            /// R1: the arguments cannot be canonicalized, or they do not match the digest in the
+            /// request.
+            16 malformed: bool, simulated = true;
+            /// R2: the session's circuit breaker is open.
+            17 circuit_tripped: bool, simulated = true;
+            /// R4: the call's nonce, which is compared with the nonce of the approval.
+            18 nonce: Option<u64>, simulated = true;
+            /// R4: the digest of the call's arguments, which is compared with the digest of the
+            /// approval.
+            19 digest: Option<Digest>, simulated = true;
+            /// R3: the nonce has already been used in this session.
+            20 nonce_seen: bool, simulated = true;
+            /// R4: the approver's decision about the pending call.
+            21 transition: Option<Transition>, simulated = false;
+            /// P1: the name of the delegation or ticket check that failed.
+            22 delegation_failed: Option<&'a str>, simulated = true;
+            /// P2: the tool, or a hosted tool of a model call, is not in `allowed_tools`.
+            23 tool_not_allowed: bool, simulated = true;
+            /// P3: the ID of the first policy rule that denies the call.
+            24 policy_denied: Option<&'a str>, simulated = true;
+            /// P3: the estimated cost exceeds the per-call limit, `max_call_usd`.
+            25 call_limit_exceeded: bool, simulated = true;
+            /// P3: the guard requires the arguments, but the request does not contain them.
+            26 params_missing: bool, simulated = true;
+            /// Q1: the first enforcing account between the session and its organization that cannot
+            /// cover the call.
+            27 ancestor_denied: Option<&'a str>, simulated = true;
+            /// Q1: the first account that cannot cover the call and whose guard is in observe mode.
+            28 ancestor_observed: Option<&'a str>, simulated = true;
+            /// Q2: the organization's account cannot cover the call.
+            29 organization_exceeded: bool, simulated = true;
+            /// Q3: the session has timed out.
+            30 timed_out: bool, simulated = true;
+            /// Q4: the session has reached its sliding-window rate limit.
+            31 rate_exceeded: bool, simulated = true;
+            /// Q4: the tool has reached its call limit for the current window.
+            32 window_exceeded: bool, simulated = true;
+            /// Q5: the session has reached its total call limit.
+            33 total_calls_reached: bool, simulated = true;
+            /// Q6: too many consecutive calls used the same tool.
+            34 name_repeat_exceeded: bool, simulated = true;
+            /// Q6: the session keeps retrying without making progress.
+            35 retry_storm: bool, simulated = true;
+            /// Q6: the recent calls repeat earlier ones.
+            36 loop_detected: bool, simulated = true;
+            /// R9: the arguments declare a context that cannot be inspected, as in `"context":
+            /// "unknown"`.
+            37 opaque: bool, simulated = true;
+            /// P3: the ID of the first policy rule that requires approval.
+            38 policy_hitl: Option<&'a str>, simulated = true;
+            /// P2: one of the tool's types is not in `allowed_types`.
+            39 type_not_allowed: bool, simulated = true;
+            /// P2: none of the tool's types allows its operation.
+            40 operation_not_allowed: bool, simulated = true;
+            /// P2: the model of a model call is not in `allowed_models`.
+            41 model_not_allowed: bool, simulated = true;
+            /// R5, R5b: set if a meter (a limit per calendar period) of the same account cannot
+            /// cover the call.
+            48 meter: Option<Shortfall>, simulated = true;
+            /// P3: the call's risk level, if that level requires approval.
+            50 level_hitl: Option<u32>, simulated = true;
+            /// P3: the call's risk level, if it is above the `max_level` of a guard.
+            51 level_exceeded: Option<u32>, simulated = true;
+            /// P3: the call has less verified evidence than its risk level requires.
+            52 evidence_missing: bool, simulated = true;
+            /// R4: the requirements of the call's risk level have changed since the call was
+            /// approved.
+            53 approval_void: bool, simulated = false;
+            /// U1: set if an unknown outcome or an abort prevents the call.
+            64 outcome_block: Option<OutcomeBlock>, simulated = true;
+            /// P3: the argument that a meter adds up, if it is missing or invalid.
+            70 invalid_amount: Option<&'a str>, simulated = true;
+        }
+    };
 }
+
+macro_rules! declare_facts {
+    ($($(#[$doc:meta])* $number:literal $field:ident: $type:ty, simulated = $simulated:literal;)*) => {
+        /// The facts about one call at its position in the Raft log.
+        ///
+        /// The default value describes an active session without limits, so the call is allowed.
+        /// Haltgate's extensions to the SP/1.0 protocol are all disabled by default.
+        #[derive(Debug, Clone, PartialEq, Eq, Default)]
+        pub struct Facts<'a> {
+            $($(#[$doc])* pub $field: $type,)*
+        }
+    };
+}
+fact_table!(declare_facts);
 
 crate::stored! {
     /// The status of a session.

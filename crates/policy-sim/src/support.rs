@@ -92,14 +92,13 @@ fn supports_rule(rule: &Rule) -> bool {
 
 /// Returns whether the simulator understands all facts of a recorded verdict.
 pub(crate) fn supports_facts(facts: &Facts<'_>) -> bool {
-    has_only!(facts, Facts::default();
-        halt pause status malformed circuit_tripped nonce digest nonce_seen delegation_failed
-        tool_not_allowed model_not_allowed type_not_allowed operation_not_allowed policy_denied
-        call_limit_exceeded params_missing budget estimate meter ancestor_denied ancestor_observed
-        organization_exceeded timed_out rate_exceeded window_exceeded total_calls_reached max_repeat
-        repeats same_tool last_error_signal error_amplification name_repeat_exceeded retry_storm
-        loop_detected hitl on_deny_rules opaque policy_hitl draw outcome_block level_hitl level_exceeded
-        evidence_missing invalid_amount)
+    let default = Facts::default();
+    macro_rules! is_each_supported {
+        ($($(#[$doc:meta])* $number:literal $field:ident: $type:ty, simulated = $simulated:literal;)*) => {
+            [$($simulated || facts.$field == default.$field),*]
+        };
+    }
+    !haltgate_decision::fact_table!(is_each_supported).contains(&false)
 }
 
 /// Returns whether the simulator understands everything that an entry records about its call.
