@@ -196,7 +196,8 @@ pub(crate) fn reset(session: &mut Session) -> bool {
 pub(crate) fn explain_stop(session: &SessionId, cause: &Reason) -> String {
     format!(
         "This conversation was stopped because it is in a loop ({}). Other conversations are not affected. \
-         Start a different conversation, or ask an operator to run `haltgate session reset {session}`.",
+         Start a different conversation, or ask an operator to run \
+         `haltgate session reset {session} --justification TEXT`.",
         cause.code()
     )
 }
