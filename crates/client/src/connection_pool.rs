@@ -19,11 +19,9 @@ use futures::stream::FuturesUnordered;
 use haltgate_audit::signed_command::{AdminCommand, Statement, parse_user};
 use haltgate_decision::Timestamp;
 use haltgate_wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest;
-use haltgate_wire::proto::haltgate::error::v1::Error;
 use haltgate_wire::rpc::{NOT_LEADER_HEADER, Rpc, ServerStreaming, Unary};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use prost::Message as _;
 use tokio::time::Instant;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -35,6 +33,7 @@ use tower::service_fn;
 
 use crate::leader_search::{SearchSchedule, find_leader};
 use crate::multiplex::Streams;
+use crate::status::error_detail;
 use crate::tls::{Credentials, FileVersions, HANDSHAKE_DROPPED, OpenError};
 use crate::transport::Transport;
 
@@ -572,13 +571,6 @@ fn is_handshake_dropped(status: &Status) -> bool {
     let causes = std::iter::successors(status.source(), |&cause| cause.source());
     let mut errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
     errors.any(|error| error.kind() == HANDSHAKE_DROPPED)
-}
-
-/// Extracts the structured `haltgate-error` detail that a node attaches to every error. Returns
-/// `None` for errors that did not come from a node, such as connection failures.
-pub fn error_detail(status: &Status) -> Option<Error> {
-    let bytes = status.metadata().get_bin("haltgate-error-bin")?.to_bytes().ok()?;
-    Error::decode(bytes).ok()
 }
 
 /// Describes an error that did not come from a node. In TLS 1.3, a rejected client certificate

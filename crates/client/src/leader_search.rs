@@ -17,7 +17,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 
-use crate::connection_pool::error_detail;
+use crate::status::error_detail;
 
 /// The number of responses from followers after which a search starts. A short-lived client sends
 /// fewer requests, so it opens no additional connections.

@@ -71,12 +71,13 @@ mod leader_search;
 mod multiplex;
 pub mod remote;
 mod session_backend;
+mod status;
 mod tls;
 mod transport;
 mod watch_streams;
 
 pub use client::{Client, Settlement};
-pub use connection_pool::{Pool, error_detail};
+pub use connection_pool::Pool;
 pub use haltgate_decision::NanoUsd;
 pub use haltgate_session::{
     ALREADY_ALLOWED, AllowedCall, Attempt, Call, Denial, GuardedSession, OutcomeReport, Registration,
@@ -86,6 +87,7 @@ pub use haltgate_session::{
 pub use haltgate_wire::RpcError;
 pub use haltgate_wire::agent::ticket::{Ticket, origin as ticket_origin};
 pub use haltgate_wire::proto::shackle::v1::{GuardConfig, ToolList};
+pub use status::error_detail;
 pub use tls::{Credentials, OpenError};
 
 /// Compiles the example in the user guide as a doctest.

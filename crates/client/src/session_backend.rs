@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use crate::client::Client;
-use crate::connection_pool::error_detail;
+use crate::status::error_detail;
 use crate::watch_streams::run_watch_loop;
 
 /// The heartbeat interval, which keeps an idle session from becoming stale. It comes from section

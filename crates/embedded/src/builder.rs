@@ -79,6 +79,13 @@ pub enum BuildError {
     Start(String),
 }
 
+impl Haltgate {
+    /// Returns a builder with the default options.
+    pub fn builder() -> Builder {
+        Builder::default()
+    }
+}
+
 impl Builder {
     /// Reads the guard from a TOML file, which has the format that `haltgate guard` commands use.
     /// A guard is a set of limits and policy rules, and applies to each session.

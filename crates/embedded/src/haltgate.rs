@@ -14,7 +14,6 @@ use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1 as proto;
 
 use crate::approval::Decision;
-use crate::builder::Builder;
 use crate::engine::{Engine, admin_principal};
 
 /// The name of this library in the audit log.
@@ -49,11 +48,6 @@ impl Drop for Handle {
 }
 
 impl Haltgate {
-    /// Returns a builder with the default options.
-    pub fn builder() -> Builder {
-        Builder::default()
-    }
-
     pub(crate) fn new(engine: Arc<Engine>, public_key: [u8; 32]) -> Self {
         let handle = Arc::new(Handle(engine));
         Self { handle, public_key }

@@ -29,6 +29,7 @@ mod allowlist;
 mod arguments;
 mod checks;
 mod code;
+mod command_list;
 mod data;
 mod expand;
 mod files;
@@ -38,19 +39,21 @@ mod parse;
 mod program;
 mod roles;
 mod sed;
+mod state;
 mod syntax;
 mod value;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use command_list::{SimpleCommand, simple_commands};
 use data::{Data, Trust};
-use flow::{Choices, Directories, Frame, State, Trap};
+use flow::{Choices, Frame, Trap};
 use haltgate_decision::inspector_signal::{Signal, Signals};
 use haltgate_decision::tool_catalog::{Dialect, Inspect};
 use haltgate_decision::value::normalized_path::can_be_workspace;
 use haltgate_decision::value::wildcard_pattern::Pattern;
 use haltgate_decision::work_limit::Fuel;
-pub use syntax::{SimpleCommand, simple_commands};
+use state::{Directories, State};
 use value::Value;
 
 use super::Context;
@@ -119,7 +122,7 @@ pub(super) fn inspect(
     analyzer.revoke_if(Signal::ShellListed, inspect.allowlist.is_empty());
     if has_workspace && context.directory().is_empty() {
         // No number of `..` components leads from an unknown directory into the workspace.
-        flow::merge_directories(&mut analyzer.state.directories, &[None]);
+        state::merge_directories(&mut analyzer.state.directories, &[None]);
     }
     let result = if inspect.dialect == Dialect::Windows {
         analyzer.unresolved_if(true);

@@ -10,7 +10,7 @@ use haltgate_audit::signed_command::is_token;
 use crate::apply_context::{ApplyContext, ApplyError, ApplyInput, ApplyResult};
 use crate::command::{Batch, Command};
 use crate::event::Event;
-use crate::refusal::{AccessError, Refusal};
+use crate::row::refusal::{AccessError, Refusal};
 use crate::row::reply::Reply;
 use crate::row::{Credential, Fault, Read as _, Revoked, Rows};
 use crate::row_overlay::Overlay;

@@ -36,6 +36,7 @@ pub mod outcome;
 pub mod pending_action;
 pub mod price;
 pub mod proposal;
+pub mod refusal;
 pub mod reply;
 pub mod revocation;
 pub mod run;

@@ -9,7 +9,7 @@ use haltgate_decision::{DurationNs, SessionId, Timestamp};
 use crate::command::Register;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::run_limits;
-use crate::refusal::{InvalidError, Refusal};
+use crate::row::refusal::{InvalidError, Refusal};
 use crate::row::session::SharedBy;
 use crate::row::{Credential, Fault, Guard, Read as _, Rows, Run, Session};
 use crate::scope::RunId;

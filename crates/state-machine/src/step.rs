@@ -1,5 +1,4 @@
-//! Logic that several command handlers share. `tests/tests/workspace/module_layers.rs` defines the
-//! order in which these modules may use each other.
+//! Logic that several command handlers share.
 
 pub(crate) mod accounts;
 pub(crate) mod approval;

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use haltgate_decision::OrganizationId;
 
 use crate::command::{Command, Principal};
-use crate::refusal::{InvalidError, Refusal};
+use crate::row::refusal::{InvalidError, Refusal};
 use crate::row::steps::{BUNDLE_STEPS_MAX, GuardSteps, ROW_STEPS};
 use crate::row::{Guard, Key, Row};
 

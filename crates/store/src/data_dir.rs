@@ -3,7 +3,6 @@
 //! The [`DataDir`] trait is implemented by a real directory (`fs`), in memory (`volatile`) and by
 //! a simulation for tests (`memory`). The `metadata` module documents the layout on disk.
 
-pub(crate) mod disk_space;
 mod fs;
 #[cfg(feature = "testing")]
 pub(crate) mod memory;
@@ -18,12 +17,12 @@ use std::sync::Arc;
 pub(crate) use fs::FsDataDir;
 pub(crate) use volatile::VolatileDataDir;
 
-use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::Identity;
 use crate::error::StoreError;
+use crate::format::snapshot_file::{Chunk, SnapshotData, SnapshotInfo};
 use crate::kv::KvStore;
+use crate::kv::disk_space::DiskMonitor;
 use crate::pending_call_params::PendingParams;
-use crate::snapshot::{Chunk, SnapshotData, SnapshotInfo};
 
 /// The operations on a data directory that span more than one database.
 pub(crate) trait DataDir: fmt::Debug + Send + Sync {

@@ -5,8 +5,6 @@ use std::path::PathBuf;
 
 use haltgate_state_machine::row::Fault;
 
-use crate::kv::DiskError;
-
 /// An error from the store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
@@ -219,5 +217,22 @@ impl StoreError {
 impl From<StoreError> for io::Error {
     fn from(error: StoreError) -> Self {
         io::Error::other(error)
+    }
+}
+
+/// A database failure. Writes since the last sync may be lost, so the process must stop.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("database error: {0}")]
+pub struct DiskError(pub String);
+
+impl From<DiskError> for io::Error {
+    fn from(error: DiskError) -> Self {
+        io::Error::other(error)
+    }
+}
+
+impl From<DiskError> for Fault {
+    fn from(error: DiskError) -> Self {
+        Self::Storage(error.to_string())
     }
 }

@@ -3,15 +3,15 @@
 //! A node has three databases: the log, the state and the history. They are stored in RocksDB, or
 //! in memory during tests.
 
+pub(crate) mod disk_space;
 #[cfg(feature = "testing")]
 pub(crate) mod memory;
 pub(crate) mod rocks;
 pub(crate) mod write_buffer;
 
 use std::fmt;
-use std::io;
 
-use haltgate_state_machine::row::Fault;
+use crate::error::DiskError;
 
 /// A separate namespace for keys. In RocksDB, each keyspace is a column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -159,21 +159,4 @@ pub trait KvStore: Read + fmt::Debug + Send + Sync {
     }
     /// Marks the database as replaced, so that its files are deleted when it is dropped.
     fn retire(&self);
-}
-
-/// A database failure. Writes since the last sync may be lost, so the process must stop.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("database error: {0}")]
-pub struct DiskError(pub String);
-
-impl From<DiskError> for io::Error {
-    fn from(error: DiskError) -> Self {
-        io::Error::other(error)
-    }
-}
-
-impl From<DiskError> for Fault {
-    fn from(error: DiskError) -> Self {
-        Self::Storage(error.to_string())
-    }
 }

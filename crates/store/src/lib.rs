@@ -40,6 +40,7 @@ mod data_dir;
 mod db_keys;
 mod error;
 mod fault_injection;
+mod format;
 mod kv;
 mod object_storage;
 mod pending_call_params;
@@ -47,6 +48,7 @@ mod raft;
 mod recorded_arguments;
 mod snapshot;
 mod state;
+mod state_reader;
 mod store;
 
 pub use crate::audit::block::{DECODED_BYTES_MAX, SegmentFormatError};
@@ -54,30 +56,29 @@ pub use crate::audit::history::{History, RECENT_ENTRIES};
 pub use crate::audit::segment::{EntryRange, Segment};
 pub use crate::backup::{Backup, RestoreTarget};
 pub use crate::blocking_executor::lower_thread_priority;
-pub use crate::data_dir::disk_space::{DiskMonitor, DiskPressure, DiskSpace};
 #[cfg(feature = "testing")]
 pub use crate::data_dir::memory::MemoryNode;
 pub use crate::data_dir::metadata::Identity;
 pub use crate::error::{BackfillError, BackupError, SnapshotError, StoreError};
 #[cfg(feature = "fault-injection")]
 pub use crate::fault_injection::injected_bugs::Bug;
+pub use crate::format::codec::{DecodeError, decode_entry};
+pub use crate::format::snapshot_file::{CHUNK_BYTES, Chunk, Snapshot, SnapshotData, SnapshotInfo};
+pub use crate::format::type_config::{
+    ApplyResponse, Entry, LogId, Member, Membership, Payload, Raft, SnapshotMeta, StoredMembership, Vote,
+};
+pub use crate::kv::disk_space::{DiskMonitor, DiskPressure, DiskSpace};
 #[cfg(feature = "testing")]
 pub use crate::kv::memory::{CrashSurvival, MemoryDisk};
 pub use crate::object_storage::{Location, ObjectStorage, ObjectStorageError, StoredSegment};
 pub use crate::pending_call_params::{PENDING_PARAMS_BYTES_MAX, ParamsKind, PendingParams};
-pub use crate::raft::codec::{DecodeError, decode_entry};
 pub use crate::raft::log_store::{LogReader, LogStore};
 pub use crate::raft::state_machine::StateMachine;
-pub use crate::raft::type_config::{
-    ApplyResponse, Entry, LogId, Member, Membership, Payload, Raft, SnapshotMeta, StoredMembership, Vote,
-};
 pub use crate::recorded_arguments::{Cursor, RECORDS_PER_BATCH, RecordedArguments};
 #[cfg(feature = "testing")]
 pub use crate::snapshot::InstallStage;
-pub use crate::snapshot::{
-    CHUNK_BYTES, Chunk, Snapshot, SnapshotBuilder, SnapshotData, SnapshotInfo, SnapshotReceiver, Snapshots,
-};
+pub use crate::snapshot::{SnapshotBuilder, SnapshotReceiver, Snapshots};
 pub use crate::state::active_database::Progress;
-pub use crate::state::reader::{StateHash, StateReader, StateView};
 pub use crate::state::row_cache::CachedReader;
+pub use crate::state_reader::{StateHash, StateReader, StateView};
 pub use crate::store::{IdentityHandle, Options, Store};

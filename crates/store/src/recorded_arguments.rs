@@ -25,8 +25,8 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Params, params, params_from_iter};
 use tokio::sync::watch;
 
-use crate::data_dir::disk_space::{DiskMonitor, DiskPressure};
 use crate::error::StoreError;
+use crate::kv::disk_space::{DiskMonitor, DiskPressure};
 
 /// The name of the directory within the data directory.
 pub(crate) const DIRECTORY: &str = "arguments";

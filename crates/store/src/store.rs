@@ -6,11 +6,11 @@ use std::sync::Arc;
 use crate::audit::history::{History, RECENT_ENTRIES};
 use crate::blocking_executor::Executor;
 use crate::context::StoreContext;
-use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::Identity;
 use crate::data_dir::{DataDir, FsDataDir, VolatileDataDir};
 use crate::error::StoreError;
 use crate::kv::KvStore;
+use crate::kv::disk_space::DiskMonitor;
 use crate::kv::rocks::Kind;
 use crate::pending_call_params::PendingParams;
 use crate::raft::log_store::LogStore;
@@ -19,9 +19,9 @@ use crate::raft::state_machine::StateMachine;
 use crate::recorded_arguments::{self, RecordedArguments};
 use crate::snapshot::Snapshots;
 use crate::state::active_database::{CurrentState, Progress, read_meta};
-use crate::state::reader::StateReader;
 use crate::state::row_cache::{ROW_BYTES, StateDb};
 use crate::state::rows::DbRows;
+use crate::state_reader::StateReader;
 
 /// Handles to all of a node's storage.
 ///

@@ -32,8 +32,6 @@ pub mod signed_command;
 mod time_zone;
 pub mod usage;
 
-use std::str::FromStr;
-
 use haltgate_decision::{CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Timestamp};
 use haltgate_state_machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, ControlSession, DeleteBudget, EndConsole, Engage, GrantBudget,
@@ -42,7 +40,7 @@ use haltgate_state_machine::command::{
 };
 use haltgate_state_machine::query::{AccountFilter, SessionFilter};
 use haltgate_state_machine::row::{Account, Credential, Halt, HaltMode, REVOCATION_KEY_BYTES_MAX, Revoked};
-use haltgate_state_machine::{AccountId, Guard, GuardScope, InvalidScope, Scope};
+use haltgate_state_machine::{AccountId, Guard, GuardScope, Scope};
 
 use crate::agent::{labels, nanoseconds, session_id};
 use crate::enum_map::read_session_status;
@@ -53,6 +51,7 @@ use crate::proto::haltgate::admin::v1 as proto;
 use crate::proto::haltgate::admin::v1::budgets_set_request::Limit as NewLimit;
 use crate::proto::shackle::v1::GuardConfig;
 use crate::request_fingerprint::Fingerprint;
+use crate::scope::{owner_scope, parse_scope};
 use crate::validate::{ValidationError, bounded, id, parse_enum, reject, visible_name};
 
 /// The maximum length of a reason, justification or note, in bytes.
@@ -478,19 +477,6 @@ pub fn session_filter(message: &proto::SessionsListRequest) -> Result<SessionFil
     })
 }
 
-/// Parses the scope of a list of sessions or runs, which is an organization, an agent or empty.
-pub fn owner_scope(text: &str) -> Result<Option<Scope>, ValidationError> {
-    if text.is_empty() {
-        return Ok(None);
-    }
-    match parse_scope(text)? {
-        scope @ (Scope::Organization(_) | Scope::Agent(..)) => Ok(Some(scope)),
-        Scope::Global | Scope::Session(_) | Scope::Guard(..) | Scope::Run(_) => {
-            reject("scope", "must be org/ORG, org/ORG/agent/AGENT, or empty")
-        }
-    }
-}
-
 /// The fields that the `Sessions` requests ResetCircuit, Pause, Resume and Terminate have in
 /// common.
 #[derive(Debug, Clone, Copy)]
@@ -768,9 +754,4 @@ pub fn retire_key(
 /// Validates a required justification.
 pub fn justification(text: &str) -> Result<(), ValidationError> {
     bounded("justification", text, 1, REASON_BYTES_MAX)
-}
-
-/// Parses the `scope` field of a request as a halt scope, a guard scope or an account ID.
-pub fn parse_scope<T: FromStr<Err = InvalidScope>>(text: &str) -> Result<T, ValidationError> {
-    T::from_str(text).map_err(|error| ValidationError::new("scope", error.to_string()))
 }

@@ -46,13 +46,12 @@ use crate::proto::shackle::v1 as proto;
 use crate::protocol_version::{Version, negotiate};
 use crate::request_fingerprint::{Fingerprint, optional_request, request_id};
 use crate::validate::{
-    ValidationError, bounded, bounded_pairs, id, is_visible, max_items, optional, reject, visible_name,
+    DIRECTORY_BYTES_MAX, ValidationError, bounded, bounded_pairs, id, is_visible, max_items, optional,
+    reject, text_or_empty, visible_name,
 };
 
 /// The maximum length of a descriptive name, such as a framework or a model, in bytes.
 pub(crate) const LABEL_BYTES_MAX: usize = 256;
-/// The maximum length of a directory's path in bytes, which is Linux's `PATH_MAX`.
-pub(crate) const DIRECTORY_BYTES_MAX: usize = 4096;
 /// The maximum number of holds that one heartbeat renews, which bounds the work of its command.
 const RENEWED_HOLDS_MAX: usize = 256;
 
@@ -641,11 +640,6 @@ pub const fn verdict(verdict: Verdict) -> proto::Verdict {
 /// Converts a timestamp to the signed nanoseconds that messages use, saturating at `i64::MAX`.
 pub fn nanoseconds(time: Timestamp) -> i64 {
     i64::try_from(time.nanos()).unwrap_or(i64::MAX)
-}
-
-/// Converts an optional value to a string field, in which the empty string means that it is absent.
-pub(crate) fn text_or_empty(value: Option<impl ToString>) -> String {
-    value.map_or(String::new(), |value| value.to_string())
 }
 
 /// Converts an optional digest to a bytes field, which is empty if the digest is absent.

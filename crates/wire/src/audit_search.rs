@@ -4,10 +4,10 @@ use haltgate_audit::Kind;
 use haltgate_decision::{AgentId, ApprovalId, OrganizationId, SessionKey, Timestamp, ToolName, Verdict};
 use haltgate_state_machine::Scope;
 
-use crate::admin::owner_scope;
 use crate::audit::parse_verdict;
 use crate::pagination::{Page, page};
 use crate::proto::haltgate::audit::v1 as proto;
+use crate::scope::owner_scope;
 use crate::validate::{ValidationError, bounded, optional, reject};
 
 /// The maximum length in bytes of a model or a reason that can be searched for.

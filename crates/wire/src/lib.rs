@@ -42,6 +42,7 @@ pub mod proto;
 pub mod protocol_version;
 mod request_fingerprint;
 pub mod rpc;
+pub mod scope;
 pub mod validate;
 
 pub use error::{Code, Leader, RpcError};

@@ -5,6 +5,9 @@ use std::collections::HashMap;
 
 use haltgate_decision::IdError;
 
+/// The maximum length of a directory's path in bytes, which is Linux's `PATH_MAX`.
+pub(crate) const DIRECTORY_BYTES_MAX: usize = 4096;
+
 /// An invalid field in a message. The request fails with INVALID_REQUEST and changes nothing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {reason}")]
@@ -144,4 +147,9 @@ pub(crate) fn optional<T>(
 /// Converts the error from parsing an ID into a [`ValidationError`] for `field`.
 pub(crate) fn id<T>(field: &'static str, parsed: Result<T, IdError>) -> Result<T, ValidationError> {
     parsed.map_err(|error| ValidationError::new(field, format!("must be {}", error.rule)))
+}
+
+/// Converts an optional value to a string field, in which the empty string means that it is absent.
+pub(crate) fn text_or_empty(value: Option<impl ToString>) -> String {
+    value.map_or(String::new(), |value| value.to_string())
 }

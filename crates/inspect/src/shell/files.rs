@@ -6,7 +6,7 @@ use haltgate_decision::value::normalized_path::NormalizedPath;
 
 use super::Analyzer;
 use super::data::Trust;
-use super::flow::merge_directories;
+use super::state::merge_directories;
 use super::value::{Certainty, Origin, UNKNOWN, Value, known_parts};
 use crate::file_path::{self, Checked, Location, Operand, PATH_BYTES_MAX};
 use crate::url;

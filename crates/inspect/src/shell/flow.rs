@@ -5,16 +5,15 @@
 
 mod choices;
 mod functions;
-mod state;
 mod variables;
 
 pub(super) use choices::Choices;
 pub(super) use functions::{Frame, Trap};
 use haltgate_decision::inspector_signal::Signal;
-pub(super) use state::{Directories, State, merge_directories};
 
 use super::data::{Entry, Role};
 use super::files::Use;
+use super::state::{State, merge_directories};
 use super::syntax::{self, Body, Clarity, Command, Condition, Part, Pipeline, Redirect, Source, Word};
 use super::value::Value;
 use super::{Analyzer, parse};

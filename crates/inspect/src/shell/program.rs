@@ -5,7 +5,7 @@ use haltgate_decision::inspector_signal::{Signal, Signals};
 use super::arguments::{Group, Invocation, assign_roles};
 use super::data::{Behavior, Entry, Output, Role, Trust};
 use super::files::Use;
-use super::flow::State;
+use super::state::State;
 use super::value::{Certainty, Origin, Value, known_parts};
 use super::{Analyzer, specific_risks};
 

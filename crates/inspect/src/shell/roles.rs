@@ -6,9 +6,9 @@ use haltgate_decision::inspector_signal::Signal;
 
 use super::data::{self, Effect, Output, Role, Syntax, Trust};
 use super::files::Use;
-use super::flow::merge_directories;
 use super::parse::from_windows;
 use super::program::Call;
+use super::state::merge_directories;
 use super::value::{Certainty, Origin, UNKNOWN, Value};
 use super::{Analyzer, specific_risks};
 use crate::file_path::Location;

@@ -5,19 +5,17 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use haltgate_cluster::Permit;
 use haltgate_wire::RpcError;
 use haltgate_wire::rpc::Rpc;
-use tonic::codegen::http::HeaderMap;
-use tonic::metadata::MetadataMap;
 use tonic::service::RoutesBuilder;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::auth::admission::RequestContext;
 use crate::config::PRE_EXEC_STREAM_WEIGHT;
 use crate::grpc::service::{self, ResponseStream};
+use crate::grpc::timeout::request_timeout;
 use crate::state::ServerState;
 
 /// Implements all services of the gRPC port.
@@ -126,77 +124,4 @@ fn message_bytes_max(state: &ServerState, rpcs: &[Rpc]) -> usize {
         0
     };
     state.config.limits.message_bytes.saturating_add(params_bytes)
-}
-
-/// Returns the timeout of the request that has this metadata.
-fn request_timeout(metadata: &MetadataMap, default_ms: u64, max_ms: u64) -> Duration {
-    handler_timeout(grpc_timeout(metadata.as_ref()), default_ms, max_ms)
-}
-
-/// Returns the time that a handler may take. The client's timeout is capped, and shortened slightly
-/// so that the response can still reach it. Without one, the default applies.
-pub fn handler_timeout(requested: Option<Duration>, default_ms: u64, max_ms: u64) -> Duration {
-    let max = Duration::from_millis(max_ms);
-    match requested {
-        Some(requested) => {
-            let margin = (requested / 10).min(Duration::from_millis(10));
-            requested.saturating_sub(margin).min(max)
-        }
-        None => Duration::from_millis(default_ms),
-    }
-}
-
-/// Returns the timeout that the client set, if any. The `grpc-timeout` header consists of up to
-/// eight digits and a unit.
-pub fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
-    let text = headers.get("grpc-timeout")?.to_str().ok()?;
-    let unit = text.chars().last()?;
-    let digits = text.strip_suffix(unit)?;
-    if digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    let amount: u64 = digits.parse().ok()?;
-    match unit {
-        'H' => Some(Duration::from_secs(amount.saturating_mul(3_600))),
-        'M' => Some(Duration::from_secs(amount.saturating_mul(60))),
-        'S' => Some(Duration::from_secs(amount)),
-        'm' => Some(Duration::from_millis(amount)),
-        'u' => Some(Duration::from_micros(amount)),
-        'n' => Some(Duration::from_nanos(amount)),
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use tonic::metadata::MetadataMap;
-
-    use super::request_timeout;
-
-    #[test]
-    fn client_timeout_is_capped_and_has_a_default() {
-        let rows = [
-            (None, Duration::from_secs(2)),
-            (Some("1S"), Duration::from_millis(990)),
-            (Some("250m"), Duration::from_millis(240)),
-            (Some("50m"), Duration::from_millis(45)),
-            (Some("100u"), Duration::from_micros(90)),
-            (Some("0S"), Duration::ZERO),
-            (Some("99999999H"), Duration::from_secs(60)),
-            (Some("999999999S"), Duration::from_secs(2)),
-            (Some("S"), Duration::from_secs(2)),
-            (Some("+1S"), Duration::from_secs(2)),
-            (Some("1s"), Duration::from_secs(2)),
-            (Some(""), Duration::from_secs(2)),
-        ];
-        for (header, expected) in rows {
-            let mut metadata = MetadataMap::new();
-            if let Some(header) = header {
-                metadata.insert("grpc-timeout", header.parse().unwrap());
-            }
-            assert_eq!(request_timeout(&metadata, 2_000, 60_000), expected, "{header:?}");
-        }
-    }
 }

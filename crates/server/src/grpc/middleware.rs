@@ -22,7 +22,7 @@ use tonic::service::Routes;
 use tonic::{Code as Grpc, Status};
 use tower::{Service as _, service_fn};
 
-use crate::grpc::dispatch::grpc_timeout;
+use crate::grpc::timeout::grpc_timeout;
 use crate::identity::Identity;
 use crate::identity::caller::Caller;
 use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody, MULTIPLEX_MESSAGE_BYTES_MAX};

@@ -17,7 +17,6 @@ pub mod detectors;
 pub mod guards;
 pub mod halts;
 pub mod identities;
-mod multiplex;
 mod pre_exec_stream;
 pub mod sessions;
 mod tickets;

@@ -5,7 +5,7 @@ use haltgate_decision::{MatchCost, ToolName};
 use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::charged_accounts::charged_accounts;
-use crate::refusal::InvalidError;
+use crate::row::refusal::InvalidError;
 use crate::row::steps::ORDINARY_NAME_BYTES;
 use crate::row::{Fault, Read as _, Record, Rows, Session};
 use crate::work_limit::{self, MATCH_STEPS_MAX};

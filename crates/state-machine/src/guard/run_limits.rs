@@ -17,8 +17,8 @@ use haltgate_decision::HitlRule;
 use haltgate_decision::facts::Mode;
 use haltgate_decision::session_labels::LABELS_MAX;
 
-use crate::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::guard::{BudgetScope, Guard, Setting, SettingSet, Unsettled};
+use crate::row::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::steps::GuardSteps;
 use crate::row::{Fault, Read as _, Rows, Run, SharedGuard};
 use crate::scope::{GuardScope, RunId};

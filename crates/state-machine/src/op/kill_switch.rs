@@ -14,7 +14,7 @@ use haltgate_audit::{Detail, Entry, Kind};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{Engage, Release};
-use crate::refusal::{AccessError, NotFoundError};
+use crate::row::refusal::{AccessError, NotFoundError};
 use crate::row::{Halt, PendingAction, PendingRelease, Requester};
 use crate::scope::Scope;
 use crate::step::engage::{engage_once, resolve, save_and_reply, with_current_halt};
@@ -77,7 +77,7 @@ fn release_once(
     };
     let sequence = ctx.record(Entry {
         organization_id: organization,
-        detail: detail.to_string(),
+        detail,
         ..ctx.admin_entry(kind, &release.by, &release.request, &release.justification)
     });
     Ok(save_and_reply(ctx, halt, sequence))

@@ -30,9 +30,9 @@ use crate::command::{Execution, PostExec};
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::model_price::PriceSource;
-use crate::refusal::{ConflictError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::guard::{DEFAULT_MAX_OVERDRAFT, Setting, not_negative_or_unset};
 use crate::row::price::Quote;
+use crate::row::refusal::{ConflictError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::reply::{Reply, ReportWarning, Settled};
 use crate::row::usage::UsageName;
 use crate::row::{
@@ -224,7 +224,9 @@ fn settle_call(
         charged: hold.charged,
         success: report.success && report.execution == Execution::Completed,
         uncharged,
-        overdraft: NanoUsd::ZERO.saturating_sub(remaining.unwrap_or(NanoUsd::ZERO)),
+        overdraft: NanoUsd::ZERO
+            .saturating_sub(remaining.unwrap_or(NanoUsd::ZERO))
+            .max(NanoUsd::ZERO),
     };
     let kind = match (report.partial, charge.is_late, report.execution) {
         (true, _, _) => "partial",
@@ -240,7 +242,7 @@ fn settle_call(
         budget_after: remaining.unwrap_or(NanoUsd::ZERO),
         request_id: request.map_or(String::new(), |request| request.id.as_str().to_owned()),
         reason: kind.to_owned(),
-        detail: detail.to_string(),
+        detail,
         facts: Some(usage.bytes()),
         ..ctx.session_entry(Kind::Settlement, &session)
     });

@@ -38,9 +38,9 @@ use crate::guard::argument_amounts::has_amounts;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
 use crate::guard::polling::is_polling;
 use crate::guard::unresolved::check_new_call;
-use crate::refusal::Refusal;
 use crate::row::guard::{RecordArguments, not_negative_or_unset};
 use crate::row::key::CallFingerprint;
+use crate::row::refusal::Refusal;
 use crate::row::reply::{Reply, VerdictReply, Warning};
 use crate::row::{
     Approval, Authorization, Call, CallOwner, Fault, Nonces, PendingAction, Phase, Record, Session, Ticket,

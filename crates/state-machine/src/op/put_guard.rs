@@ -25,9 +25,11 @@ use crate::command::{PutBundle, PutGuard};
 use crate::event::Event;
 use crate::guard::applicable_guards::{GUARD_DEPTH_MAX, ancestry};
 use crate::guard::{ancestors, owners, tree};
-use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::guard::BudgetScope;
 use crate::row::level::{matches_user, needs_ownership};
+use crate::row::refusal::{
+    AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal,
+};
 use crate::row::reply::Reply;
 use crate::row::steps::GuardSteps;
 use crate::row::{Fault, Guard, Key, Read as _, Requester, Row, Rows, SharedGuard};

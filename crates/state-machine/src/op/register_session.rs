@@ -19,9 +19,9 @@ use crate::apply_context::{ApplyContext, ApplyError, ApplyResult};
 use crate::command::Register;
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
-use crate::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
 use crate::row::guard::{DEFAULT_MAX_AGENT_SESSIONS, DEFAULT_MAX_ORGANIZATION_SESSIONS};
 use crate::row::key::session_index_range;
+use crate::row::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
 use crate::row::reply::{Registered, Reply};
 use crate::row::run::WORKER_KEY_PREFIX;
 use crate::row::scope_state::AGENT_GUARDS_MAX;
@@ -218,7 +218,7 @@ fn open(
     };
     let sequence = ctx.record(Entry {
         policy_digest: path.digest().as_bytes().to_vec(),
-        detail: opened.to_string(),
+        detail: opened,
         reason: previous.map_or(String::new(), |previous| format!("continues session/{previous}")),
         facts: software(register),
         ..ctx.session_entry(Kind::SessionRegistered, &session)

@@ -14,7 +14,7 @@ use crate::guard::ancestors::lint_warnings;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::tree;
 use crate::op::{budget, put_guard};
-use crate::refusal::{NotFoundError, Refusal};
+use crate::row::refusal::{NotFoundError, Refusal};
 use crate::row::{Account, Fault, Key, Read as _, Row, Rows};
 use crate::row_overlay::Overlay;
 use crate::scope::{AccountId, GuardScope};

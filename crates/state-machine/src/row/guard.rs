@@ -28,11 +28,11 @@ use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 use crate::encoding::Canonical;
 use crate::principal::AgentPattern;
-use crate::refusal::InvalidError;
 use crate::row::delegation::{DELEGATION_DEPTH_MAX, DELEGATION_FANOUT_MAX};
 use crate::row::level::{Level, check_levels};
 use crate::row::outcome::UnresolvedPolicy;
 use crate::row::price::{Prices, TokenPrice};
+use crate::row::refusal::InvalidError;
 
 /// The maximum length of a list in a guard. Guards are read for every call.
 pub const LIST_MAX: usize = 64;

@@ -15,11 +15,11 @@ use haltgate_decision::{
     Verdict,
 };
 
-use crate::refusal::Refusal;
 use crate::row::account::Account;
 use crate::row::approval::{ApprovalStatus, Successor};
 use crate::row::guard::Guard;
 use crate::row::halt::Halt;
+use crate::row::refusal::Refusal;
 use crate::row::session::SessionStatus;
 use crate::row::ticket::Authorization;
 use crate::scope::AccountId;

@@ -29,10 +29,10 @@ use crate::command::{PreExec, Principal, Request};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::argument_amounts::invalid_argument;
 use crate::guard::charged_accounts::{charged_accounts, display_name, is_only_observed, latched_guards};
-use crate::refusal::{AccessError, NotFoundError, PreconditionError, Refusal};
 use crate::row::budget_hold::Metered;
 use crate::row::guard::Setting;
 use crate::row::meter::{CALL_TOKENS_MAX, Unit};
+use crate::row::refusal::{AccessError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::Reply;
 use crate::row::{
     Account, BudgetScope, Fault, Guard, Hold, Read as _, Record, Requester, Session, Timer, Unsettled,
@@ -836,7 +836,7 @@ impl AccountCommand<'_> {
             let sequence = ctx.record(Entry {
                 budget_before: before.as_ref().map_or(NanoUsd::ZERO, audited_balance),
                 budget_after: audited_balance(&after),
-                detail: detail.to_string(),
+                detail,
                 ..entry
             });
             ctx.save(Record::new(self.account.clone(), after.clone()));

@@ -13,7 +13,7 @@ use haltgate_decision::{DurationNs, OrganizationId};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{Command, Principal};
-use crate::refusal::{AccessError, ProofError};
+use crate::row::refusal::{AccessError, ProofError};
 use crate::row::{Credential, Fault, Read as _, Revoked};
 use crate::signed_command;
 

@@ -15,8 +15,8 @@ use haltgate_decision::{AttemptToken, Digest, RequestId, SessionId};
 use crate::apply_context::{ApplyContext, ApplyResult, request_id_reused};
 use crate::command::{PreExec, Principal};
 use crate::guard::applicable_guards::GuardPath;
-use crate::refusal::{AccessError, ConflictError, InvalidError};
 use crate::row::key::CallFingerprint;
+use crate::row::refusal::{AccessError, ConflictError, InvalidError};
 use crate::row::{
     CALL_JUMP_MAX, CALL_WINDOW, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, Phase, Record, Requester,
     Row, Rows, Session, StoredReply,

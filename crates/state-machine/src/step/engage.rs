@@ -6,7 +6,7 @@ use haltgate_decision::HaltMode;
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{Engage, Principal};
 use crate::event::Event;
-use crate::refusal::{InvalidError, NotFoundError, PreconditionError};
+use crate::row::refusal::{InvalidError, NotFoundError, PreconditionError};
 use crate::row::reply::{HaltReply, Reply};
 use crate::row::{Halt, Read as _, Record, Run, RunHalt, Timer};
 use crate::scope::{GuardScope, Scope};
@@ -66,8 +66,7 @@ pub(crate) fn engage_once(
             stricter_mode: Some(halt.mode).filter(|mode| *mode != engage.mode),
             epoch: halt.epoch,
             incident_id: engage.incident_id.clone(),
-        }
-        .to_string(),
+        },
         ..ctx.admin_entry(Kind::HaltEngaged, &engage.by, &engage.request, &engage.reason)
     });
     ctx.emit(Event::Engaged {

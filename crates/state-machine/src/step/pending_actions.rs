@@ -3,7 +3,7 @@
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::principal::Principal;
-use crate::refusal::Refusal;
+use crate::row::refusal::Refusal;
 use crate::row::{Actor, Fault, Key, PendingAction, Record};
 
 /// Records a pending action of the user `by`. This replaces the user of an earlier one.

@@ -12,7 +12,7 @@ use haltgate_decision::{AgentId, OrganizationId, SessionId};
 use crate::apply_context::{ApplyContext, ApplyError, ApplyResult};
 use crate::guard::run_limits;
 use crate::principal::Principal;
-use crate::refusal::{AccessError, Refusal};
+use crate::row::refusal::{AccessError, Refusal};
 use crate::row::session::PREDECESSORS_MAX;
 use crate::row::{
     Fault, Halt, Read as _, Record, Run, ScopeState, Session, SessionStatus, SharedGuard, Timer,

@@ -26,8 +26,8 @@ use crate::context::StoreContext;
 use crate::db_keys;
 use crate::error::{BackfillError, StoreError};
 use crate::fault_injection::fail_point;
+use crate::format::codec;
 use crate::kv::{Durability, Keyspace, KvStore, Op, Read};
-use crate::raft::codec;
 use crate::state::rows::DbRows;
 
 /// A handle to a node's history of old audit entries.

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use crate::audit::block::Block;
 use crate::db_keys;
 use crate::error::StoreError;
+use crate::format::codec;
 use crate::kv::{Keyspace, Read, read_range};
-use crate::raft::codec;
 use crate::state::rows::DbRows;
 
 /// The two parts of the audit log. `recent` must be a point-in-time view of the state, so that

@@ -8,7 +8,7 @@ use haltgate_audit::{Entry, Seal};
 use minicbor::bytes::ByteVec;
 
 use crate::audit::block::{self, Block, SegmentFormatError};
-use crate::raft::codec;
+use crate::format::codec;
 
 /// The first bytes of a segment.
 const HEADER: &[u8] = b"haltgate audit segment v1\n";

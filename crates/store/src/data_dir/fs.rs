@@ -12,16 +12,16 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tempfile::TempPath;
 
-use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::{self, Identity, Lock};
 use crate::data_dir::watermark::{self, Watermark};
 use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::{SnapshotError, StoreError};
 use crate::fault_injection::fail_point;
+use crate::format::snapshot_file::{Chunk, SnapshotData, SnapshotInfo};
+use crate::kv::disk_space::DiskMonitor;
 use crate::kv::rocks::{Kind, Missing, RocksStore};
 use crate::kv::{Keyspace, KvStore};
 use crate::pending_call_params::PendingParams;
-use crate::snapshot::{Chunk, SnapshotData, SnapshotInfo};
 
 /// A data directory that this process has locked.
 #[derive(Debug)]

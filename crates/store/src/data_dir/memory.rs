@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::Identity;
 use crate::data_dir::volatile::{MemorySnapshotWriter, keep_newest};
 use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::StoreError;
+use crate::format::snapshot_file::SnapshotData;
 use crate::kv::KvStore;
+use crate::kv::disk_space::DiskMonitor;
 use crate::kv::memory::{CrashSurvival, MemoryDisk};
 use crate::pending_call_params::PendingParams;
-use crate::snapshot::SnapshotData;
 
 /// The simulated data directory of one node. Clones share the same data, which outlives the node.
 #[derive(Debug, Clone)]

@@ -2,9 +2,9 @@
 
 use super::{DataDir, FsDataDir};
 use crate::data_dir::memory::MemoryNode;
-use crate::raft::codec;
-use crate::raft::type_config::StoredMembership;
-use crate::snapshot::{SnapshotData, SnapshotInfo};
+use crate::format::codec;
+use crate::format::snapshot_file::{SnapshotData, SnapshotInfo};
+use crate::format::type_config::StoredMembership;
 
 fn finished_snapshot(data_dir: &dyn DataDir, index: u64) -> SnapshotData {
     let applied = Some(codec::log_id(1, 1, index));

@@ -10,14 +10,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::Identity;
 use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::StoreError;
+use crate::format::snapshot_file::{Chunk, SnapshotData, SnapshotInfo};
 use crate::kv::KvStore;
+use crate::kv::disk_space::DiskMonitor;
 use crate::kv::rocks::{Kind, Missing, RocksStore};
 use crate::pending_call_params::PendingParams;
-use crate::snapshot::{Chunk, SnapshotData, SnapshotInfo};
 
 #[derive(Debug)]
 pub(crate) struct VolatileDataDir {

@@ -11,10 +11,6 @@
 
 use haltgate_state_machine::row::Row;
 
-use crate::db_keys::table;
-use crate::kv::write_buffer::{Batch, WriteBuffer};
-use crate::kv::{DiskError, Durability, Keyspace, KvStore, Op};
-
 /// A deliberate bug. The environment variable `HALTGATE_BUG` enables one by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
@@ -55,32 +51,6 @@ impl Bug {
     pub fn is_enabled(self) -> bool {
         std::env::var("HALTGATE_BUG") == Ok(format!("{self:?}"))
     }
-}
-
-/// Deletes a table from a newly installed state if one of the `InstallLoses` bugs is enabled.
-pub(crate) fn drop_table(db: &dyn KvStore) -> Result<(), DiskError> {
-    for (bug, table) in [
-        (Bug::InstallLosesNonces, table::NONCES),
-        (Bug::InstallLosesLatches, table::SCOPE_STATE),
-        (Bug::InstallLosesHalts, table::HALT),
-    ] {
-        if bug.is_enabled() {
-            let delete = Op::DeleteRange(Keyspace::Rows, vec![table], vec![table + 1]);
-            db.write(&[delete], Durability::Synced)?;
-        }
-    }
-    Ok(())
-}
-
-/// Writes the buffered rows before it buffers their audit entries, for [`Bug::AuditOutsideBatch`].
-pub(crate) fn write_separately(db: &WriteBuffer, entries: &[haltgate_audit::Entry]) -> Result<(), DiskError> {
-    if !entries.is_empty() {
-        db.write(&[], Durability::Unsynced)?;
-        let mut batch = Batch::default();
-        crate::raft::codec::add_audit_entries(&mut batch, entries);
-        db.push(batch);
-    }
-    Ok(())
 }
 
 /// Removes the latch from the row that holds the state of an agent or a guard, for

@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::kv::{DiskError, Durability, Keyspace, KvStore, Op, Read, Record, Visitor};
+use crate::error::DiskError;
+use crate::kv::{Durability, Keyspace, KvStore, Op, Read, Record, Visitor};
 
 /// A simulated disk. Clones share the same data, which outlives the node that uses it.
 #[derive(Debug, Clone, Default)]

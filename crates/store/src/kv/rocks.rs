@@ -22,11 +22,9 @@ use rocksdb::{
     ReadOptions, SnapshotWithThreadMode, WriteBatch, WriteOptions,
 };
 
-use crate::data_dir::disk_space::DiskMonitor;
-use crate::error::StoreError;
-use crate::kv::{
-    Backlog, DiskError, Durability, Keyspace, KvStore, Op, Read, Record, RecordRef, Visitor, size,
-};
+use crate::error::{DiskError, StoreError};
+use crate::kv::disk_space::DiskMonitor;
+use crate::kv::{Backlog, Durability, Keyspace, KvStore, Op, Read, Record, RecordRef, Visitor, size};
 
 /// One RocksDB database.
 #[derive(Debug)]

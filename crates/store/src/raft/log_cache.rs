@@ -17,7 +17,7 @@ use std::io;
 
 use openraft::EntryPayload;
 
-use crate::raft::type_config::{Entry, LogId};
+use crate::format::type_config::{Entry, LogId};
 
 /// The most recent log entries, and the bounds of the whole log.
 pub(crate) struct LogCache {

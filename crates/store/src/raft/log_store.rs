@@ -11,8 +11,6 @@ use std::fmt;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
 
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use openraft::base::OptionalSend;
@@ -22,13 +20,14 @@ use tokio::sync::oneshot;
 
 use crate::context::StoreContext;
 use crate::db_keys;
-use crate::error::StoreError;
+use crate::error::{DiskError, StoreError};
 use crate::fault_injection::fail_point;
-use crate::kv::{self, DiskError, Durability, Keyspace, KvStore, Op, Read};
-use crate::raft::codec;
+use crate::format::codec;
+use crate::format::type_config::{Entry, LogId, Raft, Vote};
+use crate::kv::{self, Durability, Keyspace, KvStore, Op, Read};
 use crate::raft::log_cache::{self, LogCache, ReadPlan};
 use crate::raft::log_writer::Writer;
-use crate::raft::type_config::{Entry, LogId, Raft, Vote};
+use crate::snapshot::log_growth::LogGrowth;
 
 /// The write side of the Raft log, which openraft owns.
 #[derive(Debug)]
@@ -41,56 +40,6 @@ pub struct LogReader(Arc<Log>);
 /// The size limit of one read, which is also the limit of one replication message. A read always
 /// returns at least one entry.
 const READ_BYTES_MAX: usize = 1 << 20;
-
-/// Tracks the growth of the log since the last snapshot, and reclaims the space of purged entries.
-#[derive(Debug, Clone)]
-pub(crate) struct LogGrowth {
-    db: Arc<dyn KvStore>,
-    /// The number of bytes that have been appended since the last snapshot.
-    bytes: Arc<AtomicU64>,
-    /// The time at which the log was opened.
-    opened: SystemTime,
-}
-
-impl LogGrowth {
-    /// Counts the whole existing log as growth, so that the next snapshot is built early rather
-    /// than late.
-    fn new(db: Arc<dyn KvStore>) -> Self {
-        Self {
-            bytes: Arc::new(AtomicU64::new(db.size())),
-            db,
-            opened: SystemTime::now(),
-        }
-    }
-
-    fn add(&self, ops: &[Op]) {
-        let bytes = u64::try_from(kv::size(ops)).unwrap_or(u64::MAX);
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    pub fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
-    }
-
-    /// Subtracts the growth that a new snapshot covers.
-    pub fn subtract(&self, bytes: u64) {
-        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-    }
-
-    /// Returns the time since `snapshot_time`, or since the log was opened if there is no snapshot.
-    pub fn age(&self, snapshot_time: Option<SystemTime>) -> Duration {
-        snapshot_time.unwrap_or(self.opened).elapsed().unwrap_or_default()
-    }
-
-    /// Reclaims the disk space of purged entries.
-    pub fn compact_purged(&self) -> Result<(), StoreError> {
-        let Some(purged) = read_log_id(self.db.as_ref(), db_keys::PURGED, "purged log ID")? else {
-            return Ok(());
-        };
-        let until = db_keys::number(purged.index.saturating_add(1));
-        Ok(self.db.compact(Keyspace::LogEntries, &until)?)
-    }
-}
 
 /// The state that `LogStore` and all `LogReader`s share.
 #[derive(Debug)]
@@ -117,7 +66,7 @@ impl LogStore {
     ) -> Result<Self, StoreError> {
         let (current, data_dir) = (&ctx.current, &ctx.data_dir);
         let vote = codec::read(&*db, Keyspace::LogMeta, db_keys::VOTE, "vote", codec::decode_vote)?;
-        let purged = read_log_id(&*db, db_keys::PURGED, "purged log ID")?;
+        let purged = codec::read_purged(&*db)?;
         let last_applied = data_dir.watermark()?.checked_sub(1);
         let last = match db.last(Keyspace::LogEntries)? {
             Some((key, value)) => Some(decode_stored(&key, &value)?.log_id),
@@ -179,10 +128,6 @@ impl LogStore {
     pub(crate) fn growth(&self) -> LogGrowth {
         self.0.growth.clone()
     }
-}
-
-fn read_log_id(db: &dyn Read, key: &[u8], name: &str) -> Result<Option<LogId>, StoreError> {
-    codec::read(db, Keyspace::LogMeta, key, name, codec::decode_log_id)
 }
 
 /// Returns the index of the first stored entry, and checks that it directly follows the purged

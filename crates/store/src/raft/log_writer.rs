@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, JoinHandle};
 
+use crate::error::DiskError;
 #[cfg(feature = "testing")]
 use crate::kv::memory::MemoryStore;
-use crate::kv::{DiskError, Durability, KvStore, Op, size};
+use crate::kv::{Durability, KvStore, Op, size};
 
 /// A callback that runs when a write has reached the requested durability or has failed.
 pub(crate) type Callback = Box<dyn FnOnce(Result<(), DiskError>) + Send>;

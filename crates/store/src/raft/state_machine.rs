@@ -25,12 +25,15 @@ use crate::context::StoreContext;
 use crate::db_keys;
 use crate::error::StoreError;
 use crate::fault_injection::fail_point;
+use crate::format::codec;
+use crate::format::snapshot_file::{Snapshot, SnapshotData, SnapshotInfo};
+use crate::format::type_config::{
+    ApplyResponse, Entry, LogId, Payload, Raft, SnapshotMeta, StoredMembership,
+};
 use crate::kv::write_buffer::Batch;
 use crate::kv::{Keyspace, KvStore as _, read_range};
-use crate::raft::codec;
 use crate::raft::log_cache;
-use crate::raft::type_config::{ApplyResponse, Entry, LogId, Payload, Raft, SnapshotMeta, StoredMembership};
-use crate::snapshot::{self, Snapshot, SnapshotBuilder, SnapshotData, SnapshotInfo};
+use crate::snapshot::{self, SnapshotBuilder};
 use crate::state::active_database::{Progress, read_meta};
 use crate::state::row_cache::StateDb;
 
@@ -184,7 +187,7 @@ impl StateMachine {
         fail_point!(BeforeBatch);
         self.rows.write(overlay, batch);
         #[cfg(feature = "fault-injection")]
-        crate::fault_injection::injected_bugs::write_separately(&self.rows.db, &delayed_entries)?;
+        crate::raft::injected_bugs::write_separately(&self.rows.db, &delayed_entries)?;
         let applied_count = applied.map_or(0, |applied| applied.index.saturating_add(1));
         let synced_count = self.ctx.current.first_unwritten();
         self.watermark = self.watermark.max(applied_count.min(synced_count));
@@ -226,7 +229,7 @@ impl StateMachine {
         let installed = self.ctx.executor.run("installing a snapshot", install).await?;
         let state = StateDb::new(installed?, self.row_cache_capacity);
         #[cfg(feature = "fault-injection")]
-        crate::fault_injection::injected_bugs::drop_table(state.db.as_ref())?;
+        crate::raft::injected_bugs::drop_table(state.db.as_ref())?;
         self.rows = Arc::clone(&state);
         check_version(&self.rows)?;
         self.applied = info.applied;

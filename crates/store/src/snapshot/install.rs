@@ -11,11 +11,11 @@ use crate::audit::history::History;
 use crate::data_dir::DataDir;
 use crate::error::{SnapshotError, StoreError};
 use crate::fault_injection::fail_point;
+use crate::format::codec;
+use crate::format::snapshot_file::{Chunk, SnapshotData};
 use crate::kv::write_buffer::Batch;
 use crate::kv::{Durability, KvStore, Op};
-use crate::raft::codec;
 use crate::snapshot::build::keyspace_for_tag;
-use crate::snapshot::{Chunk, SnapshotData};
 
 /// A stage of a snapshot installation, at which a test can abort it to simulate a crash.
 #[cfg(feature = "testing")]

@@ -14,8 +14,9 @@ use crate::context::StoreContext;
 use crate::data_dir::SnapshotWriter;
 use crate::error::{SnapshotError, StoreError};
 use crate::fault_injection::fail_point;
-use crate::raft::log_store::LogGrowth;
-use crate::snapshot::{self, Chunk, SnapshotData, SnapshotInfo};
+use crate::format::snapshot_file::{Chunk, SnapshotData, SnapshotInfo};
+use crate::snapshot;
+use crate::snapshot::log_growth::LogGrowth;
 
 /// Builds and receives snapshots, and provides the current one for sending.
 #[derive(Debug, Clone)]

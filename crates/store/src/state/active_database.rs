@@ -15,10 +15,10 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{broadcast, watch};
 
 use crate::db_keys;
-use crate::error::StoreError;
-use crate::kv::{DiskError, Keyspace, KvStore as _, Read};
-use crate::raft::codec;
-use crate::raft::type_config::{LogId, StoredMembership};
+use crate::error::{DiskError, StoreError};
+use crate::format::codec;
+use crate::format::type_config::{LogId, StoredMembership};
+use crate::kv::{Keyspace, KvStore as _, Read};
 use crate::state::row_cache::StateDb;
 
 /// The information that the log store, the state machine and all readers share.

@@ -3,8 +3,8 @@
 use haltgate_state_machine::row::{Fault, Key, Row, Rows};
 
 use crate::db_keys;
+use crate::format::codec;
 use crate::kv::{Keyspace, Read, read_range};
-use crate::raft::codec;
 
 /// Uncached access to the rows in a database or a view.
 pub(crate) struct DbRows<'d>(pub &'d dyn Read);

@@ -20,13 +20,11 @@ use haltgate_state_machine::row::proposal::ReviewedProposal;
 use haltgate_state_machine::row::{Approval, ApprovalStatus};
 
 use crate::admin::{REASON_BYTES_MAX, ballot};
-use crate::agent::{
-    PARAMS_BYTES_MAX, digest_bytes, labels, nanoseconds, proposal, session_id, text_or_empty,
-};
+use crate::agent::{PARAMS_BYTES_MAX, digest_bytes, labels, nanoseconds, proposal, session_id};
 use crate::proto::haltgate::admin::v1 as admin;
 use crate::proto::shackle::v1 as proto;
 use crate::request_fingerprint::Fingerprint;
-use crate::validate::{ValidationError, bounded, id, optional, parse_enum, reject};
+use crate::validate::{ValidationError, bounded, id, optional, parse_enum, reject, text_or_empty};
 
 /// Parses an `approval_id` field.
 pub fn approval_id(text: &str) -> Result<ApprovalId, ValidationError> {

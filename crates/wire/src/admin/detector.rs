@@ -5,11 +5,12 @@ use haltgate_state_machine::command::{DetectorReport, Principal, RequireCheckIn}
 use haltgate_state_machine::row::detector::{CHECK_IN_SECONDS, Severity};
 use haltgate_state_machine::row::{CheckInRequirement, DetectorId};
 
-use crate::admin::{REASON_BYTES_MAX, parse_scope};
+use crate::admin::REASON_BYTES_MAX;
 use crate::agent::nanoseconds;
 use crate::pagination::{self, Page};
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::request_fingerprint::Fingerprint;
+use crate::scope::parse_scope;
 use crate::validate::{ValidationError, bounded, id, parse_enum, reject};
 
 /// Parses a `Detectors.Report` request.

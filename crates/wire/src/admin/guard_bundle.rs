@@ -6,9 +6,10 @@
 use haltgate_state_machine::command::{BUNDLE_GUARDS_MAX, Principal, PutBundle};
 use haltgate_state_machine::{Guard, GuardScope};
 
-use crate::admin::{REASON_BYTES_MAX, parse_scope, scoped_guard};
+use crate::admin::{REASON_BYTES_MAX, scoped_guard};
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::request_fingerprint::Fingerprint;
+use crate::scope::parse_scope;
 use crate::validate::{ValidationError, bounded, max_items, reject};
 
 /// Parses a `Guards.PutBundle` request. The state machine verifies the signature.

@@ -5,12 +5,13 @@ use haltgate_state_machine::command::{AbortCall, Principal, ReconcileCall};
 use haltgate_state_machine::query::CallFilter;
 use haltgate_state_machine::row::outcome::{OpenCall, ReconciledOutcome};
 
-use super::{justification, owner_scope};
-use crate::agent::{above_zero, nanoseconds, session_id, text_or_empty};
+use super::justification;
+use crate::agent::{above_zero, nanoseconds, session_id};
 use crate::pagination::page;
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::request_fingerprint::Fingerprint;
-use crate::validate::{ValidationError, reject};
+use crate::scope::owner_scope;
+use crate::validate::{ValidationError, reject, text_or_empty};
 
 /// Parses a `Sessions.ListCalls` request.
 pub fn filter(message: &proto::SessionsListCallsRequest) -> Result<CallFilter, ValidationError> {

@@ -5,10 +5,11 @@ use haltgate_state_machine::Scope;
 use haltgate_state_machine::command::{EraseArguments, Principal};
 use haltgate_state_machine::recorded_call::{CALLS_PER_QUERY_MAX, CallQuery, RecordedCall, Stage};
 
-use crate::admin::{REASON_BYTES_MAX, parse_scope};
+use crate::admin::REASON_BYTES_MAX;
 use crate::agent::{nanoseconds, session_id};
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::request_fingerprint::Fingerprint;
+use crate::scope::parse_scope;
 use crate::validate::{ValidationError, bounded, id, max_items, reject};
 
 /// Parses an `Arguments.Get` request.

@@ -4,9 +4,9 @@
 use haltgate_state_machine::row::Run;
 use haltgate_state_machine::{RunId, Scope};
 
-use crate::agent::{labels, nanoseconds, session_id, text_or_empty};
+use crate::agent::{labels, nanoseconds, session_id};
 use crate::proto::haltgate::admin::v1 as proto;
-use crate::validate::ValidationError;
+use crate::validate::{ValidationError, text_or_empty};
 
 /// Parses the `session_id` of a `Sessions.Get` request, which can also be the scope of a run.
 pub fn session_or_run(text: &str) -> Result<Scope, ValidationError> {

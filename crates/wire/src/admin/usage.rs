@@ -9,9 +9,9 @@ use haltgate_state_machine::row::UsageTotals;
 use haltgate_state_machine::row::usage::{Interval, Label, UsageName};
 use prost::Message as _;
 
-use crate::agent::{nanoseconds, text_or_empty};
+use crate::agent::nanoseconds;
 use crate::proto::haltgate::admin::v1 as proto;
-use crate::validate::{ValidationError, max_items, parse_enum, reject};
+use crate::validate::{ValidationError, max_items, parse_enum, reject, text_or_empty};
 
 /// The default number of rows in a page. It is larger than for other lists, because the node adds
 /// up the whole time range again for each page.

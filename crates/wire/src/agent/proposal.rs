@@ -6,10 +6,11 @@ use haltgate_decision::{Digest, Keyword, RequestId, SessionId, ToolName, hex, un
 use haltgate_state_machine::row::level::EVIDENCE_MAX;
 use haltgate_state_machine::row::proposal::{Evidence, Proposal};
 
-use crate::agent::text_or_empty;
 use crate::guard_config::catalog::optional_one_of;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::{ValidationError, bounded, id, max_items, optional, reject, visible_name};
+use crate::validate::{
+    ValidationError, bounded, id, max_items, optional, reject, text_or_empty, visible_name,
+};
 
 // A proposal is written to the Raft log and an approver must read it, so these limits are low.
 const PURPOSE_BYTES_MAX: usize = 1_024;

@@ -13,11 +13,12 @@ use haltgate_state_machine::query::SessionView;
 use haltgate_state_machine::row::Session;
 use haltgate_state_machine::row::outcome::AbortedCall;
 
-use crate::agent::{digest_bytes, labels, nanoseconds, text_or_empty};
+use crate::agent::{digest_bytes, labels, nanoseconds};
 use crate::enum_map;
 use crate::guard_config::guard_config;
 use crate::money;
 use crate::proto::shackle::v1 as proto;
+use crate::validate::text_or_empty;
 
 /// The amount of detail to include about a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

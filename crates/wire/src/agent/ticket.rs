@@ -13,10 +13,9 @@ use haltgate_state_machine::command::{Principal, Redeem};
 use haltgate_state_machine::reply::Redeemed;
 use haltgate_state_machine::row::Authorization;
 
-use crate::agent::text_or_empty;
 use crate::proto::shackle::v1 as proto;
 use crate::request_fingerprint::Fingerprint;
-use crate::validate::{ValidationError, reject};
+use crate::validate::{ValidationError, reject, text_or_empty};
 
 /// Encodes and signs the ticket for an ALLOW.
 pub fn authorization(allowed: &Authorization, chain_id: &str, signer: &Signer) -> Vec<u8> {

@@ -21,9 +21,10 @@ use haltgate_state_machine::row::guard::PROJECT_DIRECTORY;
 
 use super::setting::Setting;
 use super::{check_length, non_empty, parse_list, pattern, texts, tool};
-use crate::agent::{DIRECTORY_BYTES_MAX, text_or_empty};
 use crate::proto::shackle::v1 as proto;
-use crate::validate::{ValidationError, bounded, id, max_items, optional, reject};
+use crate::validate::{
+    DIRECTORY_BYTES_MAX, ValidationError, bounded, id, max_items, optional, reject, text_or_empty,
+};
 
 /// The maximum number of other key paths of one inspected argument.
 const ALTERNATIVES_MAX: usize = 8;

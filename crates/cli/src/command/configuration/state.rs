@@ -8,10 +8,11 @@ use haltgate_state_machine::row::meter::Meter;
 use haltgate_state_machine::row::{Key, Row};
 use haltgate_state_machine::{Guard, GuardScope};
 use haltgate_wire::ValidationError;
-use haltgate_wire::admin::{meter, parse_scope};
+use haltgate_wire::admin::meter;
 use haltgate_wire::guard_config::{self, guard_config};
 use haltgate_wire::proto::haltgate::admin::v1::{self as admin, account};
 use haltgate_wire::proto::shackle::v1::GuardConfig;
+use haltgate_wire::scope::parse_scope;
 
 /// The settings of every scope. An account has the same name as the guard of its owner.
 pub type State = BTreeMap<GuardScope, Settings>;

@@ -4,8 +4,7 @@ use std::rc::Rc;
 
 use haltgate_decision::inspector_signal::Signal;
 
-use super::state::{State, Variable};
-use super::variables::is_positional;
+use crate::shell::state::{State, Variable, is_positional};
 use crate::shell::syntax::{self, Body, Command};
 use crate::shell::value::{Certainty, Value};
 use crate::shell::{Analyzer, specific_risks};

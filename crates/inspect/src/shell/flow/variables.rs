@@ -5,9 +5,9 @@ use std::rc::Rc;
 
 use super::functions::HOOK_LIST_SUFFIX;
 use super::hides_command;
-use super::state::{Variable, merge_directories};
 use crate::shell::data::{self, Effect, Role, Trust, matches_any};
 use crate::shell::program::Call;
+use crate::shell::state::{Variable, is_positional, merge_directories};
 use crate::shell::value::{Certainty, Origin, Value};
 use crate::shell::{Analyzer, syntax};
 
@@ -306,9 +306,4 @@ pub(super) fn assigned_name(assignment: &Value) -> &str {
         .next()
         .unwrap_or_default()
         .trim_end_matches('+')
-}
-
-/// Returns whether a variable is one of `$1` to `$9`, or `$@`.
-pub(super) fn is_positional(name: &str) -> bool {
-    matches!(name.as_bytes(), [b'1'..=b'9' | b'@'])
 }

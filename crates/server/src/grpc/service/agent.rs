@@ -6,6 +6,8 @@
 //! A session is one run of an agent. The agent opens it with `Register`, asks for a verdict before
 //! each tool call with `PreExec`, and reports the outcome of the call with `PostExec`.
 
+mod multiplex;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,11 +22,11 @@ use haltgate_wire::agent::report::{self, ParsedReport, PriceDetails};
 use haltgate_wire::agent::session::DetailLevel;
 use haltgate_wire::proto::shackle::v1 as proto;
 
+pub use self::multiplex::multiplex;
 use crate::auth::admission::RequestContext;
 pub use crate::grpc::service::agent_watch::{wait_approval, watch_control};
 pub use crate::grpc::service::delegation::delegate;
 use crate::grpc::service::delegation::register_worker;
-pub use crate::grpc::service::multiplex::multiplex;
 pub use crate::grpc::service::pre_exec_stream::pre_exec_stream;
 pub use crate::grpc::service::tickets::{redeem, verify_authorization};
 use crate::state::ServerState;

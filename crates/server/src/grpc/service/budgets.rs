@@ -14,6 +14,7 @@ use haltgate_state_machine::row::{Account, Fault, Read as _};
 use haltgate_state_machine::{AccountId, query};
 use haltgate_store::StateView;
 use haltgate_wire::proto::haltgate::admin::v1 as proto;
+use haltgate_wire::scope::parse_scope;
 use haltgate_wire::{Code, RpcError, admin};
 
 use crate::auth::admission::RequestContext;
@@ -111,7 +112,7 @@ pub async fn preview_delete(
     ctx: &RequestContext,
     message: proto::BudgetsPreviewDeleteRequest,
 ) -> Result<proto::BudgetsPreviewDeleteResponse, RpcError> {
-    let id: AccountId = admin::parse_scope(&message.scope)?;
+    let id: AccountId = parse_scope(&message.scope)?;
     // `get` checks that the caller may access the account.
     let account = get(state, ctx, proto::BudgetsGetRequest { scope: message.scope })
         .await?
@@ -170,7 +171,7 @@ pub async fn get(
     ctx: &RequestContext,
     message: proto::BudgetsGetRequest,
 ) -> Result<proto::BudgetsGetResponse, RpcError> {
-    let id: AccountId = admin::parse_scope(&message.scope)?;
+    let id: AccountId = parse_scope(&message.scope)?;
     state.admission.check_role(ctx, rbac::account_target(&id))?;
     let principal = ctx.principal();
     let ((accessible, found), log_index) = state

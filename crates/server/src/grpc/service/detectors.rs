@@ -6,8 +6,9 @@ use haltgate_state_machine::command::CheckIn;
 use haltgate_state_machine::row::{CheckInRequirement, Read as _};
 use haltgate_state_machine::{Refusal, Scope, query};
 use haltgate_wire::RpcError;
-use haltgate_wire::admin::{detector, parse_scope};
+use haltgate_wire::admin::detector;
 use haltgate_wire::proto::haltgate::admin::v1 as proto;
+use haltgate_wire::scope::parse_scope;
 
 use super::halts::confirm_engaged;
 use crate::auth::admission::RequestContext;

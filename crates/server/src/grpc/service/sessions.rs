@@ -16,6 +16,7 @@ use haltgate_wire::admin::{self, SessionCommand};
 use haltgate_wire::agent::session::DetailLevel;
 use haltgate_wire::pagination::page;
 use haltgate_wire::proto::haltgate::admin::v1 as proto;
+use haltgate_wire::scope::owner_scope;
 use haltgate_wire::{RpcError, agent};
 
 use crate::auth::admission::RequestContext;
@@ -57,7 +58,7 @@ pub async fn list_runs(
     ctx: &RequestContext,
     message: proto::SessionsListRunsRequest,
 ) -> Result<proto::SessionsListRunsResponse, RpcError> {
-    let scope = admin::owner_scope(&message.scope)?;
+    let scope = owner_scope(&message.scope)?;
     let page = page(message.page_size, &message.page_token)?;
     if let Some(scope) = &scope {
         state.admission.check_role(ctx, rbac::scope_target(scope))?;

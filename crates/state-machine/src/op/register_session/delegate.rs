@@ -11,9 +11,9 @@ use crate::command::{AgentPattern, Delegate, Principal};
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::charged_accounts::is_only_observed;
-use crate::refusal::{InvalidError, PreconditionError};
 use crate::row::account::Reservation;
 use crate::row::delegation::{DEFAULT_DELEGATION_TTL, Delegation, TREE_SESSIONS_MAX, credential_id};
+use crate::row::refusal::{InvalidError, PreconditionError};
 use crate::row::reply::{Registered, Reply};
 use crate::row::{
     Account, Credential, Fault, Guard, Record, Requester, SESSION_RETENTION, Session, SharedGuard, Timer,
@@ -110,7 +110,7 @@ fn insert(
     };
     ctx.record(Entry {
         policy_digest: path.digest().as_bytes().to_vec(),
-        detail: opened.to_string(),
+        detail: opened,
         reason: format!(
             "delegated by session/{} until {}",
             command.parent,

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::{BATCHES_MAX, BYTES_MAX, Batch, WriteBuffer};
+use crate::error::DiskError;
 use crate::kv::memory::{CrashSurvival, MemoryDisk};
-use crate::kv::{DiskError, Keyspace, KvStore, Read, read_range};
+use crate::kv::{Keyspace, KvStore, Read, read_range};
 
 type Changes = BTreeMap<(Keyspace, u8), Option<u8>>;
 

@@ -9,10 +9,10 @@ use super::READ_BYTES_MAX;
 use crate::data_dir::memory::MemoryNode;
 use crate::db_keys;
 use crate::error::StoreError;
+use crate::format::codec;
+use crate::format::type_config::{Entry, LogId, Payload};
 use crate::kv::memory::CrashSurvival;
 use crate::kv::{Durability, Keyspace, KvStore, Op};
-use crate::raft::codec;
-use crate::raft::type_config::{Entry, LogId, Payload};
 use crate::store::{Options, Store};
 
 fn entry(index: u64, byte: u8) -> Entry {

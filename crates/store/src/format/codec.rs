@@ -13,9 +13,9 @@ use openraft::impls::leader_id_adv::LeaderId;
 
 use crate::db_keys;
 use crate::error::StoreError;
+use crate::format::type_config::{Entry, LogId, Member, Membership, Payload, StoredMembership, Vote};
 use crate::kv::write_buffer::Batch;
 use crate::kv::{Keyspace, Op, Read};
-use crate::raft::type_config::{Entry, LogId, Member, Membership, Payload, StoredMembership, Vote};
 
 /// The reason why a stored record cannot be decoded.
 #[derive(Debug, thiserror::Error)]
@@ -93,6 +93,17 @@ pub(crate) fn read<T, E: Display>(
 ) -> Result<Option<T>, StoreError> {
     let decoded = db.get(keyspace, key)?.map(|bytes| decode(&bytes)).transpose();
     decoded.map_err(|error| StoreError::Corrupt(format!("cannot decode the {name}: {error}")))
+}
+
+/// Reads the ID of the last purged entry from the log database.
+pub(crate) fn read_purged(db: &dyn Read) -> Result<Option<LogId>, StoreError> {
+    read(
+        db,
+        Keyspace::LogMeta,
+        db_keys::PURGED,
+        "purged log ID",
+        decode_log_id,
+    )
 }
 
 pub(crate) fn put_vote(vote: &Vote) -> Op {
@@ -284,7 +295,7 @@ mod tests {
         LogIdRecord, decode_entry, decode_membership, decode_vote, encode_entry, encode_membership,
         encode_vote,
     };
-    use crate::raft::type_config::{Entry, Member, Membership, Payload, StoredMembership, Vote};
+    use crate::format::type_config::{Entry, Member, Membership, Payload, StoredMembership, Vote};
 
     fn membership() -> Membership {
         let member = Member {

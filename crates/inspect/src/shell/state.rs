@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use crate::shell::value::Value;
+use super::value::Value;
 
 /// The maximum number of possible working directories. An unknown one replaces the rest.
 const DIRECTORIES_MAX: usize = 8;
@@ -15,10 +15,10 @@ const DIRECTORIES_MAX: usize = 8;
 const VALUES_MAX: usize = 16;
 
 /// The possible working directories, the most likely first. `None` is an unknown directory.
-pub(in crate::shell) type Directories = Rc<[Option<String>]>;
+pub(super) type Directories = Rc<[Option<String>]>;
 
 #[derive(Clone, PartialEq, Eq)]
-pub(in crate::shell) struct State {
+pub(super) struct State {
     pub directories: Directories,
     /// The variables that the script may have set. A function has the same scope as a variable, so
     /// its text is also kept here, under a name that ends in `()`.
@@ -30,7 +30,7 @@ pub(in crate::shell) struct State {
 }
 
 #[derive(Clone, PartialEq, Eq)]
-pub(in crate::shell) struct Variable {
+pub(super) struct Variable {
     /// The possible values. `None` is the value that the shell had before the script started.
     pub values: Vec<Option<Value>>,
     /// Whether child processes are certain to receive the variable.
@@ -187,4 +187,9 @@ pub fn merge_directories(directories: &mut Directories, others: &[Option<String>
         all.push(None);
     }
     *directories = all.into();
+}
+
+/// Returns whether a variable is one of `$1` to `$9`, or `$@`.
+pub(super) fn is_positional(name: &str) -> bool {
+    matches!(name.as_bytes(), [b'1'..=b'9' | b'@'])
 }
