@@ -10,6 +10,7 @@
 
 mod clock_skew;
 mod membership_and_failover;
+mod module_graph;
 mod module_layers;
 mod size_limits;
 mod tidy;

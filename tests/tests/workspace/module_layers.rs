@@ -9,7 +9,7 @@ use crate::module_graph::{self, Graph, cycles};
 /// The layers of the state machine, lowest first. A module may not use one in a later layer.
 const LAYERS: &[&[&str]] = &[
     &["encoding", "scope", "principal", "event"],
-    &["row", "refusal", "row_steps"],
+    &["row", "row_steps"],
     &["command", "work_limit", "version", "signed_command"],
     &["row_overlay", "session_tree", "guard"],
     &[
@@ -29,13 +29,17 @@ const LAYERS: &[&[&str]] = &[
 
 #[test]
 fn sibling_modules_have_no_import_cycles() {
-    let crates = fs::read_dir("../crates")
-        .unwrap()
-        .map(|entry| entry.unwrap().path());
+    let entries = |path: &Path| fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
+    let others = ["../chaos", "../tests", "../tests/fuzz"].map(PathBuf::from);
+    let packages = entries(Path::new("../crates")).chain(others);
+    let mut sources = Vec::from_iter(packages.map(|package| package.join("src")));
     let mut problems = Vec::new();
-    for package in crates.chain(["../chaos", "../tests", "../tests/fuzz"].map(PathBuf::from)) {
-        for ((user, used), uses) in cycles(&graph_of(&package)) {
-            problems.push(format!("{}: {user} -> {used}: {uses:?}", package.display()));
+    while let Some(source) = sources.pop() {
+        if source.join("bin").exists() {
+            sources.extend(entries(&source.join("bin")));
+        }
+        for ((user, used), uses) in cycles(&graph_of(&source)) {
+            problems.push(format!("{}: {user} -> {used}: {uses:?}", source.display()));
         }
     }
     assert!(
@@ -51,7 +55,7 @@ fn state_machine_uses_no_higher_layer_and_no_handler_uses_another() {
         let index = LAYERS.iter().position(|layer| layer.contains(&module));
         index.unwrap_or_else(|| panic!("{module} is not listed in LAYERS"))
     };
-    let mut graph = graph_of(Path::new("../crates/state-machine"));
+    let mut graph = graph_of(Path::new("../crates/state-machine/src"));
     graph.retain(|(user, used), _| match user.rsplit_once("::") {
         Some((parent, _)) => parent == "op",
         None => layer(user) < layer(used),
@@ -92,8 +96,7 @@ fn cycle_is_detected_in_every_form_of_import() {
     }
 }
 
-fn graph_of(package: &Path) -> Graph {
-    let source = package.join("src");
+fn graph_of(source: &Path) -> Graph {
     let read = |file: &str| {
         let path = source.join(file);
         fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
