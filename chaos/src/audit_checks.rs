@@ -148,16 +148,9 @@ pub fn verdicts<'c>(chain: &'c [AuditEntry], verdict: &str) -> impl Iterator<Ite
     chain.iter().filter(move |entry| entry["verdict"] == *verdict)
 }
 
-/// Returns the charged amount from an entry whose detail starts like `held 1.50 charged 0.75`.
+/// Returns the amount that a settlement or an expired hold charged.
 fn charged_nanos(entry: &Value) -> i64 {
-    let detail = entry["detail"].as_str().expect("the entry should have a detail");
-    let amount = detail
-        .split(' ')
-        .skip_while(|word| *word != "charged")
-        .nth(1)
-        .expect("the detail should contain a charged amount");
-    amount
-        .parse::<haltgate_decision::NanoUsd>()
-        .expect("the charge should be a dollar amount")
-        .nanos()
+    entry["detail"]["charged_nanos"]
+        .as_i64()
+        .expect("the detail should contain a charged amount")
 }

@@ -347,6 +347,8 @@ impl FaultInjector {
             by: Principal::cluster_wide("cluster/auditor/mallory"),
             rpc: "Halts.Release".to_owned(),
             reason: "x".repeat(1 << self.rng.random_range(0..16)),
+            repeats: 0,
+            others: 0,
         });
         sim.spawn_on(&node, async move |node| {
             join_all((0..64).map(|_| node.propose(command.clone(), Priority::Call, COMMAND_TIMEOUT))).await;

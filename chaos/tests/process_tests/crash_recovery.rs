@@ -222,8 +222,9 @@ async fn former_leader_loses_only_uncommitted_entries_after_any_crash() {
     assert_nothing_lost(&cluster, &[]);
     let chain = cluster.export_audit_chain(former_leader);
     let budget_changes = chain.iter().filter(|entry| entry["kind"] == "budget_set");
-    let budget_changes = Vec::from_iter(budget_changes.map(|entry| entry["detail"].as_str().unwrap()));
-    assert_eq!(budget_changes, ["org/acme 1000.00", "org/acme 2000.00"]);
+    let budget_changes = Vec::from_iter(budget_changes.map(|entry| entry["detail"].clone()));
+    let limit = |dollars: i64| serde_json::json!({ "type": "account_limit", "account": "org/acme", "limit_nanos": dollars * 1_000_000_000 });
+    assert_eq!(budget_changes, [limit(1000), limit(2000)]);
     assert!(chain.iter().all(|entry| entry["kind"] != "halt_engaged"));
 }
 

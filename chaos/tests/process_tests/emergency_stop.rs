@@ -130,11 +130,5 @@ async fn halt_aborts_running_tool_and_reports_outcome() {
         .iter()
         .find(|entry| entry["kind"] == "settlement")
         .expect("the outcome should be reported");
-    assert!(
-        settled["detail"]
-            .as_str()
-            .expect("the detail should be a string")
-            .contains("success false"),
-        "{settled}"
-    );
+    assert_eq!(settled["detail"]["success"].as_bool(), Some(false), "{settled}");
 }

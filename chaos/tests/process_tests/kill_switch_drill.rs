@@ -82,10 +82,7 @@ async fn drills_pass_under_load_and_during_elections() {
     audit_checks::assert_responses_audited(&calls, &chain);
     let mut drills = 0;
     for engaged in chain.iter().filter(|entry| entry["kind"] == "halt_engaged") {
-        // The entry's detail starts with the halt's scope, as in `session/ID halt epoch 3`.
-        let scope = engaged["detail"]
-            .as_str()
-            .and_then(|detail| detail.split(' ').next());
+        let scope = engaged["detail"]["scope"].as_str();
         let session = scope
             .and_then(|scope| scope.strip_prefix("session/"))
             .expect("the halt should name the probe's session");

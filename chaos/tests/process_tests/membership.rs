@@ -134,7 +134,7 @@ async fn node_joins_and_leader_leaves_under_load() {
     let changes: Vec<&str> = chains[0]
         .iter()
         .filter(|entry| entry["kind"] == "membership_changed")
-        .filter_map(|entry| entry["detail"].as_str())
+        .filter_map(|entry| entry["detail"]["change"].as_str())
         .collect();
     assert!(
         changes.len() >= 3,

@@ -95,7 +95,9 @@ fn new_chain(cluster: &Cluster) -> Vec<AuditEntry> {
     let sequence = &backup["head_sequence"];
     assert_eq!(
         first["detail"],
-        format!("restored {old} entry {sequence} head {head} backup {digest}")
+        serde_json::json!({
+            "type": "restored", "chain_id": old, "head_sequence": sequence, "head_hash": head, "backup": digest,
+        })
     );
     assert_eq!(first["reason"], "Ada, INC-9: all disks lost");
     assert_ne!(first["chain_id"], old);
@@ -262,12 +264,7 @@ async fn cluster_is_restored_from_last_surviving_node() {
     run_expecting(&cluster, "mv /backups/survivor /backups/haltgate", 0);
     run_runbook(&mut cluster, "docs/runbooks/restore.md", |_, _| ());
     let chain = new_chain(&cluster);
-    assert!(
-        chain[0]["detail"]
-            .as_str()
-            .unwrap()
-            .contains(&format!(" entry {head} "))
-    );
+    assert_eq!(chain[0]["detail"]["head_sequence"], head);
     assert_eq!(
         spent_and_held(&cluster),
         [15_500_000_000_i64, 0],

@@ -87,7 +87,7 @@ pub fn canonical_bytes(entry: &Entry) -> Vec<u8> {
         None => fields.bytes(114, &[]),
     }
     fields.bytes(115, request_id.as_bytes());
-    fields.bytes(116, detail.as_bytes());
+    fields.bytes(116, &detail.canonical_bytes());
     if let Some(facts) = facts {
         fields.bytes(117, facts);
     }

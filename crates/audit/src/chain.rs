@@ -87,7 +87,8 @@ mod tests {
     use haltgate_decision::value::time::Timestamp;
 
     use super::{ChainHead, follows, is_chain_leading_to, link};
-    use crate::entry::{Entry, Kind};
+    use crate::entry::Entry;
+    use crate::kind::Kind;
 
     #[test]
     fn linked_entry_follows_only_its_predecessor() {

@@ -1,4 +1,4 @@
-//! The audit entry and the kinds of events that it can record.
+//! The audit entry, which records one event.
 //!
 //! The audit log is a chain of entries, each of which contains the hash of the previous one. SP/1.0
 //! (the SHACKLE Protocol) is the published protocol that Haltgate implements and extends.
@@ -17,6 +17,9 @@ use haltgate_decision::value::time::Timestamp;
 use haltgate_decision::verdict::{DenyReason, Verdict};
 use minicbor::bytes::ByteVec;
 use sha2::{Digest as _, Sha256};
+
+use crate::detail::Detail;
+use crate::kind::Kind;
 
 haltgate_decision::stored! {
     /// One audit entry. It has the fields 1–13 and 15 of the SP/1.0 protocol's `AuditEntry`,
@@ -90,9 +93,8 @@ haltgate_decision::stored! {
         24 request_id: String,
         /// The ID of the cluster's chain. Set by [`link`](crate::chain::link).
         25 chain_id: String,
-        /// Kind-specific text, such as the scope of a halt or a key change. See
-        /// [`Detail`](crate::Detail).
-        26 detail: String,
+        /// The fields that depend on the kind, such as the scope of a halt.
+        26 detail: Detail,
         /// The node that authenticated the caller or created the command itself, or empty if there
         /// is none.
         #[cbor(default)]
@@ -139,7 +141,7 @@ impl Entry {
             nonce: None,
             request_id: String::new(),
             chain_id: String::new(),
-            detail: String::new(),
+            detail: Detail::Empty,
             authenticated_by_node: String::new(),
             credential_id: String::new(),
             facts: None,
@@ -192,146 +194,6 @@ pub fn truncate_to_bytes(mut entries: Vec<Entry>, mut remaining: usize) -> Vec<E
         fits
     });
     entries
-}
-
-haltgate_decision::string_enum! {
-    /// The kind of event that an entry records. The numbers are hashed and stored, so they must
-    /// never be reused.
-    pub enum Kind {
-        /// The first entry of a chain.
-        1 Genesis "genesis",
-        /// A tool call received a verdict.
-        2 Verdict "verdict",
-        /// The budget that was reserved for a call (its hold) was replaced with the actual cost.
-        3 Settlement "settlement",
-        /// A hold was closed without a report from the agent.
-        4 HoldExpired "hold_expired",
-        /// An agent opened a session.
-        5 SessionRegistered "session_registered",
-        /// An agent reconnected to an existing session.
-        6 SessionResumed "session_resumed",
-        /// A session ended.
-        8 SessionEnded "session_ended",
-        /// An operator paused a session.
-        9 SessionPaused "session_paused",
-        /// An operator resumed a paused session.
-        10 SessionUnpaused "session_unpaused",
-        /// An operator reset a session's circuit breaker.
-        11 CircuitReset "circuit_reset",
-        /// The limit of an account or a meter was set.
-        12 BudgetSet "budget_set",
-        /// The limit of an account was increased.
-        13 BudgetGranted "budget_granted",
-        /// A guard was created or updated.
-        14 GuardPut "guard_put",
-        /// The kill switch was engaged for a scope.
-        15 HaltEngaged "halt_engaged",
-        /// A halt was released.
-        16 HaltReleased "halt_released",
-        /// A node's public key was added to the key ring. `detail` is a
-        /// [`KeyChange`](crate::KeyChange).
-        17 KeyRegistered "key_registered",
-        /// A node's public key was replaced. `detail` is a [`KeyChange`](crate::KeyChange).
-        18 KeyRotated "key_rotated",
-        /// The cluster's membership changed.
-        19 MembershipChanged "membership_changed",
-        /// A request failed authentication or authorization.
-        20 AccessDenied "access_denied",
-        /// Test, demo or benchmark data was loaded. Tool calls never produce this kind.
-        21 Fixture "fixture",
-        /// A new state machine version was activated.
-        22 VersionActivated "version_activated",
-        /// A node's public key was retired and may not sign later entries. `detail` is the key ID.
-        23 KeyRetired "key_retired",
-        /// A tripped circuit breaker that applies to a whole agent or guard was reset. `detail` is
-        /// the scope.
-        24 LatchReset "latch_reset",
-        /// The body of an existing guard was recorded because this chain did not contain it yet, as
-        /// happens after a restore.
-        25 GuardRecorded "guard_recorded",
-        /// The secret parameters of a call were revealed to an approver.
-        32 ApprovalShown "approval_shown",
-        /// An approver decided an approval request.
-        33 ApprovalDecided "approval_decided",
-        /// An approval request expired.
-        34 ApprovalExpired "approval_expired",
-        /// An approver approved a request that still needs more approvers.
-        35 ApprovalVoted "approval_voted",
-        // The numbers 36–47 are reserved for approvals.
-        /// The first of two users requested the release of a halt under the two-person rule.
-        48 ReleaseRequested "release_requested",
-        /// The time limit of a halt in drain mode expired. That mode rejects only new sessions.
-        49 HaltExpired "halt_expired",
-        /// An operator adjusted the amount that was charged for a call.
-        50 Adjustment "adjustment",
-        /// A ticket was redeemed.
-        51 TicketRedeemed "ticket_redeemed",
-        /// An API key was issued. `detail` contains its ID, owner and expiry time.
-        52 CredentialIssued "credential_issued",
-        /// An API key was revoked.
-        53 CredentialRevoked "credential_revoked",
-        /// An identity or certificate was revoked. `detail` is its revocation key.
-        54 IdentityRevoked "identity_revoked",
-        /// A revoked identity or certificate was reinstated.
-        55 IdentityReinstated "identity_reinstated",
-        /// The first of two users requested a reinstatement under the two-person rule.
-        56 ReinstateRequested "reinstate_requested",
-        /// A user signed in to the console. `detail` contains the console session's ID and latest
-        /// expiry time.
-        57 ConsoleSignedIn "console_signed_in",
-        /// A user's console sessions were ended. `detail` contains the user and the number of
-        /// sessions.
-        58 ConsoleEnded "console_ended",
-        /// The command-signing CAs were replaced. `signed_command` contains the new ones.
-        59 AuthoritiesSet "authorities_set",
-        /// An operator cleared labels from a session and its agent. `detail` lists the labels and
-        /// their counts.
-        66 LabelsCleared "labels_cleared",
-        /// A meter's usage reached an alert threshold. `reason` is the percentage, and `detail`
-        /// contains the meter and its usage.
-        69 BudgetAlert "budget_alert",
-        /// A period in which a meter was used has ended. `detail` contains the meter and its usage.
-        70 PeriodClosed "period_closed",
-        /// An allocation was created from an account or returned to it.
-        71 Allocation "allocation",
-        /// A guard was deleted.
-        72 GuardDeleted "guard_deleted",
-        /// An account was deleted. `detail` contains its limit and its spend.
-        73 BudgetDeleted "budget_deleted",
-        /// A session's circuit breaker tripped. `reason` is the cause.
-        76 CircuitTripped "circuit_tripped",
-        /// A registration set or tightened the limits of its run. `facts` contains them as the body
-        /// of a guard.
-        77 LimitsSet "limits_set",
-        /// A user viewed recorded arguments. `detail` lists the sessions and call numbers.
-        80 ArgumentsViewed "arguments_viewed",
-        /// Recorded arguments were erased. `detail` contains the scope and the minimum age.
-        81 ArgumentsErased "arguments_erased",
-        /// Old entries are being deleted from the nodes. `reason` is `archived` or `discarded`, and
-        /// `detail` contains their range.
-        90 AuditPruned "audit_pruned",
-        /// A node placed a legal hold, which stops the pruning of the audit log.
-        91 LegalHoldPlaced "legal_hold_placed",
-        /// A node released its legal hold.
-        92 LegalHoldReleased "legal_hold_released",
-        /// A service token was issued. `detail` contains its ID, identity, expiry time and access.
-        110 TokenIssued "token_issued",
-        /// A service token was revoked. `detail` contains its ID and identity.
-        111 TokenRevoked "token_revoked",
-        /// The outcome of a call with side effects is unknown. `reason` is the cause.
-        130 CallUnresolved "call_unresolved",
-        /// An operator established the outcome of a call. `detail` contains the outcome.
-        131 CallReconciled "call_reconciled",
-        /// An operator or a deadline aborted a call.
-        132 CallAborted "call_aborted",
-        /// The attempt that ran an unresolved call reported its outcome after all.
-        133 CallResolved "call_resolved",
-        /// A detector sent a report. `detail` contains the scope and the severity.
-        140 DetectorReport "detector_report",
-        /// A detector's check-in requirement was set or removed. `detail` contains the scope, the
-        /// detector, and either the period or `removed`.
-        141 CheckInChanged "check_in_changed",
-    }
 }
 
 const ENTRY_ID_LABEL: &[u8] = b"haltgate audit entry id v1\n";

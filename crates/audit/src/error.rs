@@ -7,8 +7,6 @@
 
 use thiserror::Error;
 
-use crate::entry::Kind;
-
 /// The first verification failure in an audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("entry {sequence}: {cause}")]
@@ -94,10 +92,7 @@ pub enum Error {
     /// The key ring already has `max` keys.
     #[error("too many signing keys: the limit is {max}")]
     TooManyKeys { max: u64 },
-    /// The `detail` text does not have the format that entries of this `kind` use.
-    #[error("the `detail` field of a {kind} entry is malformed")]
-    DetailMalformed { kind: Kind },
-    /// The `detail` text is not a valid [`KeyChange`](crate::KeyChange).
+    /// The `detail` is not a valid [`KeyChange`](crate::KeyChange).
     #[error("malformed record of a signing key's registration or rotation")]
     KeyChangeMalformed,
     /// A key rotation lacks a valid signature by the old key.

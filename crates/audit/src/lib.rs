@@ -60,11 +60,12 @@
 #![deny(missing_docs)]
 pub mod canonical_encoding;
 pub mod chain;
+pub mod detail;
 pub mod entry;
-pub mod entry_detail;
 pub mod error;
 pub mod facts;
 pub mod guard_bundle;
+pub mod kind;
 pub mod seal;
 pub mod signed_command;
 pub mod ticket;
@@ -78,9 +79,10 @@ pub mod transparency;
 pub use chain::{ChainHead, Linked, link};
 pub use crypto::keyring::{KeyChange, KeyRing, PublicKey};
 pub use crypto::signer::Signer;
-pub use entry::{Entry, Kind};
-pub use entry_detail::Detail;
+pub use detail::Detail;
+pub use entry::Entry;
 pub use error::{ChainError, Error};
+pub use kind::Kind;
 pub use seal::{EntrySignature, Seal, SealedRange, seal};
 pub use ticket::Ticket;
 pub use transparency::checkpoint::Checkpoint;

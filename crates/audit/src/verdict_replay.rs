@@ -11,8 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_decision::{Decision, Digest, Verdict};
 
-use crate::entry::{Entry, Kind};
+use crate::entry::Entry;
 use crate::facts::DecisionInputs;
+use crate::kind::Kind;
 
 /// An entry that is inconsistent with its recorded facts or guards.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

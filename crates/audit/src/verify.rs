@@ -16,8 +16,9 @@ use crate::canonical_encoding;
 use crate::chain::ChainHead;
 use crate::crypto::keyring::{KeyChange, KeyRing};
 use crate::crypto::signer::{is_bootstrap_key, key_id};
-use crate::entry::{Entry, Kind, entry_id};
+use crate::entry::{Entry, entry_id};
 use crate::error::{ChainError, Error};
+use crate::kind::Kind;
 use crate::seal::Seal;
 use crate::transparency::checkpoint::Checkpoint;
 use crate::transparency::merkle::Frontier;
@@ -378,9 +379,7 @@ impl Verifier {
         }
         let registered = self.pending.iter().find_map(|entry| {
             let change = entry.key_change.as_deref()?;
-            let key = KeyChange::parse(&change.detail)
-                .ok()
-                .filter(|key| key.replaces.is_none())?;
+            let key = KeyChange::from_detail(&change.detail).filter(|key| key.replaces.is_none())?;
             (key_id(&key.public) == seal.key_id).then_some((key, entry.sequence))
         });
         let Some((key, sequence)) = registered else {

@@ -210,7 +210,11 @@ impl ChannelConfig {
                 for file in &webhook.secrets {
                     secret_file::webhook_hmac(file)?;
                 }
-                HttpClient::new(webhook.ca.as_deref(), webhook.allow_private_addresses, webhook.proxy.as_ref())?;
+                HttpClient::new(
+                    webhook.ca.as_deref(),
+                    webhook.allow_private_addresses,
+                    webhook.proxy.as_ref(),
+                )?;
             }
             Transport::Slack(slack) => {
                 secret_file::read(&slack.token)?;
@@ -236,8 +240,7 @@ impl ChannelConfig {
         // the organization.
         let matches_organization = |organization: &String| {
             let scope = format!("org/{organization}");
-            // The detail of a halt or a budget alert starts with its scope.
-            let halt_scope = entry.detail.split(' ').next().unwrap_or_default();
+            let halt_scope = entry.detail.scope().unwrap_or_default();
             entry.organization_id == *organization
                 || !is_about_call
                     && (halt_scope == "global"

@@ -8,7 +8,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_cluster::Node;
 use haltgate_decision::params::secret::MarkedParams;
 use haltgate_decision::{ApprovalId, Timestamp, hex};
@@ -107,9 +107,9 @@ impl Message {
         let (kind, mut summary) = match entry.kind {
             Kind::ApprovalDecided => {
                 let (approver, decision) = (&entry.operator_id, &entry.reason);
-                let note = match entry.detail.as_str() {
-                    "" => String::new(),
-                    note => format!(". Note: {note}"),
+                let note = match &entry.detail {
+                    Detail::Note { note } if !note.is_empty() => format!(". Note: {note}"),
+                    _ => String::new(),
                 };
                 let summary = format!("{approver} decided on the call to {call}: {decision}{note}");
                 ("approval.decided", summary)
@@ -163,7 +163,7 @@ impl Message {
         }
         if let (Kind::ApprovalDecided, Some(data)) = (entry.kind, data.as_object_mut()) {
             data.insert("decision".to_owned(), entry.reason.as_str().into());
-            data.insert("note".to_owned(), entry.detail.as_str().into());
+            data.insert("note".to_owned(), entry.detail.to_string().into());
         }
         if let (Some(ballot), Some(data)) = (&approval.ballot, data.as_object_mut()) {
             data.insert("level".to_owned(), ballot.level.into());
@@ -185,9 +185,11 @@ impl Message {
     }
 
     fn for_halt(entry: &Entry, console: Option<&str>) -> Self {
-        // The detail starts with the scope and the mode, as in `org/acme halt epoch 3`.
-        let scope = entry.detail.split(' ').next().unwrap_or_default();
-        let mode = entry.detail.split(' ').nth(1).unwrap_or_default();
+        let scope = entry.detail.scope().unwrap_or_default();
+        let mode = match &entry.detail {
+            Detail::Engaged { mode, .. } => mode.as_str(),
+            _ => "",
+        };
         let (operator, reason) = (&entry.operator_id, &entry.reason);
         let (kind, summary) = match entry.kind {
             // The text avoids "stopped" because the entry does not record which nodes have
@@ -211,9 +213,15 @@ impl Message {
     }
 
     fn for_budget_alert(entry: &Entry, console: Option<&str>) -> Self {
-        // The detail has the form `SCOPE#METER USAGE`, and the reason is a percentage.
-        let (meter_id, usage) = entry.detail.split_once(' ').unwrap_or_default();
-        let (scope, meter) = meter_id.split_once('#').unwrap_or_default();
+        let (scope, meter, usage) = match &entry.detail {
+            Detail::MeterReading {
+                account,
+                meter,
+                usage,
+            } => (account.as_str(), meter.as_str(), usage.to_string()),
+            _ => ("", "", String::new()),
+        };
+        // The reason is a percentage.
         let summary = format!(
             "Budget alert: the meter {meter} of {scope} has reached {}: {usage}.",
             entry.reason
@@ -344,7 +352,7 @@ fn format_time(at: Timestamp) -> String {
 
 #[cfg(test)]
 pub mod tests {
-    use haltgate_audit::{Entry, Kind};
+    use haltgate_audit::{Detail, Entry, Kind};
     use haltgate_decision::Timestamp;
 
     use super::Message;
@@ -355,7 +363,13 @@ pub mod tests {
             entry_id: [1; 16],
             operator_id: "org/acme/operator/olga".to_owned(),
             reason: "it \u{202e}spends <!channel>".to_owned(),
-            detail: "org/acme halt epoch 3".to_owned(),
+            detail: Detail::Engaged {
+                scope: "org/acme".to_owned(),
+                mode: haltgate_decision::HaltMode::Halt,
+                stricter_mode: None,
+                epoch: 3,
+                incident_id: String::new(),
+            },
             ..Entry::blank(
                 Kind::HaltEngaged,
                 Timestamp::from_nanos(1_700_000_000_123_456_789),
@@ -388,7 +402,10 @@ pub mod tests {
                 "data": {
                     "scope": "org/acme",
                     "reason": "it \u{202e}spends <!channel>",
-                    "detail": "org/acme halt epoch 3",
+                    "detail": {
+                        "type": "engaged", "scope": "org/acme", "mode": "halt", "stricter_mode": null,
+                        "epoch": 3, "incident_id": "",
+                    },
                     "operator_id": "org/acme/operator/olga",
                     "audit_sequence": 7,
                     "url": "https://h:8443/console/stop",

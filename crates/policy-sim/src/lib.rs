@@ -194,7 +194,10 @@ impl PolicySimulator {
             Kind::SessionRegistered => self.register(entry),
             Kind::CircuitReset => {
                 // The detail names the run's open session if the operator named an earlier one.
-                let id = entry.detail.strip_prefix("session/").unwrap_or(&entry.session_id);
+                let id = match &entry.detail {
+                    Detail::OpenSession { session_id } => session_id,
+                    _ => &entry.session_id,
+                };
                 if let Some(session) = self.sessions.get_mut(id) {
                     session.invalidate();
                 }
@@ -282,9 +285,9 @@ impl PolicySimulator {
         let guard = SharedGuard::from(guard);
         self.used_labels.extend(guard.used_labels().cloned());
         self.tracks_outcomes |= guard.unresolved != UnresolvedPolicy::Ignore;
-        let scope = match Detail::from_entry(entry) {
-            Ok(Detail::GuardVersion { guard, .. }) => guard.parse().ok(),
-            Ok(Detail::Restored { .. }) => {
+        let scope = match &entry.detail {
+            Detail::GuardVersion { guard, .. } => guard.parse().ok(),
+            Detail::Restored { .. } => {
                 self.assume_unknown_guards();
                 Some(GuardScope::Default)
             }

@@ -52,10 +52,10 @@ impl PastSession {
             guard,
             shared_session,
             session_key,
-        } = Detail::from_entry(entry).ok()?
+        } = &entry.detail
         {
-            row.guard = GuardId::parse(&guard).ok();
-            row.key = SessionKey::parse(&session_key).ok();
+            row.guard = GuardId::parse(guard).ok();
+            row.key = SessionKey::parse(session_key).ok();
             row.shared_by = shared_session.then_some(match entry.credential_id.is_empty() {
                 true => SharedBy::Guard,
                 false => SharedBy::ApiKey,

@@ -187,8 +187,8 @@ fn session_key(entry: &Entry) -> (&str, &str) {
 
 /// Returns the session whose first entry is `entry`. Only a registration contains the name.
 fn new_session(entry: &Entry) -> Session {
-    let name = match Detail::from_entry(entry) {
-        Ok(Detail::SessionOpened { session_key, .. }) => session_key,
+    let name = match &entry.detail {
+        Detail::SessionOpened { session_key, .. } => session_key.clone(),
         _ => String::new(),
     };
     Session {
@@ -250,7 +250,7 @@ fn save_sessions(connection: &Connection, sessions: Sessions<'_>) -> Result<(), 
 /// Adds a settlement or an expired hold to its call. The charge in such an entry is the total of
 /// the call, but its tokens are those of one report.
 fn add_report(mut call: Call, entry: &Entry) -> Call {
-    if let Ok(Detail::Settled { charged, .. } | Detail::Expired { charged, .. }) = Detail::from_entry(entry) {
+    if let Detail::Settled { charged, .. } | Detail::Expired { charged, .. } = &entry.detail {
         call.cost = charged.nanos();
     }
     let usage = Usage::from_entry(entry).unwrap_or_default();

@@ -76,7 +76,7 @@ impl SampleLog {
                     shared_session: false,
                     session_key: format!("ticket-{session}"),
                 };
-                entry.detail = opened.to_string();
+                entry.detail = opened;
             }
             step if step == SESSION_ENTRIES - 1 => entry.kind = Kind::SessionEnded,
             step => {
@@ -136,7 +136,7 @@ fn describe_call(entry: &mut Entry, random: u64, is_first: bool) {
             ..Usage::default()
         };
         (entry.kind, entry.reason) = (Kind::Settlement, "settled".to_owned());
-        (entry.detail, entry.facts) = (settled.to_string(), Some(usage.bytes()));
+        (entry.detail, entry.facts) = (settled, Some(usage.bytes()));
     }
 }
 

@@ -81,7 +81,7 @@ fn queries_agree_with_a_scan_of_the_log() {
     let time = |sequence| nanoseconds(SampleLog::time(sequence));
     let named = entries
         .iter()
-        .find(|entry| entry.detail == "session_key ticket-60");
+        .find(|entry| matches!(&entry.detail, Detail::SessionOpened { session_key, .. } if session_key == "ticket-60"));
     let session = &named.unwrap().session_id;
     let decided = entries.iter().find(|entry| entry.kind == Kind::ApprovalDecided);
     let approval = &decided.unwrap().approval_id;
@@ -195,8 +195,8 @@ fn sessions_are_found_by_prefix_and_have_totals() {
     );
     let mut entries = log.entries(1, usize::MAX).unwrap();
     entries.retain(|entry| entry.session_id == session.session_id);
-    let charges = entries.iter().map(|entry| match Detail::from_entry(entry) {
-        Ok(Detail::Settled { charged, .. }) => charged.nanos(),
+    let charges = entries.iter().map(|entry| match entry.detail {
+        Detail::Settled { charged, .. } => charged.nanos(),
         _ => 0,
     });
     let allowed = entries

@@ -9,14 +9,14 @@
 
 use std::fmt;
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{
     CredentialId, DenyReason, Digest, OrganizationId, RequestId, SessionId, Timestamp, hex,
 };
 
 use crate::command::{Batch, Command, Principal, Request};
 use crate::event::Event;
-use crate::refusal::{AccessError, ConflictError, Refusal};
+use crate::row::refusal::{AccessError, ConflictError, Refusal};
 use crate::row::reply::{CommitPosition, Reply};
 use crate::row::{
     Chain, Cluster, Fault, IdempotencyRecord, Key, LeaderTerm, REQUEST_RETENTION, Read, Record, Requester,
@@ -386,9 +386,25 @@ impl<'t> ApplyContext<'t> {
     /// Records an authorization failure in the audit log and returns the refusal. No rows of the
     /// target are changed.
     pub fn permission_denied(&mut self, by: &Principal, error: AccessError) -> ApplyError {
+        self.record_denials(by, error, 0, 0)
+    }
+
+    /// Works like [`Self::permission_denied`], for an entry that also stands for further failures.
+    /// See [`Detail::AccessDenied`].
+    pub fn record_denials(
+        &mut self,
+        by: &Principal,
+        error: AccessError,
+        repeats: u64,
+        others: u64,
+    ) -> ApplyError {
         let mut entry = self.entry(Kind::AccessDenied);
         entry.operator_id.clone_from(&by.name);
-        entry.detail = error.to_string();
+        entry.detail = Detail::AccessDenied {
+            message: error.to_string(),
+            repeats,
+            others,
+        };
         entry.deny_reason = DenyReason::AuthFailed;
         // File the entry under the caller's organization, so that its auditors see the attempt.
         if let Some(organization) = &by.organization {

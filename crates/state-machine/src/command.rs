@@ -21,6 +21,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use haltgate_audit::Detail;
 use haltgate_audit::Seal;
 pub use haltgate_audit::facts::Execution;
 use haltgate_audit::facts::Software;
@@ -220,11 +221,12 @@ impl_caller! {
 
 impl RequireCheckIn {
     /// Describes the change. This text is signed and written to the audit log.
-    pub(crate) fn describe(&self) -> String {
-        let period = self
-            .period_seconds
-            .map_or("removed".to_owned(), |seconds| format!("every {seconds}s"));
-        format!("{} detector {} {period}", self.scope, self.detector)
+    pub(crate) fn detail(&self) -> Detail {
+        Detail::CheckIn {
+            scope: self.scope.to_string(),
+            detector: self.detector.to_string(),
+            period_seconds: self.period_seconds,
+        }
     }
 }
 
@@ -1274,6 +1276,10 @@ haltgate_decision::stored! {
         1 rpc: String,
         /// The reason for the failure.
         2 reason: String,
+        /// The number of further failures that were identical to this one.
+        3 repeats: u64,
+        /// The number of different failures that are not recorded separately.
+        4 others: u64,
     }
 }
 

@@ -21,8 +21,8 @@ use haltgate_decision::{CredentialId, Digest, HaltMode, RequestId, SessionId, Ti
 use crate::apply_context::{ApplyContext, ApplyError, ApplyResult, Position};
 use crate::command::{Batch, Engage, Principal, RegisterKey, Request, SetRevocation};
 use crate::op;
-use crate::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::key::token_index_range;
+use crate::row::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::{
     Chain, Credential, Fault, Hold, Key, Read as _, Record, Rows, Session, SharedGuard, TokenAccess,
     Unsettled,
@@ -157,7 +157,12 @@ impl Restore {
         ctx.record(Entry {
             operator_id: self.by.name.clone(),
             reason: self.justification.clone(),
-            detail: Detail::Restored { head, backup }.to_string(),
+            detail: Detail::Restored {
+                chain_id: head.chain_id,
+                head_sequence: head.sequence,
+                head_hash: Digest::new(head.hash),
+                backup,
+            },
             policy_digest: guard.digest().as_bytes().to_vec(),
             facts: Some(guard.body().into()),
             signed_command: self

@@ -40,7 +40,7 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
             &command.request,
             &command.justification,
         )
-        .with("change", command.describe()),
+        .with("change", command.detail()),
         Command::SetBudget(set) => with_request(CommandKind::SetBudget, &set.request, &set.justification)
             .with("account", &set.account)
             .with("limit", set.limit),

@@ -8,8 +8,10 @@
 //!
 //! The entries form a hash chain. A checkpoint is a signed Merkle tree head of the log.
 
-use haltgate_audit::{Checkpoint, Entry, EntrySignature, Kind, PublicKey, Seal};
+use haltgate_audit::{Checkpoint, Detail, Entry, EntrySignature, Kind, PublicKey, Seal};
 use haltgate_decision::{NanoUsd, Timestamp, Verdict};
+use prost_types::value::Kind as ValueKind;
+use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
 use crate::agent::{nanoseconds, verdict};
@@ -92,7 +94,12 @@ pub fn entry_message(entry: &Entry, signature: Option<&EntrySignature>) -> shack
         budget_after_nanos: Some(entry.budget_after.nanos()),
         nonce: entry.nonce.unwrap_or(0),
         request_id: entry.request_id.clone(),
-        detail: entry.detail.clone(),
+        canonical_detail: entry.detail.canonical_bytes(),
+        detail: json!(entry.detail).as_object().map(struct_message),
+        decoded_facts: haltgate_audit::facts::lines(entry)
+            .into_iter()
+            .flatten()
+            .collect(),
         facts: entry.facts().to_vec(),
         authenticated_by_node: entry.authenticated_by_node.clone(),
         credential_id: entry.credential_id.clone(),
@@ -100,8 +107,38 @@ pub fn entry_message(entry: &Entry, signature: Option<&EntrySignature>) -> shack
     }
 }
 
+fn struct_message(object: &Map<String, Value>) -> prost_types::Struct {
+    let fields = object
+        .iter()
+        .map(|(name, value)| (name.clone(), value_message(value)));
+    prost_types::Struct {
+        fields: fields.collect(),
+    }
+}
+
+fn value_message(value: &Value) -> prost_types::Value {
+    let kind = match value {
+        Value::Null => ValueKind::NullValue(0),
+        Value::Bool(value) => ValueKind::BoolValue(*value),
+        // A number in a `Struct` is a double, which cannot represent every 64-bit integer.
+        Value::Number(number) => ValueKind::StringValue(number.to_string()),
+        Value::String(text) => ValueKind::StringValue(text.clone()),
+        Value::Array(items) => ValueKind::ListValue(prost_types::ListValue {
+            values: items.iter().map(value_message).collect(),
+        }),
+        Value::Object(object) => ValueKind::StructValue(struct_message(object)),
+    };
+    prost_types::Value { kind: Some(kind) }
+}
+
+/// Returns an entry's detail for display. A detail that this version cannot decode is empty.
+pub fn detail(message: &shackle::AuditEntry) -> Detail {
+    Detail::from_canonical_bytes(&message.canonical_detail).unwrap_or_default()
+}
+
 /// Parses an entry, restoring exactly the values that were hashed. A signature in the message is
-/// ignored, because verification relies on seals.
+/// ignored, because verification relies on seals. The derived fields `detail` and `decoded_facts`
+/// are ignored too.
 ///
 /// # Errors
 /// Fails if a field is malformed. This function does not check that the entry is authentic.
@@ -139,7 +176,9 @@ pub fn entry(message: &shackle::AuditEntry) -> Result<Entry, ValidationError> {
         nonce: (message.nonce != 0).then_some(message.nonce),
         request_id: message.request_id.clone(),
         chain_id: message.chain_id.clone(),
-        detail: message.detail.clone(),
+        detail: Detail::from_canonical_bytes(&message.canonical_detail).ok_or_else(|| {
+            ValidationError::new("canonical_detail", "is not a known detail in canonical form")
+        })?,
         facts: (!message.facts.is_empty()).then(|| message.facts.clone().into()),
         authenticated_by_node: message.authenticated_by_node.clone(),
         credential_id: message.credential_id.clone(),

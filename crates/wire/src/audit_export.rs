@@ -6,9 +6,12 @@
 
 #![expect(missing_docs, reason = "the types in the `audit` crate describe the fields")]
 
-use haltgate_audit::{Entry, Kind, PublicKey, Seal};
+mod unique_keys;
+
+use haltgate_audit::{Detail, Entry, Kind, PublicKey, Seal};
 use haltgate_decision::{DenyReason, NanoUsd, Timestamp, Verdict, hex, unhex};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Value, json};
 
 use crate::enum_map::{deny_reason, read_deny_reason};
 
@@ -44,11 +47,16 @@ macro_rules! entry_line {
     ($($(#[$attribute:meta])* $field:ident: $type:ty = $entry_field:ident;)*) => {
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(deny_unknown_fields)]
-        pub struct EntryLine { $($(#[$attribute])* pub $field: $type,)* }
+        pub struct EntryLine {
+            $($(#[$attribute])* pub $field: $type,)*
+            /// A readable form of `facts`. It is not hashed, so reading an entry recomputes it.
+            #[serde(deserialize_with = "unique_keys::deserialize")]
+            pub decoded_facts: Value,
+        }
 
         impl From<&Entry> for EntryLine {
             fn from(entry: &Entry) -> Self {
-                Self { $($field: ExportField::write(&entry.$entry_field),)* }
+                Self { $($field: ExportField::write(&entry.$entry_field),)* decoded_facts: decoded_facts(entry) }
             }
         }
 
@@ -56,7 +64,11 @@ macro_rules! entry_line {
             type Error = MalformedFieldError;
 
             fn try_from(line: EntryLine) -> Result<Self, MalformedFieldError> {
-                Ok(Self { $($entry_field: ExportField::read(line.$field).ok_or(MalformedFieldError(stringify!($field)))?,)* })
+                let entry = Self { $($entry_field: ExportField::read(line.$field).ok_or(MalformedFieldError(stringify!($field)))?,)* };
+                if line.decoded_facts != decoded_facts(&entry) {
+                    return Err(MalformedFieldError("decoded_facts"));
+                }
+                Ok(entry)
             }
         }
     };
@@ -91,7 +103,8 @@ entry_line! {
     nonce: Option<u64> = nonce;
     request_id: String = request_id;
     chain_id: String = chain_id;
-    detail: String = detail;
+    #[serde(serialize_with = "in_hashed_order", deserialize_with = "unique_keys::deserialize")]
+    detail: Value = detail;
     #[serde(default, skip_serializing_if = "String::is_empty")]
     facts: String = facts;
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -100,6 +113,19 @@ entry_line! {
     credential_id: String = credential_id;
     #[serde(default, skip_serializing_if = "Option::is_none")]
     signed_command: Option<String> = signed_command;
+}
+
+/// Returns the names and values of an entry's facts, or null if they cannot be decoded.
+fn decoded_facts(entry: &Entry) -> Value {
+    haltgate_audit::facts::lines(entry).map_or(Value::Null, Value::from_iter)
+}
+
+/// Writes the fields of a detail in the order in which they are hashed. A `Value` would sort them.
+fn in_hashed_order<S: Serializer>(value: &Value, serializer: S) -> Result<S::Ok, S::Error> {
+    match Detail::from_json(value) {
+        Some(detail) => detail.serialize(serializer),
+        None => value.serialize(serializer),
+    }
 }
 
 /// Converts a field of [`Entry`] to and from its type in the export.
@@ -148,6 +174,16 @@ impl<const N: usize> ExportField<String> for [u8; N] {
 
     fn read(json: String) -> Option<Self> {
         unhex(&json)?.try_into().ok()
+    }
+}
+
+impl ExportField<Value> for Detail {
+    fn write(&self) -> Value {
+        json!(self)
+    }
+
+    fn read(json: Value) -> Option<Self> {
+        Self::from_json(&json)
     }
 }
 
@@ -264,7 +300,7 @@ pub fn unhex_array<const N: usize>(text: &str, field: &'static str) -> Result<[u
 
 #[cfg(test)]
 mod tests {
-    use haltgate_audit::{Entry, Kind, Seal};
+    use haltgate_audit::{Detail, Entry, Kind, Seal};
     use haltgate_decision::{NanoUsd, Timestamp, Verdict};
 
     use super::{EntryLine, Line, SealLine};
@@ -278,7 +314,9 @@ mod tests {
             budget_after: NanoUsd::new(-5),
             tool_params_hash: vec![0xab; 32],
             all_reasons: vec!["a".to_owned(), "b".to_owned()],
-            detail: "x \" y\n".to_owned(),
+            detail: Detail::Note {
+                note: "x \" y\n".to_owned(),
+            },
             authenticated_by_node: "n2".to_owned(),
             facts: Some(vec![1, 2].into()),
             ..Entry::blank(Kind::Verdict, Timestamp::from_nanos(u64::MAX))
@@ -288,6 +326,26 @@ mod tests {
             panic!("{text}")
         };
         assert_eq!(Entry::try_from(*line).unwrap(), entry);
+    }
+
+    #[test]
+    fn detail_is_written_as_it_is_hashed() {
+        let entry = Entry {
+            detail: Detail::Pruned {
+                from: 1,
+                to: u64::MAX,
+            },
+            ..Entry::blank(Kind::AuditPruned, Timestamp::ZERO)
+        };
+        let text = serde_json::to_string(&EntryLine::from(&entry)).unwrap();
+        assert!(
+            text.contains(&String::from_utf8(entry.detail.canonical_bytes()).unwrap()),
+            "{text}"
+        );
+        assert_eq!(
+            Entry::try_from(serde_json::from_str::<EntryLine>(&text).unwrap()),
+            Ok(entry)
+        );
     }
 
     #[test]

@@ -9,7 +9,6 @@ import fcntl
 import itertools
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -21,11 +20,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_real_node import BINARY
+from support.cluster import DisposableNode
+from support.paths import BINARY, ROOT
 
-from haltgate.testing import Node
+pytestmark = pytest.mark.starts_first
 
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
 TIMEOUT = 120
 """The time after which a test gives up, in seconds."""
@@ -38,7 +37,7 @@ EVENT_NAMES = {
     "gemini": ("BeforeTool", "AfterTool"),
     "opencode": ("tool.execute.before", "tool.execute.after"),
 }
-PLUGIN = Path(__file__).parents[3] / "crates/cli/src/command/hook/opencode_plugin.js"
+PLUGIN = ROOT / "crates/cli/src/command/hook/opencode_plugin.js"
 GUARD = """
 rules = [
     { id = "never", effect = "deny", tools = ["forbidden", "mcp.my-notes.erase"] },
@@ -90,7 +89,7 @@ class User:
         self.env = {"PATH": os.environ["PATH"], "HOME": str(home)}
 
     def local(self, *arguments: str) -> str:
-        command = [str(BINARY), "local", *arguments]
+        command = [BINARY, "local", *arguments]
         return subprocess.check_output(command, env=self.env, text=True, timeout=TIMEOUT)
 
     def put_guard(self, text: str) -> None:
@@ -138,7 +137,7 @@ class Conversation:
     @contextmanager
     def start(self, *options: str) -> Iterator[subprocess.Popen[str]]:
         with subprocess.Popen(
-            [str(BINARY), "hook", self.agent, *self.options, *options],
+            [BINARY, "hook", self.agent, *self.options, *options],
             env=self.env,
             cwd=self.user.project,
             stdin=subprocess.PIPE,
@@ -165,7 +164,7 @@ class Conversation:
     @contextmanager
     def waiting(self) -> Iterator[tuple[subprocess.Popen[str], str]]:
         """Starts a call that needs approval. Yields its process and its approval request."""
-        watch = [str(BINARY), "local", "approvals", "watch", "--output=json"]
+        watch = [BINARY, "local", "approvals", "watch", "--output=json"]
         with (
             self.start(f"--wait={TIMEOUT}s") as process,
             subprocess.Popen(watch, env=self.env, stdout=subprocess.PIPE, text=True) as watcher,
@@ -187,10 +186,16 @@ class Conversation:
         entries = self.user.audit("verdict", "approval_decided", "settlement")
         sessions = set(filter(self.is_own, {entry["session_id"] for entry in entries}))
         return [
-            entry["detail"].split(" ", 4)[-1] if entry["kind"] == "settlement" else entry["reason"]
+            outcome(entry["detail"]) if entry["kind"] == "settlement" else entry["reason"]
             for entry in entries
             if entry["session_id"] in sessions
         ]
+
+
+def outcome(settlement: dict[str, Any]) -> str:
+    """Describes the detail of a settlement, which must have been charged in full."""
+    assert settlement["uncharged_nanos"] == settlement["overdraft_nanos"] == 0
+    return "success true" if settlement["success"] else "success false"
 
 
 def submit(process: subprocess.Popen[str], event: dict[str, Any]) -> None:
@@ -255,7 +260,7 @@ def test_hook_waits_for_the_approver(chat: Conversation, answer: str, decision: 
         assert progress["type"] == "progress" and approval in progress["message"]
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs notify-send")
+@pytest.mark.skipif(sys.platform != "linux", reason="not applicable: only Linux uses notify-send")
 def test_waiting_call_is_announced_on_the_desktop(user: User, tmp_path: Path) -> None:
     program, pipe = tmp_path / "notify-send", tmp_path / "notification"
     os.mkfifo(pipe)
@@ -352,7 +357,7 @@ def test_approval_in_the_agents_prompt_is_recorded_only_if_the_tool_ran(
     assert (reply.decision, reply.stderr) == ("pass", "")
     approved = ["approve", "hitl_transition:approve", "success true"]
     assert chat.history() == ["policy:review", "policy:review", *approved]
-    assert "permission prompt" in user.audit("approval_decided")[-1]["detail"]
+    assert "permission prompt" in user.audit("approval_decided")[-1]["detail"]["note"]
     assert chat.call("risky", {"n": 2}).decision == "ask"
     assert chat.call("forbidden").decision == "deny"
 
@@ -419,7 +424,7 @@ def test_workspace_does_not_follow_the_model(tmp_path: Path, agent: str) -> None
 
 
 def test_cluster_is_used_with_a_key_file_and_never_with_the_agents_prompt(tmp_path: Path) -> None:
-    with Node.dev() as node:
+    with DisposableNode.dev() as node:
         user, key = User(tmp_path), tmp_path / "key"
         (tmp_path / "guard.toml").write_text(GUARD)
         put = '. "$1/env" && "$0" guard put org/acme guard.toml'
@@ -439,8 +444,8 @@ def test_cluster_is_used_with_a_key_file_and_never_with_the_agents_prompt(tmp_pa
 def test_hook_joins_the_enclosing_run_without_its_variables(user: User) -> None:
     (user.home / "limits.toml").write_text('allowed_tools = ["other"]')
     chat = Conversation(user, "codex")
-    run = [str(BINARY), "run", "--guard", str(user.home / "limits.toml"), "--"]
-    hook = ["env", "-i", f"HOME={user.home}", str(BINARY), "hook", "codex"]
+    run = [BINARY, "run", "--guard", str(user.home / "limits.toml"), "--"]
+    hook = ["env", "-i", f"HOME={user.home}", BINARY, "hook", "codex"]
     event = json.dumps(chat.before("read"))
     process = subprocess.run(
         [*run, *hook], input=event, env=user.env, capture_output=True, text=True, check=False
@@ -449,12 +454,11 @@ def test_hook_joins_the_enclosing_run_without_its_variables(user: User) -> None:
     assert chat.send(event).decision == "pass"
 
 
-@pytest.mark.skipif(not shutil.which("node"), reason="needs Node.js")
 @pytest.mark.parametrize(
     ("command", "tool", "expected"),
     [
-        ([str(BINARY), "hook", "opencode"], "read", "ran"),
-        ([str(BINARY), "hook", "opencode"], "forbidden", "policy:never"),
+        ([BINARY, "hook", "opencode"], "read", "ran"),
+        ([BINARY, "hook", "opencode"], "forbidden", "policy:never"),
         (["/nowhere/haltgate"], "read", "could not check"),
         (["true"], "read", "could not check"),
         (["echo", "garbage"], "read", "could not check"),

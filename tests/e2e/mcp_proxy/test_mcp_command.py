@@ -13,9 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from mcp_harness import BINARY, TIMEOUT, Home, HttpProxy, Proxy, is_error, text, wait_for
+from support.mcp_harness import TIMEOUT, Home, HttpProxy, Proxy, is_error, text
+from support.polling import until
 
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+pytestmark = pytest.mark.starts_first
+
 
 GUARD = """
 extends = ["solo"]
@@ -231,7 +233,7 @@ def test_rejected_request_is_free_only_if_its_tool_never_ran(launch: Start, home
     for params in {"name": "look_up"}, {"name": "question", "requestState": state}:
         body = json.dumps({"jsonrpc": "2.0", "id": 9, "method": "tools/call", "params": params})
         assert proxy.post(body, {"mcp-session-id": "unknown"}).status == 404
-    wait_for(lambda: not home.local("session", "calls", proxy.session()))
+    until(lambda: not home.local("session", "calls", proxy.session()))
     export = proxy.directory / "audit.jsonl"
     home.run("local", "audit", "export", "--to", str(export))
     entries = [json.loads(line).get("entry", {}) for line in export.read_text().splitlines()]
@@ -249,8 +251,8 @@ def test_outcomes_are_reported(launch: Start, home: Home) -> None:
     home.run("local", "audit", "export", "--to", str(export))
     entries = [json.loads(line).get("entry", {}) for line in export.read_text().splitlines()]
     outcomes = {e["tool_name"]: e["detail"] for e in entries if e.get("kind") == "settlement"}
-    assert outcomes[f"mcp.{proxy.name}.fail"].endswith("success false")
-    assert outcomes[f"mcp.{proxy.name}.echo"].endswith("success true")
+    assert outcomes[f"mcp.{proxy.name}.fail"]["success"] is False
+    assert outcomes[f"mcp.{proxy.name}.echo"]["success"] is True
 
 
 @pytest.mark.parametrize(
@@ -269,13 +271,11 @@ def test_halt_cancels_calls_and_tasks(start: Start, home: Home) -> None:
     proxy = start()
     proxy.call("task")
     request = proxy.send("tools/call", name="hang")
-    wait_for(lambda: len(proxy.received()) == 2)
+    until(lambda: len(proxy.received()) == 2)
     with home.halt():
         assert "run_halted" in text(proxy.response(request))
-        assert (
-            wait_for(lambda: proxy.received("notifications/cancelled"))[0]["requestId"] == request
-        )
-        assert wait_for(lambda: proxy.received("tasks/cancel")) == [{"taskId": "task-1"}]
+        assert until(lambda: proxy.received("notifications/cancelled"))[0]["requestId"] == request
+        assert until(lambda: proxy.received("tasks/cancel")) == [{"taskId": "task-1"}]
         assert "run_halted" in text(proxy.call("echo"))
         assert "run_halted" in text(proxy.request("resources/read", uri="a:b"))
     assert not is_error(proxy.call("echo"))
@@ -289,10 +289,10 @@ def test_call_without_a_response_is_unresolved(tmp_path: Path, tool: str) -> Non
         with closing(Proxy(home, tmp_path)) as proxy:
             proxy.call("fail")
             request = proxy.send("tools/call", name=tool)
-            wait_for(lambda: len(proxy.received()) == 2)
+            until(lambda: len(proxy.received()) == 2)
             if tool == "hang":
                 proxy.cancel(request)
-            wait_for(lambda: "reported_aborted" in str(home.local("session", "unresolved")))
+            until(lambda: "reported_aborted" in str(home.local("session", "unresolved")))
         with closing(Proxy(home, tmp_path)) as restarted:
             assert "unresolved_execution" in text(restarted.call("echo"))
 
@@ -351,7 +351,7 @@ def test_bad_input_gets_an_error_and_other_calls_continue(start: Start) -> None:
         assert proxy.response(request_id)["error"]["code"] == code
     assert proxy.received() == []
     request = proxy.send("tools/call", name="hang")
-    wait_for(proxy.received)
+    until(proxy.received)
     proxy.write(json.dumps({"jsonrpc": "2.0", "id": request, "method": "ping"}))
     assert "already in flight" in text(proxy.response(None))
     assert not is_error(proxy.call("echo"))
@@ -377,7 +377,7 @@ def test_death_of_the_server_fails_the_calls_in_flight(launch: Start) -> None:
     for request in requests:
         assert "exited" in text(proxy.response(request))
     assert proxy.process.wait(TIMEOUT) == 1
-    wait_for(lambda: not any(map(is_running, pids)))
+    until(lambda: not any(map(is_running, pids)))
 
 
 @pytest.mark.parametrize("ending", [None, signal.SIGTERM, signal.SIGKILL])
@@ -392,7 +392,7 @@ def test_no_process_outlives_the_proxy(launch: Start, ending: signal.Signals | N
         proxy.process.stdin.close()
         assert not is_error(proxy.response(request))
         assert proxy.process.wait(TIMEOUT) == 0
-    wait_for(lambda: not any(map(is_running, pids)))
+    until(lambda: not any(map(is_running, pids)))
 
 
 def test_server_does_not_inherit_haltgate_variables(launch: Start) -> None:

@@ -76,7 +76,8 @@ pub fn row(bytes: &[u8]) -> Option<()> {
 /// Runs the code that interprets an audit entry, which must not panic.
 fn interpret_entry(entry: &Entry) {
     _ = (
-        Detail::from_entry(entry),
+        Detail::from_canonical_bytes(&entry.detail.canonical_bytes()),
+        format!("{:#}", entry.detail),
         haltgate_audit::facts::lines(entry),
         haltgate_audit::verdict_replay::recompute_verdict(entry),
     );

@@ -69,7 +69,7 @@ pub fn allows_fit_the_limit(
                 allowed += 1;
                 price
             }
-            (Kind::Settlement | Kind::HoldExpired, _) => match Detail::from_entry(entry)? {
+            (Kind::Settlement | Kind::HoldExpired, _) => match entry.detail {
                 Detail::Settled { charged, .. } | Detail::Expired { charged, .. } => charged,
                 _ => continue,
             },

@@ -18,7 +18,7 @@ pub fn no_allow_before_its_prerequisite(chain: &[Entry], organization: &str) -> 
     for entry in chain.iter().filter(|entry| entry.organization_id == organization) {
         let (session, is_allow) = (&entry.session_id, entry.verdict == Some(Verdict::Allow));
         let call = (session, entry.call_number);
-        match Detail::from_entry(entry)? {
+        match entry.detail {
             Detail::Settled { success, .. } if test_calls.contains(&call) => {
                 match success {
                     true => tested_sessions.insert(session),

@@ -17,9 +17,9 @@ pub fn no_allow_while_engaged_in_the_chain(chain: &[Entry], organization: &str) 
     let mut engaged = false;
     for entry in chain {
         let scope = format!("org/{organization}");
-        match Detail::from_entry(entry)? {
-            Detail::Engaged { scope: halted, .. } if halted == scope => engaged = true,
-            Detail::HaltLifted { scope: halted, .. } if halted == scope => engaged = false,
+        match &entry.detail {
+            Detail::Engaged { scope: halted, .. } if *halted == scope => engaged = true,
+            Detail::HaltLifted { scope: halted, .. } if *halted == scope => engaged = false,
             _ if engaged
                 && entry.kind == Kind::Verdict
                 && entry.organization_id == organization
@@ -45,8 +45,11 @@ pub fn no_allow_while_tripped(chain: &[Entry]) -> SimResult {
             (Kind::CircuitTripped, _) => drop(tripped.insert(entry.session_id.as_str())),
             (Kind::CircuitReset, _) => {
                 // If the reset names an earlier session of a run, the detail has the open one.
-                let open = entry.detail.strip_prefix("session/");
-                tripped.remove(open.unwrap_or(&entry.session_id));
+                let session = match &entry.detail {
+                    Detail::OpenSession { session_id } => session_id,
+                    _ => &entry.session_id,
+                };
+                tripped.remove(session.as_str());
             }
             (Kind::Verdict, Some(Verdict::Allow)) if tripped.contains(entry.session_id.as_str()) => {
                 return violated(

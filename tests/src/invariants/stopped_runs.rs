@@ -24,7 +24,7 @@ pub fn no_allow_in_a_stopped_run(history: &History, chain: &[Entry]) -> SimResul
     let mut carried_over = 0;
     for entry in chain {
         let session = format!("session/{}", entry.session_id);
-        let (scope, kind, is_stopped) = match (entry.kind, Detail::from_entry(entry)?) {
+        let (scope, kind, is_stopped) = match (entry.kind, entry.detail.clone()) {
             (_, Detail::Engaged { scope, mode, .. }) if mode != HaltMode::Drain => (scope, "halt", true),
             (_, Detail::HaltLifted { scope, .. }) => (scope, "halt", false),
             (Kind::SessionPaused, _) => (session, "pause", true),

@@ -27,14 +27,13 @@ const RULES: usize = 54;
 /// When the load starts. The cluster has been bootstrapped by then.
 const LOAD_START: Duration = Duration::from_secs(8);
 const LOAD_END: Duration = Duration::from_secs(28);
+/// The simulated time within which the kill switch must respond.
+const HALT_DEADLINE: Duration = Duration::from_secs(1);
 
 #[test]
 fn kill_switch_responds_within_a_second_during_large_guard_writes() {
     let slowest = worst_halt_latency(3, &Options::default()).unwrap();
-    assert!(
-        slowest < Duration::from_secs(1),
-        "engaging a halt took {slowest:?}"
-    );
+    assert!(slowest < HALT_DEADLINE, "engaging a halt took {slowest:?}");
 }
 
 #[test]
@@ -47,7 +46,7 @@ fn kill_switch_is_slow_without_entry_size_limit() {
     // An error means that no halt was ever confirmed.
     let slowest = worst_halt_latency(3, &unbounded).unwrap_or(Duration::MAX);
     assert!(
-        slowest > Duration::from_secs(1),
+        slowest > HALT_DEADLINE,
         "the kill switch was fast even without the limit: {slowest:?}"
     );
 }
@@ -129,6 +128,8 @@ fn queue_accepts_large_command_despite_small_entry_limit() {
                 by: principal("org/acme/agent/bot-1"),
                 rpc: "Halts.Engage".to_owned(),
                 reason: "x".repeat(bytes),
+                repeats: 0,
+                others: 0,
             });
             sender
                 .send(node.propose(command, priority, LOAD_END).await.is_ok())
@@ -147,18 +148,22 @@ fn auth_failure() -> Command {
         by: principal("org/acme/agent/bot-1"),
         rpc: "Halts.Engage".to_owned(),
         reason: "role".to_owned(),
+        repeats: 0,
+        others: 0,
     })
 }
 
 #[test]
 fn log_is_purged_when_it_exceeds_byte_limit() {
+    // Each of the three rounds writes 6.8 MB, which exceeds the limit of 4 MiB.
+    const WRITERS: usize = 8;
     let purged = |log_bytes| {
         let options = Options {
             log_bytes,
             ..Options::default()
         };
         let mut sim = Sim::with_options(4, 3, 0, &options);
-        for number in 0..TENANTS {
+        for number in 0..WRITERS {
             sim.client(4, number, repeating_tenant);
         }
         while sim.now() < LOAD_END {
@@ -179,7 +184,8 @@ fn log_is_purged_when_it_exceeds_byte_limit() {
     );
 }
 
-/// Returns the worst latency of engaging a halt during and after the guard writes.
+/// Returns the worst latency of engaging a halt during and after the guard writes. The
+/// simulation ends early if a halt exceeds [`HALT_DEADLINE`].
 fn worst_halt_latency(seed: u64, options: &Options) -> SimResult<Duration> {
     let mut sim = Sim::with_options(seed, 3, 0, options);
     for number in 0..TENANTS {
@@ -188,7 +194,19 @@ fn worst_halt_latency(seed: u64, options: &Options) -> SimResult<Duration> {
     sim.client(seed, TENANTS, operator);
     while sim.now() < LOAD_END {
         sim.step()?;
+        let (_, slowest) = halts_so_far(&sim);
+        if slowest > HALT_DEADLINE {
+            return Ok(slowest);
+        }
     }
+    match halts_so_far(&sim) {
+        (0, _) => Err("no halt was ever confirmed".into()),
+        (_, slowest) => Ok(slowest),
+    }
+}
+
+/// Returns the number of confirmed halts, and the longest time that the operator has waited.
+fn halts_so_far(sim: &Sim) -> (usize, Duration) {
     let history = sim.shared.history();
     // The latency of a retried command is measured from its first attempt.
     let mut slowest = Duration::ZERO;
@@ -205,10 +223,7 @@ fn worst_halt_latency(seed: u64, options: &Options) -> SimResult<Duration> {
             first_attempt_at = None;
         }
     }
-    if engaged == 0 {
-        return Err("no halt was ever confirmed".into());
-    }
-    Ok(slowest)
+    (engaged, slowest)
 }
 
 fn principal(name: &str) -> Principal {

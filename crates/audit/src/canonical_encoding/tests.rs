@@ -11,7 +11,8 @@ use haltgate_decision::verdict::{DenyReason, Verdict};
 use proptest::prelude::{Strategy, any, prop_assert_eq, prop_assert_ne, proptest};
 
 use super::{canonical_bytes, hash, signed_bytes};
-use crate::entry::{Entry, Kind};
+use crate::entry::Entry;
+use crate::kind::Kind;
 use crate::verify::tests::field_mutations::{MUTATIONS, Signed};
 
 fn sample_entry() -> Entry {
@@ -40,7 +41,9 @@ fn sample_entry() -> Entry {
         nonce: Some(9),
         request_id: "r".into(),
         chain_id: "chain".into(),
-        detail: "d\u{e9}".into(),
+        detail: crate::Detail::Note {
+            note: "d\u{e9}".into(),
+        },
         ..Entry::blank(Kind::Verdict, Timestamp::from_nanos(1_700_000_000_000_000_001))
     }
 }
@@ -90,7 +93,7 @@ fn canonical_bytes_match_the_expected_encoding() {
         "6e 00000005 636861696e",
         "72 00000008 0000000000000009",
         "73 00000001 72",
-        "74 00000003 64c3a9",
+        "74 0000001c 7b2274797065223a226e6f7465222c226e6f7465223a2264c3a9227d",
     ]
     .concat()
     .replace(' ', "");
@@ -123,7 +126,7 @@ fn fields_above_116_are_encoded_only_when_set() {
 fn hash_matches_the_expected_value() {
     assert_eq!(
         hex(&hash(&sample_entry())),
-        "7f7fd47a844200cc26ed18afdfb74825606a13560defe65971df09d1661b9f9d"
+        "549e3a16ae89fc952d382ba50cf84cc328dc301c134f3f52c90c20a59f3401c7"
     );
 }
 
@@ -191,7 +194,7 @@ fn arbitrary_entry() -> impl Strategy<Value = Entry> {
             info_digest,
             nonce,
             chain_id,
-            detail,
+            detail: crate::Detail::Note { note: detail },
             ..Entry::blank(
                 Kind::ALL[usize::try_from(kind).unwrap() % Kind::ALL.len()],
                 Timestamp::from_nanos(time),

@@ -8,15 +8,16 @@
 //! rotation replaces a key with a new one, and must be signed by the old key.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use base64ct::{Base64, Encoding as _};
 use minicbor::{Decode, Encode};
 
 use crate::canonical_encoding::push_with_length;
 use crate::crypto::signer::{Signer, is_valid_key, key_id, verifies};
-use crate::entry::{Entry, Kind};
+use crate::detail::Detail;
+use crate::entry::Entry;
 use crate::error::Error;
+use crate::kind::Kind;
 
 /// The maximum number of keys for one chain, including retired keys. It allows several hundred
 /// rotations for each node of a small cluster.
@@ -67,16 +68,20 @@ impl KeyRing {
     /// Applies the key registration, rotation or retirement that an entry records. Entries of other
     /// kinds are ignored.
     pub fn learn(&mut self, entry: &Entry) -> Result<(), Error> {
-        match entry.kind {
-            Kind::KeyRegistered | Kind::KeyRotated => {}
-            Kind::KeyRetired => return self.retire(&entry.detail, entry.sequence),
-            _ => return Ok(()),
+        if !matches!(
+            entry.kind,
+            Kind::KeyRegistered | Kind::KeyRotated | Kind::KeyRetired
+        ) {
+            return Ok(());
         }
-        let change = KeyChange::parse(&entry.detail)?;
         // A rotation must name the key that it replaces, and a registration must not.
-        if (entry.kind == Kind::KeyRotated) != change.replaces.is_some() {
+        if !entry.detail.is_valid_for(entry.kind) {
             return Err(Error::KeyChangeMalformed);
         }
+        if let Detail::KeyRetired { key_id } = &entry.detail {
+            return self.retire(key_id, entry.sequence);
+        }
+        let change = KeyChange::from_detail(&entry.detail).ok_or(Error::KeyChangeMalformed)?;
         self.change(&change, &entry.chain_id, entry.sequence)
     }
 
@@ -173,7 +178,7 @@ impl PublicKey {
 }
 
 /// A key registration or rotation, as recorded in the `detail` of a `KeyRegistered` or `KeyRotated`
-/// entry. [`fmt::Display`] writes the text, and [`KeyChange::parse`] reads it.
+/// entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyChange {
     /// The new public key.
@@ -218,40 +223,39 @@ impl KeyChange {
         }
     }
 
-    /// Parses `public=… node=…` or `public=… replaces=… signature=… node=…`. The public key and the
-    /// signature are Base64.
-    pub fn parse(detail: &str) -> Result<Self, Error> {
-        Self::try_parse(detail).ok_or(Error::KeyChangeMalformed)
-    }
-
-    fn try_parse(detail: &str) -> Option<Self> {
-        let (public, rest) = detail.strip_prefix("public=")?.split_once(' ')?;
-        let (replaces, rest) = match rest.strip_prefix("replaces=") {
-            None => (None, rest),
-            Some(rest) => {
-                let (key_id, rest) = rest.split_once(' ')?;
-                let (signature, rest) = rest.strip_prefix("signature=")?.split_once(' ')?;
-                let (key_id, signature) = (key_id.to_owned(), from_base64(signature)?);
-                (Some(Replaced { key_id, signature }), rest)
-            }
-        };
-        let node = rest.strip_prefix("node=")?.to_owned();
-        Some(Self {
-            public: from_base64(public)?,
-            node,
-            replaces,
-        })
-    }
-}
-
-impl fmt::Display for KeyChange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "public={} ", Base64::encode_string(&self.public))?;
-        if let Some(Replaced { key_id, signature }) = &self.replaces {
-            let signature = Base64::encode_string(signature);
-            write!(f, "replaces={key_id} signature={signature} ")?;
+    /// Returns the registration or rotation that a detail records, if any.
+    pub fn from_detail(detail: &Detail) -> Option<Self> {
+        match detail.clone() {
+            Detail::KeyRegistered { public_key, node } => Some(Self::register(public_key, node)),
+            Detail::KeyRotated {
+                public_key,
+                node,
+                replaces,
+                signature,
+            } => Some(Self {
+                public: public_key,
+                node,
+                replaces: Some(Replaced {
+                    key_id: replaces,
+                    signature,
+                }),
+            }),
+            _ => None,
         }
-        write!(f, "node={}", self.node)
+    }
+
+    /// Returns the detail that records this change.
+    pub fn to_detail(&self) -> Detail {
+        let (public_key, node) = (self.public, self.node.clone());
+        match self.replaces.clone() {
+            None => Detail::KeyRegistered { public_key, node },
+            Some(Replaced { key_id, signature }) => Detail::KeyRotated {
+                public_key,
+                node,
+                replaces: key_id,
+                signature,
+            },
+        }
     }
 }
 
@@ -272,7 +276,7 @@ fn rotation_message(chain_id: &str, public: &[u8; 32], node: &str) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::{KeyChange, KeyRing};
+    use super::{Detail, Entry, KeyChange, KeyRing, Kind};
     use crate::crypto::signer::Signer;
     use crate::error::Error;
 
@@ -283,16 +287,29 @@ mod tests {
     }
 
     #[test]
-    fn key_changes_round_trip_through_text() {
+    fn key_changes_round_trip_through_details() {
         let (old, new) = (Signer::from_seed(&[1; 32]), Signer::from_seed(&[2; 32]));
         for change in [
             KeyChange::register(new.public(), "node a"),
             KeyChange::rotate(&old, new.public(), "node=b replaces=c", "chain"),
         ] {
-            assert_eq!(KeyChange::parse(&change.to_string()), Ok(change));
+            assert_eq!(KeyChange::from_detail(&change.to_detail()), Some(change));
         }
-        for text in ["", "public=", "public=AAAA node=a", "node=a"] {
-            assert_eq!(KeyChange::parse(text), Err(Error::KeyChangeMalformed), "{text}");
+    }
+
+    #[test]
+    fn key_entry_with_the_wrong_detail_is_rejected() {
+        let registration = KeyChange::register(Signer::from_seed(&[1; 32]).public(), "a").to_detail();
+        for (kind, detail) in [
+            (Kind::KeyRegistered, Detail::Empty),
+            (Kind::KeyRotated, registration.clone()),
+            (Kind::KeyRetired, registration),
+        ] {
+            let entry = Entry {
+                detail,
+                ..Entry::blank(kind, haltgate_decision::Timestamp::ZERO)
+            };
+            assert_eq!(KeyRing::default().learn(&entry), Err(Error::KeyChangeMalformed));
         }
     }
 

@@ -1,4 +1,7 @@
-//! Human-readable formatting of fact values. This text is not hashed.
+//! Human-readable formatting of fact values.
+//!
+//! This text is not hashed, but exports contain it and verification recomputes it. Changing the
+//! text or the name of an existing fact therefore makes earlier exports fail verification.
 //!
 //! Facts are the inputs of a decision that an audit entry records, such as the remaining budget.
 //! The `describe!` table below covers each type that a fact can have.

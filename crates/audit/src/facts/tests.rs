@@ -13,7 +13,8 @@ use haltgate_decision::{
 
 use super::{Bytes, CallMetadata, CostSource, DecisionInputs, Map as _, Software, Usage, lines};
 use crate::canonical_encoding::canonical_bytes;
-use crate::entry::{Entry, Kind};
+use crate::entry::Entry;
+use crate::kind::Kind;
 
 fn entry(kind: Kind, facts: Bytes) -> Entry {
     Entry {

@@ -11,8 +11,9 @@ use crate::canonical_encoding;
 use crate::chain::{ChainHead, link};
 use crate::crypto::keyring::{KeyChange, KeyRing};
 use crate::crypto::signer::Signer;
-use crate::entry::{Entry, Kind};
+use crate::entry::Entry;
 use crate::error::{ChainError, Error};
+use crate::kind::Kind;
 use crate::seal::{Seal, seal};
 use crate::transparency::checkpoint::Checkpoint;
 use crate::transparency::merkle::Frontier;
@@ -42,8 +43,8 @@ fn key_c() -> Signer {
 }
 
 fn chain() -> Chain {
-    let register = KeyChange::register(key_b().public(), "b").to_string();
-    let rotate = KeyChange::rotate(&key_a(), key_c().public(), "a", CHAIN_ID).to_string();
+    let register = KeyChange::register(key_b().public(), "b").to_detail();
+    let rotate = KeyChange::rotate(&key_a(), key_c().public(), "a", CHAIN_ID).to_detail();
     let mut head = ChainHead::empty(CHAIN_ID);
     let mut entries = Vec::new();
     for sequence in 1..=12 {

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::io::Write as _;
 use std::path::Path;
 
-use haltgate_audit::{Entry, PublicKey};
+use haltgate_audit::{Detail, Entry, PublicKey};
 use haltgate_client::remote::Remote;
 use haltgate_local_node::files::AtomicFile;
 use haltgate_state_machine::Scope;
@@ -76,11 +76,18 @@ pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
 
 /// Returns whether an entry concerns `scope` or a scope below it.
 fn is_about(entry: &Entry, scope: &Scope) -> bool {
-    // The detail of an admin command starts with the scope that it targets, such as `org/acme`. A
-    // `/` after a scope introduces a nested scope, and a `#` introduces one of its usage limits.
-    let target = entry.detail.split(' ').next().unwrap_or_default();
+    let target = match &entry.detail {
+        Detail::OpenSession { session_id } => format!("session/{session_id}"),
+        Detail::ArgumentsViewed { sessions } if matches!(scope, Scope::Session(_)) => {
+            return sessions
+                .iter()
+                .any(|calls| scope.to_string() == format!("session/{}", calls.session_id));
+        }
+        detail => detail.scope().unwrap_or_default().to_owned(),
+    };
+    // A `/` after a scope introduces a nested scope.
     let suffix = target.strip_prefix(&scope.to_string());
-    if suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(['/', '#'])) {
+    if suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('/')) {
         return true;
     }
     match scope {
@@ -278,7 +285,9 @@ impl<'p> Export<'p> {
     }
 
     fn write(&mut self, line: &Line) -> Result<(), CliError> {
-        writeln!(self.file.out, "{}", json!(line)).map_err(file_error(self.path))
+        // `json!` would sort the fields of the detail, which must appear as they are hashed.
+        let text = serde_json::to_string(line).map_err(CliError::failure)?;
+        writeln!(self.file.out, "{text}").map_err(file_error(self.path))
     }
 
     fn finish(mut self, keys: &[PublicKey]) -> Result<(), CliError> {
@@ -349,20 +358,11 @@ fn detail(entry: &Entry) -> String {
         number => format!("call {number}"),
     };
     let (tool, approval, session) = (&entry.tool_name, &entry.approval_id, &entry.session_id);
-    // The entry of a console sign-in records its expiry time in nanoseconds.
-    let sign_in = entry
-        .detail
-        .rsplit_once(" until ")
-        .filter(|_| entry.kind == haltgate_audit::Kind::ConsoleSignedIn);
-    let readable = sign_in
-        .and_then(|(id, nanos)| Some(format!("{id} until {}", output::utc(nanos.parse::<i64>().ok()?))));
-    let mut parts = vec![
-        call.as_str(),
-        tool,
-        approval,
-        session,
-        readable.as_ref().unwrap_or(&entry.detail),
-    ];
+    let detail = match &entry.detail {
+        sign_in @ Detail::ConsoleSignedIn { .. } => format!("{sign_in:#}"),
+        other => other.to_string(),
+    };
+    let mut parts = vec![call.as_str(), tool, approval, session, &detail];
     parts.retain(|part| !part.is_empty());
     parts.join(" ")
 }
@@ -385,7 +385,9 @@ mod tests {
             operator_id: HOSTILE.to_owned(),
             tool_name: HOSTILE.to_owned(),
             reason: HOSTILE.to_owned(),
-            detail: HOSTILE.to_owned(),
+            detail: haltgate_audit::Detail::Note {
+                note: HOSTILE.to_owned(),
+            },
             ..Entry::blank(Kind::Verdict, Timestamp::from_nanos(1))
         };
         assert_sanitized(&row(&entry));

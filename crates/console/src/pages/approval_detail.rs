@@ -418,7 +418,7 @@ async fn past_request(ctx: &PageContext, id: &str, not_found: RpcError) -> Resul
         @for vote in entries.iter().filter(|entry| entry.kind == "approval_voted") {
             (banner(Tone::Neutral, html! { "Vote by " (identity(&vote.operator_id)) ", " (absolute_time(vote.timestamp_ns)) }))
         }
-        @for entry in &decisions { (decision_summary(&entry.operator_id, entry.timestamp_ns, &entry.detail)) }
+        @for entry in &decisions { (decision_summary(&entry.operator_id, entry.timestamp_ns, &haltgate_wire::audit::detail(entry).to_string())) }
         div.columns.detail {
             (card("Arguments", Markup::default(), arguments.details()))
             (card("Details", Markup::default(), html! { (properties) }))

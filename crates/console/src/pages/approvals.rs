@@ -362,7 +362,8 @@ fn history_row(hit: &AuditSearchHit, arguments: &RecordedArguments) -> Option<[M
         html! {
             @if is_decided {
                 (identity(&entry.operator_id))
-                @if !entry.detail.is_empty() { q.note { (entry.detail) } }
+                @let note = haltgate_wire::audit::detail(entry).to_string();
+                @if !note.is_empty() { q.note { (note) } }
             }
         },
         agent_link(&entry.organization_id, &entry.agent_id),

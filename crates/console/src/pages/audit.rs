@@ -4,7 +4,7 @@ use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse as _, Response};
 use futures::FutureExt as _;
 use haltgate_audit::{Detail, Kind};
-use haltgate_decision::{Limit, NanoUsd};
+use haltgate_decision::{Limit, NanoUsd, Period};
 use haltgate_wire::proto::haltgate::audit::v1::{AuditSearchHit, AuditSearchRequest};
 use haltgate_wire::proto::shackle::v1::{AuditEntry, Verdict};
 use haltgate_wire::rpc::Rpc;
@@ -23,7 +23,8 @@ use crate::view::format::{
 use crate::view::table::{Column, table};
 use crate::view::url::{Url, entry_url, session_url, url};
 use crate::view::verdict::{
-    RuleMessages, call_name, decision_badge, explanation, meter_usage, quantity, reason_text, verdict_badge,
+    RuleMessages, call_name, decision_badge, explanation, meter_sentence, quantity, reason_text,
+    verdict_badge,
 };
 use crate::view::widgets::{Tone, badge, banner, empty_state, heading, next_page_link, select, text_field};
 
@@ -330,49 +331,41 @@ pub fn entry_badge(entry: &AuditEntry) -> Markup {
 
 /// Explains the verdict of a call, or states who made a change and why.
 pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
+    let detail = haltgate_wire::audit::detail(entry);
     let Some(kind) = entry_kind(entry) else {
-        return html! { (entry.detail) };
+        return html! { (detail.to_string()) };
     };
-    let change = match (kind, Detail::parse(kind, &entry.detail)) {
+    let change = match (kind, detail) {
         (Kind::Verdict, _) => return explanation(entry, messages),
         (Kind::TicketRedeemed, _) if entry.reason == "redeemed" => {
             return html! { "The ticket was accepted." };
         }
         (Kind::CircuitTripped | Kind::TicketRedeemed, _) => return reason_text(&entry.reason),
-        (_, Ok(Detail::Settled { charged, success, .. })) => {
+        (_, Detail::Settled { charged, success, .. }) => {
             return html! { "Charged " (dollars(charged.nanos())) "." @if !success { " The call did not succeed." } };
         }
-        (_, Ok(Detail::Expired { charged, .. })) => {
+        (_, Detail::Expired { charged, .. }) => {
             return html! { "The agent reported no outcome. Charged " (dollars(charged.nanos())) "." };
         }
-        (_, Ok(Detail::SessionOpened { guard, .. })) if !guard.is_empty() => {
+        (_, Detail::SessionOpened { guard, .. }) if !guard.is_empty() => {
             format!("with the guard {guard}")
         }
-        (_, Ok(Detail::Engaged { scope, mode, .. })) => format!("{} ({mode})", scope_label(&scope)),
-        (_, Ok(Detail::HaltLifted { scope, .. } | Detail::ReleaseRequested { scope, .. })) => {
-            scope_label(&scope)
-        }
-        (_, Ok(Detail::Activated { version, .. })) => format!("version {version}"),
-        (_, Ok(Detail::Restored { .. })) => "restored from a backup".to_owned(),
+        (_, Detail::Engaged { scope, mode, .. }) => format!("{} ({mode})", scope_label(&scope)),
+        (_, Detail::HaltLifted { scope, .. } | Detail::ReleaseRequested { scope, .. }) => scope_label(&scope),
+        (_, Detail::Activated { version, .. }) => format!("version {version}"),
+        (_, Detail::Restored { .. }) => "restored from a backup".to_owned(),
         (Kind::LimitsSet, _) => String::new(),
-        (_, Ok(Detail::AccountLimit { account, limit })) => {
+        (_, Detail::AccountLimit { account, limit }) => {
             let limit = match limit {
                 Limit::Amount(amount) => dollars_text(amount.nanos()),
                 other => other.to_string(),
             };
             format!("the limit of {} is {limit}", scope_label(&account))
         }
-        (_, Ok(Detail::GuardVersion { guard, version })) => {
+        (_, Detail::GuardVersion { guard, version }) => {
             format!("{}, version {version}", scope_label(&guard))
         }
-        // The detail lists the ID of every session, which only the entry's own page shows.
-        (Kind::ArgumentsViewed, _) => {
-            format!(
-                "calls of {}",
-                counted(entry.detail.matches("session/").count(), "session")
-            )
-        }
-        _ => detail_summary(kind, &entry.detail),
+        (_, other) => detail_summary(&other),
     };
     let reason = match kind {
         // For these kinds, the reason only repeats the title or the badge.
@@ -390,79 +383,98 @@ pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     }
 }
 
-/// Summarizes a detail for which [`Detail`] has no structured form. Keys, IDs and raw times are
-/// omitted, because the entry's own page shows the whole detail.
-fn detail_summary(kind: Kind, detail: &str) -> String {
-    let words = Vec::from_iter(detail.split(' '));
-    match (kind, words.as_slice()) {
-        (Kind::BudgetSet, [meter, .., "removed"]) => format!("{} was removed", meter_label(meter)),
-        (Kind::BudgetSet, [meter, amount, unit, "period", "total", ..]) => {
-            format!("{} is {} in total", meter_label(meter), quantity(amount, unit))
-        }
-        (Kind::BudgetSet, [meter, amount, unit, "period", period, ..]) => {
-            format!(
-                "{} is {} per {period}",
-                meter_label(meter),
-                quantity(amount, unit)
-            )
-        }
-        (Kind::BudgetAlert | Kind::PeriodClosed, [meter, ..]) => {
-            let (scope, _) = meter.split_once('#').unwrap_or_default();
-            format!(
-                "{} · {}",
-                scope_label(scope),
-                meter_usage(detail).trim_end_matches('.')
-            )
-        }
-        (Kind::Allocation, [account, action, amount, direction, source, ..]) => {
-            let (account, source) = (scope_label(account), scope_label(source));
-            format!(
-                "{account} {action} {} {direction} {source}",
-                quantity(amount, "usd")
-            )
-        }
-        (Kind::BudgetDeleted | Kind::LatchReset | Kind::ArgumentsErased, [scope, ..]) => scope_label(scope),
-        (Kind::CredentialIssued | Kind::TokenIssued, [_, "for", holder, "until", expiry, ..]) => {
-            let expiry = expiry
-                .parse::<i64>()
-                .ok()
-                .and_then(haltgate_http_api::time)
-                .unwrap_or_default();
-            match expiry.split_once('T') {
-                Some((date, _)) => format!("for {}, valid until {date}", identity_name(holder)),
-                None => format!("for {}", identity_name(holder)),
+/// Summarizes a detail. Keys, IDs and raw times are omitted, because the entry's own page shows the
+/// whole detail.
+fn detail_summary(detail: &Detail) -> String {
+    match detail {
+        Detail::MeterRemoved { account, meter, .. } => format!("{} was removed", meter_label(account, meter)),
+        Detail::MeterSet {
+            account,
+            meter,
+            settings,
+        } => {
+            let (meter, limit) = (
+                meter_label(account, meter),
+                quantity(&settings.limit, &settings.unit),
+            );
+            match settings.period {
+                Period::Total => format!("{meter} is {limit} in total"),
+                period => format!("{meter} is {limit} per {period}"),
             }
         }
-        (Kind::CredentialRevoked | Kind::TokenRevoked, [_, "for", holder])
-        | (Kind::ConsoleEnded, [.., "of", holder]) => {
+        Detail::MeterReading {
+            account,
+            meter,
+            usage,
+        } => {
+            let amounts = [&usage.spent, &usage.held, &usage.limit].map(String::as_str);
+            let sentence = meter_sentence(meter, amounts, &usage.unit);
+            format!("{} · {}", scope_label(account), sentence.trim_end_matches('.'))
+        }
+        Detail::Allocated {
+            account,
+            amount,
+            source,
+        } => format!(
+            "{} allocated {} from {}",
+            scope_label(account),
+            dollars_text(amount.nanos()),
+            scope_label(source)
+        ),
+        Detail::Returned {
+            account,
+            amount,
+            source,
+            ..
+        } => format!(
+            "{} returned {} to {}",
+            scope_label(account),
+            dollars_text(amount.nanos()),
+            scope_label(source)
+        ),
+        Detail::AccountDeleted { account: scope, .. }
+        | Detail::LatchReset { scope }
+        | Detail::ArgumentsErased { scope, .. } => scope_label(scope),
+        Detail::ArgumentsViewed { sessions } => format!("calls of {}", counted(sessions.len(), "session")),
+        Detail::ArgumentsSimulated { records, .. } => {
+            format!("{} in a policy simulation", counted(*records, "call"))
+        }
+        Detail::ApiKeyIssued {
+            holder, expires_at, ..
+        }
+        | Detail::TokenIssued {
+            holder, expires_at, ..
+        } => {
+            let expiry = expires_at.utc();
+            let date = expiry.split('T').next().unwrap_or_default();
+            format!("for {}, valid until {date}", identity_name(holder))
+        }
+        Detail::CredentialRevoked { holder, .. } | Detail::ConsoleEnded { holder, .. } => {
             format!("for {}", identity_name(holder))
         }
-        (Kind::LabelsCleared, labels) => {
-            Vec::from_iter(labels.iter().filter_map(|label| label.split('=').next())).join(", ")
+        Detail::LabelsCleared { labels } => {
+            Vec::from_iter(labels.iter().map(|cleared| cleared.label.as_str())).join(", ")
         }
-        (Kind::AuthoritiesSet, ["authorities", count, "require_signed_commands", required, ..]) => {
-            let policy = if *required == "true" {
+        Detail::AuthoritiesSet {
+            authorities,
+            require_signed_commands,
+            ..
+        } => {
+            let policy = if *require_signed_commands {
                 "required"
             } else {
                 "optional"
             };
             format!(
                 "{}, and signed commands are {policy}",
-                counted(count.parse::<u64>().unwrap_or_default(), "CA")
+                counted(*authorities, "CA")
             )
         }
         // These details are readable as they are.
-        (
-            Kind::AccessDenied
-            | Kind::ApprovalDecided
-            | Kind::ApprovalVoted
-            | Kind::MembershipChanged
-            | Kind::IdentityRevoked
-            | Kind::IdentityReinstated
-            | Kind::ReinstateRequested
-            | Kind::Fixture,
-            _,
-        ) => detail.to_owned(),
+        Detail::AccessDenied { .. }
+        | Detail::Note { .. }
+        | Detail::Membership { .. }
+        | Detail::Identity { .. } => detail.to_string(),
         _ => String::new(),
     }
 }
@@ -475,9 +487,7 @@ fn scope_label(scope: &str) -> String {
     }
 }
 
-/// Names a meter that is given as `SCOPE#METER`.
-fn meter_label(meter: &str) -> String {
-    let (scope, name) = meter.split_once('#').unwrap_or_default();
+fn meter_label(scope: &str, name: &str) -> String {
     format!("the limit “{name}” of {}", scope_label(scope))
 }
 
@@ -566,6 +576,7 @@ fn to_csv(hits: &[AuditSearchHit]) -> Result<Vec<u8>, csv::Error> {
             cost.map(|cost| NanoUsd::new(cost).to_string())
                 .unwrap_or_default(),
         ];
+        let detail = haltgate_wire::audit::detail(entry).to_string();
         let untrusted = [
             &entry.organization_id,
             &entry.agent_id,
@@ -576,7 +587,7 @@ fn to_csv(hits: &[AuditSearchHit]) -> Result<Vec<u8>, csv::Error> {
             &entry.reason,
             &entry.operator_id,
             &entry.approval_id,
-            &entry.detail,
+            &detail,
         ];
         writer.write_record(
             fixed

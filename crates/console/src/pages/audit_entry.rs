@@ -59,7 +59,7 @@ async fn body(ctx: &PageContext, sequence: &str) -> Result<Markup, RpcError> {
         .optional("Session", session_link(ctx, &entry).await)
         .optional("Approval", (!entry.approval_id.is_empty()).then_some(approval))
         .row("Reason codes", entry.all_reasons.join(", "))
-        .row("Detail", &entry.detail);
+        .row("Detail", haltgate_wire::audit::detail(&entry).to_string());
     let integrity = PropertyList::default()
         .row("Signed", if response.sealed { "Yes" } else { "Not yet" })
         .row("Authenticated by node", &entry.authenticated_by_node)

@@ -464,7 +464,8 @@ impl Timeline {
             @match entry.kind.as_str() {
                 "approval_decided" => {
                     (identity(&entry.operator_id)) " decided on " a href=(approval_url(&entry.approval_id)) { (name) }
-                    @if !entry.detail.is_empty() { q.note { (entry.detail) } }
+                    @let note = haltgate_wire::audit::detail(entry).to_string();
+                    @if !note.is_empty() { q.note { (note) } }
                     @if entry.reason == "modify" { (self.arguments.summary(entry).unwrap_or_default()) }
                 },
                 "approval_voted" => {

@@ -158,17 +158,22 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     html! { (reason_text(&entry.reason)) " " (details) }
 }
 
-/// Rewords the usage of a meter, which the audit log records in the form
+/// Rewords the usage of a meter, which the fact `exceeded_meter` records in the form
 /// `org/acme#daily spent 3 held 1 of 10 calls since <time>`.
 pub fn meter_usage(recorded: &str) -> String {
     match recorded.split(' ').collect::<Vec<_>>().as_slice() {
         [meter, "spent", spent, "held", held, "of", limit, unit, ..] => {
             let name = meter.rsplit('#').next().unwrap_or_default();
-            let [spent, held, limit] = [spent, held, limit].map(|amount| quantity(amount, unit));
-            format!("The limit “{name}” was {limit}, with {spent} used and {held} on hold.")
+            meter_sentence(name, [*spent, *held, *limit], unit)
         }
         _ => recorded.to_owned(),
     }
+}
+
+/// Describes the usage of a meter.
+pub fn meter_sentence(name: &str, [spent, held, limit]: [&str; 3], unit: &str) -> String {
+    let [spent, held, limit] = [spent, held, limit].map(|amount| quantity(amount, unit));
+    format!("The limit “{name}” was {limit}, with {spent} used and {held} on hold.")
 }
 
 /// Formats a recorded amount in the unit `usd`, `tokens` or `calls`.

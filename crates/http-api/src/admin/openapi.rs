@@ -53,6 +53,9 @@ fn message_schema(message: &MessageDescriptor, schemas: &mut Value) -> Value {
     if name == "google.protobuf.Empty" {
         return json!({ "type": "object", "additionalProperties": false });
     }
+    if name == "google.protobuf.Struct" {
+        return json!({ "type": "object" });
+    }
     if schemas.get(name).is_none() {
         let file = message.parent_file();
         // The schema is inserted before its fields, because a message can contain itself.

@@ -56,6 +56,14 @@ struct FailureCounts {
 /// The path of an RPC and the reason why it was denied.
 type Failure = (&'static str, String);
 
+/// The contents of one audit entry. [`RecordAuthFailure`] describes the counts.
+#[derive(Debug, PartialEq, Eq)]
+struct Aggregate {
+    failure: Failure,
+    repeats: u64,
+    others: u64,
+}
+
 impl AuthFailureLog {
     pub fn new(node: Node) -> Self {
         Self {
@@ -105,7 +113,11 @@ impl AuthFailureLog {
     /// Records the first failure, and then the failures of each window until one has none.
     async fn run_windows(self: Arc<Self>, by: Principal, first: Failure, short_windows: usize) {
         let mut lengths = std::iter::repeat_n(AGGREGATION_WINDOW, short_windows);
-        let mut failures = vec![first];
+        let mut failures = vec![Aggregate {
+            failure: first,
+            repeats: 0,
+            others: 0,
+        }];
         while !failures.is_empty() {
             for failure in failures {
                 propose(&self.node, &by, failure).await;
@@ -116,7 +128,7 @@ impl AuthFailureLog {
     }
 
     /// Returns the failures of the current window. A new window begins only if there were any.
-    fn end_window(&self, by: &Principal) -> Vec<Failure> {
+    fn end_window(&self, by: &Principal) -> Vec<Aggregate> {
         let mut all_windows = self.windows.lock();
         let windows = all_windows.entry(by.organization.clone()).or_default();
         let failures = windows.remove(&by.name).unwrap_or_default().entries();
@@ -142,26 +154,30 @@ impl FailureCounts {
 
     /// Returns one entry for each distinct failure. The last entry also includes the overflow
     /// count.
-    fn entries(self) -> Vec<Failure> {
+    fn entries(self) -> Vec<Aggregate> {
         let mut entries = Vec::new();
-        for ((rpc, mut reason), times) in self.distinct {
-            if times > 1 {
-                reason += &format!(" (and {} more like this)", times - 1);
-            }
-            entries.push((rpc, reason));
+        for (failure, times) in self.distinct {
+            entries.push(Aggregate {
+                failure,
+                repeats: times.saturating_sub(1),
+                others: 0,
+            });
         }
-        if let (Some((_, reason)), 1..) = (entries.last_mut(), self.others) {
-            *reason += &format!(" (and {} other failures)", self.others);
+        if let Some(last) = entries.last_mut() {
+            last.others = self.others;
         }
         entries
     }
 }
 
-async fn propose(node: &Node, by: &Principal, (rpc, reason): Failure) {
+async fn propose(node: &Node, by: &Principal, aggregate: Aggregate) {
+    let (rpc, reason) = aggregate.failure;
     let command = Command::RecordAuthFailure(RecordAuthFailure {
         by: by.clone(),
         rpc: rpc.to_owned(),
         reason,
+        repeats: aggregate.repeats,
+        others: aggregate.others,
     });
     if let Err(error) = node.propose(command, Priority::Call, RECORD_TIMEOUT).await {
         tracing::warn!(%error, "cannot record an authorization failure in the audit log");
@@ -182,11 +198,16 @@ mod tests {
         for number in 1..DISTINCT_MAX + 5 {
             counts.add(failure(number));
         }
-        let entries: Vec<String> = counts.entries().into_iter().map(|(_, reason)| reason).collect();
+        let entries = Vec::from_iter(
+            counts
+                .entries()
+                .into_iter()
+                .map(|entry| (entry.failure, entry.repeats, entry.others)),
+        );
         assert_eq!(entries.len(), DISTINCT_MAX);
-        assert_eq!(entries[0], "session/0 (and 41 more like this)");
-        assert_eq!(entries[1], "session/1");
-        assert_eq!(entries[DISTINCT_MAX - 1], "session/9 (and 5 other failures)");
+        assert_eq!(entries[0], (failure(0), 41, 0));
+        assert_eq!(entries[1], (failure(1), 0, 0));
+        assert_eq!(entries[DISTINCT_MAX - 1], (failure(9), 0, 5));
         assert_eq!(FailureCounts::default().entries(), []);
     }
 }

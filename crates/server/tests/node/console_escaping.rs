@@ -140,9 +140,13 @@ async fn hostile_names_in_charts_are_escaped() {
 #[tokio::test]
 async fn search_results_are_escaped_and_report_a_lagging_index() {
     let hit = audit::AuditSearchHit {
-        entry: Some(
-            hostile!(AuditEntry: session_id agent_id tool_name operator_id kind reason detail approval_id),
-        ),
+        entry: Some(AuditEntry {
+            canonical_detail: haltgate_audit::Detail::Note {
+                note: HOSTILE.to_owned(),
+            }
+            .canonical_bytes(),
+            ..hostile!(AuditEntry: session_id agent_id tool_name operator_id kind reason approval_id)
+        }),
         ..hostile!(audit::AuditSearchHit: session_name model)
     };
     let hits = audit::AuditSearchResponse {

@@ -3,6 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use haltgate_audit::Detail;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
 use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
@@ -358,12 +359,9 @@ async fn authorization_failures_are_aggregated_in_the_audit_log() {
     let start = Instant::now();
     loop {
         let details = access_denied_details(&node).await.unwrap();
-        // An entry that ends with "(and N more like this)" stands for N additional failures.
-        let aggregated = |detail: &String| {
-            let total = detail
-                .split_once("(and ")
-                .and_then(|(_, rest)| rest.split_once(' '));
-            total.map_or(0, |(count, _)| count.parse::<u64>().unwrap())
+        let aggregated = |detail: &Detail| match detail {
+            Detail::AccessDenied { repeats, others, .. } => repeats + others,
+            _ => 0,
         };
         let total: u64 = details.iter().map(|detail| 1 + aggregated(detail)).sum();
         if total == failures {
@@ -384,7 +382,7 @@ async fn authorization_failures_are_aggregated_in_the_audit_log() {
 }
 
 /// Returns the details of all `access_denied` audit entries.
-async fn access_denied_details(node: &TestNode) -> Result<Vec<String>, BoxError> {
+async fn access_denied_details(node: &TestNode) -> Result<Vec<Detail>, BoxError> {
     let mut auditor = AuditClient::new(node.connect("cluster/auditor/ayo").await?);
     let entries = auditor.stream(audit::AuditStreamRequest::default()).await;
     let mut entries = entries?.into_inner();
@@ -397,7 +395,7 @@ async fn access_denied_details(node: &TestNode) -> Result<Vec<String>, BoxError>
                 entry.organization_id, "globex",
                 "the entry must belong to the caller's organization"
             );
-            details.push(entry.detail);
+            details.push(haltgate_wire::audit::detail(&entry));
         }
     }
     Ok(details)

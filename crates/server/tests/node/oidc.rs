@@ -566,7 +566,7 @@ async fn access_denied_details(node: &TestNode, actor: &str) -> Vec<String> {
             && entry.kind == "access_denied"
             && entry.operator_id == actor
         {
-            details.push(entry.detail);
+            details.push(haltgate_wire::audit::detail(&entry).to_string());
         }
     }
     details

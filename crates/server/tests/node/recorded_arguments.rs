@@ -99,7 +99,10 @@ impl Fixture {
             if let Some(Item::Entry(entry)) = message.item
                 && entry.kind == kind
             {
-                found.push([entry.operator_id, entry.detail]);
+                found.push([
+                    entry.operator_id.clone(),
+                    haltgate_wire::audit::detail(&entry).to_string(),
+                ]);
             }
         }
         found

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use haltgate_audit::Detail;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
 use haltgate_wire::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
@@ -20,7 +21,7 @@ const AGENT: &str = "org/acme/agent/bot-1";
 
 /// Follows the audit log until the `access_denied` entries of `identity` satisfy `is_complete`, and
 /// returns their details.
-async fn denials(node: &TestNode, identity: &str, is_complete: impl Fn(&[String]) -> bool) -> Vec<String> {
+async fn denials(node: &TestNode, identity: &str, is_complete: impl Fn(&[Detail]) -> bool) -> Vec<Detail> {
     let mut auditor = AuditClient::new(node.connect("org/acme/auditor/ayo").await.unwrap());
     let follow = audit::AuditStreamRequest {
         follow: true,
@@ -34,24 +35,19 @@ async fn denials(node: &TestNode, identity: &str, is_complete: impl Fn(&[String]
             && entry.kind == "access_denied"
             && entry.operator_id == identity
         {
-            details.push(entry.detail);
+            details.push(haltgate_wire::audit::detail(&entry));
         }
     }
     details
 }
 
 /// Returns the number of attempts that the entries record.
-fn attempts(details: &[String]) -> usize {
-    let more = |detail: &String| {
-        detail
-            .split_once("(and ")?
-            .1
-            .split(' ')
-            .next()?
-            .parse::<usize>()
-            .ok()
+fn attempts(details: &[Detail]) -> u64 {
+    let more = |detail: &Detail| match detail {
+        Detail::AccessDenied { repeats, others, .. } => repeats + others,
+        _ => 0,
     };
-    details.iter().map(|detail| 1 + more(detail).unwrap_or(0)).sum()
+    details.iter().map(|detail| 1 + more(detail)).sum()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -66,7 +62,7 @@ async fn revoked_identity_is_recorded_on_open_and_new_connections() {
     }
     let details = denials(&node, AGENT, |details| attempts(details) >= 30).await;
     assert!(
-        details.len() < 30 && details[0].contains("revoked credential"),
+        details.len() < 30 && details[0].to_string().contains("revoked credential"),
         "{details:?}"
     );
 
@@ -96,7 +92,11 @@ async fn certificate_in_a_crl_is_recorded() {
     };
     while attempt().await.is_some() {}
     assert_eq!(attempt().await, None);
-    let is_complete = |details: &[String]| details.iter().any(|detail| detail.contains("listed in a CRL"));
+    let is_complete = |details: &[Detail]| {
+        details
+            .iter()
+            .any(|detail| detail.to_string().contains("listed in a CRL"))
+    };
     denials(&node, AGENT, is_complete).await;
     node.stop().await;
 }
@@ -127,6 +127,6 @@ async fn revoked_api_key_is_recorded_only_with_its_secret() {
         assert_eq!((status, is_recognized), (401, expected), "{problem}");
     }
     let details = denials(&node, AGENT, |details| !details.is_empty()).await;
-    assert!(details[0].contains(&key.key_id), "{details:?}");
+    assert!(details[0].to_string().contains(&key.key_id), "{details:?}");
     node.stop().await;
 }

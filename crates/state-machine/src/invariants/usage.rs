@@ -83,9 +83,7 @@ impl AuditedUsage {
                 (totals.cost, totals.adjusted) = (amount, amount);
             }
             (Kind::Settlement | Kind::HoldExpired, _) => {
-                let Ok(Detail::Settled { charged, .. } | Detail::Expired { charged, .. }) =
-                    Detail::from_entry(entry)
-                else {
+                let (Detail::Settled { charged, .. } | Detail::Expired { charged, .. }) = entry.detail else {
                     return Err(malformed());
                 };
                 let call = (entry.session_id.clone(), entry.call_number);

@@ -11,14 +11,14 @@
 //! by name, and it can have a parent. An open hold is budget that is reserved for a call that is
 //! still running. A cluster operator is a caller that belongs to no organization.
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{Limit, NanoUsd};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{AllocateBudget, ReturnAllocation};
 use crate::guard::applicable_guards::ancestry;
-use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::account::Allocation;
+use crate::row::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::reply::Reply;
 use crate::row::{Account, Read as _, Record};
 use crate::scope::{AccountId, GuardScope};
@@ -56,7 +56,11 @@ pub(crate) fn allocate(ctx: &mut ApplyContext<'_>, allocate: &AllocateBudget) ->
         let sequence = ctx.record(Entry {
             budget_before,
             budget_after: audited_balance(&source),
-            detail: format!("{id} allocated {amount} from {}", source.id),
+            detail: Detail::Allocated {
+                account: id.to_string(),
+                amount,
+                source: source.id.to_string(),
+            },
             ..entry
         });
         allocation.limit = Limit::Amount(amount);
@@ -116,10 +120,13 @@ pub(crate) fn return_to_source(ctx: &mut ApplyContext<'_>, request: &ReturnAlloc
         let sequence = ctx.record(Entry {
             budget_before,
             budget_after: audited_balance(&source),
-            detail: format!(
-                "{id} returned {amount} to {} spent {spent} held {held}",
-                source.id
-            ),
+            detail: Detail::Returned {
+                account: id.to_string(),
+                amount,
+                source: source.id.to_string(),
+                spent,
+                held,
+            },
             ..entry
         });
         // Suspend the account instead of deleting it. Without an account, the guard's sessions

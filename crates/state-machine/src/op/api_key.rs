@@ -1,12 +1,14 @@
 //! Issues and revokes API keys, which authenticate callers that have no client certificate.
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{CredentialId, OrganizationId, SessionId};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{IssueCredential, Principal, RevokeCredential};
-use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::delegation::credential_id;
+use crate::row::refusal::{
+    AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal,
+};
 use crate::row::reply::{Issued, Reply};
 use crate::row::{
     CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, CREDENTIALS_MAX, Credential, Fault, Key, Record, Requester,
@@ -68,10 +70,12 @@ fn create(
     ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
     ctx.put_key(Key::CredentialIndex(organization.clone(), command.id.clone()));
     ctx.save(Record::new(command.id.clone(), credential));
-    let mut detail = format!("{} for {} until {expires_at}", command.id, command.holder.name);
-    if command.shared_sessions {
-        detail.push_str(" shared_sessions");
-    }
+    let detail = Detail::ApiKeyIssued {
+        id: command.id.to_string(),
+        holder: command.holder.name.clone(),
+        expires_at,
+        shared_sessions: command.shared_sessions,
+    };
     let sequence = ctx.record(Entry {
         organization_id: organization.as_str().to_owned(),
         detail,
@@ -99,7 +103,10 @@ pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, command: &RevokeCredential) -> 
             let error = AccessError::ApiKey(command.id.clone());
             return Err(ctx.deny_as_not_found(by, &organization, error, not_found()));
         }
-        let detail = format!("{} for {}", command.id, key.holder.name);
+        let detail = Detail::CredentialRevoked {
+            id: command.id.to_string(),
+            holder: key.holder.name.clone(),
+        };
         let delegated_session = key.holder.delegated_session().cloned();
         credential::revoke(ctx, key)?;
         if let Some(id) = delegated_session {

@@ -1,13 +1,13 @@
 //! The commands that maintain the audit log: its signing keys and seals, the authorization failures
 //! that nodes report, and the positions up to which notification channels have read it.
 
-use haltgate_audit::{Entry, KeyChange, KeyRing, Kind, Seal, canonical_encoding};
+use haltgate_audit::{Detail, Entry, KeyChange, KeyRing, Kind, Seal, canonical_encoding};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{
     AdvanceChannelCursor, RecordAuthFailure, RecordRetention, RegisterKey, RetentionEvent, RetireKey,
 };
-use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError};
+use crate::row::refusal::{AccessError, ConflictError, InvalidError, PreconditionError};
 use crate::row::reply::Reply;
 use crate::row::{ChannelCursor, Read as _, Record, Requester};
 
@@ -23,7 +23,7 @@ pub(crate) fn register_key(ctx: &mut ApplyContext<'_>, key: &RegisterKey) -> App
         .map_err(|error| InvalidError::SigningKey(error.to_string()))?;
     let sequence = ctx.record(Entry {
         operator_id: format!("node/{}", key.node),
-        detail: change.to_string(),
+        detail: change.to_detail(),
         ..ctx.entry(Kind::KeyRegistered)
     });
     ctx.save(Record::new((), keys));
@@ -41,7 +41,9 @@ pub(crate) fn retire_key(ctx: &mut ApplyContext<'_>, retire: &RetireKey) -> Appl
         keys.retire(&retire.key_id, ctx.next_sequence())
             .map_err(|error| PreconditionError::RetireKey(error.to_string()))?;
         let sequence = ctx.record(Entry {
-            detail: retire.key_id.clone(),
+            detail: Detail::KeyRetired {
+                key_id: retire.key_id.clone(),
+            },
             ..ctx.admin_entry(Kind::KeyRetired, by, request, &retire.justification)
         });
         ctx.save(Record::new((), keys));
@@ -99,7 +101,7 @@ pub(crate) fn record_retention(ctx: &mut ApplyContext<'_>, record: &RecordRetent
             retention.pruned_to = to.max(retention.pruned_to);
             (from <= to).then(|| Entry {
                 reason: reason.to_owned(),
-                detail: format!("entries {from} to {to}"),
+                detail: Detail::Pruned { from, to },
                 ..ctx.entry(Kind::AuditPruned)
             })
         }
@@ -119,10 +121,11 @@ pub(crate) fn record_retention(ctx: &mut ApplyContext<'_>, record: &RecordRetent
 }
 
 /// Records an authorization failure of the API layer in the audit log. This always returns a
-/// refusal, because `permission_denied` both writes the audit entry and builds that refusal.
+/// refusal, because `record_denials` both writes the audit entry and builds that refusal.
 pub(crate) fn record_auth_failure(ctx: &mut ApplyContext<'_>, failure: &RecordAuthFailure) -> ApplyResult {
     let (rpc, reason) = (failure.rpc.clone(), failure.reason.clone());
-    Err(ctx.permission_denied(&failure.by, AccessError::Rpc { rpc, reason }))
+    let error = AccessError::Rpc { rpc, reason };
+    Err(ctx.record_denials(&failure.by, error, failure.repeats, failure.others))
 }
 
 /// Records the delivery progress of a notification channel, so that the next leader continues from

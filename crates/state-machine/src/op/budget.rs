@@ -1,13 +1,13 @@
 //! The admin commands that change an account's limit or spend, or delete the account.
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::facts::Mode;
 use haltgate_decision::{AgentId, Limit, NanoUsd, OrganizationId};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{AdjustSpend, DeleteBudget, GrantBudget, Principal, SetBudget};
 use crate::guard::applicable_guards::GuardPath;
-use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
+use crate::row::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::Reply;
 use crate::row::{Account, BudgetScope, Fault, Key, Read as _, Row, Rows};
 use crate::row_overlay::SCAN_MAX;
@@ -72,7 +72,11 @@ pub(crate) fn delete(ctx: &mut ApplyContext<'_>, delete: &DeleteBudget) -> Apply
         }
         let sequence = ctx.record(Entry {
             budget_before: audited_balance(&account),
-            detail: format!("{} {} spent {}", account.id, account.limit, account.spent),
+            detail: Detail::AccountDeleted {
+                account: account.id.to_string(),
+                limit: account.limit,
+                spent: account.spent,
+            },
             ..entry
         });
         ctx.remove::<Account>(&account.id);

@@ -10,7 +10,7 @@ use haltgate_audit::{Detail, Entry, Kind};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{ActivateVersion, Init, RecordMembership, SetAuthorities};
-use crate::refusal::{AccessError, InvalidError, PreconditionError, ProofError, Refusal};
+use crate::row::refusal::{AccessError, InvalidError, PreconditionError, ProofError, Refusal};
 use crate::row::reply::Reply;
 use crate::row::{Chain, Cluster, Record, Requester, SharedGuard};
 use crate::scope::GuardScope;
@@ -81,7 +81,7 @@ pub(crate) fn activate_version(ctx: &mut ApplyContext<'_>, activate: &ActivateVe
     let members = activate.members.clone();
     let sequence = ctx.record(Entry {
         operator_id: activate.by.name.clone(),
-        detail: Detail::Activated { version, members }.to_string(),
+        detail: Detail::Activated { version, members },
         ..ctx.entry(Kind::VersionActivated)
     });
     Ok(Reply::Done(ctx.position(sequence)))
@@ -91,7 +91,9 @@ pub(crate) fn activate_version(ctx: &mut ApplyContext<'_>, activate: &ActivateVe
 pub(crate) fn record_membership(ctx: &mut ApplyContext<'_>, members: &RecordMembership) -> ApplyResult {
     let sequence = ctx.record(Entry {
         operator_id: members.by.name.clone(),
-        detail: members.change.clone(),
+        detail: Detail::Membership {
+            change: members.change.clone(),
+        },
         ..ctx.entry(Kind::MembershipChanged)
     });
     Ok(Reply::Done(ctx.position(sequence)))
@@ -107,12 +109,12 @@ pub(crate) fn set_authorities(ctx: &mut ApplyContext<'_>, set: &SetAuthorities) 
         return Err(ctx.permission_denied(&set.by, error));
     }
     ctx.idempotent(Requester::identity(&set.by), &set.request, |ctx| {
-        let (count, required) = (new.certificates.len(), new.required);
         let sequence = ctx.record(Entry {
-            detail: format!(
-                "authorities {count} require_signed_commands {required} signing_exempt {}",
-                new.signing_exempt.len()
-            ),
+            detail: Detail::AuthoritiesSet {
+                authorities: new.certificates.len(),
+                require_signed_commands: new.required,
+                signing_exempt: new.signing_exempt.len(),
+            },
             ..ctx.admin_entry(Kind::AuthoritiesSet, &set.by, &set.request, &set.justification)
         });
         ctx.save(Record::new((), new.clone()));

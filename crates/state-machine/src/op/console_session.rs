@@ -1,11 +1,11 @@
 //! Opens, extends and ends the sessions of users in the web console.
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{CredentialId, Timestamp};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{EndConsole, OpenConsole, Principal, TouchConsoleSession};
-use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError};
+use crate::row::refusal::{AccessError, ConflictError, InvalidError, PreconditionError};
 use crate::row::reply::{Issued, Reply};
 use crate::row::{
     CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, CONSOLE_SESSIONS_MAX, ConsoleSession,
@@ -43,7 +43,10 @@ pub(crate) fn open(ctx: &mut ApplyContext<'_>, command: &OpenConsole) -> ApplyRe
         sequence = ctx.record(Entry {
             operator_id: command.by.name.clone(),
             organization_id: organization_name(command.by.organization.as_ref()),
-            detail: format!("{} until {}", command.id, console.until),
+            detail: Detail::ConsoleSignedIn {
+                id: command.id.to_string(),
+                expires_at: console.until,
+            },
             ..ctx.entry(Kind::ConsoleSignedIn)
         });
     }
@@ -140,7 +143,6 @@ pub(crate) fn end(ctx: &mut ApplyContext<'_>, command: &EndConsole) -> ApplyResu
         })?;
     }
     let ended = end_console(ctx, &user.name, command.only.as_ref())?;
-    let ended: Vec<&str> = ended.iter().map(CredentialId::as_str).collect();
     if ended.is_empty() {
         return Ok(Reply::Done(ctx.position(0)));
     }
@@ -148,7 +150,10 @@ pub(crate) fn end(ctx: &mut ApplyContext<'_>, command: &EndConsole) -> ApplyResu
         operator_id: command.by.name.clone(),
         organization_id: organization_name(user.organization.as_ref()),
         reason: command.reason.clone(),
-        detail: format!("{} of {}", ended.join(" "), user.name),
+        detail: Detail::ConsoleEnded {
+            ids: ended.iter().map(CredentialId::to_string).collect(),
+            holder: user.name.clone(),
+        },
         ..ctx.entry(Kind::ConsoleEnded)
     });
     Ok(Reply::Done(ctx.position(sequence)))

@@ -7,7 +7,7 @@
 //! If the call's level requires several approvers, approving is a vote, and the request stays open
 //! until it has enough votes.
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{ApprovalId, Digest};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
@@ -15,8 +15,8 @@ use crate::command::{ApprovalDecision, Decide, Principal, RevealSecrets};
 use crate::encoding::Canonical;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::levels;
-use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::level::required_role;
+use crate::row::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::reply::{ApprovalReply, Reply};
 use crate::row::{
     Approval, ApprovalStatus, Decided, PendingAction, REJECTED_MAX, Record, Requester, Session, Successor,
@@ -228,7 +228,9 @@ fn record(ctx: &mut ApplyContext<'_>, kind: Kind, decide: &Decide, approval: &Re
     ctx.record(Entry {
         operator_id: decide.by.name.clone(),
         reason: decide.decision.as_str().to_owned(),
-        detail: decide.note.clone(),
+        detail: Detail::Note {
+            note: decide.note.clone(),
+        },
         request_id: decide.request.id.as_str().to_owned(),
         ..approval::entry(ctx, kind, approval)
     })

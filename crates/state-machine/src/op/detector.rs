@@ -1,12 +1,12 @@
 //! Handles the reports and check-ins of detectors (section 13 of the specification).
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{CheckIn, DetectorReport, RequireCheckIn};
-use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::detector::{CHECK_IN_SECONDS, Severity};
 use crate::row::key::check_in_range;
+use crate::row::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::reply::Reply;
 use crate::row::{CheckInRequirement, DetectorId, Record, Requester, Timer};
 use crate::scope::Scope;
@@ -23,7 +23,10 @@ pub(crate) fn report(ctx: &mut ApplyContext<'_>, report: &DetectorReport) -> App
     let reply = ctx.idempotent(Requester::identity(&report.by), &report.request, |ctx| {
         let sequence = ctx.record(Entry {
             organization_id,
-            detail: format!("{} severity {}", report.scope, report.severity),
+            detail: Detail::DetectorReport {
+                scope: report.scope.to_string(),
+                severity: report.severity.to_string(),
+            },
             ..ctx.admin_entry(Kind::DetectorReport, &report.by, &report.request, &report.reason)
         });
         match report.severity {
@@ -79,7 +82,7 @@ pub(crate) fn require(ctx: &mut ApplyContext<'_>, command: &RequireCheckIn) -> A
         }
         let sequence = ctx.record(Entry {
             organization_id,
-            detail: command.describe(),
+            detail: command.detail(),
             ..ctx.admin_entry(Kind::CheckInChanged, by, &command.request, &command.justification)
         });
         Ok(Reply::Done(ctx.position(sequence)))

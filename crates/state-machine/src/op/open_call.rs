@@ -1,12 +1,12 @@
 //! The commands with which an operator aborts a call or establishes its outcome.
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{AbortCall, ReconcileCall};
-use crate::refusal::{NotFoundError, PreconditionError};
 use crate::row::Requester;
 use crate::row::outcome::{CallState, TrackedCalls};
+use crate::row::refusal::{NotFoundError, PreconditionError};
 use crate::row::reply::Reply;
 use crate::scope::Scope;
 use crate::step::outcomes::RunningCall;
@@ -53,7 +53,9 @@ pub(crate) fn reconcile(ctx: &mut ApplyContext<'_>, command: &ReconcileCall) -> 
             session_id: session.to_string(),
             call_number: call.number,
             tool_name: call.tool.to_string(),
-            detail: command.outcome.to_string(),
+            detail: Detail::Reconciled {
+                outcome: command.outcome.to_string(),
+            },
             ..ctx.admin_entry(Kind::CallReconciled, by, request, &command.justification)
         });
         // The agent may now repeat the call, so the original must not start or continue.

@@ -4,14 +4,15 @@
 
 use std::collections::BTreeMap;
 
-use haltgate_audit::{Entry, Kind};
-use haltgate_decision::{DurationNs, Timestamp};
+use haltgate_audit::detail::SessionCalls;
+use haltgate_audit::{Detail, Entry, Kind};
+use haltgate_decision::Timestamp;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{EraseArguments, ViewArguments, ViewedCalls};
-use crate::refusal::{AccessError, PreconditionError, Refusal};
 use crate::row::erasure::{ERASURES_PER_ORGANIZATION_MAX, Erasure, ErasureScope};
 use crate::row::guard::{ARGUMENT_RETENTION_DAYS_MAX, days};
+use crate::row::refusal::{AccessError, PreconditionError, Refusal};
 use crate::row::reply::Reply;
 use crate::row::{Record, Requester};
 use crate::scope::Scope;
@@ -38,7 +39,10 @@ pub(crate) fn view(ctx: &mut ApplyContext<'_>, view: &ViewArguments) -> ApplyRes
             operator_id: view.by.name.clone(),
             organization_id: organization.to_string(),
             reason: "recorded arguments were used in a policy simulation".to_owned(),
-            detail: format!("org/{organization} records {calls}"),
+            detail: Detail::ArgumentsSimulated {
+                scope: format!("org/{organization}"),
+                records: *calls,
+            },
             ..ctx.entry(Kind::ArgumentsViewed)
         });
     }
@@ -47,7 +51,9 @@ pub(crate) fn view(ctx: &mut ApplyContext<'_>, view: &ViewArguments) -> ApplyRes
             operator_id: view.by.name.clone(),
             organization_id: organization.to_string(),
             reason: "recorded arguments were viewed".to_owned(),
-            detail: Vec::from_iter(sessions.iter().map(|calls| describe(calls))).join(" "),
+            detail: Detail::ArgumentsViewed {
+                sessions: sessions.iter().map(|calls| session_calls(calls)).collect(),
+            },
             ..ctx.entry(Kind::ArgumentsViewed)
         };
         if let [only] = sessions.as_slice() {
@@ -58,9 +64,11 @@ pub(crate) fn view(ctx: &mut ApplyContext<'_>, view: &ViewArguments) -> ApplyRes
     Ok(Reply::Done(ctx.position(sequence)))
 }
 
-fn describe(calls: &ViewedCalls) -> String {
-    let numbers = Vec::from_iter(calls.call_numbers.iter().map(u64::to_string));
-    format!("session/{} calls {}", calls.session, numbers.join(","))
+fn session_calls(calls: &ViewedCalls) -> SessionCalls {
+    SessionCalls {
+        session_id: calls.session.to_string(),
+        call_numbers: calls.call_numbers.clone(),
+    }
 }
 
 /// Stores the tombstone of an erasure. Each node deletes its own copies when it finds the tombstone.
@@ -80,7 +88,10 @@ pub(crate) fn erase(ctx: &mut ApplyContext<'_>, erase: &EraseArguments) -> Apply
         ctx.cluster.erasures = Some(ctx.cluster.erasures.unwrap_or(0).saturating_add(1));
         let mut entry = Entry {
             organization_id: scope.organization().map_or(String::new(), ToString::to_string),
-            detail: detail(&erase.scope, erase.older_than),
+            detail: Detail::ArgumentsErased {
+                scope: erase.scope.to_string(),
+                older_than_seconds: erase.older_than.secs(),
+            },
             ..ctx.admin_entry(Kind::ArgumentsErased, &erase.by, &erase.request, &erase.reason)
         };
         match &scope {
@@ -91,10 +102,6 @@ pub(crate) fn erase(ctx: &mut ApplyContext<'_>, erase: &EraseArguments) -> Apply
         let sequence = ctx.record(entry);
         Ok(Reply::Done(ctx.position(sequence)))
     })
-}
-
-fn detail(scope: &Scope, older_than: DurationNs) -> String {
-    format!("{scope} older_than_seconds {}", older_than.secs())
 }
 
 /// Removes a bounded number of the organization's tombstones that no longer have an effect. Fails

@@ -5,12 +5,14 @@
 //! need nothing but that identity.
 
 use haltgate_audit::signed_command::{TOKEN_SEPARATOR, parse_user, user_name};
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{IssueToken, Principal, RevokeToken};
-use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::key::token_index_range;
+use crate::row::refusal::{
+    AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal,
+};
 use crate::row::reply::{Issued, Reply};
 use crate::row::{
     CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, Credential, Key, PendingAction, Record, Requester,
@@ -80,7 +82,12 @@ fn create(ctx: &mut ApplyContext<'_>, command: &IssueToken, holder: Principal) -
     let expires_at = ctx.now().plus(command.valid_for);
     let sequence = ctx.record(Entry {
         organization_id: organization.clone(),
-        detail: format!("{id} for {} until {expires_at} {}", holder.name, command.access),
+        detail: Detail::TokenIssued {
+            id: id.to_string(),
+            holder: holder.name.clone(),
+            expires_at,
+            access: command.access.to_string(),
+        },
         ..ctx.admin_entry(Kind::TokenIssued, &command.by, &command.request, "")
     });
     let token = Credential {

@@ -7,7 +7,8 @@
 //! operator is a caller that belongs to no organization. In a reply, the sequence number 0 means
 //! that the command wrote no audit entry.
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::detail::LabelCount;
+use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::breaker::session_limits::RateWindow;
 use haltgate_decision::{Keyword, NanoUsd, Outcomes, Reason, SessionId};
 
@@ -17,7 +18,7 @@ use crate::command::{
 };
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
-use crate::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
+use crate::row::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
 use crate::row::reply::Reply;
 use crate::row::{
     Fault, Hold, Phase, Record, Requester, RunPause, ScopeState, Session, SessionStatus, Timer,
@@ -155,7 +156,9 @@ fn apply_action(ctx: &mut ApplyContext<'_>, action: &ControlSession, mut target:
     let continued_in = target.open.as_ref().filter(|open| open.id != action.session);
     let entry = ctx.admin_entry(kind, &action.by, &action.request, &action.justification);
     let sequence = ctx.record(Entry {
-        detail: continued_in.map_or(String::new(), |open| format!("session/{}", open.id)),
+        detail: continued_in.map_or(Detail::Empty, |open| Detail::OpenSession {
+            session_id: open.id.to_string(),
+        }),
         ..with_target(entry, &action.session, &target)
     });
     let reply = Reply::Session(target.status(), ctx.position(sequence));
@@ -356,8 +359,14 @@ pub(crate) fn clear_labels(ctx: &mut ApplyContext<'_>, clear: &ClearLabels) -> A
             &clear.request,
             &clear.justification,
         );
+        let labels = cleared.0.iter().map(|(label, count)| LabelCount {
+            label: label.to_string(),
+            count: *count,
+        });
         let sequence = ctx.record(Entry {
-            detail: cleared.to_string(),
+            detail: Detail::LabelsCleared {
+                labels: labels.collect(),
+            },
             ..with_target(entry, &clear.session, &target)
         });
         target.save(ctx)?;
@@ -384,7 +393,9 @@ pub(crate) fn reset_latch(ctx: &mut ApplyContext<'_>, reset: &ResetLatch) -> App
         ctx.save_unless_empty(state);
         let sequence = ctx.record(Entry {
             organization_id,
-            detail: reset.scope.to_string(),
+            detail: Detail::LatchReset {
+                scope: reset.scope.to_string(),
+            },
             ..ctx.admin_entry(Kind::LatchReset, &reset.by, &reset.request, &reset.justification)
         });
         Ok(Reply::Done(ctx.position(sequence)))

@@ -4,14 +4,14 @@
 //! A tenant is a caller that belongs to an organization, and a cluster operator is one that does
 //! not. A hold is the amount that is reserved for a call that is still running.
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::Timestamp;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{MeterChange, SetMeter};
 use crate::guard::tree;
-use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::meter::{METERS_MAX, Meter, MeterState, PeriodUsage};
+use crate::row::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::Reply;
 use crate::row::{Account, Key, Read as _, Row};
 use crate::scope::{AccountId, GuardScope};
@@ -54,11 +54,17 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
                         meter.steps().saturating_sub(replaced),
                     )?;
                 }
-                format!("{}#{name} {meter}", set.account)
+                Detail::MeterSet {
+                    account: set.account.to_string(),
+                    meter: name.to_string(),
+                    settings: Box::new(meter.settings()),
+                }
             }
-            (MeterChange::Remove(_), Some(state)) => {
-                meters::describe(&set.account, &state.meter, &state.at(ctx.now())) + " removed"
-            }
+            (MeterChange::Remove(_), Some(state)) => Detail::MeterRemoved {
+                account: set.account.to_string(),
+                meter: name.to_string(),
+                usage: meters::audited_usage(&state.meter, &state.at(ctx.now())),
+            },
             (MeterChange::Remove(_), None) => {
                 return Err(NotFoundError::Meter(set.account.clone(), name.clone()).into());
             }

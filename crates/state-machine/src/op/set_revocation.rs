@@ -7,13 +7,13 @@
 //! The change increments the halt epoch, the counter that nodes already watch for kill switch
 //! changes. That is how they notice it.
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::OrganizationId;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::SetRevocation;
-use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::key::revocation_range;
+use crate::row::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::{CommitPosition, Reply};
 use crate::row::{
     Key, PendingAction, PendingRelease, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX,
@@ -135,7 +135,9 @@ fn is_by_cluster_operator(revoked: &Revoked) -> bool {
 fn record(ctx: &mut ApplyContext<'_>, command: &SetRevocation, kind: Kind) -> ApplyResult<CommitPosition> {
     let sequence = ctx.record(Entry {
         organization_id: organization_name(key_organization(&command.revocation_key)?.as_ref()),
-        detail: command.revocation_key.clone(),
+        detail: Detail::Identity {
+            revocation_key: command.revocation_key.clone(),
+        },
         ..ctx.admin_entry(kind, &command.by, &command.request, &command.reason)
     });
     Ok(ctx.position(sequence))

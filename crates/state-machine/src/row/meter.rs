@@ -8,10 +8,11 @@
 
 use std::fmt;
 
+use haltgate_audit::detail::{MeterSettings, MeterTimeZone};
 use haltgate_decision::{Digest, MeterName, NanoUsd, Pattern, Period, TimeZone, Timestamp, ToolName};
 
 use crate::encoding::bytes;
-use crate::refusal::MeterError;
+use crate::row::refusal::MeterError;
 
 /// The maximum number of meters that tenants can set on one account. Cluster operators can set the
 /// same number in addition.
@@ -116,6 +117,30 @@ impl Unit {
 }
 
 impl Meter {
+    /// Returns the settings in the form that users sign and the audit log records.
+    pub(crate) fn settings(&self) -> MeterSettings {
+        let texts = |patterns: &[Pattern]| {
+            patterns
+                .iter()
+                .map(|pattern| pattern.as_str().to_owned())
+                .collect()
+        };
+        MeterSettings {
+            limit: self.unit.format(self.amount),
+            unit: self.unit.to_string(),
+            period: self.period,
+            argument: self.argument.clone(),
+            offset_minutes: self.offset_minutes,
+            time_zone: self.time_zone.as_ref().map(|zone| MeterTimeZone {
+                name: zone.name.clone(),
+                transitions: Digest::sha256(&bytes(zone)),
+            }),
+            tools: texts(&self.tools),
+            models: texts(&self.models),
+            alerts: self.alerts.clone(),
+        }
+    }
+
     /// Validates the settings. Both the API layer and the state machine call this.
     ///
     /// # Errors
@@ -223,32 +248,7 @@ fn matches_any(patterns: &[Pattern], names: &[String]) -> bool {
 /// Formats all settings except the name. This text is signed and written to the audit log.
 impl fmt::Display for Meter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let amount = self.unit.format(self.amount);
-        write!(f, "{amount} {} period {}", self.unit, self.period)?;
-        if let Some(path) = &self.argument {
-            write!(f, " argument {path}")?;
-        }
-        if self.offset_minutes != 0 {
-            write!(f, " offset_minutes {}", self.offset_minutes)?;
-        }
-        if let Some(zone) = &self.time_zone {
-            // The digest keeps a node from substituting other transitions in a signed command.
-            write!(
-                f,
-                " time_zone {} transitions {}",
-                zone.name,
-                Digest::sha256(&bytes(zone))
-            )?;
-        }
-        for (name, list) in [("tool", &self.tools), ("model", &self.models)] {
-            // Patterns are quoted because they may contain spaces.
-            for pattern in list {
-                write!(f, " {name} \"{}\"", pattern.as_str().replace('"', "\"\""))?;
-            }
-        }
-        self.alerts
-            .iter()
-            .try_for_each(|percent| write!(f, " alert {percent}"))
+        self.settings().fmt(f)
     }
 }
 

@@ -21,123 +21,118 @@ use crate::row::level::{matches_user, needs_ownership};
 /// Reconstructs the fields of a signed command that its audit entry records. Returns `None` if no
 /// signed command produces such an entry.
 ///
-/// This parses the entries' `detail` strings, whose formats the comments below show. The handlers
-/// in `op` and `haltgate_audit::Detail` write those strings, so this function must change together with
-/// them.
+/// The entry's detail must be [valid for its kind](Detail::is_valid_for).
 pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
     let with_request = |verb| {
         AdminCommand::new(verb)
             .with("request", &entry.request_id)
             .with("reason", &entry.reason)
     };
-    // Returns the word of `detail` at a zero-based index. A missing word matches no signed field.
-    let detail_word = |index| entry.detail.split(' ').nth(index).unwrap_or("?");
-    let with_account = |verb| with_request(verb).with("account", detail_word(0));
+    // A missing scope matches no signed field.
+    let scope = entry.detail.scope().unwrap_or("?");
+    let with_account = |verb| with_request(verb).with("account", scope);
     let with_session = |verb| with_request(verb).with("session", &entry.session_id);
     // These are the account's available amounts before and after the command.
     let (before, after) = (entry.budget_before, entry.budget_after);
-    Some(match entry.kind {
-        Kind::HaltReleased | Kind::ReleaseRequested
+    Some(match (entry.kind, &entry.detail) {
+        (Kind::HaltReleased | Kind::ReleaseRequested, _)
             if is_drill(&entry.operator_id, &entry.organization_id) =>
         {
             return None;
         }
-        // The detail starts with "<scope>".
-        Kind::HaltReleased | Kind::ReleaseRequested => {
-            with_request(CommandKind::Release).with("scope", detail_word(0))
+        (Kind::HaltReleased | Kind::ReleaseRequested, _) => {
+            with_request(CommandKind::Release).with("scope", scope)
         }
-        // The detail is "<account> <limit>" for a budget, "<account>#<meter> ... removed" for a
-        // removed meter, and "<account>#<meter> <settings>" for any other change to a meter.
-        Kind::BudgetSet => match entry.detail.split_once('#') {
-            None => with_account(CommandKind::SetBudget).with("limit", detail_word(1)),
-            Some((account, meter)) if meter.ends_with(" removed") => {
-                let name = meter.split(' ').next();
-                with_request(CommandKind::RemoveMeter)
-                    .with("account", account)
-                    .with_each("meter", name)
-            }
-            Some((account, meter)) => with_request(CommandKind::SetMeter)
-                .with("account", account)
-                .with("meter", meter),
-        },
-        // For a grant or an adjustment, the detail is "<account> <limit>".
-        Kind::BudgetGranted => with_account(CommandKind::Grant).with("amount", after.saturating_sub(before)),
+        (Kind::BudgetSet, Detail::AccountLimit { limit, .. }) => {
+            with_account(CommandKind::SetBudget).with("limit", limit)
+        }
+        (_, Detail::MeterRemoved { meter, .. }) => {
+            with_account(CommandKind::RemoveMeter).with("meter", meter)
+        }
+        (_, Detail::MeterSet { meter, settings, .. }) => {
+            with_account(CommandKind::SetMeter).with("meter", format!("{meter} {settings}"))
+        }
+        (Kind::BudgetGranted, _) => {
+            with_account(CommandKind::Grant).with("amount", after.saturating_sub(before))
+        }
         // The entry of an unlimited account has no balances from which to derive the amount.
-        Kind::Adjustment => match Detail::from_entry(entry) {
-            Ok(Detail::AccountLimit {
+        (
+            Kind::Adjustment,
+            Detail::AccountLimit {
                 limit: Limit::Unlimited,
                 ..
-            }) => with_account(CommandKind::Adjust),
-            _ => with_account(CommandKind::Adjust).with("amount", before.saturating_sub(after)),
-        },
-        // The detail is "<guard account> returned <amount> to <source account> ...".
-        Kind::Allocation if detail_word(1) == "returned" => with_account(CommandKind::Return),
-        // The detail is "<guard account> allocated <amount> from <source account>". The guard
-        // account has the form "org/<organization>/guard/<guard>".
-        Kind::Allocation => with_request(CommandKind::Allocate)
-            .with("account", detail_word(4))
-            .with("amount", detail_word(2))
-            .with_each("guard", detail_word(0).rsplit('/').next()),
-        // The detail is "<account> <limit> spent <amount>".
-        Kind::BudgetDeleted => with_account(CommandKind::DeleteBudget),
-        // The detail is "<scope> version <number>".
-        Kind::GuardPut | Kind::GuardDeleted => {
+            },
+        ) => with_account(CommandKind::Adjust),
+        (Kind::Adjustment, _) => {
+            with_account(CommandKind::Adjust).with("amount", before.saturating_sub(after))
+        }
+        (_, Detail::Returned { .. }) => with_account(CommandKind::Return),
+        // The account has the form "org/<organization>/guard/<guard>".
+        (
+            _,
+            Detail::Allocated {
+                account,
+                amount,
+                source,
+            },
+        ) => with_request(CommandKind::Allocate)
+            .with("account", source)
+            .with("amount", amount)
+            .with_each("guard", account.rsplit('/').next()),
+        (Kind::BudgetDeleted, _) => with_account(CommandKind::DeleteBudget),
+        (Kind::GuardPut | Kind::GuardDeleted, _) => {
             let guard = entry.guard_body().and_then(Guard::from_body);
             with_request(CommandKind::PutGuards).with(
                 "guard",
-                guard.map_or("?".to_owned(), |guard| guard_identifier(detail_word(0), guard)),
+                guard.map_or("?".to_owned(), |guard| guard_identifier(scope, guard)),
             )
         }
-        // This entry stores the decision in `reason` and the approver's note in `detail`. `shown`
-        // is the digest of what the approver reviewed. A rejection only stops a call, so it is
-        // never signed.
-        Kind::ApprovalDecided | Kind::ApprovalVoted
-            if !matches!(entry.reason.as_str(), "reject" | "revoke") =>
-        {
+        // This entry stores the decision in `reason`. `shown` is the digest of what the approver
+        // reviewed. A rejection only stops a call, so it is never signed.
+        (_, Detail::Note { note }) if !matches!(entry.reason.as_str(), "reject" | "revoke") => {
             AdminCommand::new(CommandKind::Decide)
                 .with("request", &entry.request_id)
-                .with("reason", &entry.detail)
+                .with("reason", note)
                 .with("approval", &entry.approval_id)
                 .with("decision", &entry.reason)
                 .with("shown", hex(&entry.info_digest))
         }
-        Kind::CircuitReset => with_session(CommandKind::ResetCircuit),
-        Kind::SessionUnpaused => with_session(CommandKind::Resume),
-        Kind::LabelsCleared => with_session(CommandKind::ClearLabels),
-        // The detail is "<outcome>".
-        Kind::CallReconciled => with_session(CommandKind::ReconcileCall)
+        (Kind::CircuitReset, _) => with_session(CommandKind::ResetCircuit),
+        (Kind::SessionUnpaused, _) => with_session(CommandKind::Resume),
+        (Kind::LabelsCleared, _) => with_session(CommandKind::ClearLabels),
+        (_, Detail::Reconciled { outcome }) => with_session(CommandKind::ReconcileCall)
             .with("call_number", entry.call_number)
-            .with("outcome", detail_word(0)),
-        // The detail is "<scope> older_than_seconds <number>".
-        Kind::ArgumentsErased => with_request(CommandKind::EraseArguments)
-            .with("scope", detail_word(0))
-            .with("older_than_seconds", detail_word(2)),
-        // The detail is "<scope>".
-        Kind::LatchReset => with_request(CommandKind::ResetLatch).with("scope", detail_word(0)),
-        // The detail is "<key ID> for <identity> until <time>".
-        Kind::CredentialIssued => with_request(CommandKind::IssueKey).with("identity", detail_word(2)),
-        // The detail is "<token ID> for <identity> until <time> <access>".
-        Kind::TokenIssued => with_request(CommandKind::IssueToken)
-            .with_each("name", detail_word(2).rsplit(TOKEN_SEPARATOR).next())
-            .with("role", parse_user(detail_word(2)).map_or("?", |(_, role)| role))
-            .with("access", detail_word(5)),
-        // The detail is "<identity>".
-        Kind::IdentityReinstated | Kind::ReinstateRequested => {
-            with_request(CommandKind::ReinstateIdentity).with("identity", detail_word(0))
+            .with("outcome", outcome),
+        (
+            _,
+            Detail::ArgumentsErased {
+                older_than_seconds, ..
+            },
+        ) => with_request(CommandKind::EraseArguments)
+            .with("scope", scope)
+            .with("older_than_seconds", older_than_seconds),
+        (Kind::LatchReset, _) => with_request(CommandKind::ResetLatch).with("scope", scope),
+        (_, Detail::ApiKeyIssued { holder, .. }) => {
+            with_request(CommandKind::IssueKey).with("identity", holder)
         }
-        // The detail is "<key ID>".
-        Kind::KeyRetired => with_request(CommandKind::RetireKey).with("key", detail_word(0)),
-        // The detail is "version <number> members <IDs>".
-        Kind::VersionActivated => {
-            AdminCommand::new(CommandKind::ActivateVersion).with("version", detail_word(1))
+        (_, Detail::TokenIssued { holder, access, .. }) => with_request(CommandKind::IssueToken)
+            .with_each("name", holder.rsplit(TOKEN_SEPARATOR).next())
+            .with("role", parse_user(holder).map_or("?", |(_, role)| role))
+            .with("access", access),
+        (Kind::IdentityReinstated | Kind::ReinstateRequested, _) => {
+            with_request(CommandKind::ReinstateIdentity).with("identity", scope)
+        }
+        (_, Detail::KeyRetired { key_id }) => with_request(CommandKind::RetireKey).with("key", key_id),
+        (_, Detail::Activated { version, .. }) => {
+            AdminCommand::new(CommandKind::ActivateVersion).with("version", version)
         }
         // Changes that a node makes on its own are not signed.
-        Kind::MembershipChanged if !entry.operator_id.starts_with("node/") => {
-            AdminCommand::new(CommandKind::ChangeMembers).with("change", &entry.detail)
+        (_, Detail::Membership { change }) if !entry.operator_id.starts_with("node/") => {
+            AdminCommand::new(CommandKind::ChangeMembers).with("change", change)
         }
-        Kind::AuthoritiesSet => with_request(CommandKind::SetAuthorities),
-        Kind::CheckInChanged => with_request(CommandKind::RequireCheckIn).with("change", &entry.detail),
-        Kind::ConsoleSignedIn => AdminCommand::new(CommandKind::OpenConsole),
+        (Kind::AuthoritiesSet, _) => with_request(CommandKind::SetAuthorities),
+        (Kind::CheckInChanged, change) => with_request(CommandKind::RequireCheckIn).with("change", change),
+        (Kind::ConsoleSignedIn, _) => AdminCommand::new(CommandKind::OpenConsole),
         _ => return None,
     })
 }
@@ -171,6 +166,9 @@ pub enum SignedCommandError {
     /// The signed command in the entry cannot be parsed.
     #[error("the signed command is malformed")]
     Malformed,
+    /// The entry's detail belongs to another kind of entry.
+    #[error("the entry's detail does not match its kind")]
+    WrongDetail,
     /// The signature or its certificate chain is invalid.
     #[error("the command's signature is invalid: {0}")]
     InvalidSignature(#[from] SignatureError),
@@ -212,6 +210,10 @@ pub struct SignedCommandVerifier {
 impl SignedCommandVerifier {
     /// Verifies the next entry, and tracks the changes to CAs and revocations that it records.
     pub fn push(&mut self, entry: &Entry) -> Result<(), SignedCommandError> {
+        // Otherwise, an entry could avoid the checks of its kind by having another kind's detail.
+        if !entry.detail.is_valid_for(entry.kind) {
+            return Err(SignedCommandError::WrongDetail);
+        }
         match (from_entry(entry), &entry.signed_command) {
             (Some(recorded), Some(proof)) => self.check_signed(entry, &recorded, proof)?,
             (Some(recorded), None) => self.check_unsigned(entry, &recorded)?,
@@ -223,9 +225,13 @@ impl SignedCommandVerifier {
             (None, Some(_)) => return Err(SignedCommandError::Mismatch),
             (None, None) => {}
         }
-        match entry.kind {
-            Kind::IdentityRevoked => self.revoked.insert(entry.detail.clone()),
-            Kind::IdentityReinstated => self.revoked.remove(&entry.detail),
+        match (entry.kind, &entry.detail) {
+            (Kind::IdentityRevoked, Detail::Identity { revocation_key }) => {
+                self.revoked.insert(revocation_key.clone())
+            }
+            (Kind::IdentityReinstated, Detail::Identity { revocation_key }) => {
+                self.revoked.remove(revocation_key)
+            }
             _ => false,
         };
         self.track_owners(entry)
@@ -239,7 +245,7 @@ impl SignedCommandVerifier {
         ) {
             return Ok(());
         }
-        let scope = entry.detail.split(' ').next().unwrap_or_default();
+        let scope = entry.detail.scope().unwrap_or_default();
         let guard = entry.guard_body().and_then(Guard::from_body).unwrap_or_default();
         let earlier = self
             .owners

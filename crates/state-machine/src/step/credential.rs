@@ -3,7 +3,7 @@
 //! All four are stored as a `Credential`. A console link is a single-use token that a browser
 //! exchanges for a session in the web console.
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{CredentialId, OrganizationId};
 
 use crate::apply_context::ApplyContext;
@@ -88,7 +88,10 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<()
     {
         let holder = &credential.holder;
         ctx.record(Entry {
-            detail: format!("{id} of {}", holder.name),
+            detail: Detail::ConsoleEnded {
+                ids: vec![id.to_string()],
+                holder: holder.name.clone(),
+            },
             reason: "expired".to_owned(),
             organization_id: organization_name(holder.organization.as_ref()),
             ..ctx.entry(Kind::ConsoleEnded)

@@ -28,7 +28,7 @@ pub(crate) fn record(ctx: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Gua
     ctx.record(Entry {
         organization_id: scope.organization().map_or(String::new(), ToString::to_string),
         policy_digest: Digest::sha256(&body).as_bytes().to_vec(),
-        detail: detail.to_string(),
+        detail,
         facts: Some(body.into()),
         ..entry
     })

@@ -92,7 +92,7 @@ pub(crate) fn end_drain(ctx: &mut ApplyContext<'_>, scope: &Scope) -> Result<(),
     };
     ctx.record(Entry {
         organization_id: scope.organization().map_or(String::new(), ToString::to_string),
-        detail: detail.to_string(),
+        detail,
         ..ctx.entry(Kind::HaltExpired)
     });
     ctx.save(halt);

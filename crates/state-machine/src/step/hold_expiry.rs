@@ -63,8 +63,7 @@ pub(crate) fn expire_hold(
         detail: Detail::Expired {
             held: hold.amount,
             charged: hold.charged,
-        }
-        .to_string(),
+        },
         ..ctx.session_entry(Kind::HoldExpired, &session)
     };
     ctx.record(entry);

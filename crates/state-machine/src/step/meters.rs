@@ -13,7 +13,8 @@
 //! A hold is the budget that is reserved for an allowed call until its actual cost is reported. A
 //! report is the PostExec request in which an agent states the cost and outcome of a call.
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::detail::MeterUsage;
+use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::facts::Shortfall;
 use haltgate_decision::{MeterName, NanoUsd, Period, Timestamp};
 
@@ -72,7 +73,7 @@ impl Metered {
                     shortfall,
                     fits: usage.held.checked_add(open).is_some(),
                     until: usage.end(meter).filter(|_| open <= meter.amount),
-                    description: describe(&account.id, meter, &usage),
+                    description: reading(&account.id, meter, &usage).to_string(),
                 });
             }
             charges.push(MeterCharge {
@@ -279,17 +280,26 @@ fn entry(ctx: &ApplyContext<'_>, kind: Kind, id: &AccountId, state: &MeterState)
             ..ctx.entry(kind)
         },
     };
-    entry.detail = describe(id, &state.meter, &state.usage);
+    entry.detail = reading(id, &state.meter, &state.usage);
     Ok(entry)
 }
 
-/// Describes a meter's usage, as in `org/acme#daily spent 3 held 1 of 10 calls since <time>`.
-pub(crate) fn describe(id: &AccountId, meter: &Meter, usage: &PeriodUsage) -> String {
-    let (name, unit) = (&meter.name, meter.unit);
-    let span = match meter.period {
-        Period::Total => "in total".to_owned(),
-        _ => format!("since {}", usage.start.utc()),
-    };
-    let [spent, held, amount] = [usage.spent, usage.held, meter.amount].map(|amount| unit.format(amount));
-    format!("{id}#{name} spent {spent} held {held} of {amount} {unit} {span}")
+fn reading(id: &AccountId, meter: &Meter, usage: &PeriodUsage) -> Detail {
+    Detail::MeterReading {
+        account: id.to_string(),
+        meter: meter.name.to_string(),
+        usage: audited_usage(meter, usage),
+    }
+}
+
+/// Returns a meter's usage in the form that the audit log records.
+pub(crate) fn audited_usage(meter: &Meter, usage: &PeriodUsage) -> Box<MeterUsage> {
+    let unit = meter.unit;
+    Box::new(MeterUsage {
+        spent: unit.format(usage.spent),
+        held: unit.format(usage.held),
+        limit: unit.format(meter.amount),
+        unit: unit.to_string(),
+        since: (meter.period != Period::Total).then_some(usage.start),
+    })
 }

@@ -1,6 +1,6 @@
 //! The consequences of revoking an identity, a certificate or a service token.
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::CredentialId;
 
 use crate::apply_context::ApplyContext;
@@ -86,7 +86,10 @@ pub(crate) fn revoke_token(
 ) -> Result<Entry, Fault> {
     let entry = Entry {
         organization_id: organization_name(token.holder.organization.as_ref()),
-        detail: format!("{} for {}", token.id, token.holder.name),
+        detail: Detail::CredentialRevoked {
+            id: token.id.to_string(),
+            holder: token.holder.name.clone(),
+        },
         reason: reason.to_owned(),
         ..ctx.entry(Kind::TokenRevoked)
     };

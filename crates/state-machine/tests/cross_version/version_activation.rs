@@ -109,7 +109,7 @@ fn activation_needs_the_exact_members_and_applies_immediately() {
         version: NEXT,
         members: MEMBERS.to_vec(),
     };
-    assert_eq!(haltgate_audit::Detail::from_entry(entry), Ok(expected));
+    assert_eq!(entry.detail, expected);
     assert!(matches!(
         world.send(NEXT, vec![membership_change("b")]).unwrap()[0],
         Reply::Done(_)

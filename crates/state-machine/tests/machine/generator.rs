@@ -330,6 +330,8 @@ impl Generator {
                 by: agent_principal(0),
                 rpc: "Engage".into(),
                 reason: "agents cannot engage the kill switch".into(),
+                repeats: 0,
+                others: 0,
             }),
             Step::Init => Self::initial_commands(0).remove(0),
         })

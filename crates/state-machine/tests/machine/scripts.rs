@@ -304,6 +304,8 @@ impl Script {
                 by: operator(args)?,
                 rpc: "Halts.Release".to_owned(),
                 reason: "needs role admin".to_owned(),
+                repeats: 0,
+                others: 0,
             }),
             other => return Err(format!("unknown command: {other}").into()),
         })

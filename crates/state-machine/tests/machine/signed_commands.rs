@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use haltgate_audit::signed_command::{
     CommandKind, Signature, TrustStore, browser_key, parse_user, revocation_keys,
 };
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{CredentialId, Digest, NanoUsd, OrganizationId, Timestamp};
 use haltgate_state_machine::command::{
     EndConsole, GrantBudget, OpenConsole, Principal, SetAuthorities, SetRevocation,
@@ -232,7 +232,10 @@ fn signed_commands_are_applied_and_cannot_be_altered() {
 #[test]
 fn forged_commands_in_an_export_are_detected() {
     let (world, first_by_kind) = apply_random_signed_commands(&Authority::new());
-    let forgeries: [fn(&mut Entry); 6] = [
+    let forgeries: [fn(&mut Entry); 8] = [
+        // Try to hide an unsigned command behind a detail that does not belong to its kind.
+        |entry| (entry.signed_command, entry.detail) = (None, Detail::Empty),
+        |entry| (entry.signed_command, entry.detail) = (None, Detail::Pruned { from: 1, to: 2 }),
         |entry| entry.signed_command = None,
         |entry| entry.operator_id.push('x'),
         |entry| entry.request_id.push('x'),
@@ -246,7 +249,31 @@ fn forged_commands_in_an_export_are_detected() {
         },
         // Change the target of the command.
         |entry| {
-            entry.detail.insert_str(0, "org/other ");
+            match &mut entry.detail {
+                Detail::HaltLifted { scope: target, .. }
+                | Detail::ReleaseRequested { scope: target, .. }
+                | Detail::LatchReset { scope: target, .. }
+                | Detail::CheckIn { scope: target, .. }
+                | Detail::ArgumentsErased { scope: target, .. }
+                | Detail::AccountLimit { account: target, .. }
+                | Detail::AccountDeleted { account: target, .. }
+                | Detail::Allocated { account: target, .. }
+                | Detail::Returned { account: target, .. }
+                | Detail::MeterSet { account: target, .. }
+                | Detail::MeterRemoved { account: target, .. }
+                | Detail::GuardVersion { guard: target, .. }
+                | Detail::Note { note: target, .. }
+                | Detail::ApiKeyIssued { holder: target, .. }
+                | Detail::TokenIssued { holder: target, .. }
+                | Detail::Identity {
+                    revocation_key: target,
+                    ..
+                }
+                | Detail::KeyRetired { key_id: target, .. }
+                | Detail::Membership { change: target, .. } => target.push('x'),
+                Detail::Activated { version, .. } => *version += 1,
+                _ => {}
+            }
             entry.session_id.push('x');
         },
     ];

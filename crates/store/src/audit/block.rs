@@ -108,6 +108,7 @@ impl Block {
             memory += decoder.position()
                 + size_of::<Entry>()
                 + self.previous.chain_id.len()
+                + entry.detail.list_bytes()
                 + size_of_val(entry.all_reasons.as_slice());
             if memory > DECODED_BYTES_MAX {
                 return Err(SegmentFormatError::encoding("the entries exceed the size limit"));
@@ -128,7 +129,7 @@ impl Block {
 /// Returns the size of the fields of an entry that can be large.
 pub(crate) fn variable_bytes(entry: &Entry) -> usize {
     let signed_command = entry.signed_command.as_ref().map_or(0, String::len);
-    entry.facts().len() + entry.detail.len() + signed_command
+    entry.facts().len() + entry.detail.canonical_bytes().len() + entry.detail.list_bytes() + signed_command
 }
 
 pub(crate) fn compress(bytes: &[u8]) -> io::Result<Vec<u8>> {

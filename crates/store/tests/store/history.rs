@@ -282,7 +282,10 @@ async fn pruned_entries_are_recorded_once_and_are_not_a_gap() {
         ));
         assert_eq!(store.history.newest_gap().unwrap(), None);
         let mut entries = store.reader.entries(to + 1, 10_000).unwrap();
-        assert_eq!(entries.pop().unwrap().detail, format!("entries 1 to {to}"));
+        assert_eq!(
+            entries.pop().unwrap().detail.to_string(),
+            format!("entries 1 to {to}")
+        );
         assert_eq!(entries, remaining);
     }
 }
@@ -298,7 +301,10 @@ async fn discarding_does_not_report_entries_that_were_archived() {
     });
     apply(&mut store, vec![entry_with_commands(next, commands.into())]).await;
     let last = store.reader.entries(1, 10_000).unwrap().pop().unwrap();
-    assert_eq!([last.reason, last.detail], ["discarded", "entries 31 to 60"]);
+    assert_eq!(
+        [last.reason, last.detail.to_string()],
+        ["discarded", "entries 31 to 60"]
+    );
 }
 
 #[tokio::test]

@@ -359,7 +359,7 @@ fn entries() -> Vec<Entry> {
                     info_digest: vec![3; 32],
                     nonce: Some(u64::MAX),
                     request_id: "r".to_owned(),
-                    detail: "d".to_owned(),
+                    detail: haltgate_audit::Detail::Note { note: "d".to_owned() },
                     ..entry
                 };
             }
@@ -399,7 +399,8 @@ fn entries_seals_and_keys_round_trip() {
 
 #[test]
 fn malformed_audit_entry_is_rejected() {
-    let rows: [(&str, Change<shackle::AuditEntry>); 11] = [
+    let rows: [(&str, Change<shackle::AuditEntry>); 12] = [
+        ("canonical_detail", |entry| entry.canonical_detail.push(b' ')),
         ("kind", |entry| entry.kind = "verdicts".to_owned()),
         ("entry_id", |entry| entry.entry_id = String::new()),
         ("entry_id", |entry| entry.entry_id = entry.entry_id.to_uppercase()),

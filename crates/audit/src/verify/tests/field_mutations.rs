@@ -5,7 +5,8 @@ use haltgate_decision::value::money::NanoUsd;
 use haltgate_decision::value::time::Timestamp;
 use haltgate_decision::verdict::{DenyReason, Verdict};
 
-use crate::entry::{Entry, Kind};
+use crate::entry::Entry;
+use crate::kind::Kind;
 
 /// Whether the per-entry signature covers the field. The entry's hash covers every field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +86,11 @@ pub(crate) const MUTATIONS: &[(&str, Signed, Mutation)] = &[
     }),
     ("request_id", Signed::No, |entry| entry.request_id.push('x')),
     ("chain_id", Signed::No, |entry| entry.chain_id.push('x')),
-    ("detail", Signed::No, |entry| entry.detail.push('x')),
+    ("detail", Signed::No, |entry| {
+        entry.detail = crate::Detail::Note {
+            note: format!("{}x", entry.detail),
+        };
+    }),
     ("authenticated_by_node", Signed::No, |entry| {
         entry.authenticated_by_node.push('x')
     }),

@@ -10,8 +10,9 @@ use super::{
 };
 use crate::crypto::keyring::KeyChange;
 use crate::crypto::signer::Signer;
-use crate::entry::{Entry, Kind};
+use crate::entry::Entry;
 use crate::error::{ChainError, Error};
+use crate::kind::Kind;
 use crate::seal::{SealedRange, seal};
 use crate::transparency::checkpoint::Checkpoint;
 use crate::verify::tests::field_mutations::MUTATIONS;
@@ -200,7 +201,7 @@ fn tampering_is_reported_at_the_affected_entry() {
             |chain| {
                 let attacker = Signer::from_seed(&[9; 32]);
                 chain.entries[3].kind = Kind::KeyRegistered;
-                chain.entries[3].detail = KeyChange::register(attacker.public(), "n").to_string();
+                chain.entries[3].detail = KeyChange::register(attacker.public(), "n").to_detail();
                 relink(&mut chain.entries);
                 chain.seals[1] = seal(&attacker, &chain.entries[3..5]).unwrap();
             },
@@ -213,7 +214,7 @@ fn tampering_is_reported_at_the_affected_entry() {
                 let attacker = Signer::from_seed(&[9; 32]);
                 let mut change = KeyChange::rotate(&attacker, attacker.public(), "a", CHAIN_ID);
                 change.replaces.as_mut().unwrap().key_id = key_a().key_id().to_owned();
-                chain.entries[4].detail = change.to_string();
+                chain.entries[4].detail = change.to_detail();
                 relink(&mut chain.entries);
                 chain.seals[1] = seal(&key_a(), &chain.entries[3..5]).unwrap();
             },
@@ -309,7 +310,9 @@ fn external_checkpoint_detects_truncation_and_rollback() {
         (
             "unsealed tail rewritten",
             |chain| {
-                chain.entries[10].detail = "forged".into();
+                chain.entries[10].detail = crate::Detail::Note {
+                    note: "forged".into(),
+                };
                 relink(&mut chain.entries);
             },
             stored.clone(),

@@ -17,8 +17,9 @@ use crate::canonical_encoding;
 use crate::chain::{ChainHead, link};
 use crate::crypto::keyring::{KeyChange, KeyRing};
 use crate::crypto::signer::{Signer, chain_id};
-use crate::entry::{Entry, Kind};
+use crate::entry::Entry;
 use crate::error::{ChainError, Error};
+use crate::kind::Kind;
 use crate::seal::{Seal, seal};
 use crate::transparency::checkpoint::Checkpoint;
 use crate::verify::{Start, TrustAnchor, Unsealed, Verified, Verifier};
@@ -39,7 +40,7 @@ fn chain_with_id(id: &str, keys: [&Signer; 2], ranges: &[(usize, &Signer)]) -> (
         let entry = match sequence {
             1 => Entry::blank(Kind::Genesis, time),
             2 | 3 => Entry {
-                detail: KeyChange::register(keys[usize::from(sequence == 3)].public(), "n").to_string(),
+                detail: KeyChange::register(keys[usize::from(sequence == 3)].public(), "n").to_detail(),
                 ..Entry::blank(Kind::KeyRegistered, time)
             },
             _ => Entry::blank(Kind::Verdict, time),
@@ -242,7 +243,7 @@ fn forgery_with_new_keys_is_rejected_or_not_authenticated() {
     for sequence in 9..=12 {
         let time = Timestamp::from_nanos(1_700_000_000_000_000_000 + sequence);
         let entry = Entry {
-            detail: KeyChange::register(forger.public(), "n").to_string(),
+            detail: KeyChange::register(forger.public(), "n").to_detail(),
             ..Entry::blank(Kind::KeyRegistered, time)
         };
         let linked = link(&head, entry);

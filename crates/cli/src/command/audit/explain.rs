@@ -96,11 +96,16 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
         let verb = &proof.signed.last()?.0.command.kind;
         Some(format!("{verb} command, {method} certificate {serial}"))
     });
+    let detail = if output == Output::Json {
+        json!(entry.detail)
+    } else {
+        json!(entry.detail.to_string())
+    };
     let value = json!({
         "sequence": sequence, "kind": entry.kind.as_str(), "time_ns": entry.timestamp.nanos(),
         "actor": entry.operator_id, "organization": entry.organization_id, "agent": entry.agent_id,
         "session": entry.session_id, "tool": entry.tool_name, "verdict": entry.verdict.map(|verdict| verdict.as_str()),
-        "reason": entry.reason, "all_reasons": entry.all_reasons, "detail": entry.detail,
+        "reason": entry.reason, "all_reasons": entry.all_reasons, "detail": detail,
         "rule": decision.map(|decision| format!("{:?}", decision.rule)), "explanation": explanation,
         "signed": signed, "approval": entry.approval_id, "approved_by": approved_by,
         "findings": findings.to_string(), "matched_rules": rules,

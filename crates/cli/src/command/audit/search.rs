@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use haltgate_audit::{Entry, Kind};
+use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{NanoUsd, Verdict};
 use haltgate_terminal::output;
 use haltgate_wire::audit_export::EntryLine;
@@ -160,8 +160,12 @@ fn row(entry: &Entry, hit: &proto::AuditSearchHit) -> Value {
         agent => format!("{}/{agent}", entry.organization_id),
     };
     // The details of these entries only repeat other columns.
-    let is_repeated =
-        entry.kind == Kind::Settlement || entry.detail == format!("session_key {}", hit.session_name);
+    let only_name = Detail::SessionOpened {
+        guard: String::new(),
+        shared_session: false,
+        session_key: hit.session_name.clone(),
+    };
+    let is_repeated = entry.kind == Kind::Settlement || entry.detail == only_name;
     json!({
         "sequence": entry.sequence,
         "time": output::utc(entry.timestamp.nanos()),
@@ -173,6 +177,6 @@ fn row(entry: &Entry, hit: &proto::AuditSearchHit) -> Value {
         "cost_usd": hit.cost_nanos.map_or(String::new(), |nanos| NanoUsd::new(nanos).to_string()),
         "duration": duration.unwrap_or_default(),
         "user": first_set(&entry.operator_id, &hit.approver),
-        "detail": if is_repeated { "" } else { entry.detail.as_str() },
+        "detail": if is_repeated { String::new() } else { entry.detail.to_string() },
     })
 }

@@ -61,7 +61,7 @@ pub struct Oracle {
     /// The accounts that have ever received a budget allocation from another account.
     allocated: BTreeSet<AccountId>,
     /// The meter periods that have been closed, each as the meter's name and the period's start.
-    closed: BTreeSet<(String, String)>,
+    closed: BTreeSet<(String, String, Option<haltgate_decision::Timestamp>)>,
     /// The sum of the adjustments to each account.
     adjusted: BTreeMap<AccountId, i128>,
 }
@@ -125,7 +125,12 @@ impl Oracle {
     /// Checks one audit entry and adds it to the model. `scopes` are those whose halts apply to the
     /// entry's session.
     fn check_entry(&mut self, rows: &Rows, entry: &Entry, scopes: &[String]) -> Checked {
-        let detail = Detail::from_entry(entry).unwrap();
+        let detail = entry.detail.clone();
+        assert!(detail.is_valid_for(entry.kind), "{entry:?}");
+        assert_eq!(
+            Detail::from_canonical_bytes(&detail.canonical_bytes()).as_ref(),
+            Some(&detail)
+        );
         let call_key = (entry.session_id.clone(), entry.call_number);
         match entry.kind {
             Kind::HaltEngaged | Kind::HaltReleased | Kind::HaltExpired => match detail {
@@ -175,19 +180,20 @@ impl Oracle {
                     "a ticket was redeemed twice".into()
                 })?;
             }
-            // The detail starts with the account that received or returned the allocation.
-            Kind::Allocation => drop(
-                self.allocated
-                    .insert(entry.detail.split(' ').next().unwrap().parse().unwrap()),
-            ),
+            // The scope is the account that received or returned the allocation.
+            Kind::Allocation => drop(self.allocated.insert(detail.scope().unwrap().parse().unwrap())),
             Kind::PeriodClosed => {
-                // The detail reads "<account>#<meter> spent ... since <start>".
-                let fields = Vec::from_iter(entry.detail.split(' ').map(str::to_owned));
-                ensure(
-                    self.closed
-                        .insert((fields[0].clone(), fields[fields.len() - 1].clone())),
-                    || "a meter period was closed twice".into(),
-                )?;
+                let Detail::MeterReading {
+                    account,
+                    meter,
+                    usage,
+                } = detail
+                else {
+                    return Err(format!("{:?}", entry.detail));
+                };
+                ensure(self.closed.insert((account, meter, usage.since)), || {
+                    "a meter period was closed twice".into()
+                })?;
             }
             Kind::Verdict => self.check_verdict(rows, entry, scopes)?,
             _ => {}
@@ -356,7 +362,7 @@ impl Oracle {
             let was_engaged = halts.get(scope).is_some_and(|mode| *mode > HaltMode::Drain);
             let lifted = |entry: &&Entry| matches!(entry.kind, Kind::HaltReleased | Kind::HaltExpired);
             let lifts = applied.entries.iter().filter(lifted);
-            let mut lifted = lifts.map(|entry| Detail::from_entry(entry).unwrap());
+            let mut lifted = lifts.map(|entry| entry.detail.clone());
             was_engaged
                 && !lifted.any(|detail| matches!(detail, Detail::HaltLifted { scope: lifted_scope, .. } if self.runs.resolve(lifted_scope.clone()) == *scope))
         };

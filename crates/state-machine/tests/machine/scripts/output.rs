@@ -120,7 +120,8 @@ pub fn format_entry(entry: &Entry) -> String {
     let balance_change = (entry.budget_before != entry.budget_after)
         .then(|| format!("{} → {}", entry.budget_before, entry.budget_after));
     let operator = (!entry.operator_id.is_empty()).then(|| format!("by {}", entry.operator_id));
-    let details = [&entry.reason, &entry.detail].map(|text| (!text.is_empty()).then(|| text.clone()));
+    let details =
+        [entry.reason.clone(), entry.detail.to_string()].map(|text| (!text.is_empty()).then_some(text));
     fields.extend(entry.verdict.map(|verdict| verdict.to_string()));
     fields.extend(
         call.into_iter()

@@ -148,7 +148,7 @@ impl Collector {
 /// Describes an entry. A redacted description has no text that a user or an agent chose.
 fn summary(entry: &Entry, redact: bool) -> String {
     let verdict = entry.verdict.map_or("", |verdict| verdict.as_str());
-    let detail = with_readable_expiry(&entry.detail);
+    let detail = format!("{:#}", entry.detail);
     let mut parts = match (redact, entry.kind) {
         (false, _) => vec![entry.tool_name.as_str(), verdict, &entry.reason, &detail],
         (true, Kind::Verdict | Kind::CircuitTripped | Kind::ApprovalDecided) => {
@@ -158,18 +158,6 @@ fn summary(entry: &Entry, redact: bool) -> String {
     };
     parts.retain(|part| !part.is_empty());
     output::one_line(&parts.join("; "))
-}
-
-/// Converts the expiry time that follows `until` in an entry's detail from nanoseconds to UTC.
-fn with_readable_expiry(detail: &str) -> String {
-    /// The number of digits in a time after 2001, in nanoseconds since the Unix epoch.
-    const TIME_DIGITS: usize = 19;
-    let converted = detail.split_once(" until ").and_then(|(before, after)| {
-        let (digits, rest) = after.split_at_checked(TIME_DIGITS)?;
-        let time = output::utc(digits.parse::<u64>().ok()?);
-        Some(format!("{before} until {time}{rest}"))
-    });
-    converted.unwrap_or_else(|| detail.to_owned())
 }
 
 /// Returns the reason without the name of the rule or scope that follows its colon.

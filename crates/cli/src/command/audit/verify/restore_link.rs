@@ -126,8 +126,17 @@ impl RestoredLog {
 
 /// Returns the head of the old log, if this is the first entry of a restored log.
 fn restored_from(first: &Entry) -> Option<ChainHead> {
-    match Detail::from_entry(first) {
-        Ok(Detail::Restored { head, .. }) => Some(head),
+    match &first.detail {
+        Detail::Restored {
+            chain_id,
+            head_sequence,
+            head_hash,
+            ..
+        } => Some(ChainHead {
+            chain_id: chain_id.clone(),
+            sequence: *head_sequence,
+            hash: *head_hash.as_bytes(),
+        }),
         _ => None,
     }
 }

@@ -4,8 +4,9 @@
 //! signature of a range of entries. An export is authenticated only if it matches something that
 //! the auditor already trusts, such as a key or a checkpoint (a signed hash of the log).
 
+use haltgate_audit::facts::{Map as _, Usage};
 use haltgate_audit::{
-    ChainHead, Checkpoint, Entry, Frontier, KeyChange, KeyRing, Kind, Signer, Unsealed, link, seal,
+    ChainHead, Checkpoint, Detail, Entry, Frontier, KeyChange, KeyRing, Kind, Signer, Unsealed, link, seal,
 };
 use haltgate_decision::{NanoUsd, Timestamp, Verdict};
 use serde_json::{Value, json};
@@ -22,7 +23,7 @@ pub(super) fn signer(number: u8) -> Signer {
 }
 
 /// Returns an entry of a realistic log: a genesis, three key registrations, and then verdicts with
-/// one key retirement among them.
+/// one key retirement and one settlement among them.
 fn entry(sequence: u64, keys: &[Signer; 3]) -> Entry {
     let blank = |kind| Entry::blank(kind, Timestamp::from_nanos(1_700_000_000_000_000_000 + sequence));
     // Entries 2, 3 and 4 register the three keys. For all other entries, `key` is `None`.
@@ -33,14 +34,34 @@ fn entry(sequence: u64, keys: &[Signer; 3]) -> Entry {
     match (sequence, key) {
         (1, _) => blank(Kind::Genesis),
         (_, Some(key)) => Entry {
-            detail: KeyChange::register(key.public(), format!("{sequence}")).to_string(),
+            detail: KeyChange::register(key.public(), format!("{sequence}")).to_detail(),
             authenticated_by_node: format!("{sequence}"),
             ..blank(Kind::KeyRegistered)
         },
         (155, _) => Entry {
-            detail: keys[2].key_id().to_owned(),
+            detail: Detail::KeyRetired {
+                key_id: keys[2].key_id().to_owned(),
+            },
             operator_id: "cluster/admin/root".to_owned(),
             ..blank(Kind::KeyRetired)
+        },
+        (156, _) => Entry {
+            detail: Detail::Settled {
+                held: NanoUsd::new(5),
+                charged: NanoUsd::new(3),
+                success: true,
+                uncharged: NanoUsd::ZERO,
+                overdraft: NanoUsd::ZERO,
+            },
+            facts: Some(
+                Usage {
+                    model: "small",
+                    tokens_in: 7,
+                    ..Usage::default()
+                }
+                .bytes(),
+            ),
+            ..blank(Kind::Settlement)
         },
         _ => Entry {
             session_id: "session".to_owned(),
@@ -116,8 +137,8 @@ fn altered(value: &Value) -> Value {
     }
 }
 
-/// Returns the variants of a line in which one field is altered, removed, duplicated or swapped
-/// with the next, each with a description.
+/// Returns the variants of a line in which one field is added, altered, removed, duplicated or
+/// swapped with the next, each with a description. This includes the fields of nested objects.
 fn tampered_fields(line: &Value) -> Vec<(String, String)> {
     // A line has the form `{"KIND": {FIELDS}}`.
     let (kind, fields) = line.as_object().unwrap().iter().next().unwrap();
@@ -126,6 +147,9 @@ fn tampered_fields(line: &Value) -> Vec<(String, String)> {
     let mut add = |description: String, fields: &serde_json::Map<String, Value>| {
         tampered.push((description, json!({ kind.as_str(): fields }).to_string()));
     };
+    let mut extended = fields.clone();
+    extended.insert("extra".to_owned(), Value::Null);
+    add("field added".to_owned(), &extended);
     // Pair each field with the next one, and the last field with the first.
     for ((name, value), (next, other)) in fields.iter().zip(fields.iter().skip(1).chain(fields.iter())) {
         let mut changed = fields.clone();
@@ -146,6 +170,15 @@ fn tampered_fields(line: &Value) -> Vec<(String, String)> {
             .to_string()
             .replacen(":{", &format!(":{{\"{name}\":{value},"), 1);
         tampered.push((format!("{name} doubled"), twice));
+    }
+    let without_braces = |object: &str| object[1..object.len() - 1].to_owned();
+    for (name, value) in fields.iter().filter(|(_, value)| value.is_object()) {
+        let nested = json!({ name.as_str(): value });
+        let original = without_braces(&nested.to_string());
+        for (description, changed) in tampered_fields(&nested) {
+            let text = line.to_string().replacen(&original, &without_braces(&changed), 1);
+            tampered.push((format!("{name}: {description}"), text));
+        }
     }
     tampered
 }
