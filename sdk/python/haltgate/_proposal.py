@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal, Protocol
 
 from haltgate.verdict import Verdict
 
-if TYPE_CHECKING:
-    from haltgate.aio import AsyncCall
-    from haltgate.client import Call
+
+class EarlierCall(Protocol):
+    """The members of `Call` and `AsyncCall` that identify a call as evidence."""
+
+    id: str
+    verdict: Verdict | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +38,7 @@ class Proposal:
 
     purpose: str = ""
     """The reason for the call, at most 1,024 bytes."""
-    evidence: Sequence[Call | AsyncCall | Verdict | str | SignedEvidence] = ()
+    evidence: Sequence[EarlierCall | Verdict | str | SignedEvidence] = ()
     """Up to 8 signed statements or earlier calls. A call can be given as its verdict or its ID."""
     alternatives: Sequence[str] = ()
     """Up to 8 other actions that the agent considered."""
@@ -63,7 +66,7 @@ def proposal_fields(proposal: Proposal | None) -> dict[str, Any] | None:
     }
 
 
-def _evidence_fields(item: Call | AsyncCall | Verdict | str | SignedEvidence) -> dict[str, str]:
+def _evidence_fields(item: EarlierCall | Verdict | str | SignedEvidence) -> dict[str, str]:
     if isinstance(item, SignedEvidence):
         return asdict(item)
     if isinstance(item, str):

@@ -8,8 +8,8 @@ stores the token of the attempt that it allowed, and marks an ALLOW as `replayed
 tool therefore runs at most once for each call ID, even across threads, processes and crashes.
 
 Methods that need a response from the cluster return `Steps`, which each client executes with its
-own kind of I/O (see `haltgate._transport.client_logic`). Yielding a number from such a method sleeps for that
-many seconds.
+own kind of I/O (see `haltgate._transport.client_logic`). Yielding a number from such a method
+sleeps for that many seconds.
 
 A session is one run of an agent, and a verdict is the cluster's decision about one tool call:
 ALLOW, DENY or HITL (a person must approve the call). An allowed call reserves budget, called a

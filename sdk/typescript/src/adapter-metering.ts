@@ -12,7 +12,7 @@
 import { setTimeout } from "node:timers/promises";
 
 import type { Authorizer, Origin } from "./adapter.js";
-import { current } from "./current.js";
+import { current } from "./local/current.js";
 import { Denied, RunStopped, stopsRun } from "./errors.js";
 import { DEFAULT_OUTPUT_TOKENS, FALLBACK_OUTPUT_TOKENS, LIMIT_ERROR } from "./models/call.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";

@@ -13,7 +13,7 @@ import type { Arguments, Values } from "./adapter-arguments.js";
 import { applyEdit, changedNames, copy, describeEdit } from "./adapter-arguments.js";
 import { differsOnlyInGenerated, isSame, paramsOf } from "./adapter-arguments.js";
 import type { Call, CallOptions } from "./call.js";
-import { current, currentSession } from "./current.js";
+import { current, currentSession } from "./local/current.js";
 import { ApprovalPending, checkOptions, Denied, RunStopped, Unavailable } from "./errors.js";
 import { anySignal } from "./models/fetch.js";
 import type { Outcome } from "./outcome.js";
@@ -21,7 +21,6 @@ import { encodeParams } from "./params.js";
 import type { Session } from "./session.js";
 
 export { type Arguments, type Values, applySchema, paramsOf } from "./adapter-arguments.js";
-export { Meter, type MeterOptions, checkRun } from "./adapter-metering.js";
 
 const OPTIONS = ["session", "estimate", "wait", "secretParams"];
 // How many edits by approvers one call follows. Each needs a human decision, so few are realistic.

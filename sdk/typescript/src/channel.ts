@@ -11,9 +11,14 @@ import { abortedError, Denied, isTemporary, notify, stoppedError, unavailable } 
 import { dumpJson, type JsonObject } from "./json.js";
 import { type Outbox, type Report } from "./outbox.js";
 import type { ReportFields } from "./outcome.js";
-import type { PendingApproval } from "./session.js";
 import { resolvesWithin, sessionPath, sleep, type Transport } from "./transport.js";
-import { type Approval, parseVerdict, text, type Verdict } from "./verdict.js";
+import {
+  type Approval,
+  parseVerdict,
+  type PendingApproval,
+  text,
+  type Verdict,
+} from "./verdict.js";
 import { Watcher } from "./watcher.js";
 
 // The maximum size of each collection of call IDs that is kept in memory.

@@ -1,4 +1,5 @@
 import type { ClientState } from "./channel.js";
+import type { HaltgateOptions } from "./client-options.js";
 import { Connections } from "./connections.js";
 import { checkOptions } from "./errors.js";
 import { Outbox } from "./outbox.js";
@@ -7,31 +8,6 @@ import { redeemTicket } from "./ticket.js";
 import { Transport } from "./transport.js";
 
 const OPTIONS = ["endpoints", "apiKey", "ca", "cert", "key", "timeoutMs", "fetch"];
-
-/** The options of a client. */
-export interface HaltgateOptions {
-  /** The URLs of the nodes, as an array or separated by commas: `https://…` or `unix:///PATH`. */
-  endpoints: string | readonly string[];
-  /** The agent's API key. Either this or `cert` is required, and a Unix socket requires this. */
-  apiKey?: string | undefined;
-  /** The CA certificate of the nodes, as a path or PEM text. The default is Node's trust store. */
-  ca?: string | undefined;
-  /** The client certificate, as a path or PEM text. */
-  cert?: string | undefined;
-  /** The client certificate's unencrypted private key, as a path or PEM text. */
-  key?: string | undefined;
-  /**
-   * A replacement for `fetch`, for example to trace requests. It must pass its second argument on,
-   * because `dispatcher` in it supplies the certificates, the Unix socket and the proxy.
-   */
-  fetch?: typeof globalThis.fetch | undefined;
-  /**
-   * The time limit for obtaining a verdict, including retries on other nodes. The default is 1,000
-   * milliseconds. Each attempt waits for a response for a quarter of this time. A longer timeout
-   * accepts an older ALLOW from a stalled node, which delays the kill switch.
-   */
-  timeoutMs?: number | undefined;
-}
 
 /**
  * A client for a Haltgate cluster. Create one, and keep it for the life of the process.

@@ -10,7 +10,7 @@ import type { Socket } from "node:net";
 import { resolve } from "node:path";
 import tls from "node:tls";
 import { Agent, buildConnector, type Dispatcher, EnvHttpProxyAgent, fetch, Pool } from "undici";
-import type { HaltgateOptions } from "./client.js";
+import type { HaltgateOptions } from "./client-options.js";
 import { warn } from "./errors.js";
 
 // Without this limit, hundreds of simultaneous calls would each open a connection, and each call

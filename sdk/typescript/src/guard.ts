@@ -1,7 +1,6 @@
 /** The wrapper behind `Session.guard`, which authorizes every invocation of a function. */
 
 import type { Call, CallOptions } from "./call.js";
-import { current } from "./current.js";
 import { checkOptions, warn } from "./errors.js";
 import { isRecord } from "./json.js";
 import { encodeParams, unrepresentable, unusableEdit } from "./params.js";
@@ -15,6 +14,17 @@ const OPTIONS = [
 
 const SPREAD = "...";
 const FURTHER_ARGUMENTS = "__args__";
+
+const globals = globalThis as Record<symbol, unknown>;
+
+/**
+ * Whether a tool has been wrapped with `guard` or `guardTools`, in any copy of this module.
+ *
+ * @internal
+ */
+export const guardedTools = (globals[Symbol.for("haltgate.guardedTools")] ??= {}) as {
+  exist?: boolean;
+};
 
 /** The options of a guarded function with the arguments `A`. */
 export interface GuardOptions<A extends unknown[] = never[]> extends Omit<
@@ -63,7 +73,7 @@ export function guardFunction<This, A extends unknown[], R>(
   }
   const price = (args: A) => (typeof estimate === "function" ? estimate(...args) : estimate);
   let hasWarned = false;
-  current.hasGuardedTools = true;
+  guardedTools.exist = true;
 
   async function guarded(this: This, ...args: A): Promise<Awaited<R>> {
     const given = args.slice(0, args.findLastIndex((value) => value !== undefined) + 1);

@@ -1,5 +1,6 @@
 export { Call, type CallOptions, currentCall, type Edit } from "./call.js";
-export { Haltgate, type HaltgateOptions } from "./client.js";
+export type { HaltgateOptions } from "./client-options.js";
+export { Haltgate } from "./client.js";
 export { ApprovalPending, Denied, RunStopped, Unavailable } from "./errors.js";
 export type { GuardOptions } from "./guard.js";
 export type { Json, JsonObject } from "./json.js";
@@ -9,15 +10,15 @@ export type { Outcome } from "./outcome.js";
 export type { Proposal, SignedEvidence } from "./proposal.js";
 export {
   type DelegateOptions,
-  type PendingApproval,
   Session,
   type SessionOptions,
   type SessionState,
 } from "./session.js";
 export type { Money, Wait } from "./units.js";
-export type { Approval, Successor, Verdict } from "./verdict.js";
-export { currentSession } from "./current.js";
-export type { ApprovalCallback, ApprovalRequest, Approvals } from "./local/approvals.js";
+export type { Approval, PendingApproval, Successor, Verdict } from "./verdict.js";
+export { currentSession } from "./local/current.js";
+export type { ApprovalRequest } from "./local/approval-request.js";
+export type { ApprovalCallback, Approvals } from "./local/approvals.js";
 export { type DispatcherOptions, guard } from "./local/guard.js";
 export { init, type InitOptions, run, type RunOptions, shutdown } from "./local/init.js";
 export { check, evaluate, exportAudit, verifyAudit } from "./local/inspection.js";

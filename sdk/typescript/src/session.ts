@@ -4,7 +4,6 @@ import { Call, callFields, type CallOptions } from "./call.js";
 import { Channel, type ClientState, newId } from "./channel.js";
 import { checkOptions, notify } from "./errors.js";
 import { guardFunction, type GuardOptions } from "./guard.js";
-import type { JsonObject } from "./json.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";
 import { beginModelCall } from "./models/holds.js";
 import { wrapClient } from "./models/wrap.js";
@@ -12,7 +11,7 @@ import { buildOutcome, type Outcome } from "./outcome.js";
 import { encodeParams } from "./params.js";
 import { sessionPath } from "./transport.js";
 import { formatDollars, type Money, parseWait, type Wait } from "./units.js";
-import type { Approval, Verdict } from "./verdict.js";
+import type { PendingApproval, Verdict } from "./verdict.js";
 
 const OPTIONS = [
   ...["key", "agent", "guard", "budget", "limits", "framework", "metadata"],
@@ -58,18 +57,6 @@ export interface DelegateOptions {
   ttl?: Wait | undefined;
   /** The highest approval level of the child's calls. */
   maxLevel?: number | undefined;
-}
-
-/** A call that is waiting for an approver. */
-export interface PendingApproval extends Approval {
-  /** The name of the tool, or of the model for a model call. */
-  readonly tool: string;
-  /** The JSON form of the call's parameters, including secret ones. */
-  readonly params: JsonObject;
-  /** The HITL verdict, whose `reason` and `message` say why the call needs approval. */
-  readonly verdict: Verdict;
-  /** Aborted when the call stops waiting. */
-  readonly signal: AbortSignal;
 }
 
 /** The counters of a session, from `Session.state`. */

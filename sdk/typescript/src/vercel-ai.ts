@@ -14,8 +14,9 @@ import { asSchema, gateway, jsonSchema, wrapLanguageModel } from "ai";
 
 import { copy } from "./adapter-arguments.js";
 import type { AdapterOptions, Arguments, Execution, Values } from "./adapter.js";
-import { Authorizer, Meter, applySchema, toolName } from "./adapter.js";
-import { current } from "./current.js";
+import { Meter } from "./adapter-metering.js";
+import { Authorizer, applySchema, toolName } from "./adapter.js";
+import { guardedTools } from "./guard.js";
 import { Denied, RunStopped, warn } from "./errors.js";
 import { isRecord } from "./json.js";
 import { object } from "./models/json.js";
@@ -57,7 +58,7 @@ const guarded = new WeakMap<Execute, GuardToolsOptions>();
  * @throws TypeError if a tool is already guarded in another session.
  */
 export function guardTools<T extends ToolSet>(tools: T, options: GuardToolsOptions = {}): T {
-  current.hasGuardedTools = true;
+  guardedTools.exist = true;
   const entries = Object.entries(tools).map(([name, tool]: [string, Tool]) => {
     if (!tool.execute) return [name, tool];
     const earlier = guarded.get(tool.execute);
@@ -98,7 +99,7 @@ export function haltgateMiddleware(options: GuardModelOptions = {}): LanguageMod
     request: (params: ModelParams) => PromiseLike<T>,
   ): Promise<[Meter, T]> {
     const hasTools = params.tools?.some((tool) => tool.type === "function");
-    if (hasTools && !current.hasGuardedTools && !hasWarned) {
+    if (hasTools && !guardedTools.exist && !hasWarned) {
       hasWarned = true;
       warn("guardModel does not check the calls of tools; pass the tools to guardTools");
     }

@@ -54,6 +54,18 @@ export interface Approval {
   readonly expiresAt: string | undefined;
 }
 
+/** A call that is waiting for an approver. */
+export interface PendingApproval extends Approval {
+  /** The name of the tool, or of the model for a model call. */
+  readonly tool: string;
+  /** The JSON form of the call's parameters, including secret ones. */
+  readonly params: JsonObject;
+  /** The HITL verdict, whose `reason` and `message` say why the call needs approval. */
+  readonly verdict: Verdict;
+  /** Aborted when the call stops waiting. */
+  readonly signal: AbortSignal;
+}
+
 /** The replacement call that an approver created by editing a call's parameters. */
 export interface Successor {
   /** The parameters that the approver authorized. */

@@ -159,7 +159,7 @@ test("a worker thread needs no init of its own", () => {
 test("import, require and a second copy of the module share one session", () => {
   const { lines } = runProgram(`
     const required = createRequire(import.meta.url)("./index.js");
-    const copy = await import("./current.js?copy");
+    const copy = await import("./local/current.js?copy");
     await required.init();
     const session = haltgate.currentSession();
     console.log(required.currentSession() === session, copy.currentSession() === session);`);

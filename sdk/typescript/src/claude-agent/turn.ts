@@ -14,7 +14,8 @@ import { setImmediate } from "node:timers/promises";
 import type { SDKAssistantMessage, SDKMessage } from "@anthropic-ai/claude-agent-sdk";
 import type { SDKPartialAssistantMessage } from "@anthropic-ai/claude-agent-sdk";
 
-import { type Authorizer, Meter, checkRun } from "../adapter.js";
+import { Meter, checkRun } from "../adapter-metering.js";
+import { type Authorizer } from "../adapter.js";
 import { Denied } from "../errors.js";
 import { type Usage, estimateInputTokens } from "../models/usage.js";
 

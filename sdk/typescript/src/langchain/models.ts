@@ -9,7 +9,8 @@ import { isLangChainTool } from "@langchain/core/tools";
 import { convertToOpenAITool } from "@langchain/core/utils/function_calling";
 import type { ModelRequest } from "langchain";
 
-import { type Authorizer, Meter, checkRun } from "../adapter.js";
+import { Meter, checkRun } from "../adapter-metering.js";
+import { type Authorizer } from "../adapter.js";
 import { meteredSession } from "../local/metering.js";
 import type { Usage } from "../models/usage.js";
 

@@ -11,6 +11,7 @@ import { BroadcastChannel } from "node:worker_threads";
 
 import { notify, warn } from "../errors.js";
 import { type JsonObject, parseJson } from "../json.js";
+import type { ApprovalRequest } from "./approval-request.js";
 import { administer, type NodeAddress } from "./private-node.js";
 import { hasTerminal, prompt } from "./terminal.js";
 
@@ -18,24 +19,6 @@ import { hasTerminal, prompt } from "./terminal.js";
 const LINK_RENEWAL_MS = 55_000;
 // The fields of `haltgate approvals show` that describe a proposal.
 const PROPOSAL_FIELD = /^(purpose|evidence|alternatives|declared_\w+)$/;
-
-/** A call that needs approval, as the `approvals` callback of `init` receives it. */
-export interface ApprovalRequest {
-  /** The approval ID. */
-  readonly id: string;
-  /** The name of the tool, or of the model for a model call. */
-  readonly tool: string;
-  /** The JSON form of the call's parameters. Secret values are masked. */
-  readonly params: JsonObject;
-  /** The code of the rule that requires approval, such as `policy:large-payment`. */
-  readonly reason: string;
-  /** An explanation for the approver. It includes the agent's proposal, if there is one. */
-  readonly message: string;
-  /** The expected cost in US dollars. */
-  readonly estimate: string;
-  /** Aborted when the call stops waiting, after which the answer is ignored. */
-  readonly signal: AbortSignal;
-}
 
 /** Approves a call by returning `true`. Any other result, or an error, rejects the call. */
 export type ApprovalCallback = (request: ApprovalRequest) => boolean | PromiseLike<boolean>;

@@ -5,7 +5,7 @@
  * A function is therefore a dispatcher only if its options or an unambiguous name say so.
  */
 
-import { current, currentRun, currentSession } from "../current.js";
+import { current, currentRun, currentSession } from "./current.js";
 import { Denied } from "../errors.js";
 import { guardFunction, type GuardOptions } from "../guard.js";
 import { dumpJson, isRecord, parseJson } from "../json.js";

@@ -8,7 +8,7 @@
 import { isDeepStrictEqual, types } from "node:util";
 import { getEnvironmentData, isMainThread, setEnvironmentData } from "node:worker_threads";
 
-import { current, currentRun } from "../current.js";
+import { current, currentRun } from "./current.js";
 import { checkOptions, warn } from "../errors.js";
 import type { Session } from "../session.js";
 import { type Approvals, askParent, chooseApprover } from "./approvals.js";

@@ -2,7 +2,7 @@
 
 import { access } from "node:fs/promises";
 
-import { currentRun } from "../current.js";
+import { currentRun } from "./current.js";
 import { checkOptions } from "../errors.js";
 import { dumpJson, isRecord, type Json, type JsonObject } from "../json.js";
 import { encodeParams } from "../params.js";

@@ -10,7 +10,7 @@
 
 import { subscribe } from "node:diagnostics_channel";
 
-import { current } from "../current.js";
+import { current } from "./current.js";
 import { warn } from "../errors.js";
 import {
   type Fetch,

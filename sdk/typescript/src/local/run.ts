@@ -4,7 +4,8 @@ import { isDeepStrictEqual } from "node:util";
 
 import { newId } from "../channel.js";
 import { Denied, Unavailable, unavailable, warn } from "../errors.js";
-import type { PendingApproval, Session } from "../session.js";
+import type { Session } from "../session.js";
+import type { PendingApproval } from "../verdict.js";
 import { DEFAULT_RULES } from "./default-rules.js";
 import type { Limits } from "./limits.js";
 import type { Runtime } from "./runtime.js";

@@ -7,7 +7,6 @@ import { type Approver, serveWorkers } from "./approvals.js";
 import { deleteGuards, type GuardSources, storeGuards } from "./stored-guards.js";
 import { hasPrices, type Limits } from "./limits.js";
 import { type NodeAddress, PrivateNode } from "./private-node.js";
-import type { Run } from "./run.js";
 
 // A busy laptop is slow, and there is no other node to fail over to.
 const LOCAL_TIMEOUT_MS = 10_000;
@@ -15,7 +14,7 @@ const LOCAL_TIMEOUT_MS = 10_000;
 export class Runtime {
   readonly client: Haltgate;
   /** The runs of this thread that have not ended, including that of `init`. */
-  readonly openRuns = new Set<Run>();
+  readonly openRuns = new Set<{ readonly key: string }>();
   /** The address of the private node, once it has started. */
   node: NodeAddress | undefined;
   /** The options that are stored as guards on the private node. */

@@ -5,7 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { isatty, ReadStream, WriteStream } from "node:tty";
 
 import { dumpJson } from "../json.js";
-import type { ApprovalRequest } from "./approvals.js";
+import type { ApprovalRequest } from "./approval-request.js";
 
 // Input that arrives in this time was typed before the question, so it is not an answer.
 const TYPE_AHEAD_MS = 100;

@@ -8,12 +8,12 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 
 import { Denied, stoppedError } from "../errors.js";
-import type { Session } from "../session.js";
 import {
   DEFAULT_OUTPUT_TOKENS,
   FALLBACK_OUTPUT_TOKENS,
   LIMIT_ERROR,
   type ModelCall,
+  type ModelCallOptions,
 } from "./call.js";
 import { asList, object, parseObject, text } from "./json.js";
 import { AZURE_DEPLOYMENT, findApi, isFree, ModelRequest, notMetered } from "./request.js";
@@ -21,6 +21,12 @@ import { ResponseMeter } from "./response.js";
 import { meteredStream } from "./stream.js";
 
 export type Fetch = typeof globalThis.fetch;
+
+/** The members of `Session` that metering uses. */
+export interface MeteringSession {
+  readonly halted: string | undefined;
+  modelCall(model: string, options: ModelCallOptions): Promise<ModelCall>;
+}
 
 export interface MeteredFetchOptions {
   /** The name of the subagent that makes the requests. */
@@ -41,7 +47,10 @@ const UNSENT_SYSCALLS = ["connect", "getaddrinfo"];
 const UNSENT_CODES = /^(UND_ERR_CONNECT_TIMEOUT|UND_ERR_INVALID_ARG|UNABLE_TO_.*|.*CERT.*)$/;
 
 /** Marks the requests that an adapter or an outer `meteredFetch` has a model call for. */
-const enclosing = new AsyncLocalStorage<{ session: Session | undefined; isActive: boolean }>();
+const enclosing = new AsyncLocalStorage<{
+  session: MeteringSession | undefined;
+  isActive: boolean;
+}>();
 const denials = new WeakMap<object, Denied>();
 
 /**
@@ -51,7 +60,7 @@ const denials = new WeakMap<object, Denied>();
  */
 export function meteredFetch(
   inner: Fetch,
-  getSession: () => Session | undefined,
+  getSession: () => MeteringSession | undefined,
   options: MeteredFetchOptions = {},
 ): Fetch {
   return async (input, init) => {
@@ -78,7 +87,7 @@ export function meteredFetch(
  * a session, it does not count them against any.
  */
 export async function alreadyMetered<T>(
-  session: Session | undefined,
+  session: MeteringSession | undefined,
   send: () => T | PromiseLike<T>,
 ): Promise<T> {
   const marker = { session, isActive: true };
@@ -119,7 +128,11 @@ function deniedResponse(denial: Denied): Response {
   return response;
 }
 
-async function meter(session: Session, http: HttpRequest, subagent?: string): Promise<Response> {
+async function meter(
+  session: MeteringSession,
+  http: HttpRequest,
+  subagent?: string,
+): Promise<Response> {
   const { method, url } = http;
   // Google's SDK sends the contents of a file to a URL that the provider chooses.
   if (isFree(method, url.pathname) || http.headers.has("x-goog-upload-command")) return http.send();

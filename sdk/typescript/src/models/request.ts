@@ -2,7 +2,7 @@
  * The requests of the model APIs, as far as they affect the cost.
  *
  * This module performs no I/O. `ModelRequest` reads what a request can cost and lowers its output
- * limit. The Python SDK (`_model_apis.py`) and the proxy refuse the same options.
+ * limit. The Python SDK (`_models/apis.py`) and the proxy refuse the same options.
  */
 
 import { Denied } from "../errors.js";

@@ -6,8 +6,7 @@
  */
 
 import { Denied } from "../errors.js";
-import type { Session } from "../session.js";
-import { type Fetch, meteredFetch, throwIfDenied } from "./fetch.js";
+import { type Fetch, meteredFetch, type MeteringSession, throwIfDenied } from "./fetch.js";
 import { type Json, object } from "./json.js";
 import { notMetered } from "./request.js";
 
@@ -37,7 +36,11 @@ const STREAM_HELPERS = [
 const FETCH_ARGUMENT = 5;
 
 /** Returns a metered copy of `client`, or throws `TypeError` if it is not supported. */
-export function wrapClient<T extends object>(client: T, session: Session, subagent?: string): T {
+export function wrapClient<T extends object>(
+  client: T,
+  session: MeteringSession,
+  subagent?: string,
+): T {
   const meter: Meter = (inner) => meteredFetch(inner, () => session, { subagent });
   if (hasMethods<Client>(client, "fetch", "withOptions", "makeRequest")) {
     return meterCopy(client.withOptions({}), meter) as T;

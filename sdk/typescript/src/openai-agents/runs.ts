@@ -10,7 +10,8 @@ import { AsyncLocalStorage } from "node:async_hooks";
 
 import type { Model, ModelProvider, ModelRequest, Runner, StreamEvent } from "@openai/agents";
 
-import { type Authorizer, Meter } from "../adapter.js";
+import { Meter } from "../adapter-metering.js";
+import { type Authorizer } from "../adapter.js";
 import { RunStopped } from "../errors.js";
 import { object } from "../models/json.js";
 import type { Usage } from "../models/usage.js";

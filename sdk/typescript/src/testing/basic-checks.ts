@@ -7,7 +7,7 @@
 
 import { once } from "node:events";
 
-import { current } from "../current.js";
+import { current } from "../local/current.js";
 import type { Run } from "../local/run.js";
 import { EDIT_NOTE } from "./cluster.js";
 import { FAILING_AMOUNT, SLOW_AMOUNT } from "./driver.js";

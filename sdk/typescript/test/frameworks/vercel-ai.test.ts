@@ -13,7 +13,7 @@ import { APICallError, dynamicTool, generateText, stepCountIs, streamText, tool 
 import { MockLanguageModelV3 } from "ai/test";
 import { z } from "zod";
 
-import { current } from "../../src/current.js";
+import { guardedTools } from "../../src/guard.js";
 import { Denied, Haltgate, RunStopped, type SessionOptions } from "../../src/index.js";
 import { findExecutable } from "../../src/local/executable.js";
 import { meteredFetch } from "../../src/models/fetch.js";
@@ -265,7 +265,7 @@ test("a guarded model warns if no tool is guarded", async (t) => {
   const count = () => mock.calls.filter((call) => /guardTools/.test(call.arguments[0])).length;
   await generate(guardTools({ pay: free }, { session }));
   assert.equal(count(), 0);
-  current.hasGuardedTools = false;
+  guardedTools.exist = false;
   await generate({ pay: free });
   assert.equal(count(), 1);
 });

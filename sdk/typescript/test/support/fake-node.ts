@@ -7,7 +7,8 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import type { TestContext } from "node:test";
-import { Haltgate, type HaltgateOptions } from "../../src/client.js";
+import type { HaltgateOptions } from "../../src/client-options.js";
+import { Haltgate } from "../../src/client.js";
 
 /** A request that the server received. `kind` is the last word of its path, such as `calls`. */
 export interface Received {

@@ -7,9 +7,9 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
-import { unavailable } from "./errors.js";
-import type { Run } from "./local/run.js";
-import type { Session } from "./session.js";
+import { unavailable } from "../errors.js";
+import type { Session } from "../session.js";
+import type { Run } from "./run.js";
 
 interface Current {
   /** The innermost `run`. */
@@ -20,8 +20,6 @@ interface Current {
   stopped?: Promise<unknown>;
   /** Whether a tool has an estimate, or a request to a model has been metered. */
   hasPrices?: boolean;
-  /** Whether a tool has been wrapped with `guard` or `guardTools`. */
-  hasGuardedTools?: boolean;
 }
 
 const globals = globalThis as Record<symbol, unknown>;

@@ -1,0 +1,24 @@
+/** The options of a client. */
+export interface HaltgateOptions {
+  /** The URLs of the nodes, as an array or separated by commas: `https://…` or `unix:///PATH`. */
+  endpoints: string | readonly string[];
+  /** The agent's API key. Either this or `cert` is required, and a Unix socket requires this. */
+  apiKey?: string | undefined;
+  /** The CA certificate of the nodes, as a path or PEM text. The default is Node's trust store. */
+  ca?: string | undefined;
+  /** The client certificate, as a path or PEM text. */
+  cert?: string | undefined;
+  /** The client certificate's unencrypted private key, as a path or PEM text. */
+  key?: string | undefined;
+  /**
+   * A replacement for `fetch`, for example to trace requests. It must pass its second argument on,
+   * because `dispatcher` in it supplies the certificates, the Unix socket and the proxy.
+   */
+  fetch?: typeof globalThis.fetch | undefined;
+  /**
+   * The time limit for obtaining a verdict, including retries on other nodes. The default is 1,000
+   * milliseconds. Each attempt waits for a response for a quarter of this time. A longer timeout
+   * accepts an older ALLOW from a stalled node, which delays the kill switch.
+   */
+  timeoutMs?: number | undefined;
+}
