@@ -13,7 +13,7 @@ from pathlib import Path
 from statistics import median
 
 from haltgate import Haltgate, Session
-from haltgate._client_logic import new_id
+from haltgate._transport.client_logic import new_id
 from haltgate.testing import Node
 
 CALLS, RUNS = 2_000, 3

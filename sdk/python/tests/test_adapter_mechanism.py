@@ -11,8 +11,8 @@ import pytest
 from pydantic import SecretStr
 
 from haltgate import Denied
-from haltgate._adapter import Authorizer, Execution, Origin
-from haltgate._arguments import Arguments, schema_validator, tool_name, with_defaults
+from haltgate._adapters.arguments import Arguments, schema_validator, tool_name, with_defaults
+from haltgate._adapters.authorizer import Authorizer, Execution, Origin
 from haltgate.testing import Scripted, allow
 from haltgate.testing.conformance._cluster import EDIT_NOTE, FakeCluster
 from haltgate.testing.conformance._trial import RecordingClient

@@ -24,12 +24,13 @@ from fake_node import (
     problem_response,
     verdict_response,
 )
-from test_session import PENDING, SUCCESSOR, outcomes, until
+from support.polling import until
+from test_session import PENDING, SUCCESSOR, outcomes
 
 from haltgate import AsyncHaltgate, Denied, Haltgate, Session, Unavailable
-from haltgate._client_logic import Attempt, Cluster
-from haltgate._http import Request, Response
 from haltgate._trace import Span
+from haltgate._transport.client_logic import Attempt, Cluster
+from haltgate._transport.http import Request, Response
 from haltgate.testing import Scripted
 
 NOT_STARTED = {"execution": "not_started"}

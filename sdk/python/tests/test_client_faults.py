@@ -14,11 +14,12 @@ from typing import Any
 
 import pytest
 from fake_node import FakeNode, verdict_response
-from test_session import outcomes, until
+from support.polling import until
+from test_session import outcomes
 
 from haltgate import AsyncHaltgate, Denied, Haltgate, Session, Unavailable
-from haltgate._client_logic import Attempt, Cluster
-from haltgate._http import Request, Response
+from haltgate._transport.client_logic import Attempt, Cluster
+from haltgate._transport.http import Request, Response
 
 
 def test_response_older_than_the_attempt_timeout_is_discarded() -> None:

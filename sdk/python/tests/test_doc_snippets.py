@@ -10,13 +10,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from fake_node import FakeNode
+from support.paths import ROOT
+from support.suites import all_suites
 
 from haltgate import client, shutdown, testing
-from haltgate._client_logic import Cluster
+from haltgate._transport.client_logic import Cluster
 
 SDK = Path(__file__).parents[1]
-ROOT = SDK.parents[1]
+ENVIRONMENTS = {suite.environment for suite in all_suites()}
 PAGES = [
     SDK / "README.md",
     *sorted(ROOT.glob("docs/integrations/*.md")),
@@ -33,19 +34,10 @@ def snippets() -> Iterator[object]:
 
 
 @pytest.fixture(scope="module")
-def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
-    """Provides the variables for a real node if `HALTGATE_BIN` is set, or else for a fake node."""
-    if os.environ.get("HALTGATE_BIN"):
-        with testing.Node.dev() as real:
-            yield {
-                "HALTGATE_URL": real.url,
-                "HALTGATE_API_KEY": real.api_key,
-                "HALTGATE_CA": real.ca,
-            }
-        return
-    node = FakeNode(tmp_path_factory.mktemp("node"))
-    yield {"HALTGATE_URL": node.url, "HALTGATE_API_KEY": "hg_test", "HALTGATE_CA": str(node.ca)}
-    node.stop()
+def environment() -> Iterator[dict[str, str]]:
+    """Provides the variables for a real node."""
+    with testing.Node.dev() as node:
+        yield {"HALTGATE_URL": node.url, "HALTGATE_API_KEY": node.api_key, "HALTGATE_CA": node.ca}
 
 
 @pytest.mark.parametrize(("page", "code"), list(snippets()))
@@ -59,9 +51,12 @@ def test_snippet_runs(
     try:
         exec(compile(code, page, "exec"), {"__name__": "__main__"})  # noqa: S102
     except ModuleNotFoundError as missing:
-        if str(missing.name).startswith("haltgate"):
+        is_adapter_page = page.stem.removesuffix("-sdk") in ENVIRONMENTS
+        if not is_adapter_page or str(missing.name).startswith("haltgate"):
             raise
-        pytest.skip(f"needs {missing.name}")
+        pytest.skip(
+            "not applicable: conformance/check_doc_examples.py runs this with its framework"
+        )
     finally:
         shutdown()
 

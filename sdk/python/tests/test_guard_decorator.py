@@ -15,11 +15,12 @@ from uuid import UUID
 import pytest
 from fake_node import FakeNode, ReceivedRequest, http_response, verdict_response
 from pydantic import SecretStr
+from support.polling import until
 from test_params import Color, Transfer
-from test_session import PENDING, SUCCESSOR, outcomes, until
+from test_session import PENDING, SUCCESSOR, outcomes
 
 from haltgate import AsyncHaltgate, Denied, Haltgate, Proposal, Session
-from haltgate._adapter import Authorizer
+from haltgate._adapters.authorizer import Authorizer
 from haltgate.testing import AsyncScripted, Scripted, deny
 
 

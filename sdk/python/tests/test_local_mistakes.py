@@ -13,13 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_local_mode import ASK, _isolate, buy, call_tool, outcome, pay, purchases  # noqa: F401
-from test_real_node import BINARY
+from support.paths import BINARY
+from test_local_mode import ASK, buy, call_tool, outcome, pay, purchases
 
 import haltgate
-from haltgate import _context, _run, _runtime
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+from haltgate import _context
+from haltgate._local import run, runtime
 
 NOT_ALLOWED = "escalation:tool_not_allowed"
 DELETE_ROOT = "policy:shell.delete_root"
@@ -145,7 +144,7 @@ def test_default_rules_apply_until_they_are_turned_off(tmp_path: Path) -> None:
     assert haltgate.evaluate([call], default_rules=False).allowed
     # This preset has rules with the same IDs, and a stricter one for text that cannot be analyzed.
     file = tmp_path / "guard.toml"
-    file.write_bytes(subprocess.check_output([str(BINARY), "guard", "preset", "content"]))
+    file.write_bytes(subprocess.check_output([BINARY, "guard", "preset", "content"]))
     haltgate.init(guard_file=file)
     with haltgate.run(guard_file=file):
         assert outcome(call_tool, *call) == DELETE_ROOT
@@ -189,10 +188,10 @@ def test_tool_raises_run_stopped_when_the_run_cannot_continue() -> None:
 def test_console_link_is_replaced_while_the_call_waits(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(_run, "_LINK_INTERVAL", 0.2)
+    monkeypatch.setattr(run, "_LINK_INTERVAL", 0.2)
     haltgate.init(limits=ASK, approvals="console")
-    assert _runtime._node
-    node = _runtime._node.address
+    assert runtime._node
+    node = runtime._node.address
     with ThreadPoolExecutor(1) as pool:
         payment = pool.submit(pay, 1)
         while not (pending := node.command("approvals", "list")) or len(set(caplog.messages)) < 2:

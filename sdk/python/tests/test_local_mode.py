@@ -14,15 +14,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_real_node import BINARY
+from support.paths import BINARY
 
 import haltgate
-from haltgate import ApprovalRequest, Denied, _runtime, client
-from haltgate._adapter import Authorizer
-from haltgate._client_logic import Cluster
+from haltgate import ApprovalRequest, Denied, client
+from haltgate._adapters.authorizer import Authorizer
+from haltgate._local import runtime
+from haltgate._transport.client_logic import Cluster
 from haltgate.testing import Node
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
 ASK = {"rules": [{"id": "pay", "tools": ["pay"], "effect": "ask"}]}
 
@@ -163,7 +162,7 @@ def test_max_repeats_is_exact(limit: int) -> None:
 @pytest.mark.parametrize("preset", ["prod", "sp1"])
 def test_preset_is_accepted(preset: str, tmp_path: Path) -> None:
     file = tmp_path / "guard.toml"
-    text = subprocess.check_output([str(BINARY), "guard", "preset", preset], text=True)
+    text = subprocess.check_output([BINARY, "guard", "preset", preset], text=True)
     file.write_text(f'{text}[[tools]]\ntool = "pay"')
     haltgate.init(guard_file=file, max_repeats=10)
     assert repeats() == 10
@@ -265,8 +264,8 @@ def test_adapter_without_a_session_uses_the_current_run() -> None:
 
 def test_second_init_replaces_the_node() -> None:
     haltgate.init(budget_usd=1)
-    assert _runtime._node
-    first = _runtime._node._process
+    assert runtime._node
+    first = runtime._node._process
     haltgate.init(budget_usd=2)
     assert first.poll() == 0
     assert purchases() == 2
@@ -281,16 +280,16 @@ def test_data_dir_keeps_the_spending(tmp_path: Path) -> None:
 
 def test_calls_are_denied_after_the_node_dies() -> None:
     haltgate.init()
-    assert _runtime._node
-    _runtime._node._process.kill()
-    _runtime._node._process.wait()
+    assert runtime._node
+    runtime._node._process.kill()
+    runtime._node._process.wait()
     assert outcome(buy, 1) == "daemon_unavailable"
     with haltgate.run():
         assert outcome(buy, 1) == "daemon_unavailable"
 
 
 def test_budget_without_prices_warns_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_runtime, "_has_priced_tool", False)
+    monkeypatch.setattr(runtime, "_has_priced_tool", False)
     haltgate.init(budget_usd=1, meter_models=False)
     with pytest.warns(UserWarning, match="nothing has a price") as caught:
         pay(1)
@@ -365,8 +364,8 @@ def test_async_callback_runs_on_the_loop_of_the_caller() -> None:
 
 def test_console_approval_logs_a_link_and_waits(caplog: pytest.LogCaptureFixture) -> None:
     haltgate.init(limits=ASK, approvals="console")
-    assert _runtime._node
-    node = _runtime._node.address
+    assert runtime._node
+    node = runtime._node.address
     with ThreadPoolExecutor(1) as pool:
         payment = pool.submit(pay, 1)
         while not (pending := node.command("approvals", "list")):

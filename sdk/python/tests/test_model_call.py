@@ -21,9 +21,9 @@ from haltgate import (
     Session,
     Unavailable,
     Usage,
-    _model_call,
     estimate_input_tokens,
 )
+from haltgate._models import call as call_module
 
 
 def test_usage_is_reported_before_the_block_exits(node: FakeNode, session: Session) -> None:
@@ -119,7 +119,7 @@ def test_call_waits_for_held_budget_and_then_accepts_less(
 ) -> None:
     def handler(request: ReceivedRequest) -> bytes:
         if len(node.calls) == 2:
-            monkeypatch.setattr(_model_call, "_PREFER_SECONDS", 0)
+            monkeypatch.setattr(call_module, "_PREFER_SECONDS", 0)
         if request.body["model_call"]["preferred_output_tokens"]:
             return problem_response("BUDGET_HELD", 429)
         return verdict_response(request)
@@ -134,7 +134,7 @@ def test_call_waits_for_held_budget_and_then_accepts_less(
 def test_call_gives_up_on_held_budget(
     node: FakeNode, session: Session, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_model_call, "_GIVE_UP_SECONDS", 0)
+    monkeypatch.setattr(call_module, "_GIVE_UP_SECONDS", 0)
     node.handler = lambda request: problem_response("BUDGET_HELD", 429)
     with pytest.raises(Unavailable, match="BUDGET_HELD"), session.model_call("m", input_tokens=1):
         pytest.fail("the block ran")

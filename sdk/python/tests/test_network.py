@@ -13,11 +13,12 @@ from typing import Any
 
 import pytest
 from fake_node import FakeNode, http_response, problem_response, write_certificates
-from test_session import event, until
+from support.polling import until
+from test_session import event
 
 from haltgate import AsyncHaltgate, Haltgate, Unavailable
-from haltgate._http import Credentials
-from haltgate._network import Proxy
+from haltgate._transport.http import Credentials
+from haltgate._transport.network import Proxy
 
 both_clients = pytest.mark.parametrize("is_async", [False, True])
 

@@ -25,15 +25,13 @@ from typing import Any
 import numpy
 import pytest
 from pydantic import SecretStr
-from test_session import until
+from support.node_commands import cli, put_guard, spent
+from support.polling import until
 
 from haltgate import ApprovalPending, AsyncHaltgate, Denied, Haltgate, Unavailable
-from haltgate._client_logic import Attempt
-from haltgate._http import Request, Response
+from haltgate._transport.client_logic import Attempt
+from haltgate._transport.http import Request, Response
 from haltgate.testing import Node
-
-BINARY = os.environ.get("HALTGATE_BIN") or shutil.which("haltgate")
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
 
 @pytest.fixture(scope="module")
@@ -46,33 +44,6 @@ def real_node() -> Iterator[Node]:
 def client(real_node: Node) -> Iterator[Haltgate]:
     with Haltgate(real_node.url, api_key=real_node.api_key, ca=real_node.ca, timeout=20) as client:
         yield client
-
-
-def cli(node: Node, *args: str, user: str = "admin") -> Any:
-    """Runs a CLI command as `user` and returns its JSON output."""
-    credentials = [
-        f"--{flag}={node.directory}/clients/{user}.{suffix}"
-        for flag, suffix in [("cert", "crt"), ("key", "key")]
-    ]
-    remote = [f"--endpoints={node.info['grpc']}", f"--ca={node.ca}", *credentials]
-    process = subprocess.run(
-        [node.binary, *args, *remote, "--output=json"], stdout=subprocess.PIPE, check=True
-    )
-    return json.loads(process.stdout)
-
-
-def spent(node: Node) -> Decimal:
-    """Returns the organization's spending, after checking that no budget is on hold."""
-    (account,) = (
-        account for account in cli(node, "budget", "show") if account["scope"] == "org/acme"
-    )
-    assert account["held"] == "0.00"
-    return Decimal(account["spent"])
-
-
-def put_guard(node: Node, scope: str, text: str) -> None:
-    (node.directory / "guard.toml").write_text(text)
-    cli(node, "guard", "put", scope, str(node.directory / "guard.toml"))
 
 
 def test_call_is_charged_its_reported_cost(real_node: Node, client: Haltgate) -> None:

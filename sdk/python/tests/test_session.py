@@ -15,7 +15,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from decimal import Decimal
 from pathlib import Path
@@ -30,6 +29,7 @@ from fake_node import (
     problem_response,
     verdict_response,
 )
+from support.polling import until
 
 from haltgate import (
     Approval,
@@ -40,18 +40,10 @@ from haltgate import (
     Session,
     Unavailable,
 )
-from haltgate._adapter import Authorizer
+from haltgate._adapters.authorizer import Authorizer
 
 PENDING = {"approval": {"id": "apr_1", "expires_at": None}}
 SUCCESSOR = {"params": {"amount": 3}, "nonce": "77", "call": "2", "request_id": "call_changed"}
-
-
-def until(condition: Callable[[], object]) -> None:
-    """Waits up to ten seconds for a condition that a background thread makes true."""
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline, "the condition was not met within 60 seconds"
-        time.sleep(0.005)
 
 
 def outcomes(node: FakeNode) -> dict[str, Any]:
@@ -369,7 +361,7 @@ def test_async_on_halt_callback_can_cancel_tasks(
     assert "bug in the callback" in caplog.text
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="asyncio.timeout requires Python 3.11")
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="not applicable: needs asyncio.timeout")
 @pytest.mark.parametrize(
     ("stop", "reason", "advice"),
     [
@@ -417,7 +409,7 @@ def test_connection_closed_by_the_server_is_not_reused(node: FakeNode, session: 
     assert len(node.calls) == 2
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs os.fork")
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="not applicable: needs os.fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_forked_child_receives_halt_callbacks(node: FakeNode, client: Haltgate) -> None:
     node.events = [event("halt", "drill")]
@@ -433,7 +425,7 @@ def test_forked_child_receives_halt_callbacks(node: FakeNode, client: Haltgate) 
         assert os.waitpid(child, 0)[1] == 0
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs os.fork")
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="not applicable: needs os.fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_forked_child_can_call_but_does_not_end_the_session(
     node: FakeNode, client: Haltgate

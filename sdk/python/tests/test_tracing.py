@@ -17,7 +17,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from test_session import PENDING, SUCCESSOR
 
 from haltgate import ApprovalPending, AsyncHaltgate, Denied, Session, Unavailable
-from haltgate._adapter import Authorizer
+from haltgate._adapters.authorizer import Authorizer
 
 SECRET = {"password": "hunter2"}
 

@@ -15,8 +15,9 @@ from types import ModuleType
 from typing import Any
 from unittest.mock import patch
 
-from haltgate import Denied, Unavailable, _adapter
-from haltgate._arguments import Arguments
+from haltgate import Denied, Unavailable
+from haltgate._adapters import authorizer as authorizer_module
+from haltgate._adapters.arguments import Arguments
 from haltgate.testing.conformance import __main__ as suite
 
 
@@ -100,7 +101,7 @@ BUGS = [
 
 def suite_output(bug: Any, check: str) -> str:
     """Runs one check against an adapter with `bug`, and returns the suite's output."""
-    begin = _adapter.Authorizer.begin
+    begin = authorizer_module.Authorizer.begin
 
     def faulty_begin(authorizer: Any, tool: str, arguments: Any, *origin: Any) -> Any:
         def authorize(tool: str = tool, arguments: Any = arguments) -> Any:
@@ -117,7 +118,9 @@ def suite_output(bug: Any, check: str) -> str:
         """Replaces `instrument`, because recompiling the adapter would remove the bug."""
 
     with (
-        patch.multiple(_adapter.Authorizer, begin=faulty_begin, begin_async=faulty_begin_async),
+        patch.multiple(
+            authorizer_module.Authorizer, begin=faulty_begin, begin_async=faulty_begin_async
+        ),
         patch.object(suite, "instrument", skip_instrumentation),
         patch.object(sys, "argv", [*sys.argv, "--only", check]),
         contextlib.redirect_stdout(io.StringIO()) as out,

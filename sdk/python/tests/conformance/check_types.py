@@ -16,7 +16,7 @@ from check_doc_examples import snippet
 
 adapter, python = sys.argv[1:]
 SDK = Path(__file__).parents[2]
-COMMON = "**/_*.py", "aio.py", "client.py", "verdict.py"
+COMMON = "**/_*.py", "_*/[!_]*.py", "aio.py", "client.py", "verdict.py"
 # The examples leave these variables for the reader to define.
 PRELUDE = "from typing import Any, cast\nmodel = client = cast(Any, None)\n"
 
@@ -24,7 +24,7 @@ files = [
     file
     for name in (*COMMON, f"**/{adapter.replace('-', '_')}.py")
     for file in SDK.glob(f"haltgate/{name}")
-    if file.name != "_langgraph.py" or adapter == "langchain"
+    if file.name != "langgraph.py" or adapter == "langchain"
 ]
 readmes = (SDK / "README.md").read_text() + (SDK / "../../README.md").read_text()
 with tempfile.TemporaryDirectory() as directory:

@@ -8,20 +8,23 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
-from pathlib import Path
 from typing import Any
 
 import anthropic
 import openai
 import pytest
-from cluster import ZERO, DevNode, until
 from google import genai
-from model_server import ModelServer, Reply
+from support.cluster import ZERO, DevNode
+from support.model_server import ModelServer, Reply
+from support.paths import ROOT
+from support.polling import until
 
 from haltgate import AsyncHaltgate, Denied, Haltgate, RunStopped, client
-from haltgate._client_logic import Cluster
+from haltgate._transport.client_logic import Cluster
 
-GUIDE = Path(__file__).parents[4] / "docs/how-to/meter-model-calls-in-python.md"
+pytestmark = pytest.mark.suite("python", environment="providers")
+
+GUIDE = ROOT / "docs/how-to/meter-model-calls-in-python.md"
 MESSAGES: Any = [{"role": "user", "content": "Suggest a name."}]
 # The list prices of this model are 3 USD for a million input tokens and 15 USD for output.
 SONNET: Any = {"model": "claude-sonnet-4-5", "messages": MESSAGES, "max_tokens": 4000}
