@@ -68,7 +68,10 @@ services:
       - --web.external-url=http://localhost:9090
       - --web.user-assets=/docs
     ports: ["127.0.0.1:9090:9090"]
-    volumes: ["./prometheus:/etc/prometheus:ro", "../docs:/docs:ro"]
+    volumes:
+      - ./prometheus:/etc/prometheus:ro
+      - ../charts/haltgate/files:/charts/haltgate/files:ro
+      - ../docs:/docs:ro
   alertmanager:
     image: docker.io/prom/alertmanager:v0.28.1
     ports: ["127.0.0.1:9093:9093"]
@@ -77,7 +80,9 @@ services:
     image: docker.io/grafana/grafana:12.1.1
     environment: { GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/haltgate/overview.json }
     ports: ["127.0.0.1:3000:3000"]
-    volumes: ["./grafana:/etc/haltgate:ro", "./grafana/provisioning:/etc/grafana/provisioning:ro"]
+    volumes:
+      - ../charts/haltgate/files/dashboards:/etc/haltgate:ro
+      - ./grafana/provisioning:/etc/grafana/provisioning:ro
 
 volumes:
   node-1:

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Generates the Grafana dashboards in this directory.
+"""Generates the Grafana dashboards in charts/haltgate/files/dashboards.
 
 To change a dashboard, edit this file, run `make dashboards` and commit the generated files too.
 Where a panel has a corresponding alert, its thresholds are those of the alert.
@@ -668,7 +668,7 @@ def node_panels() -> list[list[Panel]]:
 
 def files() -> dict[Path, str]:
     """Returns the path and the text of each dashboard's JSON file."""
-    directory = Path(__file__).parent
+    directory = Path(__file__).resolve().parents[2] / "charts/haltgate/files/dashboards"
     return {
         directory / f"{build.__name__}.json": json.dumps(build(), cls=JSONEncoder, indent=1) + "\n"
         for build in (overview, spend, internals)

@@ -4,7 +4,9 @@ global:
   scrape_interval: 15s
   evaluation_interval: 15s
 
-rule_files: [alerts.yaml]
+# The alerts are in the Helm chart, because a chart can package only its own files. compose.yaml
+# mounts them so that this path is also valid in the container.
+rule_files: [../../charts/haltgate/files/alerts.yaml]
 
 alerting:
   alertmanagers:

@@ -1,14 +1,19 @@
 """Helpers that the tests of the alerts and dashboards share."""
 import json
 import socket
+import sys
 import time
 from pathlib import Path
 from typing import NamedTuple
 
 import promql_parser as promql
 
-ROOT = Path(__file__).resolve().parents[2]
-RULES = ROOT / "deploy/prometheus/alerts.yaml"
+# These tests run without pytest, which would add the directory.
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests"))
+from support.paths import ROOT
+from support.polling import until
+
+RULES = ROOT / "charts/haltgate/files/alerts.yaml"
 
 
 class Query(NamedTuple):
@@ -22,7 +27,7 @@ def dashboard_queries(cluster: str, range_seconds: int) -> list[Query]:
     """Returns the queries in the dashboards' JSON files, with values in place of the variables."""
     variables = {"$cluster": cluster, "$organization": ".*", "$__range": f"{range_seconds}s", "$__rate_interval": "1m"}
     queries = []
-    for path in sorted((ROOT / "deploy/grafana").glob("*.json")):
+    for path in sorted((ROOT / "charts/haltgate/files/dashboards").glob("*.json")):
         for panel in json.loads(path.read_text())["panels"]:
             for target in panel.get("targets", []):
                 expression = target["expr"]
@@ -50,10 +55,7 @@ def lacks_cluster_matcher(expression: str, cluster: str) -> list[str]:
 def wait_until(description: str, seconds: float, condition) -> float:
     """Polls the condition until it is true, and returns the elapsed time in seconds."""
     started = time.monotonic()
-    while not condition():
-        if time.monotonic() - started > seconds:
-            raise SystemExit(f"FAILED: timed out after {seconds:.0f} s while waiting until {description}")
-        time.sleep(1)
+    until(condition, seconds, description=description, interval=1)
     return time.monotonic() - started
 
 

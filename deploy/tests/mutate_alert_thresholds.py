@@ -11,9 +11,10 @@ import tempfile
 from pathlib import Path
 
 import yaml
+from monitoring_helpers import RULES as RULES_FILE
 
 DIRECTORY = Path(__file__).resolve().parents[1] / "prometheus"
-RULES = [rule for group in yaml.safe_load((DIRECTORY / "alerts.yaml").read_text())["groups"] for rule in group["rules"]]
+RULES = [rule for group in yaml.safe_load(RULES_FILE.read_text())["groups"] for rule in group["rules"]]
 # Quote the series values. In promtool's notation, `0x20` is a repeated 0, but YAML would parse it
 # as a hexadecimal number.
 PARSED_TEST_FILES = [yaml.safe_load(re.sub(r"values: (\w+)}", r'values: "\1"}', file.read_text())) for file in DIRECTORY.glob("tests/*.yaml")]

@@ -1,6 +1,6 @@
 # Unit tests for the alerts. Each alert must fire for the cluster `bad` and must not fire for the
 # cluster `good`, which is close to the threshold.
-rule_files: [../alerts.yaml]
+rule_files: [../../../charts/haltgate/files/alerts.yaml]
 evaluation_interval: 1m
 tests:
   - name: HaltgateMetricsAbsent

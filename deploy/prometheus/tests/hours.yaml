@@ -1,5 +1,5 @@
 # Unit tests for the alerts that take hours to fire. They are structured like those in alerts.yaml.
-rule_files: [../alerts.yaml]
+rule_files: [../../../charts/haltgate/files/alerts.yaml]
 evaluation_interval: 10m
 # The recorded series become stale between two evaluations, so their group must run first.
 group_eval_order: [haltgate-slo, haltgate-verdicts]

@@ -1,7 +1,7 @@
 # No alert may fire during one hour of a healthy cluster with light traffic. The hour includes a
 # rolling restart (nodes 1, 2 and 3 at minutes 10, 12 and 14) and a brief loss of the leader at
 # minute 30, during which three calls fail.
-rule_files: [../alerts.yaml]
+rule_files: [../../../charts/haltgate/files/alerts.yaml]
 evaluation_interval: 15s
 tests:
   - name: quiet
