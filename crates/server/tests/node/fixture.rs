@@ -1,6 +1,7 @@
 //! The test fixture: a single-node cluster that runs in process, and a CA that issues its
 //! certificates.
 
+use std::cell::RefCell;
 use std::error::Error;
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -350,7 +351,22 @@ impl TestNode {
         if let Some(node) = self.server.take() {
             node.stop().await;
         }
-        let _may_fail = fs::remove_dir_all(&self.dir);
+        STOPPED_NODE_DIRS.with_borrow_mut(|dirs| dirs.push(RemoveOnDrop(self.dir)));
+    }
+}
+
+thread_local! {
+    /// The directories to remove when the test's thread exits. The databases of a stopped node stay
+    /// open until the test's runtime has shut down, and RocksDB sleeps for a second if its
+    /// directory is missing when it closes.
+    static STOPPED_NODE_DIRS: RefCell<Vec<RemoveOnDrop>> = const { RefCell::new(Vec::new()) };
+}
+
+struct RemoveOnDrop(PathBuf);
+
+impl Drop for RemoveOnDrop {
+    fn drop(&mut self) {
+        let _may_fail = fs::remove_dir_all(&self.0);
     }
 }
 
