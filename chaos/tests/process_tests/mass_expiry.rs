@@ -1,8 +1,8 @@
 //! Tests clusters with very many sessions.
 //!
-//! When all of their timers expire at once, a follower that was suspended must catch up quickly,
-//! the leader must not change, and the kill switch must respond. A separate measurement shows the
-//! cost of idle sessions.
+//! When all of their timers expire at once, a follower that was suspended must catch up while
+//! they are still expiring, the leader must not change, and the kill switch must respond. A
+//! separate measurement shows the cost of idle sessions.
 //!
 //! Registering so many sessions would take too long. The tests register one, stop the nodes, and
 //! copy its rows directly in the RocksDB state database.
@@ -41,7 +41,7 @@ async fn follower_catches_up_during_mass_expiry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes several minutes; run `make test-load`"]
+#[ignore = "takes several minutes; run `make test SUITE=load`"]
 async fn follower_catches_up_during_expiry_of_400_000_sessions() {
     run_mass_expiry(400_000).await;
 }
@@ -88,7 +88,8 @@ async fn run_mass_expiry(sessions: u64) {
         is_ready(&cluster, suspended)
     });
     let catch_up_time = resumed.elapsed();
-    println!("the follower was ready {catch_up_time:?} after a 6 s suspension");
+    let suspension = resumed - started;
+    println!("the follower was ready {catch_up_time:?} after a suspension of {suspension:?}");
 
     // Timers must still be expiring. Otherwise, the test did not exercise anything.
     let entries = entries_in_a_second(&cluster, leader);
@@ -97,9 +98,10 @@ async fn run_mass_expiry(sessions: u64) {
         entries > 0,
         "all timers had expired before the follower caught up"
     );
+    // The follower must apply entries faster than the leader creates them, or its lag would grow.
     assert!(
-        catch_up_time < Duration::from_secs(3),
-        "catching up took {catch_up_time:?}"
+        catch_up_time < suspension,
+        "the follower took {catch_up_time:?} to apply what the leader created in {suspension:?}"
     );
     for node in 0..3 {
         let status = cluster.wait_for("the node's status", || cluster.status(node, false));

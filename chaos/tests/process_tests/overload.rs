@@ -83,7 +83,8 @@ fn kill_engage_responds_within_a_second_while_queues_are_full() {
                 percentiles(latencies.iter().copied())
             );
         }
-        // A rejection must be fast, so that the client can try another node or give up.
+        // A rejection must arrive within the SDKs' default timeout, so that the client can try
+        // another node or give up.
         let [median, ..] = percentiles(overloaded.rejected);
         assert!(
             median < Duration::from_secs(1),
