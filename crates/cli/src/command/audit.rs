@@ -27,6 +27,7 @@ use haltgate_wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
 
 pub mod archive;
 mod checkpoint;
+mod evidence;
 pub mod explain;
 mod inclusion_proof;
 mod report;

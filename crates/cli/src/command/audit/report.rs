@@ -3,7 +3,6 @@
 //! The controls and their queries are the data files in `crates/cli/reports`. Evidence is collected
 //! while the export is being verified, so the report describes exactly the bytes that were verified.
 
-pub(super) mod evidence;
 mod html;
 
 use haltgate_local_node::files::AtomicFile;
@@ -11,7 +10,7 @@ use haltgate_terminal::output::{self, outln};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use self::evidence::{Collector, Evidence};
+use super::evidence::{Collector, Evidence};
 use super::verify::{self, Verification};
 use crate::args::{Framework, Output, ReportAudit, VerifyAudit};
 use crate::error::{CliError, file_error};

@@ -26,7 +26,7 @@ use self::restore_link::Restores;
 use crate::args::{Output, VerifyAudit};
 use crate::command::audit::archive::Record;
 use crate::command::audit::key_lines;
-use crate::command::audit::report::evidence::Collector;
+use crate::command::audit::evidence::Collector;
 use crate::error::{CliError, file_error};
 use crate::trust_anchors::{self, Cosignature};
 use haltgate_wire::audit_export::{KeyLine, Line, unhex_array};

@@ -2,8 +2,8 @@
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-use super::evidence::Evidence;
 use super::{Control, Report};
+use crate::command::audit::evidence::Evidence;
 
 /// The number of sequence numbers that a line cites before it skips to the last one.
 const CITATIONS_SHOWN: usize = 6;

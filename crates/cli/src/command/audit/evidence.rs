@@ -76,7 +76,7 @@ impl Collector {
     /// Creates a collector for the queries whose IDs `is_used` accepts.
     pub fn new(is_used: impl Fn(&String) -> bool, period: Range<i64>) -> Result<Self, CliError> {
         let all: BTreeMap<String, Query> =
-            toml::from_str(include_str!("../../../../reports/evidence.toml")).map_err(CliError::failure)?;
+            toml::from_str(include_str!("../../../reports/evidence.toml")).map_err(CliError::failure)?;
         let mut queries = Vec::new();
         for (id, query) in all.into_iter().filter(|(id, _)| is_used(id)) {
             if let Some(kind) = query.kinds.iter().find(|kind| Kind::from_name(kind).is_none()) {
