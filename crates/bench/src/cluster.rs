@@ -10,6 +10,8 @@
 //! warmup.
 
 mod cycle;
+mod error;
+mod options;
 mod resource_usage;
 mod restart;
 mod sessions;
@@ -19,23 +21,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use cycle::CycleClient;
-use haltgate_bench::{Call, Calls, Decider, Measurements, Pool, SharedCounters, Verdict, run_closed_loop};
 use haltgate_decision::Digest;
 use haltgate_local_node::process_cluster::ProcessCluster;
 use haltgate_terminal::output;
 use haltgate_wire::proto::shackle::v1 as sp;
 use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
-use resource_usage::ResourceUsage;
 use serde_json::{Value, json};
-use sessions::Sessions;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::args::{Bench, Output};
-use crate::error::CliError;
+use self::cycle::CycleClient;
+pub use self::error::BenchError;
+pub use self::options::Options;
+use self::resource_usage::ResourceUsage;
+use self::sessions::Sessions;
+use crate::{Call, Calls, Decider, Measurements, Pool, SharedCounters, Verdict, run_closed_loop};
 
 /// The maximum number of in-flight calls per connection in an open loop. Further calls are delayed,
 /// and the delay counts toward their latency.
@@ -46,96 +48,54 @@ const EXTRA_LOAD_PERIOD: Duration = Duration::from_secs(1);
 const SETTINGS: &str = "\n[limits]\naudit_mib_per_day = 0\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n\
      calls_per_second_per_session = 0\n";
 
-pub async fn run(args: Bench, output: Output) -> Result<(), CliError> {
-    if args.connections == 0 || args.seconds == 0 || args.repeat == 0 || args.repeat > 4 {
-        return Err(CliError::usage(if args.connections == 0 {
-            "--connections must be greater than 0"
-        } else if args.seconds == 0 {
-            "--seconds must be greater than 0"
-        } else {
-            "--repeat must be from 1 to 4"
-        }));
-    }
-    let mut cluster = ProcessCluster::prepare("bench", SETTINGS)?;
-    let result = measure(&mut cluster, &args).await;
-    let (measurements, mut report) = result.inspect_err(|_| cluster.print_logs())?;
-    let is_valid = measurements.is_valid();
-    let summary = measurements.summary(Duration::from_secs(args.seconds));
-    output::add_fields(&mut report, Value::from_iter(summary));
-    let text = describe_report(&report);
-    output.summary(report, text);
-    if !is_valid {
-        let message = "the run is invalid: it had unexpected verdicts, errors or no completed calls";
-        return Err(CliError::failure(message));
-    }
-    Ok(())
+/// The result of a benchmark that ran to its end.
+#[derive(Debug)]
+pub struct Report {
+    /// A JSON object with the settings, the measurements and the resource usage.
+    pub fields: Value,
+    /// Whether the measurements can be used. See [`Measurements::is_valid`].
+    pub is_valid: bool,
 }
 
-/// Formats the main results of a run as text.
-fn describe_report(report: &Value) -> String {
-    let field = |pointer: &str| report.pointer(pointer).filter(|value| !value.is_null());
-    // Each line has a label, the JSON Pointer of its value and a unit.
-    let lines = [
-        ("Throughput", "/ops_s", "calls per second"),
-        ("Median latency", "/p50_ms", "ms"),
-        ("99th percentile latency", "/p99_ms", "ms"),
-        ("Maximum latency", "/max_ms", "ms"),
-        ("Allowed", "/allowed", "calls"),
-        ("Denied", "/denied", "calls"),
-        ("Rejected because of overload", "/refused", "calls"),
-        ("Unexpected verdicts", "/mismatches", ""),
-        ("Errors", "/errors", ""),
-        ("First error", "/first_error", ""),
-        (
-            "CPU time of the leader",
-            "/usage_per_verdict/leader_us",
-            "µs per call",
-        ),
-        (
-            "CPU time of all processes",
-            "/usage_per_verdict/all_us",
-            "µs per call",
-        ),
-        (
-            "Disk writes of the leader",
-            "/usage_per_verdict/leader_bytes",
-            "bytes per call",
-        ),
-        ("Memory of the leader", "/leader_resident_kib", "KiB"),
-        ("Time to serve after a restart", "/restart/serving_ms", "ms"),
-        ("Time to catch up after a restart", "/restart/caught_up_ms", "ms"),
-    ];
-    let lines = lines.into_iter().filter_map(|(label, pointer, unit)| {
-        let line = format!("{label:34}{} {unit}", field(pointer)?);
-        Some(line.trim_end().to_owned())
-    });
-    Vec::from_iter(lines).join("\n")
+/// Runs the benchmark. If it ends early, this prints the last lines of each node's log.
+pub async fn run(options: &Options) -> Result<Report, BenchError> {
+    options.validate()?;
+    let mut cluster = ProcessCluster::prepare("bench", SETTINGS)?;
+    let result = measure(&mut cluster, options).await;
+    let (measurements, mut fields) = result.inspect_err(|_| cluster.print_logs())?;
+    let is_valid = measurements.is_valid();
+    let summary = measurements.summary(Duration::from_secs(options.seconds));
+    output::add_fields(&mut fields, Value::from_iter(summary));
+    Ok(Report { fields, is_valid })
 }
 
 /// Sets up the cluster and the sessions, and then runs the timed workload. Returns the measured
 /// calls, and a report of the run's settings and resource usage.
-async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<(Measurements, Value), CliError> {
+async fn measure(
+    cluster: &mut ProcessCluster,
+    options: &Options,
+) -> Result<(Measurements, Value), BenchError> {
     for index in cluster.indexes() {
         cluster.spawn(index)?;
     }
     cluster.bootstrap().await?;
     output::note("started three nodes; opening the sessions of the workload");
-    let sessions = sessions::open(cluster, args).await?;
+    let sessions = sessions::open(cluster, options).await?;
     let shared = Arc::new(SharedCounters::default());
-    let count = u64::from(args.connections);
+    let count = u64::from(options.connections);
     // This task also waits at the barrier, because it measures the resource usage.
     let barrier = Arc::new(Barrier::new(usize::try_from(count + 1).unwrap_or(usize::MAX)));
-    let warmup = Duration::from_secs(args.warmup_seconds);
-    let window = Duration::from_secs(args.seconds);
-    let targets = match args.spread {
+    let warmup = Duration::from_secs(options.warmup_seconds);
+    let window = Duration::from_secs(options.seconds);
+    let targets = match options.spread {
         true => cluster.indexes().collect(),
         false => vec![cluster.leader().await?],
     };
-    let api_key = match args.cycle {
+    let api_key = match options.cycle {
         true => Some(cycle::issue_api_key(cluster).await?),
         false => None,
     };
-    let is_restart_pending = Arc::new(AtomicBool::new(args.restart));
+    let is_restart_pending = Arc::new(AtomicBool::new(options.restart));
     let mut connections = Vec::new();
     // The sidecar certificate may act as all agents of the benchmark.
     let credentials = cluster.layout.credentials("sidecar")?;
@@ -145,19 +105,19 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<(Measurem
         let cycle = api_key.as_ref().map(|key| CycleClient::new(cluster, index, key));
         let connection = Connection {
             node: Node {
-                echo: args.echo.then(|| HealthClient::new(channel.clone())),
+                echo: options.echo.then(|| HealthClient::new(channel.clone())),
                 cycle: cycle.transpose()?,
                 client: ShackleDaemonClient::new(channel),
                 sessions: Arc::clone(&sessions),
             },
-            calls: Calls::new(number, count, args.repeat, args.hot, Arc::clone(&shared)),
+            calls: Calls::new(number, count, options.repeat, options.hot, Arc::clone(&shared)),
             is_restart_pending: Arc::clone(&is_restart_pending),
         };
-        let schedule = match (args.stream, args.rate) {
+        let schedule = match (options.stream, options.rate) {
             (0, 0) => Schedule::ClosedLoop,
             (0, rate) => Schedule::OpenLoop {
                 first: Duration::from_secs(number) / rate,
-                interval: Duration::from_secs(1) * args.connections / rate,
+                interval: Duration::from_secs(1) * options.connections / rate,
             },
             (in_flight, _) => Schedule::Stream(in_flight),
         };
@@ -171,17 +131,17 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<(Measurem
     let before = ResourceUsage::measure(cluster).await?;
     tokio::time::sleep(window).await;
     let usage = ResourceUsage::measure(cluster).await?.since(before);
-    let restart = match args.restart {
+    let restart = match options.restart {
         true => Some(restart::measure(cluster, &sessions.probe).await?),
         false => None,
     };
     is_restart_pending.store(false, Ordering::Relaxed);
     let mut measurements = Measurements::default();
     for connection in connections {
-        measurements.merge(connection.await.map_err(CliError::failure)?);
+        measurements.merge(connection.await?);
     }
     let report = json!({
-        "workload": match (args.echo, args.cycle, args.hot) {
+        "workload": match (options.echo, options.cycle, options.hot) {
             (true, ..) => "echo",
             (false, true, _) => "authorize-v1-cycle",
             (false, false, true) => "authorize-v1-hot",
@@ -190,13 +150,13 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<(Measurem
         // D2 means that each verdict is synced to disk on a majority of nodes before it is
         // returned.
         "durability": "D2",
-        "connections": args.connections,
-        "spread": args.spread,
-        "stream": args.stream,
-        "rate": args.rate,
-        "seconds": args.seconds,
+        "connections": options.connections,
+        "spread": options.spread,
+        "stream": options.stream,
+        "rate": options.rate,
+        "seconds": options.seconds,
         "usage_per_verdict": usage.per_verdict(measurements.count()),
-        "idle": args.idle,
+        "idle": options.idle,
         "registered_s": sessions.registrations_per_second,
         "leader_resident_kib": usage.leader_resident_kib,
         "unsealed": usage.unsealed,
@@ -353,7 +313,9 @@ impl Decider for Node {
                 false => call.params.clone(),
             };
             let verdict = cycle.run(&session, &call, &params).await;
-            return verdict.map(Some).map_err(tonic::Status::unknown);
+            return verdict
+                .map(Some)
+                .map_err(|error| tonic::Status::unknown(error.to_string()));
         }
         match &mut self.echo {
             Some(echo) => echo.check(HealthCheckRequest::default()).await.map(|_| None),

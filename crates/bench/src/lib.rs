@@ -1,12 +1,16 @@
 //! The `authorize-v1` benchmark workload (see `docs/internals/benchmark-method.md`).
 //!
 //! This crate generates the calls for each connection and collects the measurements.
-//! `haltgate bench` sends the calls to Haltgate. For comparison, this package's `authorize` binary
+//! [`cluster`] sends the calls to Haltgate. For comparison, this package's `authorize` binary
 //! sends the same calls to Redis or etcd.
+//!
+//! The arguments and the output of `haltgate bench` belong in `cli`, and code that starts nodes in
+//! `local-node`. A microbenchmark belongs in the crate that it measures.
 
 #![deny(missing_docs)]
 
 mod call_generator;
+pub mod cluster;
 mod measurements;
 
 use std::time::{Duration, Instant};

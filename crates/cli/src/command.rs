@@ -12,12 +12,13 @@ mod cluster;
 mod configuration;
 pub mod context;
 mod detector;
-pub mod development;
+mod development;
 mod emergency_stop;
 mod guard;
 mod hook;
 mod kill_switch;
 mod kubernetes;
+mod local;
 mod mcp;
 mod policy;
 mod prices;
@@ -38,12 +39,12 @@ use crate::error::{CliError, file_error};
 pub async fn run(cli: Cli) -> Result<(), CliError> {
     let output = cli.output;
     match cli.command {
-        Command::Demo { console: true } => Box::pin(development::demo::console_demo::run(output)).await,
-        Command::Demo { console: false } => until_signal(Box::pin(development::demo::run())).await,
+        Command::Demo { console: true } => Box::pin(development::demo::run_console(output)).await,
+        Command::Demo { console: false } => until_signal(Box::pin(development::demo::run_tour())).await,
         Command::Setup(args) => Box::pin(setup::run(args, output)).await,
         Command::Run(args) => Box::pin(run::run(args)).await,
-        Command::Local(args) => Box::pin(development::local_node::run(args, output)).await,
-        Command::Dev(args) => Box::pin(development::dev_node::run(args, context::selected(), output)).await,
+        Command::Local(args) => Box::pin(local::local_node::run(args, output)).await,
+        Command::Dev(args) => Box::pin(local::dev_node::run(args, context::selected(), output)).await,
         Command::Context(command) => context::run(command, output),
         Command::Call(args) => Box::pin(call::run(*args, output)).await,
         Command::Session(command) => Box::pin(session::run(command, output)).await,
@@ -86,8 +87,8 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::ActivateVersion(args) => cluster::activate_version(args, output).await,
         Command::Backup(args) => Box::pin(cluster::backup::create(args, output)).await,
         Command::Restore(args) => Box::pin(cluster::backup::restore(args, output)).await,
-        Command::LocalCluster(args) => development::local_cluster::run(&args, output),
-        Command::PrivateNode(args) => Box::pin(development::private_node::run(args)).await,
+        Command::LocalCluster(args) => local::local_cluster::run(&args, output),
+        Command::PrivateNode(args) => Box::pin(local::private_node::run(args)).await,
         Command::Bench(args) => until_signal(Box::pin(development::bench::run(args, output))).await,
         Command::Conformance(Conformance::Run { file }) => development::conformance::run(&file),
         Command::Openapi => {

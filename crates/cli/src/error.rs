@@ -97,8 +97,11 @@ macro_rules! from_diagnostic {
 }
 
 from_diagnostic! {
+    haltgate_bench::cluster::BenchError,
     haltgate_client::OpenError,
     haltgate_client::remote::RequestError,
+    haltgate_demo::DemoError,
+    haltgate_kubernetes::KubernetesError,
     haltgate_local_node::NodeError,
     haltgate_local_node::loopback_console::ConsoleError,
     haltgate_local_node::pki::PkiError,

@@ -102,7 +102,7 @@ pub use value::id::{
     OrganizationId, RequestId, RuleId, SessionId, SessionKey, ToolName,
 };
 pub use value::model_aliases::ModelAliases;
-pub use value::money::{Limit, NanoUsd, PerBillion};
+pub use value::money::{Limit, MoneyError, NanoUsd, PerBillion};
 pub use value::time::{DurationNs, Timestamp};
 pub use value::time_zone::TimeZone;
 pub use value::wildcard_pattern::{MatchCost, Pattern, ToolPattern};

@@ -17,18 +17,15 @@ use haltgate_local_node::loopback_console::{ConsoleUser, LoopbackConsole};
 use haltgate_local_node::pki::{CertificateAuthority, CertificateSpec};
 use haltgate_local_node::{STARTUP_TIMEOUT, local_cluster, private_node};
 use haltgate_server::{Clock as _, Config, PrivateNode, PrivateOptions, SystemClock};
-use haltgate_terminal::output::{self, outln};
 use haltgate_wire::proto::haltgate::audit::v1::AuditSearchRequest;
 use rustix::fs::Mode;
 use rustix::process::umask;
-use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::args::Output;
-use crate::command::development::demo::simulation::clock::DemoClock;
-use crate::command::development::demo::simulation::schedule::Calendar;
-use crate::command::development::demo::simulation::{Simulation, USERS};
-use crate::error::CliError;
+use crate::error::DemoError;
+use crate::simulation::clock::DemoClock;
+use crate::simulation::schedule::Calendar;
+use crate::simulation::{Simulation, USERS};
 
 /// The identities of the person who runs the demo. An admin may not decide approvals.
 const VISITOR_ADMIN: &str = "cluster/admin/you";
@@ -55,9 +52,21 @@ overload_wait_ms = 0
 cache_mib = 64
 "#;
 
-pub async fn run(output: Output) -> Result<(), CliError> {
+/// The ways to reach the running demo.
+#[derive(Debug)]
+pub struct Access {
+    /// The web console.
+    pub console: LoopbackConsole,
+    /// The environment variables that connect `haltgate` commands to the node.
+    pub variables: BTreeMap<&'static str, String>,
+    /// A shell script that exports the variables.
+    pub env_file: PathBuf,
+}
+
+/// Runs the demo until SIGINT or SIGTERM. Calls `on_ready` when the history is complete.
+pub async fn run(on_ready: impl FnOnce(&Access)) -> Result<(), DemoError> {
     umask(Mode::RWXG | Mode::RWXO);
-    let listen = |kind| signal(kind).map_err(CliError::failure);
+    let listen = |kind| signal(kind).map_err(DemoError::Signal);
     let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let dir = RuntimeDir::new(&private_node::temp_dir(), "haltgate-demo-")?;
     let files = Files {
@@ -77,13 +86,14 @@ pub async fn run(output: Output) -> Result<(), CliError> {
         let mut simulation = Simulation::new(clock, calendar, users);
         simulation.set_up(&agents.timeout(STARTUP_TIMEOUT)).await?;
         simulation.create_history(calendar.slot_at(now)).await?;
-        let _console = open_console(&files, output).await?;
+        let access = open_console(&files).await?;
+        on_ready(&access);
         simulation.keep_working().await;
         Ok(())
     };
     let result = tokio::select! {
         result = Box::pin(demo) => result,
-        error = node.failed() => return Err(CliError::failure(error)),
+        error = node.failed() => return Err(DemoError::Run(error)),
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),
     };
@@ -91,7 +101,7 @@ pub async fn run(output: Output) -> Result<(), CliError> {
     result
 }
 
-async fn start_node(files: &Files, clock: Arc<DemoClock>) -> Result<PrivateNode, CliError> {
+async fn start_node(files: &Files, clock: Arc<DemoClock>) -> Result<PrivateNode, DemoError> {
     let mut config = Config::parse(SETTINGS, Path::new("demo"), &files.dir, std::iter::empty())?;
     // `haltgate console --link` needs the node's own console.
     config.listen.https = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
@@ -101,13 +111,11 @@ async fn start_node(files: &Files, clock: Arc<DemoClock>) -> Result<PrivateNode,
         memory_bytes_max: Some(MEMORY_BYTES_MAX),
         clock: Some(clock),
     };
-    PrivateNode::start(config, options)
-        .await
-        .map_err(CliError::failure)
+    PrivateNode::start(config, options).await.map_err(DemoError::Run)
 }
 
 /// Writes the file with the visitor's connection variables, and opens the console.
-async fn open_console(files: &Files, output: Output) -> Result<LoopbackConsole, CliError> {
+async fn open_console(files: &Files) -> Result<Access, DemoError> {
     let (admin, approver) = (files.issue(VISITOR_ADMIN)?, files.issue(VISITOR_APPROVER)?);
     wait_for_index(&files.connect(&admin)?).await?;
     let text = |path: &Path| path.display().to_string();
@@ -126,21 +134,16 @@ async fn open_console(files: &Files, output: Output) -> Result<LoopbackConsole, 
     write_private_file(&env_file, &String::from_iter(script))?;
     let connect = |user| ConsoleUser::new(&[files.url("admin.sock")], user, STARTUP_TIMEOUT);
     let console = LoopbackConsole::start(connect(&admin)?, Some(connect(&approver)?), 0).await?;
-    if output == Output::Json {
-        let line = json!({ "console_url": console.link(), "env": variables, "env_file": env_file });
-        output::announce(&line.to_string());
-        return Ok(console);
-    }
-    outln!("The demo is running. Press Ctrl+C to stop it and discard its data.\n");
-    console.announce(true);
-    outln!("\nTo run `haltgate` commands against the demo, load its settings in another terminal:");
-    outln!("  . {}", env_file.display());
-    Ok(console)
+    Ok(Access {
+        console,
+        variables,
+        env_file,
+    })
 }
 
 /// Waits until searches find the whole history. A problem with the index does not stop the demo,
 /// because the console reports it.
-async fn wait_for_index(admin: &Remote) -> Result<(), CliError> {
+async fn wait_for_index(admin: &Remote) -> Result<(), DemoError> {
     let request = AuditSearchRequest {
         page_size: 1,
         ..AuditSearchRequest::default()
@@ -161,11 +164,11 @@ struct Files {
 }
 
 impl Files {
-    fn issue(&self, identity: &str) -> Result<Credentials, CliError> {
+    fn issue(&self, identity: &str) -> Result<Credentials, DemoError> {
         self.issue_as(identity, &identity.replace(['/', '.'], "-"), &[])
     }
 
-    fn issue_as(&self, identity: &str, name: &str, hosts: &[String]) -> Result<Credentials, CliError> {
+    fn issue_as(&self, identity: &str, name: &str, hosts: &[String]) -> Result<Credentials, DemoError> {
         let spec = CertificateSpec {
             identity,
             agents: &[],
@@ -181,7 +184,7 @@ impl Files {
         })
     }
 
-    fn connect(&self, user: &Credentials) -> Result<Remote, CliError> {
+    fn connect(&self, user: &Credentials) -> Result<Remote, DemoError> {
         Ok(Remote::new(&[self.url("admin.sock")], user, STARTUP_TIMEOUT)?)
     }
 

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::error::CliError;
+use crate::error::DemoError;
 
 /// A model that is in the built-in price table.
 pub const MODEL: &str = "gpt-4o";
@@ -35,9 +35,14 @@ pub struct ProxiedModel {
 
 impl ProxiedModel {
     /// Starts the servers, as `haltgate run --budget` starts its proxy.
-    pub async fn start(client: Client, budget_usd: f64) -> Result<Self, CliError> {
-        let listener = TcpListener::bind(ANY_PORT).await.map_err(CliError::failure)?;
-        let upstream = format!("http://{}/v1", listener.local_addr().map_err(CliError::failure)?);
+    pub async fn start(client: Client, budget_usd: f64) -> Result<Self, DemoError> {
+        let listener = TcpListener::bind(ANY_PORT)
+            .await
+            .map_err(DemoError::ModelServer)?;
+        let upstream = format!(
+            "http://{}/v1",
+            listener.local_addr().map_err(DemoError::ModelServer)?
+        );
         let config = Config {
             listen: ANY_PORT,
             upstreams: vec![Upstream::new("openai", Provider::OpenAi, &upstream)],
@@ -56,9 +61,7 @@ impl ProxiedModel {
             registration,
             ..SingleRun::default()
         };
-        let proxy = Proxy::bind(config, client, Some(run))
-            .await
-            .map_err(CliError::failure)?;
+        let proxy = Proxy::bind(config, client, Some(run)).await?;
         let (url, totals) = (
             format!("{}/chat/completions", proxy.base_url("openai")),
             proxy.totals(),
@@ -69,8 +72,7 @@ impl ProxiedModel {
         servers.spawn(async {
             let _ = axum::serve(listener, Router::new().fallback(post(generate))).await;
         });
-        let http = haltgate_http_client::direct_client()
-            .map_err(CliError::failure)?;
+        let http = haltgate_http_client::direct_client()?;
         Ok(Self {
             url,
             http,
@@ -80,11 +82,11 @@ impl ProxiedModel {
     }
 
     /// Requests a streamed response of up to `max_tokens` tokens through the proxy.
-    pub async fn request(&self, max_tokens: u64) -> Result<reqwest::Response, CliError> {
+    pub async fn request(&self, max_tokens: u64) -> Result<reqwest::Response, DemoError> {
         let messages = json!([{ "role": "user", "content": "That did not work. Try again." }]);
         let body = json!({ "model": MODEL, "messages": messages, "stream": true, "max_tokens": max_tokens });
         let request = self.http.post(&self.url).body(body.to_string());
-        request.send().await.map_err(CliError::failure)
+        Ok(request.send().await?)
     }
 }
 

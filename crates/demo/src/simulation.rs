@@ -27,7 +27,7 @@ use self::clock::DemoClock;
 use self::schedule::{Calendar, Event};
 use self::session::Session;
 use self::tasks::{Agent, CENT, GPT_MINI, Generator, MARIA, Review, TOM, Task};
-use crate::error::CliError;
+use crate::error::DemoError;
 
 const ORGANIZATION: &str = "org/acme";
 /// The organization's total budget and its daily limit, in nano-USD.
@@ -78,7 +78,7 @@ impl Simulation {
     }
 
     /// Creates the budgets, guards and API keys. The agents use `client` with their own keys.
-    pub async fn set_up(&mut self, client: &Client) -> Result<(), CliError> {
+    pub async fn set_up(&mut self, client: &Client) -> Result<(), DemoError> {
         let guard = include_str!("simulation/guards/organization.toml");
         self.configure(ORGANIZATION, guard, ORGANIZATION_LIMITS).await?;
         for agent in Agent::ALL {
@@ -97,7 +97,7 @@ impl Simulation {
     }
 
     /// Plays all events before the slot `now`, and then moves the clock to the present.
-    pub async fn create_history(&mut self, now: u64) -> Result<(), CliError> {
+    pub async fn create_history(&mut self, now: u64) -> Result<(), DemoError> {
         let bar = progress::percentage("Simulating a week of work");
         for (slot, event) in schedule::events(now, &mut self.generator) {
             progress::update(&bar, slot, now);
@@ -120,19 +120,19 @@ impl Simulation {
         for (serial, agent) in serials.zip(LIVE_AGENTS.into_iter().cycle()) {
             let task = self.generator.routine(agent, serial);
             // A request can fail because of a change that the user made, such as revoking a key.
-            let report = |error: CliError| output::note(&format!("a simulated task failed: {error}"));
+            let report = |error: DemoError| output::note(&format!("a simulated task failed: {error}"));
             match self.open(task).await {
                 Ok(session) => drop(running.spawn(finish(Arc::clone(&self.clock), session, None))),
                 Err(error) => report(error),
             }
             self.clock.wait(LIVE_INTERVAL_MILLIS).await;
             while let Some(result) = running.try_join_next() {
-                result.map_err(CliError::failure).flatten().unwrap_or_else(report);
+                result.map_err(DemoError::Task).flatten().unwrap_or_else(report);
             }
         }
     }
 
-    async fn configure(&self, scope: &str, guard: &str, (total, daily): (i64, i64)) -> Result<(), CliError> {
+    async fn configure(&self, scope: &str, guard: &str, (total, daily): (i64, i64)) -> Result<(), DemoError> {
         let remote = self.user(ADMIN)?;
         remote.set_budget(scope, total, "Initial budget").await?;
         let meter = admin::Meter {
@@ -154,7 +154,7 @@ impl Simulation {
         let put = admin::GuardsPutRequest {
             request_id: request_id(),
             scope: scope.to_owned(),
-            config: Some(file::parse_and_validate(guard).map_err(CliError::failure)?),
+            config: Some(file::parse_and_validate(guard)?),
             justification: "Initial guard".to_owned(),
             ..admin::GuardsPutRequest::default()
         };
@@ -162,7 +162,7 @@ impl Simulation {
         Ok(())
     }
 
-    async fn play(&mut self, slot: u64, event: Event) -> Result<(), CliError> {
+    async fn play(&mut self, slot: u64, event: Event) -> Result<(), DemoError> {
         match event {
             Event::Run(task) => self.run(task).await,
             Event::ResearchUntil(percent) => {
@@ -219,7 +219,7 @@ impl Simulation {
     }
 
     /// Runs a task of the history until it ends, or until it needs a decision that is not scripted.
-    async fn run(&mut self, task: Task) -> Result<(), CliError> {
+    async fn run(&mut self, task: Task) -> Result<(), DemoError> {
         let mut session = self.open(task).await?;
         while let Some(approval) = session.advance(&self.clock).await? {
             let Some(review) = session.review() else {
@@ -232,13 +232,15 @@ impl Simulation {
         Ok(())
     }
 
-    async fn open(&self, task: Task) -> Result<Session, CliError> {
-        let missing = || CliError::failure(format!("{} has no API key", task.agent.scope()));
-        let client = self.agents.get(&task.agent).ok_or_else(missing)?;
+    async fn open(&self, task: Task) -> Result<Session, DemoError> {
+        let client = self
+            .agents
+            .get(&task.agent)
+            .ok_or(DemoError::NoApiKey(task.agent.scope()))?;
         Session::open(client, task).await
     }
 
-    async fn decide(&self, approval_id: String, review: Review) -> Result<(), CliError> {
+    async fn decide(&self, approval_id: String, review: Review) -> Result<(), DemoError> {
         let approver = self.user(review.approver)?;
         let get = admin::ApprovalsGetRequest {
             approval_id: approval_id.clone(),
@@ -262,7 +264,7 @@ impl Simulation {
     }
 
     /// Returns how many nano-USD an agent must still spend to reach a percentage of its daily limit.
-    async fn remaining_until(&self, agent: Agent, percent: i64) -> Result<i64, CliError> {
+    async fn remaining_until(&self, agent: Agent, percent: i64) -> Result<i64, DemoError> {
         let scope = agent.scope().to_owned();
         let account = self
             .user(ADMIN)?
@@ -274,8 +276,8 @@ impl Simulation {
         Ok(daily / 100 * percent - spent.unwrap_or_default())
     }
 
-    fn user(&self, identity: &str) -> Result<&Remote, CliError> {
-        let missing = || CliError::failure(format!("{identity} has no connection"));
+    fn user(&self, identity: &str) -> Result<&Remote, DemoError> {
+        let missing = || DemoError::NoConnection(identity.to_owned());
         self.users.get(identity).ok_or_else(missing)
     }
 }
@@ -285,7 +287,7 @@ async fn finish(
     clock: Arc<DemoClock>,
     mut session: Session,
     mut approval: Option<String>,
-) -> Result<(), CliError> {
+) -> Result<(), DemoError> {
     loop {
         if let Some(id) = approval {
             session.wait_for_decision(id).await?;

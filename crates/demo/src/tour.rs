@@ -1,32 +1,38 @@
 //! `haltgate demo`: demonstrates the main features on three real node processes, and fails if any
 //! of them does not behave as described.
 
-pub mod console_demo;
-mod model;
-mod simulation;
-
+use std::path::Path;
 use std::time::Instant;
 
-use haltgate_audit::Unsealed;
 use haltgate_client::remote::Remote;
 use haltgate_client::{Call, Client, GuardedSession, Registration, RunError, ToolOutput, request_id};
 use haltgate_decision::NanoUsd;
 use haltgate_local_node::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
-use haltgate_terminal::input_file;
+use haltgate_terminal::{Diagnostic, file_error, input_file};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
-use crate::command::audit::export;
-use crate::command::audit::verify::{TrustedInputs, verify};
-use crate::command::development::demo::model::{MODEL, ProxiedModel, error_message};
-use crate::connection::dollars_to_nanos;
-use crate::error::{CliError, file_error};
+use crate::error::{DemoError, FailedCheck};
+use crate::model::{MODEL, ProxiedModel, error_message};
 
-pub async fn run() -> Result<(), CliError> {
+/// Runs the tour and prints each step.
+///
+/// The last step uses the code of `haltgate audit`, which the caller provides. `export` writes the
+/// whole audit log to a file and returns the number of entries. `verify` checks such a file against
+/// trusted public keys and returns the last sequence number that their signatures cover.
+pub async fn run<E: Diagnostic + Send + Sync + 'static>(
+    export: impl AsyncFnOnce(&Remote, &Path) -> Result<u64, E>,
+    verify: impl Fn(&Path, &[[u8; 32]]) -> Result<u64, E>,
+) -> Result<(), DemoError> {
     let cluster = ProcessCluster::prepare("demo", "")?;
     let operator = cluster.remote("admin")?;
     let mut demo = Demo { cluster, operator };
-    demo.run_all().await.inspect_err(|_| demo.cluster.print_logs())?;
+    let steps = async {
+        demo.run_scenarios().await?;
+        demo.verify_audit_log(export, verify).await
+    };
+    let result = Box::pin(steps).await;
+    result.inspect_err(|_| demo.cluster.print_logs())?;
     print_next_steps();
     Ok(())
 }
@@ -50,17 +56,16 @@ struct Demo {
 }
 
 impl Demo {
-    async fn run_all(&mut self) -> Result<(), CliError> {
+    async fn run_scenarios(&mut self) -> Result<(), DemoError> {
         self.start_cluster().await?;
         self.cap_model_spend().await?;
         self.cut_stream().await?;
         self.stop_loop().await?;
         self.enforce_budget().await?;
-        self.kill_leader().await?;
-        self.verify_audit_log().await
+        self.kill_leader().await
     }
 
-    async fn start_cluster(&mut self) -> Result<(), CliError> {
+    async fn start_cluster(&mut self) -> Result<(), DemoError> {
         section("Starting a three-node Raft cluster with mutual TLS");
         for index in self.cluster.indexes() {
             self.cluster.spawn(index)?;
@@ -69,11 +74,11 @@ impl Demo {
         }
         self.cluster.bootstrap().await?;
         step("cluster initialized; the organization acme gets a budget of $5.00");
-        let budget = dollars_to_nanos("5.00")?;
+        let budget = usd("5.00")?.nanos();
         Ok(self.operator.set_budget("org/acme", budget, "demo").await?)
     }
 
-    async fn cap_model_spend(&self) -> Result<(), CliError> {
+    async fn cap_model_spend(&self) -> Result<(), DemoError> {
         section("Stopping an agent that loops on a model at its budget");
         let model = ProxiedModel::start(self.client("agent")?, 0.5).await?;
         step(&format!(
@@ -82,7 +87,7 @@ impl Demo {
         for number in 1..=10_u32 {
             let response = model.request(12_000).await?;
             let status = response.status();
-            let body = response.bytes().await.map_err(CliError::failure)?;
+            let body = response.bytes().await?;
             let totals = model.totals.get().models.into_values().next().unwrap_or_default();
             let Some(message) = error_message(&body) else {
                 let (tokens, cost) = (totals.output_tokens, totals.cost);
@@ -97,16 +102,14 @@ impl Demo {
             }
             break;
         }
-        Err(CliError::failure(
-            "the demo failed: the agent was not stopped at its budget",
-        ))
+        Err(FailedCheck::ModelBudget.into())
     }
 
-    async fn cut_stream(&self) -> Result<(), CliError> {
+    async fn cut_stream(&self) -> Result<(), DemoError> {
         section("Cutting a stream with the kill switch");
         let model = ProxiedModel::start(self.client("agent")?, 4.0).await?;
         let mut response = model.request(300_000).await?;
-        response.chunk().await.map_err(CliError::failure)?;
+        response.chunk().await?;
         step("another run is receiving a long response");
 
         let engage = admin::HaltsEngageRequest {
@@ -132,9 +135,7 @@ impl Demo {
         }
         let (elapsed, next) = (start.elapsed().as_millis(), model.request(1_000).await?.status());
         let Some(message) = error_message(&rest).filter(|_| next == 402) else {
-            return Err(CliError::failure(
-                "the demo failed: the kill switch did not stop the run",
-            ));
+            return Err(FailedCheck::KillSwitch.into());
         };
         step(&format!("the stream was cut within {elapsed} ms: {message}"));
         step(&format!("next request: {next}"));
@@ -150,7 +151,7 @@ impl Demo {
         Ok(())
     }
 
-    async fn stop_loop(&self) -> Result<(), CliError> {
+    async fn stop_loop(&self) -> Result<(), DemoError> {
         section("Stopping an agent that repeats a failing call");
         let agent = self.agent("agent", "bot-1").await?;
         let search = Call::new("web_search", json!({ "query": "why does this fail" }));
@@ -162,23 +163,19 @@ impl Demo {
                 }
                 Err(denial) => step(&format!("call {attempt}: {denial}")),
                 Ok(()) => {
-                    return Err(CliError::failure(
-                        "the demo failed: a tool that is meant to fail succeeded",
-                    ));
+                    return Err(FailedCheck::ToolSucceeded.into());
                 }
             }
         }
         match run_tool(&agent, search, ToolOutput::new(())).await {
             Err(RunError::Denied { .. }) => Ok(()),
-            _ => Err(CliError::failure(
-                "the demo failed: the looping agent was not stopped",
-            )),
+            _ => Err(FailedCheck::Loop.into()),
         }
     }
 
-    async fn enforce_budget(&self) -> Result<(), CliError> {
+    async fn enforce_budget(&self) -> Result<(), DemoError> {
         section("Enforcing a budget exactly");
-        let (scope, budget) = ("org/acme/agent/bot-2", dollars_to_nanos("0.500000001")?);
+        let (scope, budget) = ("org/acme/agent/bot-2", usd("0.500000001")?.nanos());
         self.operator.set_budget(scope, budget, "demo").await?;
         step("agent bot-2 gets a budget of $0.500000001");
         let agent = self.agent("agent2", "bot-2").await?;
@@ -198,14 +195,13 @@ impl Demo {
                 Err(denial) => step(&format!("call costing ${cost:<11}  {denial}")),
             }
             if result.is_ok() != should_be_allowed {
-                let message = format!("the call costing ${cost} got an unexpected verdict");
-                return Err(CliError::failure(message));
+                return Err(FailedCheck::ExactBudget(cost).into());
             }
         }
         Ok(())
     }
 
-    async fn kill_leader(&mut self) -> Result<(), CliError> {
+    async fn kill_leader(&mut self) -> Result<(), DemoError> {
         section("Killing the leader with SIGKILL");
         let leader = self.cluster.leader().await?;
         let agent = self.agent("agent", "bot-1").await?;
@@ -218,9 +214,7 @@ impl Demo {
             match run_tool(&agent, call, ToolOutput::new(()).cost(amount)).await {
                 Ok(()) => break,
                 Err(denial) if killed.elapsed() > CLUSTER_TIMEOUT => {
-                    return Err(CliError::failure(format!(
-                        "the demo failed: no new leader was elected in time, and calls still fail: {denial}"
-                    )));
+                    return Err(FailedCheck::Failover(denial.to_string()).into());
                 }
                 Err(_) => {}
             }
@@ -238,27 +232,29 @@ impl Demo {
         Ok(self.cluster.wait_for_catch_up().await?)
     }
 
-    async fn verify_audit_log(&self) -> Result<(), CliError> {
+    async fn verify_audit_log<E: Diagnostic + Send + Sync + 'static>(
+        &self,
+        export: impl AsyncFnOnce(&Remote, &Path) -> Result<u64, E>,
+        verify: impl Fn(&Path, &[[u8; 32]]) -> Result<u64, E>,
+    ) -> Result<(), DemoError> {
         section("Verifying the audit log");
         let file = self.cluster.dir.path().join("audit.jsonl");
-        let entries = export(&self.operator, &file, 1).await?;
+        let failed = |error: E| DemoError::Audit(Box::new(error));
+        let entries = export(&self.operator, &file).await.map_err(failed)?;
         // A real auditor would have stored these keys earlier. The keys inside the export prove
         // nothing.
         let keys = self.operator.signing_keys().await?;
-        let trusted = TrustedInputs::keys(keys.iter().map(|key| key.public).collect());
-        let verified = verify(&file, &trusted, Unsealed::Refuse)?;
+        let trusted = Vec::from_iter(keys.iter().map(|key| key.public));
+        let verified = verify(&file, &trusted).map_err(failed)?;
         step(&format!(
-            "exported {entries} entries and verified the hashes, links and signatures of {}",
-            verified.anchored.to
+            "exported {entries} entries and verified the hashes, links and signatures of {verified}"
         ));
         let tampered = self.cluster.dir.path().join("tampered.jsonl");
         let text = input_file::read_text(&file)?;
         let changed = text.replacen("\"verdict\":\"DENY\"", "\"verdict\":\"ALLOW\"", 1);
         std::fs::write(&tampered, changed).map_err(file_error(&tampered))?;
-        let Err(error) = verify(&tampered, &trusted, Unsealed::Refuse) else {
-            return Err(CliError::failure(
-                "the demo failed: a deliberately modified audit export passed verification",
-            ));
+        let Err(error) = verify(&tampered, &trusted) else {
+            return Err(FailedCheck::Tampering.into());
         };
         let (error, prefix) = (error.to_string(), format!("{}: ", tampered.display()));
         let reason = error.trim_start_matches(&prefix);
@@ -268,7 +264,7 @@ impl Demo {
     }
 
     /// Opens a session for `agent`. `credentials` is the name of its certificate in the layout.
-    async fn agent(&self, credentials: &str, agent: &str) -> Result<GuardedSession, CliError> {
+    async fn agent(&self, credentials: &str, agent: &str) -> Result<GuardedSession, DemoError> {
         let registration = Registration {
             organization: "acme".to_owned(),
             agent: agent.to_owned(),
@@ -278,7 +274,7 @@ impl Demo {
         Ok(session.map_err(tonic::Status::from)?)
     }
 
-    fn client(&self, credentials: &str) -> Result<Client, CliError> {
+    fn client(&self, credentials: &str) -> Result<Client, DemoError> {
         let layout = &self.cluster.layout;
         Ok(Client::open(&layout.endpoints(), &layout.credentials(credentials)?)?.timeout(CLUSTER_TIMEOUT))
     }
@@ -297,8 +293,8 @@ async fn run_tool(
 #[error("{0}")]
 struct ToolError(&'static str);
 
-fn usd(text: &str) -> Result<NanoUsd, CliError> {
-    dollars_to_nanos(text).map(NanoUsd::new)
+fn usd(text: &str) -> Result<NanoUsd, DemoError> {
+    Ok(text.parse::<NanoUsd>()?)
 }
 
 fn section(title: &str) {

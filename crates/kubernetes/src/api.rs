@@ -10,7 +10,7 @@ use reqwest::header::CONTENT_TYPE;
 use reqwest::{Method, StatusCode, Url};
 use serde_json::{Value, json};
 
-use crate::error::CliError;
+use crate::error::KubernetesError;
 
 /// The directory in which the kubelet mounts the credentials of the pod's service account.
 const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -36,13 +36,8 @@ pub struct Api {
 
 impl Api {
     /// Creates a client that authenticates with the pod's service account.
-    pub fn in_cluster() -> Result<Self, CliError> {
-        let variable = |name| {
-            std::env::var(name).map_err(|_| {
-                CliError::usage(format!("{name} is not set"))
-                    .with_hint("this command runs only in a pod; see docs/operations/kubernetes.md")
-            })
-        };
+    pub fn in_cluster() -> Result<Self, KubernetesError> {
+        let variable = |name: &'static str| std::env::var(name).map_err(|_| KubernetesError::NotInPod(name));
         let (host, port) = (
             variable("KUBERNETES_SERVICE_HOST")?,
             variable("KUBERNETES_SERVICE_PORT")?,
@@ -51,23 +46,22 @@ impl Api {
             true => format!("https://[{host}]:{port}"),
             false => format!("https://{host}:{port}"),
         };
-        let origin = Url::parse(&origin).map_err(CliError::usage)?;
+        let origin = Url::parse(&origin).map_err(KubernetesError::ApiAddress)?;
         let dir = Path::new(SERVICE_ACCOUNT_DIR);
         Ok(Self {
-            http: haltgate_http_client::trusted_client(&origin, Some(&dir.join("ca.crt")))
-                .map_err(CliError::usage)?,
+            http: haltgate_http_client::trusted_client(&origin, Some(&dir.join("ca.crt")))?,
             namespace: input_file::read_text(&dir.join("namespace"))?.trim().to_owned(),
             origin,
         })
     }
 
     /// Returns an object, or `None` if it does not exist.
-    pub async fn get(&self, kind: Kind, name: &str) -> Result<Option<Value>, CliError> {
+    pub async fn get(&self, kind: Kind, name: &str) -> Result<Option<Value>, KubernetesError> {
         self.send(Method::GET, kind, name, None).await
     }
 
     /// Returns the text values of a Secret, or `None` if it does not exist.
-    pub async fn secret(&self, name: &str) -> Result<Option<SecretData>, CliError> {
+    pub async fn secret(&self, name: &str) -> Result<Option<SecretData>, KubernetesError> {
         let Some(secret) = self.get(Kind::Secret, name).await? else {
             return Ok(None);
         };
@@ -80,7 +74,7 @@ impl Api {
     }
 
     /// Creates an object that has the given top-level fields. Fails if it exists.
-    pub async fn create(&self, kind: Kind, name: &str, mut fields: Value) -> Result<(), CliError> {
+    pub async fn create(&self, kind: Kind, name: &str, mut fields: Value) -> Result<(), KubernetesError> {
         // GitOps tools may prune an object that has the release's instance label, so it is omitted.
         let metadata = json!({ "name": name, "labels": { "app.kubernetes.io/name": "haltgate" } });
         haltgate_terminal::output::add_fields(&mut fields, json!({ "metadata": metadata }));
@@ -88,12 +82,12 @@ impl Api {
     }
 
     /// Applies a JSON merge patch, in which `null` deletes a key. Fails if the object is missing.
-    pub async fn patch(&self, kind: Kind, name: &str, patch: Value) -> Result<(), CliError> {
+    pub async fn patch(&self, kind: Kind, name: &str, patch: Value) -> Result<(), KubernetesError> {
         self.send(Method::PATCH, kind, name, Some(patch)).await.map(drop)
     }
 
     /// Sets the given fields of an object, and creates it if necessary.
-    pub async fn upsert(&self, kind: Kind, name: &str, fields: Value) -> Result<(), CliError> {
+    pub async fn upsert(&self, kind: Kind, name: &str, fields: Value) -> Result<(), KubernetesError> {
         match self.get(kind, name).await? {
             Some(_) => self.patch(kind, name, fields).await,
             None => self.create(kind, name, fields).await,
@@ -101,7 +95,7 @@ impl Api {
     }
 
     /// Deletes an object if it exists. With a `uid`, fails if another object now has its name.
-    pub async fn delete(&self, kind: Kind, name: &str, uid: Option<&str>) -> Result<(), CliError> {
+    pub async fn delete(&self, kind: Kind, name: &str, uid: Option<&str>) -> Result<(), KubernetesError> {
         let options = json!({ "preconditions": { "uid": uid } });
         self.send(Method::DELETE, kind, name, Some(options))
             .await
@@ -114,7 +108,7 @@ impl Api {
         kind: Kind,
         name: &str,
         body: Option<Value>,
-    ) -> Result<Option<Value>, CliError> {
+    ) -> Result<Option<Value>, KubernetesError> {
         let (group, resource) = match kind {
             Kind::Claim => ("api/v1", "persistentvolumeclaims"),
             Kind::ConfigMap => ("api/v1", "configmaps"),
@@ -122,10 +116,10 @@ impl Api {
             Kind::Secret => ("api/v1", "secrets"),
             Kind::StatefulSet => ("apis/apps/v1", "statefulsets"),
         };
-        let failed = |reason: String| {
-            CliError::failure(format!(
-                "the Kubernetes request {method} {resource}/{name} failed: {reason}"
-            ))
+        let failed = |reason: String| KubernetesError::ApiRequest {
+            method: method.clone(),
+            object: format!("{resource}/{name}"),
+            reason,
         };
         let url = format!(
             "{}{group}/namespaces/{}/{resource}/{name}",

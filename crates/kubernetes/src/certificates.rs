@@ -9,17 +9,27 @@ use haltgate_terminal::output::outln;
 use rcgen::{Issuer, KeyPair};
 use serde_json::json;
 
-use super::api::{Api, Kind, SecretData};
-use super::release::NODES_MAX;
-use crate::args::ReleaseCertificates;
-use crate::error::CliError;
+use crate::api::{Api, Kind, SecretData};
+use crate::error::{CaError, KubernetesError};
+use crate::node::check_chart_settings;
+use crate::release::{NODES_MAX, Release};
 
-const LOST_CA_HINT: &str = "follow \"If the CA is lost\" in docs/runbooks/restore-kubernetes.md";
+/// The certificates to issue.
+#[derive(Debug)]
+pub struct Options {
+    /// The release that uses the certificates.
+    pub release: Release,
+    /// The DNS names and IP addresses to add to every node's certificate.
+    pub hosts: Vec<String>,
+    /// The lifetime of the certificates.
+    pub ttl: std::time::Duration,
+}
 
-/// Validates the configuration, and creates the objects that Helm does not manage.
-pub async fn prepare(args: &ReleaseCertificates, config: &Path, is_external: bool) -> Result<(), CliError> {
-    check_config(config).map_err(|error| error.context("the chart's `config` value is invalid"))?;
-    let (api, release) = (Api::in_cluster()?, &args.release);
+/// Validates the configuration, and creates the objects that Helm does not manage. With
+/// `is_external`, the CA and the certificates come from another source and are not created.
+pub async fn prepare(options: &Options, config: &Path, is_external: bool) -> Result<(), KubernetesError> {
+    check_config(config).map_err(|error| KubernetesError::ChartConfig(Box::new(error)))?;
+    let (api, release) = (Api::in_cluster()?, &options.release);
     if api.secret(&release.ca_secret()).await?.is_none() {
         // A new CA would lock out every client, and the bootstrap marker would be forgotten.
         if api
@@ -27,11 +37,7 @@ pub async fn prepare(args: &ReleaseCertificates, config: &Path, is_external: boo
             .await?
             .is_some()
         {
-            let message = format!(
-                "the Secret {} is missing from an existing installation",
-                release.ca_secret()
-            );
-            return Err(CliError::failure(message).with_hint(LOST_CA_HINT));
+            return Err(KubernetesError::CaLost(release.ca_secret()));
         }
         let data = if is_external { SecretData::new() } else { new_ca()? };
         api.create(Kind::Secret, &release.ca_secret(), json!({ "stringData": data }))
@@ -43,15 +49,15 @@ pub async fn prepare(args: &ReleaseCertificates, config: &Path, is_external: boo
             api.upsert(Kind::ConfigMap, &release.state_config_map(), json!({}))
                 .await
         }
-        false => renew(args).await,
+        false => renew(options).await,
     }
 }
 
 /// Checks the configuration as a node would. The real certificates may not exist yet, so temporary
 /// ones take their place.
-fn check_config(path: &Path) -> Result<(), CliError> {
+fn check_config(path: &Path) -> Result<(), KubernetesError> {
     let mut config = Config::load(path)?;
-    super::node::check_chart_settings(&config)?;
+    check_chart_settings(&config)?;
     let dir = private_temp_dir(&std::env::temp_dir(), "haltgate-")?;
     let authority = CertificateAuthority::create(dir.path())?;
     let identity = format!("node/{}", config.node.id);
@@ -61,10 +67,10 @@ fn check_config(path: &Path) -> Result<(), CliError> {
     )?;
     (config.tls.ca, config.tls.cert, config.tls.key) = (authority.cert_path(), files.cert, files.key);
     pki::TRUST_DOMAIN.clone_into(&mut config.tls.trust_domain);
-    haltgate_server::check(&config).map_err(CliError::usage)
+    haltgate_server::check(&config).map_err(KubernetesError::ConfigRejected)
 }
 
-fn new_ca() -> Result<SecretData, CliError> {
+fn new_ca() -> Result<SecretData, KubernetesError> {
     let (cert, issuer) = pki::generate_authority()?;
     let key = issuer.key().serialize_pem();
     Ok(SecretData::from([
@@ -74,8 +80,8 @@ fn new_ca() -> Result<SecretData, CliError> {
 }
 
 /// Issues new certificates from the release's CA, and publishes the CA's certificate.
-pub async fn renew(args: &ReleaseCertificates) -> Result<(), CliError> {
-    let (api, release) = (Api::in_cluster()?, &args.release);
+pub async fn renew(options: &Options) -> Result<(), KubernetesError> {
+    let (api, release) = (Api::in_cluster()?, &options.release);
     let ca = api.secret(&release.ca_secret()).await?.unwrap_or_default();
     let current = api.secret(&release.nodes_secret()).await?.unwrap_or_default();
     let names = [
@@ -83,7 +89,7 @@ pub async fn renew(args: &ReleaseCertificates) -> Result<(), CliError> {
         release.admin_secret(),
         release.proxy_secret(),
     ];
-    for (name, data) in names.into_iter().zip(issue_all(args, &ca, &current)?) {
+    for (name, data) in names.into_iter().zip(issue_all(options, &ca, &current)?) {
         api.upsert(Kind::Secret, &name, json!({ "stringData": data }))
             .await?;
         outln!("issued the certificates in the Secret {name}");
@@ -98,25 +104,27 @@ pub async fn renew(args: &ReleaseCertificates) -> Result<(), CliError> {
 /// A node keeps its key. Its container mounts only that one file, through a `subPath`, and
 /// Kubernetes does not update such a mount.
 fn issue_all(
-    args: &ReleaseCertificates,
+    options: &Options,
     ca: &SecretData,
     current: &SecretData,
-) -> Result<[SecretData; 3], CliError> {
-    let release = &args.release;
-    let (bundle, issuer) = open_ca(ca).map_err(|error| {
-        error
-            .context(format!("cannot use the CA in the Secret {}", release.ca_secret()))
-            .with_hint(LOST_CA_HINT)
+) -> Result<[SecretData; 3], KubernetesError> {
+    let release = &options.release;
+    let (bundle, issuer) = open_ca(ca).map_err(|cause| KubernetesError::CaUnusable {
+        secret: release.ca_secret(),
+        cause,
     })?;
-    let lifetime = time::Duration::try_from(args.ttl).map_err(|_| CliError::usage("--ttl is too long"))?;
+    let lifetime = time::Duration::try_from(options.ttl).map_err(|_| KubernetesError::TtlTooLong)?;
     let issue = |name: &str, identity: &str, hosts: &[String]| {
         let key_name = format!("{name}.key");
         let key = current
             .get(&key_name)
             .map_or_else(KeyPair::generate, |pem| KeyPair::from_pem(pem));
-        let key = key.map_err(|error| CliError::failure(error).context(&key_name))?;
+        let key = key.map_err(|cause| KubernetesError::Key {
+            name: key_name.clone(),
+            cause,
+        })?;
         let cert = pki::sign(&issuer, &spec(identity, hosts, lifetime), &key)?;
-        Ok::<_, CliError>([
+        Ok::<_, KubernetesError>([
             ("ca.crt".to_owned(), bundle.to_owned()),
             (format!("{name}.crt"), cert),
             (key_name, key.serialize_pem()),
@@ -124,7 +132,7 @@ fn issue_all(
     };
     let mut nodes = SecretData::new();
     for node in 1..=NODES_MAX {
-        let hosts = [&[release.host(node)], args.host.as_slice()].concat();
+        let hosts = [&[release.host(node)], options.hosts.as_slice()].concat();
         nodes.extend(issue(&format!("node-{node}"), &format!("node/{node}"), &hosts)?);
     }
     let admin = issue("tls", &format!("cluster/admin/{}", release.name), &[])?;
@@ -133,23 +141,18 @@ fn issue_all(
 }
 
 /// Returns the trusted CA certificates and the issuer, which is the first of them.
-fn open_ca(ca: &SecretData) -> Result<(&str, Issuer<'static, KeyPair>), CliError> {
+fn open_ca(ca: &SecretData) -> Result<(&str, Issuer<'static, KeyPair>), CaError> {
     let (Some(bundle), Some(key)) = (ca.get("ca.crt"), ca.get("ca.key")) else {
-        return Err(CliError::failure("ca.crt or ca.key is missing"));
+        return Err(CaError::Incomplete);
     };
-    let key = KeyPair::from_pem(key).map_err(CliError::failure)?;
-    let (_, pem) = x509_parser::pem::parse_x509_pem(bundle.as_bytes()).map_err(CliError::failure)?;
-    let first = pem.parse_x509().map_err(CliError::failure)?;
+    let key = KeyPair::from_pem(key)?;
+    let (_, pem) = x509_parser::pem::parse_x509_pem(bundle.as_bytes()).map_err(CaError::Pem)?;
+    let first = pem.parse_x509().map_err(CaError::Certificate)?;
     // The nodes would load certificates with a wrong signature, and then reject each other.
     if *first.public_key().subject_public_key.data != *key.public_key_raw() {
-        return Err(CliError::failure(
-            "ca.key does not belong to the first certificate in ca.crt",
-        ));
+        return Err(CaError::WrongKey);
     }
-    Ok((
-        bundle,
-        Issuer::from_ca_cert_pem(bundle, key).map_err(CliError::failure)?,
-    ))
+    Ok((bundle, Issuer::from_ca_cert_pem(bundle, key)?))
 }
 
 fn spec<'a>(identity: &'a str, hosts: &'a [String], lifetime: time::Duration) -> CertificateSpec<'a> {
@@ -164,22 +167,22 @@ fn spec<'a>(identity: &'a str, hosts: &'a [String], lifetime: time::Duration) ->
 
 #[cfg(test)]
 mod tests {
-    use super::{ReleaseCertificates, SecretData, issue_all, new_ca, open_ca};
-    use crate::args::Release;
+    use super::{Options, SecretData, issue_all, new_ca, open_ca};
+    use crate::release::Release;
 
     #[test]
     fn renewal_keeps_node_keys_and_replaces_the_admin_key() {
-        let args = ReleaseCertificates {
+        let options = Options {
             release: Release {
                 name: "haltgate".to_owned(),
                 domain: "default.svc".to_owned(),
             },
-            host: Vec::new(),
+            hosts: Vec::new(),
             ttl: std::time::Duration::from_secs(60),
         };
         let ca = new_ca().unwrap();
-        let [nodes, admin, _] = issue_all(&args, &ca, &SecretData::new()).unwrap();
-        let [new_nodes, new_admin, _] = issue_all(&args, &ca, &nodes).unwrap();
+        let [nodes, admin, _] = issue_all(&options, &ca, &SecretData::new()).unwrap();
+        let [new_nodes, new_admin, _] = issue_all(&options, &ca, &nodes).unwrap();
         assert_ne!(nodes["node-1.key"], nodes["node-7.key"]);
         assert_eq!(nodes["node-7.key"], new_nodes["node-7.key"]);
         assert_ne!(nodes["node-7.crt"], new_nodes["node-7.crt"]);

@@ -6,18 +6,17 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
 use haltgate_client::remote::Remote;
-use haltgate_client::request_id;
+use haltgate_client::{Credentials, request_id};
 use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::api::{Api, Kind, number, text};
-use super::plan::{Marker, Observation, Pod, Step};
-use super::release::{CLUSTER_ID_KEY, NODES_MAX, REMOVING_KEY, RESTORE_KEY};
-use crate::args::KubernetesController;
-use crate::error::CliError;
+use crate::api::{Api, Kind, number, text};
+use crate::error::KubernetesError;
+use crate::plan::{Marker, Observation, Pod, Step};
+use crate::release::{CLUSTER_ID_KEY, NODES_MAX, REMOVING_KEY, RESTORE_KEY, Release};
 
 /// The port of the pod's readiness probe. It opens when the cluster first has the requested voters,
 /// which makes `helm --wait` wait for that.
@@ -28,12 +27,28 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout of a status request. The node itself waits half a second for each of its peers.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub async fn run(args: KubernetesController) -> Result<(), CliError> {
+/// The cluster that the controller maintains, and how to connect to it.
+#[derive(Debug)]
+pub struct Options {
+    /// The release to control.
+    pub release: Release,
+    /// The credentials of a cluster admin.
+    pub credentials: Credentials,
+    /// The timeout of a request that changes the cluster.
+    pub timeout: Duration,
+    /// The number of voters that the cluster should have, from 1 to 7.
+    pub replicas: u64,
+    /// Whether to restore a backup, instead of creating an empty cluster, if no node has data.
+    pub restore: bool,
+}
+
+/// Runs the controller until SIGTERM. A step that fails is logged and tried again.
+pub async fn run(options: Options) -> Result<(), KubernetesError> {
     haltgate_logging::capture_diagnostics(haltgate_logging::LogFormat::Text);
-    let mut term = signal(SignalKind::terminate()).map_err(CliError::failure)?;
+    let mut term = signal(SignalKind::terminate()).map_err(KubernetesError::Signal)?;
     let controller = Controller {
         api: Api::in_cluster()?,
-        args,
+        options,
     };
     tokio::select! {
         result = Box::pin(controller.run()) => result,
@@ -43,11 +58,11 @@ pub async fn run(args: KubernetesController) -> Result<(), CliError> {
 
 struct Controller {
     api: Api,
-    args: KubernetesController,
+    options: Options,
 }
 
 impl Controller {
-    async fn run(&self) -> Result<(), CliError> {
+    async fn run(&self) -> Result<(), KubernetesError> {
         let (mut last_message, mut is_ready) = (String::new(), false);
         loop {
             let result = Box::pin(self.reconcile()).await;
@@ -68,9 +83,9 @@ impl Controller {
     }
 
     /// Performs one step. Returns whether no work remains, and a message for the log.
-    async fn reconcile(&self) -> Result<(bool, String), CliError> {
+    async fn reconcile(&self) -> Result<(bool, String), KubernetesError> {
         let (observation, failures) = self.observe().await?;
-        let step = observation.next_step(self.args.replicas, self.args.restore);
+        let step = observation.next_step(self.options.replicas, self.options.restore);
         let (is_done, is_waiting) = (step == Step::Done, matches!(step, Step::Wait(_)));
         let message = Box::pin(self.perform(step, &observation)).await?;
         Ok(match failures.first() {
@@ -80,12 +95,12 @@ impl Controller {
     }
 
     /// Returns the state of the release, and the errors from running nodes that did not respond.
-    async fn observe(&self) -> Result<(Observation, Vec<CliError>), CliError> {
-        let release = &self.args.release;
+    async fn observe(&self) -> Result<(Observation, Vec<KubernetesError>), KubernetesError> {
+        let release = &self.options.release;
         let set = self.api.get(Kind::StatefulSet, &release.name).await?;
         let set = set
             .filter(|set| number(set, "/status/observedGeneration") == number(set, "/metadata/generation"));
-        let set = set.ok_or_else(|| CliError::failure("Kubernetes has not processed the StatefulSet yet"))?;
+        let set = set.ok_or(KubernetesError::StatefulSetPending)?;
         let state = self.api.get(Kind::ConfigMap, &release.state_config_map()).await?;
         let mut observation = Observation {
             scale: number(&set, "/spec/replicas"),
@@ -124,15 +139,15 @@ impl Controller {
         Ok((observation, failures))
     }
 
-    async fn status(&self, node: u64) -> Result<admin::ClusterStatusResponse, CliError> {
+    async fn status(&self, node: u64) -> Result<admin::ClusterStatusResponse, KubernetesError> {
         let mut remote = self.connect(node)?;
         remote.timeout = STATUS_TIMEOUT;
         Ok(remote.status().await?)
     }
 
     /// Performs a step and returns its description.
-    async fn perform(&self, step: Step, observation: &Observation) -> Result<String, CliError> {
-        let (release, replicas) = (&self.args.release, self.args.replicas);
+    async fn perform(&self, step: Step, observation: &Observation) -> Result<String, KubernetesError> {
+        let (release, replicas) = (&self.options.release, self.options.replicas);
         // Only the bootstrap needs a connection while there is no leader, and it uses node 1.
         let leader = || self.connect(observation.leader().map_or(1, |leader| leader.node_id));
         let (request_id, justification) = (request_id(), format!("scaled to {replicas} replicas"));
@@ -224,7 +239,7 @@ impl Controller {
         observation: &Observation,
         node: u64,
         justification: &str,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), KubernetesError> {
         for key in leader.signing_keys().await? {
             if key.node == node.to_string() && key.retired_at.is_none() {
                 leader
@@ -232,44 +247,49 @@ impl Controller {
                     .await?;
             }
         }
-        let claim = format!("data-{}", self.args.release.pod(node));
+        let claim = format!("data-{}", self.options.release.pod(node));
         self.api.delete(Kind::Claim, &claim, None).await?;
         self.delete_pod(observation, node).await?;
         self.set_state(REMOVING_KEY, None).await
     }
 
     /// Deletes the observed pod of a node, but not a newer pod with the same name.
-    async fn delete_pod(&self, observation: &Observation, node: u64) -> Result<(), CliError> {
+    async fn delete_pod(&self, observation: &Observation, node: u64) -> Result<(), KubernetesError> {
         match observation.pods.get(&node).filter(|pod| !pod.is_terminating) {
             Some(pod) => {
                 self.api
-                    .delete(Kind::Pod, &self.args.release.pod(node), Some(&pod.uid))
+                    .delete(Kind::Pod, &self.options.release.pod(node), Some(&pod.uid))
                     .await
             }
             None => Ok(()),
         }
     }
 
-    async fn record_cluster(&self, cluster_id: &str) -> Result<(), CliError> {
+    async fn record_cluster(&self, cluster_id: &str) -> Result<(), KubernetesError> {
         let patch = json!({ "stringData": { CLUSTER_ID_KEY: cluster_id } });
         self.api
-            .patch(Kind::Secret, &self.args.release.ca_secret(), patch)
+            .patch(Kind::Secret, &self.options.release.ca_secret(), patch)
             .await
     }
 
-    async fn set_state(&self, key: &str, value: Option<u64>) -> Result<(), CliError> {
+    async fn set_state(&self, key: &str, value: Option<u64>) -> Result<(), KubernetesError> {
         let patch = json!({ "data": { key: value.map(|value| value.to_string()) } });
         self.api
-            .patch(Kind::ConfigMap, &self.args.release.state_config_map(), patch)
+            .patch(Kind::ConfigMap, &self.options.release.state_config_map(), patch)
             .await
     }
 
-    fn connect(&self, node: u64) -> Result<Remote, CliError> {
-        self.args.remote.connect_to(&self.args.release.member(node).grpc)
+    fn connect(&self, node: u64) -> Result<Remote, KubernetesError> {
+        let endpoint = self.options.release.member(node).grpc;
+        Ok(Remote::new(
+            &[endpoint],
+            &self.options.credentials,
+            self.options.timeout,
+        )?)
     }
 
     fn member(&self, node_id: u64, raft_id: u64) -> admin::Member {
-        let entry = self.args.release.member(node_id);
+        let entry = self.options.release.member(node_id);
         admin::Member {
             node_id,
             raft_id,
@@ -296,7 +316,7 @@ fn parse_pod(pod: &Value, newest_revision: &str) -> Pod {
     }
 }
 
-async fn open_ready_port() -> Result<(), CliError> {
+async fn open_ready_port() -> Result<(), KubernetesError> {
     // The first address accepts both protocols. The second is for hosts without IPv6.
     let addresses: [SocketAddr; 2] = [
         (Ipv6Addr::UNSPECIFIED, READY_PORT).into(),
@@ -304,7 +324,7 @@ async fn open_ready_port() -> Result<(), CliError> {
     ];
     let listener = TcpListener::bind(addresses.as_slice())
         .await
-        .map_err(CliError::failure)?;
+        .map_err(KubernetesError::ReadyPort)?;
     tokio::spawn(async move {
         loop {
             if listener.accept().await.is_err() {

@@ -2,16 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use haltgate_local_node::files::AtomicFile;
 use haltgate_server::Config;
 use haltgate_store::Identity;
-use haltgate_terminal::input_file;
+use haltgate_terminal::{file_error, input_file};
 
-use super::release::RESTORE_KEY;
-use crate::args::KubernetesNode;
-use crate::error::{CliError, file_error};
+use crate::error::KubernetesError;
+use crate::release::{RESTORE_KEY, Release};
 
 /// The file on the pod's volume with the last configuration that passed validation.
 const LAST_VALID_CONFIG: &str = "/var/lib/haltgate/last-valid.toml";
@@ -21,38 +20,53 @@ const SEED_NODES: [u64; 3] = [1, 2, 3];
 /// own host name.
 const FORWARDED_CONSOLE_URL: &str = "https://localhost:8443";
 
-pub async fn run(args: KubernetesNode) -> Result<(), CliError> {
-    haltgate_logging::capture_diagnostics(Config::log_format(&args.config));
-    let mut config = load_config(&args.config)?;
+/// The settings of a node's pod.
+#[derive(Debug)]
+pub struct Options {
+    /// The release that the pod belongs to.
+    pub release: Release,
+    /// The node's configuration file.
+    pub config: PathBuf,
+    /// The arguments for `haltgate restore`, which runs only if the controller requests it.
+    pub restore: Vec<String>,
+}
+
+/// Runs the node until it shuts down.
+pub async fn run(options: Options) -> Result<(), KubernetesError> {
+    haltgate_logging::capture_diagnostics(Config::log_format(&options.config));
+    let mut config = load_config(&options.config)?;
     let data_dir = &config.node.data_dir;
-    let identity = Identity::read(data_dir).map_err(CliError::failure)?;
-    let request = fs::read_to_string(args.config.with_file_name(RESTORE_KEY)).unwrap_or_default();
+    let identity = Identity::read(data_dir).map_err(KubernetesError::Identity)?;
+    let request = fs::read_to_string(options.config.with_file_name(RESTORE_KEY)).unwrap_or_default();
     match identity {
         Some(identity) if !identity.cluster_id.is_empty() => {}
-        Some(identity) if request == identity.raft_id.to_string() && !args.restore.is_empty() => {
-            restore(&args, data_dir).await?;
+        Some(identity) if request == identity.raft_id.to_string() && !options.restore.is_empty() => {
+            restore(&options, data_dir).await?;
         }
         Some(_) | None => tracing::warn!(
             "this node has no data and is waiting for its cluster; `kubectl logs deploy/{}-controller` shows the \
              progress. If all volumes were lost, no new cluster is created automatically: set the chart's \
              restore.from value, or start over as described in docs/runbooks/restore-kubernetes.md",
-            args.release.name
+            options.release.name
         ),
     }
     let nodes = BTreeSet::from_iter(SEED_NODES.into_iter().chain([u64::from(config.node.id)]));
-    config.cluster.members = nodes.into_iter().map(|node| args.release.member(node)).collect();
+    config.cluster.members = nodes
+        .into_iter()
+        .map(|node| options.release.member(node))
+        .collect();
     config
         .console
         .url
         .get_or_insert_with(|| FORWARDED_CONSOLE_URL.to_owned());
     haltgate_server::run(config, || {})
         .await
-        .map_err(CliError::failure)
+        .map_err(KubernetesError::Run)
 }
 
 /// Loads the configuration, or the last valid one if it is invalid. Helm rejects an invalid
 /// configuration in a hook, but `kubectl apply` does not wait for hooks.
-fn load_config(path: &Path) -> Result<Config, CliError> {
+fn load_config(path: &Path) -> Result<Config, KubernetesError> {
     let parse = |text: &str| {
         let config = Config::parse(
             text,
@@ -61,8 +75,8 @@ fn load_config(path: &Path) -> Result<Config, CliError> {
             std::env::vars(),
         )?;
         check_chart_settings(&config)?;
-        haltgate_server::check(&config).map_err(CliError::usage)?;
-        Ok::<_, CliError>(config)
+        haltgate_server::check(&config).map_err(KubernetesError::ConfigRejected)?;
+        Ok::<_, KubernetesError>(config)
     };
     let text = input_file::read_text(path)?;
     match parse(&text) {
@@ -84,7 +98,7 @@ fn load_config(path: &Path) -> Result<Config, CliError> {
 }
 
 /// Rejects settings that would bypass the controller or make the node unreachable.
-pub fn check_chart_settings(config: &Config) -> Result<(), CliError> {
+pub(crate) fn check_chart_settings(config: &Config) -> Result<(), KubernetesError> {
     let conflicts = [
         ("cluster.bootstrap", config.cluster.bootstrap),
         ("cluster.members", !config.cluster.members.is_empty()),
@@ -98,16 +112,14 @@ pub fn check_chart_settings(config: &Config) -> Result<(), CliError> {
         ),
     ];
     match conflicts.into_iter().find(|(_, is_set)| *is_set) {
-        Some((key, _)) => Err(CliError::usage(format!(
-            "{key}: the chart manages this setting; remove it"
-        ))),
+        Some((key, _)) => Err(KubernetesError::ManagedSetting(key)),
         None => Ok(()),
     }
 }
 
 /// Restores into a new directory, which then replaces the empty node's directory. If the restore
 /// fails, the controller's request remains valid, and the next start of the container tries again.
-async fn restore(args: &KubernetesNode, data_dir: &Path) -> Result<(), CliError> {
+async fn restore(options: &Options, data_dir: &Path) -> Result<(), KubernetesError> {
     let (restored, replaced) = (
         data_dir.with_extension("restored"),
         data_dir.with_extension("empty"),
@@ -115,18 +127,25 @@ async fn restore(args: &KubernetesNode, data_dir: &Path) -> Result<(), CliError>
     for leftover in [&restored, &replaced].into_iter().filter(|dir| dir.exists()) {
         fs::remove_dir_all(leftover).map_err(file_error(leftover))?;
     }
-    let mut command = tokio::process::Command::new(std::env::current_exe().map_err(CliError::failure)?);
-    command.arg("restore").args(&args.restore);
+    let mut command =
+        tokio::process::Command::new(std::env::current_exe().map_err(KubernetesError::RestoreProcess)?);
+    command.arg("restore").args(&options.restore);
     command
-        .env("HALTGATE_CONFIG", &args.config)
+        .env("HALTGATE_CONFIG", &options.config)
         .env("HALTGATE_NODE_DATA_DIR", &restored);
-    if !command.status().await.map_err(CliError::failure)?.success() {
-        return Err(CliError::failure("the restore failed").with_hint("correct the chart's `restore` values"));
+    if !command
+        .status()
+        .await
+        .map_err(KubernetesError::RestoreProcess)?
+        .success()
+    {
+        return Err(KubernetesError::RestoreFailed);
     }
     fs::rename(data_dir, &replaced).map_err(file_error(data_dir))?;
     fs::rename(&restored, data_dir).map_err(file_error(data_dir))?;
     let synced = fs::File::open(data_dir.join("..")).and_then(|volume| volume.sync_all());
     synced
         .and_then(|()| fs::remove_dir_all(&replaced))
-        .map_err(file_error(&replaced))
+        .map_err(file_error(&replaced))?;
+    Ok(())
 }

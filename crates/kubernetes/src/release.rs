@@ -1,8 +1,6 @@
-//! The names that these commands share with the templates in charts/haltgate.
+//! The names that these programs share with the templates in charts/haltgate.
 
 use haltgate_server::config::MemberEntry;
-
-use crate::args::Release;
 
 /// The largest value of the chart's `replicas`. Every possible node has a certificate and a Service
 /// from the start, so that scaling does not restart the existing pods.
@@ -16,42 +14,51 @@ pub const RESTORE_KEY: &str = "restore-into";
 /// The key in the state ConfigMap with the ID of the node that the controller is removing.
 pub const REMOVING_KEY: &str = "removing";
 
+/// An installation of the Helm chart, from which the names of objects and hosts are derived.
+#[derive(Debug)]
+pub struct Release {
+    /// The name of the StatefulSet.
+    pub name: String,
+    /// The DNS domain of the Services in the release's namespace.
+    pub domain: String,
+}
+
 impl Release {
     /// Returns the name of the Secret with the CA and the bootstrap marker.
-    pub fn ca_secret(&self) -> String {
+    pub(crate) fn ca_secret(&self) -> String {
         format!("{}-ca", self.name)
     }
 
     /// Returns the name of the Secret with the certificates and keys of the nodes.
-    pub fn nodes_secret(&self) -> String {
+    pub(crate) fn nodes_secret(&self) -> String {
         format!("{}-nodes", self.name)
     }
 
     /// Returns the name of the Secret with the LLM proxy's certificate and key.
-    pub fn proxy_secret(&self) -> String {
+    pub(crate) fn proxy_secret(&self) -> String {
         format!("{}-proxy-tls", self.name)
     }
 
     /// Returns the name of the Secret with the admin's certificate and key.
-    pub fn admin_secret(&self) -> String {
+    pub(crate) fn admin_secret(&self) -> String {
         format!("{}-admin", self.name)
     }
 
     /// Returns the name of the ConfigMap with the CA's certificate and the controller's requests.
-    pub fn state_config_map(&self) -> String {
+    pub(crate) fn state_config_map(&self) -> String {
         format!("{}-cluster", self.name)
     }
 
     /// Returns the name of a node's pod, which is also the name of its Service.
-    pub fn pod(&self, node: u64) -> String {
+    pub(crate) fn pod(&self, node: u64) -> String {
         format!("{}-{node}", self.name)
     }
 
-    pub fn host(&self, node: u64) -> String {
+    pub(crate) fn host(&self, node: u64) -> String {
         format!("{}.{}", self.pod(node), self.domain)
     }
 
-    pub fn member(&self, node: u64) -> MemberEntry {
+    pub(crate) fn member(&self, node: u64) -> MemberEntry {
         let host = self.host(node);
         MemberEntry {
             id: u32::try_from(node).unwrap_or(u32::MAX),

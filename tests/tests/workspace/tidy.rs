@@ -130,7 +130,9 @@ const LAYERS: &[(&str, &[&str])] = &[
             "terminal", "server", "console", "http-api", "client", "logging", "wire", "decision",
         ],
     ),
-    ("bench", &["decision"]),
+    ("kubernetes", &["local-node", "terminal", "server", "store", "client", "http-client", "logging", "wire"]),
+    ("demo", &["local-node", "terminal", "server", "proxy", "model-api", "client", "http-client", "wire", "decision"]),
+    ("bench", &["local-node", "terminal", "client", "http-client", "wire", "decision"]),
     (
         "cli",
         &[
@@ -142,6 +144,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "local-node",
             "logging",
             "bench",
+            "demo",
+            "kubernetes",
             "http-client",
             "server",
             "console",

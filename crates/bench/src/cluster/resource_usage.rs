@@ -4,7 +4,7 @@
 use haltgate_local_node::process_cluster::ProcessCluster;
 use serde_json::json;
 
-use crate::error::CliError;
+use super::error::BenchError;
 
 /// Resource counters. `client`, `leader` and `followers` are CPU time in microseconds, summed over
 /// all threads and including kernel time.
@@ -30,7 +30,7 @@ const TICK_US: u64 = 10_000;
 
 impl ResourceUsage {
     /// Returns the usage since the processes started.
-    pub async fn measure(cluster: &ProcessCluster) -> Result<Self, CliError> {
+    pub async fn measure(cluster: &ProcessCluster) -> Result<Self, BenchError> {
         let leader_index = cluster.leader().await?;
         let status = cluster.status(leader_index).await?;
         let head = status.chain_head.map_or(0, |head| head.sequence);

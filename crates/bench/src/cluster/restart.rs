@@ -10,7 +10,7 @@ use haltgate_wire::proto::shackle::v1 as sp;
 use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use serde_json::{Value, json};
 
-use crate::error::CliError;
+use super::error::BenchError;
 
 /// How long the node may take to recover. This is far above the target of 10 seconds, so that a
 /// slow recovery is measured instead of failing the run.
@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Kills a follower and starts it again. Returns the milliseconds from the start of its new process
 /// until it listens, until it returns a verdict for `session`, and until it has also caught up.
-pub async fn measure(cluster: &mut ProcessCluster, session: &str) -> Result<Value, CliError> {
+pub async fn measure(cluster: &mut ProcessCluster, session: &str) -> Result<Value, BenchError> {
     let leader = cluster.leader().await?;
     let follower = (leader + 1) % cluster.indexes().len();
     cluster.kill(follower)?;
@@ -39,12 +39,12 @@ pub async fn measure(cluster: &mut ProcessCluster, session: &str) -> Result<Valu
     let recovered = tokio::time::timeout(RECOVERY_TIMEOUT, Box::pin(recovery)).await;
     recovered.map_err(|_elapsed| {
         let (node, seconds) = (follower + 1, RECOVERY_TIMEOUT.as_secs());
-        CliError::failure(format!("node {node} did not recover within {seconds} seconds"))
+        BenchError::NotRecovered { node, seconds }
     })?
 }
 
 /// Sends the same call to one node until the node returns a verdict.
-async fn wait_for_verdict(cluster: &ProcessCluster, index: usize, session: &str) -> Result<(), CliError> {
+async fn wait_for_verdict(cluster: &ProcessCluster, index: usize, session: &str) -> Result<(), BenchError> {
     let endpoint = std::slice::from_ref(&cluster.node(index)?.grpc);
     let channel = haltgate_client::Pool::open(endpoint, &cluster.layout.credentials("sidecar")?)?.channel();
     let mut client = ShackleDaemonClient::new(channel);
@@ -58,7 +58,7 @@ async fn wait_for_verdict(cluster: &ProcessCluster, index: usize, session: &str)
     while let Err(status) = client.pre_exec(request.clone()).await {
         // The cluster would reject an invalid request again.
         if status.code() == tonic::Code::InvalidArgument {
-            return Err(CliError::failure(status));
+            return Err(BenchError::ProbeRejected(status));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -71,7 +71,7 @@ async fn wait_until_caught_up(
     cluster: &ProcessCluster,
     follower: usize,
     leader: usize,
-) -> Result<(), CliError> {
+) -> Result<(), BenchError> {
     loop {
         let target = cluster.status(leader).await?.applied_index;
         tokio::time::sleep(POLL_INTERVAL).await;

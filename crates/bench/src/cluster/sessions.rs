@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use haltgate_bench::Pool;
 use haltgate_client::remote::Remote;
 use haltgate_client::{Client, Registration, nonce, request_id};
 use haltgate_local_node::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
@@ -15,8 +14,9 @@ use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1 as sp;
 use tokio::task::JoinSet;
 
-use crate::args::{Bench, Preset};
-use crate::error::CliError;
+use super::error::BenchError;
+use super::options::Options;
+use crate::Pool;
 
 const ORGANIZATION: &str = "org-0001";
 const NANOS_PER_USD: i64 = 1_000_000_000;
@@ -56,13 +56,13 @@ impl Sessions {
 
 /// Gives the organization a budget and a guard (its limits and policy rules) that the workload
 /// cannot exhaust. Then opens the idle sessions and the sessions of every pool.
-pub async fn open(cluster: &ProcessCluster, args: &Bench) -> Result<Arc<Sessions>, CliError> {
+pub async fn open(cluster: &ProcessCluster, options: &Options) -> Result<Arc<Sessions>, BenchError> {
     // With `--presets`, this entry makes the guard inspect every call and label its session.
     const TOOLS: &str = r#"tools = [{ tool = "*", adds_labels = ["private"], inspect = [{ path = ["command"], as = "shell", allowlist = ["grep *"] }] }]"#;
     let mut guard = sp::GuardConfig::default();
-    if args.presets {
-        guard = file::parse_and_validate(TOOLS).map_err(CliError::usage)?;
-        guard.extends = vec![Preset::Content.name(), Preset::Flow.name()];
+    if !options.presets.is_empty() {
+        guard = file::parse_and_validate(TOOLS)?;
+        guard.extends.clone_from(&options.presets);
     }
     let (admin, scope) = (cluster.remote("admin")?, format!("org/{ORGANIZATION}"));
     admin.set_budget(&scope, ORGANIZATION_BUDGET, "").await?;
@@ -78,11 +78,11 @@ pub async fn open(cluster: &ProcessCluster, args: &Bench) -> Result<Arc<Sessions
         signature: Vec::new(),
     };
     admin.call(put).await?;
-    open_pool(cluster, Pool::Healthy, args.idle).await?;
+    open_pool(cluster, Pool::Healthy, options.idle).await?;
     let probe = open_pool(cluster, Pool::Healthy, 1).await?.pop();
     let mut sessions = Sessions {
         probe: probe.unwrap_or_default(),
-        send_params: args.arguments || args.presets,
+        send_params: options.arguments || !options.presets.is_empty(),
         ..Sessions::default()
     };
     for (pool, ids) in Pool::ALL.into_iter().zip(&mut sessions.ids) {
@@ -98,7 +98,7 @@ pub async fn open(cluster: &ProcessCluster, args: &Bench) -> Result<Arc<Sessions
 }
 
 /// Opens `count` sessions concurrently, and returns their IDs in the order of their numbers.
-async fn open_pool(cluster: &ProcessCluster, pool: Pool, count: u64) -> Result<Vec<String>, CliError> {
+async fn open_pool(cluster: &ProcessCluster, pool: Pool, count: u64) -> Result<Vec<String>, BenchError> {
     let mut opening = JoinSet::new();
     // Each task opens every `SETUP_CONCURRENCY`th session, starting with number `first`.
     for first in 0..SETUP_CONCURRENCY.min(count) {
@@ -112,19 +112,19 @@ async fn open_pool(cluster: &ProcessCluster, pool: Pool, count: u64) -> Result<V
                 opened.push((number, open_one(&client, &admin, pool, number).await?));
                 number = number.saturating_add(SETUP_CONCURRENCY);
             }
-            Ok::<_, CliError>(opened)
+            Ok::<_, BenchError>(opened)
         });
     }
     let mut all = Vec::new();
     while let Some(opened) = opening.join_next().await {
-        all.extend(opened.map_err(CliError::failure)??);
+        all.extend(opened??);
     }
     all.sort_unstable();
     Ok(all.into_iter().map(|(_, id)| id).collect())
 }
 
 /// Opens a session and puts it in the state that its pool requires.
-async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> Result<String, CliError> {
+async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> Result<String, BenchError> {
     let registration = Registration {
         organization: ORGANIZATION.to_owned(),
         // Each agent has ten sessions.

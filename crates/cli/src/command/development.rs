@@ -1,9 +1,5 @@
-//! Commands for trying out, developing against and measuring Haltgate on one machine.
+//! Commands for demonstrating, measuring and testing Haltgate itself.
 
 pub mod bench;
 pub mod conformance;
 pub mod demo;
-pub mod dev_node;
-pub mod local_cluster;
-pub mod local_node;
-pub mod private_node;

@@ -1,18 +1,8 @@
-//! `haltgate kubernetes`: the programs that run in the pods of the Helm chart.
-//!
-//! A release has four objects that Helm does not manage, so that an upgrade, a rollback or an
-//! uninstall cannot change them. [`certificates`] creates them, and [`release`] lists their names.
-//! The [`controller`] owns the size of the StatefulSet and the membership of the cluster. The
-//! [`node`] pods have no access to the Kubernetes API.
+//! `haltgate kubernetes`: starts the programs that run in the pods of the Helm chart.
 
-mod api;
-mod certificates;
-mod controller;
-mod node;
-mod plan;
-mod release;
+use haltgate_kubernetes::{certificates, controller, node};
 
-use crate::args::Kubernetes;
+use crate::args::{Kubernetes, Release, ReleaseCertificates};
 use crate::error::CliError;
 
 pub async fn run(command: Kubernetes) -> Result<(), CliError> {
@@ -21,9 +11,42 @@ pub async fn run(command: Kubernetes) -> Result<(), CliError> {
             certificates,
             config,
             external_certificates,
-        } => certificates::prepare(&certificates, &config, external_certificates).await,
-        Kubernetes::Renew(args) => certificates::renew(&args).await,
-        Kubernetes::Controller(args) => Box::pin(controller::run(args)).await,
-        Kubernetes::Node(args) => Box::pin(node::run(args)).await,
+        } => certificates::prepare(&certificates.into(), &config, external_certificates).await?,
+        Kubernetes::Renew(args) => certificates::renew(&args.into()).await?,
+        Kubernetes::Controller(args) => {
+            let options = controller::Options {
+                release: args.release.into(),
+                credentials: args.remote.credentials(),
+                timeout: args.remote.timeout,
+                replicas: args.replicas,
+                restore: args.restore,
+            };
+            Box::pin(controller::run(options)).await?;
+        }
+        Kubernetes::Node(args) => {
+            let options = node::Options {
+                release: args.release.into(),
+                config: args.config,
+                restore: args.restore,
+            };
+            Box::pin(node::run(options)).await?;
+        }
+    }
+    Ok(())
+}
+
+impl From<ReleaseCertificates> for certificates::Options {
+    fn from(args: ReleaseCertificates) -> Self {
+        Self {
+            release: args.release.into(),
+            hosts: args.host,
+            ttl: args.ttl,
+        }
+    }
+}
+
+impl From<Release> for haltgate_kubernetes::Release {
+    fn from(Release { name, domain }: Release) -> Self {
+        Self { name, domain }
     }
 }

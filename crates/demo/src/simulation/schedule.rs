@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use haltgate_decision::{DurationNs, Timestamp};
 use serde_json::json;
 
-use crate::command::development::demo::simulation::tasks::{
+use crate::simulation::tasks::{
     Agent, CENT, GPT, GPT_MINI, Generator, HAIKU, MARIA, OPUS, SONNET, Step, TOM, Task,
 };
 

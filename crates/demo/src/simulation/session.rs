@@ -6,9 +6,9 @@ use std::collections::VecDeque;
 use haltgate_client::{Client, request_id};
 use haltgate_wire::proto::shackle::v1::{self as sp, ApprovalStatus, Verdict};
 
-use crate::command::development::demo::simulation::clock::DemoClock;
-use crate::command::development::demo::simulation::tasks::{Action, Review, Step, Task, WORKSPACE};
-use crate::error::CliError;
+use crate::error::DemoError;
+use crate::simulation::clock::DemoClock;
+use crate::simulation::tasks::{Action, Review, Step, Task, WORKSPACE};
 
 /// The output limit that the agents request for each model call.
 const MAX_OUTPUT_TOKENS: u64 = 8_192;
@@ -23,7 +23,7 @@ pub struct Session {
 }
 
 impl Session {
-    pub async fn open(client: &Client, task: Task) -> Result<Self, CliError> {
+    pub async fn open(client: &Client, task: Task) -> Result<Self, DemoError> {
         let request = sp::RegisterRequest {
             session_key: task.name,
             framework: task.agent.framework().to_owned(),
@@ -41,7 +41,7 @@ impl Session {
     /// `None` when the session has ended.
     ///
     /// The agent continues after a denied tool call, but it cannot continue without its model.
-    pub async fn advance(&mut self, clock: &DemoClock) -> Result<Option<String>, CliError> {
+    pub async fn advance(&mut self, clock: &DemoClock) -> Result<Option<String>, DemoError> {
         while let Some(step) = self.steps.pop_front() {
             let request = self.waiting.take().unwrap_or_else(|| self.request(&step));
             let response = self.client.pre_exec(request.clone()).await?;
@@ -70,7 +70,7 @@ impl Session {
 
     /// Waits until an approval request is decided or ends. If the approver edited the call, the
     /// edited call replaces it.
-    pub async fn wait_for_decision(&mut self, approval_id: String) -> Result<(), CliError> {
+    pub async fn wait_for_decision(&mut self, approval_id: String) -> Result<(), DemoError> {
         let request = sp::WaitApprovalRequest {
             session_id: self.id.clone(),
             approval_id,
@@ -90,9 +90,7 @@ impl Session {
                 return Ok(());
             }
         }
-        Err(CliError::failure(
-            "the node stopped reporting on an approval request",
-        ))
+        Err(DemoError::ApprovalStreamEnded)
     }
 
     fn request(&self, step: &Step) -> sp::PreExecRequest {

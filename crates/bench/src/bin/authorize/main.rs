@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, Subcommand};
 use haltgate_bench::{Calls, Decider, Measurements, SharedCounters, run_closed_loop};
+use haltgate_terminal::output::{self, outln};
 use tokio::sync::Barrier;
 
 /// Run the authorize-v1 benchmark against a running server and print the results as one line of
@@ -84,12 +85,13 @@ async fn main() -> ExitCode {
             spread,
         } => etcd(&args, endpoints, certificates, *spread).await,
     };
-    let Ok(measurements) = measurements.inspect_err(|error| eprintln!("error: {error}")) else {
+    let Ok(measurements) = measurements.inspect_err(|error| output::report(&format!("error: {error}")))
+    else {
         return ExitCode::FAILURE;
     };
     let exit_code = ExitCode::from(u8::from(!measurements.is_valid()));
     let summary = measurements.summary(Duration::from_secs(args.seconds));
-    println!("{}", serde_json::Value::Object(summary));
+    outln!("{}", serde_json::Value::Object(summary));
     exit_code
 }
 
