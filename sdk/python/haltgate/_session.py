@@ -10,12 +10,6 @@ tool therefore runs at most once for each call ID, even across threads, processe
 Methods that need a response from the cluster return `Steps`, which each client executes with its
 own kind of I/O (see `haltgate._transport.client_logic`). Yielding a number from such a method
 sleeps for that many seconds.
-
-A session is one run of an agent, and a verdict is the cluster's decision about one tool call:
-ALLOW, DENY or HITL (a person must approve the call). An allowed call reserves budget, called a
-hold, until its outcome is reported. A report can add labels to the session, which record, for
-example, that it has read untrusted data. A halt is an engaged kill switch. A guard is a set of
-rules in the cluster.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The asyncio client, which mirrors the synchronous client in `haltgate.client`.
 
-A session is one run of an agent. It requests a verdict before each tool call and reports the
-outcome afterward. A halt is an engaged kill switch. The logic that both clients share is written as
-`Steps` generators, which yield either a request to send or a number of seconds to sleep.
+The logic that both clients share is written as `Steps` generators, which yield either a request to
+send or a number of seconds to sleep.
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ from haltgate._params import encode_params
 from haltgate._proposal import Proposal, proposal_fields
 from haltgate._session import BaseCall, BaseSession, call_fields
 from haltgate._ticket import redeem_ticket
+from haltgate._transport.blocking import run_in_thread
 from haltgate._transport.client_logic import (
     Attempt,
     Money,
@@ -40,7 +40,6 @@ from haltgate._transport.http import (
     verify_node_certificate,
 )
 from haltgate._transport.network import Address, Route
-from haltgate._transport.threads import run_in_thread
 from haltgate.client import Haltgate, options_from_env
 from haltgate.verdict import Verdict
 

@@ -5,8 +5,7 @@ asks the cluster for a verdict: ALLOW, DENY or HITL (a person must approve the c
 allowed call, it sends a report with the outcome and the cost.
 
 A guard is a set of limits and policy rules in the cluster, whereas the decorator `Session.guard`
-only makes a function request verdicts. A halt is an engaged kill switch. A successor is the
-replacement call that an approver creates by editing a call's parameters.
+only makes a function request verdicts.
 """
 
 from __future__ import annotations

@@ -4,9 +4,6 @@ An adapter connects an agent framework to Haltgate. It names the tool with `tool
 the model's arguments with `Arguments`, and passes both to `Authorizer`. If the call is allowed, it
 receives an `Execution`, runs the tool once with exactly the execution's values, and reports the
 outcome.
-
-A session is one run of an agent. A session is halted when an operator engages the kill switch for
-it, and its running tools should then stop.
 """
 
 from __future__ import annotations

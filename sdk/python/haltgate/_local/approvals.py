@@ -19,9 +19,9 @@ from typing import Any
 
 from haltgate._local.private_node import NodeAddress
 from haltgate._params import dump_json
+from haltgate._transport.blocking import run_in_thread
 from haltgate._transport.client_logic import Steps, parse_strict_json
 from haltgate._transport.http import log
-from haltgate._transport.threads import run_in_thread
 from haltgate.verdict import Verdict
 
 # How often a prompt checks whether it is still needed, in seconds.

@@ -2,21 +2,19 @@
 
 Sessions depend on `Transport` and not on the public client classes. The asyncio client also uses a
 `Transport`, for the work that runs on background threads.
-
-The outbox is the queue of outcome reports that are sent in the background. `Steps` is a generator
-that describes one operation without performing I/O. It yields either an `Attempt`, which is a
-request to send, or a number of seconds to sleep.
 """
 
 from __future__ import annotations
 
 import atexit
+import contextvars
 import os
 import random
 import sys
 import threading
 import time
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -32,7 +30,6 @@ from haltgate._transport.http import (
 )
 from haltgate._transport.leader_search import LeaderSearch
 from haltgate._transport.outbox import Outbox
-from haltgate._transport.threads import run_in_thread
 
 T = TypeVar("T")
 
@@ -217,3 +214,41 @@ def _flush_at_exit() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_reset_after_fork)
+
+
+async def run_in_thread(
+    function: Callable[[], T], discard: Callable[[T], object] | None = None
+) -> T:
+    """Runs `function` on a new thread and returns its result.
+
+    Canceling the caller does not stop the thread. Its result is then passed to `discard`.
+
+    The client never uses the default executor of an event loop. That executor has only a few
+    threads, and frameworks run synchronous tools on it. A long wait for an approver would stall
+    those tools, and a slow tool would delay the client's requests.
+    """
+    # Synchronous agents never need asyncio, which is slow to import.
+    import asyncio
+
+    loop = asyncio.get_running_loop()
+    future: asyncio.Future[T] = loop.create_future()
+
+    def finish(set_outcome: Callable[[Any], None], outcome: Any) -> None:
+        if not future.done():
+            set_outcome(outcome)
+        elif discard and not isinstance(outcome, Exception):
+            discard(outcome)
+
+    def run() -> None:
+        arguments: tuple[Any, Any]
+        try:
+            arguments = future.set_result, function()
+        except Exception as error:  # noqa: BLE001 (the caller receives it)
+            arguments = future.set_exception, error
+        # If the loop is closed, nothing is waiting for the result.
+        with suppress(RuntimeError):
+            loop.call_soon_threadsafe(finish, *arguments)
+
+    context = contextvars.copy_context()
+    threading.Thread(target=context.run, args=(run,), name="haltgate-io", daemon=True).start()
+    return await future

@@ -3,10 +3,6 @@
 The synchronous and asyncio clients share this logic. Each operation is a generator of type `Steps`
 that yields either an `Attempt` to send or a number of seconds to sleep. The client performs the
 step and resumes the generator with the response, or throws the resulting exception into it.
-
-A verdict is the cluster's decision about a tool call: ALLOW, DENY or HITL (a person must approve
-the call). A guard is the set of rules that produces it. A halt is an engaged kill switch, and a
-successor is the replacement call that an approver creates by editing a call's parameters.
 """
 
 from __future__ import annotations

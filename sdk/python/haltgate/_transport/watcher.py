@@ -1,10 +1,9 @@
 """The background thread that keeps a session alive and learns when its running tools must stop.
 
-A session is one run of an agent, and a halt is an engaged kill switch. A node announces halts on
-the session's stream of server-sent events. A proxy that buffers responses holds those events back
-without reporting an error. A node always sends an event as soon as a stream opens, however, so the
-watcher can recognize such a proxy by the silence. It polls the session's state whenever it has no
-stream that is known to work.
+A node announces halts on the session's stream of server-sent events. A proxy that buffers responses
+holds those events back without reporting an error. A node always sends an event as soon as a stream
+opens, however, so the watcher can recognize such a proxy by the silence. It polls the session's
+state whenever it has no stream that is known to work.
 """
 
 from __future__ import annotations
