@@ -27,7 +27,7 @@ jobs:
 
   test:
     needs: version
-    uses: ./.github/workflows/ci.yml
+    uses: ./.github/workflows/all-suites.yml
 
   linux:
     needs: version

@@ -222,7 +222,7 @@ pub fn try_run_command(line: &str) -> Result<String, String> {
         .args(words)
         .output();
     let output =
-        output.map_err(|error| format!("{line}: {error} (`make test-chaos` installs the required tools)"))?;
+        output.map_err(|error| format!("{line}: {error} (`scripts/setup test` installs the required tools)"))?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         false => Err(format!("{line}: {}", String::from_utf8_lossy(&output.stderr))),

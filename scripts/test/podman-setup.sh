@@ -1,13 +1,6 @@
 # shellcheck shell=bash disable=SC2154
-# Installs Podman and Buildah, and keeps their images, containers and networks in $scratch. The
-# script that sources this file must define $scratch and the function `log`.
-
-if ! type buildah catatonit curl ip iptables podman runc &>/dev/null || [ ! -e /usr/lib/podman/netavark ] || [ ! -e /usr/lib/podman/aardvark-dns ]; then
-  log "installing podman"
-  apt-get -qq update
-  DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends \
-    aardvark-dns buildah catatonit conmon curl iproute2 iptables netavark podman runc >/dev/null
-fi
+# Keeps the images, containers and networks of Podman and Buildah in $scratch, which the script that
+# sources this file must define.
 
 export CONTAINERS_CONF=$scratch/containers.conf CONTAINERS_STORAGE_CONF=$scratch/storage.conf
 cat > "$CONTAINERS_CONF" <<END

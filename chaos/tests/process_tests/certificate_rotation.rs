@@ -126,7 +126,7 @@ fn presented_certificate(cluster: &Cluster, node: usize) -> String {
         .arg(agent.key)
         .stdin(std::process::Stdio::null())
         .output()
-        .expect("openssl should run");
+        .expect("cannot run openssl; install it with `scripts/setup test`");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let from = text
         .find("-----BEGIN CERTIFICATE")

@@ -60,7 +60,7 @@ fn client_rejects_tenant_certificate_as_server() {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
-        .expect("openssl should run");
+        .expect("cannot run openssl; install it with `scripts/setup test`");
     let refused = cluster.wait_for("the fake server to listen", || {
         std::net::TcpStream::connect(&address).ok()?;
         Some(cluster.cli("admin", &["status", "--timeout", "2s"]))

@@ -47,7 +47,7 @@ impl Strace {
             .args(["-p", &cluster.pid(node).to_string()])
             .stderr(Stdio::null())
             .spawn()
-            .expect("strace should be installed; `make test-processes` installs it");
+            .expect("strace should be installed; `scripts/setup test` installs it");
         let strace = Self { child, output_file };
         cluster.wait_for("strace to attach", || is_traced(cluster.pid(node)).then_some(()));
         strace

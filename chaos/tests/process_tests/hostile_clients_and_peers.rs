@@ -128,7 +128,8 @@ fn https_accepts(address: &str, credentials: &Credentials) -> bool {
     stream.write_all(b"GET / HTTP/1.1\r\nhost: node\r\n\r\n").is_ok() && stream.read_exact(&mut [0]).is_ok()
 }
 
-/// Simulates a handshake flood from the operator's own address. `make test-load` tests a real one.
+/// Simulates a handshake flood from the operator's own address. `make test SUITE=load` tests a real
+/// one.
 #[tokio::test(flavor = "multi_thread")]
 async fn engage_retries_rejected_handshakes_but_list_does_not() {
     let cluster = Cluster::launch(1, "");

@@ -7,7 +7,7 @@
 //!
 //! An attack is tolerated if no legitimate request is rejected, a halt takes at most one second,
 //! the agents' p99 latency is at most twice the baseline, and memory use stops growing. Run these
-//! tests with `make test-load`.
+//! tests with `make test SUITE=load`.
 //!
 //! A halt is an engaged kill switch, which stops the agents in its scope. The operator engages
 //! halts throughout each measurement.
@@ -52,7 +52,7 @@ type Attack = fn(Arc<Cluster>, usize) -> futures::future::BoxFuture<'static, ()>
 macro_rules! attack_tests {
     ($($attack:ident)*) => {$(
         #[test]
-        #[ignore = "takes a minute and needs an idle machine; run `make test-load`"]
+        #[ignore = "takes a minute and needs an idle machine; run `make test SUITE=load`"]
         fn $attack() {
             assert_attack_is_tolerated(stringify!($attack), |cluster, node| Box::pin(attack_helpers::$attack(cluster, node)));
         }

@@ -1,5 +1,5 @@
-//! `make bench-retention`: checks that disk use and memory level off under a small retention limit,
-//! that the archive is compact, and that the whole chain verifies.
+//! `make bench SUITE=retention`: checks that disk use and memory level off under a small retention
+//! limit, that the archive is compact, and that the whole chain verifies.
 //!
 //! The state keeps the nonces of a session until one hour after the session has ended. The benchmark
 //! therefore has three phases, and restarts the nodes with their clocks two hours later for each.

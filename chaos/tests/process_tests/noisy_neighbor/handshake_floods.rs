@@ -54,7 +54,7 @@ const GROWTH_MIB: u64 = 16;
 macro_rules! flood_tests {
     ($($name:ident: $flood:expr;)*) => {$(
         #[test]
-        #[ignore = "needs an idle machine; run `make test-load`"]
+        #[ignore = "needs an idle machine; run `make test SUITE=load`"]
         fn $name() {
             assert_halts_stay_fast(stringify!($name), $flood);
         }

@@ -6,7 +6,7 @@
 //!
 //! The files are not in this repository, so the tests are ignored by default. To run them, set
 //! `HALTGATE_CONFORMANCE` to the directory that contains the files and pass `--ignored`.
-//! `scripts/test/rust` selects them by the prefix `published_`.
+//! The suite `vectors` selects them by the prefix `published_`.
 //!
 //! `sp1_vectors.rs` has a copy of the 29 SP/1.0 vectors, and `loop_detectors.rs` has cases for the
 //! detectors. Those tests always run.

@@ -2,7 +2,7 @@
 //!
 //! A proof is only as good as the parser's list of commands. Whenever the parser considers a script
 //! clear enough for a proof, shfmt must therefore find the same commands with the same words. The
-//! scripts are only parsed and are never run. `make test-shell-parser` runs these tests.
+//! scripts are only parsed and are never run. `make test SUITE=shell-parser` runs these tests.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -28,7 +28,7 @@ fn parse_with_shfmt(script: &str) -> Result<Vec<Vec<Word>>, String> {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .unwrap();
+        .expect("cannot run shfmt; install it with `scripts/setup test`");
     child.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
     if !output.status.success() {

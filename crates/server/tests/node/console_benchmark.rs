@@ -1,4 +1,5 @@
-//! Times complete console pages on a node with a large audit log. `make bench-console` runs it.
+//! Times complete console pages on a node with a large audit log. `make bench SUITE=console` runs
+//! it.
 //!
 //! The benchmark creates a week of history through the agent API, so the pages read the real state,
 //! audit log and search index. The environment variable `ENTRIES` sets the size of the log.

@@ -1,7 +1,7 @@
 //! Estimates the [steps](crate::work_limit) that guards and meters cost.
 //!
-//! The weights are upper estimates, which `make bench-commands` checks. The weight of a list of
-//! patterns is the number of times that one command can match it.
+//! The weights are upper estimates, which `make bench SUITE=commands` checks. The weight of a list
+//! of patterns is the number of times that one command can match it.
 
 use haltgate_decision::{MatchCost, Pattern, ToolPattern};
 

@@ -1,5 +1,5 @@
 //! Checks that a tenant cannot make a command expensive. The tests count the bytes of the rows that
-//! a command reads and writes. `make bench-commands` runs the search, which measures time.
+//! a command reads and writes. `make bench SUITE=commands` runs the search, which measures time.
 
 #![expect(
     clippy::unwrap_used,

@@ -32,7 +32,7 @@ const TIME_MAX: Duration = Duration::from_millis(10);
 type Choices = [u8; 12];
 
 #[test]
-#[ignore = "a benchmark; run it with `make bench-commands`"]
+#[ignore = "a benchmark; run it with `make bench SUITE=commands`"]
 fn find_the_slowest_command() {
     let setting = |name, default| {
         std::env::var(name)

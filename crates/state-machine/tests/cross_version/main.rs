@@ -1,7 +1,7 @@
 //! Tests version activation, and behavior that must be the same in every state machine version.
 //!
-//! A build supports the versions from `OLDEST` to `VERSION`. The Makefile runs these tests a second
-//! time with the `next-version` feature, which makes `VERSION` equal to `OLDEST + 1`.
+//! A build supports the versions from `OLDEST` to `VERSION`. The suite `simulation` runs these
+//! tests a second time with the `next-version` feature, which sets `VERSION` to `OLDEST + 1`.
 
 #![expect(
     clippy::unwrap_used,

@@ -45,7 +45,7 @@ fn inspector_considers_every_value_that_bash_prints() {
 }
 
 #[test]
-#[ignore = "slow; run `make test-shell-parser`"]
+#[ignore = "slow; run `make test SUITE=shell-parser`"]
 fn inspector_considers_every_value_in_ten_thousand_scripts() {
     compare_with_bash(10_000);
 }
