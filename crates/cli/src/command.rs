@@ -1,8 +1,6 @@
 //! The implementations of the commands, grouped by topic.
 
 mod access;
-pub mod agent_connection;
-mod agent_settings;
 mod approvals;
 mod arguments;
 mod audit;

@@ -20,12 +20,12 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, FromArgMatches as _};
 use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE};
 use haltgate_local_node::NodeError;
+use haltgate_local_node::agent_connection::{enclosing_run, variable};
 use haltgate_local_node::dev_node::{RunningDevNode, client_credentials};
 use haltgate_local_node::local_node::{self, LocalNode};
 use haltgate_terminal::output;
 
 use crate::args::{Cli, Command, DEV_DIR, help_page};
-use crate::command::agent_connection::{enclosing_run, variable};
 use crate::error::CliError;
 
 /// The commands whose success on the wrong node would suggest that a real cluster is protected.

@@ -102,9 +102,13 @@ from_diagnostic! {
     haltgate_client::remote::RequestError,
     haltgate_demo::DemoError,
     haltgate_kubernetes::KubernetesError,
+    haltgate_coding_agents::run::RunError,
+    haltgate_coding_agents::setup::SetupError,
     haltgate_local_node::NodeError,
+    haltgate_local_node::agent_connection::ConnectionError,
     haltgate_local_node::loopback_console::ConsoleError,
     haltgate_local_node::pki::PkiError,
+    haltgate_sidecar::SidecarError,
     haltgate_terminal::FileError,
     haltgate_terminal::input_file::StdinError,
 }

@@ -8,6 +8,7 @@
 //! The decision itself is made by `haltgate_http_api::hook`, as it is for the HTTP endpoint.
 
 mod approvals;
+mod error;
 mod events;
 mod replies;
 mod running_calls;
@@ -19,30 +20,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::select_all;
-use haltgate_client::remote::CLUSTER_TIMEOUT;
-use haltgate_client::{Client, error_detail, relay_token};
-use haltgate_http_api::Caller;
+use haltgate_client::relay_token;
 use haltgate_http_api::hook::{self, CallContext, Decision, Phase};
-use haltgate_terminal::{input_file, output};
+use haltgate_local_node::agent_connection::{AgentConnection, Announcement, ConnectionOptions, RemoteCaller};
+use haltgate_terminal::{Diagnostic as _, input_file, output};
 use haltgate_wire::RpcError;
-use haltgate_wire::rpc::{ServerStreaming, Unary};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Status, Streaming};
 
+use self::error::HookError;
 use self::events::Input;
 use self::replies::Reply;
 use self::running_calls::RunningCall;
-use crate::args::{ApprovalPrompt, CodingAgent, Hook};
-use crate::command::agent_connection::{AgentConnection, Announcement};
-use crate::command::agent_settings::mcp_servers::Candidates;
-use crate::error::CliError;
+use crate::agent::{Agent, ApprovalPrompt, CHECK_TIMEOUT, HookOrigin};
+use crate::agents::SupportedAgent;
+use crate::mcp_servers::Candidates;
 
 /// The size limit of an event. An event after a tool contains the tool's whole result.
 const EVENT_BYTES_MAX: u64 = 64 << 20;
-/// The default time for everything other than the wait for an approval.
-pub const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
 /// A wait ends this long before the deadline, so that the reply can name the approval request.
 const REPLY_MARGIN: Duration = Duration::from_secs(2);
 /// The longest time by which withdrawing a call delays the reply.
@@ -51,23 +47,42 @@ const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Whether the event is known to follow its tool, in which case a failure has nothing to block.
 static HAS_TOOL_RUN: AtomicBool = AtomicBool::new(false);
 /// The call whose verdict has not arrived, although the cluster may have allowed it.
-static UNANSWERED_CALL: AsyncMutex<Option<(Remote, CallContext)>> = AsyncMutex::const_new(None);
+static UNANSWERED_CALL: AsyncMutex<Option<(RemoteCaller, CallContext)>> = AsyncMutex::const_new(None);
 
-/// Handles the event on standard input, and exits the process.
-pub async fn run(args: Hook) -> Result<(), CliError> {
-    if let Some(origin) = args.session_start {
-        session_start::announce(&args, origin).await;
-        return Ok(());
+/// The options of [`run`].
+#[derive(Debug)]
+pub struct Options {
+    /// The coding agent that runs the hook.
+    pub agent: SupportedAgent,
+    /// How long to wait for a decision if the call needs approval.
+    pub wait: Duration,
+    /// The overall time limit. The default is `wait` plus 25 seconds.
+    pub deadline: Option<Duration>,
+    /// Where approval requests are answered.
+    pub approvals: ApprovalPrompt,
+    /// What configured the hook, if the event is the start of a session.
+    pub session_start: Option<HookOrigin>,
+    /// The cluster to use.
+    pub connection: ConnectionOptions,
+}
+
+/// Handles the event on standard input. Exits the process, unless the event starts a session.
+pub async fn run(options: Options) {
+    if let Some(origin) = options.session_start {
+        session_start::announce(&options, origin).await;
+        return;
     }
-    let agent = args.agent;
+    let agent = options.agent.0;
     std::panic::set_hook(Box::new(move |panic| {
         finish(agent, &Reply::failure("hook_failed", &panic.to_string()))
     }));
-    let deadline = args.deadline.unwrap_or(args.wait.saturating_add(CHECK_TIMEOUT));
-    let wait_until = Instant::now() + args.wait.min(deadline.saturating_sub(REPLY_MARGIN));
+    let deadline = options
+        .deadline
+        .unwrap_or(options.wait.saturating_add(CHECK_TIMEOUT));
+    let wait_until = Instant::now() + options.wait.min(deadline.saturating_sub(REPLY_MARGIN));
     let checked = async {
-        finish_when_interrupted(agent, deadline).map_err(CliError::failure)?;
-        handle_event(&args, wait_until).await
+        finish_when_interrupted(agent, deadline).map_err(HookError::Signals)?;
+        handle_event(&options, wait_until).await
     };
     let reply = checked.await.unwrap_or_else(|error| {
         let hint = error.hint().map(|hint| format!("; {hint}")).unwrap_or_default();
@@ -76,14 +91,8 @@ pub async fn run(args: Hook) -> Result<(), CliError> {
     finish(agent, &reply)
 }
 
-/// Returns the text of the OpenCode plugin. `command` is the hook's program and its arguments.
-pub fn opencode_plugin(command: &[String]) -> String {
-    let command = serde_json::Value::from(command).to_string();
-    include_str!("hook/opencode_plugin.js").replacen(r#"["haltgate", "hook", "opencode"]"#, &command, 1)
-}
-
 /// Starts the task that blocks the tool when the deadline passes or a signal arrives.
-fn finish_when_interrupted(agent: CodingAgent, deadline: Duration) -> std::io::Result<()> {
+fn finish_when_interrupted(agent: Agent, deadline: Duration) -> std::io::Result<()> {
     let kinds = [
         SignalKind::hangup(),
         SignalKind::interrupt(),
@@ -118,7 +127,7 @@ fn finish_when_interrupted(agent: CodingAgent, deadline: Duration) -> std::io::R
     clippy::exit,
     reason = "the panic hook and the deadline must end the process with the agent's exit status"
 )]
-fn finish(agent: CodingAgent, reply: &Reply) -> ! {
+fn finish(agent: Agent, reply: &Reply) -> ! {
     // The lock is never released, so only the first of several threads replies.
     static REPLYING: Mutex<()> = Mutex::new(());
     let _only_reply = REPLYING.lock();
@@ -135,10 +144,10 @@ fn finish(agent: CodingAgent, reply: &Reply) -> ! {
     std::process::exit(reply.send(agent))
 }
 
-async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliError> {
+async fn handle_event(options: &Options, wait_until: Instant) -> Result<Reply, HookError> {
     let parsed = input_file::read_stdin(EVENT_BYTES_MAX)
-        .map_err(CliError::from)
-        .and_then(|json| Input::parse(args.agent, &json).map_err(CliError::usage));
+        .map_err(HookError::from)
+        .and_then(|json| Input::parse(options.agent.0, &json).map_err(HookError::Event));
     let mut input = match parsed {
         Ok(Some(input)) => input,
         Ok(None) => return Ok(Reply::Pass),
@@ -146,17 +155,19 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
     };
     let is_before = input.event.phase == Phase::Before;
     HAS_TOOL_RUN.store(!is_before, Ordering::Relaxed);
-    let servers = Candidates::find(args.agent, &input.client_tool_name, Path::new(&input.project_dir));
-    let connection = AgentConnection::open(&args.connection).await?;
+    let servers = Candidates::find(
+        options.agent.0,
+        &input.client_tool_name,
+        Path::new(&input.project_dir),
+    );
+    let connection = AgentConnection::open(&options.connection).await?;
     let is_running = |name: &str| {
         input.mcp_server.as_ref().is_none_or(|server| server == name) && connection.has_mcp_proxy(name)
     };
     if servers.is_guarded_by_mcp_proxy(is_running, connection.shared_run().as_ref()) {
         return Ok(Reply::Pass);
     }
-    // Codex alters the name of an MCP server, and Copilot CLI and OpenCode do not mark a tool as an
-    // MCP tool.
-    if let CodingAgent::Codex | CodingAgent::Copilot | CodingAgent::OpenCode = args.agent
+    if options.agent.0.profile().mcp_names.needs_lookup
         && let Some(name) = servers.qualified_name()
     {
         input.event.tool_name = name;
@@ -164,14 +175,14 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
     let session_key = connection.session_key(Some(&input.event.session_id));
     let request_id = input.event.request_id(&session_key);
     let uses_prompt =
-        args.approvals == ApprovalPrompt::Client && connection.is_local() && input.has_safe_prompt;
+        options.approvals == ApprovalPrompt::Client && connection.is_local() && input.has_safe_prompt;
     let mut call = HookCall {
-        args,
+        options,
         uses_prompt,
-        cluster: Remote(connection.client.clone()),
+        cluster: RemoteCaller(connection.client.clone()),
         connection,
         context: CallContext {
-            framework: args.agent.name(),
+            framework: options.agent.0.name(),
             session_key,
             request_id: request_id.unwrap_or_else(haltgate_client::request_id),
             attempt: relay_token(),
@@ -185,7 +196,7 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
     };
     if is_before {
         call.connection.ensure_guard().await?;
-        *UNANSWERED_CALL.lock().await = Some((Remote(call.cluster.0.clone()), call.context.clone()));
+        *UNANSWERED_CALL.lock().await = Some((RemoteCaller(call.cluster.0.clone()), call.context.clone()));
         let reply = call.check(wait_until).await;
         // The cluster may have allowed the call before the error or the stop, so release its hold.
         if matches!(reply, Err(_) | Ok(Reply::Stop { .. })) {
@@ -200,12 +211,12 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
 
 /// A tool call, and the connection on which it is decided.
 struct HookCall<'a> {
-    args: &'a Hook,
+    options: &'a Options,
     /// Whether approval requests are answered in the coding agent's prompt.
     uses_prompt: bool,
     input: Input,
     connection: AgentConnection,
-    cluster: Remote,
+    cluster: RemoteCaller,
     context: CallContext,
 }
 
@@ -277,9 +288,9 @@ impl HookCall<'_> {
         stored.is_ok()
     }
 
-    async fn report(&mut self) -> Result<(), CliError> {
+    async fn report(&mut self) -> Result<(), HookError> {
         let may_be_stored =
-            self.input.event.tool_use_id.is_empty() || self.args.approvals == ApprovalPrompt::Client;
+            self.input.event.tool_use_id.is_empty() || self.options.approvals == ApprovalPrompt::Client;
         if let Some(call) = may_be_stored
             .then(|| RunningCall::take(&self.input.event))
             .flatten()
@@ -291,27 +302,6 @@ impl HookCall<'_> {
             }
         }
         let reported = self.input.event.report(&self.cluster, &self.context).await;
-        reported.map_err(CliError::failure)
-    }
-}
-
-/// Sends the requests of `haltgate_http_api::hook` and `haltgate_http_api::envelope` over the network.
-pub(super) struct Remote(pub Client);
-
-impl Caller for Remote {
-    async fn call<M: Unary>(&self, message: M) -> Result<M::Reply, RpcError> {
-        self.0.call(&message, CLUSTER_TIMEOUT).await.map_err(rpc_error)
-    }
-
-    async fn subscribe<M: ServerStreaming>(&self, message: M) -> Result<Streaming<M::Reply>, RpcError> {
-        self.0.subscribe(&message).await.map_err(rpc_error)
-    }
-}
-
-/// Converts a status. One without details does not come from a node, so it counts as an outage.
-fn rpc_error(status: Status) -> RpcError {
-    match error_detail(&status) {
-        Some(_) => RpcError::from_status(&status),
-        None => RpcError::unavailable(status.message()),
+        reported.map_err(HookError::Rpc)
     }
 }

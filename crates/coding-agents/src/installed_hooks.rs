@@ -1,23 +1,16 @@
 //! Finds Haltgate's hooks in an agent's settings, and the faults that let tools run unchecked.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use serde_json::Value;
 
-use super::hook_command::{FAIL_CLOSED_SUFFIX, HookCommand, find_program, quote, shell_text};
-use super::{Level, codex_trust, json, read, repository_root, settings_files, user_dir};
-use crate::args::{CodingAgent, HookOrigin};
-use crate::command::agent_connection::variable;
-
-/// A hook of any program in a settings file.
-pub struct Handler<'a> {
-    pub event: &'a str,
-    /// The index of its group in the event's list, and its index in that group.
-    pub position: (usize, usize),
-    pub matcher: Option<&'a str>,
-    pub value: &'a Value,
-}
+use crate::agent::{
+    Agent, ENV_PROGRAM, FAIL_CLOSED_SUFFIX, Fault, HookCommand, HookOrigin, Obstacle, Plugin,
+};
+use crate::agents::{self, SupportedAgent};
+use crate::settings::handlers::{Handler, handlers, shell_text};
+use crate::settings::shell::{edit_command, find_program, is_this_executable};
+use crate::settings::{Level, json, read};
 
 /// A hook that asks Haltgate before a tool runs.
 pub struct InstalledHook {
@@ -30,22 +23,17 @@ pub struct InstalledHook {
     pub faults: Vec<Fault>,
 }
 
-pub struct Fault {
-    pub problem: String,
-    pub fix: String,
-}
-
 /// Returns the hooks that an agent would find if it started in `dir`.
-pub fn find(agent: CodingAgent, dir: &Path) -> Vec<InstalledHook> {
-    find_in(agent, dir, &settings_files(agent, dir))
+pub fn find(agent: Agent, dir: &Path) -> Vec<InstalledHook> {
+    find_in(agent, dir, &agent.settings_files(dir))
 }
 
 /// Returns the hooks in the given files, which are in increasing order of precedence.
-pub fn find_in(agent: CodingAgent, dir: &Path, files: &[(Level, PathBuf)]) -> Vec<InstalledHook> {
-    if agent == CodingAgent::OpenCode {
+pub fn find_in(agent: Agent, dir: &Path, files: &[(Level, PathBuf)]) -> Vec<InstalledHook> {
+    if let Some(plugin) = agent.plugin() {
         return files
             .iter()
-            .map(|(level, file)| check_plugin(*level, file))
+            .map(|(level, file)| check_plugin(agent, &plugin, *level, file))
             .collect();
     }
     let layers = Layers::read(files);
@@ -53,11 +41,14 @@ pub fn find_in(agent: CodingAgent, dir: &Path, files: &[(Level, PathBuf)]) -> Ve
     for (level, file, settings) in &layers.0 {
         for handler in handlers(settings)
             .iter()
-            .filter(|handler| handler.asks_haltgate(agent))
+            .filter(|handler| asks_haltgate(agent, handler))
         {
-            let mut hook = InstalledHook::new(*level, file, HookCommand::from_handler(handler.value));
+            let mut hook = InstalledHook::new(*level, file, command_of(handler.value));
             let disabled = layers.disabling_setting(agent, *level, handler);
-            let disabled = disabled.or_else(|| hook.missing_trust(agent, dir, handler));
+            let disabled = disabled.or_else(|| {
+                let obstacle = agent.missing_trust(*level, file, dir, handler)?;
+                Some(hook.obstacle_fault(agent, &obstacle))
+            });
             hook.is_enabled = disabled.is_none();
             hook.faults.extend(disabled);
             hook.check_handler(agent, handler);
@@ -69,72 +60,76 @@ pub fn find_in(agent: CodingAgent, dir: &Path, files: &[(Level, PathBuf)]) -> Ve
 }
 
 /// Returns the name of a setting in `files` that turns off all of an agent's hooks.
-pub fn disabling_setting(agent: CodingAgent, files: &[(Level, PathBuf)]) -> Option<&'static str> {
+pub fn disabling_setting(agent: Agent, files: &[(Level, PathBuf)]) -> Option<&'static str> {
     Layers::read(files)
         .switch(agent, Level::User)
         .map(|(name, _)| name)
 }
 
-/// Returns all hooks in the contents of a settings file.
-pub fn handlers(settings: &Value) -> Vec<Handler<'_>> {
-    let mut found = Vec::new();
-    for (event, groups) in settings
-        .get("hooks")
-        .and_then(Value::as_object)
-        .into_iter()
-        .flatten()
-    {
-        for (group_index, group) in json::items(Some(groups)).iter().enumerate() {
-            // Copilot CLI lists its hooks without groups.
-            let members = group
-                .get("hooks")
-                .map_or(std::slice::from_ref(group), |list| json::items(Some(list)));
-            found.extend(members.iter().enumerate().map(|(index, value)| Handler {
-                event,
-                position: (group_index, index),
-                matcher: group.get("matcher").and_then(Value::as_str),
-                value,
-            }));
-        }
-    }
-    found
+pub fn runs_haltgate(handler: &Handler<'_>) -> bool {
+    command_of(handler.value).is_some()
 }
 
-impl Handler<'_> {
-    pub fn runs_haltgate(&self) -> bool {
-        HookCommand::from_handler(self.value).is_some()
-    }
-
-    /// Returns whether this hook asks Haltgate before a tool runs, with a command or over HTTP.
-    pub fn asks_haltgate(&self, agent: CodingAgent) -> bool {
-        agent.hook_events().first() == Some(&self.event)
-            && (self.runs_haltgate() || json::text(self.value, "url").contains("/v1/hooks/claude-code"))
-    }
+/// Returns whether a hook asks Haltgate before a tool runs, with a command or over HTTP.
+pub fn asks_haltgate(agent: Agent, handler: &Handler<'_>) -> bool {
+    let url = json::text(handler.value, "url");
+    let mut paths = agents::all().filter_map(|other| other.http_hook_path());
+    agent.profile().events.first() == Some(&handler.event)
+        && (runs_haltgate(handler) || paths.any(|path| url.contains(path)))
 }
 
-fn check_plugin(level: Level, file: &Path) -> InstalledHook {
-    let (agent, text) = (
-        CodingAgent::OpenCode,
-        std::fs::read_to_string(file).unwrap_or_default(),
+/// Returns the command of a hook in a settings file, if that hook runs Haltgate.
+pub fn command_of(handler: &Value) -> Option<HookCommand> {
+    let mut words = shlex::split(shell_text(handler))?;
+    words.extend(
+        json::items(handler.get("args"))
+            .iter()
+            .filter_map(|word| Some(word.as_str()?.to_owned())),
     );
-    let mut hook = InstalledHook::new(level, file, HookCommand::from_plugin(&text));
+    parse_command(&words)
+}
+
+fn parse_command(words: &[String]) -> Option<HookCommand> {
+    let is_prefix = |word: &&String| {
+        ["exec", "env", ENV_PROGRAM].contains(&word.as_str()) || word.contains('=') && !word.starts_with('/')
+    };
+    let (prefix, rest) = words.split_at_checked(words.iter().take_while(is_prefix).count())?;
+    let [program, subcommand, agent, options @ ..] = rest else {
+        return None;
+    };
+    let name = Path::new(program).file_name()?.to_str()?;
+    if subcommand != "hook" || !(name.starts_with("haltgate") || is_this_executable(program)) {
+        return None;
+    }
+    let options = options
+        .iter()
+        .take_while(|word| !word.starts_with(['|', '&', ';']));
+    Some(HookCommand {
+        agent: SupportedAgent::find(agent)?.0,
+        variables: prefix.iter().filter(|word| word.contains('=')).cloned().collect(),
+        program: program.clone(),
+        options: options.cloned().collect(),
+    })
+}
+
+fn check_plugin(agent: Agent, plugin: &Plugin, level: Level, file: &Path) -> InstalledHook {
+    let text = std::fs::read_to_string(file).unwrap_or_default();
+    let command = (plugin.command_words)(&text).and_then(|words| parse_command(&words));
+    let mut hook = InstalledHook::new(level, file, command);
     if hook
         .command
         .as_ref()
-        .is_none_or(|command| command.plugin(HookOrigin::Settings) != text)
+        .is_none_or(|command| (plugin.text)(command, HookOrigin::Settings) != text)
     {
-        hook.add_fault(
-            agent,
-            "the plugin was altered or is from another version of Haltgate, and it fails open if OpenCode cannot load it",
+        let problem = format!(
+            "the plugin was altered or is from another version of Haltgate, and it fails open if {} cannot load it",
+            agent.title()
         );
+        hook.add_fault(agent, &problem);
     }
-    if variable("OPENCODE_PURE").is_some_and(|value| ["1", "true"].contains(&value.as_str())) {
+    if let Some(obstacle) = (plugin.obstacle)() {
         hook.is_enabled = false;
-        hook.faults.push(Fault {
-            problem: "the plugin is disabled by the variable OPENCODE_PURE, so tools run unchecked"
-                .to_owned(),
-            fix: "remove the variable with `unset OPENCODE_PURE`".to_owned(),
-        });
+        hook.faults.push(hook.obstacle_fault(agent, &obstacle));
     }
     hook.check_command(agent, true);
     hook
@@ -153,18 +148,18 @@ impl InstalledHook {
 
     /// Returns the `haltgate setup` command that manages this hook's file, or else a command that
     /// opens the file in an editor.
-    pub fn repair_command(&self, agent: CodingAgent, dir: &Path, setup_options: &str) -> String {
-        let is_command_hook = self.command.is_some() || agent == CodingAgent::OpenCode;
-        if is_command_hook && self.file == super::user_hook_file(agent) {
+    pub fn repair_command(&self, agent: Agent, dir: &Path, setup_options: &str) -> String {
+        let is_command_hook = self.command.is_some() || agent.plugin().is_some();
+        if is_command_hook && self.file == agent.user_hook_file() {
             format!("haltgate setup {}{setup_options}", agent.name())
-        } else if is_command_hook && self.file == super::project_hook_file(agent, dir) {
+        } else if is_command_hook && self.file == agent.project_hook_file(dir) {
             format!("haltgate setup {} --project{setup_options}", agent.name())
         } else {
             edit_command(&self.file)
         }
     }
 
-    fn fault(&self, agent: CodingAgent, problem: &str) -> Fault {
+    fn fault(&self, agent: Agent, problem: &str) -> Fault {
         let dir = std::env::current_dir().unwrap_or_default();
         Fault {
             problem: problem.to_owned(),
@@ -172,27 +167,28 @@ impl InstalledHook {
         }
     }
 
-    fn add_fault(&mut self, agent: CodingAgent, problem: &str) {
+    fn obstacle_fault(&self, agent: Agent, obstacle: &Obstacle) -> Fault {
+        match obstacle.fix {
+            Some(fix) => Fault::new(obstacle.problem, fix),
+            None => self.fault(agent, obstacle.problem),
+        }
+    }
+
+    fn add_fault(&mut self, agent: Agent, problem: &str) {
         self.faults.push(self.fault(agent, problem));
     }
 
     /// Checks the fields that surround the command.
-    fn check_handler(&mut self, agent: CodingAgent, handler: &Handler<'_>) {
-        const JQ_FILTER: &str = r#"(.hooks.PreToolUse[].hooks[] | select(tostring | test("hooks?[ /]claude-code"))).onFailure = "block""#;
-        let has_on_failure = json::text(handler.value, "onFailure") == "block";
+    fn check_handler(&mut self, agent: Agent, handler: &Handler<'_>) {
+        let repair = agent.fail_closed_repair(&self.file, handler.value);
         let is_beyond_setup = self.command.is_none() || self.level == Level::Managed;
-        if agent == CodingAgent::ClaudeCode && !has_on_failure && is_beyond_setup {
+        if is_beyond_setup && let Some(repair) = &repair {
             // `setup` cannot repair an HTTP hook or managed settings, but this command can.
-            let file = quote(&self.file.to_string_lossy());
             self.faults.push(Fault {
                 problem: "the hook fails open, because the tool runs if the hook gives no answer".to_owned(),
-                fix: format!(
-                    "make it fail closed with `jq '{JQ_FILTER}' {file} > {file}.new && mv {file}.new {file}`"
-                ),
+                fix: format!("make it fail closed with `{repair}`"),
             });
-        } else if !blocks_on_failure(agent, handler.value)
-            || agent == CodingAgent::ClaudeCode && !has_on_failure
-        {
+        } else if !blocks_on_failure(agent, handler.value) || repair.is_some() {
             self.add_fault(
                 agent,
                 "the hook fails open, because the tool runs if the command fails",
@@ -214,11 +210,10 @@ impl InstalledHook {
             );
         }
         let (timeout, deadline) = (
-            timeout(agent, handler.value),
+            agent.hook_timeout(handler.value),
             self.command.as_ref().map(HookCommand::deadline),
         );
-        let blocks_on_timeout =
-            has_on_failure && matches!(agent, CodingAgent::ClaudeCode | CodingAgent::Codex);
+        let blocks_on_timeout = agent.blocks_on_timeout(handler.value);
         if let Some(deadline) = deadline.filter(|deadline| timeout <= *deadline && !blocks_on_timeout) {
             let problem = format!(
                 "the hook fails open, because its timeout of {timeout:?} ends before its own deadline of {deadline:?}"
@@ -228,11 +223,11 @@ impl InstalledHook {
     }
 
     /// Checks the agent and the files that the command names.
-    fn check_command(&mut self, agent: CodingAgent, blocks_on_failure: bool) {
+    fn check_command(&mut self, agent: Agent, blocks_on_failure: bool) {
         let Some(command) = self.command.clone() else {
             return;
         };
-        if command.agent != agent {
+        if command.agent.name() != agent.name() {
             self.add_fault(
                 agent,
                 &format!("the hook is the one for {}", command.agent.title()),
@@ -259,49 +254,6 @@ impl InstalledHook {
             );
         }
     }
-
-    /// Returns a fault if the agent skips the hook because the user has not trusted something.
-    fn missing_trust(&self, agent: CodingAgent, dir: &Path, handler: &Handler<'_>) -> Option<Fault> {
-        match agent {
-            CodingAgent::Codex => {
-                let config = read(&codex_trust::config_file()).unwrap_or_default();
-                let entry = codex_trust::entry(&config, &self.file, handler).unwrap_or(&Value::Null);
-                let trusts = |dir: &Path| {
-                    let project = config
-                        .get("projects")
-                        .and_then(|projects| projects.get(dir.to_str()?));
-                    project.is_some_and(|project| json::text(project, "trust_level") == "trusted")
-                };
-                if json::text(entry, "trusted_hash") != codex_trust::hash(handler) {
-                    Some(self.fault(
-                        agent,
-                        "the hook fails open, because Codex has not trusted it and skips it",
-                    ))
-                } else if entry.get("enabled") == Some(&Value::Bool(false)) {
-                    Some(self.fault(agent, "the hook is disabled in Codex, so tools run unchecked"))
-                } else if self.level == Level::Project && !trusts(dir) && !trusts(repository_root(dir)) {
-                    Some(Fault {
-                        problem: "Codex skips the hook, because you have not trusted this project".to_owned(),
-                        fix: "trust the project when you start `codex`".to_owned(),
-                    })
-                } else {
-                    None
-                }
-            }
-            CodingAgent::Gemini => {
-                let folders = read(&user_dir(agent).join("trustedFolders.json"))?;
-                let rule = dir.ancestors().find_map(|dir| folders.get(dir.to_str()?))?;
-                let is_overridden =
-                    variable("GEMINI_CLI_TRUST_WORKSPACE").is_some_and(|value| value == "true");
-                (rule == "DO_NOT_TRUST" && !is_overridden).then(|| Fault {
-                    problem: "Gemini CLI runs no hooks here, because you do not trust this folder".to_owned(),
-                    fix: "trust it with `/permissions` in Gemini CLI, or use `haltgate run -- gemini`"
-                        .to_owned(),
-                })
-            }
-            _ => None,
-        }
-    }
 }
 
 /// The contents of an agent's settings files, in increasing order of precedence.
@@ -318,34 +270,29 @@ impl<'a> Layers<'a> {
     }
 
     /// Returns the name and the file of a setting that turns off all hooks at `level`.
-    fn switch(&self, agent: CodingAgent, level: Level) -> Option<(&'static str, &'a Path)> {
-        let settings: &[(&str, bool)] = match agent {
-            CodingAgent::ClaudeCode if level == Level::Managed => &[],
-            CodingAgent::ClaudeCode => &[("disableAllHooks", true), ("allowManagedHooksOnly", true)],
-            CodingAgent::Codex => &[("features.hooks", false), ("features.codex_hooks", false)],
-            CodingAgent::Gemini => &[("hooksConfig.enabled", false)],
-            CodingAgent::Copilot | CodingAgent::OpenCode => &[("disableAllHooks", true)],
-        };
-        settings.iter().find_map(|(name, off)| {
-            let pointer = format!("/{}", name.replace('.', "/"));
+    fn switch(&self, agent: Agent, level: Level) -> Option<(&'static str, &'a Path)> {
+        agent.off_switches(level).iter().find_map(|(name, off)| {
             let mut layers = self.0.iter().rev();
             let (file, value) =
-                layers.find_map(|(_, file, layer)| Some((*file, layer.pointer(&pointer)?)))?;
+                layers.find_map(|(_, file, layer)| Some((*file, layer.pointer(&pointer(name))?)))?;
             (value.as_bool() == Some(*off)).then_some((*name, file))
         })
     }
 
     /// Returns a fault if a setting turns off a hook at `level`.
-    fn disabling_setting(&self, agent: CodingAgent, level: Level, handler: &Handler<'_>) -> Option<Fault> {
+    fn disabling_setting(&self, agent: Agent, level: Level, handler: &Handler<'_>) -> Option<Fault> {
         let list = || {
             let name = handler
                 .value
                 .get("name")
                 .or_else(|| handler.value.get("command"))?;
-            let mut layers = self.0.iter();
-            let (_, file, _) = layers
-                .find(|(.., layer)| json::items(layer.pointer("/hooksConfig/disabled")).contains(name))?;
-            Some(("hooksConfig.disabled", *file))
+            agents::all().find_map(|other| {
+                let setting = other.disabled_hooks_setting()?;
+                let mut layers = self.0.iter();
+                let (_, file, _) = layers
+                    .find(|(.., layer)| json::items(layer.pointer(&pointer(setting))).contains(name))?;
+                Some((setting, *file))
+            })
         };
         let (name, file) = self.switch(agent, level).or_else(list)?;
         Some(Fault {
@@ -356,7 +303,7 @@ impl<'a> Layers<'a> {
 }
 
 /// Returns whether the agent blocks the tool if the hook crashes or cannot start.
-fn blocks_on_failure(agent: CodingAgent, handler: &Value) -> bool {
+fn blocks_on_failure(agent: Agent, handler: &Value) -> bool {
     let command = shell_text(handler).trim_end();
     let has_suffix = command.ends_with(FAIL_CLOSED_SUFFIX);
     // Any other operator, as in `|| true`, can hide the hook's exit status.
@@ -364,26 +311,10 @@ fn blocks_on_failure(agent: CodingAgent, handler: &Value) -> bool {
     let hides_status = words
         .iter()
         .any(|word| word.starts_with(['|', '&']) || word.ends_with(';'));
-    !hides_status
-        && match agent {
-            CodingAgent::ClaudeCode | CodingAgent::Codex => {
-                has_suffix || json::text(handler, "onFailure") == "block"
-            }
-            CodingAgent::Gemini => has_suffix,
-            CodingAgent::Copilot | CodingAgent::OpenCode => true,
-        }
+    !hides_status && (has_suffix || agent.blocks_on_failure(handler))
 }
 
-/// Returns the time after which the agent stops waiting for a hook.
-fn timeout(agent: CodingAgent, handler: &Value) -> Duration {
-    let number = |name| handler.get(name).and_then(Value::as_u64);
-    match agent {
-        CodingAgent::Gemini => Duration::from_millis(number("timeout").unwrap_or(60_000)),
-        CodingAgent::Copilot => Duration::from_secs(number("timeoutSec").or(number("timeout")).unwrap_or(30)),
-        _ => Duration::from_secs(number("timeout").unwrap_or(600)),
-    }
-}
-
-pub fn edit_command(file: &Path) -> String {
-    format!("$EDITOR {}", quote(&file.to_string_lossy()))
+/// Returns the JSON pointer for a setting such as `features.hooks`.
+fn pointer(setting: &str) -> String {
+    format!("/{}", setting.replace('.', "/"))
 }

@@ -1,0 +1,39 @@
+//! Connects coding agents, such as Claude Code, to Haltgate.
+//!
+//! | Module | What it does |
+//! |---|---|
+//! | [`hook`] | Checks a tool call, or reports its outcome |
+//! | [`run`] | Runs a command behind the model proxy, with hooks if it is a coding agent |
+//! | [`setup`] | Adds hooks to an agent's settings, or removes them |
+//! | [`doctor`] | Finds the faults of the installed hooks |
+//!
+//! These modules never ask which agent they serve. The trait in `agent.rs` describes how agents
+//! differ, and each agent implements it in one module in `agents/`.
+//!
+//! Deciding an event belongs in `http-api`, the model proxy in `proxy`, and the choice of a cluster
+//! in `local-node`. Command-line arguments and the printing of results belong in `cli`.
+//!
+//! # Adding a coding agent
+//!
+//! 1. Implement `CodingAgent` in `agents/NAME.rs`. Check each default method against the real agent.
+//! 2. In `agents.rs`, declare the module and add the agent to `ALL`.
+//! 3. Describe its tools in `base.toml` and `harmless_tools.toml` in `crates/wire/presets`.
+
+#![deny(missing_docs)]
+
+mod agent;
+mod agents;
+mod base_urls;
+pub mod doctor;
+pub mod hook;
+mod installed_hooks;
+mod mcp_servers;
+pub mod run;
+mod settings;
+pub mod setup;
+
+pub use agent::{ApprovalPrompt, Fault, HookOrigin, RedirectError};
+pub use agents::{SupportedAgent, session_id_from_environment};
+pub use settings::SettingsError;
+pub use settings::file_change::FileChange;
+pub use settings::shell::quote;

@@ -5,31 +5,20 @@
 //! tool's name could refer must start the proxy. A definition alone proves nothing, because the agent
 //! may not have loaded it, so that proxy must also be running.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use haltgate_local_node::agent_connection::EnclosingRun;
 use serde_json::Value;
 
-use super::hook_command::is_this_executable;
-use super::options::option_values;
-use super::{
-    claude_state_file, json, opencode_files, project_dirs, read, repository_root, settings_files, user_dir,
-};
-use crate::args::CodingAgent;
-use crate::command::agent_connection::{EnclosingRun, variable};
-
-/// The built-in tools of OpenCode and Copilot CLI whose names look like those of MCP tools.
-const BUILT_IN_PREFIXES: [&str; 6] = [
-    "apply_patch",
-    "plan_enter",
-    "plan_exit",
-    "list_mcp_",
-    "read_mcp_",
-    "github-mcp-server-",
-];
+use crate::agent::{Agent, McpNames};
+use crate::agents;
+use crate::settings::options::option_values;
+use crate::settings::shell::is_this_executable;
+use crate::settings::{json, repository_root};
 
 /// The configured servers to which a tool's name could refer.
 pub struct Candidates {
-    agent: CodingAgent,
+    agent: Agent,
     tool: String,
     /// The name and the definition of each server.
     servers: Vec<(String, Value)>,
@@ -37,10 +26,11 @@ pub struct Candidates {
 
 impl Candidates {
     /// `tool` is the agent's own name for the tool.
-    pub fn find(agent: CodingAgent, tool: &str, project_dir: &Path) -> Self {
-        let is_built_in = BUILT_IN_PREFIXES.iter().any(|prefix| tool.starts_with(prefix));
+    pub fn find(agent: Agent, tool: &str, project_dir: &Path) -> Self {
+        let mut built_in = agents::all().flat_map(|other| other.profile().mcp_names.built_in_prefixes);
+        let is_built_in = built_in.any(|prefix| tool.starts_with(prefix));
         // Most calls are for tools such as `Bash`, which need no file to be read.
-        let (start, separator) = name_format(agent);
+        let McpNames { start, separator, .. } = agent.profile().mcp_names;
         let may_be_mcp = !is_built_in && tool.starts_with(start) && tool.contains(separator);
         let mut servers = if may_be_mcp {
             servers(agent, project_dir)
@@ -82,65 +72,23 @@ impl Candidates {
     }
 }
 
-/// Returns the text before and after the server's name in the names of its tools.
-const fn name_format(agent: CodingAgent) -> (&'static str, &'static str) {
-    match agent {
-        CodingAgent::ClaudeCode | CodingAgent::Codex => ("mcp__", "__"),
-        CodingAgent::Gemini => ("mcp_", "_"),
-        CodingAgent::Copilot => ("", "-"),
-        CodingAgent::OpenCode => ("", "_"),
-    }
-}
-
 /// Returns the rest of the tool's name, if it starts with the agent's prefix for `server`.
-fn strip_server<'a>(agent: CodingAgent, server: &str, tool: &'a str) -> Option<&'a str> {
-    let kept = match agent {
-        CodingAgent::Codex => "",
-        CodingAgent::Gemini => "-.:",
-        _ => "-",
-    };
+fn strip_server<'a>(agent: Agent, server: &str, tool: &'a str) -> Option<&'a str> {
+    let McpNames {
+        start,
+        separator,
+        kept,
+        ..
+    } = agent.profile().mcp_names;
     let server = server.replace(|c: char| !c.is_ascii_alphanumeric() && !kept.contains(c), "_");
-    let (start, separator) = name_format(agent);
     tool.strip_prefix(start)?
         .strip_prefix(&server)?
         .strip_prefix(separator)
 }
 
 /// Returns every definition of a server that the agent could use in `dir`.
-fn servers(agent: CodingAgent, dir: &Path) -> Vec<(String, Value)> {
-    let (key, files): (_, Vec<PathBuf>) = match agent {
-        CodingAgent::ClaudeCode => {
-            let mut files = vec![
-                claude_state_file(),
-                Path::new(super::CLAUDE_MANAGED_DIR).join("managed-mcp.json"),
-            ];
-            files.extend(dir.ancestors().map(|dir| dir.join(".mcp.json")));
-            ("mcpServers", files)
-        }
-        CodingAgent::Codex | CodingAgent::Gemini => {
-            let files = settings_files(agent, dir).into_iter().map(|(_, file)| file);
-            (
-                if agent == CodingAgent::Codex {
-                    "mcp_servers"
-                } else {
-                    "mcpServers"
-                },
-                files.collect(),
-            )
-        }
-        CodingAgent::Copilot => {
-            let mut files = vec![user_dir(agent).join("mcp-config.json")];
-            for dir in project_dirs(dir) {
-                files.extend([".mcp.json", ".github/mcp.json"].map(|name| dir.join(name)));
-            }
-            ("mcpServers", files)
-        }
-        CodingAgent::OpenCode => ("mcp", opencode_files(dir)),
-    };
-    let mut layers = Vec::from_iter(files.iter().filter_map(|file| read(file)));
-    if agent == CodingAgent::OpenCode {
-        layers.extend(variable("OPENCODE_CONFIG_CONTENT").and_then(|text| json::parse(&text)));
-    }
+fn servers(agent: Agent, dir: &Path) -> Vec<(String, Value)> {
+    let (key, layers) = agent.mcp_settings(dir);
     let mut servers = Vec::new();
     for layer in &layers {
         // Claude Code keeps a project's private servers in the user's file.

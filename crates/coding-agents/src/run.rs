@@ -8,17 +8,15 @@
 //! A coding agent also gets Haltgate's hooks for the run. Hooks and MCP proxies find the run
 //! through its record, and use its session.
 
-mod base_urls;
 mod child;
-mod claude_code;
-mod codex;
 mod coding_agents;
+mod error;
 mod hooks;
-mod opencode;
 mod single_evaluation;
 mod summary;
 
 use std::ffi::OsString;
+use std::fmt;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -27,7 +25,7 @@ use haltgate_client::remote::{
     APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, PROXY_CERT_VARIABLE, PROXY_KEY_VARIABLE,
 };
 use haltgate_client::{Client, Credentials, attempt_token};
-use haltgate_decision::NanoUsd;
+use haltgate_local_node::agent_connection::{AgentConnection, EnclosingRun, RunRecord, is_agent, variable};
 use haltgate_proxy::{Proxy, SingleRun};
 use haltgate_terminal::output;
 use haltgate_wire::proto::shackle::v1 as sp;
@@ -35,15 +33,11 @@ use tokio::process::Command;
 use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
-use self::base_urls::Upstreams;
 use self::child::Signals;
-use self::coding_agents::Agent;
-use self::opencode::OpenCode;
-use crate::args::Run;
-use crate::command::agent_connection::{AgentConnection, EnclosingRun, RunRecord, is_agent, variable};
-use crate::command::guard;
-use crate::connection::dollars_to_nanos;
-use crate::error::CliError;
+use self::coding_agents::Redirections;
+pub use self::error::RunError;
+use crate::agents;
+use crate::base_urls::{self, Upstreams};
 
 /// How long requests may continue after the command has exited. Only processes that it left behind
 /// can still be waiting for them.
@@ -53,40 +47,63 @@ const REPORT_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// The length at which the program's name is truncated in the session's metadata.
 const PROGRAM_CHARS_MAX: usize = 64;
 
+/// The options of [`run`].
+pub struct Options {
+    /// The budget and the rules of the run.
+    pub limits: sp::GuardConfig,
+    /// The name of the run. The default is a random name.
+    pub name: Option<String>,
+    /// Whether to only meter model calls, without adding hooks or checking tool calls.
+    pub no_tool_checks: bool,
+    /// The output limit that is added to a request that has none.
+    pub default_max_output_tokens: u64,
+    /// The command and its arguments.
+    pub command: Vec<OsString>,
+}
+
+// The command is left out, because it can contain a prompt or a key.
+impl fmt::Debug for Options {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("Options")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
 /// Runs the command. Returns only if it could not be started, and otherwise exits as it did.
-pub async fn run(args: Run) -> Result<(), CliError> {
-    let limits = limits(&args)?;
+pub async fn run(options: Options) -> Result<(), RunError> {
+    let limits = options.limits;
     let budget = limits
         .budget_usd
         .map(|usd| haltgate_wire::money::dollars("budget_usd", usd));
-    let budget = budget.transpose().map_err(CliError::usage)?;
+    let budget = budget.transpose().map_err(RunError::Budget)?;
     let mut connection = AgentConnection::open_for_run().await?;
     let (client, is_local) = (connection.client.clone(), connection.is_local());
     let registration = sp::RegisterRequest {
-        session_key: args
+        session_key: options
             .name
             .clone()
             .unwrap_or_else(|| format!("run-{}", attempt_token())),
         framework: "haltgate-run".to_owned(),
         // The arguments are not recorded, because they can contain a prompt or a key.
-        metadata: [("program".to_owned(), program_name(&args.command))].into(),
+        metadata: [("program".to_owned(), program_name(&options.command))].into(),
         limits: Some(limits),
         ..sp::RegisterRequest::default()
     };
 
     let mut upstreams = Upstreams::default();
     let mut redirects = base_urls::redirects(&mut upstreams, &variable);
-    redirects.extend(coding_agents::copilot(&mut upstreams, &variable));
+    redirects.extend(agents::all().filter_map(|agent| agent.base_url_variable(&mut upstreams)));
     let dir = std::env::current_dir().unwrap_or_default();
-    let mut agent = Agent::detect(&args.command, &mut upstreams)?;
-    let mut opencode = OpenCode::read(&mut upstreams)?;
+    let Redirections { mut agent, others } = Redirections::prepare(&options.command, &mut upstreams)?;
     // A run on a cluster also works without a writable home directory. It then has no record, and
     // hooks cannot find it.
     let record = connection.record_run(&registration.session_key).ok();
-    if let Some(agent) = agent.as_mut().filter(|_| !args.no_tool_checks) {
+    if let Some(agent) = agent.as_mut().filter(|_| !options.no_tool_checks) {
         connection.ensure_guard().await?;
         match record {
-            Some(_) => agent.add_hooks(&args.command, &dir)?,
+            Some(_) => agent.add_hooks(&options.command, &dir)?,
             None => output::note(
                 "hooks need a writable state directory, so the model proxy checks the tool calls",
             ),
@@ -95,10 +112,10 @@ pub async fn run(args: Run) -> Result<(), CliError> {
     let config = haltgate_proxy::Config {
         listen: (Ipv4Addr::LOCALHOST, 0).into(),
         upstreams: upstreams.into_list(),
-        check_tool_calls: !args.no_tool_checks,
-        default_max_output_tokens: args.default_max_output_tokens,
+        check_tool_calls: !options.no_tool_checks,
+        default_max_output_tokens: options.default_max_output_tokens,
         shutdown_timeout: SHUTDOWN_TIMEOUT,
-        ..proxy::Config::default()
+        ..haltgate_proxy::Config::default()
     };
     let path_secret = attempt_token().replace('-', "");
     let single_run = SingleRun {
@@ -110,18 +127,16 @@ pub async fn run(args: Run) -> Result<(), CliError> {
             .map(|record| single_evaluation::delegation(record, dir)),
     };
     let proxy = Proxy::bind(config, client.clone(), Some(single_run)).await;
-    let proxy = proxy.map_err(|error| {
-        CliError::usage(error).with_hint("check the base URL variables, such as OPENAI_BASE_URL")
-    })?;
+    let proxy = proxy.map_err(RunError::Proxy)?;
 
-    let mut words = args.command;
+    let mut words = options.command;
     let mut variables = Vec::from_iter(redirects.iter().map(|redirect| redirect.resolve(&proxy)));
     variables.extend(base_urls::no_proxy(&variable));
     variables.push(("HALTGATE_PROXY_URL", format!("{}/{path_secret}", proxy.origin())));
     variables.extend(record.as_ref().map(RunRecord::variable));
-    let settings_dir = agent.map(|agent| agent.configure(&proxy, &mut words, &mut variables, &mut opencode));
+    let settings_dir = agent.map(|agent| agent.configure(&proxy, &mut words, &mut variables));
     let settings_dir = settings_dir.transpose()?;
-    variables.push(opencode.variable(&proxy));
+    variables.extend(others.into_iter().map(|resolve| resolve(&proxy)));
     let mut command = command(&words, variables);
 
     // Register now, so that the command does not start if its limits cannot be enforced.
@@ -130,7 +145,7 @@ pub async fn run(args: Run) -> Result<(), CliError> {
     connection.keep_node_running();
     let (totals, (stop, stopped)) = (proxy.totals(), oneshot::channel::<()>());
     let serving = tokio::spawn(proxy.serve(async { drop(stopped.await) }));
-    let mut signals = Signals::listen().map_err(CliError::failure)?;
+    let mut signals = Signals::listen().map_err(RunError::Signals)?;
     let result = tokio::select! {
         result = child::run(&mut command, &mut signals) => result,
         never = summary::warn_about_wrong_charges(&totals, is_local) => match never {},
@@ -159,39 +174,24 @@ pub async fn run(args: Run) -> Result<(), CliError> {
             child::exit_like(status)
         }
         Err(error) => {
-            let program = command.as_std().get_program().display();
-            output::error(&CliError::failure(&error).context(format!("cannot run {program}")));
-            child::exit_not_started(&error)
+            let (program, kind) = (command.as_std().get_program(), error.kind());
+            output::error(&RunError::NotStarted(program.into(), error));
+            child::exit_not_started(kind)
         }
     }
 }
 
-/// Returns the limits of the run. If both the guard file and `--budget` set a budget, the lower one
-/// applies.
-fn limits(args: &Run) -> Result<sp::GuardConfig, CliError> {
-    let file = args.guard.as_deref().map(guard::files::read);
-    let mut limits = file.transpose()?.unwrap_or_default();
-    if let Some(budget) = &args.budget {
-        let budget = haltgate_wire::money::to_dollars(NanoUsd::new(dollars_to_nanos(budget)?));
-        let in_file = limits.budget_usd.filter(|usd| *usd > 0.0);
-        limits.budget_usd = Some(in_file.map_or(budget, |usd| usd.min(budget)));
-    }
-    Ok(limits)
-}
-
-fn registration_error(status: Status, is_local: bool) -> CliError {
+fn registration_error(status: Status, is_local: bool) -> RunError {
     let code = status.code();
     let field = haltgate_client::error_detail(&status).unwrap_or_default().field;
     let is_price =
         ["limits.model_prices", "limits.other_models", "limits.tool_prices"].contains(&field.as_str());
-    let error = CliError::from(status).context("cannot start the run");
     match code {
-        Code::InvalidArgument if is_local && is_price => error.with_hint(
-            "move the prices to their own file, and set them for all runs with `haltgate local guard put org/local FILE`",
-        ),
-        Code::InvalidArgument | Code::FailedPrecondition | Code::ResourceExhausted => error,
-        _ => error
-            .with_hint("check that the cluster is running, and that the HALTGATE_* variables are correct"),
+        Code::InvalidArgument if is_local && is_price => RunError::PricesInLimits(status.into()),
+        Code::InvalidArgument | Code::FailedPrecondition | Code::ResourceExhausted => {
+            RunError::Rejected(status.into())
+        }
+        _ => RunError::Registration(status.into()),
     }
 }
 

@@ -1,32 +1,20 @@
-//! Reads the settings of coding agents, for `setup`, `run`, `hook` and `doctor`.
-//!
-//! This file has the locations of each agent's settings. The module never changes those settings.
+//! The parts of reading and changing settings that are the same for every coding agent.
 
-pub mod codex_trust;
-pub mod hook_command;
-pub mod installed_hooks;
+pub mod file_change;
+pub mod handlers;
 pub mod json;
-pub mod mcp_servers;
 pub mod options;
+pub mod shell;
 
+use std::fmt::Display;
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
+use haltgate_local_node::NodeError;
+use haltgate_local_node::agent_connection::variable;
+use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
 use serde_json::Value;
-
-use crate::args::CodingAgent;
-use crate::command::agent_connection::variable;
-
-pub const CLAUDE_MANAGED_DIR: &str = if cfg!(target_os = "macos") {
-    "/Library/Application Support/ClaudeCode"
-} else {
-    "/etc/claude-code"
-};
-const GEMINI_SYSTEM_FILE: &str = if cfg!(target_os = "macos") {
-    "/Library/Application Support/GeminiCli/settings.json"
-} else {
-    "/etc/gemini-cli/settings.json"
-};
 
 /// The owner of a settings file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,112 +24,37 @@ pub enum Level {
     Managed,
 }
 
-/// Returns the directory with the user's settings for an agent.
-pub fn user_dir(agent: CodingAgent) -> PathBuf {
-    match agent {
-        CodingAgent::ClaudeCode => directory("CLAUDE_CONFIG_DIR", ".claude"),
-        CodingAgent::Codex => directory("CODEX_HOME", ".codex"),
-        CodingAgent::Gemini => directory("GEMINI_CLI_HOME", "").join(".gemini"),
-        CodingAgent::Copilot => directory("COPILOT_HOME", ".copilot"),
-        CodingAgent::OpenCode => directory("XDG_CONFIG_HOME", ".config").join("opencode"),
-    }
+/// The files that can configure an agent's hooks, in increasing order of precedence.
+#[derive(Default)]
+pub struct SettingsFiles {
+    pub user: Vec<PathBuf>,
+    pub project: Vec<PathBuf>,
+    pub managed: Vec<PathBuf>,
 }
 
-/// Returns the file to which `haltgate setup` adds the user's hooks.
-pub fn user_hook_file(agent: CodingAgent) -> PathBuf {
-    user_dir(agent).join(match agent {
-        CodingAgent::ClaudeCode | CodingAgent::Gemini => "settings.json",
-        CodingAgent::Codex => "hooks.json",
-        CodingAgent::Copilot => "hooks/haltgate.json",
-        CodingAgent::OpenCode => "plugins/haltgate.js",
-    })
-}
-
-/// Returns the file to which `haltgate setup --project` adds hooks when it runs in `dir`.
-pub fn project_hook_file(agent: CodingAgent, dir: &Path) -> PathBuf {
-    let root = repository_root(dir);
-    match agent {
-        // The hook contains paths on this machine, so it does not belong in the shared file.
-        CodingAgent::ClaudeCode => root.join(".claude/settings.local.json"),
-        CodingAgent::Codex => root.join(".codex/hooks.json"),
-        CodingAgent::Gemini => dir.join(".gemini/settings.json"),
-        CodingAgent::Copilot => root.join(".github/hooks/haltgate.json"),
-        CodingAgent::OpenCode => root.join(".opencode/plugins/haltgate.js"),
-    }
-}
-
-/// Returns the existing files that configure an agent's hooks in `dir`, in increasing order of
-/// precedence.
-pub fn settings_files(agent: CodingAgent, dir: &Path) -> Vec<(Level, PathBuf)> {
-    let (home, root) = (user_dir(agent), repository_root(dir));
-    let (mut user, mut project, mut managed) = (vec![user_hook_file(agent)], Vec::new(), Vec::new());
-    match agent {
-        CodingAgent::ClaudeCode => {
-            project
-                .extend(["settings.json", "settings.local.json"].map(|name| dir.join(".claude").join(name)));
-            managed.push(Path::new(CLAUDE_MANAGED_DIR).join("managed-settings.json"));
-            managed.extend(json_files(
-                &Path::new(CLAUDE_MANAGED_DIR).join("managed-settings.d"),
-            ));
-        }
-        CodingAgent::Codex => {
-            user.push(home.join("config.toml"));
-            for dir in project_dirs(dir) {
-                project.extend(["hooks.json", "config.toml"].map(|name| dir.join(".codex").join(name)));
+impl SettingsFiles {
+    /// Returns the files that exist, without duplicates.
+    pub fn existing(self) -> Vec<(Level, PathBuf)> {
+        let Self {
+            user,
+            project,
+            managed,
+        } = self;
+        // In the home directory, the project's files are the user's.
+        let mut files = Vec::<(Level, PathBuf)>::new();
+        for (level, paths) in [
+            (Level::User, user),
+            (Level::Project, project),
+            (Level::Managed, managed),
+        ] {
+            for path in paths {
+                if path.exists() && !files.iter().any(|(_, other)| is_same_file(other, &path)) {
+                    files.push((level, path));
+                }
             }
         }
-        CodingAgent::Gemini => {
-            let system = variable("GEMINI_CLI_SYSTEM_SETTINGS_PATH");
-            managed.push(system.as_deref().unwrap_or(GEMINI_SYSTEM_FILE).into());
-        }
-        CodingAgent::Copilot => {
-            user.extend(json_files(&home.join("hooks")));
-            user.extend(["config.json", "settings.json"].map(|name| home.join(name)));
-            project.extend(json_files(&root.join(".github/hooks")));
-            let settings = root.join(".github/copilot");
-            project.extend(["settings.json", "settings.local.json"].map(|name| settings.join(name)));
-        }
-        CodingAgent::OpenCode => {}
+        files
     }
-    project.push(project_hook_file(agent, dir));
-
-    // In the home directory, the project's files are the user's.
-    let mut files = Vec::<(Level, PathBuf)>::new();
-    for (level, paths) in [
-        (Level::User, user),
-        (Level::Project, project),
-        (Level::Managed, managed),
-    ] {
-        for path in paths {
-            if path.exists() && !files.iter().any(|(_, other)| is_same_file(other, &path)) {
-                files.push((level, path));
-            }
-        }
-    }
-    files
-}
-
-/// Returns Claude Code's file of trusted projects and MCP servers. It can also set variables.
-pub fn claude_state_file() -> PathBuf {
-    directory("CLAUDE_CONFIG_DIR", "").join(".claude.json")
-}
-
-/// Returns the paths of OpenCode's configuration files for `dir`, in increasing order of
-/// precedence.
-pub fn opencode_files(dir: &Path) -> Vec<PathBuf> {
-    let in_dir = |dir: &Path| ["opencode.json", "opencode.jsonc"].map(|name| dir.join(name));
-    let (global, project) = (user_dir(CodingAgent::OpenCode), project_dirs(dir));
-    let mut files = vec![global.join("config.json")];
-    files.extend(in_dir(&global));
-    files.extend(variable("OPENCODE_CONFIG").map(PathBuf::from));
-    files.extend(project.iter().flat_map(|dir| in_dir(dir)));
-    files.extend(project.iter().flat_map(|dir| in_dir(&dir.join(".opencode"))));
-    files.extend(
-        variable("OPENCODE_CONFIG_DIR")
-            .iter()
-            .flat_map(|dir| in_dir(Path::new(dir))),
-    );
-    files
 }
 
 /// Reads a JSON or TOML settings file. Returns `None` if it is missing or invalid.
@@ -151,6 +64,11 @@ pub fn read(path: &Path) -> Option<Value> {
         true => serde_json::to_value(text.parse::<toml::Table>().ok()?).ok(),
         false => json::parse(&text),
     }
+}
+
+/// Reads those of the files that exist and are valid.
+pub fn read_all(files: impl IntoIterator<Item = PathBuf>) -> Vec<Value> {
+    files.into_iter().filter_map(|file| read(&file)).collect()
 }
 
 /// Returns the directory in the variable `name`, or else `default` in the home directory.
@@ -173,7 +91,7 @@ pub fn is_same_file(first: &Path, second: &Path) -> bool {
 
 /// Returns the directories from the root of the repository down to `dir`. Outside a repository,
 /// they start at `/`.
-fn project_dirs(dir: &Path) -> Vec<&Path> {
+pub fn project_dirs(dir: &Path) -> Vec<&Path> {
     let mut dirs = Vec::new();
     for dir in dir.ancestors() {
         dirs.insert(0, dir);
@@ -184,10 +102,72 @@ fn project_dirs(dir: &Path) -> Vec<&Path> {
     dirs
 }
 
-fn json_files(dir: &Path) -> Vec<PathBuf> {
+pub fn json_files(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut files = Vec::from_iter(entries.map(|entry| entry.path()));
     files.retain(|path| path.extension().is_some_and(|extension| extension == "json"));
     files.sort();
     files
+}
+
+/// Returns a path as text for a settings file, which must be UTF-8.
+pub fn path_text(path: &Path) -> Result<String, SettingsError> {
+    path.to_str()
+        .map(str::to_owned)
+        .ok_or_else(|| SettingsError::PathNotUtf8(path.to_owned()))
+}
+
+pub fn invalid_file(path: &Path, reason: &dyn Display) -> SettingsError {
+    SettingsError::InvalidFile(path.to_owned(), reason.to_string())
+}
+
+/// The reason why a hook cannot be added to an agent's settings or removed from them.
+#[derive(Debug, thiserror::Error)]
+pub enum SettingsError {
+    /// A file or directory cannot be used.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// The path of this program is unknown.
+    #[error(transparent)]
+    NoExecutable(NodeError),
+    /// This path cannot be written to a settings file.
+    #[error("the path {0} is not valid UTF-8")]
+    PathNotUtf8(PathBuf),
+    /// The user must first correct this file, for this reason.
+    #[error("{0}: {1}")]
+    InvalidFile(PathBuf, String),
+    /// Another file has the name of Haltgate's plugin.
+    #[error("{0}: the file is not Haltgate's plugin")]
+    ForeignPlugin(PathBuf),
+    /// This file has changed since it was read.
+    #[error("{0} was changed by another program in the meantime")]
+    ConcurrentChange(PathBuf),
+    /// This file cannot be written.
+    #[error("cannot write {0}: {1}")]
+    Write(PathBuf, io::Error),
+}
+
+impl Diagnostic for SettingsError {
+    fn exit_status(&self) -> ExitStatus {
+        match self {
+            Self::File(error) => error.exit_status(),
+            Self::NoExecutable(error) => error.exit_status(),
+            Self::PathNotUtf8(_) | Self::InvalidFile(..) | Self::ForeignPlugin(_) => ExitStatus::Usage,
+            Self::ConcurrentChange(_) | Self::Write(..) => ExitStatus::Failure,
+        }
+    }
+
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::File(error) => error.hint(),
+            Self::NoExecutable(error) => error.hint(),
+            Self::InvalidFile(path, _) => Some(format!(
+                "nothing was changed; correct the file with `{}`, and try again",
+                shell::edit_command(path)
+            )),
+            Self::ForeignPlugin(_) => Some("nothing was changed; rename the file, and try again".to_owned()),
+            Self::ConcurrentChange(_) => Some("run this command again".to_owned()),
+            _ => None,
+        }
+    }
 }

@@ -3,96 +3,144 @@
 //! The command first computes the new text of every file, so that it can show the change, and so
 //! that an invalid file stops it before it has changed anything.
 
-mod file_change;
+mod error;
 mod hook_edits;
 mod originals;
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 
 use haltgate_client::remote::CLUSTER_TIMEOUT;
 use haltgate_client::request_id;
 use haltgate_decision::Digest;
+use haltgate_local_node::agent_connection::{AgentConnection, Cluster, ConnectionOptions};
 use haltgate_local_node::files::{AtomicFile, create_private_dir};
 use haltgate_local_node::local_node::{AGENT_SCOPE, state_dir};
-use haltgate_terminal::output::{self, outln};
+use haltgate_terminal::{file_error, output};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1 as sp;
-use serde_json::json;
-use tonic::Code;
+use tonic::{Code, Status};
 
-use self::file_change::FileChange;
-use crate::args::{ApprovalPrompt, CodingAgent, Output, Setup};
-use crate::command::agent_connection::{AgentConnection, Cluster, preset_guard};
-use crate::command::agent_settings::hook_command::{HookCommand, path_text};
-use crate::command::agent_settings::{self, Level, installed_hooks, is_same_file};
-use crate::command::guard;
-use crate::error::{CliError, file_error};
+pub use self::error::SetupError;
+use crate::agent::{ApprovalPrompt, HookCommand};
+use crate::agents::SupportedAgent;
+use crate::installed_hooks;
+use crate::settings::file_change::FileChange;
+use crate::settings::{Level, is_same_file, path_text};
 
-pub async fn run(args: Setup, output: Output) -> Result<(), CliError> {
-    let dir = std::env::current_dir()
-        .map_err(|error| CliError::failure(error).context("cannot find the current directory"))?;
-    let file = match args.project {
-        true => agent_settings::project_hook_file(args.agent, &dir),
-        false => agent_settings::user_hook_file(args.agent),
-    };
-    let target = Target {
-        private_file: state_dir()?
-            .join("setup")
-            .join(Digest::sha256(path_text(&file)?.as_bytes()).to_string()),
-        args,
-        output,
-        dir,
-        file,
-    };
-    match target.args.undo {
-        true => target.undo(),
-        false => target.install().await,
-    }
+/// The options of a [`Target`].
+#[derive(Debug)]
+pub struct Options {
+    /// The coding agent whose settings to change.
+    pub agent: SupportedAgent,
+    /// Whether to change the settings of the current project instead of the user's.
+    pub project: bool,
+    /// The file from which the new guard was read, if any. The instructions name it.
+    pub guard_file: Option<PathBuf>,
+    /// Where approval requests are answered. The default is the earlier choice.
+    pub approvals: Option<ApprovalPrompt>,
+    /// The cluster that the hooks use.
+    pub connection: ConnectionOptions,
 }
 
 /// The settings file that the command changes.
-struct Target {
-    args: Setup,
-    output: Output,
+#[derive(Debug)]
+pub struct Target {
+    options: Options,
     dir: PathBuf,
     file: PathBuf,
     /// The path, without its extension, of the files that Haltgate keeps for this settings file.
     private_file: PathBuf,
 }
 
+/// A plan for adding the hooks.
+pub struct Installation {
+    /// The changes to the agent's files.
+    pub changes: Vec<FileChange>,
+    /// A description of any effect other than those changes.
+    pub note: Option<String>,
+    guard: Option<sp::GuardConfig>,
+    cluster: Option<Cluster>,
+    command: HookCommand,
+    is_local: bool,
+}
+
+// The hook's command is left out, because its variables can contain secrets.
+impl fmt::Debug for Installation {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("Installation")
+            .field("changes", &self.changes)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A plan for removing the hooks.
+#[derive(Debug)]
+pub struct Removal {
+    /// The changes to the agent's files.
+    pub changes: Vec<FileChange>,
+    created_dirs: Vec<PathBuf>,
+}
+
+/// Receives the comparison of the old and the new guard after a guard was replaced.
+pub type OnGuardReplaced = fn(Result<admin::GuardsPreviewResponse, Status>);
+
 impl Target {
-    async fn install(&self) -> Result<(), CliError> {
-        let (agent, guard) = (self.args.agent, self.requested_guard()?);
+    /// Selects the settings file for the current directory.
+    pub fn new(options: Options) -> Result<Self, SetupError> {
+        let dir = std::env::current_dir().map_err(SetupError::NoCurrentDir)?;
+        let file = match options.project {
+            true => options.agent.0.project_hook_file(&dir),
+            false => options.agent.0.user_hook_file(),
+        };
+        Ok(Self {
+            private_file: state_dir()?
+                .join("setup")
+                .join(Digest::sha256(path_text(&file)?.as_bytes()).to_string()),
+            options,
+            dir,
+            file,
+        })
+    }
+
+    /// Plans to add the hooks, and to replace the local guard with `guard`. This changes nothing.
+    pub fn plan_installation(&self, guard: Option<sp::GuardConfig>) -> Result<Installation, SetupError> {
+        let agent = self.options.agent.0;
         let previous = self.previous_command()?;
-        let cluster = Cluster::configured(&self.args.connection)?;
+        let cluster = Cluster::configured(&self.options.connection)?;
         let command = self.command(cluster.as_ref(), previous.as_ref())?;
         let is_local = command.option("--url").is_none() && command.variables.is_empty();
         if guard.is_some() && !is_local {
-            return Err(
-                CliError::usage("--preset and --guard apply only to the local node")
-                    .with_hint("ask the cluster's administrator to run `haltgate guard put SCOPE FILE`"),
-            );
+            return Err(SetupError::GuardNeedsLocalNode);
         }
-        if command.option("--approvals").is_some()
-            && !(is_local && matches!(agent, CodingAgent::ClaudeCode | CodingAgent::Copilot))
-        {
-            return Err(CliError::usage(
-                "`--approvals client` needs the local node, and Claude Code or Copilot CLI",
-            )
-            .with_hint("use `--approvals haltgate`; the other agents have no prompt that fails closed"));
+        if command.option("--approvals").is_some() && !(is_local && agent.profile().safe_prompt.exists()) {
+            return Err(SetupError::NoSafePrompt);
         }
         let changes = hook_edits::plan(agent, &self.file, Some(&command))?;
         let note = guard
             .as_ref()
             .map(|_| format!("This replaces the guard of {AGENT_SCOPE}, which all local agents share."));
-        if !self.confirm(&changes, note)? {
-            return Ok(());
-        }
+        Ok(Installation {
+            changes,
+            note,
+            guard,
+            cluster,
+            command,
+            is_local,
+        })
+    }
 
+    /// Adds the hooks, and returns instructions for the user.
+    pub async fn install(
+        &self,
+        plan: &Installation,
+        on_replaced: OnGuardReplaced,
+    ) -> Result<String, SetupError> {
         // Connect first, because hooks that cannot reach Haltgate would block every tool.
-        let guard_text = if is_local {
-            let description = prepare_local_node(guard).await?;
-            match &self.args.guard {
+        let guard_text = if plan.is_local {
+            let description = prepare_local_node(plan.guard.clone(), on_replaced).await?;
+            match &self.options.guard_file {
                 Some(file) => format!(
                     "a copy of {}; run this command again after you edit it",
                     file.display()
@@ -100,28 +148,32 @@ impl Target {
                 None => description,
             }
         } else {
-            if let Some(cluster) = &cluster {
+            if let Some(cluster) = &plan.cluster {
                 self.prepare_cluster(cluster).await?;
             }
             "the guards that the cluster has for this agent".to_owned()
         };
-        let removal = hook_edits::plan(agent, &self.file, None)?;
-        originals::save(&self.private_file, &changes, &removal)?;
-        changes.iter().try_for_each(FileChange::apply)?;
-        self.report(&changes, &self.instructions(&command, is_local, &guard_text));
-        self.warn_about_faults();
-        Ok(())
+        let removal = hook_edits::plan(self.options.agent.0, &self.file, None)?;
+        originals::save(&self.private_file, &plan.changes, &removal)?;
+        plan.changes.iter().try_for_each(FileChange::apply)?;
+        Ok(self.instructions(&plan.command, plan.is_local, &guard_text))
     }
 
-    fn undo(&self) -> Result<(), CliError> {
-        let agent = self.args.agent;
-        let mut changes = hook_edits::plan(agent, &self.file, None)?;
+    /// Plans to remove the hooks. This changes nothing.
+    pub fn plan_removal(&self) -> Result<Removal, SetupError> {
+        let mut changes = hook_edits::plan(self.options.agent.0, &self.file, None)?;
         let created_dirs = originals::restore(&self.private_file, &mut changes);
-        if !self.confirm(&changes, None)? {
-            return Ok(());
-        }
+        Ok(Removal {
+            changes,
+            created_dirs,
+        })
+    }
+
+    /// Removes the hooks, and returns a message for the user.
+    pub fn remove(&self, plan: &Removal) -> Result<String, SetupError> {
+        let (agent, changes) = (self.options.agent.0, &plan.changes);
         changes.iter().try_for_each(FileChange::apply)?;
-        for dir in created_dirs {
+        for dir in &plan.created_dirs {
             // This fails if the directory is no longer empty.
             let _ = std::fs::remove_dir(dir);
         }
@@ -134,7 +186,12 @@ impl Target {
             ),
             false => format!("{file} has no hooks from Haltgate, so nothing was changed."),
         };
-        self.report(&changes, &message);
+        Ok(message)
+    }
+
+    /// Tells the user about the hooks that remain after a removal.
+    pub fn note_remaining_hooks(&self) {
+        let agent = self.options.agent.0;
         for hook in installed_hooks::find(agent, &self.dir) {
             let command = hook.repair_command(agent, &self.dir, " --undo");
             output::note(&format!(
@@ -142,34 +199,18 @@ impl Target {
                 hook.file.display()
             ));
         }
-        Ok(())
-    }
-
-    /// Returns the guard that `--preset` or `--guard` selects.
-    fn requested_guard(&self) -> Result<Option<sp::GuardConfig>, CliError> {
-        match &self.args.preset {
-            Some(preset) => preset_guard(preset).map(Some),
-            None => self.args.guard.as_deref().map(guard::files::read).transpose(),
-        }
     }
 
     /// Returns the command that the file already has. Fails if another file already has a hook,
     /// unless the new hook is the user's and the other one is a project's.
-    fn previous_command(&self) -> Result<Option<HookCommand>, CliError> {
-        let (agent, mut previous) = (self.args.agent, None);
+    fn previous_command(&self) -> Result<Option<HookCommand>, SetupError> {
+        let (agent, mut previous) = (self.options.agent.0, None);
         for hook in installed_hooks::find(agent, &self.dir) {
-            if is_same_file(&hook.file, &self.file)
-                && (hook.command.is_some() || agent == CodingAgent::OpenCode)
-            {
+            if is_same_file(&hook.file, &self.file) && (hook.command.is_some() || agent.plugin().is_some()) {
                 previous = hook.command;
-            } else if self.args.project || hook.level != Level::Project {
-                let message = format!(
-                    "{} already has a Haltgate hook, so each call would be checked twice",
-                    hook.file.display()
-                );
+            } else if self.options.project || hook.level != Level::Project {
                 let command = hook.repair_command(agent, &self.dir, " --undo");
-                return Err(CliError::failure(message)
-                    .with_hint(format!("keep that hook, or first remove it with `{command}`")));
+                return Err(SetupError::DuplicateHook(hook.file, command));
             }
         }
         Ok(previous)
@@ -182,15 +223,14 @@ impl Target {
         &self,
         cluster: Option<&Cluster>,
         previous: Option<&HookCommand>,
-    ) -> Result<HookCommand, CliError> {
-        let approvals =
-            self.args
-                .approvals
-                .unwrap_or(match previous.and_then(|command| command.option("--approvals")) {
-                    Some("client") => ApprovalPrompt::Client,
-                    _ => ApprovalPrompt::Haltgate,
-                });
-        let mut command = HookCommand::new(self.args.agent, approvals)?;
+    ) -> Result<HookCommand, SetupError> {
+        let approvals = self.options.approvals.unwrap_or(
+            match previous.and_then(|command| command.option("--approvals")) {
+                Some("client") => ApprovalPrompt::Client,
+                _ => ApprovalPrompt::Haltgate,
+            },
+        );
+        let mut command = HookCommand::new(self.options.agent.0, approvals)?;
         match (cluster, previous) {
             (Some(Cluster::ApiKey { urls, ca, .. }), _) => {
                 command.options.extend(["--url".to_owned(), urls.join(",")]);
@@ -198,7 +238,7 @@ impl Target {
                     command.options.extend(["--ca".to_owned(), path_text(ca)?]);
                 }
                 let key_file = self
-                    .args
+                    .options
                     .connection
                     .api_key_file
                     .clone()
@@ -228,11 +268,7 @@ impl Target {
             }
             (None, Some(previous)) => {
                 if previous.option("--api-key").is_some() {
-                    return Err(
-                        CliError::usage("the existing hook contains an API key").with_hint(
-                            "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY, and run this command again",
-                        ),
-                    );
+                    return Err(SetupError::ApiKeyInHook);
                 }
                 command.variables.clone_from(&previous.variables);
                 for name in ["--url", "--ca", "--api-key-file"] {
@@ -251,39 +287,8 @@ impl Target {
         self.private_file.with_extension("key")
     }
 
-    /// Shows the changes, and returns whether to make them.
-    fn confirm(&self, changes: &[FileChange], note: Option<String>) -> Result<bool, CliError> {
-        let has_effect = note.is_some() || changes.iter().any(FileChange::has_effect);
-        if self.output == Output::Table {
-            let diffs = changes
-                .iter()
-                .filter(|change| change.has_effect())
-                .map(FileChange::diff);
-            diffs.chain(note).for_each(|text| outln!("{text}"));
-        }
-        if self.args.dry_run {
-            let message = match has_effect {
-                true => "Nothing was changed, because of --dry-run.",
-                false => "There is nothing to change.",
-            };
-            self.report(changes, message);
-            return Ok(false);
-        }
-        if has_effect && !self.args.yes && output::is_interactive() {
-            output::report("Apply this change? [Y/n]");
-            let mut answer = String::new();
-            let length = std::io::stdin()
-                .read_line(&mut answer)
-                .map_err(CliError::failure)?;
-            if length == 0 || !["", "y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
-                return Err(CliError::failure("canceled, so nothing was changed"));
-            }
-        }
-        Ok(true)
-    }
-
     /// Checks that the cluster accepts the credentials, and stores a key that is not in a file yet.
-    async fn prepare_cluster(&self, cluster: &Cluster) -> Result<(), CliError> {
+    async fn prepare_cluster(&self, cluster: &Cluster) -> Result<(), SetupError> {
         let lookup = sp::RegisterRequest {
             session_key: request_id(),
             lookup_only: true,
@@ -296,40 +301,26 @@ impl Target {
             .await
         {
             Err(status) if status.code() != Code::NotFound => {
-                return Err(CliError::from(status)
-                    .context("cannot use the cluster, so nothing was changed")
-                    .with_hint(
-                        "check that the cluster is running, and that the HALTGATE_* variables are correct",
-                    ));
+                return Err(SetupError::Cluster(status.into()));
             }
             Ok(_) | Err(_) => {}
         }
         match cluster {
-            Cluster::ApiKey { key, .. } if self.args.connection.api_key_file.is_none() => {
+            Cluster::ApiKey { key, .. } if self.options.connection.api_key_file.is_none() => {
                 write_private(&self.key_file(), key)
             }
             _ => Ok(()),
         }
     }
 
-    fn report(&self, changes: &[FileChange], message: &str) {
-        let changes = changes.iter().filter(|change| change.has_effect());
-        let changes =
-            Vec::from_iter(changes.map(|change| json!({ "file": change.path, "diff": change.diff() })));
-        self.output.summary(
-            json!({ "changes": changes, "applied": !self.args.dry_run }),
-            message,
-        );
-    }
-
     /// Describes what is guarded, and how to approve a call, stop the agent and undo the setup.
     fn instructions(&self, command: &HookCommand, is_local: bool, guard: &str) -> String {
-        let agent = self.args.agent;
+        let agent = self.options.agent.0;
         let (title, haltgate) = (
             agent.title(),
             if is_local { "haltgate local" } else { "haltgate" },
         );
-        let (place, option) = if self.args.project {
+        let (place, option) = if self.options.project {
             ("this project", " --project")
         } else {
             ("all projects", "")
@@ -352,7 +343,11 @@ impl Target {
             "  Check:    haltgate doctor".to_owned(),
             format!("  Undo:     haltgate setup {}{option} --undo", agent.name()),
         ];
-        if agent == CodingAgent::Gemini || agent == CodingAgent::Copilot && self.args.project {
+        if agent.needs_trusted_folder(if self.options.project {
+            Level::Project
+        } else {
+            Level::User
+        }) {
             lines.push(format!(
                 "{title} runs these hooks only in folders that you trust."
             ));
@@ -364,8 +359,8 @@ impl Target {
     }
 
     /// Reads the settings again, and warns about anything that keeps the new hook from working.
-    fn warn_about_faults(&self) {
-        let agent = self.args.agent;
+    pub fn warn_about_faults(&self) {
+        let agent = self.options.agent.0;
         for hook in installed_hooks::find(agent, &self.dir) {
             if is_same_file(&hook.file, &self.file) {
                 for fault in hook.faults {
@@ -387,7 +382,10 @@ impl Target {
 }
 
 /// Starts the local node and gives its agent a guard. Returns a description of that guard.
-async fn prepare_local_node(guard: Option<sp::GuardConfig>) -> Result<String, CliError> {
+async fn prepare_local_node(
+    guard: Option<sp::GuardConfig>,
+    on_replaced: OnGuardReplaced,
+) -> Result<String, SetupError> {
     let connection = AgentConnection::connect(None, None).await?;
     let presets = match (guard, &connection.local_node) {
         (Some(config), Some(node)) => {
@@ -413,7 +411,7 @@ async fn prepare_local_node(guard: Option<sp::GuardConfig>) -> Result<String, Cl
             };
             pool.call(&put, CLUSTER_TIMEOUT).await?;
             if is_replacement {
-                guard::preview::warn_if_less_strict(preview.map_err(CliError::from));
+                on_replaced(preview);
             }
             presets
         }
@@ -429,7 +427,8 @@ async fn prepare_local_node(guard: Option<sp::GuardConfig>) -> Result<String, Cl
 }
 
 /// Writes a file that only this user can read.
-fn write_private(path: &Path, text: &str) -> Result<(), CliError> {
+fn write_private(path: &Path, text: &str) -> Result<(), SetupError> {
     create_private_dir(path.parent().unwrap_or(path))?;
-    AtomicFile::write_with_mode(path, text.as_bytes(), 0o600).map_err(file_error(path))
+    AtomicFile::write_with_mode(path, text.as_bytes(), 0o600).map_err(file_error(path))?;
+    Ok(())
 }

@@ -1,17 +1,18 @@
-//! The connection through which `haltgate hook`, `haltgate mcp` and `haltgate run` act as an agent.
+//! The connection through which the commands `hook`, `mcp`, `run` and `sidecar` act as an agent.
 //!
 //! They use the configured cluster, or else the local node. They also choose the same session key,
 //! so that one set of limits applies to everything that a coding agent does.
 
+mod error;
+mod remote_caller;
 mod run_record;
 
+use std::fmt;
 use std::path::PathBuf;
 
 use haltgate_client::remote::CLUSTER_TIMEOUT;
 use haltgate_client::{Client, Credentials, attempt_token, request_id};
 use haltgate_decision::Digest;
-use haltgate_local_node::files::{ProcessFile, ancestors, open_if_locked};
-use haltgate_local_node::local_node::{self, AGENT_SCOPE, LocalNode};
 use haltgate_server::identity::Identity;
 use haltgate_terminal::input_file;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
@@ -19,23 +20,45 @@ use haltgate_wire::proto::shackle::v1::GuardConfig;
 use serde::{Deserialize, Serialize};
 use tonic::Code;
 
+pub use self::error::ConnectionError;
+pub use self::remote_caller::RemoteCaller;
 pub use self::run_record::{Announcement, EnclosingRun, RunRecord, enclosing_run};
-use crate::args::AgentConnectionArgs;
-use crate::error::CliError;
+use crate::files::{ProcessFile, ancestors, open_if_locked};
+use crate::local_node::{self, AGENT_SCOPE, LocalNode};
 
 /// The preset that the local agent receives if it has no guard.
 const DEFAULT_PRESET: &str = "solo";
-/// The variables in which coding agents pass their session ID to an MCP server.
-const SESSION_ID_VARIABLES: [&str; 2] = ["CLAUDE_CODE_SESSION_ID", "COPILOT_AGENT_SESSION_ID"];
 /// The directory with a file for each running MCP proxy, within the state directory.
 const MCP_PROXIES_DIR: &str = "mcp-proxies";
 const SESSION_KEY_BYTES_MAX: usize = 128;
-const CREDENTIALS_HINT: &str = "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY, with a key from `haltgate \
-    api-key issue` (for `haltgate dev`, run `. DIR/agent-env`); to use a local node instead, unset \
-    HALTGATE_URL, HALTGATE_API_KEY and HALTGATE_ENDPOINTS";
+
+/// The options that select the cluster for an agent. Without them, the local node is used.
+#[derive(Clone)]
+pub struct ConnectionOptions {
+    /// The URLs of the nodes.
+    pub url: Vec<String>,
+    /// The file with the CA certificates for verifying the nodes.
+    pub ca: Option<PathBuf>,
+    /// The agent's API key.
+    pub api_key: Option<String>,
+    /// A file that contains the API key. It takes precedence over `api_key`.
+    pub api_key_file: Option<PathBuf>,
+}
+
+// The API key is left out.
+impl fmt::Debug for ConnectionOptions {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("ConnectionOptions")
+            .field("url", &self.url)
+            .finish_non_exhaustive()
+    }
+}
 
 /// A client for the configured cluster or the local node.
+#[derive(Debug)]
 pub struct AgentConnection {
+    /// The client, which has the agent's credentials.
     pub client: Client,
     /// The handle that keeps the local node from exiting. It is `None` on a cluster, and after
     /// `keep_node_running`.
@@ -47,34 +70,34 @@ pub struct AgentConnection {
 impl AgentConnection {
     /// Connects to the cluster that the flags or variables name, or else to that of the enclosing
     /// `haltgate run`, or else to the local node, which is started if necessary.
-    pub async fn open(args: &AgentConnectionArgs) -> Result<Self, CliError> {
+    pub async fn open(options: &ConnectionOptions) -> Result<Self, ConnectionError> {
         let (run_session_key, run_cluster) =
             enclosing_run().map(|run| (run.session_key, run.cluster)).unzip();
         // A coding agent may have removed some or all of the run's variables.
-        let cluster = match (Cluster::configured(args), run_cluster.flatten()) {
+        let cluster = match (Cluster::configured(options), run_cluster.flatten()) {
             (Ok(None), inherited) => inherited,
-            (Err(_), Some(inherited)) if inherited.has_urls(&args.url) => Some(inherited),
+            (Err(_), Some(inherited)) if inherited.has_urls(&options.url) => Some(inherited),
             (configured, _) => configured?,
         };
         Self::connect(cluster, run_session_key).await
     }
 
     /// Connects a new run to the cluster that the variables name, or else to the local node.
-    pub async fn open_for_run() -> Result<Self, CliError> {
-        let args = AgentConnectionArgs {
+    pub async fn open_for_run() -> Result<Self, ConnectionError> {
+        let options = ConnectionOptions {
             url: list("HALTGATE_URL").unwrap_or_default(),
             ca: variable("HALTGATE_CA").map(PathBuf::from),
             api_key: variable("HALTGATE_API_KEY"),
             api_key_file: variable("HALTGATE_API_KEY_FILE").map(PathBuf::from),
         };
-        Self::connect(Cluster::configured(&args)?, None).await
+        Self::connect(Cluster::configured(&options)?, None).await
     }
 
     /// Connects to a cluster, or else to the local node.
     pub async fn connect(
         cluster: Option<Cluster>,
         run_session_key: Option<String>,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self, ConnectionError> {
         let (client, local_node) = if let Some(cluster) = &cluster {
             (cluster.client()?, None)
         } else {
@@ -89,6 +112,7 @@ impl AgentConnection {
         })
     }
 
+    /// Returns whether this is a connection to the local node.
     pub const fn is_local(&self) -> bool {
         self.cluster.is_none()
     }
@@ -108,7 +132,7 @@ impl AgentConnection {
     /// Stores the default guard for the local agent if it has no guard, and returns whether it did.
     /// This does nothing on a cluster, whose guards belong to its administrator. Call it before
     /// `keep_node_running`.
-    pub async fn ensure_guard(&self) -> Result<bool, CliError> {
+    pub async fn ensure_guard(&self) -> Result<bool, ConnectionError> {
         let Some(node) = &self.local_node else {
             return Ok(false);
         };
@@ -143,14 +167,12 @@ impl AgentConnection {
     }
 
     /// Returns the session key of the enclosing run, or else the one for the coding agent's
-    /// session. If the session ID is neither given nor in the environment, each call returns a new
-    /// key.
+    /// session. Without a session ID, each call returns a new key.
     pub fn session_key(&self, client_session_id: Option<&str>) -> String {
         if let Some(key) = &self.run_session_key {
             return key.clone();
         }
-        let from_environment = || SESSION_ID_VARIABLES.into_iter().find_map(variable);
-        match client_session_id.map(str::to_owned).or_else(from_environment) {
+        match client_session_id.map(str::to_owned) {
             Some(id)
                 if id.len() <= SESSION_KEY_BYTES_MAX && id.bytes().all(|byte| byte.is_ascii_graphic()) =>
             {
@@ -163,7 +185,7 @@ impl AgentConnection {
 
     /// Makes the descendants of this process use this cluster and `session_key`, for as long as the
     /// record exists.
-    pub fn record_run(&self, session_key: &str) -> Result<RunRecord, CliError> {
+    pub fn record_run(&self, session_key: &str) -> Result<RunRecord, ConnectionError> {
         RunRecord::create(session_key, self.cluster.clone())
     }
 
@@ -182,7 +204,7 @@ impl AgentConnection {
 
     /// Tells the hooks of the parent process that this process evaluates the calls to the MCP server
     /// `name`, for as long as the file exists.
-    pub fn register_mcp_proxy(&self, name: &str) -> Result<ProcessFile, CliError> {
+    pub fn register_mcp_proxy(&self, name: &str) -> Result<ProcessFile, ConnectionError> {
         let prefix = self.mcp_proxy_prefix(std::os::unix::process::parent_id(), name);
         let dir = local_node::state_dir()?.join(MCP_PROXIES_DIR);
         Ok(ProcessFile::create(
@@ -224,12 +246,15 @@ impl AgentConnection {
 
 /// The addresses of a cluster, and an agent's credentials for it. The paths are absolute.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the comment on each variant describes its fields")]
 pub enum Cluster {
+    /// The URLs of the nodes, the CA file and the API key. `ca` is empty for Unix sockets.
     ApiKey {
         urls: Vec<String>,
         ca: PathBuf,
         key: String,
     },
+    /// The endpoints of the nodes, and the files of the CA, the certificate and its private key.
     Certificate {
         endpoints: Vec<String>,
         ca: PathBuf,
@@ -238,26 +263,32 @@ pub enum Cluster {
     },
 }
 
+// The API key is left out.
+impl fmt::Debug for Cluster {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Cluster").finish_non_exhaustive()
+    }
+}
+
 impl Cluster {
     /// Returns the cluster that the flags and variables name. An incomplete configuration is an
     /// error, because falling back to the local node would silently bypass the cluster's guards.
-    pub fn configured(args: &AgentConnectionArgs) -> Result<Option<Self>, CliError> {
-        let incomplete = |message: &str| CliError::usage(message).with_hint(CREDENTIALS_HINT);
-        let required = |name: &str, path: Option<PathBuf>| {
+    pub fn configured(options: &ConnectionOptions) -> Result<Option<Self>, ConnectionError> {
+        let required = |name: &'static str, path: Option<PathBuf>| {
             path.and_then(|path| std::path::absolute(path).ok())
-                .ok_or_else(|| incomplete(&format!("a cluster is configured, but {name} is not set")))
+                .ok_or(ConnectionError::MissingVariable(name))
         };
-        let path = |name: &str| required(name, variable(name).map(PathBuf::from));
-        let urls = args.url.iter().map(|url| url.trim().to_owned());
+        let path = |name: &'static str| required(name, variable(name).map(PathBuf::from));
+        let urls = options.url.iter().map(|url| url.trim().to_owned());
         let urls = Vec::from_iter(urls.filter(|url| !url.is_empty()));
-        let key = match &args.api_key_file {
+        let key = match &options.api_key_file {
             Some(file) => Some(input_file::read_text(file)?),
-            None => args.api_key.clone().filter(|key| !key.is_empty()),
+            None => options.api_key.clone().filter(|key| !key.is_empty()),
         };
         match (urls.is_empty(), key, list("HALTGATE_ENDPOINTS")) {
             (false, Some(key), _) => Ok(Some(Self::ApiKey {
                 ca: match urls.iter().any(|url| url.starts_with("https://")) {
-                    true => required("HALTGATE_CA", args.ca.clone())?,
+                    true => required("HALTGATE_CA", options.ca.clone())?,
                     false => PathBuf::new(),
                 },
                 urls,
@@ -265,12 +296,12 @@ impl Cluster {
             })),
             (_, _, Some(endpoints)) => Ok(Some(Self::Certificate {
                 endpoints,
-                ca: required("HALTGATE_CA", args.ca.clone())?,
+                ca: required("HALTGATE_CA", options.ca.clone())?,
                 cert: path("HALTGATE_CERT")?,
                 key: path("HALTGATE_KEY")?,
             })),
-            (false, None, None) => Err(incomplete("a cluster's URL is set, but HALTGATE_API_KEY is not")),
-            (true, Some(_), None) => Err(incomplete("an API key is set, but HALTGATE_URL is not")),
+            (false, None, None) => Err(ConnectionError::MissingApiKey),
+            (true, Some(_), None) => Err(ConnectionError::MissingUrl),
             (true, None, None) => Ok(None),
         }
     }
@@ -280,11 +311,12 @@ impl Cluster {
         expected.is_empty() || matches!(self, Self::ApiKey { urls, .. } if urls == expected)
     }
 
-    pub fn client(&self) -> Result<Client, CliError> {
+    /// Creates a client. Fails if the certificate is not an agent's.
+    pub fn client(&self) -> Result<Client, ConnectionError> {
         match self.clone() {
             Self::ApiKey { urls, ca, key } => Client::connect(&urls, &ca)
                 .map(|client| client.with_api_key(&key))
-                .map_err(|error| CliError::usage(error).with_hint(CREDENTIALS_HINT)),
+                .map_err(ConnectionError::InvalidUrlOrCa),
             Self::Certificate {
                 endpoints,
                 ca,
@@ -294,10 +326,7 @@ impl Cluster {
                 let credentials = Credentials { ca, cert, key };
                 let (_, name) = credentials.name()?;
                 if !is_agent(&credentials) {
-                    let message = format!(
-                        "HALTGATE_CERT identifies {name}, but this command needs an agent's credentials"
-                    );
-                    return Err(CliError::usage(message).with_hint(CREDENTIALS_HINT));
+                    return Err(ConnectionError::NotAnAgent(name));
                 }
                 Ok(Client::open(&endpoints, &credentials)?)
             }
@@ -306,11 +335,11 @@ impl Cluster {
 }
 
 /// Returns a guard that applies a preset, with each call's project directory as the workspace.
-pub fn preset_guard(preset: &str) -> Result<GuardConfig, CliError> {
+pub fn preset_guard(preset: &str) -> Result<GuardConfig, ConnectionError> {
     haltgate_wire::guard_config::file::parse_and_validate(&format!(
         "extends = [\"{preset}\"]\nworkspace = [\".\"]\n"
     ))
-    .map_err(CliError::failure)
+    .map_err(ConnectionError::Preset)
 }
 
 /// Returns whether a certificate identifies an agent.

@@ -8,13 +8,15 @@
 //! | [`process_cluster`] | Three temporary nodes | The demo and the benchmark |
 //!
 //! The crate also contains what these nodes need: their configuration ([`local_cluster`]), their
-//! certificates ([`pki`]), their [`files`] and a [`loopback_console`].
+//! certificates ([`pki`]), their [`files`] and a [`loopback_console`]. An [`agent_connection`]
+//! chooses between a configured cluster and the local node.
 //!
 //! The node itself belongs in `server`. Command-line arguments and the printing of results belong
 //! in `cli`.
 
 #![deny(missing_docs)]
 
+pub mod agent_connection;
 pub mod dev_node;
 mod error;
 pub mod files;

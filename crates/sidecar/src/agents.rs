@@ -15,7 +15,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::calls::Calls;
-use crate::error::CliError;
+use super::error::{ConfigError, EntryError, SidecarError};
 
 /// The maximum number of connections of one agent. The reference client opens up to 100.
 pub const CONNECTIONS_MAX: usize = 512;
@@ -63,7 +63,7 @@ struct AgentConfig {
 
 impl Agents {
     /// Reads the configuration file. Without one, only the sidecar's own user is served.
-    pub fn load(path: Option<&Path>) -> Result<Self, CliError> {
+    pub fn load(path: Option<&Path>) -> Result<Self, SidecarError> {
         let Some(path) = path else {
             let own_user = (
                 rustix::process::geteuid().as_raw(),
@@ -74,35 +74,31 @@ impl Agents {
                 ..Self::default()
             });
         };
-        Self::parse(&input_file::read_text(path)?, path.parent().unwrap_or(path)).map_err(|reason| {
-            CliError::usage(format!("{}: {reason}", path.display()))
-                .with_hint("see docs/reference/sockets.md")
-        })
+        Self::parse(&input_file::read_text(path)?, path.parent().unwrap_or(path))
+            .map_err(|reason| SidecarError::Config(path.to_owned(), Box::new(reason)))
     }
 
-    fn parse(text: &str, dir: &Path) -> Result<Self, String> {
-        let file: ConfigFile = toml::from_str(text).map_err(|error| error.to_string())?;
+    fn parse(text: &str, dir: &Path) -> Result<Self, ConfigError> {
+        let file: ConfigFile = toml::from_str(text).map_err(ConfigError::Syntax)?;
         if !(1..=AGENTS_MAX).contains(&file.agents.len()) {
-            return Err(format!("agents must have 1 to {AGENTS_MAX} entries"));
+            return Err(ConfigError::AgentCount(AGENTS_MAX));
         }
         let (mut agents, mut names) = (Self::default(), HashSet::new());
         for (index, config) in file.agents.into_iter().enumerate() {
             if !names.insert(config.id.clone()) {
-                return Err(format!(
-                    "agents[{index}].id is already listed; merge the two entries"
-                ));
+                return Err(ConfigError::Entry(index, EntryError::DuplicateId));
             }
             agents
                 .add(config, dir)
-                .map_err(|reason| format!("agents[{index}].{reason}"))?;
+                .map_err(|reason| ConfigError::Entry(index, reason))?;
         }
         Ok(agents)
     }
 
-    fn add(&mut self, config: AgentConfig, dir: &Path) -> Result<(), String> {
-        AgentId::parse(&config.id).map_err(|error| format!("id must be {}", error.rule))?;
+    fn add(&mut self, config: AgentConfig, dir: &Path) -> Result<(), EntryError> {
+        AgentId::parse(&config.id).map_err(|error| EntryError::InvalidId(error.rule))?;
         if config.uids.is_empty() && config.gids.is_empty() {
-            return Err("uids must list at least one user ID, unless gids is set".to_owned());
+            return Err(EntryError::NoUsers);
         }
         let key = config.hmac_key_file.map(|file| read_key(&dir.join(file)));
         let agent = Agent::new(config.id, key.transpose()?);
@@ -112,10 +108,7 @@ impl Agents {
         ] {
             for id in ids {
                 if let Some(other) = map.insert(id, Arc::clone(&agent)) {
-                    return Err(format!(
-                        "{field} contains {id}, which already belongs to {}; list it once",
-                        other.id
-                    ));
+                    return Err(EntryError::AlreadyMapped(field, id, other.id.clone()));
                 }
             }
         }
@@ -146,13 +139,10 @@ impl Agents {
     }
 }
 
-fn read_key(path: &Path) -> Result<hmac::Key, String> {
-    let text =
-        input_file::read_text(path).map_err(|error| format!("hmac_key_file cannot be read: {error}"))?;
+fn read_key(path: &Path) -> Result<hmac::Key, EntryError> {
+    let text = input_file::read_text(path).map_err(EntryError::UnreadableKey)?;
     if text.trim().len() < KEY_BYTES_MIN {
-        return Err(format!(
-            "hmac_key_file must contain at least {KEY_BYTES_MIN} characters; create it with `openssl rand -hex 32`"
-        ));
+        return Err(EntryError::ShortKey(KEY_BYTES_MIN));
     }
     Ok(hmac::Key::new(hmac::HMAC_SHA256, text.trim().as_bytes()))
 }

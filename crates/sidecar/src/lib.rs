@@ -3,9 +3,15 @@
 //! The sidecar holds the cluster credential, and its clients have none. `agents` identifies a
 //! client by the user and group IDs of its process. `frames` serves the framing in the
 //! specification, and `http` and `calls` serve the different protocol of the reference client.
+//!
+//! The handling of envelopes, which a node also serves, belongs in `http-api`. The choice of a
+//! cluster belongs in `local-node`, and command-line arguments belong in `cli`.
+
+#![deny(missing_docs)]
 
 mod agents;
 mod calls;
+mod error;
 mod frames;
 mod http;
 
@@ -15,6 +21,7 @@ use std::time::Duration;
 
 use haltgate_client::remote::CLUSTER_TIMEOUT;
 use haltgate_client::{Client, Credentials};
+use haltgate_local_node::agent_connection::{AgentConnection, Cluster, ConnectionOptions, RemoteCaller};
 use haltgate_terminal::output;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -23,10 +30,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use self::agents::{Agents, CONNECTIONS_MAX};
-use crate::args::{self, AgentConnectionArgs};
-use crate::command::agent_connection::{AgentConnection, Cluster};
-use crate::command::hook::Remote;
-use crate::error::CliError;
+pub use self::error::{ConfigError, EntryError, SidecarError};
 
 /// The longest wait for an approver. It leaves time to send the approved call to the cluster before
 /// the response is due.
@@ -37,9 +41,24 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay after a failed `accept`, which keeps the loop from spinning without file descriptors.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The options of [`run`].
+#[derive(Debug)]
+pub struct Options {
+    /// The Unix socket for the HTTP requests of the reference client.
+    pub socket: PathBuf,
+    /// The Unix socket for length-prefixed frames.
+    pub frame_socket: Option<PathBuf>,
+    /// The file that maps user and group IDs to agents. Without it, only this user is served.
+    pub config: Option<PathBuf>,
+    /// How long a call of the reference client waits for an approver.
+    pub wait: Duration,
+    /// The cluster to use.
+    pub connection: ConnectionOptions,
+}
+
 /// The state that all connections share.
 struct Sidecar {
-    cluster: Remote,
+    cluster: RemoteCaller,
     /// How long a call of the reference client waits for an approver.
     wait: Duration,
     stopping: watch::Sender<bool>,
@@ -53,24 +72,23 @@ impl Sidecar {
 }
 
 /// Serves clients until SIGINT or SIGTERM.
-pub async fn run(args: args::Sidecar) -> Result<(), CliError> {
-    if args.wait > WAIT_MAX {
-        let hint = "the reference client times out after 30 seconds, and may then run the tool";
-        return Err(CliError::usage(format!("--wait must be at most {WAIT_MAX:?}")).with_hint(hint));
+pub async fn run(options: Options) -> Result<(), SidecarError> {
+    if options.wait > WAIT_MAX {
+        return Err(SidecarError::WaitTooLong(WAIT_MAX));
     }
-    let agents = Agents::load(args.config.as_deref())?;
+    let agents = Agents::load(options.config.as_deref())?;
     let sidecar = Arc::new(Sidecar {
-        cluster: Remote(Box::pin(connect(&args.connection)).await?.multiplexed()),
-        wait: args.wait,
+        cluster: RemoteCaller(Box::pin(connect(&options.connection)).await?.multiplexed()),
+        wait: options.wait,
         stopping: watch::Sender::new(false),
     });
     haltgate_server::raise_file_limit();
-    let listen = |kind| signal(kind).map_err(CliError::failure);
+    let listen = |kind| signal(kind).map_err(SidecarError::Signals);
     let (mut interrupt, mut term) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
-    let http_socket = Socket::bind(&args.socket).await?;
-    let mut announcement = format!("listening on {} (HTTP)", args.socket.display());
+    let http_socket = Socket::bind(&options.socket).await?;
+    let mut announcement = format!("listening on {} (HTTP)", options.socket.display());
     let mut frame_socket = None;
-    if let Some(path) = &args.frame_socket {
+    if let Some(path) = &options.frame_socket {
         frame_socket = Some(Socket::bind(path).await?);
         announcement.push_str(&format!(" and {} (frames)", path.display()));
     }
@@ -110,8 +128,8 @@ pub async fn run(args: args::Sidecar) -> Result<(), CliError> {
 }
 
 /// Returns a client for the configured cluster, or else for the local node.
-async fn connect(args: &AgentConnectionArgs) -> Result<Client, CliError> {
-    let cluster = Cluster::configured(args)?;
+async fn connect(options: &ConnectionOptions) -> Result<Client, SidecarError> {
+    let cluster = Cluster::configured(options)?;
     // `AgentConnection` would reject the certificate of a sidecar identity.
     if let Some(Cluster::Certificate {
         endpoints,
@@ -137,11 +155,10 @@ struct Socket {
 }
 
 impl Socket {
-    async fn bind(path: &Path) -> Result<Self, CliError> {
-        let listener = haltgate_server::bind_unix_socket(path).await.map_err(|error| {
-            CliError::failure(format!("cannot listen on {}: {error}", path.display()))
-                .with_hint("choose a path that is not in use, in a directory that you can write to")
-        })?;
+    async fn bind(path: &Path) -> Result<Self, SidecarError> {
+        let listener = haltgate_server::bind_unix_socket(path)
+            .await
+            .map_err(|error| SidecarError::Listen(path.to_owned(), error))?;
         Ok(Self {
             listener,
             path: path.to_owned(),

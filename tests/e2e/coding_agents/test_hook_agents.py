@@ -37,7 +37,7 @@ EVENT_NAMES = {
     "gemini": ("BeforeTool", "AfterTool"),
     "opencode": ("tool.execute.before", "tool.execute.after"),
 }
-PLUGIN = ROOT / "crates/cli/src/command/hook/opencode_plugin.js"
+PLUGIN = ROOT / "crates/coding-agents/src/agents/opencode/plugin.js"
 GUARD = """
 rules = [
     { id = "never", effect = "deny", tools = ["forbidden", "mcp.my-notes.erase"] },

@@ -1,66 +1,28 @@
 //! Arguments that the commands for coding agents and MCP servers share.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::sync::LazyLock;
 
+use clap::builder::PossibleValue;
 use clap::{Args, ValueEnum};
-use serde::{Deserialize, Serialize};
+use haltgate_coding_agents::SupportedAgent;
+use haltgate_local_node::agent_connection::ConnectionOptions;
 
 use super::CONNECTION_HEADING;
 
-/// How long the hooks that Haltgate installs wait for an approval.
-pub const HOOK_WAIT: Duration = Duration::from_secs(90);
-/// The client's timeout for those hooks. It exceeds the hook's own deadline, because most clients
-/// run the tool when their timeout expires.
-pub const HOOK_TIMEOUT: Duration = Duration::from_secs(150);
-
 /// A coding agent for which Haltgate has a hook.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
-pub enum CodingAgent {
-    #[value(alias = "claude")]
-    ClaudeCode,
-    Codex,
-    #[value(alias = "gemini-cli")]
-    Gemini,
-    #[value(alias = "copilot-cli")]
-    Copilot,
-    #[value(name = "opencode")]
-    OpenCode,
-}
+#[derive(Debug, Clone, Copy)]
+pub struct CodingAgent(pub SupportedAgent);
 
-impl CodingAgent {
-    /// Returns the agent's name on the command line.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::ClaudeCode => "claude-code",
-            Self::Codex => "codex",
-            Self::Gemini => "gemini",
-            Self::Copilot => "copilot",
-            Self::OpenCode => "opencode",
-        }
+impl ValueEnum for CodingAgent {
+    fn value_variants<'a>() -> &'a [Self] {
+        static ALL: LazyLock<Vec<CodingAgent>> =
+            LazyLock::new(|| SupportedAgent::all().map(CodingAgent).collect());
+        ALL.as_slice()
     }
 
-    /// Returns the agent's name in messages.
-    pub const fn title(self) -> &'static str {
-        match self {
-            Self::ClaudeCode => "Claude Code",
-            Self::Codex => "Codex",
-            Self::Gemini => "Gemini CLI",
-            Self::Copilot => "Copilot CLI",
-            Self::OpenCode => "OpenCode",
-        }
-    }
-
-    /// Returns the events that the agent must send to the hook. The first one precedes a tool call,
-    /// and the others report its outcome.
-    pub const fn hook_events(self) -> &'static [&'static str] {
-        match self {
-            Self::ClaudeCode => &["PreToolUse", "PostToolUse", "PostToolUseFailure"],
-            Self::Codex => &["PreToolUse", "PostToolUse"],
-            Self::Gemini => &["BeforeTool", "AfterTool"],
-            Self::Copilot => &["preToolUse", "postToolUse", "postToolUseFailure"],
-            Self::OpenCode => &["tool.execute.before", "tool.execute.after"],
-        }
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        Some(PossibleValue::new(self.0.name()).aliases(self.0.aliases().iter().copied()))
     }
 }
 
@@ -71,11 +33,11 @@ pub enum HookOrigin {
     Run,
 }
 
-impl HookOrigin {
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Settings => "settings",
-            Self::Run => "run",
+impl From<HookOrigin> for haltgate_coding_agents::HookOrigin {
+    fn from(origin: HookOrigin) -> Self {
+        match origin {
+            HookOrigin::Settings => Self::Settings,
+            HookOrigin::Run => Self::Run,
         }
     }
 }
@@ -88,6 +50,15 @@ pub enum ApprovalPrompt {
     Haltgate,
     /// In the coding agent's own permission prompt.
     Client,
+}
+
+impl From<ApprovalPrompt> for haltgate_coding_agents::ApprovalPrompt {
+    fn from(prompt: ApprovalPrompt) -> Self {
+        match prompt {
+            ApprovalPrompt::Haltgate => Self::Haltgate,
+            ApprovalPrompt::Client => Self::Client,
+        }
+    }
 }
 
 // The options that select the cluster for an agent. Without them, the local node is used.
@@ -107,4 +78,15 @@ pub struct AgentConnectionArgs {
     /// File that contains the agent's API key. It takes precedence over `--api-key`.
     #[arg(long, env = "HALTGATE_API_KEY_FILE", value_name = "FILE", help_heading = CONNECTION_HEADING)]
     pub api_key_file: Option<PathBuf>,
+}
+
+impl From<AgentConnectionArgs> for ConnectionOptions {
+    fn from(args: AgentConnectionArgs) -> Self {
+        Self {
+            url: args.url,
+            ca: args.ca,
+            api_key: args.api_key,
+            api_key_file: args.api_key_file,
+        }
+    }
 }

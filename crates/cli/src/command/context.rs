@@ -17,6 +17,7 @@ use std::time::Duration;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use haltgate_client::{Credentials, Pool};
+use haltgate_local_node::agent_connection::{enclosing_run, variable};
 use haltgate_local_node::files::{AtomicFile, create_private_dir};
 use haltgate_local_node::local_node::state_dir;
 use haltgate_terminal::output;
@@ -24,7 +25,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::args::{self, AddContext, Output, RemoteArgs, help_page};
-use crate::command::agent_connection::{enclosing_run, variable};
 use crate::error::{CliError, file_error};
 
 const FILE_NAME: &str = "contexts.toml";

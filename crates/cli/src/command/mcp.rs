@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use haltgate_client::Registration;
+use haltgate_coding_agents::session_id_from_environment;
+use haltgate_local_node::agent_connection::{AgentConnection, Announcement, ConnectionOptions};
 use haltgate_local_node::files::ProcessFile;
 use haltgate_local_node::local_node;
 use haltgate_logging::LogFormat;
@@ -18,8 +20,7 @@ use haltgate_terminal::{ExitStatus, input_file, output};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::OnceCell;
 
-use crate::args::{AgentConnectionArgs, Mcp, McpCommand, Output};
-use crate::command::agent_connection::{AgentConnection, Announcement};
+use crate::args::{Mcp, McpCommand, Output};
 use crate::error::CliError;
 
 /// How long to wait for the first connection before starting the server. A configuration error
@@ -57,7 +58,7 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
         warn: output::warning,
     };
     let connector = Arc::new(Connector {
-        args: args.connection,
+        options: args.connection.into(),
         name,
         is_stdio: args.listen.is_none(),
         opened: OnceCell::new(),
@@ -102,7 +103,7 @@ fn pin_file(name: &str) -> Result<PinFile, CliError> {
 
 /// Connects to the cluster, and tries again for each call until it has succeeded.
 struct Connector {
-    args: AgentConnectionArgs,
+    options: ConnectionOptions,
     /// The name of the server.
     name: String,
     is_stdio: bool,
@@ -157,7 +158,7 @@ impl Connector {
 
     async fn open(&self) -> Result<&Opened, CliError> {
         let open = || async {
-            let mut connection = AgentConnection::open(&self.args).await?;
+            let mut connection = AgentConnection::open(&self.options).await?;
             connection.ensure_guard().await?;
             connection.keep_node_running();
             connection.announce(&Announcement::McpProxy {
@@ -167,7 +168,7 @@ impl Connector {
             // Only with stdio is the parent process the client.
             let registration = self.is_stdio.then(|| connection.register_mcp_proxy(&self.name));
             Ok(Opened {
-                session_key: connection.session_key(None),
+                session_key: connection.session_key(session_id_from_environment().as_deref()),
                 _registration: registration.and_then(Result::ok),
                 connection,
             })

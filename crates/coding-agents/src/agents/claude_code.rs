@@ -1,28 +1,35 @@
-//! Points Claude Code at the proxy with `--settings`.
+//! Claude Code, which `haltgate run` points at the proxy with `--settings`.
 //!
 //! Variables in the `env` object of Claude Code's settings override its environment. Only managed
 //! settings take precedence over `--settings`, so a base URL in those prevents the run.
 
 use std::ffi::OsString;
-use std::fs;
-use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
+use haltgate_http_api::hook::{CLAUDE_CODE_EVENTS, Event, permission_decision};
+use haltgate_local_node::agent_connection::variable;
 use haltgate_model_api::Provider;
 use haltgate_proxy::Proxy;
 use haltgate_terminal::output;
 use serde_json::{Value, json};
 
-use super::base_urls::{Route, Upstreams, Variables, base_url};
-use super::hooks::is_claude_source;
-use crate::args::{CodingAgent, HookOrigin};
-use crate::command::agent_connection::variable;
-use crate::command::agent_settings::hook_command::HookCommand;
-use crate::command::agent_settings::json::{items, merge, parse};
-use crate::command::agent_settings::options::option_values;
-use crate::command::agent_settings::{CLAUDE_MANAGED_DIR, Level, claude_state_file, read, settings_files};
-use crate::error::CliError;
+use crate::agent::{
+    Additions, BLOCK_STATUS, CodingAgent, Configure, Fault, HookCommand, Launch, McpNames, PendingVariable,
+    Profile, RedirectError, RequestMark, SafePrompt,
+};
+use crate::base_urls::{Route, Upstreams, Variables, base_url};
+use crate::settings::handlers::{Handler, handlers, has_on_failure_block};
+use crate::settings::json::{Syntax, merge, parse};
+use crate::settings::options::{has_flag, option_values};
+use crate::settings::shell::quote;
+use crate::settings::{Level, SettingsFiles, directory, json_files, read, read_all, repository_root};
 
+const MANAGED_DIR: &str = if cfg!(target_os = "macos") {
+    "/Library/Application Support/ClaudeCode"
+} else {
+    "/etc/claude-code"
+};
 const BASE_URL: &str = "ANTHROPIC_BASE_URL";
 /// The variables that select a cloud provider, for which Claude Code does not use the base URL.
 const CLOUD_VARIABLES: [&str; 6] = [
@@ -34,42 +41,212 @@ const CLOUD_VARIABLES: [&str; 6] = [
     "CLAUDE_CODE_USE_ANTHROPIC_GOOGLE_CLOUD",
 ];
 
+const PROFILE: Profile = Profile {
+    name: "claude-code",
+    aliases: &["claude"],
+    title: "Claude Code",
+    programs: &["claude", "claude-code"],
+    syntax: Syntax::Strict,
+    events: &CLAUDE_CODE_EVENTS,
+    denial_status: BLOCK_STATUS,
+    has_user_fields: true,
+    safe_prompt: SafePrompt::InModes(&["default", "acceptEdits", "plan", "bypassPermissions"]),
+    shell_tool: "Bash",
+    tools_without_hook: &[],
+    mcp_names: McpNames {
+        start: "mcp__",
+        separator: "__",
+        kept: "-",
+        needs_lookup: false,
+        built_in_prefixes: &[],
+    },
+    session_variable: Some("CLAUDE_CODE_SESSION_ID"),
+    request_mark: RequestMark::UserAgent("claude-cli/"),
+    session_header: Some("x-claude-code-session-id"),
+};
+
+pub struct ClaudeCode;
+
+impl CodingAgent for ClaudeCode {
+    fn profile(&self) -> &'static Profile {
+        &PROFILE
+    }
+
+    fn user_hook_file(&self) -> PathBuf {
+        user_dir().join("settings.json")
+    }
+
+    fn project_hook_file(&self, dir: &Path) -> PathBuf {
+        // The hook contains paths on this machine, so it does not belong in the shared file.
+        repository_root(dir).join(".claude/settings.local.json")
+    }
+
+    fn other_settings_files(&self, dir: &Path) -> SettingsFiles {
+        let project = ["settings.json", "settings.local.json"].map(|name| dir.join(".claude").join(name));
+        let mut managed = vec![Path::new(MANAGED_DIR).join("managed-settings.json")];
+        managed.extend(json_files(&Path::new(MANAGED_DIR).join("managed-settings.d")));
+        SettingsFiles {
+            user: Vec::new(),
+            project: project.into(),
+            managed,
+        }
+    }
+
+    fn mcp_settings(&self, dir: &Path) -> (&'static str, Vec<Value>) {
+        let mut files = vec![state_file(), Path::new(MANAGED_DIR).join("managed-mcp.json")];
+        files.extend(dir.ancestors().map(|dir| dir.join(".mcp.json")));
+        ("mcpServers", read_all(files))
+    }
+
+    fn off_switches(&self, level: Level) -> &'static [(&'static str, bool)] {
+        match level {
+            Level::Managed => &[],
+            Level::User | Level::Project => &[("disableAllHooks", true), ("allowManagedHooksOnly", true)],
+        }
+    }
+
+    fn http_hook_path(&self) -> Option<&'static str> {
+        Some("/v1/hooks/claude-code")
+    }
+
+    fn blocks_on_failure(&self, handler: &Value) -> bool {
+        has_on_failure_block(handler)
+    }
+
+    fn blocks_on_timeout(&self, handler: &Value) -> bool {
+        has_on_failure_block(handler)
+    }
+
+    fn fail_closed_repair(&self, file: &Path, handler: &Value) -> Option<String> {
+        const JQ_FILTER: &str = r#"(.hooks.PreToolUse[].hooks[] | select(tostring | test("hooks?[ /]claude-code"))).onFailure = "block""#;
+        let file = quote(&file.to_string_lossy());
+        (!has_on_failure_block(handler))
+            .then(|| format!("jq '{JQ_FILTER}' {file} > {file}.new && mv {file}.new {file}"))
+    }
+
+    fn check_project(&self, dir: &Path) -> Vec<Fault> {
+        check_double_guarding(dir)
+    }
+
+    fn project_dir(&self, event: &Event) -> Option<String> {
+        variable("CLAUDE_PROJECT_DIR").or_else(|| event.cwd.clone())
+    }
+
+    fn decision(&self, name: &str, message: &str) -> Value {
+        permission_decision(name, message)
+    }
+
+    fn prepare_run(
+        &self,
+        arguments: &[OsString],
+        upstreams: &mut Upstreams,
+    ) -> Result<Configure, RedirectError> {
+        let settings = RunSettings::read(arguments, upstreams)?;
+        Ok(Box::new(move |launch: &Launch<'_>| {
+            Ok(Additions {
+                arguments: settings.write(launch.proxy, launch.hook, launch.dir)?.into(),
+                // Claude Code uses the last of several options, so ours follows the user's.
+                position: option_values(launch.arguments, None, "--settings").1,
+                variables: Vec::new(),
+            })
+        }))
+    }
+
+    fn prepare_indirect_run(
+        &self,
+        _upstreams: &mut Upstreams,
+    ) -> Result<Option<PendingVariable>, RedirectError> {
+        warn_about_cloud_provider();
+        Ok(None)
+    }
+
+    fn apply_hook_options(
+        &self,
+        arguments: &[OsString],
+        files: &mut Vec<(Level, PathBuf)>,
+    ) -> Option<&'static str> {
+        let sources = if has_flag(arguments, "--restricted") {
+            Some("")
+        } else {
+            option_values(arguments, None, "--setting-sources").0.pop()
+        };
+        files.retain(|(level, file)| sources.is_none_or(|sources| is_source(sources, *level, file)));
+        ["--bare", "--safe-mode"]
+            .into_iter()
+            .find(|flag| has_flag(arguments, flag))
+    }
+
+    fn reason_to_add_no_hook(
+        &self,
+        arguments: &[OsString],
+        asks_haltgate: &dyn Fn(&Handler<'_>) -> bool,
+    ) -> Option<&'static str> {
+        let value = option_values(arguments, None, "--settings").0.pop()?;
+        let settings = parse(value).or_else(|| read(Path::new(value)))?;
+        let has_hook = handlers(&settings).iter().any(asks_haltgate);
+        has_hook.then_some("--settings has a Haltgate hook, so the model proxy also checks the tool calls")
+    }
+}
+
+/// Returns the directory with the user's settings.
+fn user_dir() -> PathBuf {
+    directory("CLAUDE_CONFIG_DIR", ".claude")
+}
+
+/// Returns Claude Code's file of trusted projects and MCP servers. It can also set variables.
+fn state_file() -> PathBuf {
+    directory("CLAUDE_CONFIG_DIR", "").join(".claude.json")
+}
+
+/// Returns whether the value of Claude Code's `--setting-sources` includes a file.
+fn is_source(sources: &str, level: Level, file: &Path) -> bool {
+    let name = match level {
+        Level::Managed => return true,
+        Level::User => "user",
+        Level::Project if file.ends_with("settings.local.json") => "local",
+        Level::Project => "project",
+    };
+    sources.split(',').any(|source| source.trim() == name)
+}
+
 /// The settings that redirect Claude Code.
-pub struct ClaudeCode {
+struct RunSettings {
     /// The contents of the user's own `--settings`.
     settings: Value,
     route: Route,
 }
 
-impl ClaudeCode {
+impl RunSettings {
     /// Finds the base URL that Claude Code would use, and adds it as an upstream. Fails if the
     /// requests of Claude Code cannot be redirected.
-    pub fn read(arguments: &[OsString], upstreams: &mut Upstreams) -> Result<Self, CliError> {
+    fn read(arguments: &[OsString], upstreams: &mut Upstreams) -> Result<Self, RedirectError> {
         let (values, _) = option_values(arguments, None, "--settings");
         let settings = values.last().map_or(Some(json!({})), |value| {
             parse(value).or_else(|| read(Path::new(value)))
         });
         let settings = settings.ok_or_else(|| {
-            CliError::usage("the value of --settings is neither a JSON object nor a file that contains one")
+            RedirectError::new(
+                "the value of --settings is neither a JSON object nor a file that contains one",
+            )
         })?;
         let layers = Layers::read(arguments, settings.clone());
         if let Some(name) = cloud_variable(&|name| layers.variable(name)) {
             let hint = format!("remove {name} from the environment and from Claude Code's settings");
-            return Err(CliError::usage(bypass_message(name)).with_hint(hint));
+            return Err(RedirectError::new(bypass_message(name)).with_hint(hint));
         }
         match layers.find(BASE_URL) {
             Some((Level::Managed, _)) => {
                 let message = format!(
-                    "the managed settings in {CLAUDE_MANAGED_DIR} set {BASE_URL}, so Claude Code would bypass the proxy"
+                    "the managed settings in {MANAGED_DIR} set {BASE_URL}, so Claude Code would bypass the proxy"
                 );
-                return Err(CliError::usage(message)
+                return Err(RedirectError::new(message)
                     .with_hint("ask your administrator to remove it, or to point it at `haltgate proxy`"));
             }
             // The proxy must not send the user's key to a project's URL sooner than Claude Code would.
             Some((Level::Project, _)) if !trusts_project(arguments) => {
                 let message =
                     format!("this project's settings set {BASE_URL}, but you have not trusted it yet");
-                return Err(CliError::usage(message)
+                return Err(RedirectError::new(message)
                     .with_hint("check the files in .claude, and run `claude` once to trust the project"));
             }
             Some(_) | None => {}
@@ -84,18 +261,13 @@ impl ClaudeCode {
 
     /// Writes the settings to `dir`, which must be private because they can contain the user's key.
     /// Returns the arguments that select the file.
-    pub fn write(
-        mut self,
-        proxy: &Proxy,
-        hook: Option<&HookCommand>,
-        dir: &Path,
-    ) -> io::Result<[OsString; 2]> {
+    fn write(mut self, proxy: &Proxy, hook: Option<&HookCommand>, dir: &Path) -> io::Result<[OsString; 2]> {
         merge(
             &mut self.settings,
             json!({ "env": { BASE_URL: self.route.url(proxy) } }),
         );
         if let Some(hook) = hook {
-            add_hooks(&mut self.settings, hook);
+            hook.add_to(&mut self.settings);
         }
         let path = dir.join("settings.json");
         fs::write(&path, self.settings.to_string())?;
@@ -103,17 +275,8 @@ impl ClaudeCode {
     }
 }
 
-/// Appends the hooks of a run to settings that have the layout of Claude Code's.
-pub fn add_hooks(settings: &mut Value, hook: &HookCommand) {
-    for (event, added) in hook.hooks(HookOrigin::Run) {
-        let existing = items(settings.get("hooks").and_then(|hooks| hooks.get(&event)));
-        let list = [existing, items(Some(&added))].concat();
-        merge(settings, json!({ "hooks": { event: list } }));
-    }
-}
-
 /// Warns if a Claude Code process that the command starts would use a cloud provider.
-pub fn warn_about_cloud_provider() {
+fn warn_about_cloud_provider() {
     if let Some(name) = cloud_variable(&variable) {
         output::warning(&bypass_message(name));
     }
@@ -136,11 +299,11 @@ struct Layers(Vec<(Level, Value)>);
 impl Layers {
     fn read(arguments: &[OsString], from_option: Value) -> Self {
         let current = std::env::current_dir().unwrap_or_default();
-        let mut files = settings_files(CodingAgent::ClaudeCode, &current);
+        let mut files = ClaudeCode.settings_files(&current);
         if let Some(sources) = option_values(arguments, None, "--setting-sources").0.last() {
-            files.retain(|(level, file)| is_claude_source(sources, *level, file));
+            files.retain(|(level, file)| is_source(sources, *level, file));
         }
-        files.insert(0, (Level::User, claude_state_file()));
+        files.insert(0, (Level::User, state_file()));
         let mut layers = Vec::from_iter(
             files
                 .iter()
@@ -170,7 +333,7 @@ impl Layers {
 
 /// Returns whether Claude Code would apply the project's settings without asking the user.
 fn trusts_project(arguments: &[OsString]) -> bool {
-    let state = read(&claude_state_file()).unwrap_or_default();
+    let state = read(&state_file()).unwrap_or_default();
     let is_trusted = |dir: &Path| {
         state
             .get("projects")?
@@ -183,4 +346,46 @@ fn trusts_project(arguments: &[OsString]) -> bool {
         .iter()
         .any(|argument| argument == "-p" || argument == "--print")
         || current.ancestors().any(|dir| is_trusted(dir) == Some(true))
+}
+
+/// Reports Python programs that use the Claude Agent SDK adapter and also load the hook. Each of
+/// their calls would be checked and charged twice.
+fn check_double_guarding(dir: &Path) -> Vec<Fault> {
+    let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let programs = files
+        .map(|entry| entry.path())
+        .filter(|file| file.extension().is_some_and(|kind| kind == "py"));
+    let uses_adapter = |file: &PathBuf| {
+        let text = std::fs::read_to_string(file).unwrap_or_default();
+        // `setting_sources=[]` stops the SDK from loading the settings that contain the hook.
+        text.contains("haltgate.claude_agent") && !text.contains("setting_sources=[]")
+    };
+    let problems = programs.filter(uses_adapter).map(|file| {
+        let (name, quoted) = (file.display(), quote(&file.to_string_lossy()));
+        Fault::new(
+            format!("{name}: each call is checked twice, by the Python adapter and by the Claude Code hook"),
+            format!(
+                "remove the hook, or run `sed -i 's/ClaudeAgentOptions(/&setting_sources=[], /' {quoted}`"
+            ),
+        )
+    });
+    problems.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check_double_guarding;
+
+    #[test]
+    fn program_using_both_adapter_and_hook_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("plain.py"), "import haltgate").unwrap();
+        assert_eq!(check_double_guarding(dir.path()), []);
+        std::fs::write(
+            dir.path().join("both.py"),
+            "from haltgate.claude_agent import guard",
+        )
+        .unwrap();
+        assert_eq!(check_double_guarding(dir.path()).len(), 1);
+    }
 }

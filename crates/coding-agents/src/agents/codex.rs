@@ -1,20 +1,30 @@
-//! Points Codex at the proxy with `-c` options, because it ignores `OPENAI_BASE_URL`.
+//! Codex. It ignores `OPENAI_BASE_URL`, so `haltgate run` points it at the proxy with `-c` options.
+
+mod trust;
 
 use std::ffi::OsString;
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 
-use haltgate_proxy::Proxy;
+use haltgate_http_api::hook::{Event, permission_decision};
+use haltgate_local_node::agent_connection::variable;
 use haltgate_model_api::Provider;
-use serde_json::json;
-use toml::{Table, Value};
+use haltgate_proxy::Proxy;
+use serde_json::{Value, json};
+use toml::Table;
 
-use super::base_urls::{Route, Upstreams, base_url};
-use crate::args::{CodingAgent, HookOrigin};
-use crate::command::agent_connection::variable;
-use crate::command::agent_settings::hook_command::HookCommand;
-use crate::command::agent_settings::installed_hooks::handlers;
-use crate::command::agent_settings::options::option_values;
-use crate::command::agent_settings::{codex_trust, user_dir};
+use crate::agent::{
+    Additions, BLOCK_STATUS, CodingAgent, Configure, Extras, HookCommand, HookOrigin, Launch, McpNames,
+    Obstacle, Profile, RedirectError, RequestMark, SafePrompt,
+};
+use crate::base_urls::{Route, Upstreams, base_url};
+use crate::settings::file_change::FileChange;
+use crate::settings::handlers::{Handler, HandlerTest, handlers, has_on_failure_block};
+use crate::settings::json::Syntax;
+use crate::settings::options::{has_flag, option_values};
+use crate::settings::{
+    Level, SettingsError, SettingsFiles, directory, project_dirs, read_all, repository_root,
+};
 
 /// The provider that replaces the built-in one, which tries WebSocket connections for several
 /// seconds and cannot be reconfigured.
@@ -22,19 +32,175 @@ const PROVIDER_ID: &str = "haltgate";
 /// The base URL that Codex uses with a ChatGPT login.
 const CHATGPT_URL: &str = "https://chatgpt.com/backend-api/codex";
 
+const PROFILE: Profile = Profile {
+    name: "codex",
+    aliases: &[],
+    title: "Codex",
+    programs: &["codex"],
+    syntax: Syntax::Strict,
+    events: &["PreToolUse", "PostToolUse"],
+    denial_status: BLOCK_STATUS,
+    // Codex treats `continue` as an error of the hook.
+    has_user_fields: false,
+    // Codex runs the tool without asking.
+    safe_prompt: SafePrompt::Never,
+    shell_tool: "Bash",
+    // This tool types into a running command.
+    tools_without_hook: &["write_stdin"],
+    mcp_names: McpNames {
+        start: "mcp__",
+        separator: "__",
+        kept: "",
+        needs_lookup: true,
+        built_in_prefixes: &[],
+    },
+    session_variable: None,
+    request_mark: RequestMark::UserAgent("codex"),
+    session_header: Some("session-id"),
+};
+
+pub struct Codex;
+
+impl CodingAgent for Codex {
+    fn profile(&self) -> &'static Profile {
+        &PROFILE
+    }
+
+    fn user_hook_file(&self) -> PathBuf {
+        user_dir().join("hooks.json")
+    }
+
+    fn project_hook_file(&self, dir: &Path) -> PathBuf {
+        repository_root(dir).join(".codex/hooks.json")
+    }
+
+    fn other_settings_files(&self, dir: &Path) -> SettingsFiles {
+        let in_dir = |dir: &Path| ["hooks.json", "config.toml"].map(|name| dir.join(".codex").join(name));
+        SettingsFiles {
+            user: vec![trust::config_file()],
+            project: project_dirs(dir).into_iter().flat_map(in_dir).collect(),
+            managed: Vec::new(),
+        }
+    }
+
+    fn mcp_settings(&self, dir: &Path) -> (&'static str, Vec<Value>) {
+        let files = self.settings_files(dir).into_iter().map(|(_, file)| file);
+        ("mcp_servers", read_all(files))
+    }
+
+    fn edit_trust(
+        &self,
+        hooks: &FileChange,
+        runs_haltgate: HandlerTest,
+    ) -> Result<Option<FileChange>, SettingsError> {
+        trust::edit(hooks, runs_haltgate).map(Some)
+    }
+
+    fn off_switches(&self, _level: Level) -> &'static [(&'static str, bool)] {
+        &[("features.hooks", false), ("features.codex_hooks", false)]
+    }
+
+    fn missing_trust(
+        &self,
+        level: Level,
+        file: &Path,
+        dir: &Path,
+        handler: &Handler<'_>,
+    ) -> Option<Obstacle> {
+        trust::missing(level, file, dir, handler)
+    }
+
+    fn blocks_on_failure(&self, handler: &Value) -> bool {
+        has_on_failure_block(handler)
+    }
+
+    fn blocks_on_timeout(&self, handler: &Value) -> bool {
+        has_on_failure_block(handler)
+    }
+
+    fn is_sender(&self, extras: &Extras) -> bool {
+        // Codex also accepts hooks that were written for Claude Code.
+        extras.turn_id.is_some()
+    }
+
+    fn project_dir(&self, _event: &Event) -> Option<String> {
+        // The `cwd` in Codex's events is the model's choice, but the hook runs in the project.
+        std::env::current_dir().ok().map(|dir| dir.display().to_string())
+    }
+
+    fn decision(&self, name: &str, message: &str) -> Value {
+        permission_decision(name, message)
+    }
+
+    fn show_progress(&self, _notice: &str) {
+        // Codex would pass this text to the model as the reason for a later denial.
+    }
+
+    fn prepare_run(
+        &self,
+        arguments: &[OsString],
+        upstreams: &mut Upstreams,
+    ) -> Result<Configure, RedirectError> {
+        let options = RunOptions::read(arguments, upstreams);
+        Ok(Box::new(move |launch: &Launch<'_>| {
+            let hooks = launch.hook.map(hook_arguments).transpose();
+            let mut added = hooks.map_err(io::Error::other)?.unwrap_or_default();
+            added.extend(
+                options
+                    .into_iter()
+                    .flat_map(|options| options.arguments(launch.proxy)),
+            );
+            Ok(Additions {
+                arguments: added,
+                // Codex uses the last of several options, so ours follow the user's.
+                position: option_values(launch.arguments, Some("-c"), "--config").1,
+                variables: Vec::new(),
+            })
+        }))
+    }
+
+    fn apply_hook_options(
+        &self,
+        arguments: &[OsString],
+        files: &mut Vec<(Level, PathBuf)>,
+    ) -> Option<&'static str> {
+        // The trust for hooks is in the user's configuration.
+        if has_flag(arguments, "--ignore-user-config") {
+            files.clear();
+        }
+        if option_values(arguments, None, "--disable").0.contains(&"hooks") {
+            return Some("--disable hooks");
+        }
+        let (overrides, _) = option_values(arguments, Some("-c"), "--config");
+        overrides
+            .iter()
+            .any(|text| text.starts_with("hooks") || text.replace(' ', "") == "features.hooks=false")
+            .then_some("a -c option for hooks")
+    }
+
+    fn trust_bypass_flag(&self) -> Option<&'static str> {
+        Some("--dangerously-bypass-hook-trust")
+    }
+}
+
+/// Returns the directory with the user's settings.
+fn user_dir() -> PathBuf {
+    directory("CODEX_HOME", ".codex")
+}
+
 /// The options that redirect Codex.
-pub struct Codex {
+struct RunOptions {
     provider_id: String,
     route: Route,
     /// Further settings, in the form `KEY=VALUE`.
     settings: Vec<String>,
 }
 
-impl Codex {
+impl RunOptions {
     /// Finds the provider that Codex would use, and adds it as an upstream. Returns `None` for a
     /// provider without a base URL in the configuration, such as Amazon Bedrock.
-    pub fn read(arguments: &[OsString], upstreams: &mut Upstreams) -> Option<Self> {
-        let home = user_dir(CodingAgent::Codex);
+    fn read(arguments: &[OsString], upstreams: &mut Upstreams) -> Option<Self> {
+        let home = user_dir();
         let read = |name: &str| std::fs::read_to_string(home.join(name)).unwrap_or_default();
         let (overrides, _) = option_values(arguments, Some("-c"), "--config");
         let (profiles, _) = option_values(arguments, Some("-p"), "--profile");
@@ -59,14 +225,12 @@ impl Codex {
                 settings: vec![format!("model_providers.{id}.supports_websockets=false")],
             });
         }
-        let login: serde_json::Value = serde_json::from_str(&read("auth.json")).unwrap_or_default();
+        let login: Value = serde_json::from_str(&read("auth.json")).unwrap_or_default();
         let has_own_key = variable("CODEX_API_KEY").is_some();
         let has_login = has_own_key || !login.is_null() || setting(&["cli_auth_credentials_store"]).is_some();
         let uses_chatgpt = !has_own_key
-            && login.get("tokens").is_some_and(serde_json::Value::is_object)
-            && !login
-                .get("OPENAI_API_KEY")
-                .is_some_and(serde_json::Value::is_string);
+            && login.get("tokens").is_some_and(Value::is_object)
+            && !login.get("OPENAI_API_KEY").is_some_and(Value::is_string);
         let url = match setting(&["openai_base_url"]) {
             Some(url) => url.to_owned(),
             None if uses_chatgpt => CHATGPT_URL.to_owned(),
@@ -87,7 +251,7 @@ impl Codex {
         })
     }
 
-    pub fn arguments(self, proxy: &Proxy) -> impl Iterator<Item = OsString> + use<> {
+    fn arguments(self, proxy: &Proxy) -> impl Iterator<Item = OsString> + use<> {
         let url = format!(
             r#"model_providers.{}.base_url="{}""#,
             self.provider_id,
@@ -100,19 +264,19 @@ impl Codex {
 
 /// Returns the options that add hooks and trust them. Codex's option to bypass trust is not used,
 /// because it would also run the hooks of an untrusted repository.
-pub fn hook_arguments(command: &HookCommand) -> Result<Vec<OsString>, toml::ser::Error> {
+fn hook_arguments(command: &HookCommand) -> Result<Vec<OsString>, toml::ser::Error> {
     let mut hooks = command.hooks(HookOrigin::Run);
     let settings = json!({ "hooks": hooks });
     let trust = handlers(&settings).into_iter().map(|handler| {
-        let key = codex_trust::key(Path::new(codex_trust::OPTIONS_FILE), &handler);
-        (key, json!({ "trusted_hash": codex_trust::hash(&handler) }))
+        let key = trust::key(Path::new(trust::OPTIONS_FILE), &handler);
+        (key, json!({ "trusted_hash": trust::hash(&handler) }))
     });
     hooks.insert("state".to_owned(), trust.collect());
     let mut arguments = Vec::new();
     for (name, value) in hooks {
         arguments.extend([
             "-c".into(),
-            format!("hooks.{name}={}", Value::try_from(value)?).into(),
+            format!("hooks.{name}={}", toml::Value::try_from(value)?).into(),
         ]);
     }
     Ok(arguments)
@@ -121,6 +285,6 @@ pub fn hook_arguments(command: &HookCommand) -> Result<Vec<OsString>, toml::ser:
 /// Parses `KEY=VALUE`. As in Codex, a value that is not valid TOML is a string.
 fn parse_override(text: &str) -> Option<Table> {
     let (key, value) = text.split_once('=')?;
-    let as_string = || format!("{key}={}", Value::from(value.trim())).parse().ok();
+    let as_string = || format!("{key}={}", toml::Value::from(value.trim())).parse().ok();
     text.parse().ok().or_else(as_string)
 }

@@ -1,21 +1,30 @@
-//! Points OpenCode at the proxy with inline configuration, which overrides its files.
+//! OpenCode, which runs the hook through a plugin. `haltgate run` points it at the proxy with
+//! inline configuration, which overrides its files.
 //!
 //! OpenCode takes the base URL of a provider from its configuration. It has no variable for Gemini,
 //! and expects a different form of `ANTHROPIC_BASE_URL` than Anthropic's SDKs do. Every command
 //! gets the inline configuration, because any command can start OpenCode.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
 
-use haltgate_proxy::Proxy;
+use haltgate_http_api::hook::Event;
+use haltgate_local_node::agent_connection::variable;
 use haltgate_model_api::Provider;
+use haltgate_proxy::Proxy;
+use haltgate_terminal::output;
 use serde_json::{Map, Value, json};
 
-use super::base_urls::{Route, Upstreams, base_url};
-use crate::command::agent_connection::variable;
-use crate::command::agent_settings::json::{items, merge, parse};
-use crate::command::agent_settings::{directory, opencode_files, read};
-use crate::error::CliError;
+use crate::agent::{
+    Additions, BLOCK_STATUS, CodingAgent, Configure, HookCommand, HookOrigin, Launch, McpNames, Obstacle,
+    PendingVariable, Plugin, Profile, RedirectError, RequestMark, SafePrompt,
+};
+use crate::base_urls::{Route, Upstreams, base_url};
+use crate::settings::json::{Syntax, items, merge, parse};
+use crate::settings::options::has_flag;
+use crate::settings::{Level, SettingsFiles, directory, project_dirs, read, read_all, repository_root};
 
 const CONTENT_VARIABLE: &str = "OPENCODE_CONFIG_CONTENT";
 /// Each built-in provider's ID, its API, the path after the SDK's base URL, and its key variables.
@@ -30,23 +39,185 @@ const BUILT_IN: [(&str, Provider, &str, &[&str]); 3] = [
     ),
 ];
 
+const PROFILE: Profile = Profile {
+    name: "opencode",
+    aliases: &[],
+    title: "OpenCode",
+    programs: &["opencode", "opencode-ai"],
+    syntax: Syntax::CommentsAndTrailingCommas,
+    events: &["tool.execute.before", "tool.execute.after"],
+    denial_status: BLOCK_STATUS,
+    has_user_fields: true,
+    // A plugin cannot ask the user.
+    safe_prompt: SafePrompt::Never,
+    shell_tool: "bash",
+    tools_without_hook: &[],
+    mcp_names: McpNames {
+        start: "",
+        separator: "_",
+        kept: "-",
+        needs_lookup: true,
+        built_in_prefixes: &["apply_patch", "plan_enter", "plan_exit", "list_mcp_", "read_mcp_"],
+    },
+    session_variable: None,
+    request_mark: RequestMark::UserAgent("opencode/"),
+    session_header: Some("x-session-id"),
+};
+
+pub struct OpenCode;
+
+impl CodingAgent for OpenCode {
+    fn profile(&self) -> &'static Profile {
+        &PROFILE
+    }
+
+    fn user_hook_file(&self) -> PathBuf {
+        user_dir().join("plugins/haltgate.js")
+    }
+
+    fn project_hook_file(&self, dir: &Path) -> PathBuf {
+        repository_root(dir).join(".opencode/plugins/haltgate.js")
+    }
+
+    fn other_settings_files(&self, _dir: &Path) -> SettingsFiles {
+        SettingsFiles::default()
+    }
+
+    fn mcp_settings(&self, dir: &Path) -> (&'static str, Vec<Value>) {
+        let mut layers = read_all(config_files(dir));
+        layers.extend(variable(CONTENT_VARIABLE).and_then(|text| parse(&text)));
+        ("mcp", layers)
+    }
+
+    fn plugin(&self) -> Option<Plugin> {
+        Some(Plugin {
+            title: "The Haltgate plugin for OpenCode.",
+            text: plugin_text,
+            command_words: plugin_command,
+            obstacle: plugin_obstacle,
+        })
+    }
+
+    fn off_switches(&self, _level: Level) -> &'static [(&'static str, bool)] {
+        &[("disableAllHooks", true)]
+    }
+
+    fn project_dir(&self, event: &Event) -> Option<String> {
+        event.cwd.clone()
+    }
+
+    fn decision(&self, name: &str, message: &str) -> Value {
+        json!({ "decision": name, "reason": message })
+    }
+
+    fn pass_response(&self) -> Option<Value> {
+        Some(json!({ "decision": "allow" }))
+    }
+
+    fn show_progress(&self, notice: &str) {
+        output::note(notice);
+        output::respond(&json!({ "type": "progress", "message": notice }));
+    }
+
+    fn prepare_run(
+        &self,
+        _arguments: &[OsString],
+        upstreams: &mut Upstreams,
+    ) -> Result<Configure, RedirectError> {
+        let mut config = InlineConfig::read(upstreams)?;
+        Ok(Box::new(move |launch: &Launch<'_>| {
+            if let Some(hook) = launch.hook {
+                let file = launch.dir.join("haltgate.js");
+                fs::write(&file, plugin_text(hook, HookOrigin::Run))?;
+                config.add_plugin(&file);
+            }
+            Ok(Additions {
+                variables: vec![config.variable(launch.proxy)],
+                ..Additions::default()
+            })
+        }))
+    }
+
+    fn prepare_indirect_run(
+        &self,
+        upstreams: &mut Upstreams,
+    ) -> Result<Option<PendingVariable>, RedirectError> {
+        let config = InlineConfig::read(upstreams)?;
+        Ok(Some(Box::new(move |proxy: &Proxy| config.variable(proxy))))
+    }
+
+    fn apply_hook_options(
+        &self,
+        arguments: &[OsString],
+        _files: &mut Vec<(Level, PathBuf)>,
+    ) -> Option<&'static str> {
+        has_flag(arguments, "--pure").then_some("--pure")
+    }
+}
+
+/// Returns the directory with the user's settings.
+fn user_dir() -> PathBuf {
+    directory("XDG_CONFIG_HOME", ".config").join("opencode")
+}
+
+/// Returns the paths of OpenCode's configuration files for `dir`, in increasing order of
+/// precedence.
+fn config_files(dir: &Path) -> Vec<PathBuf> {
+    let in_dir = |dir: &Path| ["opencode.json", "opencode.jsonc"].map(|name| dir.join(name));
+    let (global, project) = (user_dir(), project_dirs(dir));
+    let mut files = vec![global.join("config.json")];
+    files.extend(in_dir(&global));
+    files.extend(variable("OPENCODE_CONFIG").map(PathBuf::from));
+    files.extend(project.iter().flat_map(|dir| in_dir(dir)));
+    files.extend(project.iter().flat_map(|dir| in_dir(&dir.join(".opencode"))));
+    files.extend(
+        variable("OPENCODE_CONFIG_DIR")
+            .iter()
+            .flat_map(|dir| in_dir(Path::new(dir))),
+    );
+    files
+}
+
+fn plugin_text(command: &HookCommand, origin: HookOrigin) -> String {
+    let words = Value::from(command.words()).to_string();
+    let line = format!(r#"const ORIGIN = "{}";"#, origin.name());
+    include_str!("opencode/plugin.js")
+        .replacen(r#"["haltgate", "hook", "opencode"]"#, &words, 1)
+        .replacen(r#"const ORIGIN = "settings";"#, &line, 1)
+}
+
+fn plugin_command(text: &str) -> Option<Vec<String>> {
+    let list = text
+        .lines()
+        .find_map(|line| line.strip_prefix("const COMMAND = "))?;
+    serde_json::from_str(list.trim_end().strip_suffix(';')?).ok()
+}
+
+fn plugin_obstacle() -> Option<Obstacle> {
+    let is_pure = variable("OPENCODE_PURE").is_some_and(|value| ["1", "true"].contains(&value.as_str()));
+    is_pure.then_some(Obstacle {
+        problem: "the plugin is disabled by the variable OPENCODE_PURE, so tools run unchecked",
+        fix: Some("remove the variable with `unset OPENCODE_PURE`"),
+    })
+}
+
 /// The inline configuration that redirects OpenCode.
-pub struct OpenCode {
+struct InlineConfig {
     /// The user's own inline configuration.
     content: Value,
     /// The route of each provider, by ID.
     routes: BTreeMap<String, Route>,
 }
 
-impl OpenCode {
+impl InlineConfig {
     /// Finds the providers that the user has set up, and adds them as upstreams. The others are
     /// left out, because OpenCode offers the models of every provider that its configuration names.
-    pub fn read(upstreams: &mut Upstreams) -> Result<Self, CliError> {
+    fn read(upstreams: &mut Upstreams) -> Result<Self, RedirectError> {
         let content = variable(CONTENT_VARIABLE).map_or(Some(json!({})), |text| parse(&text));
         let content =
-            content.ok_or_else(|| CliError::usage(format!("{CONTENT_VARIABLE} is not a JSON object")))?;
+            content.ok_or_else(|| RedirectError::new(format!("{CONTENT_VARIABLE} is not a JSON object")))?;
         let mut config = json!({});
-        for layer in opencode_files(&std::env::current_dir().unwrap_or_default())
+        for layer in config_files(&std::env::current_dir().unwrap_or_default())
             .iter()
             .filter_map(|path| read(path))
             .chain([content.clone()])
@@ -82,13 +253,13 @@ impl OpenCode {
         Ok(Self { content, routes })
     }
 
-    pub fn add_plugin(&mut self, file: &Path) {
+    fn add_plugin(&mut self, file: &Path) {
         let mut plugins = items(self.content.get("plugin")).to_vec();
         plugins.push(format!("file://{}", file.display()).into());
         merge(&mut self.content, json!({ "plugin": plugins }));
     }
 
-    pub fn variable(mut self, proxy: &Proxy) -> (&'static str, String) {
+    fn variable(mut self, proxy: &Proxy) -> (&'static str, String) {
         for (id, route) in self.routes {
             let layer = json!({ "provider": { id: { "options": { "baseURL": route.url(proxy) } } } });
             merge(&mut self.content, layer);

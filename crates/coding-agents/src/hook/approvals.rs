@@ -11,18 +11,16 @@ use std::time::Duration;
 
 use haltgate_client::remote::CLUSTER_TIMEOUT;
 use haltgate_http_api::hook::Decision;
+use haltgate_local_node::agent_connection::variable;
 use haltgate_terminal::output;
 use haltgate_wire::RpcError;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use serde_json::json;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
 use super::HookCall;
+use super::error::HookError;
 use super::replies::Reply;
-use crate::args::CodingAgent;
-use crate::command::agent_connection::variable;
-use crate::error::CliError;
 
 /// The longest wait between two requests. Each request resumes the session, which would otherwise
 /// become stale after 90 seconds.
@@ -80,16 +78,9 @@ impl HookCall<'_> {
         Ok(decision)
     }
 
-    /// Shows a notice while the hook is still running. Copilot CLI and the OpenCode plugin display
-    /// progress lines. The other agents show nothing until the hook exits.
+    /// Shows a notice while the hook is still running.
     fn announce(&self, notice: &str) {
-        // Codex would pass this text to the model as the reason for a later denial.
-        if self.args.agent != CodingAgent::Codex {
-            output::note(notice);
-        }
-        if matches!(self.args.agent, CodingAgent::Copilot | CodingAgent::OpenCode) {
-            output::respond(&json!({ "type": "progress", "message": notice }));
-        }
+        self.options.agent.0.show_progress(notice);
         if self.connection.is_local() {
             notify_desktop(notice);
         }
@@ -124,7 +115,7 @@ impl HookCall<'_> {
 
     /// Records that the user approved a call in the coding agent's prompt, and consumes the
     /// approval.
-    pub(super) async fn record_client_approval(&mut self, approval_id: String) -> Result<(), CliError> {
+    pub(super) async fn record_client_approval(&mut self, approval_id: String) -> Result<(), HookError> {
         if self.approve(approval_id).await.is_ok()
             && (self.decide(Duration::ZERO).await).is_ok_and(|decision| decision.verdict == "ALLOW")
         {
@@ -132,24 +123,20 @@ impl HookCall<'_> {
         }
         // The request has expired, or the user edited the call in the prompt. Open another one.
         self.context.request_id = haltgate_client::request_id();
-        let mut decision = self.decide(Duration::ZERO).await.map_err(CliError::failure)?;
+        let mut decision = self.decide(Duration::ZERO).await.map_err(HookError::Rpc)?;
         if let Some(pending) = decision.approval {
             self.approve(pending.id).await?;
-            decision = self.decide(Duration::ZERO).await.map_err(CliError::failure)?;
+            decision = self.decide(Duration::ZERO).await.map_err(HookError::Rpc)?;
         }
         match decision.verdict {
             "ALLOW" => Ok(()),
-            _ => Err(CliError::failure(format!(
-                "the tool ran with the user's approval, but the call is now denied ({})",
-                decision.reason
-            ))),
+            _ => Err(HookError::DeniedAfterApproval(decision.reason)),
         }
     }
 
-    async fn approve(&self, approval_id: String) -> Result<(), CliError> {
+    async fn approve(&self, approval_id: String) -> Result<(), HookError> {
         let node = self.connection.local_node.as_ref();
-        let node =
-            node.ok_or_else(|| CliError::failure("only the local node accepts the client's approvals"))?;
+        let node = node.ok_or(HookError::ApprovalNeedsLocalNode)?;
         let pool = node.approver_pool()?;
         let get = admin::ApprovalsGetRequest {
             approval_id: approval_id.clone(),
@@ -163,7 +150,7 @@ impl HookCall<'_> {
             info_digest: approval.unwrap_or_default().info_digest,
             note: format!(
                 "approved in the permission prompt of {}, and recorded after the tool ran",
-                self.args.agent.title()
+                self.options.agent.title()
             ),
             ..Default::default()
         };

@@ -1,13 +1,10 @@
-//! The hook's replies, and their form for each coding agent (docs/reference/hooks.md).
+//! The hook's replies (docs/reference/hooks.md).
 
-use haltgate_http_api::hook::{end_turn, error_message, permission_decision};
+use haltgate_http_api::hook::{end_turn, error_message};
 use haltgate_terminal::output;
 use serde_json::{Value, json};
 
-use crate::args::CodingAgent;
-
-/// The only exit status with which every coding agent blocks the tool.
-const BLOCK_STATUS: i32 = 2;
+use crate::agent::{Agent, BLOCK_STATUS};
 
 /// The answer to an event. A `message` is for the model, and a `notice` is for the user.
 #[derive(Debug, PartialEq, Eq)]
@@ -38,7 +35,7 @@ impl Reply {
     }
 
     /// Writes the reply, and returns the exit status.
-    pub fn send(&self, agent: CodingAgent) -> i32 {
+    pub fn send(&self, agent: Agent) -> i32 {
         let (response, status) = self.response(agent);
         let is_written = response.is_none_or(|response| output::respond(&response));
         if status == 0 && is_written {
@@ -64,26 +61,12 @@ impl Reply {
     }
 
     /// Returns the JSON for standard output, and the exit status.
-    fn response(&self, agent: CodingAgent) -> (Option<Value>, i32) {
+    fn response(&self, agent: Agent) -> (Option<Value>, i32) {
         let message = self.summary();
-        let decision = |name: &str| match agent {
-            CodingAgent::ClaudeCode | CodingAgent::Codex => permission_decision(name, &message),
-            CodingAgent::Gemini | CodingAgent::OpenCode => json!({ "decision": name, "reason": message }),
-            CodingAgent::Copilot => {
-                json!({ "permissionDecision": name, "permissionDecisionReason": message })
-            }
-        };
-        let denial_status = match agent {
-            CodingAgent::Gemini | CodingAgent::Copilot => 0,
-            CodingAgent::ClaudeCode | CodingAgent::Codex | CodingAgent::OpenCode => BLOCK_STATUS,
-        };
-        // Codex treats `continue` as an error of the hook, and Copilot CLI has no such fields.
-        let has_user_fields = !matches!(agent, CodingAgent::Codex | CodingAgent::Copilot);
+        let decision = |name: &str| agent.decision(name, &message);
+        let has_user_fields = agent.profile().has_user_fields;
         let response = match self {
-            // The other agents would take `allow` as a reason to skip their own permission prompt.
-            Self::Pass if agent == CodingAgent::OpenCode => return (Some(json!({ "decision": "allow" })), 0),
-            // Gemini CLI reads standard error if there is no output.
-            Self::Pass => return ((agent == CodingAgent::Gemini).then(|| json!({})), 0),
+            Self::Pass => return (agent.pass_response(), 0),
             Self::Ask(_) => return (Some(decision("ask")), 0),
             Self::Unreadable(_) => return (Some(decision("deny")), BLOCK_STATUS),
             Self::Stop { notice, .. } if has_user_fields => end_turn(decision("deny"), notice),
@@ -94,6 +77,6 @@ impl Reply {
             }
             Self::Deny(_) | Self::Pending { .. } | Self::Stop { .. } => decision("deny"),
         };
-        (Some(response), denial_status)
+        (Some(response), agent.profile().denial_status)
     }
 }

@@ -13,9 +13,10 @@ use haltgate_decision::Digest;
 use haltgate_http_api::hook::Event;
 use haltgate_local_node::files::create_private_dir;
 use haltgate_local_node::local_node::state_dir;
+use haltgate_terminal::file_error;
 use serde::{Deserialize, Serialize};
 
-use crate::error::{CliError, file_error};
+use super::error::HookError;
 
 /// The directory of the files, within the state directory.
 const CALLS_DIR: &str = "hook-calls";
@@ -34,7 +35,7 @@ pub struct RunningCall {
 }
 
 impl RunningCall {
-    pub fn store(&self, event: &Event) -> Result<(), CliError> {
+    pub fn store(&self, event: &Event) -> Result<(), HookError> {
         self.store_in(&state_dir()?.join(CALLS_DIR), event)
     }
 
@@ -44,7 +45,7 @@ impl RunningCall {
         Self::take_from(&state_dir().ok()?.join(CALLS_DIR), event)
     }
 
-    fn store_in(&self, dir: &Path, event: &Event) -> Result<(), CliError> {
+    fn store_in(&self, dir: &Path, event: &Event) -> Result<(), HookError> {
         create_private_dir(dir)?;
         for old in newest_first(dir).skip(CALLS_MAX - 1) {
             let _ = fs::remove_file(old);
@@ -57,7 +58,7 @@ impl RunningCall {
             key(event)
         ));
         let json = serde_json::to_vec(self).map_err(file_error(&path))?;
-        fs::write(&path, json).map_err(file_error(&path))
+        Ok(fs::write(&path, json).map_err(file_error(&path))?)
     }
 
     fn take_from(dir: &Path, event: &Event) -> Option<Self> {

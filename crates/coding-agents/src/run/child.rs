@@ -155,10 +155,6 @@ pub fn exit_like(status: ExitStatus) -> ! {
 }
 
 /// Exits with the status that a shell uses for a command that it cannot find or cannot execute.
-pub fn exit_not_started(error: &io::Error) -> ! {
-    std::process::exit(if error.kind() == ErrorKind::NotFound {
-        127
-    } else {
-        126
-    })
+pub fn exit_not_started(kind: ErrorKind) -> ! {
+    std::process::exit(if kind == ErrorKind::NotFound { 127 } else { 126 })
 }

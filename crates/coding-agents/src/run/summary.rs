@@ -6,10 +6,9 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use haltgate_decision::NanoUsd;
+use haltgate_local_node::agent_connection::{Announcement, EnclosingRun};
 use haltgate_proxy::{Totals, TotalsHandle};
 use haltgate_terminal::output::{self, one_line};
-
-use crate::command::agent_connection::{Announcement, EnclosingRun};
 
 /// Costs are shown with at most four decimal places.
 const ROUNDING_NANOS: i64 = 100_000;

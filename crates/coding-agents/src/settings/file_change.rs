@@ -1,28 +1,41 @@
 //! A planned change to one file.
 
+use std::fmt;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
 use haltgate_local_node::files::AtomicFile;
+use haltgate_terminal::file_error;
 use similar::TextDiff;
 
-use crate::error::{CliError, file_error};
+use super::SettingsError;
 
 /// The number of symbolic links that Linux follows in one path.
 const LINKS_MAX: usize = 40;
 
 /// The text of a file before and after a change. `None` means that the file does not exist.
 pub struct FileChange {
+    /// The path of the file.
     pub path: PathBuf,
-    pub before: Option<String>,
-    pub after: Option<String>,
+    pub(crate) before: Option<String>,
+    pub(crate) after: Option<String>,
+}
+
+// The text is left out, because settings can contain secrets.
+impl fmt::Debug for FileChange {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("FileChange")
+            .field("path", &self.path)
+            .finish_non_exhaustive()
+    }
 }
 
 impl FileChange {
     /// Reads a file, and returns a change that leaves it as it is.
-    pub fn read(path: &Path) -> Result<Self, CliError> {
+    pub(crate) fn read(path: &Path) -> Result<Self, SettingsError> {
         let text = match fs::read_to_string(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             result => Some(result.map_err(file_error(path))?),
@@ -34,6 +47,7 @@ impl FileChange {
         })
     }
 
+    /// Returns whether the text changes.
     pub fn has_effect(&self) -> bool {
         self.before != self.after
     }
@@ -55,20 +69,15 @@ impl FileChange {
     }
 
     /// Replaces the file in one step, and keeps its owner, its permissions and any link to it.
-    pub fn apply(&self) -> Result<(), CliError> {
+    pub(crate) fn apply(&self) -> Result<(), SettingsError> {
         if !self.has_effect() {
             return Ok(());
         }
         if Self::read(&self.path)?.before != self.before {
-            let message = format!(
-                "{} was changed by another program in the meantime",
-                self.path.display()
-            );
-            return Err(CliError::failure(message).with_hint("run this command again"));
+            return Err(SettingsError::ConcurrentChange(self.path.clone()));
         }
-        self.write().map_err(|error| {
-            CliError::failure(error).context(format!("cannot write {}", self.path.display()))
-        })
+        self.write()
+            .map_err(|error| SettingsError::Write(self.path.clone(), error))
     }
 
     fn write(&self) -> io::Result<()> {

@@ -5,19 +5,25 @@ use jsonc_parser::cst::CstRootNode;
 use jsonc_parser::errors::ParseError;
 use serde_json::Value;
 
-use crate::args::CodingAgent;
+/// What an agent accepts in addition to standard JSON.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Syntax {
+    Strict,
+    Comments,
+    CommentsAndTrailingCommas,
+}
 
 /// Parses a JSON object that may have comments and trailing commas.
 pub fn parse(text: &str) -> Option<Value> {
-    let document = document(CodingAgent::OpenCode, text).ok()?;
+    let document = document(Syntax::CommentsAndTrailingCommas, text).ok()?;
     document.to_serde_value().filter(Value::is_object)
 }
 
 /// Parses a file as strictly as the agent does, and keeps its comments and formatting.
-pub fn document(agent: CodingAgent, text: &str) -> Result<CstRootNode, ParseError> {
+pub fn document(syntax: Syntax, text: &str) -> Result<CstRootNode, ParseError> {
     let options = ParseOptions {
-        allow_comments: !matches!(agent, CodingAgent::ClaudeCode | CodingAgent::Codex),
-        allow_trailing_commas: agent == CodingAgent::OpenCode,
+        allow_comments: syntax != Syntax::Strict,
+        allow_trailing_commas: syntax == Syntax::CommentsAndTrailingCommas,
         allow_loose_object_property_names: false,
         allow_missing_commas: false,
         allow_single_quoted_strings: false,

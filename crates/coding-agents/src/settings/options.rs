@@ -1,6 +1,6 @@
 //! Reads the command-line options of coding agents and of the commands in their settings.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 
 /// Returns the values of an option, and the index that follows its last occurrence.
 pub fn option_values<'a>(
@@ -27,4 +27,12 @@ pub fn option_values<'a>(
         }
     }
     (values, end)
+}
+
+/// Returns whether `flag` occurs before any `--`.
+pub fn has_flag(arguments: &[OsString], flag: &str) -> bool {
+    arguments
+        .iter()
+        .take_while(|word| *word != "--")
+        .any(|word| word == flag)
 }

@@ -8,58 +8,49 @@ use std::path::Path;
 
 use jsonc_parser::cst::{CstInputValue, CstNode, CstObject};
 use serde_json::{Map, Value, json};
-use toml_edit::{DocumentMut, Item, Table, TableLike};
 
-use super::file_change::FileChange;
-use crate::args::{CodingAgent, HookOrigin};
-use crate::command::agent_settings::hook_command::{HookCommand, runs_other_commands};
-use crate::command::agent_settings::installed_hooks::{Handler, edit_command, handlers};
-use crate::command::agent_settings::{codex_trust, json};
-use crate::error::{CliError, file_error};
-
-/// The text by which the generated OpenCode plugin is recognized, even if it has been altered.
-const PLUGIN_TITLE: &str = "The Haltgate plugin for OpenCode.";
+use crate::agent::{Agent, HookCommand, HookOrigin};
+use crate::installed_hooks::{command_of, runs_haltgate};
+use crate::settings::file_change::FileChange;
+use crate::settings::handlers::{Handler, handlers, runs_other_commands};
+use crate::settings::{SettingsError, invalid_file, json};
 
 /// Returns the changes that leave `file` with the hooks of `command`, or with none of Haltgate's.
 /// For one agent, it always returns the same files in the same order.
 pub fn plan(
-    agent: CodingAgent,
+    agent: Agent,
     file: &Path,
     command: Option<&HookCommand>,
-) -> Result<Vec<FileChange>, CliError> {
+) -> Result<Vec<FileChange>, SettingsError> {
     let mut change = FileChange::read(file)?;
-    if agent == CodingAgent::OpenCode {
+    if let Some(plugin) = agent.plugin() {
         if change
             .before
             .as_ref()
-            .is_some_and(|text| !text.is_empty() && !text.contains(PLUGIN_TITLE))
+            .is_some_and(|text| !text.is_empty() && !text.contains(plugin.title))
         {
-            let error = file_error(file)("the file is not Haltgate's plugin");
-            return Err(error.with_hint("nothing was changed; rename the file, and try again"));
+            return Err(SettingsError::ForeignPlugin(file.to_owned()));
         }
-        change.after = command.map(|command| command.plugin(HookOrigin::Settings));
+        change.after = command.map(|command| (plugin.text)(command, HookOrigin::Settings));
         return Ok(vec![change]);
     }
     let hooks = command
         .map(|command| command.hooks(HookOrigin::Settings))
         .unwrap_or_default();
     edit_hooks(agent, &mut change, &hooks)?;
-    if agent != CodingAgent::Codex {
-        return Ok(vec![change]);
-    }
-    let trust = edit_codex_trust(&change)?;
-    Ok(vec![change, trust])
+    let trust = agent.edit_trust(&change, runs_haltgate)?;
+    Ok(std::iter::once(change).chain(trust).collect())
 }
 
 /// Replaces Haltgate's hooks in a JSON file with `wanted`.
 fn edit_hooks(
-    agent: CodingAgent,
+    agent: Agent,
     change: &mut FileChange,
     wanted: &Map<String, Value>,
-) -> Result<(), CliError> {
+) -> Result<(), SettingsError> {
     let invalid = |reason: &dyn Display| invalid_file(&change.path, reason);
     let text = change.before.as_deref().unwrap_or_default();
-    let document = json::document(agent, text).map_err(|error| invalid(&error))?;
+    let document = json::document(agent.profile().syntax, text).map_err(|error| invalid(&error))?;
     let root = document
         .object_value_or_create()
         .ok_or_else(|| invalid(&"the file is not a JSON object"))?;
@@ -68,15 +59,17 @@ fn edit_hooks(
     if has_same_hooks(&current, &wanted_settings) {
         return Ok(());
     }
-    let is_combined = |handler: &&Handler<'_>| handler.runs_haltgate() && runs_other_commands(handler.value);
+    let is_combined = |handler: &&Handler<'_>| runs_haltgate(handler) && runs_other_commands(handler.value);
     if let Some(Handler { event, .. }) = handlers(&current).iter().find(is_combined) {
         return Err(invalid(&format!(
             "a hook for `{event}` runs both Haltgate and another command, which needs a hook of its own"
         )));
     }
     remove_hooks(&root, wanted);
-    if agent == CodingAgent::Copilot && root.get("version").is_none() {
-        root.append("version", 1_u32.into());
+    if let Some(version) = agent.hook_file_version()
+        && root.get("version").is_none()
+    {
+        root.append("version", version.into());
     }
     for (event, entries) in wanted {
         let hooks = root
@@ -94,7 +87,9 @@ fn edit_hooks(
     if !has_same_hooks(&settings, &wanted_settings) {
         return Err(invalid(&"`hooks` or one of its keys occurs twice"));
     }
-    let is_unused = agent == CodingAgent::Copilot && settings == json!({ "version": 1 });
+    let is_unused = agent
+        .hook_file_version()
+        .is_some_and(|version| settings == json!({ "version": version }));
     change.after = (!is_unused).then_some(text);
     Ok(())
 }
@@ -102,7 +97,7 @@ fn edit_hooks(
 /// Returns whether two settings have the same hooks of Haltgate, whatever their positions.
 fn has_same_hooks(first: &Value, second: &Value) -> bool {
     fn own(settings: &Value) -> Vec<(&str, Option<&str>, &Value)> {
-        let own = handlers(settings).into_iter().filter(Handler::runs_haltgate);
+        let own = handlers(settings).into_iter().filter(runs_haltgate);
         let mut own = Vec::from_iter(own.map(|handler| (handler.event, handler.matcher, handler.value)));
         own.sort_by_key(|(event, ..)| *event);
         own
@@ -142,7 +137,7 @@ fn remove_from_list(items: Vec<CstNode>) -> bool {
     for item in items {
         let is_removed = match item.as_object().and_then(|group| group.array_value("hooks")) {
             Some(members) => remove_from_list(members.elements()),
-            None => HookCommand::from_handler(&item.to_serde_value().unwrap_or_default()).is_some(),
+            None => command_of(&item.to_serde_value().unwrap_or_default()).is_some(),
         };
         if is_removed {
             item.remove();
@@ -166,72 +161,4 @@ fn to_syntax(value: &Value) -> CstInputValue {
                 .collect(),
         ),
     }
-}
-
-/// Makes Codex trust exactly those of Haltgate's hooks that remain after a change. Trust belongs to
-/// a position, so this also moves the entries of the user's hooks whose positions have changed.
-fn edit_codex_trust(hooks: &FileChange) -> Result<FileChange, CliError> {
-    let mut change = FileChange::read(&codex_trust::config_file())?;
-    let text = change.before.clone().unwrap_or_default();
-    let mut config: DocumentMut = text.parse().map_err(|error| invalid_file(&change.path, &error))?;
-    let unchanged = config.to_string();
-    let parse = |text: &Option<String>| text.as_deref().and_then(json::parse).unwrap_or_default();
-    let (before, after) = (parse(&hooks.before), parse(&hooks.after));
-    let (own_before, others_before): (Vec<_>, Vec<_>) =
-        handlers(&before).into_iter().partition(Handler::runs_haltgate);
-    let (own_after, others_after): (Vec<_>, Vec<_>) =
-        handlers(&after).into_iter().partition(Handler::runs_haltgate);
-    let key = |handler: &Handler<'_>| codex_trust::key(&hooks.path, handler);
-
-    let state = table(config.as_table_mut(), "hooks").and_then(|hooks| table(hooks, "state"));
-    let state = state.ok_or_else(|| invalid_file(&change.path, &"`hooks.state` is not a table"))?;
-    if hooks.has_effect() {
-        for handler in &own_before {
-            state.remove(&key(handler));
-        }
-        let moves = others_before
-            .iter()
-            .zip(&others_after)
-            .filter(|(old, new)| old.position != new.position);
-        let moves = Vec::from_iter(moves.filter_map(|(old, new)| Some((key(new), state.remove(&key(old))?))));
-        for (key, entry) in moves {
-            state.insert(&key, entry);
-        }
-    }
-    for handler in &own_after {
-        let (key, hash) = (key(handler), codex_trust::hash(handler));
-        let field = |name| state.get(&key).and_then(|entry| entry.get(name));
-        let is_trusted = field("trusted_hash").and_then(Item::as_str) == Some(&hash);
-        if !is_trusted || field("enabled").and_then(Item::as_bool) == Some(false) {
-            state.insert(&key, Item::Table(Table::from_iter([("trusted_hash", hash)])));
-        }
-    }
-    let edited = config.to_string();
-    if edited != unchanged && (hooks.has_effect() || !own_after.is_empty()) {
-        // The TOML library ends every line with a line feed.
-        let has_carriage_returns = text.contains("\r\n");
-        change.after = Some(match has_carriage_returns {
-            true => edited.replace("\r\n", "\n").replace('\n', "\r\n"),
-            false => edited,
-        });
-    }
-    Ok(change)
-}
-
-/// Returns a subtable. If it is missing, it is added, but it has no header of its own.
-fn table<'a>(parent: &'a mut dyn TableLike, name: &str) -> Option<&'a mut dyn TableLike> {
-    if !parent.contains_key(name) {
-        let mut table = Table::new();
-        table.set_implicit(true);
-        parent.insert(name, Item::Table(table));
-    }
-    parent.get_mut(name)?.as_table_like_mut()
-}
-
-fn invalid_file(path: &Path, reason: &dyn Display) -> CliError {
-    let hint = format!(
-        "nothing was changed; correct the file with `{}`, and try again",
-        edit_command(path)
-    );
-    file_error(path)(reason).with_hint(hint)
 }

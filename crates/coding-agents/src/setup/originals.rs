@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use haltgate_decision::Digest;
 use serde::{Deserialize, Serialize};
 
-use super::file_change::FileChange;
+use super::error::SetupError;
 use super::write_private;
-use crate::error::CliError;
+use crate::settings::file_change::FileChange;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Record {
@@ -30,7 +30,7 @@ struct Original {
 }
 
 /// Records the files before `changes` are applied. `removal` removes any earlier hooks from them.
-pub fn save(private_file: &Path, changes: &[FileChange], removal: &[FileChange]) -> Result<(), CliError> {
+pub fn save(private_file: &Path, changes: &[FileChange], removal: &[FileChange]) -> Result<(), SetupError> {
     let mut record = read(private_file);
     for (change, removal) in changes
         .iter()
@@ -49,7 +49,7 @@ pub fn save(private_file: &Path, changes: &[FileChange], removal: &[FileChange])
     record.created_dirs.dedup();
     write_private(
         &path(private_file),
-        &serde_json::to_string(&record).map_err(CliError::failure)?,
+        &serde_json::to_string(&record).map_err(SetupError::Record)?,
     )
 }
 

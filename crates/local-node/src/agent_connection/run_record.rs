@@ -11,14 +11,12 @@ use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 
-use haltgate_local_node::files::{ProcessFile, ancestors, open_if_locked};
-use haltgate_local_node::local_node::state_dir;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
-use super::{Cluster, variable};
-use crate::args::CodingAgent;
-use crate::error::CliError;
+use super::{Cluster, ConnectionError, variable};
+use crate::files::{ProcessFile, ancestors, open_if_locked};
+use crate::local_node::state_dir;
 
 const RUN_VARIABLE: &str = "HALTGATE_RUN";
 /// The directory of the records, within the state directory.
@@ -27,24 +25,27 @@ const RECORDS_DIR: &str = "runs";
 const RECORD_BYTES_MAX: u64 = 1 << 20;
 
 /// What a run shares with its descendants.
-#[derive(Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct EnclosingRun {
+    /// The key of the run's session.
     pub session_key: String,
     /// `None` if the run uses the local node.
     pub(super) cluster: Option<Cluster>,
     #[serde(skip)]
     path: PathBuf,
+    /// What the descendants have announced so far.
     #[serde(skip)]
     pub announcements: Vec<Announcement>,
 }
 
 /// What a descendant tells the run. An announcement with a process ID is valid while that process
 /// exists.
-#[derive(PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the comment on each variant describes its fields")]
 pub enum Announcement {
-    /// The hooks of the coding agent in `process` check the calls of one of its sessions.
+    /// The hooks of the coding agent named `agent`, in `process`, check the calls of one session.
     Hooks {
-        agent: CodingAgent,
+        agent: String,
         session_id: String,
         process: u32,
     },
@@ -71,13 +72,14 @@ impl EnclosingRun {
     }
 
     /// Returns whether a running agent has announced hooks for a session, or for any if `None`.
-    pub fn has_hooks(&self, wanted: CodingAgent, session: Option<&str>) -> bool {
+    pub fn has_hooks(&self, wanted: &str, session: Option<&str>) -> bool {
         self.announcements.iter().any(|announcement| {
             matches!(announcement, Announcement::Hooks { agent, session_id, process }
-                if *agent == wanted && session.is_none_or(|id| id == session_id) && is_running(*process))
+                if agent == wanted && session.is_none_or(|id| id == session_id) && is_running(*process))
         })
     }
 
+    /// Returns whether a running MCP proxy has announced itself for the server `name`.
     pub fn has_mcp_proxy(&self, name: &str) -> bool {
         self.announcements.iter().any(|announcement| {
             matches!(announcement, Announcement::McpProxy { server, process }
@@ -117,17 +119,18 @@ impl EnclosingRun {
 }
 
 /// The record of this process, which is removed when this value is dropped.
+#[derive(Debug)]
 pub struct RunRecord(ProcessFile);
 
 impl RunRecord {
-    pub(super) fn create(session_key: &str, cluster: Option<Cluster>) -> Result<Self, CliError> {
+    pub(super) fn create(session_key: &str, cluster: Option<Cluster>) -> Result<Self, ConnectionError> {
         let run = EnclosingRun {
             session_key: session_key.to_owned(),
             cluster,
             path: PathBuf::new(),
             announcements: Vec::new(),
         };
-        let contents = serde_json::to_vec(&run).map_err(CliError::failure)?;
+        let contents = serde_json::to_vec(&run).map_err(ConnectionError::Record)?;
         let dir = state_dir()?.join(RECORDS_DIR);
         Ok(Self(ProcessFile::create(
             &dir,
@@ -136,6 +139,7 @@ impl RunRecord {
         )?))
     }
 
+    /// Returns the path of the record.
     pub fn path(&self) -> &Path {
         self.0.path()
     }

@@ -4,12 +4,13 @@
 //! hooks of the coding agents on this machine. A guard is a set of limits and policy rules.
 
 mod catalog;
-mod hooks;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use haltgate_client::remote::Remote;
+use haltgate_coding_agents::{SupportedAgent, quote};
+use haltgate_local_node::agent_connection::variable;
 use haltgate_local_node::local_node::LocalNode;
 use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
@@ -18,9 +19,7 @@ use haltgate_wire::proto::haltgate::audit::v1::{AuditGetCheckpointRequest, Audit
 use haltgate_wire::proto::shackle::v1::GuardMode;
 use serde_json::json;
 
-use crate::args::{CodingAgent, Doctor, Output, RemoteArgs};
-use crate::command::agent_connection::variable;
-use crate::command::agent_settings::hook_command::quote;
+use crate::args::{Doctor, Output, RemoteArgs};
 use crate::command::cluster::status::{self, Problem};
 use crate::error::CliError;
 
@@ -36,7 +35,11 @@ const AUDIT_PAGES_MAX: usize = 100;
 
 pub async fn run(args: Doctor, output: Output) -> Result<(), CliError> {
     let dir = std::env::current_dir().unwrap_or_default();
-    let (hook_problems, agents) = hooks::check(&dir, args.claude_settings.as_deref());
+    let replacement = args
+        .claude_settings
+        .as_deref()
+        .map(|file| (SupportedAgent::CLAUDE_CODE, file));
+    let (faults, agents) = haltgate_coding_agents::doctor::check(&dir, replacement);
     let mut problems = Vec::new();
     if let (Some(ca), Some(cert), Some(key)) = (args.ca, args.cert, args.key) {
         let remote = RemoteArgs {
@@ -66,7 +69,11 @@ pub async fn run(args: Doctor, output: Output) -> Result<(), CliError> {
         }
         describe_hooks(&agents);
     }
-    problems.extend(hook_problems);
+    problems.extend(
+        faults
+            .into_iter()
+            .map(|fault| Problem::new(fault.problem, fault.fix)),
+    );
     match output {
         Output::Json => output::outln!("{}", json!(problems)),
         Output::Table => problems.iter().for_each(Problem::print),
@@ -125,7 +132,7 @@ async fn wait_until_ready(remote: &Remote) -> Result<(), CliError> {
 }
 
 /// Says which hooks were checked, because finding no problem does not show that there are any.
-fn describe_hooks(agents: &[CodingAgent]) {
+fn describe_hooks(agents: &[SupportedAgent]) {
     let titles = Vec::from_iter(agents.iter().map(|agent| agent.title()));
     output::note(&match titles.is_empty() {
         true => "no coding agent has Haltgate's hooks; `haltgate setup` adds them".to_owned(),

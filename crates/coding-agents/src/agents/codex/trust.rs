@@ -7,25 +7,28 @@
 use std::path::{Path, PathBuf};
 
 use haltgate_decision::Digest;
+use haltgate_local_node::agent_connection::variable;
 use serde_json::{Value, json};
+use toml_edit::{DocumentMut, Item, Table, TableLike};
 
-use super::installed_hooks::Handler;
 use super::user_dir;
-use crate::args::CodingAgent;
-use crate::command::agent_connection::variable;
+use crate::agent::Obstacle;
+use crate::settings::file_change::FileChange;
+use crate::settings::handlers::{Handler, HandlerTest, handlers};
+use crate::settings::{Level, SettingsError, invalid_file, json, read, repository_root};
 
 /// The file name that Codex gives to settings from `-c` options.
 pub const OPTIONS_FILE: &str = "/<session-flags>/config.toml";
 const DEFAULT_TIMEOUT_SECONDS: u64 = 600;
 
 pub fn config_file() -> PathBuf {
-    user_dir(CodingAgent::Codex).join("config.toml")
+    user_dir().join("config.toml")
 }
 
 /// Returns the key of the trust entry for a hook in `file`.
 pub fn key(file: &Path, handler: &Handler<'_>) -> String {
     // Codex resolves the symbolic links in CODEX_HOME, but not in the default directory.
-    let home = user_dir(CodingAgent::Codex);
+    let home = user_dir();
     let resolved = || {
         let name = file.strip_prefix(&home).ok()?;
         let existing = home.ancestors().find(|dir| dir.exists())?;
@@ -47,17 +50,106 @@ pub fn key(file: &Path, handler: &Handler<'_>) -> String {
 /// Returns the hash with which Codex identifies a command hook.
 pub fn hash(handler: &Handler<'_>) -> String {
     let mut normalized = json!({ "async": false, "timeout": DEFAULT_TIMEOUT_SECONDS });
-    super::json::merge(&mut normalized, handler.value.clone());
+    json::merge(&mut normalized, handler.value.clone());
     let mut identity = json!({ "event_name": snake_case(handler.event), "hooks": [normalized] });
     if let Some(matcher) = handler.matcher {
-        super::json::merge(&mut identity, json!({ "matcher": matcher }));
+        json::merge(&mut identity, json!({ "matcher": matcher }));
     }
     identity.sort_all_objects();
     format!("sha256:{}", Digest::sha256(identity.to_string().as_bytes()))
 }
 
+/// Returns an obstacle if Codex skips a hook in `file` when it starts in `dir`.
+pub fn missing(level: Level, file: &Path, dir: &Path, handler: &Handler<'_>) -> Option<Obstacle> {
+    let config = read(&config_file()).unwrap_or_default();
+    let entry = entry(&config, file, handler).unwrap_or(&Value::Null);
+    let trusts = |dir: &Path| {
+        let project = config
+            .get("projects")
+            .and_then(|projects| projects.get(dir.to_str()?));
+        project.is_some_and(|project| json::text(project, "trust_level") == "trusted")
+    };
+    if json::text(entry, "trusted_hash") != hash(handler) {
+        Some(Obstacle {
+            problem: "the hook fails open, because Codex has not trusted it and skips it",
+            fix: None,
+        })
+    } else if entry.get("enabled") == Some(&Value::Bool(false)) {
+        Some(Obstacle {
+            problem: "the hook is disabled in Codex, so tools run unchecked",
+            fix: None,
+        })
+    } else if level == Level::Project && !trusts(dir) && !trusts(repository_root(dir)) {
+        Some(Obstacle {
+            problem: "Codex skips the hook, because you have not trusted this project",
+            fix: Some("trust the project when you start `codex`"),
+        })
+    } else {
+        None
+    }
+}
+
+/// Makes Codex trust exactly those of Haltgate's hooks that remain after a change. Trust belongs to
+/// a position, so this also moves the entries of the user's hooks whose positions have changed.
+pub fn edit(hooks: &FileChange, runs_haltgate: HandlerTest) -> Result<FileChange, SettingsError> {
+    let mut change = FileChange::read(&config_file())?;
+    let text = change.before.clone().unwrap_or_default();
+    let mut config: DocumentMut = text.parse().map_err(|error| invalid_file(&change.path, &error))?;
+    let unchanged = config.to_string();
+    let parse = |text: &Option<String>| text.as_deref().and_then(json::parse).unwrap_or_default();
+    let (before, after) = (parse(&hooks.before), parse(&hooks.after));
+    let (own_before, others_before): (Vec<_>, Vec<_>) =
+        handlers(&before).into_iter().partition(runs_haltgate);
+    let (own_after, others_after): (Vec<_>, Vec<_>) = handlers(&after).into_iter().partition(runs_haltgate);
+    let key = |handler: &Handler<'_>| key(&hooks.path, handler);
+
+    let state = table(config.as_table_mut(), "hooks").and_then(|hooks| table(hooks, "state"));
+    let state = state.ok_or_else(|| invalid_file(&change.path, &"`hooks.state` is not a table"))?;
+    if hooks.has_effect() {
+        for handler in &own_before {
+            state.remove(&key(handler));
+        }
+        let moves = others_before
+            .iter()
+            .zip(&others_after)
+            .filter(|(old, new)| old.position != new.position);
+        let moves = Vec::from_iter(moves.filter_map(|(old, new)| Some((key(new), state.remove(&key(old))?))));
+        for (key, entry) in moves {
+            state.insert(&key, entry);
+        }
+    }
+    for handler in &own_after {
+        let (key, hash) = (key(handler), hash(handler));
+        let field = |name| state.get(&key).and_then(|entry| entry.get(name));
+        let is_trusted = field("trusted_hash").and_then(Item::as_str) == Some(&hash);
+        if !is_trusted || field("enabled").and_then(Item::as_bool) == Some(false) {
+            state.insert(&key, Item::Table(Table::from_iter([("trusted_hash", hash)])));
+        }
+    }
+    let edited = config.to_string();
+    if edited != unchanged && (hooks.has_effect() || !own_after.is_empty()) {
+        // The TOML library ends every line with a line feed.
+        let has_carriage_returns = text.contains("\r\n");
+        change.after = Some(match has_carriage_returns {
+            true => edited.replace("\r\n", "\n").replace('\n', "\r\n"),
+            false => edited,
+        });
+    }
+    Ok(change)
+}
+
+/// Returns a subtable. If it is missing, it is added, but it has no header of its own.
+fn table<'a>(parent: &'a mut dyn TableLike, name: &str) -> Option<&'a mut dyn TableLike> {
+    if !parent.contains_key(name) {
+        let mut table = Table::new();
+        table.set_implicit(true);
+        parent.insert(name, Item::Table(table));
+    }
+    parent.get_mut(name)?.as_table_like_mut()
+}
+
 /// Returns the trust entry of a hook from the contents of `config.toml`.
-pub fn entry<'a>(config: &'a Value, file: &Path, handler: &Handler<'_>) -> Option<&'a Value> {
+fn entry<'a>(config: &'a Value, file: &Path, handler: &Handler<'_>) -> Option<&'a Value> {
     config.pointer("/hooks/state")?.get(key(file, handler))
 }
 
@@ -76,7 +168,7 @@ fn snake_case(event: &str) -> String {
 mod tests {
     use serde_json::json;
 
-    use crate::command::agent_settings::installed_hooks::handlers;
+    use crate::settings::handlers::handlers;
 
     /// The expected value comes from the `hooks/list` method of Codex 0.177.3.
     #[test]

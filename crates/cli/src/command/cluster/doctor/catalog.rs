@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_client::remote::Remote;
+use haltgate_coding_agents::SupportedAgent;
 use haltgate_decision::{ToolName, ToolPattern};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
@@ -15,8 +16,6 @@ use super::AUDIT_PAGE_SIZE;
 use crate::command::cluster::status::Problem;
 use crate::error::CliError;
 
-/// The shell tools of the coding agents. They need a catalog even if no rule refers to one.
-const SHELL_TOOLS: [&str; 3] = ["Bash", "bash", "run_shell_command"];
 const TOOLS_SHOWN_MAX: usize = 5;
 
 /// Compares the guards with the calls in the latest page of the audit log.
@@ -67,7 +66,8 @@ fn check_agent(agent: &str, tools: &BTreeSet<String>, guards: &[admin::Guard]) -
     }
     let needs_catalog = configs()
         .any(|config| !config.tools.is_empty() || config.rules.iter().any(|rule| !rule.signals.is_empty()));
-    let has_shell = SHELL_TOOLS.iter().any(|tool| tools.contains(*tool));
+    // The shell tools of the coding agents need a catalog even if no rule refers to one.
+    let has_shell = SupportedAgent::all().any(|known| tools.contains(known.shell_tool()));
     if !needs_catalog && !has_shell {
         return None;
     }

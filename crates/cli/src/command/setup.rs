@@ -1,0 +1,105 @@
+//! `haltgate setup`: shows the change to a coding agent's settings, and makes it if the user agrees.
+
+use haltgate_coding_agents::FileChange;
+use haltgate_coding_agents::setup::{OnGuardReplaced, Options, Target};
+use haltgate_local_node::agent_connection::preset_guard;
+use haltgate_terminal::output::{self, outln};
+use haltgate_wire::proto::shackle::v1 as sp;
+use serde_json::json;
+
+use crate::args::{Output, Setup};
+use crate::command::guard;
+use crate::error::CliError;
+
+pub async fn run(args: Setup, output: Output) -> Result<(), CliError> {
+    let target = Target::new(Options {
+        agent: args.agent.0,
+        project: args.project,
+        guard_file: args.guard.clone(),
+        approvals: args.approvals.map(Into::into),
+        connection: args.connection.clone().into(),
+    })?;
+    let command = SetupCommand { args, output };
+    match command.args.undo {
+        true => command.undo(&target),
+        false => command.install(&target).await,
+    }
+}
+
+struct SetupCommand {
+    args: Setup,
+    output: Output,
+}
+
+impl SetupCommand {
+    async fn install(&self, target: &Target) -> Result<(), CliError> {
+        let plan = target.plan_installation(self.requested_guard()?)?;
+        if self.confirm(&plan.changes, plan.note.clone())? {
+            let warn: OnGuardReplaced =
+                |preview| guard::preview::warn_if_less_strict(preview.map_err(CliError::from));
+            let instructions = Box::pin(target.install(&plan, warn)).await?;
+            self.report(&plan.changes, &instructions);
+            target.warn_about_faults();
+        }
+        Ok(())
+    }
+
+    fn undo(&self, target: &Target) -> Result<(), CliError> {
+        let plan = target.plan_removal()?;
+        if self.confirm(&plan.changes, None)? {
+            let message = target.remove(&plan)?;
+            self.report(&plan.changes, &message);
+            target.note_remaining_hooks();
+        }
+        Ok(())
+    }
+
+    /// Shows the changes, and returns whether to make them.
+    fn confirm(&self, changes: &[FileChange], note: Option<String>) -> Result<bool, CliError> {
+        let has_effect = note.is_some() || changes.iter().any(FileChange::has_effect);
+        if self.output == Output::Table {
+            let diffs = changes
+                .iter()
+                .filter(|change| change.has_effect())
+                .map(FileChange::diff);
+            diffs.chain(note).for_each(|text| outln!("{text}"));
+        }
+        if self.args.dry_run {
+            let message = match has_effect {
+                true => "Nothing was changed, because of --dry-run.",
+                false => "There is nothing to change.",
+            };
+            self.report(changes, message);
+            return Ok(false);
+        }
+        if has_effect && !self.args.yes && output::is_interactive() {
+            output::report("Apply this change? [Y/n]");
+            let mut answer = String::new();
+            let length = std::io::stdin()
+                .read_line(&mut answer)
+                .map_err(CliError::failure)?;
+            if length == 0 || !["", "y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+                return Err(CliError::failure("canceled, so nothing was changed"));
+            }
+        }
+        Ok(true)
+    }
+
+    fn report(&self, changes: &[FileChange], message: &str) {
+        let changes = changes.iter().filter(|change| change.has_effect());
+        let changes =
+            Vec::from_iter(changes.map(|change| json!({ "file": change.path, "diff": change.diff() })));
+        self.output.summary(
+            json!({ "changes": changes, "applied": !self.args.dry_run }),
+            message,
+        );
+    }
+
+    /// Returns the guard that `--preset` or `--guard` selects.
+    fn requested_guard(&self) -> Result<Option<sp::GuardConfig>, CliError> {
+        match &self.args.preset {
+            Some(preset) => Ok(Some(preset_guard(preset)?)),
+            None => self.args.guard.as_deref().map(guard::files::read).transpose(),
+        }
+    }
+}

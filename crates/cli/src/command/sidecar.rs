@@ -1,0 +1,17 @@
+//! `haltgate sidecar`: serves SP/1.0 clients on Unix sockets.
+
+use haltgate_sidecar::Options;
+
+use crate::args::Sidecar;
+use crate::error::CliError;
+
+pub async fn run(args: Sidecar) -> Result<(), CliError> {
+    let options = Options {
+        socket: args.socket,
+        frame_socket: args.frame_socket,
+        config: args.config,
+        wait: args.wait,
+        connection: args.connection.into(),
+    };
+    Ok(Box::pin(haltgate_sidecar::run(options)).await?)
+}

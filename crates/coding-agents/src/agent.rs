@@ -1,0 +1,276 @@
+//! The trait that describes how coding agents differ (docs/reference/hooks.md).
+
+mod event;
+mod hook_command;
+mod launch;
+mod profile;
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use haltgate_http_api::hook::Event;
+use haltgate_terminal::output;
+use haltgate_wire::ValidationError;
+use serde_json::Value;
+
+pub use self::event::{Extras, McpContext, member};
+pub use self::hook_command::{
+    ApprovalPrompt, CHECK_TIMEOUT, ENV_PROGRAM, FAIL_CLOSED_SUFFIX, HookCommand, HookOrigin,
+};
+pub use self::launch::{Additions, Configure, Launch, PendingVariable, RedirectError};
+pub use self::profile::{BLOCK_STATUS, McpNames, Profile, RequestMark, SafePrompt};
+use crate::base_urls::{Redirect, Upstreams};
+use crate::settings::file_change::FileChange;
+use crate::settings::handlers::{Handler, HandlerTest, command_group};
+use crate::settings::{Level, SettingsError, SettingsFiles};
+
+pub type Agent = &'static dyn CodingAgent;
+
+/// A program that runs tools for a model, and can run a hook before and after each tool.
+pub trait CodingAgent: Sync {
+    /// Returns the constant facts about the agent.
+    fn profile(&self) -> &'static Profile;
+
+    /// Returns the agent's name on the command line.
+    fn name(&self) -> &'static str {
+        self.profile().name
+    }
+
+    /// Returns the agent's name in messages.
+    fn title(&self) -> &'static str {
+        self.profile().title
+    }
+
+    // Settings files.
+
+    /// Returns the file to which `haltgate setup` adds the user's hooks.
+    fn user_hook_file(&self) -> PathBuf;
+
+    /// Returns the file to which `haltgate setup --project` adds hooks when it runs in `dir`.
+    fn project_hook_file(&self, dir: &Path) -> PathBuf;
+
+    /// Returns the other files that can configure the agent's hooks in `dir`.
+    fn other_settings_files(&self, dir: &Path) -> SettingsFiles;
+
+    /// Returns the existing files that configure the agent's hooks in `dir`, in increasing order of
+    /// precedence.
+    fn settings_files(&self, dir: &Path) -> Vec<(Level, PathBuf)> {
+        let mut files = self.other_settings_files(dir);
+        files.user.insert(0, self.user_hook_file());
+        files.project.push(self.project_hook_file(dir));
+        files.existing()
+    }
+
+    /// Returns the key under which MCP servers are defined, and all settings that could define one
+    /// in `dir`.
+    fn mcp_settings(&self, dir: &Path) -> (&'static str, Vec<Value>);
+
+    // Installing hooks.
+
+    /// Returns the plugin that runs the hook, if the agent's settings have no `hooks` object.
+    fn plugin(&self) -> Option<Plugin> {
+        None
+    }
+
+    /// Returns one item of an event's list. It has no matcher, so it applies to all tools.
+    fn hook_entry(&self, command: &str, timeout: Duration, must_block: bool) -> Value {
+        command_group(command, timeout, must_block)
+    }
+
+    /// Returns the event for the start of a session.
+    fn session_start_event(&self) -> &'static str {
+        "SessionStart"
+    }
+
+    /// Returns the `version` that a hook file must have. A file with nothing else is removed.
+    fn hook_file_version(&self) -> Option<u32> {
+        None
+    }
+
+    /// Returns the change to another file that makes the agent trust Haltgate's hooks after the
+    /// change to the hook file. It must always be for the same file.
+    fn edit_trust(
+        &self,
+        _hooks: &FileChange,
+        _runs_haltgate: HandlerTest,
+    ) -> Result<Option<FileChange>, SettingsError> {
+        Ok(None)
+    }
+
+    /// Returns whether `haltgate setup` must say that the hooks run only in trusted folders.
+    fn needs_trusted_folder(&self, _level: Level) -> bool {
+        false
+    }
+
+    // Checking installed hooks.
+
+    /// Returns each setting that turns off all hooks at `level`, and the value that does so.
+    fn off_switches(&self, level: Level) -> &'static [(&'static str, bool)];
+
+    /// Returns the setting that lists disabled hooks. It is looked up in every agent's settings.
+    fn disabled_hooks_setting(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns the path at which a node serves the agent's HTTP hook. It is recognized in every
+    /// agent's settings.
+    fn http_hook_path(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns an obstacle if the agent skips a hook because the user has not trusted something.
+    fn missing_trust(
+        &self,
+        _level: Level,
+        _file: &Path,
+        _dir: &Path,
+        _handler: &Handler<'_>,
+    ) -> Option<Obstacle> {
+        None
+    }
+
+    /// Returns whether the agent blocks the tool if a hook fails with any exit status.
+    fn blocks_on_failure(&self, _handler: &Value) -> bool {
+        false
+    }
+
+    /// Returns whether the agent blocks the tool if a hook times out.
+    fn blocks_on_timeout(&self, _handler: &Value) -> bool {
+        false
+    }
+
+    /// Returns the time after which the agent stops waiting for a hook.
+    fn hook_timeout(&self, handler: &Value) -> Duration {
+        Duration::from_secs(handler.get("timeout").and_then(Value::as_u64).unwrap_or(600))
+    }
+
+    /// Returns a shell command that repairs a hook, if it lacks a field without which it fails
+    /// open.
+    fn fail_closed_repair(&self, _file: &Path, _handler: &Value) -> Option<String> {
+        None
+    }
+
+    /// Returns further faults for `haltgate doctor`. It is called only if the agent has hooks.
+    fn check_project(&self, _dir: &Path) -> Vec<Fault> {
+        Vec::new()
+    }
+
+    // Events and replies.
+
+    /// Parses an event. Returns `None`, which lets the agent continue, only if the event is not
+    /// about a tool call.
+    fn parse_event(&self, json: &str) -> Result<Option<Event>, ValidationError> {
+        Event::parse(json, self.profile().events)
+    }
+
+    /// Fills in the fields that the agent reports in its own way.
+    fn complete_event(&self, _event: &mut Event, _extras: &Extras) {}
+
+    /// Returns whether an event comes from this agent even if it reached another agent's hook.
+    fn is_sender(&self, _extras: &Extras) -> bool {
+        false
+    }
+
+    /// Returns the directory in which the agent was started.
+    fn project_dir(&self, event: &Event) -> Option<String>;
+
+    /// Returns the response for the decision `deny` or `ask`.
+    fn decision(&self, name: &str, message: &str) -> Value;
+
+    /// Returns the response that does not block the tool. Most agents would take `allow` as a
+    /// reason to skip their own permission prompt.
+    fn pass_response(&self) -> Option<Value> {
+        None
+    }
+
+    /// Shows a notice while the hook is still running. Most agents show nothing until it exits.
+    fn show_progress(&self, notice: &str) {
+        output::note(notice);
+    }
+
+    // `haltgate run`.
+
+    /// Redirects the agent's own base URL variable. It is called for every command.
+    fn base_url_variable(&self, _upstreams: &mut Upstreams) -> Option<Redirect> {
+        None
+    }
+
+    /// Adds the upstreams for a command that starts this agent. Returns the step that points the
+    /// agent at the proxy and adds the hook.
+    fn prepare_run(
+        &self,
+        arguments: &[OsString],
+        upstreams: &mut Upstreams,
+    ) -> Result<Configure, RedirectError>;
+
+    /// Prepares for any other command, which could start this agent in turn.
+    fn prepare_indirect_run(
+        &self,
+        _upstreams: &mut Upstreams,
+    ) -> Result<Option<PendingVariable>, RedirectError> {
+        Ok(None)
+    }
+
+    /// Removes the settings files that the arguments make the agent ignore. Returns the option that
+    /// keeps hooks from being enabled, if any.
+    fn apply_hook_options(
+        &self,
+        _arguments: &[OsString],
+        _files: &mut Vec<(Level, PathBuf)>,
+    ) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns the flag that runs untrusted hooks. It is looked up in every agent's arguments.
+    fn trust_bypass_flag(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns a note for the user if the run must add no hook, although the settings files have
+    /// none.
+    fn reason_to_add_no_hook(
+        &self,
+        _arguments: &[OsString],
+        _asks_haltgate: &dyn Fn(&Handler<'_>) -> bool,
+    ) -> Option<&'static str> {
+        None
+    }
+}
+
+/// A generated file that runs the hook.
+pub struct Plugin {
+    /// The text by which the plugin is recognized, even if it has been altered.
+    pub title: &'static str,
+    /// Returns the text of the plugin that runs a command.
+    pub text: fn(&HookCommand, HookOrigin) -> String,
+    /// Returns the program and the arguments in the text of a plugin.
+    pub command_words: fn(&str) -> Option<Vec<String>>,
+    /// Returns what keeps the agent from loading plugins, if anything.
+    pub obstacle: fn() -> Option<Obstacle>,
+}
+
+/// The reason why an agent skips a hook.
+pub struct Obstacle {
+    pub problem: &'static str,
+    /// `None` if installing the hook again removes the obstacle.
+    pub fix: Option<&'static str>,
+}
+
+/// Something that keeps a hook from checking each call exactly once.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Fault {
+    /// What is wrong.
+    pub problem: String,
+    /// What the user can do about it.
+    pub fix: String,
+}
+
+impl Fault {
+    pub(crate) fn new(problem: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self {
+            problem: problem.into(),
+            fix: fix.into(),
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The failures of the hook. They reach the coding agent as a reply.
+
+use std::io;
+
+use haltgate_client::remote::RequestError;
+use haltgate_local_node::NodeError;
+use haltgate_local_node::agent_connection::ConnectionError;
+use haltgate_terminal::input_file::StdinError;
+use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
+use haltgate_wire::{RpcError, ValidationError};
+use tonic::Status;
+
+/// The reason why a call cannot be checked or reported.
+#[derive(Debug, thiserror::Error)]
+pub enum HookError {
+    /// A file or directory cannot be used.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// The local node or its state directory cannot be used.
+    #[error(transparent)]
+    Node(#[from] NodeError),
+    /// Neither a cluster nor the local node can be used.
+    #[error(transparent)]
+    Connection(#[from] ConnectionError),
+    /// A request failed.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    /// The signal handlers cannot be installed.
+    #[error(transparent)]
+    Signals(io::Error),
+    /// The event cannot be read.
+    #[error(transparent)]
+    Stdin(#[from] StdinError),
+    /// The event is not in the agent's format.
+    #[error(transparent)]
+    Event(ValidationError),
+    /// The request for a verdict or the report of an outcome failed.
+    #[error(transparent)]
+    Rpc(RpcError),
+    /// A call that was approved in the agent's prompt is denied for this reason.
+    #[error("the tool ran with the user's approval, but the call is now denied ({0})")]
+    DeniedAfterApproval(String),
+    /// A call to a cluster was approved in the agent's prompt.
+    #[error("only the local node accepts the client's approvals")]
+    ApprovalNeedsLocalNode,
+}
+
+impl Diagnostic for HookError {
+    fn exit_status(&self) -> ExitStatus {
+        match self {
+            Self::File(error) => error.exit_status(),
+            Self::Node(error) => error.exit_status(),
+            Self::Connection(error) => error.exit_status(),
+            Self::Request(error) => error.exit_status(),
+            Self::Stdin(error) => error.exit_status(),
+            Self::Signals(_) | Self::Rpc(_) | Self::DeniedAfterApproval(_) | Self::ApprovalNeedsLocalNode => {
+                ExitStatus::Failure
+            }
+            Self::Event(_) => ExitStatus::Usage,
+        }
+    }
+
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::File(error) => error.hint(),
+            Self::Node(error) => error.hint(),
+            Self::Connection(error) => error.hint(),
+            Self::Request(error) => error.hint(),
+            Self::Stdin(error) => error.hint(),
+            _ => None,
+        }
+    }
+}
+
+impl From<Status> for HookError {
+    fn from(status: Status) -> Self {
+        Self::Request(status.into())
+    }
+}

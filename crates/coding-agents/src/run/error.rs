@@ -1,0 +1,85 @@
+//! The failures that keep a run from starting.
+
+use std::io;
+use std::path::PathBuf;
+
+use haltgate_client::remote::RequestError;
+use haltgate_local_node::agent_connection::ConnectionError;
+use haltgate_proxy::StartError;
+use haltgate_terminal::{Diagnostic, ExitStatus};
+use haltgate_wire::ValidationError;
+
+use crate::agent::RedirectError;
+use crate::settings::SettingsError;
+
+/// The reason why the command was not started.
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    /// Neither a cluster nor the local node can be used.
+    #[error(transparent)]
+    Connection(#[from] ConnectionError),
+    /// A hook cannot be added to the agent's settings or removed from them.
+    #[error(transparent)]
+    Settings(#[from] SettingsError),
+    /// A coding agent's model requests cannot be sent to the proxy.
+    #[error(transparent)]
+    Redirect(#[from] RedirectError),
+    /// The signal handlers cannot be installed.
+    #[error(transparent)]
+    Signals(io::Error),
+    /// The budget is out of range.
+    #[error(transparent)]
+    Budget(ValidationError),
+    /// The model proxy cannot start.
+    #[error(transparent)]
+    Proxy(StartError),
+    /// The temporary settings for the agent with this title cannot be written.
+    #[error("cannot write settings for {0}: {1}")]
+    WriteSettings(&'static str, io::Error),
+    /// The local node rejected the prices in the run's limits.
+    #[error("cannot start the run: {0}")]
+    PricesInLimits(RequestError),
+    /// The cluster rejected the run.
+    #[error("cannot start the run: {0}")]
+    Rejected(RequestError),
+    /// The cluster is unreachable, or does not accept the credentials.
+    #[error("cannot start the run: {0}")]
+    Registration(RequestError),
+    /// This program cannot be executed.
+    #[error("cannot run {0}: {1}")]
+    NotStarted(PathBuf, io::Error),
+}
+
+impl Diagnostic for RunError {
+    fn exit_status(&self) -> ExitStatus {
+        match self {
+            Self::Connection(error) => error.exit_status(),
+            Self::Settings(error) => error.exit_status(),
+            Self::Redirect(error) => error.exit_status(),
+            Self::PricesInLimits(error) => error.exit_status(),
+            Self::Rejected(error) => error.exit_status(),
+            Self::Registration(error) => error.exit_status(),
+            Self::Signals(_) | Self::WriteSettings(..) | Self::NotStarted(..) => ExitStatus::Failure,
+            Self::Budget(_) | Self::Proxy(_) => ExitStatus::Usage,
+        }
+    }
+
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Connection(error) => error.hint(),
+            Self::Settings(error) => error.hint(),
+            Self::Redirect(error) => error.hint(),
+            Self::Rejected(error) => error.hint(),
+            Self::Proxy(_) => Some("check the base URL variables, such as OPENAI_BASE_URL".to_owned()),
+            Self::PricesInLimits(_) => Some(
+                "move the prices to their own file, and set them for all runs with \
+                 `haltgate local guard put org/local FILE`"
+                    .to_owned(),
+            ),
+            Self::Registration(_) => Some(
+                "check that the cluster is running, and that the HALTGATE_* variables are correct".to_owned(),
+            ),
+            _ => None,
+        }
+    }
+}

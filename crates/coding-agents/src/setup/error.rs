@@ -1,0 +1,109 @@
+//! The failures of `haltgate setup`.
+
+use std::io;
+use std::path::PathBuf;
+
+use haltgate_client::remote::RequestError;
+use haltgate_local_node::NodeError;
+use haltgate_local_node::agent_connection::ConnectionError;
+use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
+use tonic::Status;
+
+use crate::agents;
+use crate::settings::SettingsError;
+
+/// The reason why the hooks were not added or removed.
+#[derive(Debug, thiserror::Error)]
+pub enum SetupError {
+    /// A file or directory cannot be used.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// The local node or its state directory cannot be used.
+    #[error(transparent)]
+    Node(#[from] NodeError),
+    /// Neither a cluster nor the local node can be used.
+    #[error(transparent)]
+    Connection(#[from] ConnectionError),
+    /// A request failed.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    /// A hook cannot be added to the agent's settings or removed from them.
+    #[error(transparent)]
+    Settings(#[from] SettingsError),
+    /// The current directory is unknown.
+    #[error("cannot find the current directory: {0}")]
+    NoCurrentDir(io::Error),
+    /// A guard was given, but the hooks use a cluster.
+    #[error("--preset and --guard apply only to the local node")]
+    GuardNeedsLocalNode,
+    /// The agent's prompt cannot answer approval requests.
+    #[error(
+        "`--approvals client` needs the local node, and {}",
+        agents_with_safe_prompt()
+    )]
+    NoSafePrompt,
+    /// This other file has a hook, which this command removes.
+    #[error("{0} already has a Haltgate hook, so each call would be checked twice")]
+    DuplicateHook(PathBuf, String),
+    /// The existing hook has an API key on its command line, which is not carried over.
+    #[error("the existing hook contains an API key")]
+    ApiKeyInHook,
+    /// The cluster is unreachable, or does not accept the credentials.
+    #[error("cannot use the cluster, so nothing was changed: {0}")]
+    Cluster(RequestError),
+    /// The record of the original files cannot be encoded.
+    #[error(transparent)]
+    Record(serde_json::Error),
+}
+
+impl Diagnostic for SetupError {
+    fn exit_status(&self) -> ExitStatus {
+        match self {
+            Self::File(error) => error.exit_status(),
+            Self::Node(error) => error.exit_status(),
+            Self::Connection(error) => error.exit_status(),
+            Self::Request(error) => error.exit_status(),
+            Self::Settings(error) => error.exit_status(),
+            Self::Cluster(error) => error.exit_status(),
+            Self::NoCurrentDir(_) | Self::DuplicateHook(..) | Self::Record(_) => ExitStatus::Failure,
+            Self::GuardNeedsLocalNode | Self::NoSafePrompt | Self::ApiKeyInHook => ExitStatus::Usage,
+        }
+    }
+
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::File(error) => error.hint(),
+            Self::Node(error) => error.hint(),
+            Self::Connection(error) => error.hint(),
+            Self::Request(error) => error.hint(),
+            Self::Settings(error) => error.hint(),
+            Self::DuplicateHook(_, command) => {
+                Some(format!("keep that hook, or first remove it with `{command}`"))
+            }
+            Self::GuardNeedsLocalNode => {
+                Some("ask the cluster's administrator to run `haltgate guard put SCOPE FILE`".to_owned())
+            }
+            Self::NoSafePrompt => Some(
+                "use `--approvals haltgate`; the other agents have no prompt that fails closed".to_owned(),
+            ),
+            Self::ApiKeyInHook => Some(
+                "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY, and run this command again".to_owned(),
+            ),
+            Self::Cluster(_) => Some(
+                "check that the cluster is running, and that the HALTGATE_* variables are correct".to_owned(),
+            ),
+            _ => None,
+        }
+    }
+}
+
+impl From<Status> for SetupError {
+    fn from(status: Status) -> Self {
+        Self::Request(status.into())
+    }
+}
+
+fn agents_with_safe_prompt() -> String {
+    let with_prompt = agents::all().filter(|agent| agent.profile().safe_prompt.exists());
+    Vec::from_iter(with_prompt.map(|agent| agent.title())).join(" or ")
+}
