@@ -11,8 +11,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "sdk/python/tests"))
-from model_server import ModelRequest, ModelServer, Reply, ToolCall
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+from support.model_server import ModelRequest, ModelServer, Reply, ToolCall
 
 
 def script(request: ModelRequest) -> Reply:

@@ -516,7 +516,7 @@ try:
     wait_until("Prometheus has scraped every node", 60, lambda: has_result(all_scraped))
     [scenario] = sys.argv[1:]
     {"quiet": quiet, "day": day}.get(scenario, lambda: runbook_scenario(scenario))()
-except SystemExit:
+except (AssertionError, SystemExit):
     print(run(f"tail -n 10 {cluster_dir}/?.log"))
     raise
 finally:

@@ -9,21 +9,22 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
 import ssl
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable
 from contextlib import closing, suppress
 from decimal import Decimal
 from email.message import Message
 from http.client import HTTPSConnection
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from haltgate.testing import Node
+from support.paths import BINARY
+from support.polling import until
 
-BINARY = os.environ.get("HALTGATE_BIN") or shutil.which("haltgate") or ""
 DEFAULT_HOLD, ZERO = Decimal("0.01"), Decimal()
 """`DEFAULT_HOLD` is the cost that a `DevNode` charges for a call without an estimate."""
 NO_LOOP_DETECTION = (
@@ -32,7 +33,6 @@ NO_LOOP_DETECTION = (
     "max_polling_repeats = 0 }\n"
 )
 """A guard that disables loop detection, for agents that repeat the same call."""
-T = TypeVar("T")
 
 
 class ClusterAdmin:
@@ -81,7 +81,25 @@ class HttpResponse(NamedTuple):
     body: Any
 
 
-class DevNode(Node, ClusterAdmin):
+class DisposableNode(Node):
+    """A node that is killed at the end of its `with` block, because a shutdown takes a second."""
+
+    def __exit__(self, *_: object) -> None:
+        if self._shell.poll() is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGKILL)
+        self.stop()
+
+    def stop(self) -> None:
+        super().stop()
+        if not hasattr(self, "info"):
+            return  # The node failed to start.
+        # A node that was killed leaves its data directory behind.
+        port = self.info["grpc"].rpartition(":")[2]
+        shutil.rmtree(f"/dev/shm/haltgate-dev-{port}", ignore_errors=True)
+
+
+class DevNode(DisposableNode, ClusterAdmin):
     """A single in-memory node."""
 
     def __init__(self) -> None:
@@ -93,13 +111,6 @@ class DevNode(Node, ClusterAdmin):
     def put_guard(self, text: str, scope: str = "org/acme") -> None:
         """Stores a guard that also prices every call, so that the balance shows what has run."""
         super().put_guard(f"default_cost_usd = {DEFAULT_HOLD}\n{text}", scope)
-
-    def stop(self) -> None:
-        super().stop()
-        # A node that was killed leaves its data directory behind.
-        shutil.rmtree(
-            f"/dev/shm/haltgate-dev-{self.endpoints.rpartition(':')[2]}", ignore_errors=True
-        )
 
     def request(self, path: str, body: Any = None, **headers: str) -> HttpResponse:
         """Sends one HTTP request. It uses the agent's API key unless `authorization` is given."""
@@ -186,12 +197,3 @@ class ThreeNodeCluster(ClusterAdmin):
             node.kill()
             node.wait()
         shutil.rmtree(self.directory)
-
-
-def until(condition: Callable[[], T], timeout: float = 60) -> T:
-    """Polls `condition` until it returns a true value, and returns that value."""
-    deadline = time.monotonic() + timeout
-    while not (value := condition()):
-        assert time.monotonic() < deadline, f"the condition was not met within {timeout} seconds"
-        time.sleep(0.05)
-    return value

@@ -14,7 +14,7 @@ from pathlib import Path
 from queue import Queue
 from typing import Any
 
-from model_server import ModelRequest, ModelServer, Reply, ToolCall
+from support.model_server import ModelRequest, ModelServer, Reply, ToolCall
 
 NODE_CLIENTS = os.environ.get("NODE_CLIENTS", "")
 TIMEOUT = 180

@@ -10,29 +10,19 @@ import shutil
 import subprocess
 import sys
 import threading
-import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-from mcp_server import HttpServer, Message
+from support.mcp_server import HttpServer, Message
+from support.paths import BINARY
 
-BINARY = os.environ.get("HALTGATE_BIN") or shutil.which("haltgate")
-T = TypeVar("T")
 TIMEOUT = 120
 """The time after which a test gives up, in seconds."""
 AGENT = "org/local/agent/run"
 SERVER = str(Path(__file__).with_name("mcp_server.py"))
-
-
-def wait_for(condition: Callable[[], T]) -> T:
-    deadline = time.monotonic() + TIMEOUT
-    while not (value := condition()):
-        assert time.monotonic() < deadline, "the condition did not become true"
-        time.sleep(0.02)
-    return value
 
 
 def text(response: Message) -> str:
@@ -55,7 +45,7 @@ class Home:
         self.env = {"PATH": os.environ["PATH"], "HOME": str(path), "HALTGATE_IDLE_TIMEOUT": "1m"}
 
     def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        command = [str(BINARY), *arguments]
+        command = [BINARY, *arguments]
         return subprocess.run(
             command, env=self.env, capture_output=True, text=True, timeout=TIMEOUT, check=False
         )
@@ -98,7 +88,7 @@ class Proxy:
         self._last_id = 0
         (directory / "received").touch()
         self.process = subprocess.Popen(
-            [str(BINARY), "mcp", "--name", self.name, *options, *self._server_arguments()],
+            [BINARY, "mcp", "--name", self.name, *options, *self._server_arguments()],
             env={**home.env, "CLAUDE_CODE_SESSION_ID": self.run, **env},
             cwd=home.project,
             stdin=subprocess.PIPE,

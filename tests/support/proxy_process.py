@@ -11,7 +11,8 @@ from http.client import HTTPConnection, HTTPResponse, IncompleteRead
 from pathlib import Path
 from typing import Any
 
-from cluster import BINARY, ClusterAdmin
+from support.cluster import ClusterAdmin
+from support.paths import BINARY
 
 PROVIDER_KEY = "sk-provider-key-that-only-the-proxy-has"
 MODELS = {

@@ -13,18 +13,16 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import haltgate
+from support.paths import ROOT
+from support.polling import until
 
-ROOT = Path(__file__).resolve().parents[3]
 CHART = ROOT / "charts/haltgate"
 # The number of seconds after which a test stops waiting for a condition.
 TIMEOUT = 300
 
 
 def wait_for(description, condition):
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting for {description}"
-        time.sleep(2)
+    until(condition, TIMEOUT, description=description, interval=2)
 
 
 @contextmanager

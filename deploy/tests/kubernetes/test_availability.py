@@ -4,6 +4,10 @@ import ssl
 
 from release_helpers import wait_for
 
+import pytest
+
+pytestmark = pytest.mark.suite("kubernetes")
+
 
 def test_rolling_upgrade_leader_deletion_and_volume_loss(release, volumes):
     release.helm()

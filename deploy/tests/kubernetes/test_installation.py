@@ -9,6 +9,8 @@ import pytest
 
 from release_helpers import wait_for
 
+pytestmark = pytest.mark.suite("kubernetes")
+
 TYPO = "[limits]\ncach_mib = 64\n"
 
 

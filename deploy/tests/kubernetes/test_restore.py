@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+pytestmark = pytest.mark.suite("kubernetes")
+
 RUNBOOK = "docs/runbooks/restore-kubernetes.md"
 
 

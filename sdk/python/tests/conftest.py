@@ -16,13 +16,6 @@ def _forget_ended_sessions() -> None:
         _session._recently_ended.remove("ses_1")
 
 
-@pytest.fixture(autouse=True)
-def _ignore_proxy_settings(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keeps the client from sending loopback requests to the developer's proxy."""
-    for name in "https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY":
-        monkeypatch.delenv(name, raising=False)
-
-
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[FakeNode]:
     node = FakeNode(tmp_path)

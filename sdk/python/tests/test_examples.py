@@ -4,27 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import os
 import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
+from support.paths import ROOT
 
 import haltgate
 
-ROOT = Path(__file__).parents[3]
 GUIDE = (ROOT / "docs/how-to/migrate.md").read_text()
 PROGRAMS = dict(
     re.findall(r"^## ([^\n]+)\n\n```python\n(.*?)^```", GUIDE, re.DOTALL | re.MULTILINE)
 )
 # The number of lines, including blank ones, of each library's own introductory example.
 ORIGINAL_LINES = {"SHACKLE": 7, "Agent Circuit Breaker": 44, "AgentBrake": 10}
-
-pytestmark = pytest.mark.skipif(not os.environ.get("HALTGATE_BIN"), reason="needs HALTGATE_BIN")
 
 
 def check_example(name: str) -> None:

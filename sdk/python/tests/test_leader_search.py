@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from fake_node import FakeNode, ReceivedRequest, http_response, verdict_body
-from test_session import until
+from support.polling import until
 
 from haltgate import AsyncHaltgate, Haltgate
 

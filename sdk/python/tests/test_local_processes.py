@@ -10,9 +10,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from test_real_node import BINARY
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
 PRELUDE = """
 import multiprocessing, os, sys, haltgate

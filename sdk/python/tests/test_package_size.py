@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 SDK = Path(__file__).parents[1]
 
 
-@pytest.mark.skipif(not shutil.which("uv"), reason="needs uv")
 def test_wheel_is_smaller_than_256_kib(tmp_path: Path) -> None:
     subprocess.run(["uv", "build", "--quiet", "--wheel", "--out-dir", tmp_path, SDK], check=True)
     (wheel,) = tmp_path.glob("*.whl")

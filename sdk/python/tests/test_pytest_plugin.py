@@ -6,7 +6,6 @@ import re
 from pathlib import Path
 
 import pytest
-from test_real_node import BINARY
 
 pytest_plugins = ["pytester"]
 README = Path(__file__).parents[1] / "README.md"
@@ -21,7 +20,6 @@ def example(pytester: pytest.Pytester) -> pytest.Pytester:
     return pytester
 
 
-@pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 def test_readme_example_passes(example: pytest.Pytester) -> None:
     example.runpytest_subprocess().assert_outcomes(passed=2)
 

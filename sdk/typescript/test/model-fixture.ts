@@ -21,7 +21,7 @@ import { Cluster } from "../src/testing/cluster.js";
 import { toNanos } from "../src/units.js";
 
 const BINARY = process.env.HALTGATE_BIN ?? "haltgate";
-const SERVER = fileURLToPath(new URL("../../python/tests/model_server.py", import.meta.url));
+const SERVER = fileURLToPath(new URL("../../../tests/support/model_server.py", import.meta.url));
 // Each request states its own reply in a header. A reply with `above` rejects higher output limits.
 const SCRIPT = `
 import json

@@ -22,9 +22,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
-from mcp_harness import SERVER
-from mcp_server import HttpServer
+from support.mcp_harness import SERVER
+from support.mcp_server import HttpServer
 
 from haltgate.testing import Node
 

@@ -3,7 +3,7 @@
 Usage: benchmark_proxy.py LITELLM_EXECUTABLE
 
 Haltgate runs with a node that syncs every hold and settlement to disk. LiteLLM runs with one worker
-and without a database, so it enforces no budget. Run this through `make bench-proxy`.
+and without a database, so it enforces no budget. Run this through `make bench SUITE=proxy`.
 """
 
 from __future__ import annotations
@@ -23,8 +23,9 @@ from statistics import median, quantiles
 from typing import Any
 
 import aiohttp
-from cluster import BINARY, until
-from proxy_process import ProxyProcess, headers, model_request
+from support.paths import BINARY, ROOT
+from support.polling import until
+from support.proxy_process import ProxyProcess, headers, model_request
 
 CONCURRENCY, SECONDS, STREAMS = 32, 8, 1000
 # The prompt selects the reply.
@@ -121,7 +122,7 @@ async def main(stack: ExitStack, litellm: str) -> None:
 
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
     (directory / "script.py").write_text(SCRIPT)
-    model_server = Path(__file__).parents[1] / "model_server.py"
+    model_server = ROOT / "tests/support/model_server.py"
     upstream = start(sys.executable, model_server, "--script", directory / "script.py")
     node = start(BINARY, "dev", directory / "node", "--base-port=0", "--output=json")
     unlimited = '. ./env; "$0" budget set org/acme unlimited >/dev/null'

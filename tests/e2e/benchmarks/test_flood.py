@@ -1,4 +1,4 @@
-"""Times the kill switch while a tenant floods three nodes. Run it with `make bench-flood`.
+"""Times the kill switch while a tenant floods three nodes. Run it with `make bench SUITE=flood`.
 
 The tenant stacks as many expensive patterns as the cluster accepts, and then calls the most
 ambiguous tool name that it accepts, with several keys and on many connections.
@@ -15,7 +15,10 @@ from http.client import HTTPException, HTTPSConnection
 from typing import Any
 from uuid import uuid4
 
-from cluster import NO_LOOP_DETECTION, ThreeNodeCluster
+import pytest
+from support.cluster import NO_LOOP_DETECTION, ThreeNodeCluster
+
+pytestmark = pytest.mark.suite("flood")
 
 AGENTS, CONNECTIONS, HALTS = 4, 384, 10
 

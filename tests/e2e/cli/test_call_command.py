@@ -5,19 +5,17 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-import pytest
-from test_real_node import BINARY
+from support.cluster import DisposableNode
+from support.paths import BINARY
 
 from haltgate.testing import Node
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
 
 def command_line(node: Node, user: str, *arguments: str) -> list[str]:
     """Returns a `haltgate` command that connects to the node with a user's certificate."""
     name = Path(node.ca).parent / "clients" / user
     connection = [f"--endpoints={node.info['grpc']}", f"--ca={node.ca}"]
-    return [str(BINARY), *arguments, *connection, f"--cert={name}.crt", f"--key={name}.key"]
+    return [BINARY, *arguments, *connection, f"--cert={name}.crt", f"--key={name}.key"]
 
 
 def call_command(node: Node) -> list[str]:
@@ -25,7 +23,7 @@ def call_command(node: Node) -> list[str]:
 
 
 def test_repeated_command_fails_once_its_call_was_allowed() -> None:
-    with Node.dev() as node:
+    with DisposableNode.dev() as node:
         command = [*call_command(node), "--request-id=pay-1"]
         first, second = (
             subprocess.run(command, capture_output=True, text=True, check=False) for _ in range(2)
@@ -35,7 +33,7 @@ def test_repeated_command_fails_once_its_call_was_allowed() -> None:
 
 
 def test_waiting_command_fails_if_the_approver_edits_the_call(tmp_path: Path) -> None:
-    with Node.dev() as node:
+    with DisposableNode.dev() as node:
         guard = tmp_path / "guard.toml"
         guard.write_text('hitl_mode = "always"')
         put = command_line(node, "admin", "guard", "put", "org/acme", str(guard))

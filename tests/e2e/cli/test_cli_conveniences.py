@@ -8,18 +8,17 @@ import os
 import pty
 import shutil
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from open_files import open_files
-from test_real_node import BINARY
+from support.cluster import DisposableNode
+from support.open_files import open_files
+from support.paths import BINARY
+from support.polling import until
 
 from haltgate.testing import Node
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
 
 class User:
@@ -41,7 +40,7 @@ class User:
         self.run("context", "add", name, *options)
 
     def run(self, *arguments: str, status: int = 0, **env: str) -> subprocess.CompletedProcess[str]:
-        command = [str(BINARY), *arguments]
+        command = [BINARY, *arguments]
         result = subprocess.run(
             command, env=self.env | env, input="", capture_output=True, text=True, check=False
         )
@@ -73,7 +72,7 @@ VICTIM, ATTACKER = "org/acme/agent/victim", "org/acme/agent/attacker"
 
 @pytest.fixture
 def user(tmp_path: Path) -> Iterator[User]:
-    with Node.dev() as node:
+    with DisposableNode.dev() as node:
         yield User(node, tmp_path)
 
 
@@ -117,7 +116,7 @@ def test_agent_commands_never_use_a_context(user: User) -> None:
         assert "not use a context" in user.run("--context=admin", *command, status=2).stderr
     try:
         # The run uses the local node, and the program in it cannot act as the cluster's admin.
-        inner = [str(BINARY), "kill", "engage", "org/acme", "--reason=test"]
+        inner = [BINARY, "kill", "engage", "org/acme", "--reason=test"]
         script = '"$@"; "$@" --context=admin'
         user.run("run", "--", "sh", "-c", script, "sh", *inner, status=2, HALTGATE_CONTEXT="admin")
     finally:
@@ -155,7 +154,7 @@ def test_approver_sees_the_command_and_its_directory(user: User) -> None:
     params = '{"command":"rm -r build"}'
     approval = user.call(VICTIM, "job", "bash", params, "--cwd=/srv/app", status=3)["approval_id"]
     assert params in user.run("approvals", "list").stdout
-    watch = [str(BINARY), "approvals", "watch"]
+    watch = [BINARY, "approvals", "watch"]
     with subprocess.Popen(watch, env=user.env, stdout=subprocess.PIPE, text=True) as watching:
         assert watching.stdout
         line = watching.stdout.readline()
@@ -193,7 +192,7 @@ def test_overdrawn_budget_and_meter_are_reported(user: User) -> None:
 def test_progress_is_shown_only_on_a_terminal(user: User) -> None:
     def terminal_output(*arguments: str) -> str:
         terminal, stderr = pty.openpty()
-        with subprocess.Popen([str(BINARY), *arguments], env=user.env, stderr=stderr) as process:
+        with subprocess.Popen([BINARY, *arguments], env=user.env, stderr=stderr) as process:
             os.close(stderr)
             output = b""
             # Linux reports the end of a terminal's output as an error.
@@ -227,10 +226,8 @@ def test_only_stopping_commands_accept_a_name_without_the_index(user: User) -> N
             directory.touch()
 
     user.run("kill", "engage", "session/ticket-1", "--reason=test")
-    deadline = time.monotonic() + 60
-    while "sessions that have ended" not in user.run("session", "show", "ticket-1").stderr:
-        assert time.monotonic() < deadline
-    release = [str(BINARY), "kill", "release", "session/ticket-1", "--reason=test"]
+    until(lambda: "sessions that have ended" in user.run("session", "show", "ticket-1").stderr)
+    release = [BINARY, "kill", "release", "session/ticket-1", "--reason=test"]
     result = subprocess.run(release, env=user.env, capture_output=True, text=True, check=False)
     assert result.returncode != 0 and "cannot determine which session" in result.stderr, result
     user.run("kill", "release", f"session/{session}", "--reason=test")

@@ -9,12 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_cli_conveniences import User
-from test_real_node import BINARY
+from support.cluster import DisposableNode
 
-from haltgate.testing import Node
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+from e2e.cli.test_cli_conveniences import User
 
 FRAMEWORKS = ["soc2", "iso27001", "gdpr", "eu-ai-act"]
 AGENT = "org/acme/agent/zelda"
@@ -23,7 +20,7 @@ AGENT = "org/acme/agent/zelda"
 @pytest.fixture(scope="module")
 def user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[User]:
     """Provides a user whose home directory contains an export and its keys."""
-    with Node.dev() as node:
+    with DisposableNode.dev() as node:
         user = User(node, tmp_path_factory.mktemp("reports"))
         user.put_guard('rules = [{ id = "not-for-zelda", tools = ["zelda_pay"] }]')
         user.call(AGENT, "zelda-1", "search")

@@ -9,9 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from test_real_node import BINARY
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+from support.paths import BINARY
 
 
 @pytest.fixture
@@ -22,7 +20,7 @@ def printed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[st
         "setpriv",
         "--pdeathsig",
         "KILL",
-        str(BINARY),
+        BINARY,
         "dev",
         str(tmp_path),
         "--memory",
@@ -42,7 +40,7 @@ def printed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[st
 
 def paste(commands: str) -> str:
     """Runs commands in a new shell, and returns their output."""
-    script = f'haltgate() {{ {shlex.quote(str(BINARY))} "$@"; }}\n{commands}'
+    script = f'haltgate() {{ {shlex.quote(BINARY)} "$@"; }}\n{commands}'
     return subprocess.run(
         ["bash", "-ec", script], stdout=subprocess.PIPE, text=True, timeout=60, check=True
     ).stdout
@@ -63,7 +61,7 @@ def test_printed_commands_request_verdicts_and_find_the_node(printed: list[str])
 def test_hook_command_blocks_an_event_without_a_name() -> None:
     environment = {"HALTGATE_URL": "unix:///nowhere", "HALTGATE_API_KEY": "hg_none"}
     process = subprocess.run(
-        [str(BINARY), "hook", "claude-code"],
+        [BINARY, "hook", "claude-code"],
         input="{}",
         env=environment,
         capture_output=True,

@@ -28,11 +28,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from test_real_node import BINARY
+from support.paths import BINARY, ROOT
 
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+pytestmark = pytest.mark.starts_first
 
-ROOT = Path(__file__).parents[3]
+
 PAGES = [
     page
     for pattern in (

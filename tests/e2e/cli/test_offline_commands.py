@@ -9,13 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_real_node import BINARY
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+from support.paths import BINARY
 
 
 def run(*arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
-    command = [str(BINARY), "--output=json", *arguments]
+    command = [BINARY, "--output=json", *arguments]
     return subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
 
 

@@ -19,19 +19,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from open_files import open_files
-from test_real_node import BINARY
-from test_session import until
+from support.open_files import open_files
+from support.paths import BINARY
+from support.polling import until
 
 from haltgate import ApprovalPending, Denied, Haltgate
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
 
 class PrivateNode:
     def __init__(self, *options: str, env: dict[str, str]) -> None:
         self.process = subprocess.Popen(
-            [str(BINARY), "private-node", *options],
+            [BINARY, "private-node", *options],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -48,7 +46,7 @@ class PrivateNode:
         return Haltgate(self.info["url"], api_key=self.info["api_key"], timeout=20)
 
     def admin(self, *arguments: str) -> Any:
-        command = [str(BINARY), "--output=json", *arguments]
+        command = [BINARY, "--output=json", *arguments]
         return json.loads(subprocess.check_output(command, env=self.info["admin_env"]))
 
     def stop(self) -> str:
@@ -105,7 +103,7 @@ def test_node_enforces_a_budget_silently_and_removes_its_directory(
     assert (node.process.returncode, os.listdir(short_dir)) == (0, [])
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.skipif(sys.platform != "linux", reason="not applicable: reads /proc")
 def test_node_opens_a_tcp_port_only_for_the_console(start: Start) -> None:
     def tcp_sockets(node: PrivateNode) -> int:
         files = {path.name for path in open_files(node.process.pid)}
@@ -173,7 +171,7 @@ def test_data_directory_keeps_the_spend_and_admits_one_node(start: Start, tmp_pa
 def test_node_exits_with_its_parent_although_the_pipe_stays_open(short_dir: str) -> None:
     script = "import subprocess, sys; subprocess.run([sys.argv[1], 'private-node'])"
     with subprocess.Popen(
-        [sys.executable, "-c", script, str(BINARY)],
+        [sys.executable, "-c", script, BINARY],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         env={**os.environ, "TMPDIR": short_dir},

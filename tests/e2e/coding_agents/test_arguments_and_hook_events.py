@@ -10,9 +10,12 @@ from contextlib import suppress
 from threading import Thread
 
 import pytest
-from cluster import DevNode, until
+from support.cluster import DevNode
+from support.polling import until
 
 import haltgate
+
+pytestmark = pytest.mark.suite("e2e")
 
 
 def test_cli_masks_secrets_and_an_edit_keeps_them(dev_node: DevNode) -> None:

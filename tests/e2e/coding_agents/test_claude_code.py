@@ -18,15 +18,17 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import claude_agent_sdk as sdk
 import pytest
-from claude_harness import ClaudeCode
-from cluster import DEFAULT_HOLD, DevNode, ThreeNodeCluster, until
+from support.cluster import DEFAULT_HOLD, DevNode, ThreeNodeCluster
+from support.paths import ROOT
+from support.polling import until
 
-sdk = pytest.importorskip(
-    "claude_agent_sdk", reason="needs the Claude Code executable from claude-agent-sdk"
-)
+from e2e.coding_agents.claude_harness import ClaudeCode
 
-PAGE = Path(__file__).parents[4] / "docs/integrations/claude-code.md"
+pytestmark = pytest.mark.suite("frameworks", environment="claude")
+
+PAGE = ROOT / "docs/integrations/claude-code.md"
 RULES = """
 rules = [
   { id = "denied", effect = "deny", tools = ["Bash"], when = [{ path = ["command"], op = "matches", values = ["*denied*"] }] },

@@ -11,18 +11,18 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import BINARY
-from coding_agents import AGENTS, NODE_CLIENTS, TIMEOUT, VARIABLES, Agent, Conversation
+from support.coding_agents import AGENTS, TIMEOUT, VARIABLES, Agent, Conversation
+from support.paths import BINARY
+from support.polling import until
 
 pytestmark = [
-    pytest.mark.skipif(not NODE_CLIENTS, reason="needs the clients in NODE_CLIENTS"),
+    pytest.mark.suite("coding-agents"),
     pytest.mark.parametrize("agent", AGENTS, ids=lambda agent: agent.name),
 ]
 
@@ -150,11 +150,13 @@ class User:
 
     def wait_for_approval_request(self) -> str:
         """Returns the ID of the approval request for which the agent is waiting."""
-        deadline = time.monotonic() + TIMEOUT
-        while not (requests := self.json("local", "approvals", "list")):
-            assert not self.conversation.has_result(), self.conversation.result()
-            assert time.monotonic() < deadline, "no approval was requested"
-        (request,) = requests
+
+        def pending() -> Any:
+            requests = self.json("local", "approvals", "list")
+            assert requests or not self.conversation.has_result(), self.conversation.result()
+            return requests
+
+        (request,) = until(pending, TIMEOUT, description="an approval request")
         return str(request["approval"])
 
     def verdicts(self) -> list[str]:

@@ -6,12 +6,7 @@ import json
 import os
 import subprocess
 
-import pytest
-from test_real_node import BINARY
-
-from haltgate.testing import Node
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+from support.cluster import DisposableNode
 
 BLOCKED = 2
 
@@ -19,7 +14,7 @@ BLOCKED = 2
 def test_repeats_are_counted_for_each_subagent() -> None:
     subagents = ["a1", "a2", "a3", "a4", "a5", *["a0"] * 5]
     statuses = []
-    with Node.dev() as node:
+    with DisposableNode.dev() as node:
         environment = {
             **os.environ,
             "HALTGATE_URL": f"https://{node.info['https']}",

@@ -16,19 +16,19 @@ import subprocess
 import sys
 import termios
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
-from model_server import ModelServer, Reply, ToolCall
-from test_real_node import BINARY
+from support.cluster import DisposableNode
+from support.model_server import ModelServer, Reply, ToolCall
+from support.paths import BINARY
+from support.polling import until
 
-from haltgate.testing import Node
+pytestmark = pytest.mark.starts_first
 
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
 TIMEOUT = 120
 """The time after which a test gives up, in seconds."""
@@ -72,7 +72,7 @@ class User:
 
     def haltgate(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [str(BINARY), *arguments],
+            [BINARY, *arguments],
             env=self.env,
             cwd=self.home,
             stdin=subprocess.DEVNULL,
@@ -87,7 +87,7 @@ class User:
 
     def start(self, code: str, *options: str) -> subprocess.Popen[str]:
         process = subprocess.Popen(
-            [str(BINARY), "run", *options, "--", *python(code)],
+            [BINARY, "run", *options, "--", *python(code)],
             env=self.env,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -452,7 +452,7 @@ def test_each_signal_reaches_the_command_once(user: User) -> None:
 
 def test_command_inherits_only_the_signals_that_were_ignored(user: User) -> None:
     report = "print([n.name for n in (signal.SIGHUP, signal.SIGTERM) if signal.getsignal(n)])"
-    command = ["nohup", str(BINARY), "run", "--", *python(report)]
+    command = ["nohup", BINARY, "run", "--", *python(report)]
     assert subprocess.check_output(command, env=user.env, timeout=TIMEOUT) == b"['SIGHUP']\n"
 
 
@@ -490,7 +490,7 @@ sys.exit(5)
             screen += os.read(terminal, 4096)
 
     try:
-        command = shlex.join([str(BINARY), "run", "--", user.install("agent", code)])
+        command = shlex.join([BINARY, "run", "--", user.install("agent", code)])
         enter(f"{command}\n", "terminal True")
         enter("\x03", "interrupted 200")
         for keys in "\x1a", "suspend\n":
@@ -529,7 +529,7 @@ def test_printed_commands_work_and_halts_persist_after_the_node_has_exited(user:
     summary = run.communicate(timeout=TIMEOUT)[1]
     wait_for_exit(node)
     open_console, show_session = re.findall(r": haltgate (.*)", summary)
-    command = [str(BINARY), *open_console.split()]
+    command = [BINARY, *open_console.split()]
     with subprocess.Popen(command, env=user.env, stdout=subprocess.PIPE, text=True) as console:
         assert console.stdout
         has_link = any("http://haltgate-console.localhost:" in line for line in console.stdout)
@@ -567,7 +567,7 @@ def test_configured_cluster_is_used_with_agent_credentials_only(user: User) -> N
         user.env |= {f"HALTGATE_{name}": str(value) for name, value in variables.items()}
         return user.run(code)
 
-    with Node.dev() as node:
+    with DisposableNode.dev() as node:
         clients = Path(node.ca).parent / "clients"
         admin = {"CERT": clients / "admin.crt", "KEY": clients / "admin.key"}
         agent = {"CERT": clients / "agent.crt", "KEY": clients / "agent.key"}
@@ -587,14 +587,13 @@ def test_configured_cluster_is_used_with_agent_credentials_only(user: User) -> N
 
 def wait_for_exit(pid: int) -> None:
     """Waits until all threads of a process that is not our child have exited."""
-    deadline = time.monotonic() + TIMEOUT
+
+    def has_exited() -> bool:
+        status = Path(f"/proc/{pid}/status").read_text()
+        return "State:\tZ" in status and "Threads:\t1\n" in status
+
     with suppress(FileNotFoundError, ProcessLookupError):
-        while True:
-            status = Path(f"/proc/{pid}/status").read_text()
-            if "State:\tZ" in status and "Threads:\t1\n" in status:
-                return
-            assert time.monotonic() < deadline, f"process {pid} did not exit"
-            time.sleep(0.02)
+        until(has_exited, TIMEOUT, description=f"the exit of process {pid}")
 
 
 @pytest.fixture(autouse=True)

@@ -7,13 +7,12 @@ import sys
 from typing import Any
 
 import pytest
-from model_server import Reply, ToolCall
-from test_real_node import BINARY
-from test_run_command import User
-from test_run_command import user as user  # noqa: PLC0414
-from test_setup_command import FILES, setup, snapshot
+from support.model_server import Reply, ToolCall
+from support.paths import BINARY
 
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+from e2e.coding_agents.test_run_command import User
+from e2e.coding_agents.test_run_command import user as user  # noqa: PLC0414
+from e2e.coding_agents.test_setup_command import FILES, setup, snapshot
 
 # This program treats its settings, its hooks and its model requests as Claude Code does.
 CLAUDE_CODE = """
@@ -111,7 +110,7 @@ def test_proxy_leaves_the_tools_of_a_running_mcp_proxy_to_it(
 ) -> None:
     server = """import sys
 for _ in sys.stdin: print('{"jsonrpc": "2.0", "id": 1, "result": {}}', flush=True)"""
-    command = [str(BINARY), "mcp", "--name=files", "--", sys.executable, "-c", server]
+    command = [BINARY, "mcp", "--name=files", "--", sys.executable, "-c", server]
     script = f"""
 import subprocess
 with subprocess.Popen({command}, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as mcp:

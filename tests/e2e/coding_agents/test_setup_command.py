@@ -1,7 +1,7 @@
 """Tests `haltgate setup`, and the checks of `haltgate doctor` that need no cluster.
 
 The tests run the installed commands as the coding agents would. The real agents are in
-`integration`.
+`test_coding_agents.py`.
 """
 
 from __future__ import annotations
@@ -17,14 +17,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from mcp_harness import wait_for
-from test_real_node import BINARY
-from test_run_command import TIMEOUT, User
-from test_run_command import user as user  # noqa: PLC0414
+from support.cluster import DisposableNode
+from support.paths import BINARY
+from support.polling import until
 
-from haltgate.testing import Node
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+from e2e.coding_agents.test_run_command import TIMEOUT, User
+from e2e.coding_agents.test_run_command import user as user  # noqa: PLC0414
 
 FILES = {
     "claude-code": ".claude/settings.json",
@@ -170,7 +168,7 @@ def test_invalid_file_is_left_alone(user: User, agent: str, name: str, text: str
 def test_setup_asks_on_a_terminal(user: User, answer: bytes, status: int) -> None:
     keyboard, terminal = pty.openpty()
     os.write(keyboard, answer)
-    command = [str(BINARY), "setup", "copilot"]
+    command = [BINARY, "setup", "copilot"]
     result = subprocess.run(
         command, env=user.env, stdin=terminal, stdout=terminal, timeout=TIMEOUT, check=False
     )
@@ -206,7 +204,7 @@ def test_undo_keeps_the_trust_of_codex_in_hooks_that_move(user: User) -> None:
 def test_hook_works_from_an_unusual_path_and_fails_closed_without_it(user: User) -> None:
     binary = user.home / "it's a $dir/haltgate"
     binary.parent.mkdir()
-    shutil.copy(str(BINARY), binary)
+    shutil.copy(BINARY, binary)
     subprocess.run([binary, "setup", "claude-code"], env=user.env, cwd=user.home, check=True)
     assert not run_hook(user, "Bash", {"command": "ls"})
     assert "policy:" in run_hook(user, "Bash", {"command": "rm -rf /"})
@@ -216,7 +214,7 @@ def test_hook_works_from_an_unusual_path_and_fails_closed_without_it(user: User)
 
 
 def test_cluster_is_used_in_a_later_shell_and_its_key_stays_private(user: User) -> None:
-    with Node.dev() as node:
+    with DisposableNode.dev() as node:
         variables = {"HALTGATE_URL": f"https://{node.info['https']}", "HALTGATE_CA": str(node.ca)}
         user.env |= {**variables, "HALTGATE_API_KEY": node.api_key + "x"}
         assert "nothing was changed" in user.haltgate("setup", "claude-code").stderr
@@ -259,11 +257,11 @@ def test_project_gets_no_second_hook(user: User) -> None:
 def test_hook_skips_only_the_servers_that_the_same_haltgate_guards(user: User) -> None:
     guard = write(user.home / "guard.toml", 'rules = [{id = "all", effect = "deny"}]')
     setup(user, "claude-code", "--guard", str(guard))
-    echo = "for _ in open(0): print('{\"jsonrpc\":\"2.0\",\"id\":1,\"result\":{}}', flush=True)"
+    echo = 'for _ in open(0): print(\'{"jsonrpc":"2.0","id":1,"result":{}}\', flush=True)'
 
     def wrapped(name: str, *options: str) -> dict[str, Any]:
         arguments = ["mcp", f"--name={name}", *options, "--", sys.executable, "-c", echo]
-        return {"command": str(BINARY), "args": arguments}
+        return {"command": BINARY, "args": arguments}
 
     impostor = write(user.home / "project/haltgate", "")
     impostor.chmod(0o755)
@@ -297,7 +295,7 @@ def test_hook_skips_only_the_servers_that_the_same_haltgate_guards(user: User) -
             stack.enter_context(proxy)
             print('{"jsonrpc": "2.0", "id": 1, "method": "ping"}', file=proxy.stdin, flush=True)
             assert proxy.stdout and proxy.stdout.readline()
-        wait_for(lambda: len(list(user.state.glob("mcp-proxies/[0-9]*"))) == len(running))
+        until(lambda: len(list(user.state.glob("mcp-proxies/[0-9]*"))) == len(running))
         assert skipped() == ["wrapped"]
     assert skipped() == []
 

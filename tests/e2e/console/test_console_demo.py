@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_local_access import Browser
-from test_real_node import BINARY
-from test_session import until
+from support.paths import BINARY
+from support.polling import until
 
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+from e2e.console.test_local_access import Browser
+
+pytestmark = pytest.mark.starts_first
 
 
 class Demo:
@@ -27,7 +28,7 @@ class Demo:
 
     def text(self, *arguments: str) -> str:
         env = {"HOME": str(self.home), **self.info["env"]}
-        return subprocess.check_output([str(BINARY), *arguments], env=env, cwd=self.home, text=True)
+        return subprocess.check_output([BINARY, *arguments], env=env, cwd=self.home, text=True)
 
     def json(self, *arguments: str) -> Any:
         return json.loads(self.text("--output=json", *arguments))
@@ -44,7 +45,7 @@ class Demo:
 def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
     """Starts the demo, and checks at the end that Ctrl+C stops it and removes its files."""
     home = tmp_path_factory.mktemp("demo")
-    command = [str(BINARY), "--output=json", "demo", "--console"]
+    command = [BINARY, "--output=json", "demo", "--console"]
     env = {"PATH": os.environ["PATH"], "HOME": str(home)}
     with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True) as process:
         try:

@@ -16,9 +16,7 @@ from pathlib import Path
 from urllib.parse import urlencode, urlsplit
 
 import pytest
-from test_real_node import BINARY
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+from support.paths import BINARY
 
 TIMEOUT = 120
 LINK = re.compile(r"http://haltgate-console\.localhost:\d+/\S+")
@@ -36,7 +34,7 @@ class User:
         self, *arguments: str, cwd: str = ".", **variables: str
     ) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [str(BINARY), *arguments],
+            [BINARY, *arguments],
             env=self.env | variables,
             cwd=self.home / cwd,
             stdin=subprocess.DEVNULL,
@@ -51,7 +49,7 @@ class User:
         """Runs a command in a pseudoterminal until the block ends."""
         ours, theirs = pty.openpty()
         with subprocess.Popen(
-            ["setpriv", "--pdeathsig", "KILL", str(BINARY), *arguments],
+            ["setpriv", "--pdeathsig", "KILL", BINARY, *arguments],
             env=self.env | variables,
             cwd=self.home,
             stdin=theirs,
@@ -221,9 +219,7 @@ def test_local_node_is_used_only_if_the_choice_is_clear(user: User) -> None:
 
 
 def test_command_inside_a_run_finds_no_node(user: User) -> None:
-    inner = user.haltgate(
-        "run", "--", "env", "-i", f"HOME={user.home}", str(BINARY), "kill", "list"
-    )
+    inner = user.haltgate("run", "--", "env", "-i", f"HOME={user.home}", BINARY, "kill", "list")
     assert inner.returncode == 2 and "--cert" in inner.stderr, inner
 
 
@@ -291,6 +287,6 @@ def test_console_refuses_a_port_that_is_taken_on_ipv6(developer: User) -> None:
         try:
             taken = stack.enter_context(socket.create_server(("::1", 0), family=socket.AF_INET6))
         except OSError:
-            pytest.skip("needs IPv6")
+            pytest.skip("not applicable: this host has no IPv6")
         result = developer.haltgate("console", f"--port={taken.getsockname()[1]}")
         assert result.returncode == 1 and "cannot listen" in result.stderr, result

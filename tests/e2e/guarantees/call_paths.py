@@ -15,12 +15,13 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-import mcp_harness
-import test_sockets
-from cluster import BINARY, DevNode, until
-from model_server import ModelServer, Reply, ToolCall
-from proxy_process import ProxyProcess, model_request
-from sp1_client import decode, encode, unix_socket
+from support import mcp_harness, sidecar_process
+from support.cluster import DevNode
+from support.model_server import ModelServer, Reply, ToolCall
+from support.paths import BINARY
+from support.polling import until
+from support.proxy_process import ProxyProcess, model_request
+from support.sp1_client import decode, encode, unix_socket
 
 RUN = "run-1"
 Start = Callable[[], bool]
@@ -325,7 +326,9 @@ class HttpHook(Hook):
 
 class Sidecar(CallPath):
     def connect(self) -> None:
-        started = test_sockets.start(self.node.local_url, self.key, test_sockets.agent(self.name))
+        started = sidecar_process.start(
+            self.node.local_url, self.key, sidecar_process.agent(self.name)
+        )
         self.sidecar = self.cleanup.enter_context(started)
 
     def run(self, id: str, tool: str = "pay") -> bool:

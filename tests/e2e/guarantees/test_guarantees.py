@@ -2,26 +2,29 @@
 
 To add a guarantee, add a row to `GUARANTEES`. To add a path, implement `CallPath` and add it to
 `PATHS`. Every combination must then pass, or have an entry in `NOT_APPLICABLE`.
+The row for the emergency stop is in `test_emergency_stop.py`.
 """
 
 from __future__ import annotations
 
 import json
-import subprocess
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from http.client import HTTPSConnection
 from pathlib import Path
 
-import call_paths as paths
 import pytest
-from call_paths import CallPath, Services
-from cluster import BINARY, DEFAULT_HOLD, DevNode, until
-from model_server import ModelServer
-from proxy_process import ProxyProcess
+from support.cluster import DEFAULT_HOLD, DevNode
+from support.model_server import ModelServer
+from support.polling import until
+from support.proxy_process import ProxyProcess
 
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+from e2e.guarantees import call_paths as paths
+from e2e.guarantees.call_paths import CallPath, Services
+
+pytestmark = pytest.mark.starts_first
+
 
 Action = Callable[[CallPath], object]
 REASON, JUSTIFICATION = "--reason=test", "--justification=test"
@@ -72,17 +75,6 @@ def on_session(command: str) -> Action:
 def trip_breaker(path: CallPath) -> None:
     response = path.post(f"/v1/sessions/{path.session()}/calls", {"tool": "trip", "params": {}})
     assert response["reason"] == "policy:trip"
-
-
-def emergency_stop(path: CallPath) -> None:
-    def switch(*options: str) -> None:
-        config = f"--config={path.node.directory}/node-1.toml"
-        subprocess.run([BINARY, "emergency-stop", config, *options], check=True)
-        probe = {"session_key": "probe", "tool": "probe", "params": {}, "dry_run": True}
-        until(lambda: ("verdict" in path.post("/v1/calls", probe)) == bool(options))
-
-    path.cleanup.callback(switch, "--lift")
-    switch()
 
 
 def revoke_key(path: CallPath) -> None:
@@ -159,7 +151,6 @@ GUARANTEES: dict[str, Action] = {
     "termination": stops_run(on_session("terminate")),
     "circuit_breaker": stops_run(trip_breaker),
     "suspension": stops_run(lambda path: path.open_account("suspended")),
-    "emergency_stop": stops_run(emergency_stop),
     "unknown_outcome": unknown_outcome_blocks,
     "abort": aborted_call_does_not_start,
     "reconciliation": reconciled_call_does_not_start,
@@ -215,7 +206,7 @@ def services() -> Iterator[Services]:
 @pytest.mark.parametrize("guarantee", GUARANTEES)
 def test_guarantee_holds(services: Services, tmp_path: Path, guarantee: str, path: str) -> None:
     if reason := NOT_APPLICABLE.get((guarantee, path)):
-        pytest.skip(reason)
+        pytest.skip(f"not applicable: {reason}")
     with ExitStack() as cleanup:
         GUARANTEES[guarantee](PATHS[path](services, cleanup, tmp_path))
 

@@ -12,13 +12,15 @@ import json
 import os
 import re
 import subprocess
-from pathlib import Path
 from typing import Any
 
+import decern
+import jsonschema
 import pytest
-from cluster import DEFAULT_HOLD, DevNode
+from support.cluster import DEFAULT_HOLD, DevNode
+from support.paths import ROOT
 
-jsonschema = pytest.importorskip("jsonschema", reason="needs jsonschema")
+pytestmark = pytest.mark.suite("frameworks", environment="contract")
 
 EVALUATION_PATH, BATCH_PATH = "/access/v1/evaluation", "/access/v1/evaluations"
 RULES = """
@@ -171,7 +173,7 @@ def test_invalid_evaluation_does_not_affect_the_rest_of_a_batch(dev_node: DevNod
 def test_documented_curl_example_is_allowed(dev_node: DevNode) -> None:
     (curl,) = re.findall(
         r"```sh\n(.*?)```",
-        (Path(__file__).parents[4] / "docs/integrations/authzen.md").read_text(),
+        (ROOT / "docs/integrations/authzen.md").read_text(),
         re.DOTALL,
     )
     pasted, key = (
@@ -198,7 +200,6 @@ def test_configuration_document_lists_the_endpoints(dev_node: DevNode) -> None:
 def test_third_party_client_receives_decisions(
     dev_node: DevNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    decern = pytest.importorskip("decern", reason="needs decern, an AuthZEN 1.0 client")
     monkeypatch.setenv("SSL_CERT_FILE", dev_node.ca)
     client = decern.Client(dev_node.url, timeout=60, token=dev_node.api_key)
     for tool, allowed in ("search", True), ("denied", False), ("asked", False):

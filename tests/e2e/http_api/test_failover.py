@@ -6,14 +6,16 @@ import json
 import ssl
 import threading
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPException, HTTPSConnection
 from itertools import count
 from typing import Any
 
 import pytest
-from cluster import BINARY, NO_LOOP_DETECTION, ThreeNodeCluster, until
+from support.cluster import NO_LOOP_DETECTION, ThreeNodeCluster
+from support.polling import until
+
+pytestmark = pytest.mark.suite("e2e")
 
 CALLS, SESSIONS = "/v1/calls", "/v1/sessions"
 # Each thread reuses its connections, because nodes rate-limit new connections from each address.
@@ -21,15 +23,9 @@ connections = threading.local()
 
 
 @pytest.fixture
-def cluster() -> Iterator[ThreeNodeCluster]:
-    if not BINARY:
-        pytest.skip("needs haltgate on PATH or HALTGATE_BIN")
-    cluster = ThreeNodeCluster()
-    try:
-        cluster.put_guard(NO_LOOP_DETECTION)
-        yield cluster
-    finally:
-        cluster.stop()
+def cluster(cluster: ThreeNodeCluster) -> ThreeNodeCluster:
+    cluster.put_guard(NO_LOOP_DETECTION)
+    return cluster
 
 
 def post_once(cluster: ThreeNodeCluster, node: int, path: str, id: str, body: Any) -> Any:

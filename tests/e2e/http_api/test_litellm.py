@@ -23,11 +23,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import DEFAULT_HOLD, ZERO, DevNode, until
+from support.cluster import DEFAULT_HOLD, ZERO, DevNode
+from support.paths import ROOT
+from support.polling import until
+
+pytestmark = pytest.mark.suite("frameworks", environment="litellm")
 
 LITELLM = Path(sys.executable).with_name("litellm")
-PAGE = Path(__file__).parents[4] / "docs/integrations/litellm.md"
-pytestmark = pytest.mark.skipif(not LITELLM.exists(), reason="needs LiteLLM's proxy")
+PAGE = ROOT / "docs/integrations/litellm.md"
 
 RULES = """
 shared_session = true
@@ -188,7 +191,7 @@ class Proxy:
             "SSL_CERT_FILE": dev_node.ca,
             "LITELLM_LOCAL_MODEL_COST_MAP": "True",
             "HOME": str(directory),
-            "PYTHONPATH": str(Path(__file__).parents[2]),
+            "PYTHONPATH": str(ROOT / "sdk/python"),
             "PYTHONPYCACHEPREFIX": os.environ.get("PYTHONPYCACHEPREFIX", ""),
         }
         # These variables configure the pass-through routes.

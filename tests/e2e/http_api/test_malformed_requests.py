@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 
 import pytest
-from cluster import DevNode, HttpResponse
+from support.cluster import DevNode, HttpResponse
 
 numbers = itertools.count()
 AllowsTool = Callable[[HttpResponse], bool]
@@ -267,6 +267,7 @@ def test_truncated_body_is_rejected_and_not_charged(dev_node: DevNode) -> None:
 
 
 @pytest.mark.parametrize("slow", ["headers", "body"])
+@pytest.mark.suite("e2e")
 def test_slowloris_request_times_out(dev_node: DevNode, slow: str) -> None:
     body = request_body("/v1/calls").encode()
     start = request_head(dev_node, length=len(body))
@@ -288,6 +289,7 @@ def test_slowloris_request_times_out(dev_node: DevNode, slow: str) -> None:
         assert ended and is_rejected(received), "the node waited for the entire slow request"
 
 
+@pytest.mark.suite("e2e")
 def test_idle_connections_do_not_block_other_clients(dev_node: DevNode) -> None:
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))

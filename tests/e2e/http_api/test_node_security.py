@@ -15,17 +15,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from test_real_node import BINARY
+from support.cluster import DisposableNode
+from support.paths import BINARY
 
 from haltgate import Haltgate
-from haltgate.testing import Node
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
 
 @pytest.mark.parametrize("port", ["grpc", "https"])
 def test_node_requires_tls_1_3(port: str) -> None:
-    with Node.dev() as node:
+    with DisposableNode.dev() as node:
         host, number = node.info[port].split(":")
 
         def handshake(version: ssl.TLSVersion) -> str | None:
@@ -45,7 +43,7 @@ def test_node_requires_tls_1_3(port: str) -> None:
 @pytest.fixture
 def logged_node(tmp_path: Path) -> Iterator[dict[str, str]]:
     """Starts a node with its data and a debug log in `tmp_path`, and yields its addresses."""
-    command = ["setpriv", "--pdeathsig", "KILL", str(BINARY), "dev", str(tmp_path)]
+    command = ["setpriv", "--pdeathsig", "KILL", BINARY, "dev", str(tmp_path)]
     with (
         (tmp_path / "process.log").open("w") as log,
         subprocess.Popen(
@@ -74,7 +72,7 @@ def test_keys_and_text_parameters_are_not_stored_logged_or_exported(
 
     def cli(arguments: str) -> bytes:
         script = f'. ./env; "$0" {arguments}'
-        return subprocess.check_output(["sh", "-c", script, str(BINARY)], cwd=tmp_path)
+        return subprocess.check_output(["sh", "-c", script, BINARY], cwd=tmp_path)
 
     signing_key = tmp_path / "data-1/audit.key"
     places = {}

@@ -8,12 +8,14 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster import DevNode
+from support.cluster import DevNode
+from support.paths import ROOT
+
+pytestmark = pytest.mark.suite("frameworks", environment="contract")
 
 SCHEMATHESIS = Path(sys.executable).with_name("schemathesis")
 
 
-@pytest.mark.skipif(not SCHEMATHESIS.exists(), reason="needs schemathesis")
 def test_schemathesis_finds_no_violations(dev_node: DevNode, tmp_path: Path) -> None:
     config = f"--config-file={Path(__file__).with_name('schemathesis.toml')}"
     options = [
@@ -47,7 +49,7 @@ def test_schemathesis_finds_no_violations(dev_node: DevNode, tmp_path: Path) -> 
 
 
 def test_served_printed_and_committed_documents_are_equal(dev_node: DevNode) -> None:
-    committed = json.loads((Path(__file__).parents[4] / "docs/openapi.json").read_text())
+    committed = json.loads((ROOT / "docs/openapi.json").read_text())
     assert (
         dev_node.request("/v1/openapi.json").body
         == committed

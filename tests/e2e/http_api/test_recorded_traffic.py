@@ -16,11 +16,10 @@ from http.client import HTTPSConnection
 from pathlib import Path
 
 import pytest
-from test_real_node import BINARY, cli, put_guard
+from support.cluster import DisposableNode
+from support.node_commands import cli, put_guard
 
 from haltgate.testing import Node
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
 RULES = """
 default_cost_usd = 0.01
@@ -56,7 +55,7 @@ def replay(node: Node, paragraph: str) -> str:
     "file", sorted(Path(__file__).with_name("traffic").iterdir()), ids=lambda file: file.stem
 )
 def test_responses_match_the_golden_file(file: Path) -> None:
-    with Node.dev() as node:
+    with DisposableNode.dev() as node:
         put_guard(node, "org/acme", RULES)
         actual = "\n".join(replay(node, paragraph) for paragraph in file.read_text().split("\n\n"))
     if os.environ.get("UPDATE_GOLDENFILES"):

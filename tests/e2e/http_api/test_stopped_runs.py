@@ -6,7 +6,9 @@ A run consists of all sessions that an agent opens with the same session key.
 import subprocess
 
 import pytest
-from cluster import DevNode
+from support.cluster import DevNode
+
+pytestmark = pytest.mark.suite("e2e")
 
 AGENT = "org/acme/agent/bot-1"
 

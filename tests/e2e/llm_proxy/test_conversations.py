@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from cluster import DevNode
-from model_server import ModelServer, Reply, ToolCall
-from proxy_process import MODELS, ProxyProcess, model_request
+from support.cluster import DevNode
+from support.model_server import ModelServer, Reply, ToolCall
+from support.proxy_process import MODELS, ProxyProcess, model_request
 
 each_api = pytest.mark.parametrize("api", MODELS)
 TOOL = "list_open_tickets"

@@ -20,10 +20,21 @@ from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
 from typing import Any
 
 import pytest
-from cluster import BINARY, DevNode, HttpResponse, until
-from model_server import Bill, ModelServer, Reply
-from proxy_process import MODELS, PROVIDER_KEY, ProxyProcess, headers, model_request, read_rest
-from sp1_client import WebSocket
+from support.cluster import DevNode, HttpResponse
+from support.model_server import Bill, ModelServer, Reply
+from support.paths import BINARY
+from support.polling import until
+from support.proxy_process import (
+    MODELS,
+    PROVIDER_KEY,
+    ProxyProcess,
+    headers,
+    model_request,
+    read_rest,
+)
+from support.sp1_client import WebSocket
+
+pytestmark = pytest.mark.starts_first
 
 # A model for each API, and its list prices in US dollars per million input and output tokens.
 PRICED_MODELS = {
@@ -411,7 +422,7 @@ def connect(proxy: ProxyProcess) -> socket.socket:
 def test_halted_key_cannot_block_new_runs_of_others(holder: Holder, server: ModelServer) -> None:
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     if limit < 8000:
-        pytest.skip("needs a limit of 8,000 open files")
+        pytest.fail("needs a limit of 8,000 open files")
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     node, other = holder.node, Holder(holder.node, server)
     node.cli("kill", "engage", holder.scope, "--reason", "test")

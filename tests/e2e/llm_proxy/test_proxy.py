@@ -19,9 +19,11 @@ from typing import Any
 from urllib.request import Request, urlopen
 
 import pytest
-from cluster import BINARY, DevNode, until
-from model_server import Fault, ModelRequest, ModelServer, Reply, ToolCall
-from proxy_process import (
+from support.cluster import DevNode
+from support.model_server import Fault, ModelRequest, ModelServer, Reply, ToolCall
+from support.paths import BINARY
+from support.polling import until
+from support.proxy_process import (
     MODELS,
     PROVIDER_KEY,
     ProxyProcess,
@@ -30,6 +32,8 @@ from proxy_process import (
     model_request,
     read_rest,
 )
+
+pytestmark = pytest.mark.starts_first
 
 each_api = pytest.mark.parametrize("api", MODELS)
 each_mode = pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])

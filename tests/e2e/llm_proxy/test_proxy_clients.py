@@ -22,11 +22,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import BINARY
-from coding_agents import NODE_CLIENTS, PROVIDER_KEY, VARIABLES
-from model_server import ModelRequest, ModelServer, Reply, Script, ToolCall
+from support.coding_agents import NODE_CLIENTS, PROVIDER_KEY, VARIABLES
+from support.model_server import ModelRequest, ModelServer, Reply, Script, ToolCall
+from support.paths import BINARY
 
-pytestmark = pytest.mark.skipif(not NODE_CLIENTS, reason="needs the clients in NODE_CLIENTS")
+pytestmark = pytest.mark.suite("clients")
+
 
 HERE = Path(__file__).parent
 APIS = "chat", "responses", "messages", "gemini"

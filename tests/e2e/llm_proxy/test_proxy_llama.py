@@ -1,6 +1,7 @@
 """Compares the tokens that Haltgate records with those that a real `llama-server` reports.
 
-`make test-llama` installs the server and the model, and sets `LLAMA_SERVER` and `LLAMA_MODEL`.
+`make test SUITE=llama` installs the server and the model, and sets `LLAMA_SERVER` and
+`LLAMA_MODEL`.
 """
 
 from __future__ import annotations
@@ -15,8 +16,11 @@ from typing import Any
 from urllib.request import urlopen
 
 import pytest
-from cluster import DevNode, until
-from proxy_process import ProxyProcess, issue_key, model_request
+from support.cluster import DevNode
+from support.polling import until
+from support.proxy_process import ProxyProcess, issue_key, model_request
+
+pytestmark = pytest.mark.suite("llama")
 
 # With these prices, the groups of digits in a cost are the three token counts.
 GUARD = """
@@ -29,7 +33,7 @@ price = { input_usd = 1000.0, cached_input_usd = 1.0, output_usd = 0.001 }
 @pytest.fixture(scope="module")
 def proxy(dev_node: DevNode) -> Iterator[ProxyProcess]:
     if "LLAMA_SERVER" not in os.environ:
-        pytest.skip("needs llama-server; run `make test-llama`")
+        pytest.fail("needs llama-server; run `make test SUITE=llama`")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     url = f"http://127.0.0.1:{port}"

@@ -11,9 +11,12 @@ from decimal import Decimal
 from http.client import HTTPException
 
 import pytest
-from cluster import BINARY, ThreeNodeCluster, until
-from model_server import ModelRequest, ModelServer, Reply
-from proxy_process import ProxyProcess, model_request, read_rest
+from support.cluster import ThreeNodeCluster
+from support.model_server import ModelRequest, ModelServer, Reply
+from support.polling import until
+from support.proxy_process import ProxyProcess, model_request, read_rest
+
+pytestmark = pytest.mark.suite("proxy")
 
 CLIENTS = 64
 # The list prices of gpt-4o per million input and output tokens.
@@ -56,8 +59,6 @@ class Deployment:
 
 @pytest.fixture
 def deployment() -> Iterator[Deployment]:
-    if not BINARY:
-        pytest.skip("needs haltgate on PATH or HALTGATE_BIN")
     with ExitStack() as stack:
         yield Deployment(stack)
 

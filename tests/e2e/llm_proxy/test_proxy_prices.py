@@ -9,9 +9,11 @@ from urllib.request import Request, urlopen
 
 import genai_prices
 import pytest
-from cluster import DevNode
-from model_server import ModelServer, Reply
-from proxy_process import MODELS, ProxyProcess, issue_key, model_request
+from support.cluster import DevNode
+from support.model_server import ModelServer, Reply
+from support.proxy_process import MODELS, ProxyProcess, issue_key, model_request
+
+pytestmark = pytest.mark.suite("proxy")
 
 USAGES_PER_API = 250
 OPENAI_MODELS = ["gpt-4o", "gpt-4o-mini", "gpt-5", "gpt-5.4", "o3"]

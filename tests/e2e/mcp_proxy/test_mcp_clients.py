@@ -1,6 +1,7 @@
 """Runs the official MCP clients and the conformance tool through `haltgate mcp`.
 
-`MCP_NODE_PACKAGES` names the directory in which `make test-mcp` has installed the npm packages.
+`MCP_NODE_PACKAGES` names the directory in which `make test SUITE=mcp` has installed the npm
+packages.
 """
 
 from __future__ import annotations
@@ -22,10 +23,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
 from mcp import Client, StdioServerParameters
-from mcp_harness import BINARY, TIMEOUT, Home, wait_for
+from support.mcp_harness import TIMEOUT, Home
+from support.paths import BINARY
+from support.polling import until
+
+pytestmark = pytest.mark.suite("mcp")
 
 HERE = Path(__file__).parent
 PACKAGES = Path(os.environ["MCP_NODE_PACKAGES"])
@@ -75,13 +78,13 @@ def start_server(stack: ExitStack, *command: str) -> str:
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
-    wait_for(is_listening)
+    until(is_listening)
     return f"http://127.0.0.1:{port}/mcp"
 
 
 def start_proxy(stack: ExitStack, home: Home, upstream: str) -> str:
     options = ["--name", "notes", "--listen", "127.0.0.1:0", "--upstream", upstream]
-    process = subprocess.Popen([str(BINARY), "mcp", *options], env=home.env, stdout=subprocess.PIPE)
+    process = subprocess.Popen([BINARY, "mcp", *options], env=home.env, stdout=subprocess.PIPE)
     stack.enter_context(process)
     stack.callback(process.terminate)
     assert process.stdout
@@ -126,12 +129,12 @@ def test_official_client_works_through_the_proxy(
     log = home.project / "log"
     server = [sys.executable, str(HERE / "mcp_sdk_server.py"), str(log)]
     if transport == "stdio":
-        target = [str(BINARY), "mcp", "--name", "notes", "--", *server]
+        target = [BINARY, "mcp", "--name", "notes", "--", *server]
     else:
         target = [start_proxy(stack, home, start_server(stack, *server, "{port}"))]
     with ThreadPoolExecutor() as executor:
         client = executor.submit(use_client, home, mode, target)
-        pending = wait_for(lambda: client.done() or home.local("approvals", "list"))
+        pending = until(lambda: client.done() or home.local("approvals", "list"))
         assert not client.done(), client.result()
         assert log.read_text().split() == ["echo"]
         home.local("approvals", "approve", pending[0]["approval"])

@@ -5,24 +5,20 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
-import os
-import shutil
 import subprocess
 import sys
-import time
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any
 
 import pytest
+from support.cluster import ThreeNodeCluster
+from support.paths import BINARY, ROOT
+from support.polling import until
 
 from haltgate import Denied, Haltgate, Proposal, Session, SignedEvidence, Unavailable, Verdict
-
-BINARY = os.environ.get("HALTGATE_BIN", "")
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs HALTGATE_BIN")
 
 ADMIN, ADA = "clients/admin", "clients/approver"
 LEVELS = """
@@ -51,17 +47,10 @@ levels = [
 class Cluster:
     """Three node processes, with a client for each and certificates for eight leads."""
 
-    def __init__(self, directory: Path, stack: ExitStack) -> None:
-        self.directory = directory
-        command = [BINARY, "local-cluster", str(directory), "--base-port", "0", "--output", "json"]
-        self.nodes = json.loads(subprocess.check_output(command))["nodes"]
-        for node in self.nodes:
-            server = subprocess.Popen([BINARY, "server", "--config", node["config"]])
-            stack.enter_context(server)
-            stack.callback(server.kill)
-        deadline = time.monotonic() + 60
-        while subprocess.call([BINARY, "init", "--config", self.nodes[0]["config"]]):
-            assert time.monotonic() < deadline
+    def __init__(self, stack: ExitStack) -> None:
+        self.nodes = ThreeNodeCluster()
+        stack.callback(self.nodes.stop)
+        self.directory = directory = self.nodes.directory
         self.cli(ADMIN, "budget set org/acme unlimited")
         for number in range(8):
             self.issue(f"lead-{number}", f"org/acme/approver/lead-{number}")
@@ -71,13 +60,13 @@ class Cluster:
             "key": directory / "clients/agent.key",
         }
         self.clients = [
-            stack.enter_context(Haltgate(f"https://{node['https']}", timeout=30, **self.files))
-            for node in self.nodes
+            stack.enter_context(Haltgate(f"https://{address}", timeout=30, **self.files))
+            for address in self.nodes.https
         ]
 
     def cli(self, user: str, command: str, node: int = 0) -> Any:
         environment = {
-            "HALTGATE_ENDPOINTS": self.nodes[node]["grpc"],
+            "HALTGATE_ENDPOINTS": self.nodes.endpoints.split(",")[node],
             "HALTGATE_CA": "ca.crt",
             "HALTGATE_CERT": f"{user}.crt",
             "HALTGATE_KEY": f"{user}.key",
@@ -108,9 +97,9 @@ class Cluster:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster() -> Iterator[Cluster]:
     with ExitStack() as stack:
-        cluster = Cluster(tmp_path_factory.mktemp("levels"), stack)
+        cluster = Cluster(stack)
         yield cluster
         cluster.cli(ADMIN, "audit export --to audit.jsonl")
         (cluster.directory / "keys.json").write_text(
@@ -126,7 +115,7 @@ def finish(session: Session, tool: str, ok: bool = True) -> Verdict:
 
 
 def test_example_reaches_level_3_and_redeems_its_ticket_once() -> None:
-    example = Path(__file__).parents[3] / "examples/python/approval_levels.py"
+    example = ROOT / "examples/python/approval_levels.py"
     assert subprocess.check_output([sys.executable, example], text=True).splitlines() == [
         "Without a proposal: level_exceeded:4",
         "With a proposal: HITL level:3",
@@ -197,7 +186,6 @@ def test_only_successful_calls_of_the_same_session_are_evidence(cluster: Cluster
     assert session.ask("wipe", {}, proposal=proposal).reason == "level:4"
 
 
-@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
 def test_signed_evidence_counts_for_its_session_tool_and_guard(cluster: Cluster) -> None:
     def openssl(command: str) -> bytes:
         return subprocess.check_output(["openssl", *command.split()], cwd=cluster.directory)
@@ -302,7 +290,7 @@ def test_revoking_the_first_voter_cancels_the_approval(cluster: Cluster) -> None
 
 def test_rerun_with_other_evidence_keeps_the_approval(cluster: Cluster) -> None:
     def run(evidence: str) -> Verdict:
-        client = Haltgate(f"https://{cluster.nodes[0]['https']}", timeout=30, **cluster.files)
+        client = Haltgate(cluster.nodes.url, timeout=30, **cluster.files)
         with client, client.session("rerun", guard="rerun") as session:
             return session.ask("deploy", {}, id="a", proposal=Proposal(evidence=[evidence]))
 
@@ -396,11 +384,12 @@ def test_request_expires_after_the_ttl_of_its_current_level(cluster: Cluster) ->
         LEVELS.replace("level = 3, points", "ttl_seconds = 1, level = 3, points")
     )
     lasting = session.ask("restart", {})
-    deadline = time.monotonic() + 60
-    while (verdict := session.ask("deploy", {}, id="a").verdict) == "HITL":
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
-    assert verdict == "DENY"
+
+    def final_verdict() -> str | None:
+        verdict = session.ask("deploy", {}, id="a").verdict
+        return None if verdict == "HITL" else verdict
+
+    assert until(final_verdict, interval=0.1) == "DENY"
     assert cluster.decide(ADA, "approve", lasting) == "approved"
 
 

@@ -4,23 +4,16 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 import pytest
-from cluster import ThreeNodeCluster, until
+from support.cluster import ThreeNodeCluster
+from support.paths import ROOT
+from support.polling import until
 
-EXAMPLE = Path(__file__).parents[4] / "examples/detectors/spend_rate.py"
+EXAMPLE = ROOT / "examples/detectors/spend_rate.py"
 AGENT = "org/acme/agent/bot-1"
-
-
-@pytest.fixture
-def cluster() -> Iterator[ThreeNodeCluster]:
-    cluster = ThreeNodeCluster()
-    yield cluster
-    cluster.stop()
 
 
 @pytest.fixture

@@ -1,8 +1,9 @@
 """Compares policy simulation with the real state machine.
 
 Before each call, `Guards.Check` decides it with the candidate guard in the session's real state.
-The simulation must later predict the same verdict from the records alone. `make bench-simulation`
-runs the first test with 20,000 calls and prints the time of their simulation.
+The simulation must later predict the same verdict from the records alone.
+`make bench SUITE=simulation` runs the first test with 20,000 calls and prints the time of their
+simulation.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_cli_conveniences import User
-from test_real_node import BINARY
-from test_session import until as wait_until
+from support.cluster import DisposableNode
+from support.polling import until as wait_until
 
-from haltgate.testing import Node
+from e2e.cli.test_cli_conveniences import User
 
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+pytestmark = pytest.mark.starts_first
+
 
 Json = dict[str, Any]
 CALLS = int(os.environ.get("SIMULATED_CALLS", "120"))
@@ -177,7 +178,7 @@ def random_call(generator: random.Random) -> Json:
 
 @pytest.fixture
 def api(tmp_path: Path) -> Iterator[Api]:
-    with Node.dev() as node:
+    with DisposableNode.dev() as node:
         api = Api(User(node, tmp_path))
         yield api
         api.connection.close()

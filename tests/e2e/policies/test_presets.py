@@ -7,15 +7,12 @@ from __future__ import annotations
 
 import itertools
 import json
-import os
 import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
-
-BINARY = os.environ.get("HALTGATE_BIN", "")
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs HALTGATE_BIN")
+from support.paths import BINARY
 
 Call = dict[str, Any]
 ALLOW, HITL, DENY = range(3)

@@ -7,7 +7,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from cluster import DevNode, ThreeNodeCluster
+from support.cluster import DevNode, ThreeNodeCluster
 
 from haltgate import Haltgate
 

@@ -9,82 +9,26 @@ import signal
 import socket
 import ssl
 import subprocess
-import tempfile
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass
+from contextlib import ExitStack, contextmanager
 from decimal import Decimal
-from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
 import pytest
-from sp1_client import Connection, Frames, Message, WebSocket, encode, unix_socket
-from test_real_node import BINARY, cli, put_guard, spent
-from test_session import until
+from support.cluster import DisposableNode
+from support.node_commands import cli, put_guard, spent
+from support.paths import BINARY
+from support.polling import until
+from support.sidecar_process import HMAC_KEY, Sidecar, agent, read_response, start
+from support.sp1_client import Connection, Message, WebSocket, encode
 
 from haltgate import Haltgate
 from haltgate.testing import Node
 
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
-
 Connect = Callable[[], Connection]
-HMAC_KEY = b"k" * 32
-OWN_UID = f"uids = [{os.geteuid()}]"
 GUARD = '[[rules]]\nid = "ask"\ntools = ["refund"]\neffect = "ask"\n'
-
-
-@dataclass
-class Sidecar:
-    process: subprocess.Popen[bytes]
-    directory: Path
-
-    def frames(self, key: bytes | None = HMAC_KEY) -> Frames:
-        return Frames(self.directory / "frames", key)
-
-    def connect(self) -> closing[HTTPConnection]:
-        connection = HTTPConnection("localhost")
-        connection.sock = unix_socket(self.directory / "http")
-        return closing(connection)
-
-    def http(self, path: str, body: object = None) -> Any:
-        with self.connect() as connection:
-            data = body if body is None or isinstance(body, bytes) else json.dumps(body)
-            connection.request("GET" if body is None else "POST", path, data)
-            return read_response(connection)
-
-    def wait_path(self, body: Message) -> str:
-        """Makes a call that needs approval, and returns the path that waits for it."""
-        response = self.http("/pre_exec", body)
-        assert response["decision"] == "HITL", response
-        return f"/hitl_wait/{response['hitl_token']}"
-
-
-def read_response(connection: HTTPConnection) -> Any:
-    response = connection.getresponse()
-    assert response.status == 200
-    return json.load(response)
-
-
-def agent(name: str, peers: str = OWN_UID) -> str:
-    return f'[[agents]]\nid = "{name}"\n{peers}\nhmac_key_file = "key"\n'
-
-
-@contextmanager
-def start(url: str, key: str, config: str, *options: str) -> Iterator[Sidecar]:
-    with tempfile.TemporaryDirectory() as name:
-        directory = Path(name)
-        (directory / "key").write_bytes(HMAC_KEY + b"\n")
-        (directory / "config").write_text(config)
-        files = ["--config=config", "--socket=http", "--frame-socket=frames"]
-        command = [str(BINARY), "sidecar", f"--url={url}", f"--api-key={key}", *files, *options]
-        with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE) as process:
-            try:
-                assert process.stdout and b"listening" in process.stdout.readline()
-                yield Sidecar(process, directory)
-            finally:
-                process.kill()
 
 
 @contextmanager
@@ -92,7 +36,7 @@ def start_node(**limits: int) -> Iterator[Node]:
     with pytest.MonkeyPatch.context() as patch:
         for name, value in limits.items():
             patch.setenv(f"HALTGATE_LIMITS_{name.upper()}", str(value))
-        node = Node.dev()
+        node = DisposableNode.dev()
     with node:
         yield node
 
@@ -451,7 +395,7 @@ def test_configuration_error_names_the_field(
 ) -> None:
     (tmp_path / "key").write_bytes(HMAC_KEY)
     (tmp_path / "config").write_text(config)
-    command = [str(BINARY), "sidecar", f"--config={tmp_path}/config", f"--wait={wait}"]
+    command = [BINARY, "sidecar", f"--config={tmp_path}/config", f"--wait={wait}"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert result.returncode == 2 and field in result.stderr
 

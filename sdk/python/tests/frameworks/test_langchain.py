@@ -3,32 +3,31 @@
 import asyncio
 import math
 import pickle
-import sys
 from pathlib import Path
 from typing import Annotated, Any
 
 import pytest
-
-import haltgate
-
-pytest.importorskip("langchain")
-
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, wrap_tool_call
 from langchain.tools import InjectedState, InjectedToolCallId, ToolRuntime
 from langchain_core.messages import ToolMessage
 from langchain_core.tools import BaseTool, StructuredTool, Tool, tool
 from langchain_core.tracers.context import collect_runs
+from langchain_openai import ChatOpenAI
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, RetryPolicy, interrupt
 from pydantic import BaseModel, Field
+from support.model_server import ModelServer
 
+import haltgate
 from haltgate import RunStopped
 from haltgate.langchain import HaltgateMiddleware
 from haltgate.testing.conformance import Scenario
 from haltgate.testing.conformance.langchain import START, THREAD, model_kwargs
+
+pytestmark = pytest.mark.suite("frameworks", environment="langchain")
 
 KINDS = ["create_agent", "ToolNode"]
 
@@ -466,14 +465,10 @@ def test_tool_with_defaults_that_are_not_json_runs(session: Any, client: Any) ->
 
 
 def test_callback_and_init_count_a_request_once() -> None:
-    chat = pytest.importorskip("langchain_openai").ChatOpenAI
-    sys.path.insert(0, str(Path(__file__).parents[1]))
-    from model_server import ModelServer
-
     haltgate.init()
     try:
         with ModelServer() as server:
-            model = chat(model="gpt-4o", base_url=server.openai_url, api_key="k")
+            model = ChatOpenAI(model="gpt-4o", base_url=server.openai_url, api_key="k")
             model.invoke("go", {"callbacks": [HaltgateMiddleware().callback]})
         assert haltgate.current_session().state().calls == 1
     finally:

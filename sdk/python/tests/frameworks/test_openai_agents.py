@@ -6,9 +6,6 @@ import math
 from typing import Any
 
 import pytest
-
-pytest.importorskip("agents")
-
 from agents import Agent, FunctionTool, Runner, RunState, function_tool, handoff
 from agents.realtime import RealtimeAgent
 from agents.testing import ModelStep, ScriptedModel, assistant_message, function_call
@@ -17,6 +14,8 @@ from pydantic import BaseModel
 from haltgate.openai_agents import guard
 from haltgate.testing.conformance._cluster import EDIT_NOTE
 from haltgate.testing.conformance.openai_agents import NO_TRACING
+
+pytestmark = pytest.mark.suite("frameworks", environment="openai-agents")
 
 
 def agent(name: str, *calls: tuple[str, Any], **options: Any) -> Agent[Any]:

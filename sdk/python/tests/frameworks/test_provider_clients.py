@@ -1,24 +1,21 @@
 """Tests the adapters with the providers' real clients, against the scripted model server.
 
-Each test is skipped unless its framework and the framework's provider package are installed.
+Each case runs in the environment of its framework, and imports only that framework.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-import sys
 from collections.abc import Callable
-from pathlib import Path
+from importlib import import_module
 from typing import Any
 
 import pytest
+from support.model_server import ModelServer, Reply, ToolCall
 
 import haltgate
 from haltgate import RunStopped
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
-from model_server import ModelServer, Reply, ToolCall
 
 os.environ |= {"CREWAI_DISABLE_TELEMETRY": "true", "CREWAI_TRACING_ENABLED": "false"}
 GPT, CLAUDE = "gpt-4o", "claude-sonnet-4-5"
@@ -51,22 +48,22 @@ def run_langchain(session: Any, model: Any, stream: bool) -> None:
 
 
 def langchain_openai(session: Any, server: ModelServer, stream: bool) -> None:
-    chat = pytest.importorskip("langchain_openai").ChatOpenAI
+    chat = import_module("langchain_openai").ChatOpenAI
     run_langchain(session, chat(model=GPT, base_url=server.openai_url, api_key="k"), stream)
 
 
 def langchain_anthropic(session: Any, server: ModelServer, stream: bool) -> None:
-    chat = pytest.importorskip("langchain_anthropic").ChatAnthropic
+    chat = import_module("langchain_anthropic").ChatAnthropic
     run_langchain(session, chat(model=CLAUDE, base_url=server.url, api_key="k"), stream)
 
 
 def openai_agents(api: str) -> Run:
     def run(session: Any, server: ModelServer, stream: bool) -> None:
-        agents = pytest.importorskip("agents")
+        agents = import_module("agents")
         from haltgate.openai_agents import guard
 
         # The SDK's default client is shared, and would keep connections of a closed event loop.
-        client = pytest.importorskip("openai").AsyncOpenAI(api_key="k", base_url=server.openai_url)
+        client = import_module("openai").AsyncOpenAI(api_key="k", base_url=server.openai_url)
         provider = agents.OpenAIProvider(openai_client=client, use_responses=api == "responses")
         config = agents.RunConfig(model_provider=provider, tracing_disabled=True)
         agent = guard(
@@ -88,8 +85,7 @@ def openai_agents(api: str) -> Run:
 
 
 def pydantic_ai(session: Any, server: ModelServer, stream: bool) -> None:
-    framework = pytest.importorskip("pydantic_ai")
-    pytest.importorskip("anthropic")
+    framework = import_module("pydantic_ai")
     from pydantic_ai.models.anthropic import AnthropicModel
     from pydantic_ai.models.fallback import FallbackModel
     from pydantic_ai.providers.anthropic import AnthropicProvider
@@ -105,7 +101,7 @@ def pydantic_ai(session: Any, server: ModelServer, stream: bool) -> None:
 
 
 def crewai(session: Any, server: ModelServer, stream: bool) -> None:
-    framework = pytest.importorskip("crewai")
+    framework = import_module("crewai")
     from crewai.tools import tool
 
     from haltgate.crewai import guard
@@ -118,7 +114,7 @@ def crewai(session: Any, server: ModelServer, stream: bool) -> None:
 
 
 def google_adk(session: Any, server: ModelServer, stream: bool) -> None:
-    adk = pytest.importorskip("google.adk")
+    adk = import_module("google.adk")
     from google.adk.agents.run_config import RunConfig, StreamingMode
     from google.adk.apps import App
     from google.adk.models import Gemini
@@ -137,7 +133,7 @@ def google_adk(session: Any, server: ModelServer, stream: bool) -> None:
 
 
 def agent_framework(session: Any, server: ModelServer, stream: bool) -> None:
-    chat = pytest.importorskip("agent_framework_openai").OpenAIChatClient
+    chat = import_module("agent_framework_openai").OpenAIChatClient
     from agent_framework import Agent
 
     from haltgate.agent_framework import HaltgateMiddleware
@@ -155,14 +151,31 @@ pytestmark = [
     pytest.mark.parametrize(
         "run",
         [
-            langchain_openai,
-            langchain_anthropic,
-            openai_agents("chat"),
-            openai_agents("responses"),
-            pydantic_ai,
-            crewai,
-            google_adk,
-            agent_framework,
+            pytest.param(
+                langchain_openai, marks=pytest.mark.suite("frameworks", environment="langchain")
+            ),
+            pytest.param(
+                langchain_anthropic, marks=pytest.mark.suite("frameworks", environment="langchain")
+            ),
+            pytest.param(
+                openai_agents("chat"),
+                marks=pytest.mark.suite("frameworks", environment="openai-agents"),
+            ),
+            pytest.param(
+                openai_agents("responses"),
+                marks=pytest.mark.suite("frameworks", environment="openai-agents"),
+            ),
+            pytest.param(
+                pydantic_ai, marks=pytest.mark.suite("frameworks", environment="pydantic-ai")
+            ),
+            pytest.param(crewai, marks=pytest.mark.suite("frameworks", environment="crewai")),
+            pytest.param(
+                google_adk, marks=pytest.mark.suite("frameworks", environment="google-adk")
+            ),
+            pytest.param(
+                agent_framework,
+                marks=pytest.mark.suite("frameworks", environment="agent-framework"),
+            ),
         ],
     ),
 ]
@@ -210,7 +223,7 @@ def test_default_limit_is_lowered_for_a_model_that_rejects_it(
         return Reply("Done.", output_tokens=90)
 
     if run is langchain_anthropic:
-        pytest.skip("ChatAnthropic always sets its own limit")
+        pytest.skip("not applicable: ChatAnthropic always sets its own limit")
     with ModelServer(script) as server:
         run(session, server, stream)
     # The `FallbackModel` tries both of its models before the adapter sees the error.

@@ -6,9 +6,6 @@ from dataclasses import dataclass
 from typing import Annotated, Any
 
 import pytest
-
-pytest.importorskip("pydantic_ai")
-
 from pydantic import BaseModel, Field, SecretStr
 from pydantic_ai import (
     Agent,
@@ -28,6 +25,8 @@ from pydantic_ai.toolsets import WrapperToolset
 from haltgate.pydantic_ai import HaltgateCapability
 from haltgate.testing.conformance import Scenario
 from haltgate.testing.conformance.pydantic_ai import model_kwargs
+
+pytestmark = pytest.mark.suite("frameworks", environment="pydantic-ai")
 
 
 def build(session: Any, call: Any, *others: Any, wait: Any = None, **options: Any) -> Any:

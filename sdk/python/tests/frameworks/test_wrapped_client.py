@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
 from agents import Agent, OpenAIResponsesModel, RunConfig, Runner
 from openai import AsyncOpenAI
+from support.model_server import ModelServer, Reply
 
 from haltgate.openai_agents import guard
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
-from model_server import ModelServer, Reply
+pytestmark = pytest.mark.suite("frameworks", environment="openai-agents")
 
 
 @pytest.mark.parametrize("is_same_session", [True, False])

@@ -16,11 +16,10 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from cluster import BINARY, ClusterAdmin, DevNode, ThreeNodeCluster, until
+from support.cluster import ClusterAdmin, DevNode, ThreeNodeCluster
+from support.polling import until
 
 from haltgate import AsyncHaltgate, Haltgate, Proposal, Session, Unavailable
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
 
 def connect(node: DevNode, api_key: str) -> Haltgate:

@@ -22,10 +22,13 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from cluster import ZERO, DevNode, until
 from fake_node import write_certificates
+from support.cluster import ZERO, DevNode
+from support.polling import until
 
 from haltgate import AsyncHaltgate, Haltgate, Unavailable
+
+pytestmark = pytest.mark.suite("frameworks", environment="deployments")
 
 
 def free_port() -> int:

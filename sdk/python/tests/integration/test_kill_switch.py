@@ -13,10 +13,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from cluster import DEFAULT_HOLD, NO_LOOP_DETECTION, ZERO, DevNode, until
+from support.cluster import DEFAULT_HOLD, NO_LOOP_DETECTION, ZERO, DevNode
+from support.polling import until
 
 if TYPE_CHECKING:
     from typing_extensions import Self
+
+pytestmark = pytest.mark.suite("frameworks")
 
 # The name of each framework's driver module, and the name of its virtual environment.
 FRAMEWORKS = {
@@ -29,10 +32,6 @@ FRAMEWORKS = {
 AGENTS_PER_FRAMEWORK = 4
 FREE_MODELS = 'model_prices = [{ model = "*", price = { input_usd = 0, output_usd = 0 } }]'
 ENVIRONMENTS = Path(sys.prefix).parent
-pytestmark = pytest.mark.skipif(
-    not all((ENVIRONMENTS / name).exists() for name in FRAMEWORKS.values()),
-    reason="needs the environments that `scripts/test/python all` creates",
-)
 
 
 class Agent:

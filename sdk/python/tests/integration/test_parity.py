@@ -8,20 +8,18 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import BINARY, ThreeNodeCluster
+from support.cluster import ThreeNodeCluster
+from support.paths import ROOT
 
 import haltgate
 from haltgate import Haltgate, Session, Verdict
 
-DATA = Path(__file__).parents[4] / "tests/data/parity"
+DATA = ROOT / "tests/data/parity"
 Call = dict[str, Any]
 CALLS: list[Call] = [json.loads(line) for line in (DATA / "calls.jsonl").read_bytes().splitlines()]
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
 
 def test_three_node_cluster_gives_the_recorded_verdicts() -> None:

@@ -12,9 +12,13 @@ import sys
 from decimal import Decimal
 from pathlib import Path
 
-from cluster import NO_LOOP_DETECTION, ZERO, DevNode, until
+import pytest
+from support.cluster import NO_LOOP_DETECTION, ZERO, DevNode
+from support.polling import until
 
 from haltgate import Haltgate
+
+pytestmark = pytest.mark.suite("e2e")
 
 PRELUDE = """
 import asyncio, os, sys

@@ -14,12 +14,11 @@ from http.client import HTTPSConnection
 from typing import Any
 
 import pytest
-from cluster import BINARY, DevNode, until
 from pydantic import SecretStr
+from support.cluster import DevNode
+from support.polling import until
 
 from haltgate import AsyncHaltgate, Denied, Haltgate, Unavailable
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
 
 @pytest.fixture(scope="module")

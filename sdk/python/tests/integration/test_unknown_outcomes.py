@@ -11,11 +11,11 @@ from decimal import Decimal
 from pathlib import Path
 
 import pytest
-from cluster import BINARY, NO_LOOP_DETECTION, ZERO, ClusterAdmin, DevNode, ThreeNodeCluster, until
+from support.cluster import NO_LOOP_DETECTION, ZERO, ClusterAdmin, DevNode, ThreeNodeCluster
+from support.paths import BINARY
+from support.polling import until
 
 from haltgate import AsyncHaltgate, Denied, Haltgate, Session
-
-pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
 GUARD = 'unresolved = "block"\ntools = [{ tool = "balance", read_only = true }]\n'
 PAYING_AGENT = """
@@ -27,13 +27,6 @@ with client.session("invoices").call("pay", {"invoice": 7}, estimate="0.25"):
     print("paying", flush=True)
     sys.stdin.read()
 """
-
-
-@pytest.fixture
-def cluster() -> Iterator[ThreeNodeCluster]:
-    cluster = ThreeNodeCluster()
-    yield cluster
-    cluster.stop()
 
 
 @pytest.fixture

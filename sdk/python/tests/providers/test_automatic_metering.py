@@ -7,10 +7,12 @@ import sys
 from collections.abc import Iterator
 
 import pytest
-from model_server import ModelServer
+from support.model_server import ModelServer
 from test_wrapped_clients import FORMS, PLAIN, TEXT, both_modes, new_client, run
 
 import haltgate
+
+pytestmark = pytest.mark.suite("python", environment="providers")
 
 
 @pytest.fixture

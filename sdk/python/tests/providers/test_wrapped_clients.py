@@ -15,9 +15,11 @@ import pydantic
 import pytest
 from fake_node import FakeNode, problem_response, verdict_response
 from google import genai
-from model_server import ModelServer, Reply, ToolCall
+from support.model_server import ModelServer, Reply, ToolCall
 
 from haltgate import Denied, Haltgate, RunStopped, Session, Unavailable
+
+pytestmark = pytest.mark.suite("python", environment="providers")
 
 TEXT = '{"answer": "one two three four five six"}'
 CHAT: Any = {"model": "m", "messages": [{"role": "user", "content": "A marked prompt."}]}

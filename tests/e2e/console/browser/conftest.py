@@ -11,8 +11,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import quote, unquote
 
 import pytest
-from console_harness import CHROMIUM, DESKTOP, FLAGS, Cluster, OpenPage
 from playwright.sync_api import Browser, Page, sync_playwright
+
+from e2e.console.browser.console_harness import CHROMIUM, DESKTOP, FLAGS, Cluster, OpenPage
 
 
 @pytest.fixture(scope="session")

@@ -6,7 +6,6 @@ import json
 import os
 import ssl
 import subprocess
-import sys
 import tempfile
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -16,10 +15,9 @@ from typing import TYPE_CHECKING, Any
 from urllib.request import Request, urlopen
 
 from playwright.sync_api import Page
-
-sys.path.insert(0, str(Path(__file__).parent.parent / "integration"))
-
-from cluster import ThreeNodeCluster, until
+from support.cluster import ThreeNodeCluster
+from support.paths import ROOT
+from support.polling import until
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -45,7 +43,7 @@ BUILD_DIRECTORY = tempfile.TemporaryDirectory()
 def clock_ahead(seconds: int) -> dict[str, str]:
     """Returns environment variables that advance a process's wall clock by `seconds`."""
     source, library = (
-        Path(__file__).parents[4] / "chaos/src/simulated_hosts/preload.c",
+        ROOT / "chaos/src/simulated_hosts/preload.c",
         Path(BUILD_DIRECTORY.name) / "preload.so",
     )
     if not library.exists():

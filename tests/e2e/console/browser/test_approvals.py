@@ -12,8 +12,18 @@ import time
 from collections.abc import Callable
 
 import pytest
-from console_harness import ALWAYS_REQUIRE_APPROVAL, PHONE, Cluster, OpenPage, clock_ahead, until
 from playwright.sync_api import Locator, Page, expect
+from support.polling import until
+
+from e2e.console.browser.console_harness import (
+    ALWAYS_REQUIRE_APPROVAL,
+    PHONE,
+    Cluster,
+    OpenPage,
+    clock_ahead,
+)
+
+pytestmark = pytest.mark.suite("console")
 
 
 def press(page: Page, button: str) -> int:

@@ -16,8 +16,12 @@ import time
 from pathlib import Path
 
 import pytest
-from console_harness import AXE, DESKTOP, PHONE, Cluster, OpenPage, until
 from playwright.sync_api import Page, expect
+from support.polling import until
+
+from e2e.console.browser.console_harness import AXE, DESKTOP, PHONE, Cluster, OpenPage
+
+pytestmark = pytest.mark.suite("console")
 
 PAGES = [
     "",
@@ -50,7 +54,7 @@ def assert_fits_screen(page: Page) -> None:
 def assert_accessible(page: Page) -> None:
     """Asserts that axe finds no accessibility violations on the page."""
     if not AXE:
-        pytest.skip("set AXE to the path of axe.min.js")
+        pytest.fail("set AXE to the path of axe.min.js")
     # Inject axe through the debugger, because the Content Security Policy blocks other scripts.
     page.evaluate(Path(AXE).read_text())
     results = page.evaluate(

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from console_harness import Cluster, OpenPage, until
 from playwright.sync_api import expect
+from support.polling import until
 
+from e2e.console.browser.console_harness import Cluster, OpenPage
 from haltgate import Haltgate, Proposal
+
+pytestmark = pytest.mark.suite("console")
 
 
 @pytest.fixture(scope="module")
@@ -20,10 +23,10 @@ def cluster() -> Iterator[Cluster]:
 @pytest.fixture
 def client(cluster: Cluster) -> Iterator[Haltgate]:
     cluster.put_guard(
-        '''
+        """
         levels = [{ level = 3, points = 50, approvers = 2 }]
         rules = [{ id = "release", effect = "note", tools = ["deploy"], points = 56 }]
-        '''
+        """
     )
     with Haltgate(cluster.url, api_key=cluster.api_key, ca=cluster.ca, timeout=30) as client:
         yield client

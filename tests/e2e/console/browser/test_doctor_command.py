@@ -12,7 +12,11 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from console_harness import Cluster, clock_ahead, until
+from support.polling import until
+
+from e2e.console.browser.console_harness import Cluster, clock_ahead
+
+pytestmark = pytest.mark.suite("console")
 
 
 def wait_for_finding(cluster: Cluster, text: str, user: str = "admin") -> str:
@@ -82,7 +86,7 @@ def test_doctor_reports_each_fault_until_it_is_fixed(tmp_path: Path) -> None:
 def test_doctor_reports_an_unfinished_upgrade() -> None:
     newer_binary = Path(os.environ.get("CARGO_TARGET_DIR", ""), "next/debug/haltgate")
     if not newer_binary.exists():
-        pytest.skip("`make build-next` builds the newer binary that this test needs")
+        pytest.fail("`make build-next` builds the newer binary that this test needs")
     with Cluster() as cluster:
         cluster.kill(2)
         cluster.nodes[2] = subprocess.Popen(

@@ -9,9 +9,14 @@ from __future__ import annotations
 import time
 from statistics import quantiles
 
-from cluster import NO_LOOP_DETECTION
-from console_harness import Cluster, until
-from test_kill_switch_and_tracing_under_load import RATE, background_load
+import pytest
+from support.cluster import NO_LOOP_DETECTION
+from support.polling import until
+
+from e2e.console.browser.console_harness import Cluster
+from e2e.console.browser.test_kill_switch_and_tracing_under_load import RATE, background_load
+
+pytestmark = pytest.mark.suite("console")
 
 
 def test_expression_over_a_large_list_does_not_delay_other_agents() -> None:

@@ -20,8 +20,6 @@ from typing import Any, NamedTuple
 
 import grpc
 import pytest
-from cluster import NO_LOOP_DETECTION
-from console_harness import Cluster, OpenPage, until
 from opentelemetry import trace
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2 as otlp
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2_grpc import (
@@ -29,9 +27,14 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2_grpc import (
 )
 from opentelemetry.sdk.trace import TracerProvider
 from playwright.sync_api import expect
-from test_approvals import press
+from support.cluster import NO_LOOP_DETECTION
+from support.polling import until
 
+from e2e.console.browser.console_harness import Cluster, OpenPage
+from e2e.console.browser.test_approvals import press
 from haltgate import Haltgate
+
+pytestmark = pytest.mark.suite("console")
 
 AGENTS = 16
 # The total number of calls per second.

@@ -12,9 +12,13 @@ import json
 import ssl
 from urllib.request import Request, urlopen
 
-from console_harness import Cluster, OpenPage
+import pytest
 from playwright.sync_api import expect
-from test_approvals import press
+
+from e2e.console.browser.console_harness import Cluster, OpenPage
+from e2e.console.browser.test_approvals import press
+
+pytestmark = pytest.mark.suite("console")
 
 FLOW = """pause_scope = "call"
 tools = [

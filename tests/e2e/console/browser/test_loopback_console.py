@@ -10,8 +10,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import urlsplit
 
 import pytest
-from console_harness import Cluster
 from playwright.sync_api import Browser, Page, expect
+
+from e2e.console.browser.console_harness import Cluster
+
+pytestmark = pytest.mark.suite("console")
 
 
 @pytest.fixture(scope="module")

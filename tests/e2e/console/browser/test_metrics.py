@@ -8,8 +8,13 @@ from __future__ import annotations
 
 from urllib.request import urlopen
 
-from console_harness import Cluster, OpenPage, until
-from test_approvals import press
+import pytest
+from support.polling import until
+
+from e2e.console.browser.console_harness import Cluster, OpenPage
+from e2e.console.browser.test_approvals import press
+
+pytestmark = pytest.mark.suite("console")
 
 
 def metric_values(cluster: Cluster, series: str) -> list[float]:

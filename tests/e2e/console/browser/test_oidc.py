@@ -12,9 +12,13 @@ from urllib.error import URLError
 from urllib.request import urlopen
 
 import pytest
-from console_harness import DESKTOP, PHONE, Cluster, until
 from playwright.sync_api import Browser, Page, expect
-from test_console import assert_accessible, assert_fits_screen
+from support.polling import until
+
+from e2e.console.browser.console_harness import DESKTOP, PHONE, Cluster
+from e2e.console.browser.test_console import assert_accessible, assert_fits_screen
+
+pytestmark = pytest.mark.suite("console")
 
 PROVIDER_DIRECTORY = os.environ.get("OIDC_PROVIDER", "")
 """The directory in which npm installed oidc-provider."""
@@ -42,7 +46,7 @@ provider.listen(new URL(issuer).port, "127.0.0.1");
 def oidc_cluster() -> Iterator[Cluster]:
     """Provides a three-node cluster that uses the identity provider for sign-in."""
     if not PROVIDER_DIRECTORY:
-        pytest.skip("set OIDC_PROVIDER to a directory with the npm package oidc-provider")
+        pytest.fail("set OIDC_PROVIDER to a directory with the npm package oidc-provider")
     with socket.create_server(("127.0.0.1", 0)) as free:
         issuer = f"http://localhost:{free.getsockname()[1]}"
     secret = Path(PROVIDER_DIRECTORY, "secret")

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from console_harness import Cluster, OpenPage
+import pytest
 from playwright.sync_api import expect
+
+from e2e.console.browser.console_harness import Cluster, OpenPage
+
+pytestmark = pytest.mark.suite("console")
 
 
 def test_aborted_call_blocks_its_agent_until_it_is_reconciled(signed_in: OpenPage) -> None:

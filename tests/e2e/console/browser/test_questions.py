@@ -12,8 +12,12 @@ from typing import Any
 from urllib.request import Request, urlopen
 
 import pytest
-from console_harness import Cluster, OpenPage, until
 from playwright.sync_api import Page, expect
+from support.polling import until
+
+from e2e.console.browser.console_harness import Cluster, OpenPage
+
+pytestmark = pytest.mark.suite("console")
 
 GUARD = """record_arguments = "all"
 rules = [

@@ -8,10 +8,13 @@ from string import ascii_letters
 from urllib.error import HTTPError
 
 import pytest
-from console_harness import PHONE, Cluster, OpenPage
 from playwright.sync_api import Page, expect
-from test_approvals import press
-from test_console import PAGES, assert_fits_screen
+
+from e2e.console.browser.console_harness import PHONE, Cluster, OpenPage
+from e2e.console.browser.test_approvals import press
+from e2e.console.browser.test_console import PAGES, assert_fits_screen
+
+pytestmark = pytest.mark.suite("console")
 
 MARKUP = [
     "<script>alert(1)</script>",

@@ -11,8 +11,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from console_harness import Cluster, until
 from standardwebhooks import Webhook, WebhookVerificationError
+from support.polling import until
+
+from e2e.console.browser.console_harness import Cluster
+
+pytestmark = pytest.mark.suite("console")
 
 
 class Handler(BaseHTTPRequestHandler):

@@ -148,7 +148,7 @@ VERSIONS_HEADER = """\
 
 The table lists the most recent version of each framework and client that passed its tests. Adapters
 run the [conformance suite](coverage.md#run-the-conformance-suite), and third-party clients run the
-tests in `sdk/python/tests/integration`. `scripts/test/python all` updates the Python rows, and
+tests in `tests/e2e`. `scripts/test/python frameworks upgrade` updates the Python rows, and
 the option `--record` of `haltgate-conformance` updates the TypeScript rows.
 
 | Adapter or client | Versions | Tested against | Date |

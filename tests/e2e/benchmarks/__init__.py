@@ -1,0 +1,1 @@
+"""Benchmarks of the proxies and the kill switch."""

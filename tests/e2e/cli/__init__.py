@@ -1,0 +1,1 @@
+"""Tests of the CLI's commands, and of the guides that use them."""

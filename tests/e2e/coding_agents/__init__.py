@@ -1,0 +1,1 @@
+"""Tests of `haltgate hook`, `haltgate run` and `haltgate setup`."""

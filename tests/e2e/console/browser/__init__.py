@@ -1,0 +1,1 @@
+"""The suite `console`, which needs Chromium."""

@@ -1,0 +1,1 @@
+"""Tests of every guarantee on every path that a call can take."""

@@ -1,0 +1,1 @@
+"""Tests of guards, presets, approval levels and policy simulation."""

@@ -1,0 +1,57 @@
+"""Tests that a suite of tests/suites.toml runs every Python test, and that none skips silently."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import tomllib
+from support.paths import ROOT
+from support.suites import Suite, all_suites, collected_files
+
+
+def test_pytest_collects_every_file_that_has_tests() -> None:
+    pattern = r"^((async )?def test_|class Test)"
+    command = ["git", "grep", "--untracked", "-lE", pattern, "--", "*.py"]
+    names = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
+    assert {ROOT / name for name in names} == set(collected_files())
+
+
+@pytest.mark.parametrize("suite", all_suites(), ids="-".join)
+def test_suite_runs_the_tests_with_its_marker(suite: Suite) -> None:
+    table = tomllib.loads((ROOT / "tests/suites.toml").read_text())
+    entry = (table["bench"] | table["test"]).get(suite.name)
+    assert entry, f"tests/suites.toml has no suite named {suite.name}"
+    code = "\n".join(map(executed_code, entry["commands"]))
+    # `jobs_of` in scripts/test/python runs pytest in every environment that a marker names.
+    selector = "jobs_of|pytest .*--suite" if suite.environment == "core" else "jobs_of"
+    assert re.search(rf"^[^#\n]*({selector}) {suite.name}(?![\w-])", code, re.MULTILINE), code
+
+
+def executed_code(command: str) -> str:
+    """Returns the script that a command runs, or only the `case` branch for its argument."""
+    program, *arguments = command.split()
+    if not program.startswith("scripts/"):
+        return command
+    script = (ROOT / program).read_text()
+    case = re.search(r"case \$\{1:-(\w*)\} in", script)
+    if not case:
+        return script
+    label = re.escape(arguments[0] if arguments else case[1])
+    return "".join(re.findall(rf"\n +{label}\)(.*?);;", script, re.DOTALL))
+
+
+def test_only_declared_skips_pass(tmp_path: Path) -> None:
+    (tmp_path / "test_package.py").write_text("import pytest\npytest.importorskip('missing')\n")
+    (tmp_path / "test_tool.py").write_text(
+        "import pytest\n"
+        "def test_declared(): pytest.skip('not applicable: an example')\n"
+        "def test_undeclared(): pytest.skip('needs a tool')\n"
+        "@pytest.mark.skipif(True, reason='needs a tool')\n"
+        "def test_marked(): pass\n"
+    )
+    options = ["-c", str(ROOT / "pytest.ini"), "--confcutdir=.", "--continue-on-collection-errors"]
+    command = [sys.executable, "-m", "pytest", *options, "."]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert "1 failed, 1 skipped, 2 errors" in result.stdout, result.stdout
