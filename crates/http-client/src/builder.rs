@@ -25,7 +25,7 @@ pub enum BuildError {
     Client(#[from] reqwest::Error),
 }
 
-/// Starts to build an HTTP/1.1 client that trusts `roots` and follows no redirects.
+/// Starts to build an HTTP/1.1 client that trusts `roots`, follows no redirects and never retries.
 pub fn client_builder(roots: RootCertStore) -> Result<ClientBuilder, BuildError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = ClientConfig::builder_with_provider(provider)
@@ -37,6 +37,8 @@ pub fn client_builder(roots: RootCertStore) -> Result<ClientBuilder, BuildError>
         .tls_backend_preconfigured(tls)
         .http1_only()
         .redirect(reqwest::redirect::Policy::none())
+        // A model call that is sent twice is billed twice, but has only one verdict.
+        .retry(reqwest::retry::never())
         .tcp_nodelay(true))
 }
 

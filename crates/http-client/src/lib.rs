@@ -129,7 +129,13 @@ impl HttpClient {
         };
         // Only the converted URL may be checked. Its parser reads hosts such as `2130706433` and
         // `0x7f.1` as IP addresses, and reqwest connects to an IP address without the resolver.
-        let request = reqwest::Request::try_from(request).map_err(|_malformed| invalid_url())?;
+        let mut request = reqwest::Request::try_from(request).map_err(|_malformed| invalid_url())?;
+        // That parser also reads `https:HOST` as a URL, although for `Uri` it has no scheme.
+        uri.scheme().ok_or_else(invalid_url)?;
+        // Credentials in a URL are not used, and must not reach a proxy or a library's debug log.
+        let url = request.url_mut();
+        url.set_password(None).map_err(|()| invalid_url())?;
+        url.set_username("").map_err(|()| invalid_url())?;
         match request.url().scheme() {
             "https" => {}
             "http" if self.allow_private_addresses => {}

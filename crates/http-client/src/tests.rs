@@ -263,7 +263,10 @@ async fn proxy_receives_plain_http_with_the_whole_url() {
         request
     });
     let client = HttpClient::new(None, true, proxy(&url).as_ref()).unwrap();
-    client.send(post("http://hooks.example/a")).await.unwrap();
+    client
+        .send(post("http://bob:secret@hooks.example/a"))
+        .await
+        .unwrap();
     let request = request.await.unwrap();
     assert!(request.starts_with("POST http://hooks.example/a "), "{request}");
     assert!(
@@ -345,4 +348,39 @@ async fn probe_reads_the_start_of_a_long_body() {
         (response.status().as_u16(), response.body().len()),
         (503, 64 << 10)
     );
+}
+
+#[tokio::test]
+async fn url_that_the_parsers_read_differently_is_rejected() {
+    let client = HttpClient::new(None, false, None).unwrap();
+    let result = client.check(post("https:hooks.example"));
+    assert!(matches!(result, Err(HttpError::InvalidUrl(_))), "{result:?}");
+}
+
+#[tokio::test]
+async fn request_is_not_sent_again_when_a_reused_connection_closes() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    // The server drops the second request and answers all others, so a retry would succeed.
+    tokio::spawn(async move {
+        let mut requests = 0;
+        loop {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            while stream.read_u8().await.is_ok() {
+                read_until(&mut stream, "hello").await;
+                requests += 1;
+                if requests == 2 {
+                    break;
+                }
+                stream
+                    .write_all(b"HTTP/1.1 204 No Content\r\n\r\n")
+                    .await
+                    .unwrap();
+            }
+        }
+    });
+    let client = trusted_client(&url.parse().unwrap(), None).unwrap();
+    let send = || client.post(&url).body("hello").send();
+    assert_eq!(send().await.unwrap().status(), 204);
+    assert!(send().await.is_err());
 }
