@@ -3,7 +3,7 @@
 //! Each row of the table below defines one variant of [`Detail`]: its stored number, the kinds that
 //! use it, its fields and its text. The JSON form is hashed (section 16.1 of the specification), so
 //! changing a name or the order of fields requires a new state machine version. The text is only
-//! for people and is never parsed.
+//! for people and is never parsed. It can be reworded, unless its row says that users sign it.
 
 #![expect(
     missing_docs,
@@ -264,6 +264,20 @@ impl Detail {
         }
     }
 
+    /// Returns whether users sign the text of this detail, and other field values could produce
+    /// the same text. That needs a space in an unquoted field, which no valid command has.
+    pub fn has_ambiguous_signed_text(&self) -> bool {
+        match self {
+            Self::CheckIn { scope, detector, .. } => scope.contains(' ') || detector.contains(' '),
+            Self::MeterSet { meter, settings, .. } => [meter, &settings.limit, &settings.unit]
+                .into_iter()
+                .chain(&settings.argument)
+                .chain(settings.time_zone.as_ref().map(|zone| &zone.name))
+                .any(|word| word.contains(' ')),
+            _ => false,
+        }
+    }
+
     /// Returns the bytes that are hashed: compact JSON, or nothing for [`Detail::Empty`].
     #[expect(clippy::expect_used, reason = "no field can fail to serialize")]
     pub fn canonical_bytes(&self) -> Vec<u8> {
@@ -290,7 +304,7 @@ impl Detail {
     }
 }
 
-/// Defines the structs that details contain, from rows of the form `Name { fields } => text;`.
+/// Defines the structs in details and facts, from rows of the form `Name { fields } => text;`.
 macro_rules! parts {
     ($($(#[$doc:meta])* $part:ident {
         $($index:literal $field:ident $(as $name:literal)?: $type:ty),* $(,)?
@@ -325,13 +339,16 @@ parts! {
     SessionCalls { 0 session_id: String, 1 call_numbers: Vec<u64> }
         => format!("session/{session_id} calls {}", join(call_numbers, ","));
     /// The usage of a meter, as decimal numbers in `unit`. `since` is the start of the period, or
-    /// `None` if the meter never resets.
+    /// `None` if the meter never resets. Users sign this text as part of an [`ExceededMeter`].
     MeterUsage {
         0 spent: String, 1 held: String, 2 limit: String, 3 unit: String, 4 since as "since_ns": Option<Timestamp>,
     } => format!(
         "spent {spent} held {held} of {limit} {unit} {}",
         since.map_or("in total".to_owned(), |start| format!("since {}", start.utc())),
     );
+    /// A meter that does not cover a call. Users sign a digest of this text when they approve it.
+    ExceededMeter { 0 account: String, 1 meter: String, 2 usage: Box<MeterUsage> }
+        => format!("{account}#{meter} {usage}");
     /// The settings of a meter. `limit` is a decimal number in `unit`, and `alerts` contains
     /// percentages. Users sign this text.
     MeterSettings {

@@ -7,15 +7,11 @@
 //!
 //! Section 16.4 of `docs/internals/specification.md` defines the format.
 //!
-//! A verdict is the answer (ALLOW, DENY or HITL, which means that a person must approve) that an
-//! agent receives before it calls a tool. A settlement replaces the budget that was reserved for a
-//! call (its hold) with the actual cost. A guard is a set of limits and policy rules. A guard in
-//! observe mode only records the calls that it would have stopped. A label is a mark on a session,
-//! which records, for example, that it has read untrusted data.
+//! A settlement replaces the budget that was reserved for a call (its hold) with the actual cost.
 
 mod display;
+mod json;
 
-use display::Describe as _;
 use haltgate_decision::policy::Hits;
 use haltgate_decision::tool_catalog::BlastRadius;
 use haltgate_decision::{
@@ -24,7 +20,11 @@ use haltgate_decision::{
 pub use minicbor::bytes::ByteVec as Bytes;
 use minicbor::data::Type;
 use minicbor::{Decoder, Encode};
+use serde_json::Value;
 
+use self::display::Describe;
+use self::json::ToJson;
+use crate::detail::ExceededMeter;
 use crate::entry::Entry;
 use crate::kind::Kind;
 
@@ -76,7 +76,7 @@ pub struct CallMetadata<'f> {
     /// The risk level with which the call was evaluated.
     pub level: u32,
     /// The first meter (a usage limit per period) that the call would exceed, with its usage.
-    pub exceeded_meter: Option<&'f str>,
+    pub exceeded_meter: Option<Box<ExceededMeter>>,
     /// The subagent that the agent named for the call.
     pub subagent: Option<&'f str>,
     /// For a model call, the caller's estimate of the input tokens.
@@ -234,8 +234,6 @@ pub trait Map<'f>: Default {
     fn write(&self, baseline: &Self, buffer: &mut Vec<u8>);
     /// Reads a map and applies it to `self`, the baseline. Returns `None` if the map is malformed.
     fn read(self, decoder: &mut Decoder<'f>) -> Option<Self>;
-    /// Returns the names and display values of the fields that differ from `baseline`.
-    fn lines(&self, baseline: &Self) -> Vec<(String, String)>;
 
     /// Encodes the facts for an entry that contains only this map.
     fn bytes(&self) -> Bytes {
@@ -252,10 +250,33 @@ pub trait Map<'f>: Default {
     }
 }
 
+/// The value of a fact, which has a form for people and a form for programs.
+trait Fact: Describe + ToJson {}
+
+impl<T: Describe + ToJson> Fact for T {}
+
+/// The fields of a [`Map`] by name.
+trait NamedFields<'f>: Map<'f> {
+    /// The name of each field, as `NUMBER:NAME`.
+    #[cfg(test)]
+    const NAMES: &'static [&'static str];
+
+    /// Returns the names and converted values of the fields that differ from `baseline`.
+    fn changed<T>(&self, baseline: &Self, convert: fn(&dyn Fact) -> T) -> Vec<(String, T)>;
+
+    /// Returns the names and converted values of the fields that differ from their defaults.
+    fn present<T>(&self, convert: fn(&dyn Fact) -> T) -> Vec<(String, T)> {
+        self.changed(&Self::default(), convert)
+    }
+}
+
 /// Implements [`Map`] by assigning a number to each field, in ascending order. The numbers are
-/// hashed, so they must never be reused. A field without a number causes a compile error.
+/// hashed and exports contain the names, so neither may change or be reused. A field without a
+/// number, or with a number that is out of order, causes a compile error.
 macro_rules! maps {
     ($($type:ty { $($number:literal $field:ident,)* })*) => {$(
+        const _: () = assert!(is_ascending(&[$($number),*]), "the numbers of facts must ascend");
+
         impl<'f> Map<'f> for $type {
             fn write(&self, baseline: &Self, buffer: &mut Vec<u8>) {
                 let Self { $($field,)* } = self;
@@ -278,13 +299,18 @@ macro_rules! maps {
                 decoder.set_position(decoder.position().saturating_add(1));
                 Some(self)
             }
+        }
 
-            fn lines(&self, baseline: &Self) -> Vec<(String, String)> {
-                let mut lines = Vec::new();
+        impl<'f> NamedFields<'f> for $type {
+            #[cfg(test)]
+            const NAMES: &'static [&'static str] = &[$(concat!($number, ":", stringify!($field))),*];
+
+            fn changed<T>(&self, baseline: &Self, convert: fn(&dyn Fact) -> T) -> Vec<(String, T)> {
+                let mut fields = Vec::new();
                 $(if self.$field != baseline.$field {
-                    lines.push((stringify!($field).to_owned(), self.$field.describe()));
+                    fields.push((stringify!($field).to_owned(), convert(&self.$field)));
                 })*
-                lines
+                fields
             }
         }
     )*};
@@ -293,8 +319,9 @@ macro_rules! maps {
 maps! {
     CallMetadata<'f> {
         0 guards, 1 model, 2 estimated_tokens, 3 inspectors, 4 signals, 5 rules, 6 labels, 7 points, 8 level,
+        9 unprefixed_model, 10 model_aliases,
         16 exceeded_meter, 17 subagent, 18 input_tokens, 19 max_output_tokens, 20 price_table, 21 fallback_price,
-        22 hosted_tools, 9 unprefixed_model, 10 model_aliases, 30 in_conversation, 31 appears_read_only,
+        22 hosted_tools, 30 in_conversation, 31 appears_read_only,
         50 proposal, 80 proposal_summary,
     }
     Usage<'f> {
@@ -319,6 +346,16 @@ macro_rules! facts_map {
     };
 }
 haltgate_decision::fact_table!(facts_map);
+
+const fn is_ascending(mut numbers: &[u8]) -> bool {
+    while let [first, rest @ ..] = numbers {
+        if matches!(rest, [second, ..] if *second <= *first) {
+            return false;
+        }
+        numbers = rest;
+    }
+    true
+}
 
 fn write_field(number: u8, value: &impl Encode<()>, buffer: &mut Vec<u8>) {
     let mut encoder = minicbor::Encoder::new(buffer);
@@ -400,28 +437,36 @@ impl<'f> DecisionInputs<'f> {
 /// Returns an entry's facts as names and display values, or `None` if they cannot be decoded. Guard
 /// bodies are not included.
 pub fn lines(entry: &Entry) -> Option<Vec<(String, String)>> {
+    decode(entry, |fact| fact.describe())
+}
+
+/// Returns an entry's facts as a JSON object, or null if they cannot be decoded. Guard bodies are
+/// not included. Unlike the text of [`lines`], this form is stable.
+pub fn to_json(entry: &Entry) -> Value {
+    decode(entry, |fact| fact.to_json()).map_or(Value::Null, Value::from_iter)
+}
+
+fn decode<T>(entry: &Entry, convert: fn(&dyn Fact) -> T) -> Option<Vec<(String, T)>> {
     Some(match entry.kind {
         _ if entry.facts.is_none() => Vec::new(),
         Kind::Verdict => {
             let inputs = DecisionInputs::from_entry(entry)?;
             let baseline = baseline(entry.nonce, Digest::from_slice(&entry.tool_params_hash));
-            let mut lines = inputs.metadata.lines(&CallMetadata::default());
-            lines.extend(inputs.enforced.lines(&baseline));
+            let mut fields = inputs.metadata.present(convert);
+            fields.extend(inputs.enforced.changed(&baseline, convert));
             let observed = inputs
                 .observed
                 .iter()
-                .flat_map(|facts| facts.lines(&inputs.enforced));
-            lines.extend(observed.map(|(name, value)| (format!("observed_{name}"), value)));
-            lines
+                .flat_map(|facts| facts.changed(&inputs.enforced, convert));
+            fields.extend(observed.map(|(name, value)| (format!("observed_{name}"), value)));
+            fields
         }
-        Kind::Settlement | Kind::HoldExpired => Usage::from_entry(entry)?.lines(&Usage::default()),
-        Kind::SessionRegistered | Kind::SessionResumed => {
-            Software::from_entry(entry)?.lines(&Software::default())
-        }
+        Kind::Settlement | Kind::HoldExpired => Usage::from_entry(entry)?.present(convert),
+        Kind::SessionRegistered | Kind::SessionResumed => Software::from_entry(entry)?.present(convert),
         Kind::ApprovalShown | Kind::ApprovalVoted | Kind::ApprovalDecided | Kind::ApprovalExpired => {
-            Receipt::from_entry(entry)?.lines(&Receipt::default())
+            Receipt::from_entry(entry)?.present(convert)
         }
-        Kind::Adjustment => Adjustment::from_entry(entry)?.lines(&Adjustment::default()),
+        Kind::Adjustment => Adjustment::from_entry(entry)?.present(convert),
         _ => Vec::new(),
     })
 }

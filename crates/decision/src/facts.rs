@@ -8,10 +8,6 @@
 //! rules concern the kill switch and the session status, R rules are the core of the SP/1.0
 //! protocol that agents speak, P rules concern permissions and policy, Q rules are quotas, and X is
 //! probabilistic denial. A guard either *enforces* its rules or only *observes* them; see [`Mode`].
-//!
-//! A guard is a set of limits and policy rules, and an account is a budget. HITL is the verdict
-//! that requires approval by a human. A nonce is a number that identifies one attempt to execute a
-//! call, and a ticket is a signed, single-use authorization for one call.
 
 use crate::builtin_rule::RuleSet;
 use crate::value::digest::Digest;
@@ -23,7 +19,8 @@ use crate::verdict::HaltScope;
 ///
 /// The number identifies the fact in the audit log. The numbers and their order are hashed, so add
 /// a new fact at the end, and never reuse a number. The most common facts come first, because
-/// numbers below 24 are encoded in one byte.
+/// numbers below 24 are encoded in one byte. Audit exports contain the names, so never rename a
+/// fact.
 ///
 /// Set `simulated` to `true` only if no guard affects the fact, or if the policy simulator
 /// recomputes it. If it is `false`, the simulator makes no prediction for a call that has the fact.

@@ -3,8 +3,8 @@
 //! There are notifications for three subjects:
 //! - An approval request asks a person to decide one tool call. It is opened by a HITL (human in
 //!   the loop) verdict.
-//! - A halt is an engaged kill switch, which stops the agents in a scope such as `org/acme`.
-//! - A budget alert reports the usage of a meter, which is a limit per calendar period.
+//! - A [halt](haltgate_state_machine::row::Halt) notification reports a change to the kill switch.
+//! - A budget alert reports the usage of a [meter](haltgate_state_machine::row::meter::Meter).
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -299,8 +299,10 @@ fn approval_details(approval: &Approval) -> String {
             .map(|name| format!("Subagent (from the agent): {name:?}.")),
         (!metering.model.is_empty()).then(|| format!("Model (from the agent): {:?}.", metering.model)),
         (metering.tokens > 0).then(|| format!("Estimated tokens: {}.", metering.tokens)),
-        (!metering.exceeded_meter.is_empty())
-            .then(|| format!("Meter exceeded: {}.", metering.exceeded_meter)),
+        metering
+            .exceeded_meter
+            .as_ref()
+            .map(|meter| format!("Meter exceeded: {meter}.")),
     ];
     let details = Vec::from_iter(sentences.into_iter().flatten()).join(" ");
     if details.is_empty() {

@@ -19,7 +19,7 @@ use crate::{AuditIndex, IndexError, Log};
 /// The number of blocks after which a page ends even if it is not full, so that a search of a very
 /// long log does not delay other searches. They contain about 17 million entries.
 const PAGE_BLOCKS_MAX: usize = 4096;
-/// The size after which a page ends. It is reached only by entries that contain guards.
+/// The size after which a page ends.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 /// The number of different denial reasons that are counted. Some reasons contain a name that an
 /// agent has chosen. Further ones count only toward the total.
@@ -139,11 +139,7 @@ fn read_permitted(log: &impl Log, sequence: u64, filter: &Filter) -> Result<Entr
 
 /// Returns the indexed entries that are in the filter's time range. Log time never decreases, so a
 /// binary search of the log finds them.
-pub fn time_range(
-    database: &Database,
-    log: &impl Log,
-    filter: &Filter,
-) -> Result<Range<u64>, IndexError> {
+pub fn time_range(database: &Database, log: &impl Log, filter: &Filter) -> Result<Range<u64>, IndexError> {
     let end = database.head.sequence.saturating_add(1);
     let first = log.first()?.min(end);
     let first_at_or_after = |time: Timestamp| {
@@ -207,7 +203,7 @@ impl<'c> HitBuilder<'c> {
 
     fn build(&mut self, entry: &Entry) -> Result<proto::AuditSearchHit, IndexError> {
         let mut hit = proto::AuditSearchHit {
-            entry: Some(haltgate_wire::audit::entry_message(entry, None)),
+            entry: Some(haltgate_wire::audit::decoded_entry_message(entry, None)),
             model: postings::model(entry).to_owned(),
             model_call: postings::requested_model(entry).is_some(),
             ..Default::default()

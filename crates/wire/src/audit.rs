@@ -6,7 +6,7 @@
 //! The messages come from two protobuf packages. `shackle` belongs to the SP/1.0 protocol and
 //! defines the audit entry, and `proto` is Haltgate's own audit service.
 //!
-//! The entries form a hash chain. A checkpoint is a signed Merkle tree head of the log.
+//! The entries form a hash chain.
 
 use haltgate_audit::{Checkpoint, Detail, Entry, EntrySignature, Kind, PublicKey, Seal};
 use haltgate_decision::{NanoUsd, Timestamp, Verdict};
@@ -56,7 +56,8 @@ pub fn range(message: &proto::AuditStreamRequest) -> Result<Range, ValidationErr
     })
 }
 
-/// Converts an entry to a message, with its own signature if the client requested one.
+/// Converts an entry to a message, with its own signature if the client requested one. The
+/// derived fields are omitted, because the readers of a stream decode the entries themselves.
 pub fn entry_message(entry: &Entry, signature: Option<&EntrySignature>) -> shackle::AuditEntry {
     shackle::AuditEntry {
         entry_id: Uuid::from_bytes(entry.entry_id).to_string(),
@@ -95,15 +96,23 @@ pub fn entry_message(entry: &Entry, signature: Option<&EntrySignature>) -> shack
         nonce: entry.nonce.unwrap_or(0),
         request_id: entry.request_id.clone(),
         canonical_detail: entry.detail.canonical_bytes(),
-        detail: json!(entry.detail).as_object().map(struct_message),
-        decoded_facts: haltgate_audit::facts::lines(entry)
-            .into_iter()
-            .flatten()
-            .collect(),
+        detail: None,
+        decoded_facts: None,
         facts: entry.facts().to_vec(),
         authenticated_by_node: entry.authenticated_by_node.clone(),
         credential_id: entry.credential_id.clone(),
         signed_command: entry.signed_command.clone().unwrap_or_default(),
+    }
+}
+
+/// Works like [`entry_message`], and adds the derived fields `detail` and `decoded_facts`.
+pub fn decoded_entry_message(entry: &Entry, signature: Option<&EntrySignature>) -> shackle::AuditEntry {
+    shackle::AuditEntry {
+        detail: json!(entry.detail).as_object().map(struct_message),
+        decoded_facts: haltgate_audit::facts::to_json(entry)
+            .as_object()
+            .map(struct_message),
+        ..entry_message(entry, signature)
     }
 }
 

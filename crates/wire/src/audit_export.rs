@@ -8,7 +8,7 @@
 
 mod unique_keys;
 
-use haltgate_audit::{Detail, Entry, Kind, PublicKey, Seal};
+use haltgate_audit::{Detail, Entry, Kind, PublicKey, Seal, facts};
 use haltgate_decision::{DenyReason, NanoUsd, Timestamp, Verdict, hex, unhex};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
@@ -49,14 +49,14 @@ macro_rules! entry_line {
         #[serde(deny_unknown_fields)]
         pub struct EntryLine {
             $($(#[$attribute])* pub $field: $type,)*
-            /// A readable form of `facts`. It is not hashed, so reading an entry recomputes it.
+            /// The JSON form of `facts`. It is not hashed, so reading an entry recomputes it.
             #[serde(deserialize_with = "unique_keys::deserialize")]
             pub decoded_facts: Value,
         }
 
         impl From<&Entry> for EntryLine {
             fn from(entry: &Entry) -> Self {
-                Self { $($field: ExportField::write(&entry.$entry_field),)* decoded_facts: decoded_facts(entry) }
+                Self { $($field: ExportField::write(&entry.$entry_field),)* decoded_facts: facts::to_json(entry) }
             }
         }
 
@@ -65,7 +65,7 @@ macro_rules! entry_line {
 
             fn try_from(line: EntryLine) -> Result<Self, MalformedFieldError> {
                 let entry = Self { $($entry_field: ExportField::read(line.$field).ok_or(MalformedFieldError(stringify!($field)))?,)* };
-                if line.decoded_facts != decoded_facts(&entry) {
+                if line.decoded_facts != facts::to_json(&entry) {
                     return Err(MalformedFieldError("decoded_facts"));
                 }
                 Ok(entry)
@@ -115,11 +115,6 @@ entry_line! {
     signed_command: Option<String> = signed_command;
 }
 
-/// Returns the names and values of an entry's facts, or null if they cannot be decoded.
-fn decoded_facts(entry: &Entry) -> Value {
-    haltgate_audit::facts::lines(entry).map_or(Value::Null, Value::from_iter)
-}
-
 /// Writes the fields of a detail in the order in which they are hashed. A `Value` would sort them.
 fn in_hashed_order<S: Serializer>(value: &Value, serializer: S) -> Result<S::Ok, S::Error> {
     match Detail::from_json(value) {
@@ -156,7 +151,7 @@ impl ExportField<String> for Vec<u8> {
 }
 
 /// The facts are the encoded inputs of a verdict. An empty string means that there are none.
-impl ExportField<String> for Option<haltgate_audit::facts::Bytes> {
+impl ExportField<String> for Option<facts::Bytes> {
     fn write(&self) -> String {
         self.as_ref().map_or(String::new(), |bytes| hex(bytes))
     }

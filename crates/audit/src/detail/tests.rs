@@ -14,6 +14,7 @@ fn details_round_trip_and_have_their_expected_text() {
         assert_eq!(detail.to_string(), text);
         assert!(detail.is_valid_for(Kind::from_name(kind).unwrap()), "{json}");
         assert!(!detail.is_valid_for(Kind::Verdict), "{json}");
+        assert!(!detail.has_ambiguous_signed_text(), "{json}");
         let stored = minicbor::to_vec(&detail).unwrap();
         assert_eq!(minicbor::decode::<Detail>(&stored).unwrap(), detail);
         assert_eq!(
@@ -86,4 +87,24 @@ fn list_bytes_include_nested_lists() {
         .list_bytes(),
         expected
     );
+}
+
+/// The hashes depend on this, whatever the version and the features of `serde_json` are.
+#[test]
+fn every_character_is_escaped_as_in_rfc_8785() {
+    for character in ('\0'..='\u{ff}').chain(['\u{2028}', '\u{feff}', '\u{ffff}', char::MAX]) {
+        let escaped = match character {
+            '\u{8}' => r"\b".to_owned(),
+            '\u{c}' => r"\f".to_owned(),
+            '\t' | '\n' | '\r' | '"' | '\\' => character.escape_default().to_string(),
+            _ if character < ' ' => format!("\\u{:04x}", u32::from(character)),
+            _ => character.to_string(),
+        };
+        let json = format!(r#"{{"type":"note","note":"{escaped}"}}"#);
+        let note = character.to_string();
+        assert_eq!(
+            Detail::from_canonical_bytes(json.as_bytes()),
+            Some(Detail::Note { note })
+        );
+    }
 }

@@ -1,7 +1,6 @@
 //! Human-readable formatting of fact values.
 //!
-//! This text is not hashed, but exports contain it and verification recomputes it. Changing the
-//! text or the name of an existing fact therefore makes earlier exports fail verification.
+//! This text is neither hashed nor exported, so it can be reworded.
 //!
 //! Facts are the inputs of a decision that an audit entry records, such as the remaining budget.
 //! The `describe!` table below covers each type that a fact can have.
@@ -15,6 +14,7 @@ use haltgate_decision::{
 };
 
 use super::{CostSource, Execution, ProposalSummary};
+use crate::detail::ExceededMeter;
 
 /// Formats a fact's value for display to a user.
 pub(super) trait Describe {
@@ -47,7 +47,7 @@ macro_rules! describe {
 
 describe! {
     &str, String, u32, u64, Digest, HaltScope, Shortfall, Terminal, Signals, Labels, Keyword => |value| value;
-    CostSource, Execution, OutcomeBlock => |value| value;
+    CostSource, Execution, OutcomeBlock, Box<ExceededMeter> => |value| value;
     // The policy rules that matched, followed by those whose conditions could not be decided.
     Hits => |value| [(" not evaluated ", value.unevaluable), (" unresolved ", value.unresolved)]
         .into_iter()

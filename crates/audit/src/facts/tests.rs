@@ -10,9 +10,14 @@ use haltgate_decision::{
     BudgetFacts, Digest, Facts, HaltScope, HitlRule, HumanDecision, NanoUsd, PerBillion, ProbabilisticDraw,
     Rule, RuleSet, Status, Terminal, Timestamp, Transition, hex, unhex,
 };
+use serde_json::json;
 
-use super::{Bytes, CallMetadata, CostSource, DecisionInputs, Map as _, Software, Usage, lines};
+use super::{
+    Adjustment, Bytes, CallMetadata, CostSource, DecisionInputs, Map as _, NamedFields as _, Receipt,
+    Software, Usage, lines, to_json,
+};
 use crate::canonical_encoding::canonical_bytes;
+use crate::detail::{ExceededMeter, MeterUsage};
 use crate::entry::Entry;
 use crate::kind::Kind;
 
@@ -87,6 +92,19 @@ fn verdict_facts_match_golden_bytes() {
     assert_eq!(hex(&inputs.bytes(Some(7), None)), hex(&bytes));
     let entry = entry(Kind::Verdict, bytes);
     assert_eq!(DecisionInputs::from_entry(&entry), Some(inputs));
+    let expected = json!({
+        "guards": ["01".repeat(32)], "model": "m",
+        "budget": { "initial": 1000, "available": -1 }, "estimate": 5,
+        "hitl": { "type": "on_threshold", "fraction": 1_000_000_000 }, "on_deny_rules": ["P2"],
+        "draw": { "random_number": 9, "jitter": 0 }, "budget_off": true, "halt": "guard:g",
+        "status": { "type": "paused", "is_pending_call": true, "decided": false },
+        "transition": {
+            "decision": "approve", "original_nonce": 7, "original_digest": null, "successor_nonce": null,
+            "successor_digest": null, "terminal": "expired", "resume_attempt": false,
+        },
+        "observed_mode": "observe", "observed_budget_off": false, "observed_policy_denied": "r",
+    });
+    assert_eq!(to_json(&entry), expected);
     let lines = lines(&entry).unwrap();
     for (name, value) in [("on_deny_rules", "P2"), ("observed_policy_denied", "r")] {
         assert!(lines.contains(&(name.to_owned(), value.to_owned())), "{lines:?}");
@@ -145,4 +163,55 @@ fn absent_facts_add_no_bytes_to_an_entry() {
     assert_eq!(canonical_bytes(&with_facts), expected);
     // The stored form is a CBOR array of 29 items, which ends before the facts.
     assert_eq!(minicbor::to_vec(&without_facts).unwrap()[..2], [0x98, 29]);
+}
+
+#[test]
+fn metadata_has_ascending_keys_and_a_typed_meter() {
+    let mut inputs = DecisionInputs::default();
+    inputs.metadata.unprefixed_model = Some("m");
+    inputs.metadata.exceeded_meter = Some(Box::new(ExceededMeter {
+        account: "a".to_owned(),
+        meter: "b".to_owned(),
+        usage: Box::new(MeterUsage {
+            spent: "1".to_owned(),
+            held: "2".to_owned(),
+            limit: "3".to_owned(),
+            unit: "usd".to_owned(),
+            since: Some(Timestamp::from_nanos(4)),
+        }),
+    }));
+    let bytes = from_hex("01 bf 09616d 108361616162856131613261336375736404 ff bfff");
+    assert_eq!(inputs.bytes(None, None), bytes);
+    let usage = json!({ "spent": "1", "held": "2", "limit": "3", "unit": "usd", "since_ns": 4 });
+    assert_eq!(
+        to_json(&entry(Kind::Verdict, bytes)),
+        json!({ "unprefixed_model": "m", "exceeded_meter": { "account": "a", "meter": "b", "usage": usage } })
+    );
+}
+
+/// `names.txt` has one paragraph for each map. A new fact does not have to be added to it.
+#[test]
+fn exported_facts_keep_their_numbers_and_names() {
+    let maps = [
+        CallMetadata::NAMES,
+        Usage::NAMES,
+        Receipt::NAMES,
+        Software::NAMES,
+        Adjustment::NAMES,
+        Facts::NAMES,
+    ];
+    for (names, expected) in maps.into_iter().zip(include_str!("names.txt").split("\n\n")) {
+        for name in expected.split_whitespace() {
+            assert!(names.contains(&name), "earlier exports need the fact {name}");
+        }
+    }
+}
+
+#[test]
+fn names_in_a_verdict_do_not_collide() {
+    let mut seen = std::collections::BTreeSet::new();
+    for field in CallMetadata::NAMES.iter().chain(Facts::NAMES) {
+        let (_, name) = field.split_once(':').unwrap();
+        assert!(seen.insert(name) && !name.starts_with("observed_"), "{name}");
+    }
 }

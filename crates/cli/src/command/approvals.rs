@@ -306,6 +306,7 @@ fn summary_line(approval: &admin::Approval) -> String {
 }
 
 fn approval_json(approval: &admin::Approval) -> Value {
+    let meter = haltgate_wire::admin::approval::exceeded_meter(approval);
     let mut row = json!({
         "approval": approval.approval_id,
         "status": if approval.voided { "void".to_owned() } else { status_name(approval.status()) },
@@ -325,7 +326,7 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "estimate_usd": haltgate_decision::NanoUsd::new(approval.estimate_nanos).to_string(),
         "reason": approval.reason,
         "rule_message": approval.rule_message,
-        "exceeded_meter": approval.exceeded_meter,
+        "exceeded_meter": meter.map(|meter| meter.to_string()).unwrap_or_default(),
         "model": approval.model,
         "estimated_tokens": (approval.estimated_tokens > 0).then_some(approval.estimated_tokens),
         "signals": approval.signals,

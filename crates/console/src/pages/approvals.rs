@@ -246,11 +246,12 @@ pub fn reason(approval: &admin::Approval) -> Markup {
         }
         message => message.to_owned(),
     };
+    let meter = haltgate_wire::admin::approval::exceeded_meter(approval);
     html! {
         @if approval.voided { "A guard has changed, so approving this request cancels it and the agent must ask again. " }
         (reason_text(&approval.reason))
         @if let Some(approvers) = approval.required_approvers() { " Required approvers: " (approvers) "." }
-        @for detail in [message, meter_usage(&approval.exceeded_meter)] {
+        @for detail in [message, meter_usage(meter.as_ref())] {
             @if !detail.is_empty() { " " (detail) }
         }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use haltgate_audit::detail::ExceededMeter;
 use haltgate_audit::facts::DecisionInputs;
 use haltgate_decision::{NanoUsd, Reason, ToolName};
 use haltgate_wire::agent::labels::describe_findings;
@@ -97,8 +98,8 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
         html! { "The budget had " (dollars(budget.available.nanos())) " of " (dollars(budget.initial.nanos())) " left." }
     });
     // The entry records the first meter that the call exceeds, even if the call was denied for
-    // another reason. The text starts with `SCOPE#METER`.
-    let meter = metadata.exceeded_meter.unwrap_or_default();
+    // another reason.
+    let meter = metadata.exceeded_meter.as_deref();
     let guard_link = html! {
         a href=(agent_url(&entry.organization_id, &entry.agent_id)) { "View the agent's effective guard" } "."
     };
@@ -122,16 +123,19 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
         Some(Reason::BudgetExhausted | Reason::BudgetOverrun | Reason::BudgetThreshold) => {
             html! { (estimate) (balance.unwrap_or_default()) }
         }
-        Some(Reason::ParentGuardDenied(blocker)) => html! {
-            (estimate)
-            @if meter.starts_with(&format!("{blocker} ")) { (meter_usage(meter)) }
-        },
+        Some(Reason::ParentGuardDenied(blocker)) => {
+            let meter = meter.filter(|meter| *blocker == format!("{}#{}", meter.account, meter.meter));
+            html! { (estimate) (meter_usage(meter)) }
+        }
         // The entry does not record the balance of the organization's account.
-        Some(Reason::OrganizationQuotaExceeded) => html! {
-            (estimate)
-            @if meter.starts_with(&format!("org/{}#", entry.organization_id)) { (meter_usage(meter)) " " }
-            a href="/console/budgets" { "View the current balance" } "."
-        },
+        Some(Reason::OrganizationQuotaExceeded) => {
+            let meter = meter.filter(|meter| meter.account == format!("org/{}", entry.organization_id));
+            html! {
+                (estimate)
+                @if meter.is_some() { (meter_usage(meter)) " " }
+                a href="/console/budgets" { "View the current balance" } "."
+            }
+        }
         Some(Reason::CallLimitExceeded) => html! {
             (estimate) "The setting " code { "max_call_usd" } " contains the limit. " (guard_link)
         },
@@ -158,16 +162,12 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     html! { (reason_text(&entry.reason)) " " (details) }
 }
 
-/// Rewords the usage of a meter, which the fact `exceeded_meter` records in the form
-/// `org/acme#daily spent 3 held 1 of 10 calls since <time>`.
-pub fn meter_usage(recorded: &str) -> String {
-    match recorded.split(' ').collect::<Vec<_>>().as_slice() {
-        [meter, "spent", spent, "held", held, "of", limit, unit, ..] => {
-            let name = meter.rsplit('#').next().unwrap_or_default();
-            meter_sentence(name, [*spent, *held, *limit], unit)
-        }
-        _ => recorded.to_owned(),
-    }
+/// Describes the meter that a call exceeded. The result is empty if there is none.
+pub fn meter_usage(exceeded: Option<&ExceededMeter>) -> String {
+    exceeded.map_or(String::new(), |ExceededMeter { meter, usage, .. }| {
+        let amounts = [&usage.spent, &usage.held, &usage.limit].map(String::as_str);
+        meter_sentence(meter, amounts, &usage.unit)
+    })
 }
 
 /// Describes the usage of a meter.

@@ -2,15 +2,8 @@
 //!
 //! A call that needs human approval is pending until an approver decides. The approver can also
 //! edit the call's parameters, and the edited call is called the successor.
-//!
-//! A hold is the budget that is reserved for an allowed call until its actual cost is reported. A
-//! meter limits an account's cost, tokens or calls per calendar period. A nonce is a number that
-//! only one allowed call of a session can use, which prevents replays. Log time is the cluster's
-//! clock, which the leader writes into each Raft log entry. The guard path is the list of all
-//! guards (sets of limits and rules) that apply to a session. A signal is a finding from inspecting
-//! a call's parameters, such as `sql.drop_table`. A label is a mark on a session that policy rules
-//! can test, for example that it has read untrusted data.
 
+use haltgate_audit::detail::ExceededMeter;
 use haltgate_decision::session_labels::Findings;
 use haltgate_decision::{
     AgentId, ApprovalId, Digest, HumanDecision, NanoUsd, OrganizationId, Reason, RequestId, SessionId,
@@ -82,8 +75,8 @@ haltgate_decision::stored! {
         0 model: String,
         /// The number of tokens that the call would hold.
         1 tokens: u64,
-        /// A description of the meter whose limit made the approval necessary, or an empty string.
-        2 exceeded_meter: String,
+        /// The meter whose limit made the approval necessary.
+        2 exceeded_meter: Option<Box<ExceededMeter>>,
     }
 }
 
@@ -221,7 +214,8 @@ impl Approval {
         if *self.metering != Metering::default() {
             append(self.metering.model.as_bytes());
             append(&self.metering.tokens.to_be_bytes());
-            append(self.metering.exceeded_meter.as_bytes());
+            let meter = self.metering.exceeded_meter.as_ref().map(ToString::to_string);
+            append(meter.unwrap_or_default().as_bytes());
         }
         if let Some(message) = self.rule_message() {
             append(b"message");

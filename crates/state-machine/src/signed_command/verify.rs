@@ -324,10 +324,56 @@ fn matches_entry(entry: &Entry, recorded: &AdminCommand, signed: &Statement) -> 
         && signed.command.kind == recorded.kind
         && request == entry.request_id
         && has_all_fields
+        && !entry.detail.has_ambiguous_signed_text()
 }
 
 fn is_permitted(entry: &Entry, recorded: &AdminCommand) -> bool {
     let organization = parse_user(&entry.operator_id).and_then(|(organization, _)| organization);
     recorded.kind.is_permitted_for(&entry.operator_id)
         && organization.is_none_or(|organization| organization == entry.organization_id)
+}
+
+#[cfg(test)]
+mod tests {
+    use haltgate_audit::detail::MeterSettings;
+    use haltgate_decision::{Period, Timestamp};
+
+    use super::{Detail, Entry, Kind, Statement, from_entry, matches_entry};
+
+    fn meter_entry(argument: &str, tools: Vec<String>) -> Entry {
+        let settings = MeterSettings {
+            limit: "10".to_owned(),
+            unit: "units".to_owned(),
+            period: Period::Total,
+            argument: Some(argument.to_owned()),
+            offset_minutes: 0,
+            time_zone: None,
+            tools,
+            models: Vec::new(),
+            alerts: Vec::new(),
+        };
+        Entry {
+            detail: Detail::MeterSet {
+                account: "org/acme".to_owned(),
+                meter: "refunds".to_owned(),
+                settings: Box::new(settings),
+            },
+            ..Entry::blank(Kind::BudgetSet, Timestamp::ZERO)
+        }
+    }
+
+    #[test]
+    fn signature_does_not_cover_other_settings_with_the_same_text() {
+        let honest = meter_entry("amount", vec!["refund".to_owned()]);
+        let forged = meter_entry("amount tool \"refund\"", Vec::new());
+        assert_eq!(honest.detail.to_string(), forged.detail.to_string());
+        let signed = Statement {
+            cluster: honest.chain_id.clone(),
+            by: honest.operator_id.clone(),
+            at: Timestamp::ZERO,
+            command: from_entry(&honest).unwrap(),
+        };
+        assert!(matches_entry(&honest, &signed.command, &signed));
+        assert!(!matches_entry(&forged, &from_entry(&forged).unwrap(), &signed));
+    }
 }

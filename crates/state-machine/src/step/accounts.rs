@@ -9,17 +9,17 @@
 //! that is the account of the session, the agent or the organization.
 //!
 //! An account can also have meters, which are limits per calendar period, and allocations, which
-//! are sub-budgets for named guards. A call under such a guard is charged to the allocation instead
-//! of the source account, because the source has already reserved the allocation's whole amount.
+//! are sub-budgets for named guards. A call under such a [guard](crate::Guard) is charged to the
+//! allocation instead of the source account, because the source has already reserved the
+//! allocation's whole amount.
 //!
 //! Each check has a mode. In enforce mode, a failed check denies the call. In observe mode, the
 //! failure is only recorded.
 //!
-//! A guard is a set of limits and policy rules. A named guard is one that sessions register under
-//! by name, and all sessions under it share its account. `decide` is the function that computes a
-//! call's verdict. A tenant is a caller that belongs to an organization, and a cluster operator is
-//! one that does not.
+//! All sessions under a named guard share its account. `decide` is the function that computes a
+//! call's verdict.
 
+use haltgate_audit::detail::ExceededMeter;
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::facts::{Mode, Shortfall};
 use haltgate_decision::{Limit, NanoUsd, PerBillion, Reason, Timestamp};
@@ -322,10 +322,10 @@ impl Accounts {
             .try_fold(Timestamp::ZERO, |latest, meter| Some(latest.max(meter.until?)))
     }
 
-    /// Describes the first meter that does not cover the call, preferring enforced ones.
-    pub fn exceeded_meter(&self) -> Option<&str> {
+    /// Returns the first meter that does not cover the call, preferring enforced ones.
+    pub fn exceeded_meter(&self) -> Option<Box<ExceededMeter>> {
         let (meter, _) = self.shortfalls.iter().min_by_key(|(_, mode)| *mode)?;
-        Some(&meter.description)
+        Some(meter.recorded.clone())
     }
 
     fn enforced_shortfalls(&self) -> impl Iterator<Item = &MeterShortfall> {

@@ -4,10 +4,6 @@
 //! `op::decide_approval` records the approver's decision. A granted approval allows one call to run
 //! once. If the approver edited the parameters, it allows the edited call, which is called the
 //! successor, instead of the original.
-//!
-//! A nonce is a number that only one allowed call of a session can use, which prevents replays. A
-//! guard is a set of limits and policy rules. A meter limits an account's cost, tokens or calls per
-//! calendar period.
 
 use haltgate_audit::facts::{Map as _, Receipt};
 use haltgate_audit::{Entry, Kind};
@@ -77,7 +73,7 @@ pub(crate) fn open(
             tokens: accounts.tokens(),
             exceeded_meter: accounts
                 .denying_meter(reason)
-                .map_or(String::new(), |shortfall| shortfall.description.clone()),
+                .map(|shortfall| shortfall.recorded.clone()),
         }),
     };
     approval.info_digest = Digest::sha256(&approval.review_bytes(&id));

@@ -9,11 +9,8 @@
 //!
 //! All of a call's use belongs to the period in which it was allowed. If that period has ended by
 //! the time of the report, the use is only noted in the audit log.
-//!
-//! A hold is the budget that is reserved for an allowed call until its actual cost is reported. A
-//! report is the PostExec request in which an agent states the cost and outcome of a call.
 
-use haltgate_audit::detail::MeterUsage;
+use haltgate_audit::detail::{ExceededMeter, MeterUsage};
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::facts::Shortfall;
 use haltgate_decision::{MeterName, NanoUsd, Period, Timestamp};
@@ -36,8 +33,8 @@ pub(crate) struct MeterShortfall {
     pub fits: bool,
     /// The time from which the meter will cover the call, or `None` if it never will.
     pub until: Option<Timestamp>,
-    /// A description of the meter's usage, for the audit log.
-    pub description: String,
+    /// The meter and its usage, for the audit log and for approvers.
+    pub recorded: Box<ExceededMeter>,
 }
 
 impl Metered {
@@ -73,7 +70,11 @@ impl Metered {
                     shortfall,
                     fits: usage.held.checked_add(open).is_some(),
                     until: usage.end(meter).filter(|_| open <= meter.amount),
-                    description: reading(&account.id, meter, &usage).to_string(),
+                    recorded: Box::new(ExceededMeter {
+                        account: account.id.to_string(),
+                        meter: meter.name.to_string(),
+                        usage: audited_usage(meter, &usage),
+                    }),
                 });
             }
             charges.push(MeterCharge {

@@ -1,10 +1,6 @@
 //! Tests the read-only queries: pagination, tenant isolation, and the lookup of halts and guards.
 //!
-//! A scope names what something applies to, such as `org/acme` for an organization. A guard is a
-//! set of limits and policy rules. A halt is an engaged kill switch. A hold is the budget that is
-//! reserved for an allowed call until its actual cost is reported. A latch is a tripped circuit
-//! breaker that also blocks other sessions of an agent or guard until an operator resets it. The
-//! number 9 that is passed to `sessions` is an arbitrary log index.
+//! The number 9 that is passed to `sessions` is an arbitrary log index.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -402,16 +398,22 @@ fn approval_metering_encoding_is_stable() {
     let id = haltgate_decision::ApprovalId::parse("a").unwrap();
     let before = approval.review_bytes(&id);
     let metering = &mut approval.metering;
-    (metering.model, metering.tokens, metering.exceeded_meter) = ("m".to_owned(), 7, "s".to_owned());
-    // The stored encoding is the CBOR array ["m", 7, "s"].
+    // The meter is the CBOR array ["a", "b", ["1", "2", "3", "usd"]].
+    let meter = "83616161628461316132613363757364";
+    (metering.model, metering.tokens) = ("m".to_owned(), 7);
+    metering.exceeded_meter = minicbor::decode(&haltgate_decision::unhex(meter).unwrap()).unwrap();
+    // The stored encoding is the CBOR array ["m", 7, meter].
     assert_eq!(
         haltgate_decision::hex(&minicbor::to_vec(metering).unwrap()),
-        "83616d076173"
+        format!("83616d07{meter}")
     );
     // The reviewed details gain the same three fields, each with a 4-byte length prefix.
     assert_eq!(
         haltgate_decision::hex(approval.review_bytes(&id).strip_prefix(&*before).unwrap()),
-        "000000016d0000000800000000000000070000000173"
+        format!(
+            "000000016d00000008000000000000000700000024{}",
+            haltgate_decision::hex(b"a#b spent 1 held 2 of 3 usd in total")
+        )
     );
 }
 

@@ -7,6 +7,7 @@
 //! `info_digest` is a hash of the information that the approver saw. `Fingerprint` hashes a
 //! request's fields, so that a retry can be recognized.
 
+use haltgate_audit::detail::{ExceededMeter, MeterUsage};
 use haltgate_decision::params::secret::MarkedParams;
 use haltgate_decision::session_labels::Findings;
 use haltgate_decision::{
@@ -147,7 +148,9 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
         labels: labels::counts(&findings.labels),
         model: metering.model,
         estimated_tokens: metering.tokens,
-        exceeded_meter: metering.exceeded_meter,
+        exceeded_meter: metering
+            .exceeded_meter
+            .map(|meter| exceeded_meter_message(*meter)),
         rule_message: findings.message.unwrap_or_default(),
         subagent: approval.subagent.clone().unwrap_or_default(),
         info_digest: approval.info_digest.as_bytes().to_vec(),
@@ -229,6 +232,40 @@ pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError>
     digest_of_fields(message)
 }
 
+fn exceeded_meter_message(
+    ExceededMeter {
+        account,
+        meter,
+        usage,
+    }: ExceededMeter,
+) -> admin::ExceededMeter {
+    admin::ExceededMeter {
+        account,
+        meter,
+        spent: usage.spent,
+        held: usage.held,
+        limit: usage.limit,
+        unit: usage.unit,
+        since_ns: usage.since.map(|start| start.nanos()),
+    }
+}
+
+/// Returns the meter whose limit made an approval necessary, if there is one.
+pub fn exceeded_meter(approval: &admin::Approval) -> Option<ExceededMeter> {
+    let message = approval.exceeded_meter.clone()?;
+    Some(ExceededMeter {
+        account: message.account,
+        meter: message.meter,
+        usage: Box::new(MeterUsage {
+            spent: message.spent,
+            held: message.held,
+            limit: message.limit,
+            unit: message.unit,
+            since: message.since_ns.map(Timestamp::from_nanos),
+        }),
+    })
+}
+
 /// Works like [`info_digest`] for a message whose secret parameters are masked. If it has any, its
 /// parameters cannot be compared with their digest, and the client must tell the approver so.
 ///
@@ -280,7 +317,7 @@ fn digest_of_fields(message: &admin::Approval) -> Result<Digest, ValidationError
         metering: Box::new(Metering {
             model: message.model.clone(),
             tokens: message.estimated_tokens,
-            exceeded_meter: message.exceeded_meter.clone(),
+            exceeded_meter: exceeded_meter(message).map(Box::new),
         }),
     };
     let proposal = proposal::parse(

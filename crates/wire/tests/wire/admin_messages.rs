@@ -1,9 +1,7 @@
 //! Tests the conversion of admin commands (`haltgate.admin.v1`) and audit messages
 //! (`haltgate.audit.v1`).
 //!
-//! A halt is an engaged kill switch, a guard is a set of limits and policy rules, and a meter is a
-//! usage limit per calendar period. A seal contains the signature for a range of audit entries. A
-//! request's fingerprint (`payload`) is the hash that a retry must match.
+//! A request's fingerprint (`payload`) is the hash that a retry must match.
 
 use haltgate_audit::{Entry, Kind, Seal, Signer, link, seal};
 use haltgate_decision::{DenyReason, NanoUsd, OrganizationId, Timestamp, Verdict};
@@ -497,4 +495,13 @@ fn invalid_meter_reports_its_field() {
     assert_rejected("alerts", |meter| meter.alerts = vec![0]);
     assert_rejected("alerts", |meter| meter.alerts = vec![256 + 80]);
     assert_rejected("alerts", |meter| meter.alerts = vec![80, 80]);
+}
+
+#[test]
+fn derived_fields_are_added_only_on_request() {
+    let entry = &entries()[1];
+    let mut decoded = wire_audit::decoded_entry_message(entry, None);
+    assert!(decoded.detail.take().is_some());
+    decoded.decoded_facts = None;
+    assert_eq!(decoded, wire_audit::entry_message(entry, None));
 }

@@ -2,8 +2,7 @@
 //! log.
 //!
 //! A seal contains the signature of a range of consecutive entries. The leader creates it shortly
-//! after the entries, so the newest entries may not be sealed yet. A checkpoint is a signed
-//! statement of the log's size and Merkle root.
+//! after the entries, so the newest entries may not be sealed yet.
 
 mod entry_signatures;
 mod search;
@@ -119,7 +118,7 @@ pub async fn get_entry(
     Ok(proto::AuditGetEntryResponse {
         hash: canonical_encoding::hash(&entry).to_vec(),
         sealed,
-        entry: Some(haltgate_wire::audit::entry_message(
+        entry: Some(haltgate_wire::audit::decoded_entry_message(
             &entry,
             signatures.get(&sequence),
         )),

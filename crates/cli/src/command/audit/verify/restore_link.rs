@@ -132,7 +132,7 @@ fn restored_from(first: &Entry) -> Option<ChainHead> {
             head_sequence,
             head_hash,
             ..
-        } => Some(ChainHead {
+        } if first.detail.is_valid_for(first.kind) => Some(ChainHead {
             chain_id: chain_id.clone(),
             sequence: *head_sequence,
             hash: *head_hash.as_bytes(),
