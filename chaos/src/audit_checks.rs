@@ -3,10 +3,7 @@
 //!
 //! Labels such as I1 refer to the invariants in section 19 of `docs/internals/specification.md`.
 //!
-//! A verdict is the answer (ALLOW, DENY or HITL, which means that a person must approve) that an
-//! agent receives before it calls a tool. A nonce is a number that identifies one attempt to
-//! execute a call, and a session can use it for only one allowed call. `sp` contains the messages
-//! of SP/1.0, the protocol that agents use.
+//! `sp` contains the messages of SP/1.0, the protocol that agents use.
 
 use std::collections::BTreeMap;
 

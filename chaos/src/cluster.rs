@@ -3,8 +3,7 @@
 //! Methods identify a node by its zero-based index, which is its node ID minus one. They identify a
 //! caller by the name of a client certificate, such as `"admin"`, `"operator"` or `"agent"`.
 //!
-//! The audit chain is the audit log, whose entries are linked by hashes. Its head is its last
-//! entry.
+//! The head of the audit chain is its last entry.
 
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};

@@ -1,6 +1,4 @@
 //! gRPC requests that many tests need. They act on the test organization `acme`.
-//!
-//! A guard is a set of limits and policy rules for agents. A halt is an engaged kill switch.
 
 use std::time::{Duration, Instant};
 

@@ -4,8 +4,7 @@
 //! It also derives serde traits for the guard messages, so that guard files have the same structure
 //! as `GuardConfig`.
 //!
-//! A guard is a set of limits and policy rules for agents. Users write guards in TOML or JSON
-//! files.
+//! Users write guards in TOML or JSON files.
 
 use std::path::{Path, PathBuf};
 

@@ -1,7 +1,6 @@
 """Starts real nodes and clusters for tests, and administers them through the CLI.
 
-The tests use the organization `acme`. A guard is a set of limits and policy rules. A hold is the
-budget that an allowed call reserves until its actual cost is reported.
+The tests use the organization `acme`.
 """
 
 from __future__ import annotations

@@ -2,9 +2,7 @@
 //! organization `globex`. Labels such as I6 refer to the invariants in section 19 of
 //! `docs/internals/specification.md`.
 //!
-//! Agents send the PreExec RPC to get a verdict (such as ALLOW or DENY) before they call a tool. A
-//! nonce is a number that identifies one attempt to execute a call, and a session can use it for
-//! only one allowed call.
+//! Agents send the PreExec RPC to get a verdict (such as ALLOW or DENY) before they call a tool.
 
 use std::convert::Infallible;
 use std::io::{Read as _, Write as _};

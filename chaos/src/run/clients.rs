@@ -4,8 +4,7 @@
 //! whenever it runs out. Three more clients write and read one shared value, called the register,
 //! for the linearizability check. The load is light, so that several clusters can run on two cores.
 //!
-//! A halt is an engaged kill switch. The agents, the halts and the grants all belong to the test
-//! organization `acme`.
+//! The agents, the halts and the grants all belong to the test organization `acme`.
 
 use std::ops::Range;
 use std::sync::Arc;

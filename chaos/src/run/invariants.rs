@@ -4,10 +4,6 @@
 //! Labels such as I1 refer to section 19 of `docs/internals/specification.md`. Each check runs on a
 //! thread that is named after its invariant, because a failed run reports the name of the thread
 //! that panicked.
-//!
-//! A verdict is the answer (ALLOW, DENY or HITL, which means that a person must approve) that an
-//! agent receives before it calls a tool. A halt is an engaged kill switch, which stops the agents
-//! in its scope.
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
 

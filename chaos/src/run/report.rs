@@ -1,8 +1,7 @@
 //! Prints the report of a run. For each fault, it shows how many events each invariant check
 //! examined while the fault was active, and the latencies that the agents observed.
 //!
-//! A verdict is the cluster's answer to an agent's call. If no verdict arrives before the client
-//! library's deadline, the library denies the call locally.
+//! If no verdict arrives before the client library's deadline, the library denies the call locally.
 
 use std::fmt::Write as _;
 use std::ops::Range;

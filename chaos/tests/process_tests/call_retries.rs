@@ -5,8 +5,8 @@
 //! receives the original ALLOW while the hold is open. It is denied after settlement, while the
 //! kill switch is engaged and while the circuit breaker is open.
 //!
-//! A halt is an engaged kill switch. A session's circuit breaker opens (trips) when the agent
-//! appears to be in a loop, and blocks the session until an operator resets it.
+//! A session's circuit breaker opens (trips) when the agent appears to be in a loop, and blocks the
+//! session until an operator resets it.
 
 #![expect(
     clippy::expect_used,

@@ -1,9 +1,8 @@
 //! Tests that every built-in rule returns its documented reason string over gRPC, on any of three
-//! nodes. Most rules are configured by a guard, which is a set of limits and policy rules.
+//! nodes. Most rules are configured by a guard.
 //!
 //! Rule IDs such as Q2 are defined in section 7 of `docs/internals/specification.md`.
 //!
-//! A verdict is the answer to an agent's tool call: ALLOW, DENY or HITL (approval is required).
 //! `sp` contains the messages of SP/1.0, the protocol that agents use.
 
 #![expect(

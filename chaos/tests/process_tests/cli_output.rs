@@ -1,5 +1,5 @@
 //! Tests that CLI output and exit statuses are accurate, and that the output is safe to display on
-//! a terminal. A halt is an engaged kill switch, which stops the agents in its scope.
+//! a terminal.
 
 use std::process::{Output, Stdio};
 

@@ -1,8 +1,7 @@
 //! Tests leader failure and leadership transfer under load. No acknowledged verdict is lost, and no
 //! budget is spent twice.
 //!
-//! A verdict is the cluster's answer to an agent's call. An outage is a period in which no agent
-//! receives one.
+//! An outage is a period in which no agent receives a verdict.
 
 #![expect(
     clippy::indexing_slicing,

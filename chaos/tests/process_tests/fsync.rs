@@ -2,8 +2,8 @@
 //! calls.
 //!
 //! A node acknowledges a log entry or vote only after syncing it, so slow syncs must delay every
-//! verdict (the response to an agent's call). One sync covers many verdicts. A verdict does not
-//! wait for the write to the state database, which can be rebuilt from the log.
+//! verdict. One sync covers many verdicts. A verdict does not wait for the write to the state
+//! database, which can be rebuilt from the log.
 
 #![expect(
     clippy::expect_used,

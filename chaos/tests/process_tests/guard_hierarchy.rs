@@ -1,5 +1,4 @@
-//! Tests a hierarchy of guards. A guard is a set of limits for agents, and the limits of a parent
-//! guard also apply to its descendants.
+//! Tests a hierarchy of guards. The limits of a parent guard also apply to its descendants.
 //!
 //! The tree has one root, 4 children and 16 grandchildren, with one agent session each. The 21
 //! sessions together spend exactly the root's budget, and engaging the kill switch on the root

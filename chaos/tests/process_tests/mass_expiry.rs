@@ -7,8 +7,7 @@
 //! Registering so many sessions would take too long. The tests register one, stop the nodes, and
 //! copy its rows directly in the RocksDB state database.
 //!
-//! A session is one run of an agent. A timer is stored work that becomes due at a given time, such
-//! as deleting an ended session. A row is one record of the replicated state.
+//! A timer is stored work that becomes due at a given time, such as deleting an ended session.
 
 #![expect(
     clippy::expect_used,

@@ -1,10 +1,8 @@
 //! Tests meters and budget allocations on three nodes (invariant I14 in
 //! `docs/internals/specification.md`), and their CLI commands.
 //!
-//! A meter limits cost, tokens or calls per calendar period. An allocation is a part of an
-//! account's budget that is set aside for the agents of one guard (a named set of limits). An
-//! allowed call reserves its estimated cost, which is shown as `held`, until the agent reports the
-//! actual cost.
+//! An allowed call reserves its estimated cost, which is shown as `held`, until the agent reports
+//! the actual cost.
 
 #![expect(
     clippy::unwrap_used,

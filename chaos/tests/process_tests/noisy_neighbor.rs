@@ -9,8 +9,7 @@
 //! the agents' p99 latency is at most twice the baseline, and memory use stops growing. Run these
 //! tests with `make test SUITE=load`.
 //!
-//! A halt is an engaged kill switch, which stops the agents in its scope. The operator engages
-//! halts throughout each measurement.
+//! The operator engages halts throughout each measurement.
 
 #![expect(
     clippy::expect_used,

@@ -1,9 +1,8 @@
 //! Tests that operators and other organizations are still served while one organization overloads
 //! every node.
 //!
-//! A verdict is the cluster's answer to an agent's call, and a halt is an engaged kill switch. Load
-//! shedding means that a node rejects excess calls early, so that the remaining calls do not wait
-//! long.
+//! Load shedding means that a node rejects excess calls early, so that the remaining calls do not
+//! wait long.
 
 #![expect(
     clippy::expect_used,

@@ -1,8 +1,8 @@
 //! Tests that the parameters of a pending call are erased from every node's files after the
 //! approver's decision, even if nodes crash in the meantime. The guard records no arguments.
 //!
-//! A pending call is a tool call that waits for a person's approval. Its parameters can be
-//! sensitive. The test puts a unique marker into them and searches the nodes' files for it.
+//! A pending call's parameters can be sensitive. The test puts a unique marker into them and
+//! searches the nodes' files for it.
 
 #![expect(
     clippy::expect_used,

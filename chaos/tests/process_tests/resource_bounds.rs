@@ -1,9 +1,7 @@
 //! Tests that memory use and metric cardinality stay bounded under floods, and that stalled readers
 //! do not block other clients.
 //!
-//! A nonce is a number that identifies one attempt to execute a call, and a session can use it for
-//! only one allowed call. A watcher is a stream on which a node notifies an agent of halts (kill
-//! switch changes).
+//! A watcher is a stream on which a node notifies an agent of halts (kill switch changes).
 
 #![expect(
     clippy::expect_used,

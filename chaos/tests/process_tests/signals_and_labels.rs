@@ -1,10 +1,6 @@
 //! Tests signals and labels on real nodes.
 //!
-//! A signal is a finding about a call's arguments, such as a secret key. A label is a taint mark on
-//! a session, such as `untrusted`, which policy rules can test in later calls.
-//!
-//! A sink is a class of side effect that a tool can have, such as `egress`. The verdict HITL means
-//! that a call needs a person's approval.
+//! The verdict HITL means that a call needs a person's approval.
 
 #![expect(
     clippy::unwrap_used,

@@ -4,8 +4,7 @@
 //! With `require_signed_commands`, administrative commands that loosen a restriction must be signed
 //! with the user's own key, so a node's key is not enough to forge them.
 //!
-//! A halt is an engaged kill switch. A guard is a set of limits and policy rules. The trust store
-//! lists the CAs whose users may sign commands.
+//! The trust store lists the CAs whose users may sign commands.
 
 #![expect(
     clippy::unwrap_used,

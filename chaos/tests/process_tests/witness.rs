@@ -1,5 +1,4 @@
-//! Tests witnesses. A witness is an external service that cosigns checkpoints, which are signed
-//! summaries of the audit log.
+//! Tests witnesses.
 //!
 //! The operator of a cluster has its signing keys and disks, and can therefore create two different
 //! audit logs that both verify. A witness detects this, because it cosigns only a checkpoint that

@@ -2,14 +2,6 @@
 //!
 //! The audit log is a chain of entries, each of which contains the hash of the previous one. SP/1.0
 //! (the SHACKLE Protocol) is the published protocol that Haltgate implements and extends.
-//!
-//! A verdict is the answer (ALLOW, DENY or HITL, which means that a person must approve) that an
-//! agent receives before it calls a tool. A session is one run of an agent. A guard is a set of
-//! limits and policy rules. A halt is an engaged kill switch, which stops the agents in its scope.
-//! A meter is a limit on cost, tokens or calls per calendar period. An allocation is a part of a
-//! budget that is reserved for one guard. A ticket is a signed, single-use authorization to execute
-//! one call. A label is a mark on a session, which records, for example, that it has read untrusted
-//! data.
 
 use haltgate_decision::Decision;
 use haltgate_decision::value::money::NanoUsd;

@@ -1,9 +1,7 @@
 //! Errors from signing, parsing and verifying audit data.
 //!
 //! The audit log is a chain of numbered entries, each of which contains the hash of the previous
-//! one. A seal signs a range of entries. A checkpoint is a signed statement of the log's length and
-//! Merkle root, in the text format of the C2SP specifications. A witness is an external service
-//! that cosigns checkpoints. A ticket is a signed, single-use authorization to execute one call.
+//! one. A seal signs a range of entries.
 
 use thiserror::Error;
 

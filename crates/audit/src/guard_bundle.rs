@@ -3,8 +3,7 @@
 //! A bundle is a set of guards that are written together. The policy owner signs the scope and
 //! digest of each guard, and the state machine verifies that signature before it stores them.
 //!
-//! A guard is a set of limits and policy rules for agents. Its scope names what it applies to, such
-//! as `org/acme`, and its digest is the hash of its contents.
+//! A guard's digest is the hash of its contents.
 
 use haltgate_decision::Digest;
 

@@ -11,11 +11,6 @@
 //! All of these are text with one name and value per line, so an auditor can read what was signed
 //! and verify it with `openssl`. Section 23 of `docs/internals/specification.md` defines the
 //! format.
-//!
-//! A halt is an engaged kill switch, which stops the agents in its scope. A guard is a set of
-//! limits and policy rules. A meter is a limit on cost, tokens or calls per calendar period. An
-//! allocation is a part of a budget that is reserved for one guard. A label is a mark on a session,
-//! which records, for example, that it has read untrusted data.
 
 mod proof;
 mod trust_store;

@@ -3,9 +3,8 @@
 //! Signatures show that the cluster wrote an entry. Replay also shows that the verdict follows from
 //! the recorded inputs, and that the log contains every guard that the entry refers to.
 //!
-//! A verdict is the answer (ALLOW, DENY or HITL, which means that a person must approve) that an
-//! agent receives before it calls a tool. A guard is a set of limits and policy rules. An entry
-//! refers to a guard by its digest, which is the hash of the guard's body (its encoded definition).
+//! An entry refers to a guard by its digest, which is the hash of the guard's body (its encoded
+//! definition).
 
 use std::collections::{BTreeMap, BTreeSet};
 

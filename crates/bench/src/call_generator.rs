@@ -3,8 +3,8 @@
 //! Each connection has its own seeded pseudorandom sequence. 95% of the calls go to healthy
 //! sessions and must be allowed. The rest go to sessions in which they must be denied.
 //!
-//! A session is one run of an agent. Each call has a call number, which increases within its
-//! session, and a nonce, which a session may use for only one allowed call.
+//! Each call has a call number, which increases within its session, and a nonce, which a session
+//! may use for only one allowed call.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -4,10 +4,9 @@
 //! The load is a closed loop (one request at a time per connection), an open loop (a fixed rate) or
 //! pipelined over streams. docs/internals/benchmark-method.md describes the workload.
 //!
-//! A verdict is the cluster's decision about a call. Each call belongs to a `Pool`, which is a
-//! group of sessions that are prepared to get the same verdict, so the expected verdict is known.
-//! In the load loops, `start` and `end` are the bounds of the measurement, which follows the
-//! warmup.
+//! Each call belongs to a `Pool`, which is a group of sessions that are prepared to get the same
+//! verdict, so the expected verdict is known. In the load loops, `start` and `end` are the bounds
+//! of the measurement, which follows the warmup.
 
 mod cycle;
 mod error;

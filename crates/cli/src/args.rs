@@ -5,13 +5,7 @@
 //! imperative. Structs that are flattened into other commands have ordinary comments, because clap
 //! would use a doc comment as the description of those commands.
 //!
-//! Terms that the help text uses:
-//! - A verdict is the decision about a tool call: allow it, deny it or require approval.
-//! - A hold is the budget that an allowed call reserves, and a meter is a usage limit per period.
-//! - A halt is an engaged kill switch.
-//! - A guard in observe mode only records the calls that it would have stopped.
-//! - A checkpoint is a signed statement of the audit log's size and hash.
-//! - SP/1.0 is the published protocol that Haltgate implements.
+//! Section 1 of docs/internals/specification.md defines the terms that the help text uses.
 
 /// Formats command lines as the "Examples" section of a command's help. A test parses each line.
 macro_rules! examples {

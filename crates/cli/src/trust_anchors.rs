@@ -1,8 +1,7 @@
 //! Loads the trust anchors that auditors and witnesses store outside the cluster: public keys and
 //! checkpoints.
 //!
-//! A checkpoint is a signed statement of the audit log's size and Merkle root. A witness is an
-//! external service that co-signs a checkpoint only if it extends the previous one.
+//! A witness is an external service that co-signs a checkpoint only if it extends the previous one.
 
 use std::fmt;
 use std::path::Path;

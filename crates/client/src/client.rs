@@ -2,7 +2,7 @@
 //!
 //! An agent registers a session, which represents one run. Before each tool call it requests a
 //! verdict (ALLOW, DENY or approval required) with `pre_exec`, and afterward it reports the outcome
-//! with `post_exec`. A guard is a set of limits and policy rules that applies to the session.
+//! with `post_exec`.
 
 use std::path::Path;
 use std::sync::Arc;

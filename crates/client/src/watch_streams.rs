@@ -1,7 +1,6 @@
 //! The streaming agent RPCs, which deliver halts and approval decisions.
 //!
-//! A halt is an engaged kill switch. The cluster pushes it to the agent so that tools that are
-//! already running can be canceled.
+//! The cluster pushes a halt to the agent so that tools that are already running can be canceled.
 
 use std::time::Duration;
 

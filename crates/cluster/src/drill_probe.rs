@@ -1,11 +1,10 @@
 //! Sends a drill's test call, called a probe, through each node.
 //!
-//! A drill is a self-test of the kill switch. It halts a session of a reserved organization and
-//! then checks that a call is denied on every node. Each node submits the call in the same way as a
-//! call from one of its own clients.
+//! A drill halts a session of a reserved organization and then checks that a call is denied on
+//! every node. Each node submits the call in the same way as a call from one of its own clients.
 //!
-//! The result includes the node's halt epoch, which is a counter of kill switch changes. It shows
-//! whether that node has applied the drill's halt.
+//! The result includes the node's halt epoch. It shows whether that node has applied the drill's
+//! halt.
 
 use std::time::Duration;
 

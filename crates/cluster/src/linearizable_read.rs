@@ -4,8 +4,8 @@
 //! the current log time. The reading node waits until it has applied that index and then reads its
 //! local state. Reads never rely on a leader lease.
 //!
-//! Log time is the cluster's monotonic clock. `injected_bug!` is always false in production. Tests
-//! use it to turn on a deliberate bug and check that they detect it.
+//! `injected_bug!` is always false in production. Tests use it to turn on a deliberate bug and
+//! check that they detect it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -4,10 +4,6 @@
 //! They are distinct from the [policy rules](crate::policy) that users write in a guard. The letter
 //! of an identifier gives its group: K for the kill switch and session status, R for the core rules
 //! of SP/1.0, P for permissions and policy, Q for quotas, and X for probabilistic denial.
-//!
-//! SP/1.0 is the published protocol that Haltgate implements. A guard is a set of limits and policy
-//! rules, and an account is a budget. A guard in observe mode only records the calls that it would
-//! have stopped. A nonce identifies one attempt to execute a call, and prevents replays.
 
 use minicbor::{Decode, Encode};
 

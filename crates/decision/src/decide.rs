@@ -5,13 +5,13 @@
 //! later matches are recorded as additional reasons. Codes such as K1 and R5b are the variants of
 //! [`Rule`].
 //!
-//! The verdict is ALLOW, DENY or HITL (a human must approve the call). The session's guard, which
-//! is its set of limits and policy rules, can soften some denials in two ways. With `on_deny`, they
-//! become approval requests. In observe mode, they are only recorded and the call is allowed.
+//! The verdict is ALLOW, DENY or HITL (a human must approve the call). The session's guard can
+//! soften some denials in two ways. With `on_deny`, they become approval requests. In observe mode,
+//! they are only recorded and the call is allowed.
 //!
 //! A `Transition` is an approver's decision about a call. It identifies the call by the digest of
-//! its arguments and by its nonce, which is a number that a session can use for only one allowed
-//! call. If the approver edited the arguments, the edited call is the *successor*.
+//! its arguments and by its nonce. If the approver edited the arguments, the edited call is the
+//! *successor*.
 //!
 //! All denials are checked before any rule that requests a new approval, so an approval request
 //! never hides a denial. Only a call that is already waiting for an approver (R4) gets HITL

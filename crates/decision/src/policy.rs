@@ -1,10 +1,9 @@
 //! Policy rules, which users write in a guard to deny a call, require approval for it or set its
 //! cost.
 //!
-//! A guard is a set of limits and policy rules that applies to an agent's session. A rule can test
-//! *tags* (key-value pairs that the agent attaches to a call), *signals* (findings about the
-//! arguments, such as `sql.drop_table`) and *labels* (marks that earlier calls left on the
-//! session). `Fuel` is a step counter that limits the work spent on one call.
+//! A rule can test *tags* (key-value pairs that the agent attaches to a call), *signals* (findings
+//! about the arguments, such as `sql.drop_table`) and *labels* (marks that earlier calls left on
+//! the session). `Fuel` is a step counter that limits the work spent on one call.
 //!
 //! Policy rules can only restrict. Every rule is evaluated, no rule overrides another, and a rule
 //! that cannot be evaluated denies the call (it fails closed).

@@ -18,7 +18,7 @@ use crate::value::id::{Keyword, RuleId};
 /// The maximum number of distinct labels that are tracked individually.
 pub const LABELS_MAX: usize = 32;
 
-/// A set of labels with their counts.
+/// A set of labels with their counts. A label is a mark on a session that policy rules can test.
 ///
 /// Once the set has [`LABELS_MAX`] labels, new labels are counted under `overflow`. That count
 /// applies to every label that is not in the set, so an agent cannot avoid a label by filling the

@@ -5,9 +5,8 @@
 //! the same tool. They are merged into a [`Tool`] in such a way that a further entry never removes
 //! a restriction.
 //!
-//! A guard is a set of limits and policy rules, and each guard can have a catalog. A label is a
-//! mark on a session, such as `untrusted`. An inspector analyzes one kind of argument, and reports
-//! it as *unresolved* if the analysis is inconclusive.
+//! Each guard can have a catalog. An inspector analyzes one kind of argument, and reports it as
+//! *unresolved* if the analysis is inconclusive.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

@@ -3,9 +3,6 @@
 //! A response describes its reason with a precise, stable reason code, a [`ReasonClass`], the coarse
 //! [`DenyReason`] category that SP/1.0 defines, and an explanation for users and models.
 //! `docs/reference/denial-reasons.md` describes each reason and its remedy.
-//!
-//! SP/1.0 is the published protocol that Haltgate implements. A guard is a set of limits and policy
-//! rules, and an account is a budget. A nonce identifies one attempt to execute a call.
 
 use std::borrow::Cow;
 use std::fmt;

@@ -4,8 +4,7 @@
 //! request into a [`ToolCall`] and converts the verdict into the client's response format. This
 //! module contains the steps in between, which all adapters share.
 //!
-//! A *run* is one execution of an agent, which Haltgate tracks as a session. A *halt* is an engaged
-//! kill switch. The verdict comes from the PreExec RPC.
+//! The verdict comes from the PreExec RPC.
 
 mod authzen;
 mod claude_code;

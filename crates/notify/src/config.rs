@@ -1,8 +1,7 @@
 //! The `[[channel]]` sections of the node configuration, and the filters that they define.
 //!
-//! A channel notifies people about three kinds of audit entries: calls that need approval (the
-//! verdict HITL) and their outcomes, halts (changes to the kill switch), and alerts from meters
-//! (usage limits per period).
+//! A channel notifies people about three kinds of audit entries: calls that need approval and their
+//! outcomes, halts, and alerts from meters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

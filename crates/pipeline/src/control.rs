@@ -1,5 +1,5 @@
-//! Derives the halts, pauses, circuit breaker trips and approval changes that an agent must learn
-//! about while its tools are running. A halt is an engaged kill switch.
+//! Derives the [halts](haltgate_state_machine::row::Halt), pauses, circuit breaker trips and
+//! approval changes that an agent must learn about while its tools are running.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,5 @@
-//! Evaluates a guard without a cluster, by running the real state machine on rows in memory.
-//!
-//! A guard is a set of limits and policy rules for an agent's tool calls.
+//! Evaluates a [guard](haltgate_state_machine::Guard) without a cluster, by running the real state
+//! machine on rows in memory.
 
 use haltgate_decision::{AgentId, OrganizationId, SessionId, Signals, Timestamp};
 use haltgate_state_machine::command::Principal;

@@ -4,8 +4,7 @@
 //! `haltgate breakers simulate` uses this to try breaker settings on past traffic. The simulation
 //! uses the same code as the state machine's handler for real calls.
 //!
-//! A guard is a set of limits and policy rules. It includes the breaker settings. A session trips
-//! when its circuit breaker opens, and its calls are then denied until an operator resets it.
+//! A [guard](haltgate_state_machine::Guard) includes the breaker settings.
 
 use std::collections::BTreeMap;
 

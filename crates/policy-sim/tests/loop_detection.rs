@@ -2,7 +2,7 @@
 //! step and when the circuit breaker trips. The `notes` in `loop_detection.json` describe the
 //! format of the cases.
 //!
-//! A guard is a set of limits and policy rules. The detectors' settings are part of it.
+//! The detectors' settings are part of a guard.
 
 #![expect(
     clippy::indexing_slicing,

@@ -3,9 +3,6 @@
 //! Settings come from one TOML file. `HALTGATE_<SECTION>_<KEY>` environment variables override the
 //! file, and command-line flags override both. Unknown keys are errors, because a misspelled limit
 //! would otherwise be ignored silently.
-//!
-//! A guard is a set of limits and policy rules for agents. PreExec is the RPC with which an agent
-//! asks whether it may call a tool, and Register is the RPC that opens its session.
 
 pub(crate) mod env;
 pub(crate) mod oidc;

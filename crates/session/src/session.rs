@@ -1,8 +1,7 @@
 //! Guarded sessions, which run a tool only after the cluster has allowed the call.
 //!
-//! A session is one run of an agent. The cluster's verdict on a call is ALLOW, DENY or HITL (human
-//! in the loop), which means that an approver must decide. A guard is a set of limits and policy
-//! rules, and a halt is an engaged kill switch, which also cancels running tools.
+//! The cluster's verdict on a call is ALLOW, DENY or HITL (human in the loop), which means that an
+//! approver must decide. A halt also cancels running tools.
 
 use std::error::Error;
 use std::sync::Arc;

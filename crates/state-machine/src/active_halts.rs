@@ -1,11 +1,7 @@
-//! Finds the halts that apply to a session.
+//! Finds the [halts](crate::row::Halt) that apply to a session.
 //!
-//! A halt is an engaged kill switch. It applies to a session if it is engaged globally, or for the
-//! session's organization, its agent, one of its named guards, or the session's run.
-//!
-//! A named guard is a set of limits and policy rules that can have a parent guard. A session's
-//! *guard path* consists of all guards that apply to it. The *halt epoch* is a counter that
-//! increases whenever a halt is engaged or released.
+//! A halt applies to a session if it is engaged globally, or for the session's organization, its
+//! agent, one of its named guards, or the session's run.
 //!
 //! Halting a named guard also halts the agents that run under it, including their sessions under
 //! unrelated guards. An agent therefore cannot escape the halt by opening a new session.

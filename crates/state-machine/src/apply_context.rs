@@ -3,9 +3,6 @@
 //! Command handlers change the state only through an [`ApplyContext`]. It reads and writes rows,
 //! schedules timers, checks authorization, stores replies for retries, appends audit entries and
 //! generates deterministic random values.
-//!
-//! Log time is the cluster's clock, which the leader writes into each Raft log entry. The audit
-//! chain is the audit log, whose entries are linked by hashes.
 
 use std::fmt;
 

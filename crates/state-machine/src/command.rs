@@ -4,20 +4,7 @@
 //! the authenticated identity and the results of inspecting parameters, is put into the command or
 //! its [`Batch`] before it enters the Raft log.
 //!
-//! A guard is a set of limits and policy rules. A named guard is one that sessions register under
-//! by name, and it can have a parent. A session's guard path is the list of all guards that apply
-//! to it. The ceiling is the cluster operator's guard, which applies to every session. A hold is
-//! the budget that is reserved for an allowed call until its actual cost is reported. Settling a
-//! hold replaces it with a charge. A meter limits an account's cost, tokens or calls per calendar
-//! period. An allocation is an account whose budget is reserved from another account, which is
-//! called its source.
-//!
-//! A halt is an engaged kill switch. The halt epoch is a cluster-wide counter that increases with
-//! every change to a halt or a revocation. A ticket is a single-use authorization to run an allowed
-//! call. A label is a mark on a session that policy rules can test, for example that it has read
-//! untrusted data. Log time is the cluster's clock, which the leader writes into each Raft log
-//! entry. SP/1.0 is the published protocol that Haltgate implements and extends. The
-//! command-signing CAs are the certificate authorities whose users can sign admin commands.
+//! The command-signing CAs are the certificate authorities whose users can sign admin commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 

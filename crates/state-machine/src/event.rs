@@ -1,9 +1,4 @@
 //! Events that the state machine emits for metrics and streaming RPCs.
-//!
-//! A hold is the budget that is reserved for an allowed call until its actual cost is reported.
-//! Settling a hold replaces it with a charge. A halt is an engaged kill switch. The halt epoch is a
-//! cluster-wide counter that increases with every change to a halt or a revocation. A guard is a
-//! set of limits and policy rules.
 
 use haltgate_decision::{ApprovalId, HaltMode, NanoUsd, SessionId};
 

@@ -1,6 +1,4 @@
-//! Combines and evaluates the guards that apply to a session.
-//!
-//! A guard is a set of limits and policy rules.
+//! Combines and evaluates the [guards](crate::Guard) that apply to a session.
 
 pub mod agent_text;
 pub(crate) mod ancestors;

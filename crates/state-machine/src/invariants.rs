@@ -4,11 +4,7 @@
 //! simulation check them, for example that the amount held on each account equals the sum of its
 //! open holds, and that every timer belongs to an existing row.
 //!
-//! A hold is the budget that is reserved for an allowed call until its actual cost is reported. A
-//! meter limits an account's cost, tokens or calls per calendar period. An allocation is an account
-//! whose budget is reserved from another account, which is called its source. A halt is an engaged
-//! kill switch. A nonce is a number that only one allowed call of a session can use, which prevents
-//! replays. A scope state stores the session counts of an organization, agent or named guard.
+//! A scope state stores the session counts of an organization, agent or named guard.
 
 mod delegation;
 mod detectors;

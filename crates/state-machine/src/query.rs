@@ -3,13 +3,6 @@
 //! The queries are pure functions over any [`Rows`]. List queries are paginated with cursors and
 //! return only what the caller may access. They never scan the rows of other tenants, so not even
 //! their timing reveals anything about those rows.
-//!
-//! A scope names what something applies to, such as `org/acme` for an organization. A guard is a
-//! set of limits and policy rules. A session's guard path is the list of all guards that apply to
-//! it. The ceiling is the cluster operator's guard, which applies to every session. A halt is an
-//! engaged kill switch. A label is a mark on a session that policy rules can test, for example that
-//! it has read untrusted data. A session key is a name that a client chooses, so that it can find
-//! its session without storing the ID.
 
 mod accounts;
 mod api_keys;

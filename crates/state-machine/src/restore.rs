@@ -6,13 +6,9 @@
 //! INVARIANT: a restore is not a command. It cannot be put into the log, so no node can apply it to
 //! a running cluster.
 //!
-//! A halt is an engaged kill switch. A hold is the budget that is reserved for an allowed call
-//! until its actual cost is reported. The audit chain is the audit log, whose entries are linked by
-//! hashes. A guard is a set of limits and policy rules. A session key is a name that a client
-//! chooses, so that it can find its session without storing the ID.
-//!
-//! A restore runs in steps. The first step starts the new chain and engages the halt. Each later
-//! step sweeps part of a table, which means that it closes or deletes rows of the old cluster.
+//! A restore runs in steps. The first step starts the new chain and engages the
+//! [halt](crate::row::Halt). Each later step sweeps part of a table, which means that it closes or
+//! deletes rows of the old cluster.
 
 use haltgate_audit::signed_command::TrustStore;
 use haltgate_audit::{ChainHead, Detail, Entry, KeyRing, Kind};

@@ -4,12 +4,6 @@
 //! contain no command logic. The [`Rows`] trait abstracts the storage, which is RocksDB in a node
 //! and an in-memory map in tests and offline evaluation. The [`Table`] and [`Read`] traits add
 //! typed access.
-//!
-//! A guard is a set of limits and policy rules. A halt is an engaged kill switch. A hold is the
-//! budget that is reserved for an allowed call until its actual cost is reported. A nonce is a
-//! number that only one allowed call of a session can use, which prevents replays. The audit chain
-//! is the audit log, whose entries are linked by hashes. Log time is the cluster's clock, which the
-//! leader writes into each Raft log entry.
 
 pub mod account;
 pub mod approval;

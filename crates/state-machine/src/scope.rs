@@ -1,7 +1,4 @@
-//! The hierarchical names of halts, accounts and guards.
-//!
-//! A halt is an engaged kill switch. An account is a budget. A guard is a set of limits and policy
-//! rules. A named guard is one that sessions register under by name, and it can have a parent.
+//! The hierarchical names of [halts](crate::row::Halt), accounts and guards.
 
 use std::fmt;
 use std::str::FromStr;

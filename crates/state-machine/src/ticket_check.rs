@@ -1,6 +1,5 @@
-//! Checks whether a ticket can be redeemed. A ticket is a single-use authorization to run an
-//! allowed call. Both redemption and read-only verification use this check (section 21 of the
-//! specification).
+//! Checks whether a [ticket](crate::row::Ticket) can be redeemed. Both redemption and read-only
+//! verification use this check (section 21 of the specification).
 
 use haltgate_decision::{Facts, Reason, SessionId, Timestamp};
 

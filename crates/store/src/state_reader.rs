@@ -3,9 +3,8 @@
 //! These reads are local. A caller that needs a linearizable read must first wait until the
 //! leader's read index has been applied.
 //!
-//! The state consists of rows, which are key-value records. A seal contains the signature for a
-//! range of audit entries. A node that has installed a snapshot may lack old audit entries until it
-//! has fetched (backfilled) them from a peer.
+//! The state consists of rows, which are key-value records. A node that has installed a snapshot
+//! may lack old audit entries until it has fetched (backfilled) them from a peer.
 
 use std::fmt;
 use std::sync::Arc;

@@ -8,11 +8,8 @@
 //! Most commands carry a fingerprint, which is a hash of the request's fields. The cluster uses it
 //! to distinguish a retry from a different request that reuses the same `request_id`.
 //!
-//! A *scope*, such as `org/acme`, names what a request applies to. A *halt* is an engaged kill
-//! switch, and the *halt epoch* is a counter of kill switch changes. An *account* is a budget, and
-//! a *hold* is the part of it that is reserved for a running call. A *guard* is a set of limits and
-//! policy rules. A *session* is one run of an agent. The `two_person` flag means that two users are
-//! needed to undo a halt or a revocation.
+//! The `two_person` flag means that two users are needed to undo a
+//! [halt](haltgate_state_machine::row::Halt) or a revocation.
 
 pub mod approval;
 mod ballot;

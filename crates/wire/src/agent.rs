@@ -8,7 +8,6 @@
 //! An agent opens a session with Register. It sends PreExec before each tool call to get a verdict
 //! (ALLOW, DENY, or HITL if a human must approve), and PostExec afterward to report the cost. These
 //! messages belong to SP/1.0, the published protocol that Haltgate implements and extends. A
-//! *guard* is a set of limits and policy rules, and a *halt* is an engaged kill switch. A
 //! *fingerprint* is a hash of a request's fields, which a retry with the same `request_id` must
 //! match.
 

@@ -4,10 +4,10 @@
 //!
 //! Guard files in TOML and JSON are deserialized directly into `GuardConfig`, using serde
 //! attributes that `build.rs` adds. A key that a file omits is absent from the message, and the
-//! guard does not set it.
+//! [guard](haltgate_state_machine::Guard) does not set it.
 //!
-//! A guard is a set of limits and policy rules for agents. Its breakers are the detectors for loops
-//! and repeated failures. The default guard is the one that a node's configuration defines.
+//! A guard's breakers are the detectors for loops and repeated failures. The default guard is the
+//! one that a node's configuration defines.
 
 mod breakers;
 pub(crate) mod catalog;

@@ -1,7 +1,7 @@
 """Tests that a call runs at most once, and that its report arrives with the right amount.
 
 Each attempt to execute a call has a random token. A node marks an ALLOW as `replayed` if it first
-gave it to another attempt. A hold is the budget that an allowed call reserves until its report.
+gave it to another attempt.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""Tests the SDK against a real node.
-
-A guard is a set of limits and policy rules. A hold is the budget that an allowed call reserves
-until its cost is reported. A label marks a session, for example because it has read untrusted data,
-and a halt is an engaged kill switch.
-"""
+"""Tests the SDK against a real node."""
 
 from __future__ import annotations
 

@@ -1,10 +1,8 @@
 """Tests sessions and calls against a fake node: verdicts, approvals, halts and reports.
 
 `node.handler` produces the fake node's response to each verdict request, and `node.calls` records
-those requests. `node.events` is sent on the session's event stream. HITL means that a call needs
-approval, and a halt is an engaged kill switch. A successor is the replacement call that an approver
-creates by editing the parameters. A verdict is `replayed` if the node has already returned it for
-the same call ID.
+those requests. `node.events` is sent on the session's event stream. A verdict is `replayed` if the
+node has already returned it for the same call ID.
 """
 
 from __future__ import annotations

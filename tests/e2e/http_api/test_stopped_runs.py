@@ -1,7 +1,4 @@
-"""Tests stopped runs as a user sees them, with the HTTP API and the CLI.
-
-A run consists of all sessions that an agent opens with the same session key.
-"""
+"""Tests stopped runs as a user sees them, with the HTTP API and the CLI."""
 
 import subprocess
 

@@ -2,10 +2,6 @@
 //!
 //! A target panics if it finds a bug, and returns `None` if the parser rejects the input. Results
 //! that are assigned to `_` come from calls that only must not panic.
-//!
-//! An audit log consists of hash-linked entries, and a seal is the signature over a range of them.
-//! A checkpoint is a signed Merkle tree head of that log, which an external service called a
-//! witness co-signs. A guard is a set of limits and policy rules.
 
 use std::fmt::Debug;
 use std::path::Path;

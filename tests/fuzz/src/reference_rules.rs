@@ -4,10 +4,9 @@
 //! It follows the tables in sections 7 and 8.3 of docs/internals/specification.md and shares no
 //! code with `decide`. The inputs of a decision are called facts.
 //!
-//! A verdict is ALLOW, DENY or HITL (a person must approve the call). A nonce is a single-use
-//! number that identifies an attempt to run a call, and a digest is the hash of the call's
-//! parameters. Parameters are opaque if they cannot be inspected. An approval is terminal once it
-//! has reached a final state.
+//! A verdict is ALLOW, DENY or HITL (a person must approve the call). A digest is the hash of a
+//! call's parameters. Parameters are opaque if they cannot be inspected. An approval is terminal
+//! once it has reached a final state.
 
 use haltgate_decision::Verdict::{Allow, Deny, Hitl};
 use haltgate_decision::{

@@ -3,9 +3,8 @@
 //! A call is identified by its session and its nonce. A client may also give it a request ID, which
 //! makes it safe to retry.
 //!
-//! A session is one run of an agent, and a nonce is a single-use number. `PreExec` is the command
-//! that requests a verdict for a call. The audit chain records every verdict under a sequence
-//! number.
+//! `PreExec` is the command that requests a verdict for a call. The audit chain records every
+//! verdict under a sequence number.
 
 use std::collections::BTreeMap;
 

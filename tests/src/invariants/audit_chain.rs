@@ -1,8 +1,7 @@
 //! Checks that all nodes have the same audit chain and that an auditor can verify it (invariants I7
 //! and I16 in `docs/internals/specification.md`).
 //!
-//! The audit chain is the log of hash-linked entries that records every verdict. Its head is the
-//! latest entry, and a seal is the signature over a range of entries.
+//! The head of the chain is its latest entry.
 
 use std::collections::BTreeMap;
 

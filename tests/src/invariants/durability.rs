@@ -1,8 +1,7 @@
 //! Checks that an acknowledged verdict is never lost (invariant I1 in
 //! `docs/internals/specification.md`).
 //!
-//! The chain is the hash-linked audit log. Every response names the sequence number of the entry
-//! that records its verdict.
+//! Every response names the sequence number of the entry that records its verdict.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,5 @@
 //! Checks that the audit chain has no ALLOW while a halt is engaged or a circuit breaker is open
 //! (invariant I4 in `docs/internals/specification.md`).
-//!
-//! A halt is an engaged kill switch. A circuit breaker trips (opens) when an agent misbehaves, and
-//! stays open until an operator resets it.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
 //! Checks that one wrong clock cannot move log time (invariant I10 in
-//! `docs/internals/specification.md`). Log time is the cluster's time, as stored in the Raft log.
+//! `docs/internals/specification.md`).
 
 use haltgate_decision::{DurationNs, Timestamp};
 use haltgate_store::StateReader;

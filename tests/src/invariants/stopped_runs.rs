@@ -1,8 +1,7 @@
 //! Checks that a stop applies to all sessions of its run until a user lifts it (invariant I17 in
 //! `docs/internals/specification.md`).
 //!
-//! A run consists of all sessions that an agent opens with the same session key. A stop is a halt,
-//! an operator's pause or a tripped circuit breaker.
+//! A stop is a halt, an operator's pause or a tripped circuit breaker.
 
 use std::collections::BTreeMap;
 

@@ -4,8 +4,7 @@
 //! every step. Next, all faults are repaired and the cluster must recover. Finally, the history and
 //! the audit chain are checked against the invariants.
 //!
-//! The history records the clients' requests and responses. The audit chain is the hash-linked log
-//! of verdicts, and its entries are sealed once the cluster has signed them.
+//! The history records the clients' requests and responses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! A client that sends random commands from all kinds of principals and occasionally repeats an
 //! earlier one. It uses the generator of the state machine's property tests.
 //!
-//! A principal is the authenticated sender of a command, such as an agent or an admin. Rows are the
-//! records of the replicated state, which the generator reads to build plausible commands.
+//! Rows are the records of the replicated state, which the generator reads to build plausible
+//! commands.
 
 use std::time::Duration;
 

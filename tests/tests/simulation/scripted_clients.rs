@@ -6,8 +6,7 @@
 //!
 //! An agent opens a session with `Register`, requests a verdict for each call with `PreExec`, and
 //! reports the cost with `PostExec`, which settles the call. A request ID makes a command safe to
-//! retry. A nonce is a number that a session may use for only one allowed call. A guard is a set of
-//! limits, and a halt is an engaged kill switch.
+//! retry.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,7 @@
 //! Tests a cluster in which one node's clock is wrong.
 //!
-//! Log time is the cluster's time, as stored in the Raft log. It must follow the correct clocks, so
-//! that nothing expires early and time does not freeze. The node with the wrong clock must not
-//! remain the leader.
+//! Log time must follow the correct clocks, so that nothing expires early and time does not freeze.
+//! The node with the wrong clock must not remain the leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Tests membership changes, failover and the recovery of lagging nodes in a simulated cluster.
 //!
 //! A learner is a member that receives the log but does not vote. To keep the log growing, a client
-//! repeatedly engages and releases a halt (the kill switch).
+//! repeatedly engages and releases a halt.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};

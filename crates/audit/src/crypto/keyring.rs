@@ -4,8 +4,8 @@
 //! with one trusted key and learn the others from the log. A retired key remains in the ring,
 //! because its earlier signatures must still verify.
 //!
-//! A chain is one cluster's audit log, and a sequence number is the position of an entry in it. A
-//! rotation replaces a key with a new one, and must be signed by the old key.
+//! A sequence number is the position of an entry in an audit chain. A rotation replaces a key with
+//! a new one, and must be signed by the old key.
 
 use std::collections::BTreeMap;
 

@@ -4,9 +4,8 @@
 //! tlog-cosignature. The latter covers *cosignatures*, with which an external witness endorses a
 //! checkpoint.
 //!
-//! A checkpoint is a signed statement of the audit log's length and Merkle root. A signature line
-//! consists of an em dash (U+2014), the key's name, and the Base64 encoding of the key hash
-//! followed by the signature.
+//! A signature line consists of an em dash (U+2014), the key's name, and the Base64 encoding of the
+//! key hash followed by the signature.
 
 use std::fmt;
 use std::str::FromStr;

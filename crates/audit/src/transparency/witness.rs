@@ -4,9 +4,8 @@
 //! cosigns a new one only with a consistency proof, so it never endorses a fork or a rollback. The
 //! formats are defined by the [C2SP](https://c2sp.org) specifications tlog-witness and tlog-proof.
 //!
-//! A checkpoint is a signed statement of the audit log's length and Merkle root. A consistency
-//! proof shows that a newer tree only appends to an older one, and an inclusion proof shows that a
-//! tree contains an entry.
+//! A consistency proof shows that a newer tree only appends to an older one, and an inclusion proof
+//! shows that a tree contains an entry.
 
 use std::collections::BTreeSet;
 use std::fmt;

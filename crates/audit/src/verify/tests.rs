@@ -1,7 +1,4 @@
 //! Tests of the audit log verifier, and the sample chain that its submodules share.
-//!
-//! A *seal* contains the signature for a range of entries. A *checkpoint* is a signed statement of
-//! the log's length and Merkle root.
 
 use haltgate_decision::value::time::Timestamp;
 use haltgate_decision::verdict::Verdict;

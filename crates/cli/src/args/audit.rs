@@ -1,9 +1,8 @@
 //! Arguments of `audit`, `witness` and `explain`.
 //!
 //! The audit log is a chain of entries that are linked by hashes and signed by the nodes. Its chain
-//! ID identifies it. A checkpoint is a signed statement of the log's size and Merkle root. A
-//! witness is an external service that co-signs a checkpoint only if it extends the previous one.
-//! C2SP is the project that specifies the proof and witness formats.
+//! ID identifies it. A witness is an external service that co-signs a checkpoint only if it extends
+//! the previous one. C2SP is the project that specifies the proof and witness formats.
 
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;

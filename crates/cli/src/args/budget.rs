@@ -1,8 +1,4 @@
 //! Arguments of `budget`.
-//!
-//! An account is the budget of an organization, an agent, a guard or a session, and its scope is
-//! its name, such as `org/acme`. A guard is a set of limits and policy rules for a group of
-//! sessions.
 
 use clap::{Args, Subcommand};
 use haltgate_decision::Period;

@@ -1,10 +1,9 @@
 //! Arguments of `guard`, `policy`, `check` and `breakers`.
 //!
-//! A guard is a set of limits and policy rules, and its scope names what it applies to. An agent
-//! inherits the settings of the `ceiling`, the `default` guard and its organization's guard. A
-//! guard's tool catalog describes the tools and assigns inspectors to their
-//! parameters. An inspector analyzes one kind of parameter, such as a shell command. A circuit
-//! breaker stops a session that is stuck in a loop.
+//! An agent inherits the settings of the `ceiling`, the `default` guard and its organization's
+//! guard. A guard's tool catalog describes the tools and assigns inspectors to their parameters. An
+//! inspector analyzes one kind of parameter, such as a shell command. A circuit breaker stops a
+//! session that is stuck in a loop.
 
 use std::path::PathBuf;
 

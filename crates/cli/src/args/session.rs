@@ -1,8 +1,7 @@
 //! Arguments of `session`.
 //!
-//! A session is one run of an agent, and its guards are the sets of limits and policy rules that
-//! apply to it. Its circuit breaker trips, and then denies all calls, if the agent loops or fails
-//! repeatedly. A hold is budget that is reserved for an allowed call until its cost is reported.
+//! A session's circuit breaker trips, and then denies all calls, if the agent loops or fails
+//! repeatedly.
 
 use std::time::Duration;
 

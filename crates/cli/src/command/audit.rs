@@ -2,8 +2,8 @@
 //! `export`.
 //!
 //! Audit entries have consecutive sequence numbers that start at 1. The leader signs them shortly
-//! after they are written, and the signature of a range of entries is called a seal. A checkpoint
-//! is a signed statement of the log's size. This file uses it only to learn that size.
+//! after they are written, and the signature of a range of entries is called a seal. This file uses
+//! a checkpoint only to learn the log's size.
 
 use std::collections::VecDeque;
 use std::io::Write as _;

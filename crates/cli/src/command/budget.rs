@@ -1,10 +1,6 @@
 //! `haltgate budget`: manages budget accounts, meters and allocations.
 //!
-//! - An account is the budget of an organization, an agent, a guard (a set of limits for a group of
-//!   sessions) or a session. Its scope is its name, such as `org/acme`.
-//! - A meter is a limit on an account's cost, tokens or calls per calendar period.
-//! - An allocation is a part of an account's budget that is reserved for one guard.
-//! - The held amount is reserved for allocations and for calls whose cost is not reported yet.
+//! The held amount is reserved for allocations and for calls whose cost is not reported yet.
 
 use haltgate_client::request_id;
 use haltgate_decision::NanoUsd;

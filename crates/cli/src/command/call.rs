@@ -1,9 +1,8 @@
 //! `haltgate call`: sends one PreExec request and reports the verdict as the exit status.
 //!
-//! PreExec is the RPC that an agent sends before it calls a tool. The verdict is ALLOW, DENY or
-//! HITL (human in the loop), which means that the call needs approval. The request ID is an
-//! idempotency key for retries, and the nonce is a number that prevents an allowed call from being
-//! replayed.
+//! The verdict is ALLOW, DENY or HITL (human in the loop), which means that the call needs
+//! approval. The request ID is an idempotency key for retries, and the nonce is a number that
+//! prevents an allowed call from being replayed.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,9 +1,8 @@
 //! `haltgate guard`: reads and writes guards, in the TOML format that `show` prints and `put`
 //! accepts.
 //!
-//! A guard is a set of limits and policy rules, and its scope names what it applies to, such as
-//! `org/acme`. A guard stores only the settings that its author set, and inherits the others from
-//! the guards above it. The effective settings of a scope are the result.
+//! A guard stores only the settings that its author set, and inherits the others from the guards
+//! above it. The effective settings of a scope are the result.
 
 mod bundle;
 pub mod files;

@@ -3,9 +3,8 @@
 //! Engaging the kill switch creates a halt, which stops the agents in a scope such as `org/acme`. A
 //! drill is a self-test that halts only a test session and sends a probe call through each node.
 //!
-//! The halt epoch is a counter that each change increments. A node has confirmed a change when it
-//! reports that it has applied that epoch, and the output claims success on every node only if all
-//! have confirmed.
+//! A node has confirmed a change when it reports that it has applied the change's halt epoch, and
+//! the output claims success on every node only if all have confirmed.
 
 mod all_contexts;
 mod circuits;

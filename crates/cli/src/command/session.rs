@@ -1,8 +1,6 @@
 //! `haltgate session`: lists, inspects and controls agent sessions.
 //!
-//! A session is one run of an agent. Its guards are the sets of limits and policy rules that apply
-//! to it, and its labels record what kinds of data it has read. It is charged to several budget
-//! accounts, which can have meters (limits per calendar period).
+//! A session is charged to several budget accounts, which can have meters.
 //!
 //! A session's circuit breaker trips if the agent loops. The trip can also latch the agent or a
 //! guard, which blocks other sessions until an operator resets it.

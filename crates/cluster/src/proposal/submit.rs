@@ -5,8 +5,8 @@
 //! the caller's deadline. A command is forwarded at most once per attempt: a node that receives a
 //! forwarded command and is not the leader rejects it.
 //!
-//! The principal is the identity that issued the command. A call is an agent's request to run a
-//! tool (`Command::PreExec`). A leader is isolated if it cannot reach a quorum.
+//! A call is an agent's request to run a tool (`Command::PreExec`). A leader is isolated if it
+//! cannot reach a quorum.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,7 @@
 //! Lists budget accounts, and lets operators change their limits and adjust their spending.
 //!
-//! An account is the budget of one scope, such as the organization `org/acme`. Money is on hold
-//! while it is reserved for an allowed call whose actual cost has not been reported. An allocation
-//! is a part of an account's budget that is set aside for one group of agents.
+//! Money is on hold while it is reserved for an allowed call whose actual cost has not been
+//! reported.
 
 use axum::response::Response;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;

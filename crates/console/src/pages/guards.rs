@@ -1,7 +1,4 @@
 //! Lists guards, and renders the effective settings of a scope.
-//!
-//! A guard is a set of limits and policy rules. Its scope names the agents to which it applies,
-//! such as `org/acme` for a whole organization.
 
 use axum::response::Response;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;

@@ -1,8 +1,7 @@
 //! Engages and releases the kill switch, and shows which nodes have confirmed each active halt.
 //!
-//! A halt is an engaged kill switch. Its scope names the agents that it stops, such as `org/acme`
-//! or `global`. Every change increments a counter, the halt epoch, and a node has confirmed a
-//! change once it has applied that epoch.
+//! Every change increments the halt epoch, and a node has confirmed a change once it has applied
+//! that epoch.
 
 use axum::response::Response;
 use futures::FutureExt as _;

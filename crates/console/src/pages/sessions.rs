@@ -1,8 +1,8 @@
 //! Lists sessions, and finds them by name.
 //!
-//! A session is one task or conversation of an agent, and its name is the session key that the
-//! agent chose. The list normally comes from the search index, which includes ended sessions. The
-//! status filters read the cluster's current state instead.
+//! A session's name is the session key that the agent chose. The list normally comes from the
+//! search index, which includes ended sessions. The status filters read the cluster's current state
+//! instead.
 
 use std::collections::BTreeMap;
 

@@ -7,7 +7,7 @@
 //! There are five detectors. Two count strict repeats, and one counts calls that were made before.
 //! The other two ignore the arguments: one counts failures, and the other counts calls whose
 //! outcome was not reported. If a detector matches, the built-in rule Q6 denies the call. The
-//! thresholds come from the session's guard, which is its set of limits and policy rules.
+//! thresholds come from the session's guard.
 //!
 //! Agents report their own results, so they could report false ones to avoid detection. An agent
 //! that invents a different result each time is still stopped by `max_repeats_any_result`.

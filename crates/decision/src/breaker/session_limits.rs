@@ -1,10 +1,9 @@
 //! Timeouts, rate limits, call count limits and probabilistic denial for a session.
 //!
-//! A session is one run of an agent, and its limits are configured in a guard (a set of limits and
-//! policy rules). SP/1.0, the published protocol that Haltgate implements, describes most of these
-//! limits, but its conformance tests do not cover them. Section 9 of
-//! `docs/internals/specification.md` defines them. Codes such as Q3 identify the
-//! [built-in rule](crate::Rule) that enforces a limit.
+//! A session's limits are configured in a guard. SP/1.0, the published protocol that Haltgate
+//! implements, describes most of these limits, but its conformance tests do not cover them. Section
+//! 9 of `docs/internals/specification.md` defines them. Codes such as Q3 identify the [built-in
+//! rule](crate::Rule) that enforces a limit.
 
 use minicbor::{Decode, Encode};
 

@@ -1,10 +1,8 @@
 //! Circuit breaker settings, and the detectors for streaks, retry storms, cycles and error rates.
 //!
-//! A guard is a set of limits and policy rules for a session. When the session's circuit breaker
-//! *trips*, all of its calls are denied until an operator resets it. A *streak* is a run of
-//! consecutive calls to one tool, a *retry storm* is many calls to one tool without progress, and a
-//! *cycle* is a sequence of calls that repeats. A *result-aware* detector does not count a call as
-//! a repeat if its result has changed.
+//! A *streak* is a run of consecutive calls to one tool, a *retry storm* is many calls to one tool
+//! without progress, and a *cycle* is a sequence of calls that repeats. A *result-aware* detector
+//! does not count a call as a repeat if its result has changed.
 //!
 //! These detectors are disabled in the default guard, which uses only the result-aware detectors in
 //! [`loops`](super::loops). Each detector examines the current call and the session's recent

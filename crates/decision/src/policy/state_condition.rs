@@ -1,7 +1,6 @@
 //! The `given` conditions of a policy rule, which test session labels and tool metadata.
 //!
-//! A label is a counted mark that earlier calls left on a session, such as `untrusted`. The tool
-//! metadata comes from the tool catalog, in which operators describe each tool.
+//! The tool metadata comes from the tool catalog, in which operators describe each tool.
 //!
 //! The state machine evaluates them at the call's position in the Raft log, so they see the labels
 //! from all earlier calls.

@@ -2,8 +2,6 @@
 //! SP/1.0 reference implementation, and 1,500 call sequences evaluated by AgentBrake (another loop
 //! detector).
 //!
-//! SP/1.0 is the published protocol that Haltgate implements.
-//!
 //! The files are not in this repository, so the tests are ignored by default. To run them, set
 //! `HALTGATE_CONFORMANCE` to the directory that contains the files and pass `--ignored`.
 //! The suite `vectors` selects them by the prefix `published_`.

@@ -1,9 +1,8 @@
 //! Tests the decision function against the 29 published test vectors of the SP/1.0 protocol and its
 //! revision SP/1.0.1, including their 58 digests.
 //!
-//! SP/1.0 is the protocol that Haltgate implements. A vector, also called a fixture, is a JSON
-//! object with a configuration, a session state, a tool call and the expected result. The verdict
-//! `Hitl` means that a human must approve the call.
+//! A vector, also called a fixture, is a JSON object with a configuration, a session state, a tool
+//! call and the expected result. The verdict `Hitl` means that a human must approve the call.
 //!
 //! The vectors are © 2026 Dante Bullock. The SP/1.0 fixtures are licensed under CC BY 4.0, and the
 //! SP/1.0.1 file under Apache-2.0. `sp1_vectors.txt` describes how they were reformatted.

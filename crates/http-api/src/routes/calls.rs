@@ -4,9 +4,8 @@
 //! approver edits the arguments, the edited call is the *successor*. An ALLOW reserves part of the
 //! budget as a *hold*, and reporting the outcome *settles* it by charging the actual cost.
 //!
-//! A *guard* is a set of limits and policy rules, a *meter* is a usage limit per calendar period,
-//! and a *halt* is an engaged kill switch. Each operation has two routes: one finds the session by
-//! the `session_key` in the body, and the other takes the session ID from the path.
+//! Each operation has two routes: one finds the session by the `session_key` in the body, and the
+//! other takes the session ID from the path.
 
 use std::collections::HashMap;
 use std::mem::take;

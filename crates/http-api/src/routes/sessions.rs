@@ -1,8 +1,6 @@
 //! Opens, reads and ends sessions, and receives their heartbeats.
 //!
-//! A session tracks one run of an agent. Its *guard* is the set of limits and policy rules that
-//! applies to it. A *halt* is an engaged kill switch, and a *hold* is the budget that is reserved
-//! for an allowed call until its outcome is reported.
+//! A session tracks one run of an agent.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,5 +1,4 @@
-//! Redeems and verifies tickets. A ticket is a signed, single-use authorization to execute one
-//! call.
+//! Redeems and verifies tickets.
 
 use axum::Json;
 use base64ct::{Base64, Encoding as _};

@@ -12,8 +12,6 @@
 //!
 //! The leader serves organizations round-robin, so each organization has its own queue and is shed
 //! independently.
-//!
-//! PreExec is the RPC with which an agent asks whether it may call a tool.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -4,9 +4,9 @@
 //! measures how long each node takes to deny a call. [`self_test`] runs the same steps on a
 //! discarded copy of the local state, and a node is not ready unless it passes.
 //!
-//! A halt is an engaged kill switch. The probe session belongs to a reserved organization, so the
-//! halt stops no real agent. The halt epoch counts kill switch changes, and shows whether a node
-//! has applied the halt.
+//! The probe session belongs to a reserved organization, so the
+//! [halt](haltgate_state_machine::row::Halt) stops no real agent. The halt epoch counts kill switch
+//! changes, and shows whether a node has applied the halt.
 
 use std::collections::HashMap;
 use std::sync::Arc;

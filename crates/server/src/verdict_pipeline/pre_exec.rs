@@ -1,13 +1,14 @@
 //! Handles a PreExec request, from admission to the response.
 //!
 //! Unary calls, streamed calls and the HTTP API all use [`pre_exec`]. It parses the request,
-//! applies the rate limits, evaluates the policy rules and commits the call through Raft. A halt
-//! can be engaged between the commit and the response, which is a time-of-check to time-of-use
-//! (TOCTOU) race, so the kill switch is checked again immediately before an ALLOW is sent.
+//! applies the rate limits, evaluates the policy rules and commits the call through Raft. A
+//! [halt](haltgate_state_machine::row::Halt) can be engaged between the commit and the response,
+//! which is a time-of-check to time-of-use (TOCTOU) race, so the kill switch is checked again
+//! immediately before an ALLOW is sent.
 //!
 //! An agent sends a PreExec request to ask whether it may call a tool. The verdict is ALLOW, DENY
-//! or HITL (human approval is required). A halt is an engaged kill switch, and the emergency stop
-//! is a separate kill switch for this node alone.
+//! or HITL (human approval is required). Unlike a halt, the emergency stop applies to this node
+//! alone.
 //!
 //! The futures of rarely used steps are boxed. Otherwise, they would enlarge the future of every
 //! call, which is copied when it is moved.

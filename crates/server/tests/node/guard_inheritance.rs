@@ -1,7 +1,7 @@
 //! Tests how the guards of a session combine, through the gRPC API.
 //!
-//! A guard is a set of limits and policy rules. A lower guard inherits what higher guards set, and
-//! can only tighten it. A guard in observe mode has no effect on what is enforced.
+//! A lower guard inherits what higher guards set, and can only tighten it. A guard in observe mode
+//! has no effect on what is enforced.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 

@@ -1,5 +1,4 @@
-//! End-to-end tests of guards. A guard is a set of limits and policy rules for agents, and guards
-//! form a hierarchy.
+//! End-to-end tests of guards. Guards form a hierarchy.
 //!
 //! The tests cover policy rules, tool allowlists, shared budgets and the `Guards.Check` RPC, which
 //! predicts a verdict without making a call.

@@ -2,9 +2,9 @@
 //! incomplete requests must neither starve other clients nor fill the log.
 //!
 //! An agent calls the PreExec RPC to get a verdict before a tool call, and PostExec to report the
-//! outcome. A halt is an engaged kill switch, which operators must be able to engage under any
-//! load. Identities that start with `org/` belong to a tenant, and those that start with `cluster/`
-//! belong to the operators of the cluster.
+//! outcome. Operators must be able to engage a halt under any load. Identities that start with
+//! `org/` belong to a tenant, and those that start with `cluster/` belong to the operators of the
+//! cluster.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 

@@ -1,5 +1,4 @@
-//! Tests the limits that a caller supplies for its own run, through the HTTP API. A run consists of
-//! all sessions that an agent opens with the same session key.
+//! Tests the limits that a caller supplies for its own run, through the HTTP API.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 

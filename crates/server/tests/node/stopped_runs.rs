@@ -1,8 +1,8 @@
 //! Tests that an agent cannot get around a stop through any protocol, and that revoking a user
 //! cancels what that user left pending.
 //!
-//! A run consists of all sessions that an agent opens with the same session key. The golden scripts
-//! of the state machine cover expiry, deletion and restores, which need control over the clock.
+//! The golden scripts of the state machine cover expiry, deletion and restores, which need control
+//! over the clock.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 

@@ -1,11 +1,7 @@
-//! Finds the ancestors of a guard that is being written, and checks the guard against them.
+//! Finds the ancestors of a [guard](crate::Guard) that is being written, and checks the guard
+//! against them.
 //!
-//! A guard is a set of limits and policy rules. A named guard is one that sessions register under
-//! by name, and it can have a parent. The ceiling is the cluster operator's guard, which applies to
-//! every session. A policy key is a public key that a guard lists in order to require signatures on
-//! changes. A label is a mark on a session that policy rules can test, for example that it has read
-//! untrusted data. A signal is a finding from inspecting a call's parameters, such as
-//! `sql.drop_table`.
+//! A policy key is a public key that a guard lists in order to require signatures on changes.
 
 use std::collections::BTreeSet;
 

@@ -1,11 +1,10 @@
-//! The guard path of a session, and the effective guard that results from it.
+//! The [guard path](crate::GuardPath) of a session, and the effective guard that results from it.
 //!
-//! A guard is a set of limits and policy rules, and a session's guard path is the list of all
-//! guards that apply to it. From the highest to the lowest, these are the ceiling (the cluster
-//! operator's guard for all tenants), the default guard, the organization's guard, the agent's
-//! guard, and the named guard that the session registered under. Each is preceded by its ancestors.
-//! The limits that the caller supplied for the session's run come last, followed by the guard of
-//! each delegation from the root down to the session.
+//! From the highest to the lowest, the [guards](crate::Guard) on the path are the ceiling, the
+//! default guard, the organization's guard, the agent's guard, and the named guard that the session
+//! registered under. Each is preceded by its ancestors. The limits that the caller supplied for the
+//! session's run come last, followed by the guard of each delegation from the root down to the
+//! session.
 //!
 //! The effective guard combines the settings of the guards that are enforced (section 9 of the
 //! specification). A guard in observe mode has no part in it.

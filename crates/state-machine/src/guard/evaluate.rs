@@ -5,13 +5,9 @@
 //! command. The state machine then builds a [`RuleEvaluation`], which adds the conditions that
 //! depend on replicated state, such as the session's labels.
 //!
-//! INVARIANT: a guard in observe mode never affects an enforced guard. The enforced guards are
-//! evaluated without its catalog, and it cannot add a label that one of their rules tests.
-//!
-//! A guard is a set of limits and policy rules. A session's guard path is the list of all guards
-//! that apply to it. The ceiling is the cluster operator's guard, which applies to every session. A
-//! guard in observe mode only records what it would deny. A label is a mark on a session that
-//! policy rules can test, for example that it has read untrusted data.
+//! INVARIANT: a [guard](crate::Guard) in observe mode never affects an enforced guard. The enforced
+//! guards are evaluated without its catalog, and it cannot add a label that one of their rules
+//! tests.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;

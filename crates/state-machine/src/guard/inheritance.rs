@@ -1,4 +1,5 @@
-//! Combines the settings of the guards that apply to a session (section 9 of the specification).
+//! Combines the settings of the [guards](crate::Guard) that apply to a session (section 9 of the
+//! specification).
 //!
 //! The guards are visited from the highest to the lowest. The first guard that sets a setting
 //! replaces its default, and later guards can only make it stricter. A guard that omits a setting
@@ -10,9 +11,6 @@
 //! that could weaken it ([`protected_settings`]), and cannot turn its denials into approval
 //! requests ([`denying_rules`]). A new setting that can weaken another one must be added to these
 //! functions.
-//!
-//! A guard is a set of limits and policy rules. A named guard is one that sessions register under
-//! by name. The ceiling is the cluster operator's guard, which applies to every session.
 
 use haltgate_decision::policy::Effect;
 use haltgate_decision::{HitlRule, NanoUsd, Rule, RuleSet};

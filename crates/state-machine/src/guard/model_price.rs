@@ -1,7 +1,7 @@
-//! Chooses the price of a model's tokens from the guards and the price table.
+//! Chooses the price of a model's tokens from the [guards](crate::Guard) and the price table.
 //!
-//! A guard is a set of limits and policy rules. The price table is not replicated, so a command
-//! carries what the table of the proposing node says, as a [`Quote`].
+//! The price table is not replicated, so a command carries what the table of the proposing node
+//! says, as a [`Quote`].
 //!
 //! The operator's price is one that a cluster-wide user wrote into a guard, and otherwise the
 //! table's. A tenant can only raise it, because it could otherwise spend more than the budget that

@@ -7,9 +7,6 @@
 //! Registering again adds to the limits. Single values are tightened in the run's first guard.
 //! Lists, such as the rules and the tool catalog, cannot be merged without the risk that one list
 //! weakens another, so a new list goes into a further guard. These guards are called layers.
-//!
-//! A guard is a set of limits and policy rules. A run consists of all sessions that an agent opens
-//! with the same session key.
 
 use std::collections::BTreeSet;
 

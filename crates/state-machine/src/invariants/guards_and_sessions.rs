@@ -1,10 +1,8 @@
-//! Invariants of guard trees, the account paths of holds, session counts, labels, halts and timers.
+//! Invariants of [guard](crate::Guard) trees, the account paths of [holds](crate::row::Hold),
+//! session counts, labels, halts and timers.
 //!
-//! A guard is a set of limits and policy rules. Guards form trees through their parents. A hold is
-//! the budget that is reserved for an allowed call until its actual cost is reported. A halt is an
-//! engaged kill switch. A drain is a halt that only refuses new sessions. The halt epoch is a
-//! cluster-wide counter that increases with every change to a halt or a revocation. A label is a
-//! mark on a session that policy rules can test, for example that it has read untrusted data.
+//! Guards form trees through their parents. A drain is a [halt](crate::row::Halt) that only refuses
+//! new sessions.
 //!
 //! A scope state counts the open and the tripped sessions of an organization, agent or named guard.
 //! For an agent, it also has a membership for each guard, which counts the agent's sessions under

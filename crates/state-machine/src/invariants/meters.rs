@@ -1,9 +1,8 @@
-//! Invariants of allocations and meters (property I14 in `docs/internals/specification.md`).
+//! Invariants of [allocations](crate::row::account::Allocation) and meters (property I14 in
+//! `docs/internals/specification.md`).
 //!
-//! An allocation is an account whose budget is reserved from another account, which is called its
-//! source. A meter limits an account's cost, tokens or calls per calendar period. A hold is the
-//! budget that is reserved for an allowed call until its actual cost is reported. A hold also
-//! reserves an amount on each meter that counts the call.
+//! A [hold](crate::row::Hold) reserves an amount on each [meter](crate::row::meter::Meter) that
+//! counts the call.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,6 @@
 //! Invariants of runs and of pending actions.
 //!
-//! A run consists of all sessions that an agent opens with the same session key. A pending action
-//! is something that a user has done and that revoking the user would cancel.
+//! A pending action is something that a user has done and that revoking the user would cancel.
 
 use std::collections::BTreeSet;
 

@@ -6,10 +6,6 @@
 //! For example, allocating $30 of an organization's $100 leaves $70 available to others. If the
 //! guard's sessions spend $10 and the allocation is then returned, the organization is charged $10
 //! and has $90 available.
-//!
-//! A guard is a set of limits and policy rules. A named guard is one that sessions register under
-//! by name, and it can have a parent. An open hold is budget that is reserved for a call that is
-//! still running. A cluster operator is a caller that belongs to no organization.
 
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{Limit, NanoUsd};

@@ -3,10 +3,6 @@
 //! The command has no arguments. Timers are rows that are ordered by time, so every replica finds
 //! the same ones. Each command does a bounded amount of work, and its reply shows the leader
 //! whether more remains.
-//!
-//! Log time is the cluster's clock, which the leader writes into each Raft log entry. A hold is the
-//! budget that is reserved for an allowed call until its actual cost is reported. A meter limits an
-//! account's cost, tokens or calls per calendar period.
 
 use haltgate_decision::Timestamp;
 

@@ -1,14 +1,11 @@
 //! Engages and releases the kill switch (section 13 of the specification).
 //!
-//! An engaged kill switch is called a halt. From the least to the most strict, its mode refuses new
-//! sessions (drain), requires approval for all calls (pause), or denies all calls (halt). Each
-//! scope has one halt row, so engaging a scope again updates that row. All sessions of a run
-//! share one halt row, whichever of them a command names. The audit entries record the scope as the
-//! user gave it.
+//! From the least to the most strict, a halt's mode refuses new sessions (drain), requires approval
+//! for all calls (pause), or denies all calls (halt). Each scope has one halt row, so engaging a
+//! scope again updates that row. All sessions of a run share one halt row, whichever of them a
+//! command names. The audit entries record the scope as the user gave it.
 //!
-//! A scope names what something applies to, such as `org/acme` for an organization. The halt epoch
-//! is a cluster-wide counter that increases with every change to a halt or a revocation. Under the
-//! two-person rule, two different users must request a release.
+//! Under the two-person rule, two different users must request a release.
 
 use haltgate_audit::{Detail, Entry, Kind};
 

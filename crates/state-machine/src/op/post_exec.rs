@@ -13,10 +13,6 @@
 //! results in a warning, and the cost is still recorded. A report is refused if it matches no
 //! unsettled call. A report that the tool paused or never started is ignored if another attempt
 //! received the call's ALLOW.
-//!
-//! A guard is a set of limits and policy rules. A session's guard path is the list of all guards
-//! that apply to it. A meter limits an account's cost, tokens or calls per calendar period. A label
-//! is a mark on a session that policy rules can test, for example that it has read untrusted data.
 
 use std::collections::BTreeSet;
 

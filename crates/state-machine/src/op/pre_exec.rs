@@ -18,12 +18,6 @@
 //!   Such a call is stored as `Phase::DeniedRetryable`. All other denials are final.
 //!
 //! Names such as `Rule::R5` are the specification's names for the built-in rules.
-//!
-//! A guard is a set of limits and policy rules. A session's guard path is the list of all guards
-//! that apply to it. A guard in observe mode only records what it would deny. A meter limits an
-//! account's cost, tokens or calls per calendar period. A nonce is a number that only one allowed
-//! call of a session can use, which prevents replays. A label is a mark on a session that policy
-//! rules can test, for example that it has read untrusted data.
 
 use haltgate_audit::Entry;
 use haltgate_audit::facts::Bytes;

@@ -1,17 +1,10 @@
-//! Creates, replaces or deletes one guard, or a bundle of guards atomically. A guard is a set of
-//! limits and policy rules.
+//! Creates, replaces or deletes one guard, or a bundle of [guards](crate::Guard) atomically.
 //!
 //! A guard is deleted by writing [`Guard::deletion`] in its place, so a deletion is authorized,
 //! signed and audited like any other change.
 //!
 //! A guard is validated when it is written. Every call reads the current guards, so a change
 //! applies to existing sessions from the next command on.
-//!
-//! A named guard is one that sessions register under by name, and it can have a parent. The ceiling
-//! is the cluster operator's guard, which applies to every session. A tenant is a caller that
-//! belongs to an organization, and a cluster operator is one that does not. A halt is an engaged
-//! kill switch. A label is a mark on a session that policy rules can test, for example that it has
-//! read untrusted data.
 
 use std::collections::BTreeSet;
 

@@ -1,11 +1,8 @@
 //! Handles Register, which opens a session, resumes one by its ID, or finds one by its session key
 //! (section 14 of the specification).
 //!
-//! A guard is a set of limits and policy rules. A named guard is one that sessions register under
-//! by name, and it can have a parent. A session's guard path is the list of all guards that apply
-//! to it. The effective guard combines the settings of those that are enforced. A halt is an
-//! engaged kill switch. A session is stale if it has sent no recent call or heartbeat. A session
-//! trips when its circuit breaker opens, and its calls are then denied until an operator resets it.
+//! The effective guard combines the settings of the enforced guards on the
+//! [guard path](crate::GuardPath). A session is stale if it has sent no recent call or heartbeat.
 
 pub(crate) mod delegate;
 mod worker;

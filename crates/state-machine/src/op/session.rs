@@ -1,11 +1,8 @@
 //! The commands that act on existing sessions: an agent's heartbeats and its request to end a
 //! session, and an operator's actions on sessions, their labels and their circuit breakers.
 //!
-//! A session trips when its circuit breaker opens, and its calls are then denied until an operator
-//! resets it. A label is a mark on a session that policy rules can test, for example that it has
-//! read untrusted data. A session is stale if it has sent no recent call or heartbeat. A cluster
-//! operator is a caller that belongs to no organization. In a reply, the sequence number 0 means
-//! that the command wrote no audit entry.
+//! A session is stale if it has sent no recent call or heartbeat. In a reply, the sequence number 0
+//! means that the command wrote no audit entry.
 
 use haltgate_audit::detail::LabelCount;
 use haltgate_audit::{Detail, Entry, Kind};

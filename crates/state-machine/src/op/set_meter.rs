@@ -1,8 +1,5 @@
 //! Sets or removes a meter, which limits an account's cost, tokens or calls per calendar period
 //! (section 11.1 of the specification).
-//!
-//! A tenant is a caller that belongs to an organization, and a cluster operator is one that does
-//! not. A hold is the amount that is reserved for a call that is still running.
 
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::Timestamp;

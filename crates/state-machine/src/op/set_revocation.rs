@@ -1,8 +1,7 @@
 //! Revokes or reinstates an identity or certificate.
 //!
 //! A revocation key names what is revoked: an identity such as `org/acme/agent/bot-1` or `node/3`,
-//! a certificate's serial number (`serial/...`), or a public key (`spki/...`). A tenant is a caller
-//! that belongs to an organization, and a cluster operator is one that does not.
+//! a certificate's serial number (`serial/...`), or a public key (`spki/...`).
 //!
 //! The change increments the halt epoch, the counter that nodes already watch for kill switch
 //! changes. That is how they notice it.

@@ -1,7 +1,4 @@
 //! Queries over accounts and their holds.
-//!
-//! An account is the budget of an organization, an agent, a named guard or a session. A hold is the
-//! budget that is reserved for an allowed call until its actual cost is reported.
 
 use std::ops::ControlFlow;
 

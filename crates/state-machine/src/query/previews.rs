@@ -1,8 +1,7 @@
 //! Dry runs of the commands that change guards and delete accounts.
 //!
-//! A guard is a set of limits and policy rules, and a guard path is the list of all guards that
-//! apply to a session. A dry run performs the same checks as its command, except those of
-//! signatures, and writes nothing.
+//! A dry run performs the same checks as its command, except those of signatures, and writes
+//! nothing.
 
 use std::collections::BTreeSet;
 

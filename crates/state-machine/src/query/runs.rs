@@ -1,7 +1,7 @@
 //! Queries for runs, which outlive their sessions.
 //!
-//! A run consists of all sessions that an agent opens with the same session key. It is stopped if
-//! it has a halt, an operator's pause or a tripped circuit breaker.
+//! A [run](crate::row::Run) is stopped if it has a halt, an operator's pause or a tripped circuit
+//! breaker.
 
 use std::ops::ControlFlow;
 

@@ -1,8 +1,4 @@
 //! Budget accounts and allocations (section 11 of the specification).
-//!
-//! A hold is the budget that is reserved for an allowed call until its actual cost is reported. An
-//! allocation is an account whose budget is reserved from another account, which is called its
-//! source. A named guard is a set of limits that a group of sessions runs under.
 
 use haltgate_decision::{Limit, NanoUsd};
 

@@ -1,11 +1,9 @@
 //! Holds, which reserve budget for allowed calls (section 11 of the specification).
 //!
 //! A hold is created when a call is allowed. It is settled, which means replaced by a charge, when
-//! the agent reports the actual cost or the hold expires. A meter limits an account's cost, tokens
-//! or calls per calendar period. An allocation is an account whose budget is reserved from another
-//! account, which is called its source. Returning an allocation gives its remaining budget and its
-//! holds back to the source. Log time is the cluster's clock, which the leader writes into each
-//! Raft log entry.
+//! the agent reports the actual cost or the hold expires. Returning an
+//! [allocation](crate::row::account::Allocation) gives its remaining budget and its holds back to
+//! its source account.
 
 use haltgate_decision::{NanoUsd, Timestamp};
 

@@ -1,11 +1,7 @@
 //! The stored state of a call, which is used to answer retries and to settle it.
 //!
-//! A hold is the budget that is reserved for an allowed call until its actual cost is reported.
-//! Settling a hold replaces it with a charge. An agent requests a verdict with PreExec, and later
-//! sends a report with the call's cost. Partial reports can precede the final one. A nonce is a
-//! number that only one allowed call of a session can use, which prevents replays. A ticket is a
-//! single-use authorization to run an allowed call. A label is a mark on a session that policy
-//! rules can test, for example that it has read untrusted data.
+//! An agent requests a verdict with PreExec, and later sends a report with the call's cost. Partial
+//! reports can precede the final one.
 
 use haltgate_decision::{ApprovalId, AttemptToken, Digest, NanoUsd, RequestId, ToolName};
 

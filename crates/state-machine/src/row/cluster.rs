@@ -1,9 +1,7 @@
 //! The two singleton rows: the cluster-wide state and the head of the audit chain.
 //!
-//! The audit chain is the audit log, whose entries are linked by hashes. Log time is the cluster's
-//! clock, which the leader writes into each Raft log entry. A halt is an engaged kill switch, and a
-//! revocation blocks an identity or certificate. A restore creates a new cluster from a backup and
-//! starts a new chain.
+//! A revocation blocks an identity or certificate. A restore creates a new cluster from a backup
+//! and starts a new audit chain.
 
 use std::collections::BTreeSet;
 

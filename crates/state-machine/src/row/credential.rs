@@ -1,9 +1,8 @@
 //! Credentials other than certificates: API keys, service tokens, and console links and sessions.
 //!
 //! The console is the web interface for users. A sidecar is a proxy that may act as several agents
-//! of one organization. Log time is the cluster's clock, which the leader writes into each Raft log
-//! entry. A revocation key is a name under which a certificate can be revoked, such as its serial
-//! number.
+//! of one organization. A revocation key is a name under which a certificate can be revoked, such
+//! as its serial number.
 
 use haltgate_decision::{CredentialId, Digest, DurationNs, Timestamp};
 

@@ -1,18 +1,8 @@
 //! Guards, which are the limits and policy rules that a session runs under (section 9 of the
 //! specification).
 //!
-//! A guard stores only the settings that its author set. Several guards can apply to one session.
-//! They form its guard path, and `guard::inheritance` combines their settings. A named guard is one
-//! that sessions register under by name, and it can have a parent. The ceiling is the cluster
-//! operator's guard, which applies to every session.
-//!
-//! A hold is the budget that is reserved for an allowed call until its actual cost is reported. A
-//! meter limits an account's cost, tokens or calls per calendar period. A session trips when its
-//! circuit breaker opens, and its calls are then denied until an operator resets it. A ticket is a
-//! single-use authorization to run an allowed call. A label is a mark on a session that policy
-//! rules can test, for example that it has read untrusted data. Log time is the cluster's clock,
-//! which the leader writes into each Raft log entry. SP/1.0 is the published protocol that Haltgate
-//! implements and extends.
+//! A [guard](crate::Guard) stores only the settings that its author set. Several guards can apply
+//! to one session. They form its guard path, and `guard::inheritance` combines their settings.
 
 use haltgate_decision::RuleSet;
 use haltgate_decision::breaker::session_limits::Rate;

@@ -1,12 +1,7 @@
 //! The state of the kill switch at one scope (section 13 of the specification).
 //!
-//! An engaged kill switch is called a halt. Its mode determines whether it denies calls, requires
-//! approval for them (pause), or only refuses new sessions (drain). Every change increments a
-//! cluster-wide counter, the halt epoch.
-//!
-//! A scope names what something applies to, such as `org/acme` for an organization. Log time is the
-//! cluster's clock, which the leader writes into each Raft log entry. A tenant is a caller that
-//! belongs to an organization, and a cluster operator is one that does not.
+//! A halt's mode determines whether it denies calls, requires approval for them (pause), or only
+//! refuses new sessions (drain). Every change increments a cluster-wide counter, the halt epoch.
 
 use haltgate_audit::signed_command::user_name;
 use haltgate_decision::{DurationNs, HaltMode, Timestamp};
@@ -17,7 +12,8 @@ pub const SECOND_APPROVAL_TIMEOUT: DurationNs = DurationNs::from_secs(3600);
 pub const HALT_HISTORY_MAX: usize = 32;
 
 haltgate_decision::stored! {
-    /// The kill switch at one scope. The row remains after a release, for its history and epoch.
+    /// The kill switch at one scope, which is called a halt while it is engaged. The row remains
+    /// after a release, for its history and epoch.
     pub struct Halt {
         /// Whether the halt is in effect.
         0 engaged: bool,

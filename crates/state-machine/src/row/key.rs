@@ -1,10 +1,6 @@
 //! Row keys, including timers.
 //!
-//! A guard is a set of limits and policy rules. A halt is an engaged kill switch. A drain is a halt
-//! that only refuses new sessions. A hold is the budget that is reserved for an allowed call until
-//! its actual cost is reported. A meter limits an account's cost, tokens or calls per calendar
-//! period. A seal is a signature over a range of audit entries. Log time is the cluster's
-//! clock, which the leader writes into each Raft log entry.
+//! A drain is a [halt](crate::row::Halt) that only refuses new sessions.
 
 use haltgate_decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};
 

@@ -2,9 +2,6 @@
 //! specification).
 //!
 //! Meters are stored in their account's row, so checking them needs no additional read.
-//!
-//! A hold is the budget that is reserved for an allowed call until its actual cost is reported. A
-//! tenant is a caller that belongs to an organization, and a cluster operator is one that does not.
 
 use std::fmt;
 
@@ -50,7 +47,8 @@ haltgate_decision::string_enum! {
 }
 
 haltgate_decision::stored! {
-    /// The settings of a meter.
+    /// The settings of a meter, which limits an account's cost, tokens, calls or the total of an
+    /// argument per calendar period.
     pub struct Meter {
         /// The name, which is unique within the account.
         0 name: MeterName,

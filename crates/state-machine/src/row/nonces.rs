@@ -1,9 +1,8 @@
 //! The nonces that a session has used, stored as a sparse bitmap.
-//!
-//! A nonce is a number that only one allowed call of a session can use, which prevents replays.
 
 haltgate_decision::stored! {
-    /// A block of 256 consecutive nonces.
+    /// A block of 256 consecutive nonces. A nonce identifies one attempt to execute a call. A
+    /// session can use it for only one allowed call, which prevents replays.
     #[derive(Copy, Default)]
     pub struct Nonces {
         /// One bit per nonce, which is set if the nonce has been used.

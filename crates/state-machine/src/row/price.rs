@@ -1,9 +1,8 @@
 //! Price tables for calls whose cost is not given. An unlisted tool or model has a default price,
 //! so it is never free by omission.
 //!
-//! The tables are part of a guard, which is a set of limits and policy rules. To hold an amount is
-//! to reserve it for a call until the actual cost is reported. `NanoUsd` counts billionths of a US
-//! dollar.
+//! The tables are part of a [guard](crate::Guard). To hold an amount is to reserve it for a call
+//! until the actual cost is reported. `NanoUsd` counts billionths of a US dollar.
 
 use haltgate_decision::{ModelAliases, NanoUsd, Pattern, ToolName, ToolPattern};
 

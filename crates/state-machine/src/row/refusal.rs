@@ -6,11 +6,6 @@
 //!
 //! The message of an [`AccessError`] is also written to the audit log, where it is hashed. Changing
 //! one therefore needs a new [state machine version](crate::version).
-//!
-//! A guard is a set of limits and policy rules. A halt is an engaged kill switch. A meter limits an
-//! account's cost, tokens or calls per calendar period. A label is a mark on a session that policy
-//! rules can test, for example that it has read untrusted data. A cluster operator is a caller that
-//! belongs to no organization.
 
 use haltgate_audit::signed_command::CommandKind;
 use haltgate_decision::{

@@ -1,13 +1,4 @@
 //! The replies to commands. They are among the row types because they are stored for retries.
-//!
-//! A guard is a set of limits and policy rules. A report is the PostExec request in which an agent
-//! states the cost and outcome of a call. A hold is the budget that is reserved for an allowed call
-//! until its actual cost is reported. An allocation is an account whose budget is reserved from
-//! another account, which is called its source. A halt is an engaged kill switch. The halt epoch is
-//! a cluster-wide counter that increases with every change to a halt or a revocation. A ticket is a
-//! single-use authorization to run an allowed call. Log time is the cluster's clock, which the
-//! leader writes into each Raft log entry. HITL (human in the loop) is the verdict that requires
-//! approval.
 
 use haltgate_decision::session_labels::Findings;
 use haltgate_decision::{

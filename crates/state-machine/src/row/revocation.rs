@@ -1,7 +1,6 @@
 //! Revocations, which reject certificates that are otherwise valid.
 //!
-//! A revocation lasts until a user reinstates the identity or certificate. Log time is the
-//! cluster's clock, which the leader writes into each Raft log entry.
+//! A revocation lasts until a user reinstates the identity or certificate.
 
 use haltgate_decision::Timestamp;
 

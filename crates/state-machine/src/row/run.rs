@@ -1,10 +1,10 @@
 //! Runs, which carry stops and labels from one session to the next (section 14 of the
 //! specification).
 //!
-//! A run consists of all sessions that an agent opens with the same session key. At most one of
-//! them is open at a time. An agent can end its session whenever it likes, so anything that must
-//! restrain it is stored with the run: a halt, an operator's pause, a tripped circuit breaker, the
-//! labels and the limits that the caller supplied. The first three are called stops.
+//! At most one session of a [`Run`] is open at a time. An agent can end its session whenever it
+//! likes, so anything that must restrain it is stored with the run: a halt, an operator's pause, a
+//! tripped circuit breaker, the labels and the limits that the caller supplied. The first three are
+//! called stops.
 //!
 //! The open session has a copy of the pause and the trip, and owns the labels, so that deciding a
 //! call does not need to read the run's row.
@@ -45,7 +45,8 @@ pub(crate) const WORKER_KEY_PREFIX: &str = "delegated:";
 const EARLIER_SESSIONS_MAX: usize = 8;
 
 haltgate_decision::stored! {
-    /// The state that outlives the sessions of one run.
+    /// The state that outlives the sessions of one run. A run consists of all sessions that an
+    /// agent opens with the same session key.
     #[derive(Default)]
     pub struct Run {
         /// The latest session, whose row may have been deleted. It is `None` if the run was halted

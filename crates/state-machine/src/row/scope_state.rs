@@ -8,10 +8,6 @@
 //! A scope is latched in two cases. Either a tripped session still exists and tripped after the
 //! scope's last reset (`tripped` exceeds `unlatched`), or such a session has been deleted and its
 //! trip was saved in `latch`.
-//!
-//! A guard is a set of limits and policy rules. A named guard is one that sessions register under
-//! by name, and it can have a parent. A halt is an engaged kill switch. A label is a mark on a
-//! session that policy rules can test, for example that it has read untrusted data.
 
 use std::collections::BTreeMap;
 

@@ -1,13 +1,5 @@
 //! Sessions, with their counters, circuit breaker state and pending calls (section 14 of the
 //! specification).
-//!
-//! A guard is a set of limits and policy rules. A session trips when its circuit breaker opens, and
-//! its calls are then denied until an operator resets it. A session key is a name that a client
-//! chooses, so that it can find its session without storing the ID. A ticket is a single-use
-//! authorization to run an allowed call. A label is a mark on a session that policy rules can test,
-//! for example that it has read untrusted data. Log time is the cluster's clock, which the leader
-//! writes into each Raft log entry. SP/1.0 is the published protocol that Haltgate implements and
-//! extends.
 
 use std::collections::BTreeMap;
 
@@ -380,7 +372,8 @@ haltgate_decision::stored! {
         3 Stale,
     }
 
-    /// The trip of a circuit breaker. Only the first trip is stored.
+    /// The opening of a session's circuit breaker, which denies the session's calls until an
+    /// operator resets it. Only the first trip is stored.
     pub struct Trip {
         /// The reason for the trip.
         0 reason: Reason,

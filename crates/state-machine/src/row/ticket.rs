@@ -1,11 +1,7 @@
 //! Tickets, which are single-use authorizations that accompany an ALLOW (section 21 of the
 //! specification).
 //!
-//! The program that runs the tool redeems the ticket first, which succeeds at most once. A guard is
-//! a set of limits and policy rules. A halt is an engaged kill switch. The halt epoch is a
-//! cluster-wide counter that increases with every change to a halt or a revocation. A trip is the
-//! opening of a session's circuit breaker. Log time is the cluster's clock, which the leader writes
-//! into each Raft log entry.
+//! The program that runs the tool redeems the ticket first, which succeeds at most once.
 
 use haltgate_decision::{Digest, SessionId, Timestamp, ToolName};
 

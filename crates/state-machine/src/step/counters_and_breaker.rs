@@ -8,9 +8,7 @@
 //! `CallHistory::recent`. Result-aware loop detection, which also considers what the calls
 //! returned, has its own state in `CallHistory::loop_state`. Each subagent has its own history.
 //!
-//! A guard is the set of limits that applies to the session, and its `breakers` are the settings of
-//! the detectors. A report is the PostExec request in which an agent states the cost and outcome of
-//! a call.
+//! The `breakers` of the session's [guard](crate::Guard) are the settings of the detectors.
 
 use std::collections::BTreeSet;
 

@@ -7,11 +7,8 @@
 //! R4 allows a call only if it has that nonce and digest. If the approver edited the parameters,
 //! the edited call is called the successor, and has its own nonce and digest.
 //!
-//! A nonce is a number that only one allowed call of a session can use, which prevents replays. A
-//! guard is a set of limits and policy rules. A session's guard path is the list of all guards that
-//! apply to it. The effective guard combines the settings of those that are enforced. A guard in
-//! observe mode only records what it would deny. A hold is the budget that is reserved for an
-//! allowed call until its actual cost is reported.
+//! The effective guard combines the settings of the enforced guards on the
+//! [guard path](crate::GuardPath).
 
 use haltgate_audit::facts::{Bytes, CallMetadata, DecisionInputs};
 use haltgate_decision::breaker::session_limits::{timed_out, total_calls_reached};

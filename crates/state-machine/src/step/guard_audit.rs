@@ -1,12 +1,11 @@
 //! Writes guard bodies to the audit log.
 //!
 //! Verdicts refer to guards by digest, so an auditor needs each guard's body. A body is normally
-//! recorded when the guard is written. A restore starts a new audit chain, so it records all
-//! existing guards again, in batches.
+//! recorded when the [guard](crate::Guard) is written. A restore starts a new audit chain, so it
+//! records all existing guards again, in batches.
 //!
-//! A guard is a set of limits and policy rules. Its body is the encoding of its settings, and its
-//! digest is the hash of the body. A restore creates a new cluster from a backup. The ceiling is
-//! the cluster operator's guard, which applies to every session.
+//! A guard's body is the encoding of its settings, and its digest is the hash of the body. A
+//! restore creates a new cluster from a backup.
 
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::Digest;

@@ -1,9 +1,8 @@
 //! Changes to the kill switch that several commands and timers share (section 13 of the
 //! specification).
 //!
-//! A halt is an engaged kill switch. A drain is a halt that only refuses new sessions, and it is
-//! the only kind that can expire. The halt epoch is a cluster-wide counter that increases with
-//! every change to a halt or a revocation.
+//! A drain is a [halt](crate::row::Halt) that only refuses new sessions, and it is the only kind
+//! that can expire.
 
 use haltgate_audit::{Detail, Entry, Kind};
 

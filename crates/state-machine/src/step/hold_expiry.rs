@@ -1,4 +1,4 @@
-//! Settles the hold (the reserved budget) of a call whose cost was not reported before the hold
+//! Settles the [hold](crate::row::Hold) of a call whose cost was not reported before the hold
 //! expired or the session ended.
 
 use haltgate_audit::facts::{CostSource, Map as _, Usage};

@@ -1,12 +1,11 @@
 //! Adds labels to sessions. A label is a taint mark that policy rules can test, for example to
-//! record that a session has read untrusted content. If a guard sets `label_hold`, the labels also
-//! apply to the agent's other sessions for that duration.
+//! record that a session has read untrusted content. If a [guard](crate::Guard) sets `label_hold`,
+//! the labels also apply to the agent's other sessions for that duration.
 //!
 //! INVARIANT: nothing in this module removes a label from a session (property I13 in the
 //! specification).
 //!
-//! A guard is a set of limits and policy rules. A session's guard path is the list of all guards
-//! that apply to it. A label on an agent is called retained, and has its own expiry time.
+//! A label on an agent is called retained, and has its own expiry time.
 
 use haltgate_decision::{AgentId, DurationNs, Keyword, Labels, OrganizationId};
 

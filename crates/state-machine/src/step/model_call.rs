@@ -1,9 +1,8 @@
 //! Chooses the output limit of a model call, so that its highest possible cost fits every limit
 //! (section 11.3 of the specification).
 //!
-//! The choice is made in the command that takes the hold, which is the budget that is reserved for
-//! an allowed call until its actual cost is reported. Concurrent calls therefore cannot together
-//! reserve more than is left, on whichever nodes they arrive.
+//! The choice is made in the command that takes the [hold](crate::row::Hold). Concurrent calls
+//! therefore cannot together reserve more than is left, on whichever nodes they arrive.
 
 use haltgate_decision::facts::{Mode, Shortfall};
 use haltgate_decision::{Decision, NanoUsd, Reason, Rule};

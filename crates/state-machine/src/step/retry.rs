@@ -4,9 +4,6 @@
 //! kill switch has been engaged. An ALLOW is therefore repeated only if [`Stops::check_start`] permits
 //! it, and if no change to the guards stops the call. Throughout this module, `earlier` is the call's
 //! stored row.
-//!
-//! HITL is the verdict that requires human approval. A halt is an engaged kill switch. A nonce is a
-//! number that only one allowed call of a session can use, which prevents replays.
 
 use haltgate_audit::Entry;
 use haltgate_audit::facts::DecisionInputs;

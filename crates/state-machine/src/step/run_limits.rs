@@ -5,9 +5,7 @@
 //! spend of the earlier sessions, including their open holds. If a call of an earlier session is
 //! settled later, the difference is added to that account, or to the run if no session is open.
 //!
-//! A run consists of all sessions that an agent opens with the same session key. A guard is a set
-//! of limits and policy rules, and a layer is one of the guards that store a run's limits. A hold
-//! is the budget that is reserved for an allowed call until its actual cost is reported.
+//! A layer is one of the [guards](crate::Guard) that store a run's limits.
 
 use haltgate_audit::Kind;
 use haltgate_decision::{Limit, NanoUsd};

@@ -1,7 +1,6 @@
 //! Carries stops and labels between the sessions of a run (section 14 of the specification).
 //!
-//! A run consists of all sessions that an agent opens with the same session key. A stop is a halt,
-//! an operator's pause or a tripped circuit breaker.
+//! A stop is a halt, an operator's pause or a tripped circuit breaker.
 //!
 //! INVARIANT: only a user's command removes a stop from a run, and the row of a stopped run is
 //! never deleted. Every change to a run goes through [`save`], which maintains its timer, its index

@@ -5,13 +5,9 @@
 //! session can have too many holds and rows for one command, so the functions that settle or delete
 //! them take a `limit` and schedule a timer for the rest.
 //!
-//! A hold is the budget that is reserved for an allowed call until its actual cost is reported.
-//! Settling a hold replaces it with a charge. A session key is a name that a client chooses, so
-//! that it can find its session without storing the ID. A session is stale if it has sent no recent
-//! call or heartbeat. A guard is a set of limits and policy rules. A halt is an engaged kill
-//! switch. A session trips when its circuit breaker opens, and its calls are then denied until an
-//! operator resets it. A session's scopes are its organization, its agent and the named guard that
-//! it registered under, each of which counts its sessions.
+//! A session is stale if it has sent no recent call or heartbeat. A session's scopes are its
+//! organization, its agent and the named guard that it registered under, each of which counts its
+//! sessions.
 
 use haltgate_audit::{Entry, Kind};
 use haltgate_decision::{GuardId, RequestId, SessionId, Timestamp};

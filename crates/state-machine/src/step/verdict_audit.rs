@@ -1,7 +1,4 @@
 //! Builds the audit entry of a verdict, and names the scope that blocked a call.
-//!
-//! A scope is a name such as `org/acme` or `org/acme/guard/research`. A guard is a set of limits
-//! and policy rules. A session's guard path is the list of all guards that apply to it.
 
 use haltgate_audit::facts::Bytes;
 use haltgate_audit::{Entry, Kind};

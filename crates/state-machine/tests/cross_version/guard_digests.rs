@@ -1,4 +1,4 @@
-//! Tests that the digest of a guard (a set of limits and policy rules) is stable.
+//! Tests that the digest of a guard is stable.
 
 use haltgate_state_machine::Guard;
 

@@ -1,5 +1,4 @@
-//! Tests that a restored cluster writes each guard (a set of limits and policy rules) to its new
-//! audit log.
+//! Tests that a restored cluster writes each guard to its new audit log.
 
 use haltgate_audit::Entry;
 use haltgate_decision::Timestamp;

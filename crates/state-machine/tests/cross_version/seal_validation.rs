@@ -1,4 +1,4 @@
-//! Tests the validation of seals. A seal contains the signature for a range of audit entries.
+//! Tests the validation of seals.
 
 use haltgate_audit::{Signer, seal};
 use haltgate_state_machine::command::RegisterKey;

@@ -1,4 +1,4 @@
-//! Tests the replies that are stored for retries of a command that engages a halt (a kill switch).
+//! Tests the replies that are stored for retries of a command that engages a halt.
 
 use haltgate_state_machine::command::{Engage, Request};
 use haltgate_state_machine::row::{HaltMode, Row, StoredReply};

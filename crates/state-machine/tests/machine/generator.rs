@@ -2,11 +2,6 @@
 //!
 //! A step refers to sessions, approvals and holds by index. The generator resolves each index
 //! against the current state, so that most commands refer to objects that exist.
-//!
-//! A guard is a set of limits and policy rules. A hold is the budget that is reserved for an
-//! allowed call until its actual cost is reported. A nonce is a number that only one allowed call
-//! of a session can use, which prevents replays. A ticket is a single-use authorization to run an
-//! allowed call.
 
 use std::collections::BTreeMap;
 

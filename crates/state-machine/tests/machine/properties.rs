@@ -2,8 +2,7 @@
 //! after each batch. The commands use a small set of names so that they often affect the same rows.
 //!
 //! A step is a randomly generated action that becomes a command. `guard` is the index of the sample
-//! limits and rules that the cluster starts with. A hold is the budget that is reserved for an
-//! allowed call until its actual cost is reported. A halt is an engaged kill switch.
+//! limits and rules that the cluster starts with.
 
 mod harness;
 mod oracle;

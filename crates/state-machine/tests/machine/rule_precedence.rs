@@ -5,8 +5,6 @@
 //! `PRECEDENCE` shows each ID next to its reason code, which says what the rule checks. For
 //! example, K1 is the kill switch (`run_halted`), and R5b is a call that costs more than the
 //! remaining budget (`budget_overrun`).
-//!
-//! A guard is a set of limits and policy rules. HITL is the verdict that requires human approval.
 
 mod fixture;
 

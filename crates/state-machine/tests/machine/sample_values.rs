@@ -1,10 +1,5 @@
 //! The fixed sets of principals, scopes, guards, arguments and request IDs that random steps choose
 //! from.
-//!
-//! A principal is an authenticated caller. A scope names what something applies to, such as
-//! `org/acme` for an organization. A guard is a set of limits and policy rules. A meter limits an
-//! account's cost, tokens or calls per calendar period. A label is a mark on a session that policy
-//! rules can test, for example that it has read untrusted data.
 
 use haltgate_decision::Keyword;
 use haltgate_decision::RuleSet;

@@ -5,10 +5,6 @@
 //! After every command, the runner also checks that the invariants in `haltgate_state_machine::invariants` hold,
 //! that the audit entries form a valid chain and can be replayed, and that log time has not moved
 //! backward. It also checks that the usage totals equal the sums over the audit log.
-//!
-//! A guard is a set of limits and policy rules. A halt is an engaged kill switch. A seal is a
-//! signature over a range of audit entries. Log time is the cluster's clock, which the leader
-//! writes into each Raft log entry.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -5,8 +5,7 @@
 //! signature and records it in the audit log, so that an auditor can verify it again in an export.
 //! The cluster's trust store (`authorities`) lists the CAs that may issue these certificates.
 //!
-//! Log time is the cluster's monotonic clock, which is stored in the Raft log. In these tests, the
-//! cluster ID is `chain`.
+//! In these tests, the cluster ID is `chain`.
 
 mod service_tokens;
 mod test_ca;

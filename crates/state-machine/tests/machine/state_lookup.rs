@@ -1,9 +1,6 @@
 //! Looks up the approvals, holds and halts that steps refer to, and builds commands for them.
 //!
-//! A step is a randomly generated action of a property test. A hold is the budget that is reserved
-//! for an allowed call until its actual cost is reported. A halt is an engaged kill switch. A guard
-//! is a set of limits and policy rules. A seal is a signature over a range of audit
-//! entries.
+//! A step is a randomly generated action of a property test.
 
 use haltgate_audit::{Entry, Seal, Signer};
 use haltgate_decision::params::json::Value;

@@ -1,12 +1,6 @@
 //! Defines the steps of the property tests and the proptest strategies that generate them. The
 //! strategies use few names, small amounts, and boundary values for times and call numbers, so that
 //! steps often interact.
-//!
-//! A guard is a set of limits and policy rules. A hold is the budget that is reserved for an
-//! allowed call until its actual cost is reported. A meter limits an account's cost, tokens or
-//! calls per calendar period. A seal is a signature over a range of audit entries. A nonce
-//! is a number that only one allowed call of a session can use, which prevents replays. Log time is
-//! the cluster's clock, which the leader writes into each Raft log entry.
 
 use haltgate_state_machine::command::SessionAction;
 use haltgate_state_machine::row::HaltMode;

@@ -1,5 +1,5 @@
-//! The history: a separate database for old audit entries and their seals. A seal contains the
-//! signature of a range of entries. The entries are stored in compressed blocks.
+//! The history: a separate database for old audit entries and their seals. The entries are stored
+//! in compressed blocks.
 //!
 //! Moving sealed entries out of the state keeps the state and its snapshots small. Each node moves
 //! and prunes its entries independently.

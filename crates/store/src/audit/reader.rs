@@ -1,9 +1,9 @@
 //! Reads the audit log across the state, which has the recent entries, and the history.
 //!
-//! Entries are numbered from 1. A seal contains the signature of a range of entries. A node that
-//! has installed a snapshot may lack some old entries until it has fetched (backfilled) them from a
-//! peer. A read that starts in such a gap fails with `NotBackfilled`, and a read that runs into one
-//! returns the part before it. A read of an entry that has been pruned fails with `Pruned`.
+//! Entries are numbered from 1. A node that has installed a snapshot may lack some old entries
+//! until it has fetched (backfilled) them from a peer. A read that starts in such a gap fails with
+//! `NotBackfilled`, and a read that runs into one returns the part before it. A read of an entry
+//! that has been pruned fails with `Pruned`.
 
 use std::sync::Arc;
 

@@ -5,9 +5,6 @@
 //! variant that has no trailing comment. `scripts/test/chaos` searches for the others. Their
 //! comments give the scenario that must fail, and a regular expression that its failure message
 //! must match.
-//!
-//! A halt is an engaged kill switch, and a nonce is a number that prevents a call from being
-//! replayed. A latch is a tripped circuit breaker that stays open until an operator resets it.
 
 use haltgate_state_machine::row::Row;
 

@@ -1,4 +1,4 @@
-//! A negative lookup cache for guard (policy) and halt (kill switch) rows.
+//! A negative lookup cache for [guard](haltgate_state_machine::Guard) and halt rows.
 //!
 //! Deciding one call looks up about eight guard and halt keys, and most of them do not exist. This
 //! filter keeps the set of existing keys in memory, so that a miss does not read from disk.

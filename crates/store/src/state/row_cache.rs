@@ -3,9 +3,8 @@
 //! The cache also remembers that a row does not exist. Rows that belong to a single call are not
 //! cached, because there are many of them and they are read again at most once.
 //!
-//! A row is one record of the replicated state. Two more caches serve particular kinds of rows:
-//! `TimerCache` for scheduled work, and `KeyFilter` for guards (policies) and halts (kill
-//! switches).
+//! Two more caches serve particular kinds of rows: `TimerCache` for scheduled work, and `KeyFilter`
+//! for [guards](haltgate_state_machine::Guard) and halts.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Conversion for `Guards.Check`, which evaluates a hypothetical call without changing any state.
 //!
-//! A guard is a set of limits and policy rules. The call is evaluated as a PreExec request, which
-//! is the request that an agent sends to ask whether it may call a tool.
+//! The call is evaluated as a PreExec request, which is the request that an agent sends to ask
+//! whether it may call a tool.
 
 use haltgate_decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, SessionId};
 use haltgate_state_machine::guard::evaluate::RuleEvaluation;

@@ -1,8 +1,8 @@
 //! Explains the settings that apply to a scope, and compares them before and after a change.
 //!
-//! A guard is a set of limits and policy rules, and a guard path is the list of all guards that
-//! apply to a session. Some settings are *merged* into one value for the whole path. The others,
-//! such as the policy rules, apply separately for each guard, and are reported item by item.
+//! Some settings are *merged* into one value for the whole guard path. The others, such as the
+//! policy rules, apply separately for each [guard](haltgate_state_machine::Guard), and are reported
+//! item by item.
 //!
 //! Keys and values are rendered through the guard file format, so a new setting needs no code here.
 

@@ -1,7 +1,4 @@
 //! Guard bundles, which write several guards atomically and may carry a signature over all of them.
-//!
-//! A guard is a set of limits and policy rules. Its scope, such as `org/acme`, names what it
-//! applies to.
 
 use haltgate_state_machine::command::{BUNDLE_GUARDS_MAX, Principal, PutBundle};
 use haltgate_state_machine::{Guard, GuardScope};

@@ -1,10 +1,11 @@
 //! Status messages about halts, which the CLI and the console share.
 //!
 //! An operator must not believe that agents are stopped before they are. These messages therefore
-//! report a scope as stopped on every node only after every node has confirmed the halt.
+//! report a scope as stopped on every node only after every node has confirmed the
+//! [halt](haltgate_state_machine::row::Halt).
 //!
-//! A halt is an engaged kill switch. It applies to a scope, such as an organization, and has one of
-//! three modes. From strongest to weakest, they are `halt`, `pause` and `drain`.
+//! A halt applies to a scope, such as an organization, and has one of three modes. From strongest
+//! to weakest, they are `halt`, `pause` and `drain`.
 
 use crate::proto::haltgate::admin::v1::{HaltMode, NodeHaltEpoch};
 

@@ -1,5 +1,4 @@
-//! Conversion of the messages about runs. A run consists of all sessions that an agent opens with
-//! the same session key.
+//! Conversion of the messages about runs.
 
 use haltgate_state_machine::row::Run;
 use haltgate_state_machine::{RunId, Scope};

@@ -1,7 +1,4 @@
 //! Conversion of labels and signals to and from protobuf messages.
-//!
-//! A label marks a session that has handled a certain kind of data, as in taint tracking. A signal
-//! is a risk that was detected in the arguments of a call.
 
 use std::collections::{BTreeSet, HashMap};
 

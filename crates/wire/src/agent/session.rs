@@ -1,8 +1,7 @@
 //! Conversion of a session to a `shackle.v1.SessionState` message.
 //!
-//! A session is one run of an agent. Its guard, which is a set of limits, may restrict the number
-//! of calls to each tool in a fixed period of time, called a window. A trip is the event that
-//! opened the session's circuit breaker.
+//! A session's [guard](haltgate_state_machine::Guard) may restrict the number of calls to each tool
+//! in a fixed period of time, called a window.
 
 use std::collections::HashMap;
 

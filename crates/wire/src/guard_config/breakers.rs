@@ -1,8 +1,7 @@
 //! Conversion of a guard's breakers, which detect loops, retry storms and high error rates.
 //!
-//! A guard is a set of limits and policy rules. A retry storm is a series of frequent calls to one
-//! tool that make no progress, and a cycle is a repeating sequence of calls. The `Breakers` message
-//! in `shackle.proto` documents each field.
+//! A retry storm is a series of frequent calls to one tool that make no progress, and a cycle is a
+//! repeating sequence of calls. The `Breakers` message in `shackle.proto` documents each field.
 
 use haltgate_decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
 use haltgate_decision::{Breakers, Loops};

@@ -4,10 +4,9 @@
 //! This module also converts tool types, and the `given` section of a policy rule, which tests the
 //! catalog and the session's labels.
 //!
-//! A guard is a set of limits and policy rules. Each entry of its catalog is a `ToolFact`. A *sink*
-//! is a class of side effect that a tool can have, such as `write` or `spend`. A *label* marks a
-//! session that has, for example, read untrusted data. In the `Setting` trait, `read` parses a
-//! message field and `write` produces one.
+//! Each entry of a guard's catalog is a `ToolFact`. A *sink* is a class of side effect that a tool
+//! can have, such as `write` or `spend`. In the `Setting` trait, `read` parses a message field and
+//! `write` produces one.
 
 use haltgate_decision::policy::{LabelTest, PATH_MAX, Prerequisite, StateCondition, TEXT_MAX};
 use haltgate_decision::tool_catalog::{

@@ -1,5 +1,5 @@
-//! Parses the limits that a caller supplies for its own run. They have the form of a guard, which
-//! is a set of limits and policy rules, but only the settings that cannot loosen anything.
+//! Parses the limits that a caller supplies for its own run. They have the form of a
+//! [guard](haltgate_state_machine::Guard), but only the settings that cannot loosen anything.
 
 use std::borrow::Cow;
 

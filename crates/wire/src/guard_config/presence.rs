@@ -1,7 +1,7 @@
 //! Distinguishes the fields that a guard's author set from those that the author omitted.
 //!
-//! A guard is a set of limits and policy rules. It inherits an omitted setting, whereas a setting
-//! that is present applies even if it has the default value.
+//! A [guard](haltgate_state_machine::Guard) inherits an omitted setting, whereas a setting that is
+//! present applies even if it has the default value.
 
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, reject};

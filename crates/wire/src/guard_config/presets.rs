@@ -40,6 +40,7 @@ const FILES: [(&str, &[&str]); 9] = [
 /// The presets that each give a different verdict for an unknown call.
 const EXCLUSIVE: [&str; 3] = ["solo", "team", "repo"];
 
+/// The presets by name. A preset is a built-in guard that other guards can extend.
 static PRESETS: LazyLock<Vec<(&str, GuardConfig)>> = LazyLock::new(|| {
     #[expect(clippy::expect_used, reason = "the files are built in, and tests parse them")]
     let parse = |text: &&str| toml::from_str(text).expect("a preset should be a valid guard file");

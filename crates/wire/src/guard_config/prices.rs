@@ -1,8 +1,8 @@
 //! Conversion of a guard's price tables and per-tool overrides.
 //!
-//! A guard is a set of limits and policy rules. Its price tables give the cost of tools and of
-//! model tokens, and an override sets limits for particular tools. In the `Setting` trait, `read`
-//! parses message fields and `write` produces them.
+//! A guard's price tables give the cost of tools and of model tokens, and an override sets limits
+//! for particular tools. In the `Setting` trait, `read` parses message fields and `write` produces
+//! them.
 
 use haltgate_state_machine::ToolLimit;
 use haltgate_state_machine::row::price::{ModelPrice, Prices, TokenPrice, ToolPrice};

@@ -1,10 +1,9 @@
 //! Conversion of a guard's policy rules, including their predicates and expressions.
 //!
-//! A guard is a set of limits and policy rules. A rule has conditions that select tool calls, and
-//! an effect: it denies the call, asks for approval, only records a note, or sets a cost. The
-//! conditions test the tool name (`tools`), the call's tags (`tags`), its arguments (`when` and
-//! `expr`), risks that were detected in the arguments (`signals`), and the session and the tool
-//! catalog (`given`).
+//! A rule has conditions that select tool calls, and an effect: it denies the call, asks for
+//! approval, only records a note, or sets a cost. The conditions test the tool name (`tools`), the
+//! call's tags (`tags`), its arguments (`when` and `expr`), risks that were detected in the
+//! arguments (`signals`), and the session and the tool catalog (`given`).
 
 use haltgate_decision::RuleId;
 use haltgate_decision::params::json::Value;

@@ -3,9 +3,6 @@
 //! [`Setting`] is implemented once for each combination of a domain type and a protobuf type. For
 //! example, `Setting<u32> for Option<DurationNs>` converts a number of seconds. Each implementation
 //! defines the unit, and the meaning of a zero or absent value.
-//!
-//! A guard is a set of limits and policy rules for agents. HITL (human in the loop) means that a
-//! call requires approval.
 
 use haltgate_decision::RuleSet;
 use haltgate_decision::breaker::session_limits::Rate;

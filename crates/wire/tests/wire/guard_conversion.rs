@@ -1,7 +1,5 @@
 //! Tests that a guard converts without loss between its protobuf message, its TOML or JSON file and
 //! its domain type, and that invalid guards are rejected.
-//!
-//! A guard is a set of limits and policy rules for agents.
 
 use haltgate_decision::RuleSet;
 use haltgate_decision::breaker::session_limits::Rate;

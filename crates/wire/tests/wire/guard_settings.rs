@@ -5,8 +5,7 @@
 //! limit, that a smaller value is tighter, and that `true` is tighter. Any other setting needs an
 //! entry in `values`.
 //!
-//! A guard is a set of limits and policy rules for agents. Its breakers are the detectors for loops
-//! and repeated failures.
+//! A guard's breakers are the detectors for loops and repeated failures.
 
 use haltgate_state_machine::{Guard, Setting, SettingSet, ToolLimit};
 use haltgate_wire::guard_config::{effective_config, guard, guard_config, keys};

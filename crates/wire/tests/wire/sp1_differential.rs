@@ -9,12 +9,10 @@
 //! implementation. A published case is skipped if the API would reject it or if rows cannot
 //! represent it.
 //!
-//! PreExec is the command with which an agent asks whether it may call a tool. The verdict is
-//! ALLOW, DENY or HITL (a human must approve the call). The core takes *facts*, which are plain
-//! input values, whereas the state machine reads *rows*, which are the records of its state. A
-//! *nonce* identifies one attempt to execute a call. A *transition* is SP/1.0's description of an
-//! approver's decision, and it is *bound* to a call if it names that call's nonce and parameter
-//! digest.
+//! The verdict is ALLOW, DENY or HITL (a human must approve the call). The core takes *facts*,
+//! which are plain input values, whereas the state machine reads *rows*, which are the records of
+//! its state. A *transition* is SP/1.0's description of an approver's decision, and it is *bound*
+//! to a call if it names that call's nonce and parameter digest.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;

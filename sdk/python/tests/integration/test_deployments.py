@@ -1,7 +1,7 @@
 """Tests the SDK behind real proxies and inside a real application server.
 
 The tests need `nginx` and `tinyproxy` on `PATH` (Debian: nginx-light and tinyproxy-bin), and the
-Python packages gunicorn and gevent. A halt is an engaged kill switch.
+Python packages gunicorn and gevent.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Tests the SDK in processes that fork or are killed.
 
-`dev_node.balance()` returns the spent and the held budget. A hold is the estimate that an allowed
-call reserves until its outcome is reported, and an expired hold is charged in full. The journal is
-a directory in which the SDK stores unsent reports.
+`dev_node.balance()` returns the spent and the held budget. An expired hold is charged in full. The
+journal is a directory in which the SDK stores unsent reports.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Tests approvals that change while an approver is viewing them, and keyboard-only operation.
 
 If an approver edits a call, the original is denied, and the denial contains the edited call as its
-`successor`. Nodes store the parameters of waiting calls in the directory `held`. A halt is an
-engaged kill switch. `script=False` opens a page with JavaScript disabled.
+`successor`. Nodes store the parameters of waiting calls in the directory `held`. `script=False`
+opens a page with JavaScript disabled.
 """
 
 from __future__ import annotations

@@ -2,9 +2,8 @@
 
 Elements are located by their accessible names, as a user would find them.
 
-A halt is an engaged kill switch, and a guard is a set of limits and policy rules. The live region
-is the part of a page that JavaScript keeps up to date. `script` selects whether JavaScript is
-enabled.
+The live region is the part of a page that JavaScript keeps up to date. `script` selects whether
+JavaScript is enabled.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """Tests how the console shows signals, labels and meters.
 
-A signal is a finding about a call's parameters, such as `mail.outside` for an external recipient. A
-label marks a session, for example because it has read untrusted data. A meter limits usage per
-period, and a guard is a set of rules. The guard preset `flow` requires approval if a session with
-the label `untrusted` sends data out.
+The guard preset `flow` requires approval if a session with the label `untrusted` sends data out.
 """
 
 from __future__ import annotations

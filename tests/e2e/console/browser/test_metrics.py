@@ -1,7 +1,6 @@
 """Tests that console sessions, adapter verdicts and drills appear in a node's metrics.
 
-An adapter is an endpoint for a third-party protocol, such as Claude Code's hooks. A drill is a
-self-test of the kill switch.
+An adapter is an endpoint for a third-party protocol, such as Claude Code's hooks.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 //! Tests that a witness cosigns only checkpoints that extend the previous one, and tests of the
 //! text format of inclusion proofs.
-//!
-//! A checkpoint is a signed statement of the audit log's length and Merkle root. A witness is an
-//! external service that adds its own signature to it.
 
 use super::WitnessError::{Inconsistent, Malformed, OtherChain, SizeMismatch, Unsigned};
 use super::{Inclusion, Witness, WitnessError, request};

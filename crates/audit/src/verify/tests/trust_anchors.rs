@@ -3,10 +3,8 @@
 //! A trust anchor is information that the auditor obtained outside the log: a public key, the hash
 //! of the first entry, or a checkpoint.
 //!
-//! A chain is a hash-linked audit log, and its first entry is called the genesis. A seal contains
-//! the signature for a range of audit entries. A checkpoint is a signed statement of the log's
-//! length and hashes. `anchored.to` is the last entry that the anchors authenticate. In these
-//! tests, a chain is an (entries, seals) pair.
+//! The first entry of an audit chain is called the genesis. `anchored.to` is the last entry that
+//! the anchors authenticate. In these tests, a chain is an (entries, seals) pair.
 
 use std::collections::BTreeMap;
 

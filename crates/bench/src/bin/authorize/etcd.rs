@@ -5,8 +5,7 @@
 //! organization account, because every call would conflict on it, so etcd does less work than
 //! Haltgate here.
 //!
-//! A session is one run of an agent, and a nonce is a number that a session may use for only one
-//! allowed call. The data is stored under these keys:
+//! The data is stored under these keys:
 //!
 //! - `s/SESSION` contains the state of a session.
 //! - `n/SESSION/NONCE` exists if the nonce has been used.

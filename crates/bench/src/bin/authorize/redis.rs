@@ -1,9 +1,9 @@
 //! The Redis baseline. One Lua script atomically decides a call, charges the budget and appends an
 //! audit record.
 //!
-//! A session is one run of an agent. The script denies a call if the session's circuit breaker has
-//! tripped, the call reuses a nonce (a single-use number), a budget is exhausted, or the same
-//! parameters occur more than four times in a row. Any denial trips the circuit breaker.
+//! The script denies a call if the session's circuit breaker has tripped, the call reuses a nonce
+//! (a single-use number), a budget is exhausted, or the same parameters occur more than four times
+//! in a row. Any denial trips the circuit breaker.
 
 use haltgate_bench::{Call, Decider, Pool, Verdict};
 use haltgate_decision::Digest;

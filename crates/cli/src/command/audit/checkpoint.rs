@@ -1,11 +1,10 @@
 //! `haltgate audit checkpoint`: fetches a checkpoint, and collects signatures from the nodes and
 //! from external witnesses.
 //!
-//! A checkpoint is a signed statement of the audit log's size and Merkle root. A witness is an
-//! independent service that remembers the last checkpoint that it signed. It signs a new one only
-//! with a consistency proof, which shows that the log has only grown since then. A cluster
-//! therefore cannot rewrite its log, or show different logs to different auditors (a fork), without
-//! being detected.
+//! A witness is an independent service that remembers the last checkpoint that it signed. It signs
+//! a new one only with a consistency proof, which shows that the log has only grown since then. A
+//! cluster therefore cannot rewrite its log, or show different logs to different auditors (a fork),
+//! without being detected.
 
 use futures::future::join_all;
 use haltgate_audit::transparency::merkle::Prover;

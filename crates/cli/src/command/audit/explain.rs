@@ -1,8 +1,7 @@
 //! `haltgate explain`: prints an audit entry with its recorded facts, and recomputes its verdict.
 //!
-//! A verdict is the decision about a tool call, and its facts are the inputs from which it was
-//! computed. A guard is a set of limits and policy rules. An entry that changes a guard contains
-//! the new guard, which is printed instead of the facts.
+//! A verdict's facts are the inputs from which it was computed. An entry that changes a guard
+//! contains the new guard, which is printed instead of the facts.
 
 use std::collections::BTreeMap;
 use std::io::BufReader;

@@ -1,9 +1,8 @@
 //! `haltgate audit prove` and `verify-proof`: Merkle inclusion proofs, which disclose one entry
 //! without revealing the others.
 //!
-//! A checkpoint is a signed statement of the audit log's size and Merkle root. A proof contains a
-//! checkpoint, one entry, and the hashes that lead from that entry to the root. Witnesses are
-//! external services that may have co-signed the checkpoint.
+//! A proof contains a checkpoint, one entry, and the hashes that lead from that entry to the Merkle
+//! root. Witnesses may have co-signed the checkpoint.
 
 use std::fs::File;
 use std::io::BufReader;

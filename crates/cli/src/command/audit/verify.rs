@@ -8,8 +8,7 @@
 //! requires a trust anchor that was stored outside the cluster: public keys, a checkpoint or the
 //! genesis hash.
 //!
-//! A checkpoint is a signed statement of the log's size and Merkle root. The genesis hash is the
-//! hash of the first entry. With `--replay`, each verdict (the decision about a tool call) is also
+//! The genesis hash is the hash of the first entry. With `--replay`, each verdict is also
 //! recomputed from the inputs that its entry records.
 
 use std::io::{BufRead, BufReader, Read as _};

@@ -4,8 +4,8 @@
 //! operators. It co-signs a new checkpoint only with a proof that it extends the stored one, so a
 //! rollback or a fork of the audit log is detected.
 //!
-//! A checkpoint is a signed statement of the audit log's size and Merkle root. Its text form is
-//! called a note. C2SP tlog-witness is the public HTTP protocol for witnesses.
+//! A checkpoint's text form is called a note. C2SP tlog-witness is the public HTTP protocol for
+//! witnesses.
 
 use std::fs::{self, File};
 use std::path::PathBuf;

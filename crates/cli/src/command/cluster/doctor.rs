@@ -1,7 +1,7 @@
 //! `haltgate doctor`: finds latent problems and suggests a command to fix each one.
 //!
 //! It reports everything that `haltgate status` does, and also checks API keys, guards and the
-//! hooks of the coding agents on this machine. A guard is a set of limits and policy rules.
+//! hooks of the coding agents on this machine.
 
 mod catalog;
 

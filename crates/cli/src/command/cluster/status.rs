@@ -5,10 +5,9 @@
 //! and tripped circuit breakers. `haltgate doctor` reports the same problems. A user who belongs
 //! to an organization gets a summary of that organization instead.
 //!
-//! A halt is an engaged kill switch. A circuit breaker trips when an agent loops, and it is latched
-//! if it still blocks the agent or its group of sessions after the session has ended. In a status
-//! response, a `leader_id` of 0 means that no leader is known, `sealed_to` is the last signed audit
-//! entry, and `newest_version` is the newest state machine version that the node supports.
+//! In a status response, a `leader_id` of 0 means that no leader is known, `sealed_to` is the last
+//! signed audit entry, and `newest_version` is the newest state machine version that the node
+//! supports.
 
 mod organization;
 

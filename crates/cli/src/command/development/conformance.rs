@@ -1,7 +1,7 @@
 //! `haltgate conformance run`: checks the decision logic against SP/1.0 test vectors.
 //!
-//! SP/1.0 is the published protocol that Haltgate implements. Each vector gives an input and the
-//! result that the protocol requires. A file without any vectors counts as a failure.
+//! Each vector gives an input and the result that the protocol requires. A file without any vectors
+//! counts as a failure.
 
 use std::path::Path;
 

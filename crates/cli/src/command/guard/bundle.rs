@@ -1,8 +1,7 @@
 //! `haltgate guard bundle`: updates several guards atomically, and signs them offline.
 //!
-//! A guard is a set of limits and policy rules, and a bundle is a list of guards with the scopes
-//! that they apply to. A guard can list public keys in `policy_keys`, and updates must then be
-//! signed with one of those keys.
+//! A bundle is a list of guards with the scopes that they apply to. A guard can list public keys in
+//! `policy_keys`, and updates must then be signed with one of those keys.
 
 use std::path::Path;
 

@@ -1,7 +1,6 @@
 //! Reads guard files and prints presets.
 //!
-//! A guard is a set of limits and policy rules, written in TOML. A preset is a built-in guard that
-//! other guards can extend.
+//! Guards are written in TOML.
 
 use std::path::Path;
 

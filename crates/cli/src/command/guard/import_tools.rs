@@ -1,7 +1,7 @@
 //! `haltgate guard tools import`: drafts tool catalog entries from an MCP server's `tools/list`
 //! response.
 //!
-//! The tool catalog is the part of a guard (a policy file) that describes tools. An entry lists:
+//! The tool catalog is the part of a guard that describes tools. An entry lists:
 //! - the labels that the tool adds to a session, such as `untrusted` after reading external data;
 //! - its sinks, which are its kinds of side effects: `egress`, `write` and `destroy` here;
 //! - the inspectors that analyze its parameters, for example as a shell command or as a URL.

@@ -1,4 +1,4 @@
-//! Prints the effect of a change to guards, which are sets of limits and policy rules.
+//! Prints the effect of a change to guards.
 
 use std::collections::BTreeMap;
 

@@ -2,9 +2,8 @@
 //! cluster.
 //!
 //! An inspector analyzes one kind of tool parameter, such as a shell command, and its findings are
-//! called signals. A guard is a set of policy rules, together with a list of tools that says which
-//! inspector reads which parameter. The command builds a tool call that contains the text, and
-//! evaluates it with a guard.
+//! called signals. A guard's list of tools says which inspector reads which parameter. The command
+//! builds a tool call that contains the text, and evaluates it with a guard.
 
 use haltgate_decision::Signals;
 use haltgate_decision::session_labels::Findings;

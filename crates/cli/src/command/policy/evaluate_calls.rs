@@ -1,6 +1,5 @@
 //! `haltgate policy evaluate`: reports the verdicts that a sequence of calls would get under a
-//! guard, which is a set of limits and policy rules. The calls are evaluated in this process,
-//! without a cluster.
+//! guard. The calls are evaluated in this process, without a cluster.
 
 use std::collections::HashMap;
 use std::collections::btree_map::{BTreeMap, Entry};

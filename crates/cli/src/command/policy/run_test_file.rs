@@ -1,8 +1,7 @@
 //! `haltgate policy test`: runs a file of calls against a guard and compares the verdicts with the
 //! expected ones.
 //!
-//! A guard is a set of limits and policy rules, and a verdict is the decision about a call: ALLOW,
-//! DENY or HITL (approval required). The calls are evaluated in this process, without a cluster.
+//! The calls are evaluated in this process, without a cluster.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};

@@ -4,9 +4,9 @@
 //! [`haltgate_policy_sim::stop_rates`] computes the rates. The text output is in Markdown, because
 //! docs/internals/loop-detection.md contains the same tables.
 //!
-//! A guard is a set of limits, which includes the settings of the breakers (the loop detectors).
-//! Every session is simulated under each mode of `Reporting` and with two tool namings (see
-//! `Corpus`), because both affect what the breakers can detect.
+//! A guard includes the settings of the breakers (the loop detectors). Every session is simulated
+//! under each mode of `Reporting` and with two tool namings (see `Corpus`), because both affect
+//! what the breakers can detect.
 
 use std::fmt;
 use std::path::Path;

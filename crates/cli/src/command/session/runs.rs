@@ -1,7 +1,7 @@
 //! `haltgate session runs` and `haltgate session clear-runs`.
 //!
-//! A run consists of all sessions that an agent opens with the same session key. Its stops (a halt,
-//! a pause or a tripped circuit breaker) and its labels outlive those sessions.
+//! A run's stops (a halt, a pause or a tripped circuit breaker) and its labels outlive its
+//! sessions.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

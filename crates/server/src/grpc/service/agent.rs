@@ -3,8 +3,8 @@
 //!
 //! The session handlers are defined here. The other handlers are re-exported from their modules.
 //!
-//! A session is one run of an agent. The agent opens it with `Register`, asks for a verdict before
-//! each tool call with `PreExec`, and reports the outcome of the call with `PostExec`.
+//! The agent opens a session with `Register`, asks for a verdict before each tool call with
+//! `PreExec`, and reports the outcome of the call with `PostExec`.
 
 mod multiplex;
 

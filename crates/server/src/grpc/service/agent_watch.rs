@@ -3,8 +3,8 @@
 //! Each stream runs a task that reads the current state, sends the differences from the state that
 //! it last sent, and waits for a relevant event.
 //!
-//! A halt is an engaged kill switch, which either denies a session's calls or, in pause mode, makes
-//! them wait for approval. The halt epoch is the cluster's counter of kill switch changes.
+//! A [halt](haltgate_state_machine::row::Halt) either denies a session's calls or, in pause mode,
+//! makes them wait for approval.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,10 +1,4 @@
 //! The `Budgets` service, which manages the accounts of organizations, guards, agents and sessions.
-//!
-//! A hold is budget that is reserved for an allowed call until the agent reports the actual cost. A
-//! meter limits usage per calendar period. An allocation is a part of an account's budget that is
-//! set aside for one guard.
-//!
-//! A guard is a set of limits and policy rules that applies to a group of agents.
 
 use std::sync::Arc;
 

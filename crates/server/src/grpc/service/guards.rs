@@ -1,8 +1,7 @@
 //! The `Guards` service, which stores and tests the limits and policy rules that apply to sessions.
 //!
-//! A guard is one set of such limits and rules, and its scope names the sessions to which it
-//! applies. A bundle is a group of guards that are stored in one command and can be signed
-//! together.
+//! A bundle is a group of [guards](haltgate_state_machine::Guard) that are stored in one command
+//! and can be signed together.
 
 mod simulate;
 

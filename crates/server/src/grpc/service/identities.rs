@@ -2,13 +2,12 @@
 //! command-signing CAs.
 //!
 //! A revocation names its target with a revocation key, which is an identity path, a certificate
-//! serial number or a public key hash. Like a halt, each revocation increments the cluster's halt
-//! epoch counter.
+//! serial number or a public key hash. Like a [halt](haltgate_state_machine::row::Halt), each
+//! revocation increments the cluster's halt epoch counter.
 //!
-//! A halt is an engaged kill switch, and the halt epoch counts kill switch changes. Responses
-//! report the epoch that each node has applied, which shows whether a revocation has reached it.
-//! The command-signing CAs, which the API calls authorities, determine whose signatures on admin
-//! commands are accepted.
+//! Responses report the halt epoch that each node has applied, which shows whether a revocation has
+//! reached it. The command-signing CAs, which the API calls authorities, determine whose signatures
+//! on admin commands are accepted.
 
 use std::sync::Arc;
 

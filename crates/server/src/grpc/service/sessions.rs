@@ -2,11 +2,7 @@
 //! sessions.
 //!
 //! When a session's circuit breaker trips, it can also latch the session's agent or guard. A
-//! latched agent or guard stays blocked until an operator resets it. Labels are taint marks that
-//! record what kind of data a session has handled.
-//!
-//! A session is one run of an agent, and a guard is a set of limits and policy rules for a group of
-//! agents.
+//! latched agent or guard stays blocked until an operator resets it.
 
 use std::sync::Arc;
 

@@ -1,8 +1,7 @@
-//! `Redeem` and `VerifyAuthorization`, which check tickets. A ticket is a signed, single-use
-//! authorization to execute one call.
+//! `Redeem` and `VerifyAuthorization`, which check tickets.
 //!
-//! An agent receives a ticket with an ALLOW verdict. A halt, which is an engaged kill switch,
-//! prevents the ticket from being redeemed.
+//! An agent receives a [ticket](haltgate_state_machine::row::Ticket) with an ALLOW verdict. A
+//! [halt](haltgate_state_machine::row::Halt) prevents the ticket from being redeemed.
 
 use std::sync::Arc;
 

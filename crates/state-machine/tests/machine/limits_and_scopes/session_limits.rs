@@ -1,8 +1,7 @@
 //! Tests the limits on a session's call numbers, tracked tools and counters, the default limits on
 //! the number of sessions, and the validation of a guard's amounts.
 //!
-//! A guard is a set of limits and policy rules. `Reason::WithinThresholds` is the reason for an
-//! ordinary ALLOW.
+//! `Reason::WithinThresholds` is the reason for an ordinary ALLOW.
 
 use haltgate_decision::{Digest, DurationNs, NanoUsd, Reason, ToolName};
 use haltgate_state_machine::command::{Engage, PreExec, PutGuard, Register, SessionAction};

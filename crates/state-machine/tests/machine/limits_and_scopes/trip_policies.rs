@@ -1,9 +1,6 @@
 //! Tests which denials trip a session's circuit breaker under each trip policy.
 //!
-//! A session trips when its circuit breaker opens, and its calls are then denied until an operator
-//! resets it. A guard is a set of limits, and its trip policy selects the denials that cause a
-//! trip. A hold is the budget that is reserved for an allowed call until its actual cost is
-//! reported.
+//! A guard's trip policy selects the denials that cause a trip.
 
 use haltgate_decision::{DurationNs, HitlRule, NanoUsd, Reason};
 use haltgate_state_machine::command::{Engage, Limit, Params, PreExec, SessionAction, SetBudget};

@@ -1,11 +1,6 @@
 //! The harness of the property tests. It applies random steps to an in-memory state machine. After
 //! every batch, it checks the state machine's invariants and compares the results with the
 //! independent model in `oracle.rs`.
-//!
-//! A guard is a set of limits and policy rules. A hold is the budget that is reserved for an
-//! allowed call until its actual cost is reported. A halt is an engaged kill switch. A latch is a
-//! tripped circuit breaker that also blocks other sessions of an agent or guard until an operator
-//! resets it. Log time is the cluster's clock, which the leader writes into each Raft log entry.
 
 use haltgate_audit::Entry;
 use haltgate_decision::{NanoUsd, SessionId};

@@ -3,16 +3,8 @@
 //! The oracle builds its own model of halts, nonces, approvals and spending from the audit entries
 //! and replies, and checks the state machine's verdicts and rows against that model.
 //!
-//! Throughout this module, `before` is the state before a batch and `rows` is the state after it. A
-//! halt is an engaged kill switch, and its modes are ordered by strictness: drain, pause, halt.
-//!
-//! A hold is the budget that is reserved for an allowed call until its actual cost is reported. A
-//! meter limits an account's cost, tokens or calls per calendar period. An allocation is an account
-//! whose budget is reserved from another account, which is called its source. A nonce is a number
-//! that only one allowed call of a session can use, which prevents replays. A successor is the
-//! replacement call that an approver creates by editing a call's parameters. A ticket is a
-//! single-use authorization to run an allowed call. A guard is a set of limits and policy rules. A
-//! guard in observe mode only records what it would deny.
+//! Throughout this module, `before` is the state before a batch and `rows` is the state after it.
+//! The modes of a halt are ordered by strictness: drain, pause, halt.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,8 @@
 //! A model of runs, which checks that no stop or label is lost between the sessions of a run
 //! (invariant I17 in docs/internals/specification.md).
 //!
-//! A run consists of all sessions that an agent opens with the same session key. The model learns
-//! this from the registrations and their replies, and learns the stops from the audit entries. It
-//! never reads the state machine's own rows for runs.
+//! The model learns which sessions form a run from the registrations and their replies, and learns
+//! the stops from the audit entries. It never reads the state machine's own rows for runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 

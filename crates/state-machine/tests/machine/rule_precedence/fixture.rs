@@ -1,7 +1,7 @@
 //! A fixture with one session of `acme/bot-1` under the guard `g`. The session has made three
 //! calls, with the arguments A, B and A.
 //!
-//! A guard is a set of limits and policy rules. Amounts are in nanodollars.
+//! Amounts are in nanodollars.
 
 use std::collections::BTreeMap;
 

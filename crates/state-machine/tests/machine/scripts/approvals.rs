@@ -1,8 +1,7 @@
 //! Script commands for approvals and console sessions, and simulated results of policy rules.
 //!
-//! A guard is a set of limits and policy rules. A session's guard path lists the guards that apply
-//! to it, outermost first. An approval's info digest is the hash of the details that the approver
-//! reviews.
+//! A session's guard path lists the guards that apply to it, outermost first. An approval's info
+//! digest is the hash of the details that the approver reviews.
 
 use goldenscript::ArgumentConsumer;
 use haltgate_decision::policy::{Denied, Matched};

@@ -1,7 +1,4 @@
 //! Script commands for budgets, allocations and meters.
-//!
-//! An allocation is an account whose budget is reserved from another account, which is called its
-//! source. A meter limits an account's cost, tokens or calls per calendar period.
 
 use goldenscript::ArgumentConsumer;
 use haltgate_decision::{GuardId, MeterName, NanoUsd, Pattern, Period};

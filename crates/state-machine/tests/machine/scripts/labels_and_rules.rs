@@ -1,10 +1,7 @@
 //! Script commands and guard settings for policy rules and their inputs: tool catalogs, signals and
 //! session labels. Also parses bundles, which write several guards atomically.
 //!
-//! A guard is a set of limits and policy rules. A tool catalog describes tools. A signal is a
-//! finding from inspecting a call's parameters, such as `sql.drop_table`. A label is a mark on a
-//! session that policy rules can test, for example that it has read untrusted data. A sink is a
-//! class of side effect, such as `egress`.
+//! A tool catalog describes tools.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,6 @@
 //! Parsers for the arguments of script commands.
 //!
-//! A guard is a set of limits and policy rules. `tests/README.md` describes the script language.
+//! `tests/README.md` describes the script language.
 
 use std::error::Error;
 use std::fmt::Display;

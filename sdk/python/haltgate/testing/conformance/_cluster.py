@@ -3,11 +3,11 @@
 `FakeCluster` and `RealCluster` both have these members:
 
 - `client_options` contains the constructor arguments for a `Haltgate` client.
-- `guard` is the name of the guard (a named set of rules) that contains `RULES`.
+- `guard` is the name of the guard that contains `RULES`.
 - `short_ttl_guard` has the same rules, but its approval requests expire in three seconds.
 - `has_admin` is true if the suite can set rules, decide approvals and engage the kill switch.
 - `decide` applies a decision: `approved`, `rejected`, `expired` or `modified JSON`.
-- `halt` engages the kill switch for a session, which is one run of an agent.
+- `halt` engages the kill switch for a session.
 
 With `modified JSON`, the approver replaces the call's parameters with that JSON. The original call
 is then denied, and the denial describes a replacement call, called the successor. The client sends

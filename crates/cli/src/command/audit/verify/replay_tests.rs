@@ -1,10 +1,9 @@
 //! Tests that every verdict can be recomputed from an audit export (invariant I16 in
 //! docs/internals/specification.md).
 //!
-//! A verdict is the decision about a tool call. Its audit entry records the inputs, which are
-//! called facts, and the digests of the guards (sets of limits and rules) that applied. Replay
-//! recomputes the verdict from them. It must also detect entries that an attacker with the signing
-//! key has modified and signed again.
+//! A verdict's audit entry records the inputs, which are called facts, and the digests of the
+//! guards that applied. Replay recomputes the verdict from them. It must also detect entries that
+//! an attacker with the signing key has modified and signed again.
 //!
 //! The modules included below are the random command generator of the state machine's tests.
 

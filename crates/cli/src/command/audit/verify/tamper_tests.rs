@@ -1,8 +1,8 @@
 //! Tests that every modification of an export is either detected or reported as not authenticated.
 //!
-//! An export has one JSON line for each audit entry, seal and public key. A seal contains the
-//! signature of a range of entries. An export is authenticated only if it matches something that
-//! the auditor already trusts, such as a key or a checkpoint (a signed hash of the log).
+//! An export has one JSON line for each audit entry, seal and public key. An export is
+//! authenticated only if it matches something that the auditor already trusts, such as a key or a
+//! checkpoint.
 
 use haltgate_audit::facts::{Map as _, Usage};
 use haltgate_audit::{
