@@ -15,6 +15,9 @@
 //!
 //! All network traffic stays on the loopback interface or in private namespaces. Every wait has a
 //! timeout, and every process that the crate starts is also stopped by it.
+//!
+//! A test belongs here if it needs real node processes. A fault that can be simulated belongs in
+//! `tests/tests/simulation`, and a test of the API in `crates/server/tests/node`.
 
 #![deny(missing_docs)]
 #![expect(

@@ -3,6 +3,12 @@
 
 To change a dashboard, edit this file, run `make dashboards` and commit the generated files too.
 Where a panel has a corresponding alert, its thresholds are those of the alert.
+
+The files are committed, so that users need neither Python nor the Grafana SDK.
+
+Replicated values are aggregated with `max`, so every query must select one cluster. A total is the
+largest increase on any node over the whole time range. Adding up shorter intervals could count a
+charge twice, because nodes are scraped at different times.
 """
 import json
 from pathlib import Path

@@ -4,6 +4,9 @@
 //! so that a seed reproduces a test run exactly. [`sim`] runs the cluster, [`fault_injector`]
 //! injects faults, [`history`] records the clients' requests and responses, and [`invariants`]
 //! checks the result. See docs/internals/testing.md.
+//!
+//! The simulation and the checks of the repository's structure belong in this package. A test of
+//! one crate belongs in that crate, and one that needs real node processes in `chaos`.
 
 #![expect(
     missing_debug_implementations,

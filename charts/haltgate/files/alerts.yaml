@@ -6,7 +6,8 @@
 #
 # The severity `page` needs an immediate response, and `ticket` can wait for working hours. Each
 # `runbook_url` points to Prometheus itself, which serves the runbooks if it is started with
-# `--web.user-assets` set to the directory `docs`.
+# `--web.user-assets` set to the directory `docs`. An alert needs an absolute link, and the
+# documentation has no public address.
 groups:
   # Service level objectives: 99.95% of calls receive a verdict, and 99% receive it within 25 ms. A
   # denial is a verdict. Calls that exceed the caller's concurrency quota (in_flight) or the size

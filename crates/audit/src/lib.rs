@@ -16,6 +16,10 @@
 //!
 //! A [`Verifier`] checks all three against the public keys in a [`KeyRing`].
 //!
+//! Formats and checks that an offline auditor needs belong here. The choice of what to record
+//! belongs in `state-machine`, storage in `store`, the export file in `wire`, and the index in
+//! `search`.
+//!
 //! # Example
 //!
 //! This example appends three entries, seals and verifies them, and then detects a modification.

@@ -8,6 +8,9 @@
 //!
 //! SP/1.0, the published protocol that Haltgate implements, also defines a signature for a single
 //! entry. These signatures are not stored. [`SealedRange`] computes them on request.
+//!
+//! They detect nothing that a seal does not, but an organization's auditor receives only some
+//! entries and cannot check a seal. Each node has its own key, so the log shows who signed a range.
 
 use crate::canonical_encoding::{self, push_with_length};
 use crate::chain::{ChainHead, is_chain_leading_to};

@@ -11,6 +11,9 @@
 //! All of these are text with one name and value per line, so an auditor can read what was signed
 //! and verify it with `openssl`. Section 23 of `docs/internals/specification.md` defines the
 //! format.
+//!
+//! Protobuf and CBOR are not used here, because they have no canonical encoding that releases and
+//! languages reliably agree on.
 
 mod proof;
 mod trust_store;

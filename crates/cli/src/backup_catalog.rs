@@ -3,6 +3,11 @@
 //! A backup consists of `backups/NAME.state`, `backups/NAME.json` and the segments of the audit log,
 //! which all backups share. The JSON file is the manifest. It is written last and deleted first, so
 //! a backup that has a manifest is complete.
+//!
+//! Each backup has the whole state, so any of them can be deleted. The state's digest authenticates
+//! the stored entries, but not the manifest. An attacker can therefore remove the start of the log,
+//! and `restore --check` only reports the reduced range. `audit verify --archive` requires entry 1
+//! by default.
 
 use std::collections::BTreeSet;
 

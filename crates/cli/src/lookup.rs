@@ -10,6 +10,10 @@
 //!   of which of their sessions are open or most recent.
 //!
 //! A complete ID needs no request. A lookup finds only the sessions that the user may list.
+//!
+//! The cluster accepts only IDs, because a user's signature must cover the session that a command
+//! acts on. Commands that stop a session never use the search index, which can be behind or
+//! unavailable.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -3,6 +3,10 @@
 //! [`args`] defines the command line and its help, and [`command`] implements the commands. All
 //! text goes through [`output`], which escapes untrusted input, and every failure is a
 //! [`CliError`], which determines the exit status.
+//!
+//! Arguments, requests and output belong here. A program that the binary runs belongs in its own
+//! crate, such as `server`, `coding-agents` or `local-node`, which takes plain options and returns
+//! typed errors.
 
 mod args;
 mod backup_catalog;

@@ -12,6 +12,9 @@
 //! approve a call, release a halt or reset a breaker. [`Pool`] manages the connections and retries
 //! a request on other nodes with the same request ID. Administrative tools use [`remote`].
 //!
+//! Connections, retries and failover belong here. The handling of verdicts and approvals belongs in
+//! `session`, and the messages in `wire`.
+//!
 //! # Example
 //!
 //! This example needs a running cluster and a certificate for the agent `bot-1` of the organization

@@ -1,4 +1,7 @@
 //! Reads the whole audit log: the entries on this node, and the pruned entries in its archive.
+//!
+//! Exports, proofs and replay therefore need no special case, and auditors need no credentials for
+//! the archive.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

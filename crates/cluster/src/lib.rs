@@ -35,6 +35,9 @@
 //! and `store`.
 //!
 //! Log time is the cluster's monotonic clock, which the leader stores in each log entry.
+//!
+//! Everything that nodes do with each other belongs here. The meaning of a command belongs in
+//! `state-machine`, files and databases in `store`, and the APIs for clients in `server`.
 
 #![deny(missing_docs)]
 

@@ -6,6 +6,13 @@
 //!
 //! An erasure is a tombstone in the replicated state. A node checks the tombstones before it stores
 //! or returns a record, and deletes its matching records when it finds a new tombstone.
+//!
+//! INVARIANT: the check and the insertion hold the lock that an erasure takes, so a late copy
+//! cannot bring an erased record back.
+//!
+//! The node that commits an approver's decision records the call again, in case the first node has
+//! failed. Pending parameters have another store, because they are few, short-lived and secret,
+//! whereas records are numerous, are kept for weeks and must be searchable.
 
 mod replication;
 

@@ -6,6 +6,9 @@
 //! thread watches for the deadline and for signals.
 //!
 //! The decision itself is made by `haltgate_http_api::hook`, as it is for the HTTP endpoint.
+//!
+//! The command does not forward events to that endpoint, because it needs the client's retries and
+//! failover, and only it knows the project directory and the enclosing run.
 
 mod approvals;
 mod error;

@@ -13,11 +13,7 @@
 //! Deciding an event belongs in `http-api`, the model proxy in `proxy`, and the choice of a cluster
 //! in `local-node`. Command-line arguments and the printing of results belong in `cli`.
 //!
-//! # Adding a coding agent
-//!
-//! 1. Implement `CodingAgent` in `agents/NAME.rs`. Check each default method against the real agent.
-//! 2. In `agents.rs`, declare the module and add the agent to `ALL`.
-//! 3. Describe its tools in `base.toml` and `harmless_tools.toml` in `crates/wire/presets`.
+//! `CONTRIBUTING.md` lists the steps for adding a coding agent.
 
 #![deny(missing_docs)]
 

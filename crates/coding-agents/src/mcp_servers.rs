@@ -4,6 +4,9 @@
 //! module therefore ignores the precedence of files: every definition of every server to which the
 //! tool's name could refer must start the proxy. A definition alone proves nothing, because the agent
 //! may not have loaded it, so that proxy must also be running.
+//!
+//! The proxy must be the same executable on the same cluster, so that a repository cannot bypass
+//! the hook with its own program named `haltgate`.
 
 use std::path::Path;
 

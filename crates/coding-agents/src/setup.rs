@@ -2,6 +2,9 @@
 //!
 //! The command first computes the new text of every file, so that it can show the change, and so
 //! that an invalid file stops it before it has changed anything.
+//!
+//! It edits syntax trees with their comments and whitespace, because users keep settings in version
+//! control. It recognizes its hooks by their command, because some agents reject unknown fields.
 
 mod error;
 mod hook_edits;

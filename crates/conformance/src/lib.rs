@@ -10,6 +10,9 @@
 //!
 //! SP/1.0 is the published protocol that Haltgate implements. It specifies when an agent's tool
 //! call is allowed, is denied or needs human approval (HITL, for "human in the loop").
+//!
+//! Only the reading and comparison of fixtures belong here. The rules belong in `decision`, and the
+//! conformance suites for framework adapters in the SDKs.
 
 #![deny(missing_docs)]
 use std::collections::BTreeMap;

@@ -10,6 +10,9 @@
 //! The console calls the same RPCs as the CLI, and those RPCs perform all authorization and
 //! validation. Pages are rendered on the server and work without JavaScript. `assets/script.js`
 //! only adds live updates.
+//!
+//! Pages, forms and their assets belong here. Authentication belongs in `server`, or in
+//! `local-node` for a loopback port. Data that a page lacks needs an RPC in `server`.
 
 #![deny(missing_docs)]
 

@@ -17,6 +17,11 @@
 //! never hides a denial. Only a call that is already waiting for an approver (R4) gets HITL
 //! earlier. The random denial (X) comes last, because it applies only to a call that would be
 //! allowed.
+//!
+//! The SP/1.0 core has no separate function, and its test vectors run against this list with the
+//! extensions disabled. The two kinds of rules are interleaved, so two functions would both have to
+//! encode the order. For example, an approved call is exempt from the session's budget (a core
+//! rule), but not from the organization's (an extension).
 
 use crate::breaker::session_limits;
 use crate::builtin_rule::{Rule, RuleSet};

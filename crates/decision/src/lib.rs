@@ -18,6 +18,9 @@
 //!
 //! Section numbers in this documentation refer to `docs/internals/specification.md`.
 //!
+//! Rules and value types that need no stored state belong here. Code that reads rows to compute a
+//! fact belongs in `state-machine`, and the analysis of an argument's text in `inspect`.
+//!
 //! # Deciding a call
 //!
 //! ```

@@ -3,6 +3,9 @@
 //! Agents and users send ordinary requests to the node, which computes every verdict and cost. Only
 //! the node's clock is special: it starts a week ago and skips the time between the requests. The
 //! history is therefore a real audit log that can be verified.
+//!
+//! The admin commands in the history are unsigned, because a client signs with the real time, which
+//! the node rejects while its clock is in the past.
 
 pub mod clock;
 pub mod schedule;

@@ -6,6 +6,9 @@
 //! An export ends with its public key. The file therefore gets the key line after every write, and
 //! the next write overwrites that line. If the process is killed, the file is still a valid export,
 //! whose last entries have no seal.
+//!
+//! A full log in memory denies calls instead of discarding entries, because an export can be
+//! verified only from its first entry.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write};

@@ -20,6 +20,10 @@
 //! [`GuardedSession`] is the type that `haltgate-client` also returns, so a program moves to a
 //! cluster by changing its constructor. All state is in memory, and is lost when the process exits.
 //! The library fails closed: if it cannot record a verdict in its audit log, it denies the call.
+//!
+//! The builder, the lock around the state and the audit file belong here. The steps of a request
+//! belong in `pipeline`, and the running of tools in `session`. Durable state is left to `server`,
+//! which has the storage engine for it.
 
 #![deny(missing_docs)]
 

@@ -5,6 +5,11 @@
 //! module contains the steps in between, which all adapters share.
 //!
 //! The verdict comes from the PreExec RPC.
+//!
+//! A client that cannot tell runs apart uses one shared session per day, because a session stores
+//! its nonces until it ends. These sessions have the same key, so a stop also applies to the next
+//! one. A session per request would cost two more Raft commands and exhaust the agent's session
+//! limit.
 
 mod authzen;
 mod claude_code;

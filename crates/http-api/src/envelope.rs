@@ -2,6 +2,9 @@
 //!
 //! A node receives envelopes as JSON over a WebSocket, and `haltgate sidecar` receives them as
 //! length-prefixed frames. Both call [`handle`], which forwards the payload to the matching RPC.
+//!
+//! Both handle one envelope at a time, so a report, which has no response, takes effect before the
+//! next call.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

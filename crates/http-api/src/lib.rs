@@ -7,6 +7,9 @@
 //! This crate only translates between HTTP and gRPC. The server that mounts the router
 //! authenticates the caller and stores the identity in the request's extensions. The RPCs perform
 //! authorization, apply rate limits and decide calls, so both APIs behave in the same way.
+//!
+//! Routes, JSON types and adapters for other products' protocols belong here. Listeners and RPC
+//! handlers belong in `server`, and HTML pages in `console`.
 
 #![deny(missing_docs)]
 

@@ -6,6 +6,9 @@
 //!
 //! [`inspect`] handles the path arguments of tools, and [`check`] handles the files that a shell
 //! command uses. Both take their risks from the list in `file_path/locations.txt`.
+//!
+//! The node may run on another machine than the tool, so the inspector relies on the working
+//! directory that the client reports, and treats every user's home directory as the agent's.
 
 mod locations;
 

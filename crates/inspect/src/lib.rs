@@ -19,6 +19,10 @@
 //! The work for one call is limited by *fuel*, a step counter. Each `fuel.take` charges a rough
 //! estimate of the cost of the next operation, and returns `None` once the fuel has run out.
 //!
+//! The inspectors have their own lexers. A third-party parser cannot be limited to a number of
+//! steps, and it picks one meaning for input that shells, databases or URL parsers disagree about,
+//! whereas an inspector must report the ambiguity.
+//!
 //! # What belongs here
 //!
 //! This crate has the deterministic code that interprets the text of an argument: the inspectors,

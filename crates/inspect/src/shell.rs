@@ -24,6 +24,9 @@
 //!
 //! Every step consumes [`Fuel`]. A script that exceeds a limit has the risk `shell.too_complex`, so
 //! padding a script cannot hide a dangerous command.
+//!
+//! Proof and trust are separate because about a third of a coding agent's commands run project
+//! code. A single signal for "safe" would be either false or too rare to use.
 
 mod allowlist;
 mod arguments;

@@ -1,4 +1,8 @@
 //! The Job that prepares a release and the CronJob that renews its certificates.
+//!
+//! Every possible node has a certificate from the start, so scaling does not change the pod
+//! template. A StatefulSet cannot name a Secret for each pod, so rotating a key in a running pod
+//! would need a sidecar that can read all keys.
 
 use std::path::Path;
 

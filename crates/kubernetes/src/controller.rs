@@ -1,6 +1,10 @@
 //! The controller, which repeatedly observes a release and performs the step that `plan` selects.
 //!
 //! It keeps no state in memory, so it can be restarted at any time. Verdicts do not depend on it.
+//!
+//! It owns the size of the StatefulSet, because Helm's hooks and `lookup` behave differently in
+//! upgrades, rollbacks and GitOps tools, and a `preStop` hook cannot wait indefinitely. It alone
+//! bootstraps a cluster, and never does so if the CA's Secret is missing or records a cluster ID.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, SystemTime};

@@ -1,4 +1,7 @@
 //! Starts the node of a pod, after restoring a backup if the controller has requested that.
+//!
+//! The configuration is part of the pod template, because a shared ConfigMap would reach running
+//! pods before the rolling update does.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -3,6 +3,9 @@
 //! The cluster shrinks by one node at a time. The node's pod stops first, exactly as in a rolling
 //! update, so its clients move to other nodes without errors. The node is then removed from the
 //! membership before the next pod stops, so a majority of the voters is always running.
+//!
+//! The cost is that the step from four voters to three tolerates no further failure for a few
+//! seconds.
 
 use std::collections::BTreeMap;
 

@@ -9,6 +9,9 @@
 //! - The node holds `node.pid`. A user that can lock this file starts a node, which inherits the
 //!   lock.
 //! - A user holds `setup.lock` while it writes certificates or reads them for the first time.
+//!
+//! A node inside each run would give concurrent runs separate kill switches and audit logs, and a
+//! node inside the first run would end with that run.
 
 use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};

@@ -8,6 +8,10 @@
 //! RPCs with the user's certificate like any other command. The console therefore works wherever
 //! the CLI does, including through a forwarded port, and the browser never sees the cluster's
 //! certificate. The cluster authorizes every RPC, so the console adds no permissions.
+//!
+//! A proxy for the node's HTTPS port would need a second forwarded port, and could act as only one
+//! identity. This process chooses a certificate for each RPC, so the owner of a local node can both
+//! administer and approve.
 
 mod forwarding;
 mod sign_in;

@@ -4,6 +4,11 @@
 //! The sockets and credentials are in a temporary directory. A data directory contains the store
 //! and the CA, which must outlive the process because the audit log records it as the authority
 //! for signed commands.
+//!
+//! The node detects its parent's exit through a pipe, and also polls the process ID, because forked
+//! workers can keep the pipe open. Unlike `PR_SET_PDEATHSIG`, this is portable and independent of
+//! the thread that started the node. There is one worker thread, because waking another adds
+//! latency.
 
 use std::fs::{File, TryLockError};
 use std::io;

@@ -5,6 +5,9 @@
 //! Identical lines are rate limited. A metric counts both kinds of dropped lines.
 //!
 //! Log messages must never contain secrets, tool parameters or error text reported by agents.
+//!
+//! The formatting and delivery of log lines belong here. A command's output belongs in `terminal`,
+//! and the record of a decision in `audit`.
 
 #![deny(missing_docs)]
 

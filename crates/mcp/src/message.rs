@@ -3,6 +3,9 @@
 //! The server must understand a message in the same way as the proxy. The parser therefore rejects
 //! everything that JSON libraries disagree about: duplicate keys, keys that differ from a known one
 //! only in case, and messages that are both a request and a response.
+//!
+//! An MCP library is not used, because it would drop the members that it does not know and tie the
+//! proxy to its revisions.
 
 use haltgate_model_api::{InvalidJson, Json};
 use serde_json::Value;

@@ -4,6 +4,9 @@
 //! agent that its user already trusts. The pins of each server are a JSON file, which all proxies
 //! with the same server name share. The file also holds the changed definitions, so that an
 //! operator can review a change and accept it by its digest.
+//!
+//! Pins are local, because they describe one machine's server and listing tools must work without
+//! the cluster. They are keyed by name, so a new version in the server's command keeps them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};

@@ -8,6 +8,9 @@
 //!
 //! A channel is one configured destination together with its filters. Every audit entry has a
 //! sequence number, and a channel's cursor is the number up to which it has handled all entries.
+//!
+//! The filters, text and delivery of notifications belong here. SSRF protection belongs in
+//! `http-client`, and the endpoint for Slack's buttons in `server`.
 
 #![deny(missing_docs)]
 

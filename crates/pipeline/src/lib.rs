@@ -11,6 +11,9 @@
 //!
 //! The server commits each command through Raft. [`MemoryNode`] instead applies it directly to rows
 //! in memory. The embedded library and [`OfflineSession`] are built on it.
+//!
+//! A step belongs here if both need it. Authentication and rate limits belong in `server`, and
+//! anything that must hold at a call's log position in `state-machine`.
 
 #![deny(missing_docs)]
 

@@ -4,6 +4,9 @@
 //! can differ between nodes. The node that receives a request therefore looks up the price before
 //! it proposes the command, and the command carries the result as a [`Quote`]. The state machine
 //! combines the quote with the prices in the guards, using only integers.
+//!
+//! A retry is recognized by its usage and not by its quote, so it may reach a node with another
+//! table.
 
 mod price_list;
 mod similar_models;

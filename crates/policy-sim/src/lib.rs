@@ -9,6 +9,9 @@
 //! the most lenient and the strictest possible value. Unless both give the same verdict, the call
 //! is undecidable.
 //!
+//! It does not replay whole sessions, because an agent's calls after a different verdict are
+//! unknown. It runs on a node, so recorded arguments do not leave the cluster.
+//!
 //! # What belongs here
 //!
 //! This crate has the deterministic code that tries a guard on past traffic: [`PolicySimulator`]

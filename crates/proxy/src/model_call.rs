@@ -4,6 +4,12 @@
 //!
 //! Once the provider has a request, the proxy reads the response to its end even if the client
 //! disconnects, because only the provider's usage is certain to match the bill.
+//!
+//! A request for a verdict is never canceled, because the hold of an ALLOW that nobody receives
+//! would be charged when it expires.
+//!
+//! INVARIANT: a request that may have reached the provider is free only if the provider rejected
+//! it.
 
 use std::convert::Infallible;
 use std::sync::Arc;

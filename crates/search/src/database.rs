@@ -1,6 +1,10 @@
 //! The SQLite database of the index, and the rows that summarize sessions and calls.
 //!
 //! SQLite has only signed integers, so unsigned values are stored with the same bits.
+//!
+//! The indexer and the searches share one connection with a small cache, because the same server
+//! runs in local mode. Transactions are large, because each rewrites the pages of all active
+//! sessions.
 
 use std::fs;
 use std::io::ErrorKind;

@@ -4,6 +4,9 @@
 //! a *posting list*: the offsets of the matching entries in the block, as ascending 16-bit numbers.
 //! A search intersects the lists of its terms, block by block. Its cost therefore depends on the
 //! number of blocks, and is about the same for every combination of filters.
+//!
+//! With one row per entry and one B-tree per column, two frequent values that never occur together
+//! would scan millions of rows, and every entry would update many B-trees.
 
 use std::ops::Range;
 

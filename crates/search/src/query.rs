@@ -1,4 +1,8 @@
 //! The queries of the index.
+//!
+//! A search checks the organization of each entry that it reads from the log, so a damaged posting
+//! list cannot reveal another tenant's entries. Log time never decreases, so a binary search
+//! converts a time range to positions.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

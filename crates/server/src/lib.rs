@@ -4,6 +4,10 @@
 //! the [`Config`], opens the listeners, authenticates and authorizes callers, enforces resource
 //! limits and serves the gRPC and HTTP APIs. [`run`] is the entry point.
 //!
+//! Listeners, access control and RPC handlers belong here. Changes to replicated state belong in
+//! `state-machine`, message validation in `wire`, JSON routes in `http-api`, and request steps that
+//! the embedded library also needs in `pipeline`.
+//!
 //! # The path of a request
 //!
 //! 1. `net` accepts the connection, verifies the client certificate and extracts its SPIFFE

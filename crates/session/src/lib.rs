@@ -3,6 +3,9 @@
 //! `haltgate-client` and `haltgate-embedded` both return the [`GuardedSession`] of this crate and
 //! re-export its types, so a program moves between them by changing only its constructor. Each of
 //! them implements [`Backend`].
+//!
+//! What a Rust client does with a verdict or an approval belongs here. Connections and failover
+//! belong in `client`, and the computation of verdicts in `decision`.
 
 #![deny(missing_docs)]
 

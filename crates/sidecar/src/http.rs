@@ -2,6 +2,9 @@
 //!
 //! INVARIANT: every request receives status 200 in time, and every failure is a DENY. Older
 //! versions of the client run the tool after an error status, a broken connection or a timeout.
+//!
+//! For the same reason, the sockets have mode 0666 instead of SP/1.0's 0660, and the rest of an
+//! oversized request is discarded instead of closing the connection.
 
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;

@@ -1,4 +1,8 @@
 //! The CBOR encoding of stored values, and a canonical encoding for hashing.
+//!
+//! Field numbers are declared on the Rust types. They are never reused, and new fields are
+//! optional. Storing protobuf would need a second set of types, and conversions that can easily
+//! omit a field.
 
 use std::convert::Infallible;
 

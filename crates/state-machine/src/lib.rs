@@ -9,6 +9,10 @@
 //! the time and a random seed into each [`Batch`]. The same log therefore produces the same bytes
 //! on every replica.
 //!
+//! Everything that replicas must agree on belongs here, except for the rules in `decision` and the
+//! entry format in `audit`. Code that needs a call's parameters belongs in `pipeline`, protobuf in
+//! `wire`, and storage in `store`.
+//!
 //! # Layers
 //!
 //! Each layer uses only the layers below it, which `tests/tests/workspace/module_layers.rs`

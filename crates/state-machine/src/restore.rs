@@ -9,6 +9,13 @@
 //! A restore runs in steps. The first step starts the new chain and engages the
 //! [halt](crate::row::Halt). Each later step sweeps part of a table, which means that it closes or
 //! deletes rows of the old cluster.
+//!
+//! The cluster gets a new ID. Continuing the old one would roll back the audit chain, which
+//! witnesses treat as an attack, and would make old nodes, tickets and signed commands valid again.
+//!
+//! Service tokens are revoked, because one that was revoked after the backup could otherwise
+//! release the halt. Those that can only engage halts remain, because a pager that cannot stop
+//! agents is a greater risk than an unwanted halt.
 
 use haltgate_audit::signed_command::TrustStore;
 use haltgate_audit::{ChainHead, Detail, Entry, KeyRing, Kind};

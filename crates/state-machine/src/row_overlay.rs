@@ -3,6 +3,9 @@
 //! Commands write to an [`Overlay`] and read through it, so each command sees the changes of the
 //! previous ones. The caller can apply several batches to one overlay and then write all changes
 //! atomically, or drop the overlay to discard them.
+//!
+//! A command copies the rows that it changes, because concurrent reads must not see a partial
+//! change and a refused command must leave none.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

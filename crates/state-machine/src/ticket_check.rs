@@ -1,5 +1,9 @@
 //! Checks whether a [ticket](crate::row::Ticket) can be redeemed. Both redemption and read-only
 //! verification use this check (section 21 of the specification).
+//!
+//! A halt, pause or trip does not update the tickets that it voids, because there can be any number
+//! of them. The check compares the halt epoch and the audit sequence number at issue with those of
+//! the latest stop.
 
 use haltgate_decision::{Facts, Reason, SessionId, Timestamp};
 

@@ -9,8 +9,8 @@
 //!
 //! All of these bytes are part of the storage format. Never reuse one for another purpose.
 //!
-//! A row is one record of the replicated state, and each variant of `Key` is a table. The `machine`
-//! crate, which defines `Key`, documents what each table contains.
+//! A row is one record of the replicated state, and each variant of `Key` is a table. The
+//! `state-machine` crate, which defines `Key`, documents what each table contains.
 
 use haltgate_decision::{
     AgentId, ApprovalId, CredentialId, GuardId, IdError, OrganizationId, RequestId, SessionId, SessionKey,

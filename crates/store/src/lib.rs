@@ -13,6 +13,9 @@
 //! | [`RecordedArguments`] | The redacted arguments of past calls, in an SQLite database. |
 //! | [`DiskMonitor`] | Free disk space and the thresholds at which writes are refused. |
 //!
+//! Databases, file formats and caches belong here. The types of rows belong in `state-machine`,
+//! transfers between nodes in `cluster`, and the search index in `search`.
+//!
 //! # Durability
 //!
 //! 1. An appended log entry is readable immediately, but it is reported to openraft as stored only

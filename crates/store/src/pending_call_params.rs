@@ -5,6 +5,11 @@
 //!
 //! The files are not synced. If a crash loses one, other nodes have a copy, and the agent sends the
 //! parameters again when it retries the call.
+//!
+//! A file also lists the secret values, which the CLI and the console mask after verifying the
+//! digest. If they received masked parameters, a compromised node could display one call and obtain
+//! approval for another. The file's working directory helps approvers read relative paths, but
+//! `info_digest` does not cover it, so the CLI cannot verify it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};

@@ -10,6 +10,9 @@
 //! messages belong to SP/1.0, the published protocol that Haltgate implements and extends. A
 //! *fingerprint* is a hash of a request's fields, which a retry with the same `request_id` must
 //! match.
+//!
+//! Confusable tool names are rejected here. If the state machine compared their Unicode skeletons
+//! instead, replicas would have to agree on tables that change between Unicode versions.
 
 pub mod delegation;
 pub mod labels;

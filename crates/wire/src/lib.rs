@@ -24,6 +24,9 @@
 //!
 //! A guard is a set of limits and policy rules for agents. A seal contains the signature for a
 //! range of audit entries, and a checkpoint is a signed Merkle tree head of the audit log.
+//!
+//! Conversions, the RPC table and the presets belong here. Checks that need stored state belong in
+//! `state-machine`, handlers in `server`, and the agents' JSON types in `http-api`.
 
 #![deny(missing_docs)]
 

@@ -3,6 +3,9 @@
  *
  * Rules and approvers see the validated values. Validation can convert values and generate new
  * ones, so those values are not valid input in general, and must not be validated a second time.
+ *
+ * No framework has a public hook for substituting the values, so the conformance suite tests the
+ * internal ones.
  */
 
 import { isDeepStrictEqual } from "node:util";

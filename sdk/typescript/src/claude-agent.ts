@@ -3,6 +3,8 @@
  *
  * Usage: `for await (const message of guard(query)({ prompt, options })) { ... }`.
  *
+ * It wraps `query` instead of its options, because only the message stream contains token counts.
+ *
  * @module
  */
 

@@ -3,6 +3,10 @@
  *
  * No socket keeps the process alive, because an idle session always has an open event stream. A
  * request that a caller waits for keeps the process alive with its timer instead.
+ *
+ * This uses `undici`, because the global `fetch` has no option for a Unix socket, a private CA or a
+ * client certificate. `undici` also reports when a request is written, so a slow handshake does not
+ * use up the time that a node has to respond.
  */
 
 import { readFileSync } from "node:fs";

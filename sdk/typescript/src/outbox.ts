@@ -3,6 +3,9 @@
  *
  * Reporting must not delay the agent, so reports are queued and retried. They do not keep the
  * process alive during an outage. Instead, an exiting process makes one last, limited effort.
+ *
+ * A call waits briefly for the reports that its session is sending. Otherwise, timing would decide
+ * whether the cluster sees the previous call's cost and result.
  */
 
 import { Denied, isTemporary, warn } from "./errors.js";

@@ -7,6 +7,10 @@
  * The AI SDK turns every error from `execute` into a message for the model and continues. To end
  * the run, a guarded tool therefore returns its `RunStopped` as a result, and throws it from
  * `toModelOutput`, whose errors the AI SDK passes to the application.
+ *
+ * A stop cannot wait for the next model call, which may be unguarded or never happen. The
+ * middleware fails the stream of a denied request, because `streamText` would only log a thrown
+ * error.
  */
 
 import type { LanguageModel, LanguageModelMiddleware, Tool, ToolSet } from "ai";

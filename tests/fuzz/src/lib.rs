@@ -1,5 +1,8 @@
 //! Fuzz targets for the code that parses untrusted input. Each target feeds bytes to a parser and
 //! asserts properties of the result. See README.md in this directory.
+//!
+//! Only targets and their oracles belong here. A test with fixed inputs belongs in the parser's
+//! crate.
 
 #![expect(
     clippy::unwrap_used,

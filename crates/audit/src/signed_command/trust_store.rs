@@ -4,6 +4,9 @@
 //! the time. A proof consists of one or more signed statements and the user's certificate chain.
 //! The certificate's key signs the first statement. For a command from the web console, each
 //! statement except the last delegates signing to a browser key, which signs the next one.
+//!
+//! INVARIANT: all replicas validate in the same way. The version of `rustls-webpki` is therefore
+//! pinned, and its error messages never appear in an audit entry.
 
 use core::time::Duration;
 

@@ -2,6 +2,9 @@
 //!
 //! `apply` reads the cluster's [`state`], computes a [`plan`] without any I/O, and sends ordinary
 //! admin commands. Each change is therefore authorized, signed and audited like a manual one.
+//!
+//! One atomic command for a whole file would delay verdicts and halts. Pruning never deletes an
+//! account, because removing and restoring a line would then reset its spending.
 
 mod diff;
 mod file;

@@ -8,6 +8,9 @@
 //! A write is admitted if both this node and a majority of the voters have space for it. One full
 //! node therefore does not stop the others, and the disks that a quorum needs never fill up. A
 //! leader with less space than the majority transfers leadership (see `monitor`).
+//!
+//! Writes must stop early, because a failed write is fatal to a Raft node and a follower cannot
+//! reject its leader's entries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -10,6 +10,10 @@
 //!
 //! The leadership loop detects a leader that cannot reach a quorum (is isolated) or cannot commit
 //! its entries.
+//!
+//! The digest is a running hash of each batch's changes, because a hash of the complete state would
+//! need the previous value of every changed row. A row that is corrupted on disk is therefore
+//! detected only when a command reads it and writes a different result.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,6 +2,9 @@
 //!
 //! The capacity is measured in bytes and shared fairly among senders through a [`QuotaPool`].
 //! Commands leave the queue in round-robin order by organization.
+//!
+//! The queue of calls holds about a quarter of a second of work, because agents time out after
+//! that.
 
 use std::sync::Arc;
 

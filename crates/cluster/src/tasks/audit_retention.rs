@@ -6,6 +6,9 @@
 //! the log, and a shared bucket receives each segment once.
 //!
 //! The task stores no progress. After a crash, it lists the archive and continues from there.
+//!
+//! The retention limits are node settings and not replicated state, so a stolen node key cannot
+//! make other nodes delete anything.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

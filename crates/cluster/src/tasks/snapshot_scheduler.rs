@@ -3,6 +3,10 @@
 //! A snapshot is due when the log has grown by enough entries or bytes, or has become too old. The
 //! nodes report their progress to each other in the `Hello` status RPC, so that only one of them
 //! builds a snapshot at a time.
+//!
+//! openraft receives only finished snapshots, because it treats a failed build as fatal. All nodes
+//! reach the threshold at about the same time, so full disks could otherwise stop them all. The
+//! purged log is compacted explicitly, because RocksDB would never reclaim it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

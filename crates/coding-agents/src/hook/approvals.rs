@@ -5,6 +5,9 @@
 //! answer, but it reports the outcome if the tool ran. Only then does the hook record the approval,
 //! so the audit log shows no approval for a declined call. A request that the user declines
 //! expires.
+//!
+//! Each prompt has its own request. A call that joins an open request is not evaluated again until
+//! the approval, which comes after the tool has run, so it would skip any newer rule.
 
 use std::process::Stdio;
 use std::time::Duration;

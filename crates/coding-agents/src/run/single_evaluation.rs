@@ -5,6 +5,9 @@
 //! every call until a hook has announced itself from the process and the session that made the
 //! request. If an announcement is lost, calls are evaluated twice. If an agent sends no session ID,
 //! one announcement covers all of its instances in the run.
+//!
+//! A hook is preferred because it knows the working directory and sees the commands in Codex's code
+//! mode.
 
 use std::path::PathBuf;
 

@@ -3,6 +3,9 @@
 //! Horizontal positions are percentages and vertical positions are pixels, so a chart fills any
 //! width without distorting its text. The Content Security Policy forbids inline styles, so sizes
 //! are attributes and colors are classes. The legend contains the total of each series as text.
+//!
+//! A chart library would need JavaScript and inline styles, and the console needs only columns and
+//! bars.
 
 use maud::{Markup, html};
 

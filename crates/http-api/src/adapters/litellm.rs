@@ -6,6 +6,12 @@
 //!
 //! It also blocks a request to a model if the run is stopped. The guardrail receives neither the
 //! output limit nor the usage, so it cannot meter the request.
+//!
+//! That check is a dry run, so a request that also passes through `haltgate proxy` counts once.
+//!
+//! The calls have no IDs that survive a retry, so identical calls share one approval request.
+//! Delivering both would need a command that uses several approvals or none. Such a repeat is
+//! probably the model's mistake, so the adapter blocks the response and leaves the approval unused.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;

@@ -3,6 +3,9 @@
 //! The knowledge is kept in the TOML files in `crates/inspect/data`, whose `README.md` describes
 //! the format and the meaning of each field. The files are embedded in the binary, so every node of
 //! a cluster has the same data.
+//!
+//! The files list permitted options. An omission then only costs an approval, whereas an omission
+//! from a list of forbidden options would be a false proof.
 
 mod load;
 

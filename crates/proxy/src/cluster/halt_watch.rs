@@ -6,6 +6,9 @@
 //!
 //! The proxy never needs to know that a stop has been lifted. Each stop has the log index at which
 //! it was in effect, and applies to the requests whose verdict is not newer than that.
+//!
+//! The streams have their own connections, so they cannot delay verdicts. A request does not wait
+//! for its stream, because a stream starts with the stops that are in effect.
 
 use std::collections::HashMap;
 use std::convert::Infallible;

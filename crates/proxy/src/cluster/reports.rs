@@ -2,6 +2,12 @@
 //!
 //! A report that is lost leaves its hold open, and the cluster settles the hold when it expires.
 //! Reports are retried so that a leader failover does not cause that.
+//!
+//! The caller has the same API key as the proxy, so each call records who may report it
+//! (`CallOwner`). The proxy's certificate identifies a trusted party, whose reports survive the
+//! key's revocation and have no overdraft cap. Unlike a key, the chart can create it before the
+//! cluster exists. `haltgate run` has no such credential and relies on the secret attempt token of
+//! an exclusive call. Any agent can make such a call, so its report still has a limit.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,6 +3,9 @@
 //! A request is admitted if its credential is still valid and the caller's role permits the RPC.
 //! Once a handler has parsed the message, it also checks that the target is within the caller's
 //! organization. Authorization failures are counted in the metrics and recorded in the audit log.
+//!
+//! Expiry and revocation are checked for every request and stream message. The node therefore never
+//! closes a connection to force a new check, which would make some clients lose a call.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -4,6 +4,9 @@
 //! link sets. API keys are not accepted here, and the cookie is not accepted on any other route, so
 //! the HTTP API is not exposed to cross-site request forgery (CSRF). The `console` crate checks the
 //! CSRF tokens of its forms.
+//!
+//! The node signs commands for the browser, with a key derived from the session cookie. Signing in
+//! the browser would be no safer, because the node would supply the script.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -1,11 +1,14 @@
 //! The routes of `listen.https` and `listen.socket`, and API key authentication.
 //!
-//! The `gateway` crate translates the HTTP API to gRPC calls. Its callers authenticate with a
+//! The `http-api` crate translates the HTTP API to gRPC calls. Its callers authenticate with a
 //! client certificate or an API key. The console and the Slack endpoint have their own
 //! authentication.
 //!
 //! HTTP/2 requests are gRPC calls. They are authenticated in the same way as the HTTP API, and can
 //! reach only the agent service.
+//!
+//! This serves gRPC clients that have only an API key. Accepting them on the gRPC port would let
+//! anyone without a certificate compete with operators for that port.
 
 use std::sync::Arc;
 use std::time::Instant;

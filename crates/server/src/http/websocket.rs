@@ -3,6 +3,9 @@
 //! Each envelope becomes an in-process unary RPC, so authorization, rate limits and the final halt
 //! check apply as they do to any other request. A connection handles one envelope at a time, and
 //! writes its response before it reads the next. An ALLOW therefore never waits in a queue.
+//!
+//! The WebSocket runs in the task of the HTTP connection that it replaces, so it keeps that
+//! connection's permit and takes part in a graceful shutdown.
 
 use std::io;
 use std::pin::{Pin, pin};

@@ -8,6 +8,9 @@
 //!
 //! This is not a rate limit. A fleet of agents that shares one certificate is served as fast as
 //! those threads allow.
+//!
+//! A task that feeds a response stream must be started with this module's `spawn`, because
+//! `tokio::spawn` would bypass the queue.
 
 use std::collections::HashMap;
 use std::future::poll_fn;

@@ -3,6 +3,9 @@
 //! It is an ordinary node with these differences. It serves the gRPC API on a Unix socket, and it
 //! has no peer port and no port for probes. Agents share the main runtime, because there are no
 //! other tenants to protect. Its owner decides when it stops, and not a signal.
+//!
+//! INVARIANT: only Rust code that starts a private node can replace the clock. No configuration
+//! key, option or RPC can, because a clock that moves forward resets meters and expires holds.
 
 use std::fmt;
 use std::path::PathBuf;

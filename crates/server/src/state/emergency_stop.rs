@@ -3,6 +3,8 @@
 //! While it is engaged, the node sends no ALLOW, regardless of the cluster's state. It works
 //! without a leader, a network or a certificate: an operator on the same machine sends SIGUSR1 or
 //! uses a Unix socket in the data directory. A marker file preserves the stop across restarts.
+//!
+//! A stopped node returns an error and not a DENY, because a verdict must be replicated.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, BufRead as _, BufReader, Write as _};

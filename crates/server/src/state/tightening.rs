@@ -3,6 +3,9 @@
 //! A command is compared with the state before it is proposed, so another command can intervene.
 //! That is harmless, because the result decides only whether the command may use disk space. The
 //! state machine still authorizes and validates it.
+//!
+//! Exempting every change to a guard or a budget would leave the users' quota with nothing to
+//! limit.
 
 use haltgate_state_machine::command::{
     ApprovalDecision, HaltMode, Limit, MeterChange, Principal, PutGuard, Request,

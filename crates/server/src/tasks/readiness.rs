@@ -3,6 +3,9 @@
 //! A node is ready if it can decide calls now. The result feeds `/readyz`, the gRPC health service
 //! and `haltgate status`. A warning describes a condition that will cause a failure unless an
 //! operator acts.
+//!
+//! Readiness requires that entries are being committed, because a leader that cannot replicate
+//! still sends Raft heartbeats.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

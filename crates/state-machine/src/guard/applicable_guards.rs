@@ -8,6 +8,9 @@
 //!
 //! The effective guard combines the settings of the guards that are enforced (section 9 of the
 //! specification). A guard in observe mode has no part in it.
+//!
+//! Rule results, approvals and tickets identify a path by its digest. A list of version numbers
+//! would be ambiguous, because two guards can have the same version.
 
 use haltgate_decision::breaker::session_limits::Rate;
 use haltgate_decision::facts::Mode;

@@ -11,6 +11,10 @@
 //! that could weaken it ([`protected_settings`]), and cannot turn its denials into approval
 //! requests ([`denying_rules`]). A new setting that can weaken another one must be added to these
 //! functions.
+//!
+//! The `default` guard is inherited like any other. If it were only a fallback, an organization's
+//! first guard would silently drop the cluster operator's rules. Rate limits and call windows are
+//! not merged, because no single limit is equivalent to two with different lengths.
 
 use haltgate_decision::policy::Effect;
 use haltgate_decision::{HitlRule, NanoUsd, Rule, RuleSet};

@@ -2,6 +2,10 @@
 //!
 //! INVARIANT: a call has one level, and the table of every guard applies to it separately. A guard
 //! can therefore add requirements, but cannot remove those of another guard.
+//!
+//! Merging the tables would let a lower guard add eligible approvers or evidence keys. The
+//! requirements are checked again at each vote and when the approval is used. Writing a guard
+//! therefore does not search for approvals, and an edit cannot exceed the approved level.
 
 use std::collections::BTreeMap;
 

@@ -7,6 +7,9 @@
 //! Registering again adds to the limits. Single values are tightened in the run's first guard.
 //! Lists, such as the rules and the tool catalog, cannot be merged without the risk that one list
 //! weakens another, so a new list goes into a further guard. These guards are called layers.
+//!
+//! Because the limits are guards, rule evaluation, audit replay and restore need no special case.
+//! Only the listed settings are accepted, so a new one is rejected until someone has reviewed it.
 
 use std::collections::BTreeSet;
 

@@ -6,6 +6,9 @@
 //!
 //! If the call's level requires several approvers, approving is a vote, and the request stays open
 //! until it has enough votes.
+//!
+//! A vote that leaves the request open has its own kind of audit entry, so `approve` in an
+//! `approval_decided` entry always means that the call was granted.
 
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{ApprovalId, Digest};

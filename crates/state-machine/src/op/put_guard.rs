@@ -5,6 +5,11 @@
 //!
 //! A guard is validated when it is written. Every call reads the current guards, so a change
 //! applies to existing sessions from the next command on.
+//!
+//! A deleted guard keeps its version, which prevents the replay of an old signed change, and its
+//! parent, which ended sessions still need. A named guard is created after its parent, which never
+//! changes. A call therefore never checks for cycles, and a guard cannot silently move to other
+//! budgets.
 
 use std::collections::BTreeSet;
 

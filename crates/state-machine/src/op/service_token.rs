@@ -3,6 +3,10 @@
 //! The identity of a token contains its role, its issuer's user name and its own name, as in
 //! `cluster/operator/ada:billing`. Role checks, the two-person rule and the audit log therefore
 //! need nothing but that identity.
+//!
+//! A token is a pending action of its issuer, so revoking the issuer deletes it permanently.
+//! Issuing API keys is opt-in, because they outlive the token. Revoking them with it would
+//! disconnect every tenant whenever the token is rotated.
 
 use haltgate_audit::signed_command::{TOKEN_SEPARATOR, parse_user, user_name};
 use haltgate_audit::{Detail, Entry, Kind};

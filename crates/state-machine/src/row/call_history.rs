@@ -9,6 +9,8 @@
 //! number of histories. Once all are in use, a new name takes over the least recently used one,
 //! including its count of identical calls. An endlessly repeated call is therefore still stopped.
 //! A limit that a guard sets explicitly uses only the main history, unless the guard waives that.
+//!
+//! Refusing new names instead would stop long sessions, which start hundreds of subagents.
 
 use std::borrow::Cow;
 

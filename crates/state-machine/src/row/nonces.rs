@@ -1,4 +1,7 @@
 //! The nonces that a session has used, stored as a sparse bitmap.
+//!
+//! Sequential nonces need one small row for every 256 calls. Random nonces need one row each, which
+//! is no worse than storing them separately.
 
 haltgate_decision::stored! {
     /// A block of 256 consecutive nonces. A nonce identifies one attempt to execute a call. A

@@ -1,4 +1,7 @@
 //! Proposals, in which an agent justifies a call (section 15 of the specification).
+//!
+//! Unlike parameters, a proposal is stored in the Raft log, because the state machine must verify
+//! its evidence. Only its digest enters the audit log.
 
 use haltgate_decision::tool_catalog::BlastRadius;
 use haltgate_decision::{Digest, Keyword, RequestId, SessionId};

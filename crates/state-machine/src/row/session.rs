@@ -1,5 +1,9 @@
 //! Sessions, with their counters, circuit breaker state and pending calls (section 14 of the
 //! specification).
+//!
+//! `Session::at` computes staleness whenever a session is read. Recording it would take one entry
+//! per session after an outage. Idle time under an earlier leader does not count, because the agent
+//! may have been unable to reach the cluster.
 
 use std::collections::BTreeMap;
 

@@ -7,6 +7,9 @@
 //!
 //! Agents choose their own names and those of their models and tools, so each day has a limit on
 //! all three. Usage beyond a limit is counted under the name [`OTHER`].
+//!
+//! Updating the large row of a period directly would encode it again for every call. The key of a
+//! current row omits the hour, so keys are reused and scans skip few RocksDB tombstones.
 
 use std::fmt;
 use std::sync::Arc;

@@ -4,6 +4,11 @@
 //! `op::decide_approval` records the approver's decision. A granted approval allows one call to run
 //! once. If the approver edited the parameters, it allows the edited call, which is called the
 //! successor, instead of the original.
+//!
+//! An approval is bound to the name in a subagent's `NAME#INSTANCE`, because two subagents can have
+//! different tools with the same name. It ignores the instance, because a new one usually retries
+//! the call. It is also bound to the call's tags, on which prices and rules can depend, through a
+//! digest that keeps log entries small.
 
 use haltgate_audit::facts::{Map as _, Receipt};
 use haltgate_audit::{Entry, Kind};

@@ -5,6 +5,14 @@
 //!
 //! A proof is the user's certificate chain followed by the signed statements. It is stored in the
 //! audit log, so that an auditor can verify it later. A CA is a certificate authority.
+//!
+//! The requirement is off by default, because generated gRPC clients, Slack and single sign-on
+//! cannot sign. ID tokens are no substitute, because each rotation of a provider's keys would need
+//! a signed command. Commands that only stop something need no signature, so a clock or CA problem
+//! never blocks the kill switch.
+//!
+//! While log time is ahead of the voters' clocks, signatures are checked against the clocks' time
+//! in the batch. Otherwise, every signed command would be rejected until the clocks caught up.
 
 use haltgate_audit::signed_command::{
     AdminCommand, CommandKind, Proof, Signature, Statement, TrustStore, parse_user,

@@ -7,6 +7,12 @@
 //! A call's ID is the pair of its session ID and its number, so `id.1` is the call number. A
 //! transient denial (`Phase::DeniedRetryable`) is one whose cause can go away, such as a rate
 //! limit.
+//!
+//! A call with a transient denial is evaluated again. Frameworks resend calls with their original
+//! IDs, so replaying the denial would block the call forever.
+//!
+//! A request ID is also looked up in the run's recently ended sessions, which extends idempotency
+//! beyond one session without another table.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,7 @@
 //! Stops scopes on behalf of detectors, and enforces their check-in deadlines.
+//!
+//! A report or a missed check-in engages an ordinary halt, so detectors add no rule to `decide` and
+//! no work to a verdict. The integrity of a scope follows from whether a detector caused its halt.
 
 use haltgate_decision::{Digest, HaltMode, RequestId, Timestamp};
 

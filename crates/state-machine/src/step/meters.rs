@@ -9,6 +9,9 @@
 //!
 //! All of a call's use belongs to the period in which it was allowed. If that period has ended by
 //! the time of the report, the use is only noted in the audit log.
+//!
+//! Calls that are charged to an allocation still count on the meters of its source, so that a
+//! tenant cannot use an allocation to bypass a daily limit.
 
 use haltgate_audit::detail::{ExceededMeter, MeterUsage};
 use haltgate_audit::{Detail, Entry, Kind};

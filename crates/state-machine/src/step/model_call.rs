@@ -3,6 +3,13 @@
 //!
 //! The choice is made in the command that takes the [hold](crate::row::Hold). Concurrent calls
 //! therefore cannot together reserve more than is left, on whichever nodes they arrive.
+//!
+//! A call that only other holds stop is refused with `BUDGET_HELD`. A denial would end the run
+//! while money is left, and each retry would add an audit entry. The caller waits, so the state
+//! needs no queue, and waiting calls are not served in order.
+//!
+//! The call is stored under the tool name `(model) NAME`, so that retries, approvals and the audit
+//! log handle it with the same code as a tool call.
 
 use haltgate_decision::facts::{Mode, Shortfall};
 use haltgate_decision::{Decision, NanoUsd, Reason, Rule};

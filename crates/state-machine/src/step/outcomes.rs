@@ -2,6 +2,15 @@
 //!
 //! INVARIANT: an unresolved call is removed only by an operator, or by a definite report from the
 //! attempt that received its ALLOW (property I21 in the specification).
+//!
+//! A call is tracked from its ALLOW, because a process restarts much sooner than a hold expires,
+//! often with a new session key. Heartbeats cannot reveal the crash, because the new process can
+//! also resume the session. An abort makes a call unresolved, because it does not show whether the
+//! other system has acted.
+//!
+//! A late report resolves a call, or every slow tool would need an operator. This protects against
+//! crashes, and not against an agent that lies. Tokens that start with `relay:` match each other,
+//! because hooks and the proxy may see a result in another process.
 
 use haltgate_audit::{Entry, Kind};
 use haltgate_decision::SessionId;

@@ -1,5 +1,8 @@
 //! Records which user is responsible for each action that has not taken effect yet, so that
 //! revoking the user can cancel it.
+//!
+//! Checking the revocation list when an action is used would not be enough, because reinstating the
+//! user would revive the action.
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::principal::Principal;

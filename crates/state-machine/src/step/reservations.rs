@@ -4,6 +4,9 @@
 //! therefore reserves only the part of the budget that no call has used yet. For example, if a
 //! session with $10 delegates $4 and the child spends $1, the session has spent $1 and holds $3.
 //! Ending the child releases the $3. No spend has to be moved, however deeply budgets are nested.
+//!
+//! An allocation would not do, because it is charged to its source only when it is returned. A
+//! run's budget must include the spending of its workers immediately.
 
 use haltgate_decision::{NanoUsd, SessionId};
 

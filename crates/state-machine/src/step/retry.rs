@@ -4,6 +4,10 @@
 //! kill switch has been engaged. An ALLOW is therefore repeated only if [`Stops::check_start`] permits
 //! it, and if no change to the guards stops the call. Throughout this module, `earlier` is the call's
 //! stored row.
+//!
+//! A client cannot tell whether a stored ALLOW belongs to its own failed request or to a process
+//! that crashed inside the tool, so the call stores the attempt token that received it. The token
+//! is not in the request's fingerprint, because a restarted process must find the same call.
 
 use haltgate_audit::Entry;
 use haltgate_audit::facts::DecisionInputs;

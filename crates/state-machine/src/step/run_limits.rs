@@ -6,6 +6,10 @@
 //! settled later, the difference is added to that account, or to the run if no session is open.
 //!
 //! A layer is one of the [guards](crate::Guard) that store a run's limits.
+//!
+//! Only a bounded number of runs keep their limits for longer than usual. Refusing further runs
+//! would lock out a service that gives each request a budget, and evicting old ones would let a
+//! busy agent drop the limits of a run that has just ended.
 
 use haltgate_audit::Kind;
 use haltgate_decision::{Limit, NanoUsd};

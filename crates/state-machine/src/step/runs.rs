@@ -5,6 +5,11 @@
 //! INVARIANT: only a user's command removes a stop from a run, and the row of a stopped run is
 //! never deleted. Every change to a run goes through [`save`], which maintains its timer, its index
 //! entries and the counts of its agent.
+//!
+//! Any eviction policy would be a way to lift a stop, so the state is bounded by refusing new runs.
+//! Retaining ended sessions instead of runs would need much larger rows, and eviction would rarely
+//! find a stale session among them. The index keeps the IDs of stopped sessions, because operators
+//! know runs by those IDs.
 
 use haltgate_decision::{AgentId, OrganizationId, SessionId};
 

@@ -2,6 +2,10 @@
 //!
 //! INVARIANT: each audit entry for a verdict, a settlement, an expired hold or an adjustment is
 //! counted exactly once, by the command that writes the entry and in the hour of its timestamp.
+//!
+//! The totals are replicated, so they are in backups and need neither old audit entries nor
+//! reconciliation. A late report never changes a period that has ended, so exported totals stay
+//! correct.
 
 use haltgate_audit::Entry;
 use haltgate_audit::facts::{Adjustment, Map as _};

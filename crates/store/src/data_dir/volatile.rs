@@ -3,6 +3,9 @@
 //! The databases are ordinary RocksDB databases on an in-memory file system, so they compress and
 //! compact their data as they do on a disk. This is safe only for a cluster with one member, whose
 //! state ends with the process.
+//!
+//! A directory in `/dev/shm` would not exist on macOS, and would outlive a killed process. A full
+//! node refuses calls, because discarding audit entries or budgets would be worse than stopping.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -6,6 +6,9 @@
 //!
 //! Every change to the entries is made in `LogCache` first, so that readers see it immediately, and
 //! is then queued on the `Writer`. Reads use the cache, and use the database for older entries.
+//!
+//! After a crash, the state can be ahead of the log, because a node can apply a committed entry
+//! before its own copy is synced. The state then covers the entire log, which is purged at startup.
 
 use std::fmt;
 use std::io;

@@ -1,12 +1,16 @@
 //! Applies committed log entries to the state.
 //!
-//! Consecutive entries are applied together as an apply group. The `machine` crate computes the
-//! group's changes in memory, and this module adds the rows, the audit entries and the applied log
-//! ID to the state's write buffer as one atomic batch. It then publishes the progress and the
+//! Consecutive entries are applied together as an apply group. The `state-machine` crate computes
+//! the group's changes in memory, and this module adds the rows, the audit entries and the applied
+//! log ID to the state's write buffer as one atomic batch. It then publishes the progress and the
 //! events, and sends the replies. In this order, a caller that has a reply also sees its effects on
 //! this node.
 //!
 //! A *row* is one record of the state, and an *overlay* collects changes to rows in memory.
+//!
+//! Groups are applied on the Raft task, because a dedicated thread would need another bounded
+//! queue. Only large groups and writes to RocksDB use `block_in_place`, which costs a small group
+//! more than it saves.
 
 use std::collections::VecDeque;
 use std::io;

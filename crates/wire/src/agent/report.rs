@@ -4,6 +4,8 @@
 //! already run: rejecting the report would only lose its cost. An invalid field is therefore
 //! corrected or ignored, and the caller receives a warning. The exceptions are the fields that
 //! identify the call, and those that keep a report from being applied twice or by another attempt.
+//!
+//! SP/1.0 defines the response as empty, so gRPC clients receive the warnings as metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 

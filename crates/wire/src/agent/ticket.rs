@@ -5,6 +5,8 @@
 //!
 //! The `chain_id` of a ticket is the ID of the cluster that issued it. In messages, an encoded
 //! ticket is called an `authorization`.
+//!
+//! Only the ticket's state is replicated, so replicas do not have to agree on a signature.
 
 pub use haltgate_audit::Ticket;
 use haltgate_audit::{KeyRing, Signer};

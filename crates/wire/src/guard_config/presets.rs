@@ -5,6 +5,9 @@
 //!
 //! A guard is placed on top of its presets in the same way as a preset is placed on top of those
 //! that it extends. docs/how-to/use-presets.md describes the result for users.
+//!
+//! If the state machine resolved presets, nodes with different releases would apply different rules
+//! to the same log.
 
 use std::sync::LazyLock;
 

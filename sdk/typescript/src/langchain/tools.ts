@@ -1,4 +1,9 @@
-/** The authorization of LangChain tools. */
+/**
+ * The authorization of LangChain tools.
+ *
+ * The graph is not suspended for an approval, because LangGraph would pass the value that resumes
+ * it to the tool's own `interrupt` as the user's answer.
+ */
 
 import { type ToolCall, ToolMessage } from "@langchain/core/messages";
 import type { RunnableConfig } from "@langchain/core/runnables";

@@ -3,6 +3,9 @@
  *
  * `init` installs the default session before its first `await`, and that session's calls wait until
  * the node is ready. A program that forgets to await `init` therefore has the same limits.
+ *
+ * A worker thread receives the session through the environment data of `worker_threads`, which
+ * child processes do not inherit.
  */
 
 import { isDeepStrictEqual, types } from "node:util";

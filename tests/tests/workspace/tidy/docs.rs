@@ -154,7 +154,7 @@ fn specified_limits_match_the_code() {
             ));
         }
         for (name, value) in names.iter().zip(values) {
-            // A name with a dot is a configuration key, `section.key`, which the daemon crate
+            // A name with a dot is a configuration key, `section.key`, which the server crate
             // defines.
             let (crate_name, name) = match (name.split_once("::"), name.split_once('.')) {
                 (Some((crate_name, name)), _) => (crate_name, name),

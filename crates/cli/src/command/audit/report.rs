@@ -2,6 +2,8 @@
 //!
 //! The controls and their queries are the data files in `crates/cli/reports`. Evidence is collected
 //! while the export is being verified, so the report describes exactly the bytes that were verified.
+//!
+//! Redaction leaves out all free text instead of searching it for names.
 
 mod html;
 

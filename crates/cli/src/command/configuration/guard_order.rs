@@ -4,6 +4,8 @@
 //! one bundle are written atomically. For a larger change, this module simulates each bundle, and
 //! accepts it only if every affected guard path is then at least as strict as its old or its new
 //! form. A bundle that is not accepted is tried again after the others.
+//!
+//! The search is greedy, so it can reject a change that has a safe order.
 
 use std::collections::{BTreeMap, BTreeSet};
 

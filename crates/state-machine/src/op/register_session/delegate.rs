@@ -1,5 +1,13 @@
 //! Handles Delegate, which opens a child session with a part of its parent's rights (section 14.2
 //! of the specification).
+//!
+//! The command opens the session itself. If it created a guard for workers to register under, a
+//! worker could discard a trip or a label by registering again. Each call reads stops and labels
+//! from the ancestors. Otherwise, an agent could create a child, read untrusted data, and then send
+//! it out through that child.
+//!
+//! INVARIANT: the principal of a worker matches no agent. `may_act_as` rejects it, and
+//! `Session::is_usable_by` accepts it only for its own subtree.
 
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::tool_catalog::LEVEL_MAX;

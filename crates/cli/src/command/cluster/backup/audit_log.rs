@@ -1,4 +1,7 @@
 //! Copies the audit log to a backup location, and verifies that copy.
+//!
+//! The missing entries are found by listing the segments, so a copy needs no index, resumes after a
+//! failure and reuses an archive in the same location.
 
 use std::collections::VecDeque;
 
