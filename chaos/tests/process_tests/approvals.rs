@@ -275,7 +275,7 @@ fn client_waits_for_approval_and_runs_modified_call() {
             let registration = haltgate_client::Registration {
                 organization: "acme".to_owned(),
                 agent: "bot-1".to_owned(),
-                ..client::Registration::default()
+                ..haltgate_client::Registration::default()
             };
             let guarded = cluster
                 .client("agent")

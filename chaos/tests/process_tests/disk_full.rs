@@ -247,7 +247,7 @@ async fn registration_error(cluster: &Cluster) -> Option<String> {
     let registration = haltgate_client::Registration {
         organization: "acme".to_owned(),
         agent: "bot-1".to_owned(),
-        ..client::Registration::default()
+        ..haltgate_client::Registration::default()
     };
     let agent = cluster.client("agent").timeout(Duration::from_secs(2));
     let error = agent.register(&registration).await.err()?;

@@ -100,7 +100,7 @@ async fn halt_aborts_running_tool_and_reports_outcome() {
     let registration = haltgate_client::Registration {
         organization: "acme".to_owned(),
         agent: "bot-1".to_owned(),
-        ..client::Registration::default()
+        ..haltgate_client::Registration::default()
     };
     let guarded = cluster
         .client("agent")

@@ -73,7 +73,7 @@ async fn wiped_follower_rejoins_from_snapshot() {
     let registration = haltgate_client::Registration {
         organization: "acme".to_owned(),
         agent: "bot-1".to_owned(),
-        ..client::Registration::default()
+        ..haltgate_client::Registration::default()
     };
     client
         .register(&registration)

@@ -32,7 +32,7 @@ impl OfflineSession {
             parent: None,
             required_guard: None,
             pause_scope: PauseScope::Call,
-            ..wire::guard_config::guard(config)?
+            ..haltgate_wire::guard_config::guard(config)?
         };
         let mut node = MemoryNode::new("offline".to_owned(), by.clone(), guard, Timestamp::ZERO)?;
         let (register, _) = agent::register(&proto::RegisterRequest::default(), by.clone())?;

@@ -227,7 +227,7 @@ impl Running {
         let options = haltgate_store::Options {
             min_free_bytes: config.node.min_free_disk_mib.map(|mib| u64::from(mib) << 20),
             recorded_arguments_bytes: u64::from(config.limits.recorded_arguments_mib) << 20,
-            ..store::Options::with_cache(config.limits.cache_mib << 20)
+            ..haltgate_store::Options::with_cache(config.limits.cache_mib << 20)
         };
         let memory_bytes_max = private.as_ref().and_then(|private| private.memory_bytes_max);
         let store = match memory_bytes_max {

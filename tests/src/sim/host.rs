@@ -66,7 +66,7 @@ impl Host {
             .ok_or("the node has no simulated disk")?;
         let options = haltgate_store::Options {
             recent_entries: 64,
-            ..store::Options::default()
+            ..haltgate_store::Options::default()
         };
         let store = Store::in_memory(&disk, options)?;
         let raft_id = store.identity.identity().raft_id;

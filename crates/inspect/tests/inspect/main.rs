@@ -1,6 +1,7 @@
 //! Integration tests of the inspectors and of redaction.
 
 #![expect(
+    clippy::expect_used,
     clippy::indexing_slicing,
     clippy::unwrap_used,
     reason = "a panic in a test helper fails the test"

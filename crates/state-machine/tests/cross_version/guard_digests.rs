@@ -11,7 +11,7 @@ fn guard_digests_are_stable() {
             storm: Some(Default::default()),
             cycle: Some(Default::default()),
             result_aware: true,
-            ..decision::Breakers::off()
+            ..haltgate_decision::Breakers::off()
         },
         ..Guard::default()
     };

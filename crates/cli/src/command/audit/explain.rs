@@ -141,7 +141,7 @@ fn matched_rules(entry: &Entry, metadata: &CallMetadata<'_>, guards: &Guards) ->
     let single_guard = Digest::from_slice(&entry.policy_digest);
     let mut rules = Vec::new();
     for (digest, hits) in metadata.guards.iter().chain(&single_guard).zip(&metadata.rules) {
-        for index in 0..decision::policy::RULES_MAX {
+        for index in 0..haltgate_decision::policy::RULES_MAX {
             let remark = match index {
                 _ if hits.unevaluable.contains(index) => " (could not be evaluated)",
                 _ if hits.matching.contains(index) => "",
