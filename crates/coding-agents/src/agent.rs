@@ -88,8 +88,8 @@ pub trait CodingAgent: Sync {
         None
     }
 
-    /// Returns the change to another file that makes the agent trust Haltgate's hooks after the
-    /// change to the hook file. It must always be for the same file.
+    /// Plans the update of the file that lists the agent's trusted hooks, given a change to its hook
+    /// file. Installation and removal must return the same path, because `setup` pairs them.
     fn edit_trust(
         &self,
         _hooks: &FileChange,
@@ -167,7 +167,7 @@ pub trait CodingAgent: Sync {
     /// Fills in the fields that the agent reports in its own way.
     fn complete_event(&self, _event: &mut Event, _extras: &Extras) {}
 
-    /// Returns whether an event comes from this agent even if it reached another agent's hook.
+    /// Returns whether the fields identify this agent as the sender, whichever hook received them.
     fn is_sender(&self, _extras: &Extras) -> bool {
         false
     }
@@ -212,8 +212,8 @@ pub trait CodingAgent: Sync {
         Ok(None)
     }
 
-    /// Removes the settings files that the arguments make the agent ignore. Returns the option that
-    /// keeps hooks from being enabled, if any.
+    /// Drops from the list the files that the arguments make the agent ignore. Returns the option
+    /// that keeps hooks from being enabled, if any.
     fn apply_hook_options(
         &self,
         _arguments: &[OsString],
@@ -227,8 +227,8 @@ pub trait CodingAgent: Sync {
         None
     }
 
-    /// Returns a note for the user if the run must add no hook, although the settings files have
-    /// none.
+    /// Returns a note for the user if the run must not add a hook. It is called only if the settings
+    /// files have no enabled Haltgate hook.
     fn reason_to_add_no_hook(
         &self,
         _arguments: &[OsString],

@@ -26,7 +26,7 @@ use futures::future::select_all;
 use haltgate_client::relay_token;
 use haltgate_http_api::hook::{self, CallContext, Decision, Phase};
 use haltgate_local_node::agent_connection::{AgentConnection, Announcement, ConnectionOptions, RemoteCaller};
-use haltgate_terminal::{Diagnostic as _, input_file, output};
+use haltgate_terminal::{input_file, output};
 use haltgate_wire::RpcError;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex as AsyncMutex;

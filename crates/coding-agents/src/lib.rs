@@ -7,7 +7,7 @@
 //! | [`setup`] | Adds hooks to an agent's settings, or removes them |
 //! | [`doctor`] | Finds the faults of the installed hooks |
 //!
-//! These modules never ask which agent they serve. The trait in `agent.rs` describes how agents
+//! These modules are the same for every agent. The trait in `agent.rs` describes how agents
 //! differ, and each agent implements it in one module in `agents/`.
 //!
 //! Deciding an event belongs in `http-api`, the model proxy in `proxy`, and the choice of a cluster

@@ -3,7 +3,7 @@
 //! The [`tour`] shows the main features in the terminal, and [`console`] fills the web console with
 //! a simulated history. Both send ordinary requests to real nodes.
 //!
-//! Code that runs nodes for other programs too belongs in `local-node`. The arguments of
+//! Reusable code for running nodes belongs in `local-node`. The arguments of
 //! `haltgate demo` belong in `cli`.
 
 #![deny(missing_docs)]

@@ -1,4 +1,4 @@
-//! Exit statuses and hints, and their values for the failures that every program can have.
+//! Exit statuses and hints, including those of file, connection and request errors.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};

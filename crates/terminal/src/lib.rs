@@ -1,4 +1,4 @@
-//! What the programs in the `haltgate` binary share in order to talk to their user.
+//! Terminal input, output and error reporting for the programs in the `haltgate` binary.
 //!
 //! [`output`] prints text and escapes untrusted input, and [`input_file`] reads what the user
 //! provides. [`Diagnostic`] gives an error its exit status and hint. A crate that depends on this

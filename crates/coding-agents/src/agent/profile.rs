@@ -18,7 +18,7 @@ pub struct Profile {
     /// The events that the agent must send to the hook. The first one precedes a tool call, and the
     /// others report its outcome.
     pub events: &'static [&'static str],
-    /// The exit status that accompanies a denial.
+    /// The exit status for a denial. It is 0 if the agent takes the denial from the JSON reply.
     pub denial_status: i32,
     /// Whether a reply can have the fields `continue`, `stopReason` and `systemMessage`.
     pub has_user_fields: bool,

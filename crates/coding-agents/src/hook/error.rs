@@ -1,4 +1,6 @@
 //! The failures of the hook. They reach the coding agent as a reply.
+//!
+//! They have no exit status, because most agents run the tool if the hook exits with 1 or 4.
 
 use std::io;
 
@@ -6,7 +8,7 @@ use haltgate_client::remote::RequestError;
 use haltgate_local_node::NodeError;
 use haltgate_local_node::agent_connection::ConnectionError;
 use haltgate_terminal::input_file::StdinError;
-use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
+use haltgate_terminal::{Diagnostic as _, FileError};
 use haltgate_wire::{RpcError, ValidationError};
 use tonic::Status;
 
@@ -40,27 +42,14 @@ pub enum HookError {
     /// A call that was approved in the agent's prompt is denied for this reason.
     #[error("the tool ran with the user's approval, but the call is now denied ({0})")]
     DeniedAfterApproval(String),
-    /// A call to a cluster was approved in the agent's prompt.
+    /// The call was approved in the agent's prompt, but the hook does not use the local node.
     #[error("only the local node accepts the client's approvals")]
     ApprovalNeedsLocalNode,
 }
 
-impl Diagnostic for HookError {
-    fn exit_status(&self) -> ExitStatus {
-        match self {
-            Self::File(error) => error.exit_status(),
-            Self::Node(error) => error.exit_status(),
-            Self::Connection(error) => error.exit_status(),
-            Self::Request(error) => error.exit_status(),
-            Self::Stdin(error) => error.exit_status(),
-            Self::Signals(_) | Self::Rpc(_) | Self::DeniedAfterApproval(_) | Self::ApprovalNeedsLocalNode => {
-                ExitStatus::Failure
-            }
-            Self::Event(_) => ExitStatus::Usage,
-        }
-    }
-
-    fn hint(&self) -> Option<String> {
+impl HookError {
+    /// Returns what the user can do about the error.
+    pub fn hint(&self) -> Option<String> {
         match self {
             Self::File(error) => error.hint(),
             Self::Node(error) => error.hint(),

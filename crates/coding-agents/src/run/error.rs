@@ -18,7 +18,7 @@ pub enum RunError {
     /// Neither a cluster nor the local node can be used.
     #[error(transparent)]
     Connection(#[from] ConnectionError),
-    /// A hook cannot be added to the agent's settings or removed from them.
+    /// The hook's command line cannot be built.
     #[error(transparent)]
     Settings(#[from] SettingsError),
     /// A coding agent's model requests cannot be sent to the proxy.

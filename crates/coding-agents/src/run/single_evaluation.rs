@@ -40,14 +40,15 @@ pub fn delegation(record: &RunRecord, project_dir: PathBuf) -> Delegation {
 fn identify(headers: &HeaderMap) -> Option<(Agent, Option<&str>)> {
     let header = |name: &str| headers.get(name)?.to_str().ok();
     let user_agent = header("user-agent").unwrap_or_default().to_ascii_lowercase();
-    let by_user_agent = agents::all().find(|agent| {
-matches!(agent.profile().request_mark, RequestMark::UserAgent(start) if user_agent.starts_with(start))
-});
-    let agent = by_user_agent.or_else(|| {
-        agents::all().find(|agent| {
-matches!(agent.profile().request_mark, RequestMark::Header(name) if header(name).is_some())
-})
-    })?;
+    let by_user_agent = agents::all().find(|agent| match agent.profile().request_mark {
+        RequestMark::UserAgent(start) => user_agent.starts_with(start),
+        RequestMark::Header(_) => false,
+    });
+    let by_header = agents::all().find(|agent| match agent.profile().request_mark {
+        RequestMark::UserAgent(_) => false,
+        RequestMark::Header(name) => header(name).is_some(),
+    });
+    let agent = by_user_agent.or(by_header)?;
     match agent.profile().session_header {
         Some(name) => Some((agent, Some(header(name)?))),
         None => Some((agent, None)),

@@ -42,7 +42,7 @@ pub enum SetupError {
         agents_with_safe_prompt()
     )]
     NoSafePrompt,
-    /// This other file has a hook, which this command removes.
+    /// Another file already has a hook. The fields are its path and a command to remove the hook.
     #[error("{0} already has a Haltgate hook, so each call would be checked twice")]
     DuplicateHook(PathBuf, String),
     /// The existing hook has an API key on its command line, which is not carried over.
