@@ -50,8 +50,10 @@ def test_only_declared_skips_pass(tmp_path: Path) -> None:
         "def test_undeclared(): pytest.skip('needs a tool')\n"
         "@pytest.mark.skipif(True, reason='needs a tool')\n"
         "def test_marked(): pass\n"
+        "@pytest.mark.xfail\n"
+        "def test_expected_failure(): assert False\n"
     )
     options = ["-c", str(ROOT / "pytest.ini"), "--confcutdir=.", "--continue-on-collection-errors"]
     command = [sys.executable, "-m", "pytest", *options, "."]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert "1 failed, 1 skipped, 2 errors" in result.stdout, result.stdout
+    assert "2 failed, 1 skipped, 2 errors" in result.stdout, result.stdout

@@ -1,7 +1,8 @@
 """The pytest plugin that selects a suite (see `suites`) and turns undeclared skips into failures.
 
 A skip is declared if its reason starts with "not applicable: ". That is for a case that makes no
-sense, or that the platform cannot run. A missing tool or package must fail the test.
+sense, or that the platform cannot run. A missing tool or package must fail the test. A failure
+that `xfail` expects is still a failure.
 """
 
 from __future__ import annotations
@@ -71,7 +72,11 @@ def _selected_suite(config: pytest.Config) -> Suite | None:
 
 
 def _fail_undeclared_skip(report: Report) -> Report:
-    if report.skipped and isinstance(report.longrepr, tuple):
+    if report.skipped and hasattr(report, "wasxfail"):
+        # pytest ignores the failure of a report that has this attribute.
+        del report.wasxfail
+        report.outcome = "failed"
+    elif report.skipped and isinstance(report.longrepr, tuple):
         reason = report.longrepr[2].removeprefix("Skipped: ")
         if not reason.startswith("not applicable: "):
             report.outcome = "failed"
