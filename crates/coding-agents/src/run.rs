@@ -9,7 +9,7 @@
 //! through its record, and use its session.
 
 mod child;
-mod coding_agents;
+mod launch_plan;
 mod error;
 mod hooks;
 mod single_evaluation;
@@ -34,7 +34,7 @@ use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
 use self::child::Signals;
-use self::coding_agents::Redirections;
+use self::launch_plan::Redirections;
 pub use self::error::RunError;
 use crate::agents;
 use crate::base_urls::{self, Upstreams};
