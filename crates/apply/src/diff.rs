@@ -2,43 +2,39 @@
 
 use std::collections::BTreeSet;
 
-use haltgate_terminal::output::outln;
 use serde::Serialize;
 use serde_json::Value;
-use similar::TextDiff;
 
-use super::file::MeterTable;
-use super::state::{Settings, State};
-use crate::error::CliError;
-
-/// The number of unchanged lines around a change, which is usually enough to show a rule's ID.
-const CONTEXT_LINES: usize = 3;
-/// The number of lines that are printed for a new guard. A preset alone has hundreds.
-const NEW_LINES_MAX: usize = 20;
+use crate::file::{FormatError, MeterTable};
+use crate::state::{Settings, State};
 
 /// A budget, a meter or a guard that differs.
 #[derive(Debug, Serialize)]
 pub struct Change {
-    action: Action,
-    kind: &'static str,
-    name: String,
-    before: Value,
-    after: Value,
+    pub action: Action,
+    pub kind: &'static str,
+    pub name: String,
+    pub before: Value,
+    pub after: Value,
     /// The old and the new settings as TOML. Both are empty for a budget.
     #[serde(skip)]
-    texts: [String; 2],
+    pub texts: [String; 2],
 }
 
+/// What happens to a budget, a meter or a guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Action {
+pub enum Action {
     Add,
     Change,
     Remove,
 }
 
 /// Returns the differences, grouped by organization. `target` contains every scope of `current`.
-pub fn changes(current: &State, target: &State) -> Result<Vec<Change>, CliError> {
+///
+/// # Errors
+/// Fails if TOML or JSON cannot represent a changed value.
+pub fn changes(current: &State, target: &State) -> Result<Vec<Change>, FormatError> {
     let (mut changes, absent) = (Vec::new(), Settings::default());
     let mut scopes = Vec::from_iter(target);
     scopes.sort_by_key(|&(scope, _)| scope.organization());
@@ -60,35 +56,25 @@ pub fn changes(current: &State, target: &State) -> Result<Vec<Change>, CliError>
     Ok(changes)
 }
 
-/// Returns the number of changes of each kind, for the last line of the output.
-pub fn totals(changes: &[Change]) -> String {
-    let [added, changed, removed] = [Action::Add, Action::Change, Action::Remove]
-        .map(|action| changes.iter().filter(|change| change.action == action).count());
-    format!("additions: {added}, changes: {changed}, removals: {removed}")
-}
-
 impl Change {
     /// Returns `None` if the old and the new value are equal.
     fn new<T: Serialize + PartialEq>(
         kind: &'static str,
         name: String,
         [old, new]: [Option<T>; 2],
-    ) -> Result<Option<Self>, CliError> {
+    ) -> Result<Option<Self>, FormatError> {
         let action = match (&old, &new) {
             _ if old == new => return Ok(None),
             (None, _) => Action::Add,
             (_, None) => Action::Remove,
             _ => Action::Change,
         };
-        let render = |side: Option<T>| -> Result<(Value, String), CliError> {
-            let value = serde_json::to_value(&side).map_err(CliError::failure)?;
+        let render = |side: Option<T>| -> Result<(Value, String), FormatError> {
+            let value = serde_json::to_value(&side)?;
             let text = side
                 .filter(|_| value.is_object())
                 .map(|table| toml::to_string(&table));
-            Ok((
-                value,
-                text.transpose().map_err(CliError::failure)?.unwrap_or_default(),
-            ))
+            Ok((value, text.transpose()?.unwrap_or_default()))
         };
         let ((before, old), (after, new)) = (render(old)?, render(new)?);
         Ok(Some(Self {
@@ -99,37 +85,5 @@ impl Change {
             after,
             texts: [old, new],
         }))
-    }
-
-    pub fn print(&self) {
-        let (mark, lines_max) = match self.action {
-            Action::Add => ('+', NEW_LINES_MAX),
-            Action::Change => ('~', usize::MAX),
-            Action::Remove => ('-', usize::MAX),
-        };
-        let values = match (self.before.as_str(), self.after.as_str()) {
-            (Some(before), Some(after)) => format!(": {before} -> {after}"),
-            (None, Some(after)) => format!(": {after}"),
-            (_, None) => String::new(),
-        };
-        outln!("{mark} {} {}{values}", self.kind, self.name);
-        let [old, new] = &self.texts;
-        let (diff, mut lines) = (TextDiff::from_lines(old, new), Vec::new());
-        for group in diff.grouped_ops(CONTEXT_LINES) {
-            if !lines.is_empty() {
-                lines.push("  ...".to_owned());
-            }
-            let changes = group.iter().flat_map(|operation| diff.iter_changes(operation));
-            lines.extend(changes.map(|line| format!("{} {}", line.tag(), line.value())));
-        }
-        for line in lines.iter().take(lines_max) {
-            outln!("    {}", line.trim_end());
-        }
-        if lines.len() > lines_max {
-            outln!(
-                "      ... ({} lines in total; --output json shows all settings)",
-                lines.len()
-            );
-        }
     }
 }

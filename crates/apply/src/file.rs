@@ -8,17 +8,34 @@ use haltgate_decision::{AgentId, GuardId, Limit, NanoUsd, OrganizationId, Period
 use haltgate_state_machine::row::meter::{Meter, Unit};
 use haltgate_state_machine::{Guard, GuardScope, Overlay};
 use haltgate_wire::ValidationError;
-use haltgate_wire::admin::meter;
+use haltgate_wire::admin::meter::{self, format_time_zone, parse_time_zone};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1::GuardConfig;
 use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::guard_order;
-use super::state::{Settings, State, field_path, guard_rows, invalid, invalid_at};
-use crate::args::Output;
-use crate::command::budget::{format_time_zone, parse_time_zone};
-use crate::error::CliError;
+use crate::guard_order;
+use crate::state::{Settings, State, field_path, guard_rows, invalid, invalid_at};
+
+/// The syntax of a configuration file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Syntax {
+    /// A TOML document.
+    Toml,
+    /// An indented JSON object.
+    Json,
+}
+
+/// The reason that settings cannot be formatted.
+#[derive(Debug, thiserror::Error)]
+pub enum FormatError {
+    /// TOML cannot represent a value.
+    #[error(transparent)]
+    Toml(#[from] toml::ser::Error),
+    /// JSON cannot represent a value.
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
@@ -49,7 +66,7 @@ struct ScopeTable {
 
 #[derive(PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
-pub struct MeterTable {
+pub(crate) struct MeterTable {
     amount: Amount,
     period: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -75,6 +92,9 @@ enum Amount {
 }
 
 /// Parses a file, and performs every check that does not depend on a cluster.
+///
+/// # Errors
+/// Fails with the path of the first invalid field.
 pub fn parse(text: &str) -> Result<State, ValidationError> {
     let file = deserialize(text)?;
     let mut state = State::new();
@@ -189,7 +209,7 @@ fn add(state: &mut State, scope: GuardScope, table: ScopeTable) -> Result<(), Va
 }
 
 /// Returns the error for meters that have no account.
-pub fn missing_budget(scope: &GuardScope) -> ValidationError {
+pub(crate) fn missing_budget(scope: &GuardScope) -> ValidationError {
     invalid(
         scope,
         "budget",
@@ -237,7 +257,10 @@ fn parse_guard(scope: &GuardScope, config: &GuardConfig) -> Result<Guard, Valida
 }
 
 /// Formats a configuration as TOML or JSON that [`parse`] accepts.
-pub fn format(state: &State, output: Output) -> Result<String, CliError> {
+///
+/// # Errors
+/// Fails if the syntax cannot represent a value.
+pub fn format(state: &State, syntax: Syntax) -> Result<String, FormatError> {
     let mut file = File::default();
     for (scope, settings) in state {
         let guard = settings.guard_config();
@@ -262,14 +285,14 @@ pub fn format(state: &State, output: Output) -> Result<String, CliError> {
             .map(|(name, meter)| (name.clone(), MeterTable::new(meter)))
             .collect();
     }
-    match output {
-        Output::Json => serde_json::to_string_pretty(&file).map_err(CliError::failure),
-        Output::Table => toml::to_string(&file).map_err(CliError::failure),
+    match syntax {
+        Syntax::Json => serde_json::to_string_pretty(&file).map_err(FormatError::from),
+        Syntax::Toml => toml::to_string(&file).map_err(FormatError::from),
     }
 }
 
 impl MeterTable {
-    pub fn new(meter: &Meter) -> Self {
+    pub(crate) fn new(meter: &Meter) -> Self {
         let admin::Meter {
             tools,
             models,

@@ -18,7 +18,7 @@ use haltgate_wire::ValidationError;
 use haltgate_wire::admin::effective_guard::is_at_least_as_strict;
 use haltgate_wire::proto::haltgate::admin::v1::GuardsPutRequest;
 
-use super::state::{Settings, State, guard_rows, invalid};
+use crate::state::{Settings, State, guard_rows, invalid};
 
 /// Changes to guards that are written atomically.
 pub type Bundle = Vec<PutGuard>;

@@ -5,7 +5,7 @@
 //!
 //! 1. Every budget and meter gets the stricter of its old and new settings. A new organization
 //!    starts out suspended.
-//! 2. The guards change, in the order that [`guard_order`] finds.
+//! 2. The guards change, in the order that `guard_order` finds.
 //! 3. The budgets and meters get their new settings.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,10 +17,11 @@ use haltgate_state_machine::row::{Key, Row};
 use haltgate_state_machine::{BudgetScope, GuardScope};
 use haltgate_wire::ValidationError;
 
-use super::file::missing_budget;
-use super::guard_order::{self, Bundle};
-use super::state::{Settings, State, guard_rows, invalid};
+use crate::file::missing_budget;
+use crate::guard_order::{self, Bundle};
+use crate::state::{Settings, State, guard_rows, invalid};
 
+/// The commands that apply a configuration, in a safe order.
 #[derive(Debug)]
 pub struct Plan {
     /// The configuration after the last stage.
@@ -45,6 +46,10 @@ pub enum Step {
 }
 
 impl Plan {
+    /// Plans the change from `current` to `declared`. `prune` also resets what `declared` omits.
+    ///
+    /// # Errors
+    /// Fails if the result would be invalid, or if no safe order is found.
     pub fn new(current: &State, declared: &State, prune: bool) -> Result<Self, ValidationError> {
         let mut target = target(current, declared, prune)?;
         let blocked = skip_blocked_organizations(current, &mut target)?;
@@ -135,6 +140,9 @@ fn remove_incompatible_meters(scope: &GuardScope, old: &Settings, new: &Settings
 }
 
 /// Rejects a file that needs a cluster-wide role, for a user who belongs to `organization`.
+///
+/// # Errors
+/// Fails if the file has a scope outside the organization, or creates or raises its budget.
 pub fn check_tenant(
     current: &State,
     declared: &State,

@@ -20,20 +20,20 @@ pub type State = BTreeMap<GuardScope, Settings>;
 /// The budget, the meters and the guard of one scope.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
-    pub limit: Option<Limit>,
+    pub(crate) limit: Option<Limit>,
     /// Whether the account is an allocation. It then has no `limit`, because that cannot be set.
-    pub is_allocation: bool,
-    pub meters: BTreeMap<String, Meter>,
+    pub(crate) is_allocation: bool,
+    pub(crate) meters: BTreeMap<String, Meter>,
     /// The names of the meters that the organization set itself, and could therefore remove. It is
     /// empty unless a cluster-wide user has read the state.
-    pub tenant_meters: BTreeSet<String>,
-    pub guard: Option<Guard>,
+    pub(crate) tenant_meters: BTreeSet<String>,
+    pub(crate) guard: Option<Guard>,
 }
 
 impl Settings {
     /// Returns these settings without the tenant's meters that `new` takes over. They count as new
     /// meters, because only a command from a cluster-wide user protects them from the tenant.
-    pub fn without_replaced_meters(&self, new: &Self) -> Self {
+    pub(crate) fn without_replaced_meters(&self, new: &Self) -> Self {
         let mut settings = self.clone();
         for name in self.tenant_meters.difference(&new.tenant_meters) {
             settings.meters.remove(name);
@@ -42,7 +42,7 @@ impl Settings {
     }
 
     /// Returns the guard without its version, for comparison and display.
-    pub fn guard_config(&self) -> Option<GuardConfig> {
+    pub(crate) fn guard_config(&self) -> Option<GuardConfig> {
         self.guard.as_ref().map(|guard| GuardConfig {
             version: 0,
             ..guard_config(guard)
@@ -52,6 +52,9 @@ impl Settings {
 
 /// Converts the lists that a cluster returned. Accounts that are only observed are left out, because
 /// they limit nothing until a limit is set.
+///
+/// # Errors
+/// Fails if a scope, a meter or a guard is invalid.
 pub fn from_messages(
     accounts: &[admin::Account],
     guards: &[admin::Guard],
@@ -89,7 +92,7 @@ pub fn from_messages(
 }
 
 /// Returns the guards as rows, so that the state machine's own code can validate and combine them.
-pub fn guard_rows(state: &State) -> BTreeMap<Key, Row> {
+pub(crate) fn guard_rows(state: &State) -> BTreeMap<Key, Row> {
     let guards = state
         .iter()
         .filter_map(|(scope, settings)| Some((scope.clone(), settings.guard.clone()?)));
@@ -101,7 +104,7 @@ pub fn guard_rows(state: &State) -> BTreeMap<Key, Row> {
 }
 
 /// Returns the path in the file of a key of a scope, or of the scope itself if `key` is empty.
-pub fn field_path(scope: &GuardScope, key: &str) -> String {
+pub(crate) fn field_path(scope: &GuardScope, key: &str) -> String {
     let table = match scope {
         GuardScope::Organization(organization) => format!("organizations.{organization}"),
         GuardScope::Agent(organization, agent) => format!("organizations.{organization}.agents.{agent}"),
@@ -118,12 +121,12 @@ pub fn field_path(scope: &GuardScope, key: &str) -> String {
 }
 
 /// Returns an error about a key of a scope.
-pub fn invalid(scope: &GuardScope, key: &str, reason: impl Display) -> ValidationError {
+pub(crate) fn invalid(scope: &GuardScope, key: &str, reason: impl Display) -> ValidationError {
     invalid_at(field_path(scope, key), reason)
 }
 
 /// Returns an error about the field with this path.
-pub fn invalid_at(path: String, reason: impl Display) -> ValidationError {
+pub(crate) fn invalid_at(path: String, reason: impl Display) -> ValidationError {
     ValidationError {
         field: path.into(),
         reason: reason.to_string(),

@@ -1,10 +1,10 @@
 use haltgate_state_machine::GuardScope;
 use proptest::prelude::{ProptestConfig, proptest};
 
-use super::plan::{Plan, Step};
-use super::state::{State, guard_rows};
-use super::{diff, file, guard_order};
-use crate::args::Output;
+use crate::file::Syntax;
+use crate::plan::{Plan, Step};
+use crate::state::{State, guard_rows};
+use crate::{diff, file, guard_order};
 
 fn parse(text: &str) -> State {
     file::parse(text).unwrap()
@@ -102,8 +102,8 @@ fn exported_file_has_no_differences() {
          agents.b.budget = 'suspended'
          guards.g.guard = {}",
     );
-    for output in [Output::Table, Output::Json] {
-        let plan = Plan::new(&state, &parse(&file::format(&state, output).unwrap()), true).unwrap();
+    for syntax in [Syntax::Toml, Syntax::Json] {
+        let plan = Plan::new(&state, &parse(&file::format(&state, syntax).unwrap()), true).unwrap();
         assert!(diff::changes(&state, &plan.target).unwrap().is_empty());
         assert_eq!(plan.stages.iter().flatten().flatten().count(), 0);
     }

@@ -1,5 +1,4 @@
-//! `haltgate guard tools import`: drafts tool catalog entries from an MCP server's `tools/list`
-//! response.
+//! Drafts tool catalog entries from a server's `tools/list` response.
 //!
 //! The tool catalog is the part of a guard that describes tools. An entry lists:
 //! - the labels that the tool adds to a session, such as `untrusted` after reading external data;
@@ -7,45 +6,36 @@
 //! - the inspectors that analyze its parameters, for example as a shell command or as a URL.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
-use haltgate_terminal::{input_file, output};
 use haltgate_wire::guard_config::file;
 use haltgate_wire::proto::shackle::v1::{Inspect, ToolFact};
 use serde_json::Value;
 
-use crate::error::{CliError, file_error};
-
-const DRAFT_HEADER: &str = "\
-# Review this draft before use. It trusts the server's own annotations and guesses inspectors from
-# parameter names. Add an `allowlist` to each inspector, and add `private` to `adds_labels` for
-# tools that read confidential data.
-";
-
 /// The reason that a `tools/list` response cannot be imported.
 #[derive(Debug, thiserror::Error)]
-enum ImportError {
+pub enum ImportError {
+    /// The response is not valid JSON.
     #[error(transparent)]
     Json(#[from] serde_json::Error),
+    /// The response has no list of tools.
     #[error("the MCP tools/list response has no `tools` array")]
     MissingTools,
+    /// A tool's name is missing or contains a wildcard.
     #[error("every tool must have a `name` that does not contain `*`")]
     InvalidName,
+    /// TOML cannot represent an entry.
     #[error(transparent)]
     Toml(#[from] toml::ser::Error),
+    /// The entries are not a valid guard file.
     #[error(transparent)]
     Guard(#[from] file::GuardFileError),
 }
 
-pub fn run(path: &Path, prefix: &str) -> Result<(), CliError> {
-    let text = input_file::read_text(path)?;
-    let draft = draft(&text, prefix).map_err(file_error(path))?;
-    output::outln!("{DRAFT_HEADER}\n{}", draft.trim_end());
-    Ok(())
-}
-
 /// Returns the catalog entries as TOML. Accepts a JSON-RPC response or just its `result`.
-fn draft(json: &str, prefix: &str) -> Result<String, ImportError> {
+///
+/// # Errors
+/// Fails if the response is malformed, or if the entries would not be a valid guard file.
+pub fn draft(json: &str, prefix: &str) -> Result<String, ImportError> {
     let response: Value = serde_json::from_str(json)?;
     let result = response.get("result").unwrap_or(&response);
     let tools = result.get("tools").and_then(Value::as_array);

@@ -14,6 +14,7 @@
 #![deny(missing_docs)]
 
 mod call;
+pub mod catalog_draft;
 mod continuations;
 pub mod http;
 mod id_scanner;

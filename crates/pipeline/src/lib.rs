@@ -26,6 +26,7 @@ pub mod prices;
 pub mod proposal;
 pub mod recording;
 pub mod request;
+pub mod text_kind;
 
 pub use memory_node::{MemoryNode, Output};
 pub use offline::OfflineSession;

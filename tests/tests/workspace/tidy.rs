@@ -39,6 +39,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "decision",
         ],
     ),
+    ("apply", &["wire", "state-machine", "audit", "decision"]),
     ("session", &["wire", "decision"]),
     (
         "embedded",
@@ -196,6 +197,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "cli",
         &[
+            "apply",
+            "pipeline",
             "coding-agents",
             "sidecar",
             "terminal",
@@ -233,7 +236,6 @@ const TEST_DEPENDENCIES: &[(&str, &str)] = &[
     // These tests build commands, which contain the results of the first phase of policy evaluation.
     ("state-machine", "pipeline"),
     ("store", "pipeline"),
-    ("cli", "pipeline"),
 ];
 
 /// The crates that must build without `inspect`. This proves that `apply` never inspects arguments,

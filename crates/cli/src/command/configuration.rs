@@ -1,22 +1,17 @@
 //! `haltgate apply` and `haltgate export-config`: manage budgets, meters and guards in a file.
 //!
-//! `apply` reads the cluster's [`state`], computes a [`plan`] without any I/O, and sends ordinary
+//! `apply` reads the cluster's [`state`], computes a [`Plan`] without any I/O, and sends ordinary
 //! admin commands. Each change is therefore authorized, signed and audited like a manual one.
-//!
-//! One atomic command for a whole file would delay verdicts and halts. Pruning never deletes an
-//! account, because removing and restoring a line would then reset its spending.
 
-mod diff;
-mod file;
-mod guard_order;
-mod plan;
-mod state;
-#[cfg(test)]
-mod tests;
+mod report;
 
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use haltgate_apply::file::{self, Syntax};
+use haltgate_apply::plan::{self, Plan, Step};
+use haltgate_apply::state::{self, State};
+use haltgate_apply::{Bundle, diff};
 use haltgate_client::remote::Remote;
 use haltgate_client::{error_detail, request_id};
 use haltgate_decision::{Limit, OrganizationId};
@@ -29,8 +24,6 @@ use haltgate_wire::rpc::Unary;
 use serde_json::json;
 use tonic::Code;
 
-use self::plan::{Plan, Step};
-use self::state::State;
 use crate::args::{Apply, Output, RemoteArgs};
 use crate::command::guard::preview::print_lint_warnings;
 use crate::error::{CliError, file_error};
@@ -78,9 +71,9 @@ pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
         plan::check_tenant(&current, &declared, &organization).map_err(invalid)?;
     }
     let plan = Plan::new(&current, &declared, args.prune).map_err(invalid)?;
-    let changes = diff::changes(&current, &plan.target)?;
+    let changes = diff::changes(&current, &plan.target).map_err(CliError::failure)?;
     if output == Output::Table {
-        changes.iter().for_each(diff::Change::print);
+        changes.iter().for_each(report::print);
     }
     if !args.dry_run {
         execute(&remote, &plan, &args.justification)
@@ -105,8 +98,8 @@ pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
     }
     let message = match (changes.is_empty(), args.dry_run) {
         (true, _) => "no changes".to_owned(),
-        (false, true) => format!("dry run: nothing was changed ({})", diff::totals(&changes)),
-        (false, false) => format!("applied the configuration ({})", diff::totals(&changes)),
+        (false, true) => format!("dry run: nothing was changed ({})", report::totals(&changes)),
+        (false, false) => format!("applied the configuration ({})", report::totals(&changes)),
     };
     output.summary(json!({ "dry_run": args.dry_run, "changes": changes }), message);
     Ok(())
@@ -118,7 +111,11 @@ pub async fn export(args: &RemoteArgs, output: Output) -> Result<(), CliError> {
     if !is_cluster_wide {
         state.retain(|scope, _| scope.organization().is_some());
     }
-    let text = file::format(&state, output)?;
+    let syntax = match output {
+        Output::Table => Syntax::Toml,
+        Output::Json => Syntax::Json,
+    };
+    let text = file::format(&state, syntax).map_err(CliError::failure)?;
     // Printing escapes invisible characters, which would change the value of a TOML literal string.
     if output == Output::Table
         && text
@@ -193,11 +190,7 @@ async fn run_sequence(remote: &Remote, steps: &[Step], justification: &str) -> R
     Ok(())
 }
 
-async fn write_guards(
-    remote: &Remote,
-    bundle: &guard_order::Bundle,
-    justification: &str,
-) -> Result<(), CliError> {
+async fn write_guards(remote: &Remote, bundle: &Bundle, justification: &str) -> Result<(), CliError> {
     let mut request = admin::GuardsPutBundleRequest {
         request_id: request_id(),
         justification: justification.to_owned(),

@@ -14,7 +14,6 @@ mod evaluate_calls;
 mod run_test_file;
 mod simulate;
 pub mod simulate_breakers;
-mod text_kind;
 
 use haltgate_decision::session_labels::Findings;
 use haltgate_decision::{NanoUsd, Signals};

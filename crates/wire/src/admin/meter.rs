@@ -1,7 +1,7 @@
 //! Conversion of meters, which limit an account's cost, tokens or calls per calendar period.
 
 use haltgate_decision::{MeterName, Pattern, Period, Timestamp};
-use haltgate_state_machine::row::meter::{Meter, MeterState, Unit};
+use haltgate_state_machine::row::meter::{Meter, MeterState, OFFSET_MINUTES_MAX, Unit};
 
 use crate::admin::time_zone;
 use crate::agent::nanoseconds;
@@ -124,4 +124,36 @@ pub fn account_meters(account: &proto::Account) -> impl Iterator<Item = (Meter, 
         .meters
         .iter()
         .filter_map(|state| Some((read(state.meter.as_ref()?).ok()?, state)))
+}
+
+/// Converts a name or an offset such as `+01:00` to a meter's `offset_minutes` and `time_zone`.
+///
+/// # Errors
+/// Fails if an offset is malformed or out of range.
+pub fn parse_time_zone(text: &str) -> Result<(i32, String), ValidationError> {
+    if text.eq_ignore_ascii_case("UTC") {
+        return Ok((0, String::new()));
+    }
+    if text.starts_with(char::is_alphabetic) {
+        return Ok((0, text.to_owned()));
+    }
+    let parse = || {
+        let (hours, minutes) = text.strip_prefix(['+', '-'])?.split_once(':')?;
+        let minutes = minutes.parse::<u8>().ok().filter(|minutes| *minutes < 60)?;
+        let total = i32::from(hours.parse::<u8>().ok()?) * 60 + i32::from(minutes);
+        let offset = if text.starts_with('-') { -total } else { total };
+        (total <= i32::from(OFFSET_MINUTES_MAX)).then_some((offset, String::new()))
+    };
+    let reason = "must be a name such as Europe/Berlin, or an offset from -14:00 to +14:00";
+    parse().ok_or_else(|| ValidationError::new("time_zone", reason))
+}
+
+/// Formats a meter's time zone as [`parse_time_zone`] accepts it.
+pub fn format_time_zone(meter: &Meter) -> String {
+    let sign = if meter.offset_minutes < 0 { '-' } else { '+' };
+    match (meter.time_zone_name(), meter.offset_minutes.unsigned_abs()) {
+        ("", 0) => "UTC".to_owned(),
+        ("", minutes) => format!("{sign}{:02}:{:02}", minutes / 60, minutes % 60),
+        (name, _) => name.to_owned(),
+    }
 }

@@ -7,6 +7,7 @@
 
 use haltgate_decision::Signals;
 use haltgate_decision::session_labels::Findings;
+use haltgate_pipeline::text_kind;
 use haltgate_server::OfflineSession;
 use haltgate_terminal::{ExitStatus, input_file};
 use haltgate_wire::guard_config::presets;
@@ -17,7 +18,7 @@ use serde_json::json;
 
 use crate::args::{Check, DirectoryArgs, Output, Preset};
 use crate::command::guard::files;
-use crate::command::policy::{explanation, text_kind, verdict_result};
+use crate::command::policy::{explanation, verdict_result};
 use crate::error::CliError;
 
 /// The name of each inspector, and a description of what it reads.

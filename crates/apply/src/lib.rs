@@ -1,0 +1,24 @@
+//! The planner behind `haltgate apply` and `haltgate export-config`, which manage budgets, meters
+//! and guards in a file.
+//!
+//! A [`state::State`] comes from a [file](mod@file) or from a cluster. A [`plan::Plan`] has the
+//! admin commands that safely turn one state into another, and [`diff`] lists what they change.
+//!
+//! One atomic command for a whole file would delay verdicts and halts. Pruning never deletes an
+//! account, because removing and restoring a line would then reset its spending.
+//!
+//! # What belongs here
+//!
+//! This crate has the file format and the choice and order of commands, and performs no I/O. The
+//! CLI reads the file, sends the commands and prints the changes. The rules for a valid guard or
+//! meter belong in `wire` and `state-machine`.
+
+pub mod diff;
+pub mod file;
+mod guard_order;
+pub mod plan;
+pub mod state;
+#[cfg(test)]
+mod tests;
+
+pub use guard_order::Bundle;
