@@ -14,7 +14,7 @@ use crate::{Credentials, OpenError, Pool, error_detail, request_id};
 
 /// The timeout of an agent program's request. It is long enough for a leader election or a
 /// restart of the local node, and short compared to a model's response.
-pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
+pub const AGENT_RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of items to request per page.
 const PAGE_SIZE: u32 = 500;
 /// A guard can have 32 KiB, and a page must fit in a gRPC message of 4 MiB.

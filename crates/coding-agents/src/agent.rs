@@ -14,18 +14,19 @@ use haltgate_terminal::output;
 use haltgate_wire::ValidationError;
 use serde_json::Value;
 
-pub use self::event::{Extras, McpContext, member};
+pub use self::event::{AgentFields, McpContext, member};
 pub use self::hook_command::{
     ApprovalPrompt, CHECK_TIMEOUT, ENV_PROGRAM, FAIL_CLOSED_SUFFIX, HookCommand, HookOrigin,
 };
-pub use self::launch::{Additions, Configure, Launch, PendingVariable, RedirectError};
-pub use self::profile::{BLOCK_STATUS, McpNames, Profile, RequestMark, SafePrompt};
-use crate::base_urls::{Redirect, Upstreams};
+pub use self::launch::{Additions, Launch, PendingVariable, RedirectError, SettingsWriter};
+pub use self::profile::{BLOCK_STATUS, McpNames, Profile, RequestMatcher, SafePrompt};
+use crate::base_urls::{BaseUrlVariable, Upstreams};
 use crate::settings::file_change::FileChange;
 use crate::settings::handlers::{Handler, HandlerTest, command_group};
 use crate::settings::{Level, SettingsError, SettingsFiles};
 
-pub type Agent = &'static dyn CodingAgent;
+/// A reference to one of the implementations in `agents/`.
+pub type AgentRef = &'static dyn CodingAgent;
 
 /// A program that runs tools for a model, and can run a hook before and after each tool.
 pub trait CodingAgent: Sync {
@@ -119,14 +120,14 @@ pub trait CodingAgent: Sync {
         None
     }
 
-    /// Returns an obstacle if the agent skips a hook because the user has not trusted something.
+    /// Returns the reason if the agent skips a hook because the user has not trusted something.
     fn missing_trust(
         &self,
         _level: Level,
         _file: &Path,
         _dir: &Path,
         _handler: &Handler<'_>,
-    ) -> Option<Obstacle> {
+    ) -> Option<SkipReason> {
         None
     }
 
@@ -151,8 +152,8 @@ pub trait CodingAgent: Sync {
         None
     }
 
-    /// Returns further faults for `haltgate doctor`. It is called only if the agent has hooks.
-    fn check_project(&self, _dir: &Path) -> Vec<Fault> {
+    /// Returns further problems for `haltgate doctor`. It is called only if the agent has hooks.
+    fn check_project(&self, _dir: &Path) -> Vec<HookProblem> {
         Vec::new()
     }
 
@@ -165,10 +166,10 @@ pub trait CodingAgent: Sync {
     }
 
     /// Fills in the fields that the agent reports in its own way.
-    fn complete_event(&self, _event: &mut Event, _extras: &Extras) {}
+    fn complete_event(&self, _event: &mut Event, _agent_fields: &AgentFields) {}
 
     /// Returns whether the fields identify this agent as the sender, whichever hook received them.
-    fn is_sender(&self, _extras: &Extras) -> bool {
+    fn is_sender(&self, _agent_fields: &AgentFields) -> bool {
         false
     }
 
@@ -192,7 +193,7 @@ pub trait CodingAgent: Sync {
     // `haltgate run`.
 
     /// Redirects the agent's own base URL variable. It is called for every command.
-    fn base_url_variable(&self, _upstreams: &mut Upstreams) -> Option<Redirect> {
+    fn base_url_variable(&self, _upstreams: &mut Upstreams) -> Option<BaseUrlVariable> {
         None
     }
 
@@ -202,7 +203,7 @@ pub trait CodingAgent: Sync {
         &self,
         arguments: &[OsString],
         upstreams: &mut Upstreams,
-    ) -> Result<Configure, RedirectError>;
+    ) -> Result<SettingsWriter, RedirectError>;
 
     /// Prepares for any other command, which could start this agent in turn.
     fn prepare_indirect_run(
@@ -247,26 +248,26 @@ pub struct Plugin {
     /// Returns the program and the arguments in the text of a plugin.
     pub command_words: fn(&str) -> Option<Vec<String>>,
     /// Returns what keeps the agent from loading plugins, if anything.
-    pub obstacle: fn() -> Option<Obstacle>,
+    pub skip_reason: fn() -> Option<SkipReason>,
 }
 
 /// The reason why an agent skips a hook.
-pub struct Obstacle {
+pub struct SkipReason {
     pub problem: &'static str,
-    /// `None` if installing the hook again removes the obstacle.
+    /// `None` if installing the hook again is enough.
     pub fix: Option<&'static str>,
 }
 
 /// Something that keeps a hook from checking each call exactly once.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Fault {
+pub struct HookProblem {
     /// What is wrong.
     pub problem: String,
     /// What the user can do about it.
     pub fix: String,
 }
 
-impl Fault {
+impl HookProblem {
     pub(crate) fn new(problem: impl Into<String>, fix: impl Into<String>) -> Self {
         Self {
             problem: problem.into(),

@@ -10,10 +10,10 @@ use std::fmt;
 
 use haltgate_local_node::agent_connection::variable;
 
-use crate::agent::Agent;
+use crate::agent::AgentRef;
 
 /// Every agent, in the order in which help text and messages name them.
-const ALL: &[Agent] = &[
+const ALL: &[AgentRef] = &[
     &claude_code::ClaudeCode,
     &codex::Codex,
     &gemini::Gemini,
@@ -21,7 +21,7 @@ const ALL: &[Agent] = &[
     &opencode::OpenCode,
 ];
 
-pub fn all() -> impl Iterator<Item = Agent> {
+pub fn all() -> impl Iterator<Item = AgentRef> {
     ALL.iter().copied()
 }
 
@@ -30,9 +30,9 @@ pub fn session_id_from_environment() -> Option<String> {
     all().find_map(|agent| variable(agent.profile().session_variable?))
 }
 
-/// A coding agent for which Haltgate has a hook.
+/// A coding agent for which Haltgate has a hook. This handle keeps the trait private to the crate.
 #[derive(Clone, Copy)]
-pub struct SupportedAgent(pub(crate) Agent);
+pub struct SupportedAgent(pub(crate) AgentRef);
 
 impl SupportedAgent {
     /// The agent to which `haltgate doctor --claude-settings` applies.

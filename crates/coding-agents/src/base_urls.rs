@@ -36,7 +36,7 @@ pub struct Route {
 
 /// A variable to set to a [`Route`].
 #[derive(Debug)]
-pub struct Redirect(pub &'static str, pub Route);
+pub struct BaseUrlVariable(pub &'static str, pub Route);
 
 impl Upstreams {
     /// Adds the upstream for a client whose base URL is `url`.
@@ -71,17 +71,17 @@ impl Route {
     }
 }
 
-impl Redirect {
+impl BaseUrlVariable {
     pub fn resolve(&self, proxy: &Proxy) -> (&'static str, String) {
         (self.0, self.1.url(proxy))
     }
 }
 
 /// Adds the upstream of each base URL variable.
-pub fn redirects(upstreams: &mut Upstreams, variable: Variables<'_>) -> Vec<Redirect> {
+pub fn redirects(upstreams: &mut Upstreams, variable: Variables<'_>) -> Vec<BaseUrlVariable> {
     let redirect = |(name, provider, suffix): (&'static str, Provider, &str)| {
         let url = variable(name).unwrap_or_else(|| base_url(provider, variable) + suffix);
-        Redirect(name, upstreams.add(provider, &url))
+        BaseUrlVariable(name, upstreams.add(provider, &url))
     };
     VARIABLES.map(redirect).into()
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::agent::{Agent, Fault};
+use crate::agent::{AgentRef, HookProblem};
 use crate::agents::SupportedAgent;
 use crate::installed_hooks::find_in;
 use crate::settings::shell::edit_command;
@@ -10,7 +10,10 @@ use crate::settings::{Level, json};
 
 /// Returns the problems of the hooks that apply in `dir`, and the agents that have hooks.
 /// `replacement` names an agent, and a file to check instead of that agent's settings.
-pub fn check(dir: &Path, replacement: Option<(SupportedAgent, &Path)>) -> (Vec<Fault>, Vec<SupportedAgent>) {
+pub fn check(
+    dir: &Path,
+    replacement: Option<(SupportedAgent, &Path)>,
+) -> (Vec<HookProblem>, Vec<SupportedAgent>) {
     let (mut problems, mut agents) = (Vec::new(), Vec::new());
     for SupportedAgent(agent) in SupportedAgent::all() {
         let files = match replacement {
@@ -21,15 +24,16 @@ pub fn check(dir: &Path, replacement: Option<(SupportedAgent, &Path)>) -> (Vec<F
         let hooks = find_in(agent, dir, &files);
         for hook in &hooks {
             let place = format!("{} ({})", agent.title(), hook.file.display());
-            let faults = hook.faults.iter();
-            problems
-                .extend(faults.map(|fault| Fault::new(format!("{place}: {}", fault.problem), &fault.fix)));
+            let in_hook = hook.problems.iter();
+            problems.extend(
+                in_hook.map(|found| HookProblem::new(format!("{place}: {}", found.problem), &found.fix)),
+            );
         }
         if let [.., first, second] = Vec::from_iter(hooks.iter().filter(|hook| hook.is_enabled)).as_slice() {
             let (title, first_file, second_file) =
                 (agent.title(), first.file.display(), second.file.display());
             let options = if first.file == second.file { "" } else { " --undo" };
-            problems.push(Fault::new(
+            problems.push(HookProblem::new(
                 format!(
                     "{title} has hooks in {first_file} and in {second_file}, so each call is checked twice"
                 ),
@@ -45,7 +49,7 @@ pub fn check(dir: &Path, replacement: Option<(SupportedAgent, &Path)>) -> (Vec<F
 }
 
 /// Reports a settings file that the agent cannot read, because its hooks then have no effect.
-fn check_syntax(agent: Agent, file: &Path) -> Option<Fault> {
+fn check_syntax(agent: AgentRef, file: &Path) -> Option<HookProblem> {
     let extension = file.extension().and_then(|extension| extension.to_str());
     let error = match (std::fs::read_to_string(file), extension) {
         (Err(error), _) => error.to_string(),
@@ -53,7 +57,7 @@ fn check_syntax(agent: Agent, file: &Path) -> Option<Fault> {
         (Ok(text), Some("toml")) => text.parse::<toml::Table>().err()?.message().to_owned(),
         (Ok(text), _) => json::document(agent.profile().syntax, &text).err()?.to_string(),
     };
-    Some(Fault::new(
+    Some(HookProblem::new(
         format!(
             "{}: cannot read the {} settings, so any hooks in them fail open: {error}",
             file.display(),

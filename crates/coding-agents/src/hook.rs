@@ -36,7 +36,7 @@ use self::error::HookError;
 use self::events::Input;
 use self::replies::Reply;
 use self::running_calls::RunningCall;
-use crate::agent::{Agent, ApprovalPrompt, CHECK_TIMEOUT, HookOrigin};
+use crate::agent::{AgentRef, ApprovalPrompt, CHECK_TIMEOUT, HookOrigin};
 use crate::agents::SupportedAgent;
 use crate::mcp_servers::Candidates;
 
@@ -95,7 +95,7 @@ pub async fn run(options: Options) {
 }
 
 /// Starts the task that blocks the tool when the deadline passes or a signal arrives.
-fn finish_when_interrupted(agent: Agent, deadline: Duration) -> std::io::Result<()> {
+fn finish_when_interrupted(agent: AgentRef, deadline: Duration) -> std::io::Result<()> {
     let kinds = [
         SignalKind::hangup(),
         SignalKind::interrupt(),
@@ -130,7 +130,7 @@ fn finish_when_interrupted(agent: Agent, deadline: Duration) -> std::io::Result<
     clippy::exit,
     reason = "the panic hook and the deadline must end the process with the agent's exit status"
 )]
-fn finish(agent: Agent, reply: &Reply) -> ! {
+fn finish(agent: AgentRef, reply: &Reply) -> ! {
     // The lock is never released, so only the first of several threads replies.
     static REPLYING: Mutex<()> = Mutex::new(());
     let _only_reply = REPLYING.lock();

@@ -1,11 +1,11 @@
-//! Finds Haltgate's hooks in an agent's settings, and the faults that let tools run unchecked.
+//! Finds Haltgate's hooks in an agent's settings, and the problems that let tools run unchecked.
 
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
 use crate::agent::{
-    Agent, ENV_PROGRAM, FAIL_CLOSED_SUFFIX, Fault, HookCommand, HookOrigin, Obstacle, Plugin,
+    AgentRef, ENV_PROGRAM, FAIL_CLOSED_SUFFIX, HookCommand, HookOrigin, HookProblem, Plugin, SkipReason,
 };
 use crate::agents::{self, SupportedAgent};
 use crate::settings::handlers::{Handler, handlers, shell_text};
@@ -20,16 +20,16 @@ pub struct InstalledHook {
     pub command: Option<HookCommand>,
     /// Whether the agent runs the hook at all.
     pub is_enabled: bool,
-    pub faults: Vec<Fault>,
+    pub problems: Vec<HookProblem>,
 }
 
 /// Returns the hooks that an agent would find if it started in `dir`.
-pub fn find(agent: Agent, dir: &Path) -> Vec<InstalledHook> {
+pub fn find(agent: AgentRef, dir: &Path) -> Vec<InstalledHook> {
     find_in(agent, dir, &agent.settings_files(dir))
 }
 
 /// Returns the hooks in the given files, which are in increasing order of precedence.
-pub fn find_in(agent: Agent, dir: &Path, files: &[(Level, PathBuf)]) -> Vec<InstalledHook> {
+pub fn find_in(agent: AgentRef, dir: &Path, files: &[(Level, PathBuf)]) -> Vec<InstalledHook> {
     if let Some(plugin) = agent.plugin() {
         return files
             .iter()
@@ -46,11 +46,11 @@ pub fn find_in(agent: Agent, dir: &Path, files: &[(Level, PathBuf)]) -> Vec<Inst
             let mut hook = InstalledHook::new(*level, file, command_of(handler.value));
             let disabled = layers.disabling_setting(agent, *level, handler);
             let disabled = disabled.or_else(|| {
-                let obstacle = agent.missing_trust(*level, file, dir, handler)?;
-                Some(hook.obstacle_fault(agent, &obstacle))
+                let skip_reason = agent.missing_trust(*level, file, dir, handler)?;
+                Some(hook.skip_problem(agent, &skip_reason))
             });
             hook.is_enabled = disabled.is_none();
-            hook.faults.extend(disabled);
+            hook.problems.extend(disabled);
             hook.check_handler(agent, handler);
             hook.check_command(agent, blocks_on_failure(agent, handler.value));
             hooks.push(hook);
@@ -60,7 +60,7 @@ pub fn find_in(agent: Agent, dir: &Path, files: &[(Level, PathBuf)]) -> Vec<Inst
 }
 
 /// Returns the name of a setting in `files` that turns off all of an agent's hooks.
-pub fn disabling_setting(agent: Agent, files: &[(Level, PathBuf)]) -> Option<&'static str> {
+pub fn disabling_setting(agent: AgentRef, files: &[(Level, PathBuf)]) -> Option<&'static str> {
     Layers::read(files)
         .switch(agent, Level::User)
         .map(|(name, _)| name)
@@ -71,7 +71,7 @@ pub fn runs_haltgate(handler: &Handler<'_>) -> bool {
 }
 
 /// Returns whether a hook asks Haltgate before a tool runs, with a command or over HTTP.
-pub fn asks_haltgate(agent: Agent, handler: &Handler<'_>) -> bool {
+pub fn asks_haltgate(agent: AgentRef, handler: &Handler<'_>) -> bool {
     let url = json::text(handler.value, "url");
     let mut paths = agents::all().filter_map(|other| other.http_hook_path());
     agent.profile().events.first() == Some(&handler.event)
@@ -112,7 +112,7 @@ fn parse_command(words: &[String]) -> Option<HookCommand> {
     })
 }
 
-fn check_plugin(agent: Agent, plugin: &Plugin, level: Level, file: &Path) -> InstalledHook {
+fn check_plugin(agent: AgentRef, plugin: &Plugin, level: Level, file: &Path) -> InstalledHook {
     let text = std::fs::read_to_string(file).unwrap_or_default();
     let command = (plugin.command_words)(&text).and_then(|words| parse_command(&words));
     let mut hook = InstalledHook::new(level, file, command);
@@ -125,11 +125,11 @@ fn check_plugin(agent: Agent, plugin: &Plugin, level: Level, file: &Path) -> Ins
             "the plugin was altered or is from another version of Haltgate, and it fails open if {} cannot load it",
             agent.title()
         );
-        hook.add_fault(agent, &problem);
+        hook.add_problem(agent, &problem);
     }
-    if let Some(obstacle) = (plugin.obstacle)() {
+    if let Some(skip_reason) = (plugin.skip_reason)() {
         hook.is_enabled = false;
-        hook.faults.push(hook.obstacle_fault(agent, &obstacle));
+        hook.problems.push(hook.skip_problem(agent, &skip_reason));
     }
     hook.check_command(agent, true);
     hook
@@ -142,13 +142,13 @@ impl InstalledHook {
             file: file.to_owned(),
             command,
             is_enabled: true,
-            faults: Vec::new(),
+            problems: Vec::new(),
         }
     }
 
     /// Returns the `haltgate setup` command that manages this hook's file, or else a command that
     /// opens the file in an editor.
-    pub fn repair_command(&self, agent: Agent, dir: &Path, setup_options: &str) -> String {
+    pub fn repair_command(&self, agent: AgentRef, dir: &Path, setup_options: &str) -> String {
         let is_command_hook = self.command.is_some() || agent.plugin().is_some();
         if is_command_hook && self.file == agent.user_hook_file() {
             format!("haltgate setup {}{setup_options}", agent.name())
@@ -159,37 +159,37 @@ impl InstalledHook {
         }
     }
 
-    fn fault(&self, agent: Agent, problem: &str) -> Fault {
+    fn problem(&self, agent: AgentRef, problem: &str) -> HookProblem {
         let dir = std::env::current_dir().unwrap_or_default();
-        Fault {
+        HookProblem {
             problem: problem.to_owned(),
             fix: format!("correct it with `{}`", self.repair_command(agent, &dir, "")),
         }
     }
 
-    fn obstacle_fault(&self, agent: Agent, obstacle: &Obstacle) -> Fault {
-        match obstacle.fix {
-            Some(fix) => Fault::new(obstacle.problem, fix),
-            None => self.fault(agent, obstacle.problem),
+    fn skip_problem(&self, agent: AgentRef, skip_reason: &SkipReason) -> HookProblem {
+        match skip_reason.fix {
+            Some(fix) => HookProblem::new(skip_reason.problem, fix),
+            None => self.problem(agent, skip_reason.problem),
         }
     }
 
-    fn add_fault(&mut self, agent: Agent, problem: &str) {
-        self.faults.push(self.fault(agent, problem));
+    fn add_problem(&mut self, agent: AgentRef, problem: &str) {
+        self.problems.push(self.problem(agent, problem));
     }
 
     /// Checks the fields that surround the command.
-    fn check_handler(&mut self, agent: Agent, handler: &Handler<'_>) {
+    fn check_handler(&mut self, agent: AgentRef, handler: &Handler<'_>) {
         let repair = agent.fail_closed_repair(&self.file, handler.value);
         let is_beyond_setup = self.command.is_none() || self.level == Level::Managed;
         if is_beyond_setup && let Some(repair) = &repair {
             // `setup` cannot repair an HTTP hook or managed settings, but this command can.
-            self.faults.push(Fault {
+            self.problems.push(HookProblem {
                 problem: "the hook fails open, because the tool runs if the hook gives no answer".to_owned(),
                 fix: format!("make it fail closed with `{repair}`"),
             });
         } else if !blocks_on_failure(agent, handler.value) || repair.is_some() {
-            self.add_fault(
+            self.add_problem(
                 agent,
                 "the hook fails open, because the tool runs if the command fails",
             );
@@ -198,13 +198,13 @@ impl InstalledHook {
             .matcher
             .filter(|matcher| !["", "*", ".*"].contains(matcher))
         {
-            self.add_fault(
+            self.add_problem(
                 agent,
                 &format!("the hook checks only the tools that match {matcher:?}"),
             );
         }
         if handler.value.get("async") == Some(&Value::Bool(true)) {
-            self.add_fault(
+            self.add_problem(
                 agent,
                 "the hook fails open, because it is asynchronous and cannot block a tool",
             );
@@ -218,17 +218,17 @@ impl InstalledHook {
             let problem = format!(
                 "the hook fails open, because its timeout of {timeout:?} ends before its own deadline of {deadline:?}"
             );
-            self.add_fault(agent, &problem);
+            self.add_problem(agent, &problem);
         }
     }
 
     /// Checks the agent and the files that the command names.
-    fn check_command(&mut self, agent: Agent, blocks_on_failure: bool) {
+    fn check_command(&mut self, agent: AgentRef, blocks_on_failure: bool) {
         let Some(command) = self.command.clone() else {
             return;
         };
         if command.agent.name() != agent.name() {
-            self.add_fault(
+            self.add_problem(
                 agent,
                 &format!("the hook is the one for {}", command.agent.title()),
             );
@@ -239,7 +239,7 @@ impl InstalledHook {
                 true => "every tool is blocked",
                 false => "the hook fails open",
             };
-            self.add_fault(
+            self.add_problem(
                 agent,
                 &format!("{effect}, because the executable {} is missing", command.program),
             );
@@ -248,7 +248,7 @@ impl InstalledHook {
             .into_iter()
             .filter_map(|name| command.option(name));
         for file in files.filter(is_literal).filter(|file| !Path::new(file).exists()) {
-            self.add_fault(
+            self.add_problem(
                 agent,
                 &format!("every tool is blocked, because the file {file} is missing"),
             );
@@ -270,7 +270,7 @@ impl<'a> Layers<'a> {
     }
 
     /// Returns the name and the file of a setting that turns off all hooks at `level`.
-    fn switch(&self, agent: Agent, level: Level) -> Option<(&'static str, &'a Path)> {
+    fn switch(&self, agent: AgentRef, level: Level) -> Option<(&'static str, &'a Path)> {
         agent.off_switches(level).iter().find_map(|(name, off)| {
             let mut layers = self.0.iter().rev();
             let (file, value) =
@@ -279,8 +279,8 @@ impl<'a> Layers<'a> {
         })
     }
 
-    /// Returns a fault if a setting turns off a hook at `level`.
-    fn disabling_setting(&self, agent: Agent, level: Level, handler: &Handler<'_>) -> Option<Fault> {
+    /// Returns a problem if a setting turns off a hook at `level`.
+    fn disabling_setting(&self, agent: AgentRef, level: Level, handler: &Handler<'_>) -> Option<HookProblem> {
         let list = || {
             let name = handler
                 .value
@@ -295,7 +295,7 @@ impl<'a> Layers<'a> {
             })
         };
         let (name, file) = self.switch(agent, level).or_else(list)?;
-        Some(Fault {
+        Some(HookProblem {
             problem: format!("the hook is disabled by the setting {name}, so tools run unchecked"),
             fix: format!("remove the setting with `{}`", edit_command(file)),
         })
@@ -303,7 +303,7 @@ impl<'a> Layers<'a> {
 }
 
 /// Returns whether the agent blocks the tool if the hook crashes or cannot start.
-fn blocks_on_failure(agent: Agent, handler: &Value) -> bool {
+fn blocks_on_failure(agent: AgentRef, handler: &Value) -> bool {
     let command = shell_text(handler).trim_end();
     let has_suffix = command.ends_with(FAIL_CLOSED_SUFFIX);
     // Any other operator, as in `|| true`, can hide the hook's exit status.

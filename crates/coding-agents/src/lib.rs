@@ -5,7 +5,7 @@
 //! | [`hook`] | Checks a tool call, or reports its outcome |
 //! | [`run`] | Runs a command behind the model proxy, with hooks if it is a coding agent |
 //! | [`setup`] | Adds hooks to an agent's settings, or removes them |
-//! | [`doctor`] | Finds the faults of the installed hooks |
+//! | [`doctor`] | Finds the problems of the installed hooks |
 //!
 //! These modules are the same for every agent. The trait in `agent.rs` describes how agents
 //! differ, and each agent implements it in one module in `agents/`.
@@ -28,7 +28,7 @@ pub mod run;
 mod settings;
 pub mod setup;
 
-pub use agent::{ApprovalPrompt, Fault, HookOrigin, RedirectError};
+pub use agent::{ApprovalPrompt, BLOCK_STATUS, HookOrigin, HookProblem, RedirectError};
 pub use agents::{SupportedAgent, session_id_from_environment};
 pub use settings::SettingsError;
 pub use settings::file_change::FileChange;

@@ -13,7 +13,7 @@ use std::path::Path;
 use haltgate_local_node::agent_connection::EnclosingRun;
 use serde_json::Value;
 
-use crate::agent::{Agent, McpNames};
+use crate::agent::{AgentRef, McpNames};
 use crate::agents;
 use crate::settings::options::option_values;
 use crate::settings::shell::is_this_executable;
@@ -21,7 +21,7 @@ use crate::settings::{json, repository_root};
 
 /// The configured servers to which a tool's name could refer.
 pub struct Candidates {
-    agent: Agent,
+    agent: AgentRef,
     tool: String,
     /// The name and the definition of each server.
     servers: Vec<(String, Value)>,
@@ -29,7 +29,7 @@ pub struct Candidates {
 
 impl Candidates {
     /// `tool` is the agent's own name for the tool.
-    pub fn find(agent: Agent, tool: &str, project_dir: &Path) -> Self {
+    pub fn find(agent: AgentRef, tool: &str, project_dir: &Path) -> Self {
         let mut built_in = agents::all().flat_map(|other| other.profile().mcp_names.built_in_prefixes);
         let is_built_in = built_in.any(|prefix| tool.starts_with(prefix));
         // Most calls are for tools such as `Bash`, which need no file to be read.
@@ -76,21 +76,24 @@ impl Candidates {
 }
 
 /// Returns the rest of the tool's name, if it starts with the agent's prefix for `server`.
-fn strip_server<'a>(agent: Agent, server: &str, tool: &'a str) -> Option<&'a str> {
+fn strip_server<'a>(agent: AgentRef, server: &str, tool: &'a str) -> Option<&'a str> {
     let McpNames {
         start,
         separator,
-        kept,
+        allowed_punctuation,
         ..
     } = agent.profile().mcp_names;
-    let server = server.replace(|c: char| !c.is_ascii_alphanumeric() && !kept.contains(c), "_");
+    let server = server.replace(
+        |c: char| !c.is_ascii_alphanumeric() && !allowed_punctuation.contains(c),
+        "_",
+    );
     tool.strip_prefix(start)?
         .strip_prefix(&server)?
         .strip_prefix(separator)
 }
 
 /// Returns every definition of a server that the agent could use in `dir`.
-fn servers(agent: Agent, dir: &Path) -> Vec<(String, Value)> {
+fn servers(agent: AgentRef, dir: &Path) -> Vec<(String, Value)> {
     let (key, layers) = agent.mcp_settings(dir);
     let mut servers = Vec::new();
     for layer in &layers {

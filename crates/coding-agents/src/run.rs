@@ -9,9 +9,9 @@
 //! through its record, and use its session.
 
 mod child;
-mod launch_plan;
 mod error;
 mod hooks;
+mod launch_plan;
 mod single_evaluation;
 mod summary;
 
@@ -34,8 +34,8 @@ use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
 use self::child::Signals;
-use self::launch_plan::Redirections;
 pub use self::error::RunError;
+use self::launch_plan::LaunchPlan;
 use crate::agents;
 use crate::base_urls::{self, Upstreams};
 
@@ -96,7 +96,7 @@ pub async fn run(options: Options) -> Result<(), RunError> {
     let mut redirects = base_urls::redirects(&mut upstreams, &variable);
     redirects.extend(agents::all().filter_map(|agent| agent.base_url_variable(&mut upstreams)));
     let dir = std::env::current_dir().unwrap_or_default();
-    let Redirections { mut agent, others } = Redirections::prepare(&options.command, &mut upstreams)?;
+    let LaunchPlan { mut agent, others } = LaunchPlan::prepare(&options.command, &mut upstreams)?;
     // A run on a cluster also works without a writable home directory. It then has no record, and
     // hooks cannot find it.
     let record = connection.record_run(&registration.session_key).ok();

@@ -13,7 +13,7 @@ mod originals;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use haltgate_client::remote::CLUSTER_TIMEOUT;
+use haltgate_client::remote::AGENT_RPC_TIMEOUT;
 use haltgate_client::request_id;
 use haltgate_decision::Digest;
 use haltgate_local_node::agent_connection::{AgentConnection, Cluster, ConnectionOptions};
@@ -299,7 +299,7 @@ impl Target {
         };
         match cluster
             .client()?
-            .timeout(CLUSTER_TIMEOUT)
+            .timeout(AGENT_RPC_TIMEOUT)
             .register_request(lookup)
             .await
         {
@@ -362,13 +362,13 @@ impl Target {
     }
 
     /// Reads the settings again, and warns about anything that keeps the new hook from working.
-    pub fn warn_about_faults(&self) {
+    pub fn warn_about_problems(&self) {
         let agent = self.options.agent.0;
         for hook in installed_hooks::find(agent, &self.dir) {
             if is_same_file(&hook.file, &self.file) {
-                for fault in hook.faults {
-                    output::warning(&fault.problem);
-                    output::hint(&fault.fix);
+                for found in hook.problems {
+                    output::warning(&found.problem);
+                    output::hint(&found.fix);
                 }
             } else {
                 output::warning(&format!(
@@ -398,13 +398,13 @@ async fn prepare_local_node(
                 scope: AGENT_SCOPE.to_owned(),
                 ..admin::GuardsGetRequest::default()
             };
-            let is_replacement = pool.call(&current, CLUSTER_TIMEOUT).await.is_ok();
+            let is_replacement = pool.call(&current, AGENT_RPC_TIMEOUT).await.is_ok();
             let preview = admin::GuardsPreviewRequest {
                 scope: AGENT_SCOPE.to_owned(),
                 config: Some(config.clone()),
                 guards: Vec::new(),
             };
-            let preview = pool.call(&preview, CLUSTER_TIMEOUT).await;
+            let preview = pool.call(&preview, AGENT_RPC_TIMEOUT).await;
             let put = admin::GuardsPutRequest {
                 request_id: request_id(),
                 scope: AGENT_SCOPE.to_owned(),
@@ -412,7 +412,7 @@ async fn prepare_local_node(
                 justification: "haltgate setup".to_owned(),
                 ..admin::GuardsPutRequest::default()
             };
-            pool.call(&put, CLUSTER_TIMEOUT).await?;
+            pool.call(&put, AGENT_RPC_TIMEOUT).await?;
             if is_replacement {
                 on_replaced(preview);
             }

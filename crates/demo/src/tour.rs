@@ -7,7 +7,7 @@ use std::time::Instant;
 use haltgate_client::remote::Remote;
 use haltgate_client::{Call, Client, GuardedSession, Registration, RunError, ToolOutput, request_id};
 use haltgate_decision::NanoUsd;
-use haltgate_local_node::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
+use haltgate_local_node::process_cluster::{CLUSTER_READY_TIMEOUT, ProcessCluster};
 use haltgate_terminal::{Diagnostic, file_error, input_file};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
@@ -213,7 +213,7 @@ impl Demo {
             let call = Call::new("read_file", json!({ "attempt": number })).estimated(amount);
             match run_tool(&agent, call, ToolOutput::new(()).cost(amount)).await {
                 Ok(()) => break,
-                Err(denial) if killed.elapsed() > CLUSTER_TIMEOUT => {
+                Err(denial) if killed.elapsed() > CLUSTER_READY_TIMEOUT => {
                     return Err(FailedCheck::Failover(denial.to_string()).into());
                 }
                 Err(_) => {}
@@ -276,7 +276,10 @@ impl Demo {
 
     fn client(&self, credentials: &str) -> Result<Client, DemoError> {
         let layout = &self.cluster.layout;
-        Ok(Client::open(&layout.endpoints(), &layout.credentials(credentials)?)?.timeout(CLUSTER_TIMEOUT))
+        Ok(
+            Client::open(&layout.endpoints(), &layout.credentials(credentials)?)?
+                .timeout(CLUSTER_READY_TIMEOUT),
+        )
     }
 }
 

@@ -10,7 +10,7 @@ mod run_record;
 use std::fmt;
 use std::path::PathBuf;
 
-use haltgate_client::remote::CLUSTER_TIMEOUT;
+use haltgate_client::remote::AGENT_RPC_TIMEOUT;
 use haltgate_client::{Client, Credentials, attempt_token, request_id};
 use haltgate_decision::Digest;
 use haltgate_server::identity::Identity;
@@ -105,7 +105,7 @@ impl AgentConnection {
             (node.agent_client()?, Some(node))
         };
         Ok(Self {
-            client: client.timeout(CLUSTER_TIMEOUT),
+            client: client.timeout(AGENT_RPC_TIMEOUT),
             local_node,
             cluster,
             run_session_key,
@@ -141,7 +141,7 @@ impl AgentConnection {
             scope: scope.clone(),
             ..Default::default()
         };
-        let stored = match pool.call(&get, CLUSTER_TIMEOUT).await {
+        let stored = match pool.call(&get, AGENT_RPC_TIMEOUT).await {
             Err(status) if status.code() == Code::NotFound => None,
             response => response?.guard.and_then(|guard| guard.config),
         };
@@ -155,7 +155,7 @@ impl AgentConnection {
             justification: "the default guard for coding agents".to_owned(),
             signature: Vec::new(),
         };
-        pool.call(&put, CLUSTER_TIMEOUT).await?;
+        pool.call(&put, AGENT_RPC_TIMEOUT).await?;
         Ok(true)
     }
 

@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, CLUSTER_TIMEOUT, Remote};
+use haltgate_client::remote::{AGENT_RPC_TIMEOUT, APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
 use haltgate_client::{Credentials, request_id};
 use haltgate_server::{Config, RunError};
 use haltgate_terminal::{FileError, file_error};
@@ -251,7 +251,7 @@ impl DevNode {
     pub async fn start_console(&self) -> Result<LoopbackConsole, ConsoleError> {
         let endpoints = std::slice::from_ref(&self.grpc);
         let connect =
-            |name| ConsoleUser::new(endpoints, &client_credentials(&self.dir, name), CLUSTER_TIMEOUT);
+            |name| ConsoleUser::new(endpoints, &client_credentials(&self.dir, name), AGENT_RPC_TIMEOUT);
         LoopbackConsole::start(connect("admin")?, Some(connect("approver")?), 0).await
     }
 

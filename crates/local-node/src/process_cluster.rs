@@ -14,7 +14,7 @@ use crate::{NodeError, Nodes};
 
 const NODES: u16 = 3;
 /// How long to wait for the nodes to start, elect a leader or catch up.
-pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
+pub const CLUSTER_READY_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The node processes and their directory. Dropping it kills the processes and removes the
@@ -53,7 +53,9 @@ impl ProcessCluster {
 
     /// Bootstraps the cluster. All nodes must be running.
     pub async fn bootstrap(&self) -> Result<(), NodeError> {
-        bootstrap(&self.node(0)?.config, CLUSTER_TIMEOUT).await.map(drop)
+        bootstrap(&self.node(0)?.config, CLUSTER_READY_TIMEOUT)
+            .await
+            .map(drop)
     }
 
     /// Returns the process ID of a started node.
@@ -72,7 +74,7 @@ impl ProcessCluster {
         Ok(Remote::new(
             &self.layout.endpoints(),
             &credentials,
-            CLUSTER_TIMEOUT,
+            CLUSTER_READY_TIMEOUT,
         )?)
     }
 
@@ -84,7 +86,7 @@ impl ProcessCluster {
 
     /// Waits for a leader and returns its index.
     pub async fn leader(&self) -> Result<usize, NodeError> {
-        let deadline = Instant::now() + CLUSTER_TIMEOUT;
+        let deadline = Instant::now() + CLUSTER_READY_TIMEOUT;
         while Instant::now() < deadline {
             for index in self.indexes() {
                 if self.nodes.is_running(index)
@@ -102,7 +104,7 @@ impl ProcessCluster {
     /// Waits until every node has applied all entries that the leader has applied.
     pub async fn wait_for_catch_up(&self) -> Result<(), NodeError> {
         let target = self.status(self.leader().await?).await?.applied_index;
-        let deadline = Instant::now() + CLUSTER_TIMEOUT;
+        let deadline = Instant::now() + CLUSTER_READY_TIMEOUT;
         for index in self.indexes() {
             while self.status(index).await.map_or(0, |status| status.applied_index) < target {
                 if Instant::now() > deadline {

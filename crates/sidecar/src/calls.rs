@@ -6,7 +6,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use haltgate_client::remote::CLUSTER_TIMEOUT;
+use haltgate_client::remote::AGENT_RPC_TIMEOUT;
 use haltgate_client::{Attempt, OutcomeReport, Step, attempt_token, relay_token, request_id};
 use haltgate_decision::{Digest, SessionKey};
 use haltgate_http_api::Caller as _;
@@ -174,7 +174,7 @@ impl Calls {
         call: &Call,
         attempt: &mut Attempt,
     ) -> Result<(Step, String), RpcError> {
-        let backend = sidecar.cluster.0.clone().timeout(CLUSTER_TIMEOUT).backend();
+        let backend = sidecar.cluster.0.clone().timeout(AGENT_RPC_TIMEOUT).backend();
         let (response, not_started) = OutcomeReport::ask(&backend, attempt).await?;
         let step = attempt.on_response(&response);
         if step != Step::Run {

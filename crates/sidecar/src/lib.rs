@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_client::remote::CLUSTER_TIMEOUT;
+use haltgate_client::remote::AGENT_RPC_TIMEOUT;
 use haltgate_client::{Client, Credentials};
 use haltgate_local_node::agent_connection::{AgentConnection, Cluster, ConnectionOptions, RemoteCaller};
 use haltgate_terminal::output;
@@ -123,7 +123,7 @@ pub async fn run(options: Options) -> Result<(), SidecarError> {
     drop((http_socket, frame_socket));
     sidecar.stopping.send_replace(true);
     let drained = async { while connections.join_next().await.is_some() {} };
-    let _ = timeout(CLUSTER_TIMEOUT, drained).await;
+    let _ = timeout(AGENT_RPC_TIMEOUT, drained).await;
     Ok(())
 }
 
@@ -138,7 +138,7 @@ async fn connect(options: &ConnectionOptions) -> Result<Client, SidecarError> {
         key,
     }) = cluster
     {
-        return Ok(Client::open(&endpoints, &Credentials { ca, cert, key })?.timeout(CLUSTER_TIMEOUT));
+        return Ok(Client::open(&endpoints, &Credentials { ca, cert, key })?.timeout(AGENT_RPC_TIMEOUT));
     }
     let mut connection = AgentConnection::connect(cluster, None).await?;
     if connection.is_local() {

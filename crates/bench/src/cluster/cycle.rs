@@ -6,7 +6,7 @@
 
 use haltgate_client::{nonce, request_id};
 use haltgate_decision::Digest;
-use haltgate_local_node::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
+use haltgate_local_node::process_cluster::{CLUSTER_READY_TIMEOUT, ProcessCluster};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{RequestBuilder, StatusCode, Url};
@@ -102,7 +102,7 @@ impl CycleClient {
         let request = request
             .bearer_auth(&self.api_key)
             .header(CONTENT_TYPE, "application/json")
-            .timeout(CLUSTER_TIMEOUT);
+            .timeout(CLUSTER_READY_TIMEOUT);
         let response = request.send().await?;
         let status = response.status();
         let body = response.bytes().await?;

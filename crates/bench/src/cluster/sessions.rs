@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::{Client, Registration, nonce, request_id};
-use haltgate_local_node::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
+use haltgate_local_node::process_cluster::{CLUSTER_READY_TIMEOUT, ProcessCluster};
 use haltgate_wire::guard_config::file;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1 as sp;
@@ -104,7 +104,7 @@ async fn open_pool(cluster: &ProcessCluster, pool: Pool, count: u64) -> Result<V
     for first in 0..SETUP_CONCURRENCY.min(count) {
         let (admin, endpoints) = (cluster.remote("admin")?, cluster.layout.endpoints());
         let client =
-            Client::open(&endpoints, &cluster.layout.credentials("sidecar")?)?.timeout(CLUSTER_TIMEOUT);
+            Client::open(&endpoints, &cluster.layout.credentials("sidecar")?)?.timeout(CLUSTER_READY_TIMEOUT);
         opening.spawn(async move {
             let mut opened = Vec::new();
             let mut number = first;

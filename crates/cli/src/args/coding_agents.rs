@@ -12,12 +12,11 @@ use super::CONNECTION_HEADING;
 
 /// A coding agent for which Haltgate has a hook.
 #[derive(Debug, Clone, Copy)]
-pub struct CodingAgent(pub SupportedAgent);
+pub struct AgentArg(pub SupportedAgent);
 
-impl ValueEnum for CodingAgent {
+impl ValueEnum for AgentArg {
     fn value_variants<'a>() -> &'a [Self] {
-        static ALL: LazyLock<Vec<CodingAgent>> =
-            LazyLock::new(|| SupportedAgent::all().map(CodingAgent).collect());
+        static ALL: LazyLock<Vec<AgentArg>> = LazyLock::new(|| SupportedAgent::all().map(AgentArg).collect());
         ALL.as_slice()
     }
 

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{AgentConnectionArgs, ApprovalPrompt, CodingAgent, HookOrigin, parse_duration};
+use super::{AgentArg, AgentConnectionArgs, ApprovalPrompt, HookOrigin, parse_duration};
 
 #[derive(Debug, Args)]
 pub struct Hook {
     /// The coding agent that runs the hook.
     #[arg(value_enum)]
-    pub agent: CodingAgent,
+    pub agent: AgentArg,
     /// How long to wait for a decision if the call needs approval.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_duration)]
     pub wait: Duration,

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{AgentConnectionArgs, ApprovalPrompt, CodingAgent};
+use super::{AgentArg, AgentConnectionArgs, ApprovalPrompt};
 
 #[derive(Debug, Args)]
 pub struct Setup {
     /// The coding agent whose settings to change.
     #[arg(value_enum)]
-    pub agent: CodingAgent,
+    pub agent: AgentArg,
     /// Change the settings of the current project instead of the user's.
     #[arg(long)]
     pub project: bool,

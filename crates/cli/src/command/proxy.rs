@@ -14,7 +14,7 @@ use crate::args;
 use crate::error::CliError;
 
 /// The timeout of a request to the cluster, including its retries. It covers a leader election.
-const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
+const PROXY_RPC_TIMEOUT: Duration = Duration::from_secs(5);
 const CERTIFICATE_HINT: &str = "issue one with `haltgate pki issue org/ORG/proxy/NAME --dir CA_DIR --name llm-proxy`, \
     or for `cluster/proxy/NAME` to serve several organizations, and pass it with `--cert` and `--key`";
 
@@ -32,7 +32,7 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
             "set HALTGATE_URL and HALTGATE_CA; for a node created by `haltgate dev`, run `. DIR/agent-env`";
         return Err(CliError::usage("the proxy needs the URL and the CA file of a cluster").with_hint(hint));
     }
-    let client = connect(&args, &mut config)?.timeout(CLUSTER_TIMEOUT);
+    let client = connect(&args, &mut config)?.timeout(PROXY_RPC_TIMEOUT);
     // Only the proxy's own messages are logged, because those of the HTTP libraries contain URLs.
     haltgate_logging::init("haltgate_proxy=info", LogFormat::Text).map_err(CliError::failure)?;
     haltgate_logging::capture_diagnostics(LogFormat::Text);

@@ -39,7 +39,7 @@ impl SetupCommand {
                 |preview| guard::preview::warn_if_less_strict(preview.map_err(CliError::from));
             let instructions = Box::pin(target.install(&plan, warn)).await?;
             self.report(&plan.changes, &instructions);
-            target.warn_about_faults();
+            target.warn_about_problems();
         }
         Ok(())
     }

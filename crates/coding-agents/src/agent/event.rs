@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 /// The fields that only some agents send. They are read from every event, because an agent can
 /// run a hook that was written for another one.
 #[derive(Default, Deserialize)]
-pub struct Extras {
+pub struct AgentFields {
     pub permission_mode: Option<String>,
     /// Only Codex has this field.
     pub turn_id: Option<IgnoredAny>,

@@ -6,7 +6,7 @@ use haltgate_local_node::local_node::executable;
 use haltgate_terminal::parse_duration;
 use serde_json::{Map, Value, json};
 
-use super::Agent;
+use super::AgentRef;
 use crate::settings::json::{items, merge};
 use crate::settings::options::option_values;
 use crate::settings::shell::{find_program, quote};
@@ -55,7 +55,7 @@ pub enum ApprovalPrompt {
 /// A `haltgate hook` command line.
 #[derive(Clone)]
 pub struct HookCommand {
-    pub agent: Agent,
+    pub agent: AgentRef,
     /// Environment variables, in the form `NAME=VALUE`.
     pub variables: Vec<String>,
     pub program: String,
@@ -65,7 +65,7 @@ pub struct HookCommand {
 
 impl HookCommand {
     /// Returns the command that runs this executable with no connection options.
-    pub fn new(agent: Agent, approvals: ApprovalPrompt) -> Result<Self, SettingsError> {
+    pub fn new(agent: AgentRef, approvals: ApprovalPrompt) -> Result<Self, SettingsError> {
         let executable = executable().map_err(SettingsError::NoExecutable)?;
         // A package manager's link on the PATH survives an upgrade, but its target may not.
         let link =

@@ -12,7 +12,7 @@ use haltgate_terminal::{Diagnostic, ExitStatus};
 use super::hook_command::HookCommand;
 
 /// Writes the agent's settings for a run, when the proxy has an address.
-pub type Configure = Box<dyn FnOnce(&Launch<'_>) -> io::Result<Additions> + Send>;
+pub type SettingsWriter = Box<dyn FnOnce(&Launch<'_>) -> io::Result<Additions> + Send>;
 /// Returns the name and the value of a variable, when the proxy has an address.
 pub type PendingVariable = Box<dyn FnOnce(&Proxy) -> (&'static str, String) + Send>;
 

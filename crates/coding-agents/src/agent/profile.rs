@@ -30,7 +30,7 @@ pub struct Profile {
     pub mcp_names: McpNames,
     /// The variable in which the agent passes its session ID to an MCP server.
     pub session_variable: Option<&'static str>,
-    pub request_mark: RequestMark,
+    pub request_matcher: RequestMatcher,
     /// The header in which the agent sends its session ID with a model request.
     pub session_header: Option<&'static str>,
 }
@@ -65,7 +65,7 @@ pub struct McpNames {
     /// The text after the server's name.
     pub separator: &'static str,
     /// The punctuation that is kept in the server's name. Any other becomes `_`.
-    pub kept: &'static str,
+    pub allowed_punctuation: &'static str,
     /// Whether the hook must find the server in the settings, because the event alters the server's
     /// name or does not mark the tool as an MCP tool.
     pub needs_lookup: bool,
@@ -74,7 +74,7 @@ pub struct McpNames {
 }
 
 /// How the model proxy recognizes an agent's requests.
-pub enum RequestMark {
+pub enum RequestMatcher {
     /// The start of the user agent, in lowercase.
     UserAgent(&'static str),
     /// The presence of a header. It counts only if the user agent is not another agent's.

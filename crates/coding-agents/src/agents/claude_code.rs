@@ -15,8 +15,8 @@ use haltgate_terminal::output;
 use serde_json::{Value, json};
 
 use crate::agent::{
-    Additions, BLOCK_STATUS, CodingAgent, Configure, Fault, HookCommand, Launch, McpNames, PendingVariable,
-    Profile, RedirectError, RequestMark, SafePrompt,
+    Additions, BLOCK_STATUS, CodingAgent, HookCommand, HookProblem, Launch, McpNames, PendingVariable,
+    Profile, RedirectError, RequestMatcher, SafePrompt, SettingsWriter,
 };
 use crate::base_urls::{Route, Upstreams, Variables, base_url};
 use crate::settings::handlers::{Handler, handlers, has_on_failure_block};
@@ -56,12 +56,12 @@ const PROFILE: Profile = Profile {
     mcp_names: McpNames {
         start: "mcp__",
         separator: "__",
-        kept: "-",
+        allowed_punctuation: "-",
         needs_lookup: false,
         built_in_prefixes: &[],
     },
     session_variable: Some("CLAUDE_CODE_SESSION_ID"),
-    request_mark: RequestMark::UserAgent("claude-cli/"),
+    request_matcher: RequestMatcher::UserAgent("claude-cli/"),
     session_header: Some("x-claude-code-session-id"),
 };
 
@@ -124,7 +124,7 @@ impl CodingAgent for ClaudeCode {
             .then(|| format!("jq '{JQ_FILTER}' {file} > {file}.new && mv {file}.new {file}"))
     }
 
-    fn check_project(&self, dir: &Path) -> Vec<Fault> {
+    fn check_project(&self, dir: &Path) -> Vec<HookProblem> {
         check_double_guarding(dir)
     }
 
@@ -140,7 +140,7 @@ impl CodingAgent for ClaudeCode {
         &self,
         arguments: &[OsString],
         upstreams: &mut Upstreams,
-    ) -> Result<Configure, RedirectError> {
+    ) -> Result<SettingsWriter, RedirectError> {
         let settings = RunSettings::read(arguments, upstreams)?;
         Ok(Box::new(move |launch: &Launch<'_>| {
             Ok(Additions {
@@ -350,7 +350,7 @@ fn trusts_project(arguments: &[OsString]) -> bool {
 
 /// Reports Python programs that use the Claude Agent SDK adapter and also load the hook. Each of
 /// their calls would be checked and charged twice.
-fn check_double_guarding(dir: &Path) -> Vec<Fault> {
+fn check_double_guarding(dir: &Path) -> Vec<HookProblem> {
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let programs = files
         .map(|entry| entry.path())
@@ -362,7 +362,7 @@ fn check_double_guarding(dir: &Path) -> Vec<Fault> {
     };
     let problems = programs.filter(uses_adapter).map(|file| {
         let (name, quoted) = (file.display(), quote(&file.to_string_lossy()));
-        Fault::new(
+        HookProblem::new(
             format!("{name}: each call is checked twice, by the Python adapter and by the Claude Code hook"),
             format!(
                 "remove the hook, or run `sed -i 's/ClaudeAgentOptions(/&setting_sources=[], /' {quoted}`"

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use toml::Table;
 
 use crate::agent::{
-    Additions, BLOCK_STATUS, CodingAgent, Configure, Extras, HookCommand, HookOrigin, Launch, McpNames,
-    Obstacle, Profile, RedirectError, RequestMark, SafePrompt,
+    Additions, AgentFields, BLOCK_STATUS, CodingAgent, HookCommand, HookOrigin, Launch, McpNames, Profile,
+    RedirectError, RequestMatcher, SafePrompt, SettingsWriter, SkipReason,
 };
 use crate::base_urls::{Route, Upstreams, base_url};
 use crate::settings::file_change::FileChange;
@@ -50,12 +50,12 @@ const PROFILE: Profile = Profile {
     mcp_names: McpNames {
         start: "mcp__",
         separator: "__",
-        kept: "",
+        allowed_punctuation: "",
         needs_lookup: true,
         built_in_prefixes: &[],
     },
     session_variable: None,
-    request_mark: RequestMark::UserAgent("codex"),
+    request_matcher: RequestMatcher::UserAgent("codex"),
     session_header: Some("session-id"),
 };
 
@@ -106,7 +106,7 @@ impl CodingAgent for Codex {
         file: &Path,
         dir: &Path,
         handler: &Handler<'_>,
-    ) -> Option<Obstacle> {
+    ) -> Option<SkipReason> {
         trust::missing(level, file, dir, handler)
     }
 
@@ -118,9 +118,9 @@ impl CodingAgent for Codex {
         has_on_failure_block(handler)
     }
 
-    fn is_sender(&self, extras: &Extras) -> bool {
+    fn is_sender(&self, agent_fields: &AgentFields) -> bool {
         // Codex also accepts hooks that were written for Claude Code.
-        extras.turn_id.is_some()
+        agent_fields.turn_id.is_some()
     }
 
     fn project_dir(&self, _event: &Event) -> Option<String> {
@@ -140,7 +140,7 @@ impl CodingAgent for Codex {
         &self,
         arguments: &[OsString],
         upstreams: &mut Upstreams,
-    ) -> Result<Configure, RedirectError> {
+    ) -> Result<SettingsWriter, RedirectError> {
         let options = RunOptions::read(arguments, upstreams);
         Ok(Box::new(move |launch: &Launch<'_>| {
             let hooks = launch.hook.map(hook_arguments).transpose();

@@ -15,10 +15,10 @@ use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 
 use crate::agent::{
-    Additions, CodingAgent, Configure, HookOrigin, Launch, McpNames, Profile, RedirectError, RequestMark,
-    SafePrompt, member,
+    Additions, CodingAgent, HookOrigin, Launch, McpNames, Profile, RedirectError, RequestMatcher, SafePrompt,
+    SettingsWriter, member,
 };
-use crate::base_urls::{Redirect, Upstreams, base_url};
+use crate::base_urls::{BaseUrlVariable, Upstreams, base_url};
 use crate::settings::json::Syntax;
 use crate::settings::{Level, SettingsFiles, directory, json_files, project_dirs, read_all, repository_root};
 
@@ -39,13 +39,13 @@ const PROFILE: Profile = Profile {
     mcp_names: McpNames {
         start: "",
         separator: "-",
-        kept: "-",
+        allowed_punctuation: "-",
         needs_lookup: true,
         built_in_prefixes: &["github-mcp-server-"],
     },
     session_variable: Some("COPILOT_AGENT_SESSION_ID"),
     // Copilot CLI has the user agent of the provider's SDK.
-    request_mark: RequestMark::Header("x-initiator"),
+    request_matcher: RequestMatcher::Header("x-initiator"),
     session_header: None,
 };
 
@@ -132,7 +132,7 @@ impl CodingAgent for Copilot {
         output::respond(&json!({ "type": "progress", "message": notice }));
     }
 
-    fn base_url_variable(&self, upstreams: &mut Upstreams) -> Option<Redirect> {
+    fn base_url_variable(&self, upstreams: &mut Upstreams) -> Option<BaseUrlVariable> {
         redirect(upstreams)
     }
 
@@ -140,7 +140,7 @@ impl CodingAgent for Copilot {
         &self,
         _arguments: &[OsString],
         _upstreams: &mut Upstreams,
-    ) -> Result<Configure, RedirectError> {
+    ) -> Result<SettingsWriter, RedirectError> {
         Ok(Box::new(add_hooks))
     }
 }
@@ -167,7 +167,7 @@ fn add_hooks(launch: &Launch<'_>) -> io::Result<Additions> {
 
 /// Redirects Copilot CLI if it is set up for the user's own provider. Otherwise, the variable must
 /// stay unset, because it would switch Copilot CLI away from its GitHub subscription.
-fn redirect(upstreams: &mut Upstreams) -> Option<Redirect> {
+fn redirect(upstreams: &mut Upstreams) -> Option<BaseUrlVariable> {
     const BASE_URL: &str = "COPILOT_PROVIDER_BASE_URL";
     let provider = match variable("COPILOT_PROVIDER_TYPE").as_deref() {
         None | Some("openai") => Provider::OpenAi,
@@ -177,7 +177,7 @@ fn redirect(upstreams: &mut Upstreams) -> Option<Redirect> {
     let has_own_provider = variable("COPILOT_PROVIDER_API_KEY").is_some()
         || variable("COPILOT_OFFLINE").is_some_and(|value| value == "true");
     let url = variable(BASE_URL).or_else(|| has_own_provider.then(|| base_url(provider, &variable)))?;
-    Some(Redirect(BASE_URL, upstreams.add(provider, &url)))
+    Some(BaseUrlVariable(BASE_URL, upstreams.add(provider, &url)))
 }
 
 /// An event of Copilot CLI. It has no name, so its fields show whether the tool has run.

@@ -12,8 +12,8 @@ use haltgate_terminal::output;
 use serde_json::{Value, json};
 
 use crate::agent::{
-    Additions, CodingAgent, Configure, Extras, HookCommand, Launch, McpContext, McpNames, Obstacle, Profile,
-    RedirectError, RequestMark, SafePrompt, member,
+    Additions, AgentFields, CodingAgent, HookCommand, Launch, McpContext, McpNames, Profile, RedirectError,
+    RequestMatcher, SafePrompt, SettingsWriter, SkipReason, member,
 };
 use crate::base_urls::Upstreams;
 use crate::settings::handlers::Handler;
@@ -42,12 +42,12 @@ const PROFILE: Profile = Profile {
     mcp_names: McpNames {
         start: "mcp_",
         separator: "_",
-        kept: "-.:",
+        allowed_punctuation: "-.:",
         needs_lookup: false,
         built_in_prefixes: &[],
     },
     session_variable: None,
-    request_mark: RequestMark::UserAgent("geminicli"),
+    request_matcher: RequestMatcher::UserAgent("geminicli"),
     session_header: None,
 };
 
@@ -102,11 +102,11 @@ impl CodingAgent for Gemini {
         _file: &Path,
         dir: &Path,
         _handler: &Handler<'_>,
-    ) -> Option<Obstacle> {
+    ) -> Option<SkipReason> {
         let folders = read(&user_dir().join("trustedFolders.json"))?;
         let rule = dir.ancestors().find_map(|dir| folders.get(dir.to_str()?))?;
         let is_overridden = variable("GEMINI_CLI_TRUST_WORKSPACE").is_some_and(|value| value == "true");
-        (rule == "DO_NOT_TRUST" && !is_overridden).then_some(Obstacle {
+        (rule == "DO_NOT_TRUST" && !is_overridden).then_some(SkipReason {
             problem: "Gemini CLI runs no hooks here, because you do not trust this folder",
             fix: Some("trust it with `/permissions` in Gemini CLI, or use `haltgate run -- gemini`"),
         })
@@ -116,11 +116,11 @@ impl CodingAgent for Gemini {
         Duration::from_millis(handler.get("timeout").and_then(Value::as_u64).unwrap_or(60_000))
     }
 
-    fn complete_event(&self, event: &mut Event, extras: &Extras) {
+    fn complete_event(&self, event: &mut Event, agent_fields: &AgentFields) {
         if let Some(McpContext {
             server_name,
             tool_name,
-        }) = &extras.mcp_context
+        }) = &agent_fields.mcp_context
         {
             event.tool_name = format!("mcp.{server_name}.{tool_name}");
         }
@@ -144,7 +144,7 @@ impl CodingAgent for Gemini {
         &self,
         _arguments: &[OsString],
         _upstreams: &mut Upstreams,
-    ) -> Result<Configure, RedirectError> {
+    ) -> Result<SettingsWriter, RedirectError> {
         Ok(Box::new(|launch: &Launch<'_>| {
             let home = configure(launch.arguments, launch.hook, launch.dir)?;
             Ok(Additions {

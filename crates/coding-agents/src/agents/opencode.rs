@@ -18,8 +18,8 @@ use haltgate_terminal::output;
 use serde_json::{Map, Value, json};
 
 use crate::agent::{
-    Additions, BLOCK_STATUS, CodingAgent, Configure, HookCommand, HookOrigin, Launch, McpNames, Obstacle,
-    PendingVariable, Plugin, Profile, RedirectError, RequestMark, SafePrompt,
+    Additions, BLOCK_STATUS, CodingAgent, HookCommand, HookOrigin, Launch, McpNames, PendingVariable, Plugin,
+    Profile, RedirectError, RequestMatcher, SafePrompt, SettingsWriter, SkipReason,
 };
 use crate::base_urls::{Route, Upstreams, base_url};
 use crate::settings::json::{Syntax, items, merge, parse};
@@ -55,12 +55,12 @@ const PROFILE: Profile = Profile {
     mcp_names: McpNames {
         start: "",
         separator: "_",
-        kept: "-",
+        allowed_punctuation: "-",
         needs_lookup: true,
         built_in_prefixes: &["apply_patch", "plan_enter", "plan_exit", "list_mcp_", "read_mcp_"],
     },
     session_variable: None,
-    request_mark: RequestMark::UserAgent("opencode/"),
+    request_matcher: RequestMatcher::UserAgent("opencode/"),
     session_header: Some("x-session-id"),
 };
 
@@ -94,7 +94,7 @@ impl CodingAgent for OpenCode {
             title: "The Haltgate plugin for OpenCode.",
             text: plugin_text,
             command_words: plugin_command,
-            obstacle: plugin_obstacle,
+            skip_reason: plugin_skip_reason,
         })
     }
 
@@ -123,7 +123,7 @@ impl CodingAgent for OpenCode {
         &self,
         _arguments: &[OsString],
         upstreams: &mut Upstreams,
-    ) -> Result<Configure, RedirectError> {
+    ) -> Result<SettingsWriter, RedirectError> {
         let mut config = InlineConfig::read(upstreams)?;
         Ok(Box::new(move |launch: &Launch<'_>| {
             if let Some(hook) = launch.hook {
@@ -193,9 +193,9 @@ fn plugin_command(text: &str) -> Option<Vec<String>> {
     serde_json::from_str(list.trim_end().strip_suffix(';')?).ok()
 }
 
-fn plugin_obstacle() -> Option<Obstacle> {
+fn plugin_skip_reason() -> Option<SkipReason> {
     let is_pure = variable("OPENCODE_PURE").is_some_and(|value| ["1", "true"].contains(&value.as_str()));
-    is_pure.then_some(Obstacle {
+    is_pure.then_some(SkipReason {
         problem: "the plugin is disabled by the variable OPENCODE_PURE, so tools run unchecked",
         fix: Some("remove the variable with `unset OPENCODE_PURE`"),
     })

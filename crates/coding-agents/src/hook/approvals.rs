@@ -5,14 +5,11 @@
 //! answer, but it reports the outcome if the tool ran. Only then does the hook record the approval,
 //! so the audit log shows no approval for a declined call. A request that the user declines
 //! expires.
-//!
-//! Each prompt has its own request. A call that joins an open request is not evaluated again until
-//! the approval, which comes after the tool has run, so it would skip any newer rule.
 
 use std::process::Stdio;
 use std::time::Duration;
 
-use haltgate_client::remote::CLUSTER_TIMEOUT;
+use haltgate_client::remote::AGENT_RPC_TIMEOUT;
 use haltgate_http_api::hook::Decision;
 use haltgate_local_node::agent_connection::variable;
 use haltgate_terminal::output;
@@ -106,7 +103,7 @@ impl HookCall<'_> {
             show_secrets: false,
         };
         let pool = self.connection.local_node.as_ref()?.approver_pool().ok()?;
-        let approval = pool.call(&get, CLUSTER_TIMEOUT).await.ok()?.approval?;
+        let approval = pool.call(&get, AGENT_RPC_TIMEOUT).await.ok()?.approval?;
         let may_ask = may_ask && approval.required_approvers().is_none();
         (may_ask && self.remember(Some(approval_id))).then(|| {
             Reply::Ask(format!(
@@ -145,7 +142,7 @@ impl HookCall<'_> {
             approval_id: approval_id.clone(),
             show_secrets: false,
         };
-        let approval = pool.call(&get, CLUSTER_TIMEOUT).await?.approval;
+        let approval = pool.call(&get, AGENT_RPC_TIMEOUT).await?.approval;
         let decide = admin::ApprovalsDecideRequest {
             request_id: haltgate_client::request_id(),
             approval_id,
@@ -157,7 +154,7 @@ impl HookCall<'_> {
             ),
             ..Default::default()
         };
-        pool.call(&decide, CLUSTER_TIMEOUT).await?;
+        pool.call(&decide, AGENT_RPC_TIMEOUT).await?;
         Ok(())
     }
 }

@@ -3,7 +3,7 @@
 use haltgate_http_api::hook::{Event, Phase, parse_object};
 use haltgate_wire::ValidationError;
 
-use crate::agent::{Agent, Extras};
+use crate::agent::{AgentFields, AgentRef};
 use crate::agents;
 
 /// An event about a tool call, in the form that all coding agents have in common.
@@ -22,7 +22,7 @@ pub struct Input {
 
 impl Input {
     /// Parses an event. Returns `None` if it is not about a tool call.
-    pub fn parse(agent: Agent, json: &str) -> Result<Option<Self>, ValidationError> {
+    pub fn parse(agent: AgentRef, json: &str) -> Result<Option<Self>, ValidationError> {
         let Some(mut event) = agent.parse_event(json)? else {
             return Ok(None);
         };
@@ -30,24 +30,24 @@ impl Input {
             return Err(ValidationError::new("session_id", "must not be empty"));
         }
         let client_tool_name = event.tool_name.clone();
-        let extras: Extras = parse_object(json)?;
-        agent.complete_event(&mut event, &extras);
+        let agent_fields: AgentFields = parse_object(json)?;
+        agent.complete_event(&mut event, &agent_fields);
         if event.phase == Phase::Succeeded && event.error.is_some() {
             event.phase = Phase::Failed;
         }
         // Some agents also accept hooks that were written for another agent.
         let sender = agents::all()
-            .find(|other| other.is_sender(&extras))
+            .find(|other| other.is_sender(&agent_fields))
             .unwrap_or(agent);
         let project_dir = sender.project_dir(&event);
         let has_safe_prompt = sender
             .profile()
             .safe_prompt
-            .is_available(extras.permission_mode.as_deref());
+            .is_available(agent_fields.permission_mode.as_deref());
         Ok(Some(Self {
             event,
             client_tool_name,
-            mcp_server: extras.mcp_context.map(|context| context.server_name),
+            mcp_server: agent_fields.mcp_context.map(|context| context.server_name),
             project_dir: project_dir.filter(|dir| dir.starts_with('/')).unwrap_or_default(),
             has_safe_prompt,
         }))

@@ -4,7 +4,7 @@ use haltgate_http_api::hook::{end_turn, error_message};
 use haltgate_terminal::output;
 use serde_json::{Value, json};
 
-use crate::agent::{Agent, BLOCK_STATUS};
+use crate::agent::{AgentRef, BLOCK_STATUS};
 
 /// The answer to an event. A `message` is for the model, and a `notice` is for the user.
 #[derive(Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ impl Reply {
     }
 
     /// Writes the reply, and returns the exit status.
-    pub fn send(&self, agent: Agent) -> i32 {
+    pub fn send(&self, agent: AgentRef) -> i32 {
         let (response, status) = self.response(agent);
         let is_written = response.is_none_or(|response| output::respond(&response));
         if status == 0 && is_written {
@@ -61,7 +61,7 @@ impl Reply {
     }
 
     /// Returns the JSON for standard output, and the exit status.
-    fn response(&self, agent: Agent) -> (Option<Value>, i32) {
+    fn response(&self, agent: AgentRef) -> (Option<Value>, i32) {
         let message = self.summary();
         let decision = |name: &str| agent.decision(name, &message);
         let has_user_fields = agent.profile().has_user_fields;

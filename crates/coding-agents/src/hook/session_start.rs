@@ -24,7 +24,7 @@ pub async fn announce(options: &Options, origin: HookOrigin) -> Option<()> {
         let hooks = installed_hooks::find(options.agent.0, &std::env::current_dir().ok()?);
         hooks
             .iter()
-            .find(|hook| hook.command.is_some() && hook.faults.is_empty())?;
+            .find(|hook| hook.command.is_some() && hook.problems.is_empty())?;
     }
     let connection = AgentConnection::open(&options.connection).await.ok()?;
     connection.announce(&Announcement::Hooks {

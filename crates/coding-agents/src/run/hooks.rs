@@ -8,7 +8,7 @@ use std::path::Path;
 
 use haltgate_terminal::output;
 
-use crate::agent::{Agent, ApprovalPrompt, HookCommand};
+use crate::agent::{AgentRef, ApprovalPrompt, HookCommand};
 use crate::agents;
 use crate::installed_hooks::{self, asks_haltgate};
 use crate::settings::SettingsError;
@@ -17,16 +17,16 @@ use crate::settings::options::has_flag;
 /// Returns the hook to add to an agent that starts in `dir` with `arguments`. If the agent will
 /// have no working hook, this prints a note with the reason.
 pub fn hook_to_add(
-    agent: Agent,
+    agent: AgentRef,
     arguments: &[OsString],
     dir: &Path,
 ) -> Result<Option<HookCommand>, SettingsError> {
     let mut files = agent.settings_files(dir);
-    let obstacle = agent.apply_hook_options(arguments, &mut files);
+    let skip_reason = agent.apply_hook_options(arguments, &mut files);
     let title = agent.title();
-    if let Some(obstacle) = obstacle.or_else(|| installed_hooks::disabling_setting(agent, &files)) {
+    if let Some(skip_reason) = skip_reason.or_else(|| installed_hooks::disabling_setting(agent, &files)) {
         output::note(&format!(
-            "hooks cannot be enabled because of {obstacle}, so the model proxy checks the tool calls of {title}"
+            "hooks cannot be enabled because of {skip_reason}, so the model proxy checks the tool calls of {title}"
         ));
         return Ok(None);
     }
@@ -36,7 +36,7 @@ pub fn hook_to_add(
         .filter_map(|other| other.trust_bypass_flag())
         .any(|flag| has_flag(arguments, flag));
     if let Some(hook) = installed.iter().find(|hook| hook.is_enabled || runs_untrusted) {
-        if hook.command.is_none() || !hook.faults.is_empty() {
+        if hook.command.is_none() || !hook.problems.is_empty() {
             let file = hook.file.display();
             output::note(&format!(
                 "the run cannot rely on the hook in {file}, so the model proxy also checks the tool calls"

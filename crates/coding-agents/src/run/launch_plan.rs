@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::error::RunError;
 use super::hooks;
-use crate::agent::{Agent, Configure, HookCommand, Launch, PendingVariable};
+use crate::agent::{AgentRef, HookCommand, Launch, PendingVariable, SettingsWriter};
 use crate::agents;
 use crate::base_urls::Upstreams;
 
@@ -20,7 +20,7 @@ use crate::base_urls::Upstreams;
 const LAUNCHERS: [&str; 5] = ["npx", "bunx", "pnpx", "node", "bun"];
 
 /// What the coding agents need in order to use the proxy.
-pub struct Redirections {
+pub struct LaunchPlan {
     pub agent: Option<StartedAgent>,
     /// The variables for the other agents, which the command could start in turn.
     pub others: Vec<PendingVariable>,
@@ -28,14 +28,14 @@ pub struct Redirections {
 
 /// The coding agent that the command starts.
 pub struct StartedAgent {
-    kind: Agent,
+    kind: AgentRef,
     /// The position of the agent's first argument in the command.
     start: usize,
-    configure: Configure,
+    write_settings: SettingsWriter,
     hook: Option<HookCommand>,
 }
 
-impl Redirections {
+impl LaunchPlan {
     /// Recognizes a coding agent by the name of the command, and adds the upstreams of all agents.
     pub fn prepare(words: &[OsString], upstreams: &mut Upstreams) -> Result<Self, RunError> {
         let names = words.iter().map(|word| {
@@ -58,7 +58,7 @@ impl Redirections {
                 agent = Some(StartedAgent {
                     kind,
                     start,
-                    configure: kind.prepare_run(arguments, upstreams)?,
+                    write_settings: kind.prepare_run(arguments, upstreams)?,
                     hook: None,
                 });
             } else {
@@ -91,7 +91,7 @@ impl StartedAgent {
                 .prefix("haltgate-run-")
                 .permissions(private)
                 .tempdir()?;
-            let added = (self.configure)(&Launch {
+            let added = (self.write_settings)(&Launch {
                 proxy,
                 arguments: words.get(self.start..).unwrap_or_default(),
                 hook: self.hook.as_ref(),

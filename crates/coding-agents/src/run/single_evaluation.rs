@@ -15,7 +15,7 @@ use haltgate_local_node::agent_connection::{EnclosingRun, RunRecord};
 use haltgate_proxy::Delegation;
 use hyper::HeaderMap;
 
-use crate::agent::{Agent, RequestMark};
+use crate::agent::{AgentRef, RequestMatcher};
 use crate::agents;
 use crate::mcp_servers::Candidates;
 
@@ -37,16 +37,16 @@ pub fn delegation(record: &RunRecord, project_dir: PathBuf) -> Delegation {
 }
 
 /// Returns the coding agent that sent a request, and its session ID if that agent sends one.
-fn identify(headers: &HeaderMap) -> Option<(Agent, Option<&str>)> {
+fn identify(headers: &HeaderMap) -> Option<(AgentRef, Option<&str>)> {
     let header = |name: &str| headers.get(name)?.to_str().ok();
     let user_agent = header("user-agent").unwrap_or_default().to_ascii_lowercase();
-    let by_user_agent = agents::all().find(|agent| match agent.profile().request_mark {
-        RequestMark::UserAgent(start) => user_agent.starts_with(start),
-        RequestMark::Header(_) => false,
+    let by_user_agent = agents::all().find(|agent| match agent.profile().request_matcher {
+        RequestMatcher::UserAgent(start) => user_agent.starts_with(start),
+        RequestMatcher::Header(_) => false,
     });
-    let by_header = agents::all().find(|agent| match agent.profile().request_mark {
-        RequestMark::UserAgent(_) => false,
-        RequestMark::Header(name) => header(name).is_some(),
+    let by_header = agents::all().find(|agent| match agent.profile().request_matcher {
+        RequestMatcher::UserAgent(_) => false,
+        RequestMatcher::Header(name) => header(name).is_some(),
     });
     let agent = by_user_agent.or(by_header)?;
     match agent.profile().session_header {

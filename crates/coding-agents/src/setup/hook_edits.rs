@@ -9,7 +9,7 @@ use std::path::Path;
 use jsonc_parser::cst::{CstInputValue, CstNode, CstObject};
 use serde_json::{Map, Value, json};
 
-use crate::agent::{Agent, HookCommand, HookOrigin};
+use crate::agent::{AgentRef, HookCommand, HookOrigin};
 use crate::installed_hooks::{command_of, runs_haltgate};
 use crate::settings::file_change::FileChange;
 use crate::settings::handlers::{Handler, handlers, runs_other_commands};
@@ -18,7 +18,7 @@ use crate::settings::{SettingsError, invalid_file, json};
 /// Returns the changes that leave `file` with the hooks of `command`, or with none of Haltgate's.
 /// For one agent, it always returns the same files in the same order.
 pub fn plan(
-    agent: Agent,
+    agent: AgentRef,
     file: &Path,
     command: Option<&HookCommand>,
 ) -> Result<Vec<FileChange>, SettingsError> {
@@ -44,7 +44,7 @@ pub fn plan(
 
 /// Replaces Haltgate's hooks in a JSON file with `wanted`.
 fn edit_hooks(
-    agent: Agent,
+    agent: AgentRef,
     change: &mut FileChange,
     wanted: &Map<String, Value>,
 ) -> Result<(), SettingsError> {

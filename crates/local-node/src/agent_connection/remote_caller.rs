@@ -1,6 +1,6 @@
 //! Runs the protocol adapters of `haltgate_http_api` outside a node.
 
-use haltgate_client::remote::CLUSTER_TIMEOUT;
+use haltgate_client::remote::AGENT_RPC_TIMEOUT;
 use haltgate_client::{Client, error_detail};
 use haltgate_http_api::Caller;
 use haltgate_wire::RpcError;
@@ -13,7 +13,7 @@ pub struct RemoteCaller(pub Client);
 
 impl Caller for RemoteCaller {
     async fn call<M: Unary>(&self, message: M) -> Result<M::Reply, RpcError> {
-        self.0.call(&message, CLUSTER_TIMEOUT).await.map_err(rpc_error)
+        self.0.call(&message, AGENT_RPC_TIMEOUT).await.map_err(rpc_error)
     }
 
     async fn subscribe<M: ServerStreaming>(&self, message: M) -> Result<Streaming<M::Reply>, RpcError> {

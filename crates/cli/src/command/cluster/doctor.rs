@@ -39,7 +39,7 @@ pub async fn run(args: Doctor, output: Output) -> Result<(), CliError> {
         .claude_settings
         .as_deref()
         .map(|file| (SupportedAgent::CLAUDE_CODE, file));
-    let (faults, agents) = haltgate_coding_agents::doctor::check(&dir, replacement);
+    let (hook_problems, agents) = haltgate_coding_agents::doctor::check(&dir, replacement);
     let mut problems = Vec::new();
     if let (Some(ca), Some(cert), Some(key)) = (args.ca, args.cert, args.key) {
         let remote = RemoteArgs {
@@ -70,9 +70,9 @@ pub async fn run(args: Doctor, output: Output) -> Result<(), CliError> {
         describe_hooks(&agents);
     }
     problems.extend(
-        faults
+        hook_problems
             .into_iter()
-            .map(|fault| Problem::new(fault.problem, fault.fix)),
+            .map(|found| Problem::new(found.problem, found.fix)),
     );
     match output {
         Output::Json => output::outln!("{}", json!(problems)),

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use toml_edit::{DocumentMut, Item, Table, TableLike};
 
 use super::user_dir;
-use crate::agent::Obstacle;
+use crate::agent::SkipReason;
 use crate::settings::file_change::FileChange;
 use crate::settings::handlers::{Handler, HandlerTest, handlers};
 use crate::settings::{Level, SettingsError, invalid_file, json, read, repository_root};
@@ -59,8 +59,8 @@ pub fn hash(handler: &Handler<'_>) -> String {
     format!("sha256:{}", Digest::sha256(identity.to_string().as_bytes()))
 }
 
-/// Returns an obstacle if Codex skips a hook in `file` when it starts in `dir`.
-pub fn missing(level: Level, file: &Path, dir: &Path, handler: &Handler<'_>) -> Option<Obstacle> {
+/// Returns the reason if Codex skips a hook in `file` when it starts in `dir`.
+pub fn missing(level: Level, file: &Path, dir: &Path, handler: &Handler<'_>) -> Option<SkipReason> {
     let config = read(&config_file()).unwrap_or_default();
     let entry = entry(&config, file, handler).unwrap_or(&Value::Null);
     let trusts = |dir: &Path| {
@@ -70,17 +70,17 @@ pub fn missing(level: Level, file: &Path, dir: &Path, handler: &Handler<'_>) -> 
         project.is_some_and(|project| json::text(project, "trust_level") == "trusted")
     };
     if json::text(entry, "trusted_hash") != hash(handler) {
-        Some(Obstacle {
+        Some(SkipReason {
             problem: "the hook fails open, because Codex has not trusted it and skips it",
             fix: None,
         })
     } else if entry.get("enabled") == Some(&Value::Bool(false)) {
-        Some(Obstacle {
+        Some(SkipReason {
             problem: "the hook is disabled in Codex, so tools run unchecked",
             fix: None,
         })
     } else if level == Level::Project && !trusts(dir) && !trusts(repository_root(dir)) {
-        Some(Obstacle {
+        Some(SkipReason {
             problem: "Codex skips the hook, because you have not trusted this project",
             fix: Some("trust the project when you start `codex`"),
         })
