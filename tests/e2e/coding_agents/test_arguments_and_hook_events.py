@@ -15,7 +15,7 @@ from support.polling import until
 
 import haltgate
 
-pytestmark = pytest.mark.suite("e2e")
+pytestmark = pytest.mark.suite("slow-e2e")
 
 
 def test_cli_masks_secrets_and_an_edit_keeps_them(dev_node: DevNode) -> None:

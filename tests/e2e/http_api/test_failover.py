@@ -15,7 +15,7 @@ import pytest
 from support.cluster import NO_LOOP_DETECTION, ThreeNodeCluster
 from support.polling import until
 
-pytestmark = pytest.mark.suite("e2e")
+pytestmark = pytest.mark.suite("slow-e2e")
 
 CALLS, SESSIONS = "/v1/calls", "/v1/sessions"
 # Each thread reuses its connections, because nodes rate-limit new connections from each address.

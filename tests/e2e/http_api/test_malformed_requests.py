@@ -267,7 +267,7 @@ def test_truncated_body_is_rejected_and_not_charged(dev_node: DevNode) -> None:
 
 
 @pytest.mark.parametrize("slow", ["headers", "body"])
-@pytest.mark.suite("e2e")
+@pytest.mark.suite("slow-e2e")
 def test_slowloris_request_times_out(dev_node: DevNode, slow: str) -> None:
     body = request_body("/v1/calls").encode()
     start = request_head(dev_node, length=len(body))
@@ -289,7 +289,7 @@ def test_slowloris_request_times_out(dev_node: DevNode, slow: str) -> None:
         assert ended and is_rejected(received), "the node waited for the entire slow request"
 
 
-@pytest.mark.suite("e2e")
+@pytest.mark.suite("slow-e2e")
 def test_idle_connections_do_not_block_other_clients(dev_node: DevNode) -> None:
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))

@@ -5,7 +5,7 @@ import subprocess
 import pytest
 from support.cluster import DevNode
 
-pytestmark = pytest.mark.suite("e2e")
+pytestmark = pytest.mark.suite("slow-e2e")
 
 AGENT = "org/acme/agent/bot-1"
 

@@ -2,8 +2,8 @@
 
 Before each call, `Guards.Check` decides it with the candidate guard in the session's real state.
 The simulation must later predict the same verdict from the records alone.
-`make bench SUITE=simulation` runs the first test with 20,000 calls and prints the time of their
-simulation.
+`make bench SUITE=policy-simulation` runs the first test with 20,000 calls and prints the time of
+their simulation.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from support.polling import until
 
 from haltgate import Haltgate
 
-pytestmark = pytest.mark.suite("e2e")
+pytestmark = pytest.mark.suite("slow-e2e")
 
 PRELUDE = """
 import asyncio, os, sys
