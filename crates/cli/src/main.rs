@@ -18,9 +18,11 @@ mod lookup;
 mod results;
 mod trust_anchors;
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
+use haltgate_coding_agents::BLOCK_STATUS;
 use haltgate_terminal::output;
 
 use crate::args::Command;
@@ -32,7 +34,45 @@ use crate::error::CliError;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
-    let arguments = command::context::apply(std::env::args_os().collect());
+    let arguments = Vec::from_iter(std::env::args_os());
+    if !is_hook(&arguments) {
+        return run(arguments);
+    }
+    // A coding agent runs the tool if its hook fails with any status other than `BLOCK_STATUS`. That
+    // includes a panic, which is how Tokio reports that it cannot start a thread.
+    let print_panic = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        print_panic(panic);
+        block_tool_call();
+    }));
+    if run(arguments) != ExitCode::SUCCESS {
+        block_tool_call();
+    }
+    ExitCode::SUCCESS
+}
+
+/// Returns whether the command is `hook`. It does not use the parser, whose failures must block too.
+fn is_hook(arguments: &[OsString]) -> bool {
+    let mut words = arguments.iter().skip(1).map(|word| word.to_string_lossy());
+    while let Some(word) = words.next() {
+        if !word.starts_with("--") {
+            return word == "hook";
+        }
+        // Each global option takes a value.
+        if !word.contains('=') {
+            words.next();
+        }
+    }
+    false
+}
+
+#[expect(clippy::exit, reason = "a panic hook cannot return an exit status")]
+fn block_tool_call() -> ! {
+    std::process::exit(BLOCK_STATUS)
+}
+
+fn run(arguments: Vec<OsString>) -> ExitCode {
+    let arguments = command::context::apply(arguments);
     let cli = match arguments.and_then(|arguments| discovery::parse_and_discover(&arguments)) {
         Ok(Ok(cli)) => cli,
         Ok(Err(error)) => return report_usage(&error),
@@ -80,4 +120,23 @@ fn report_usage(error: &clap::Error) -> ExitCode {
         }
     }
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{OsString, is_hook};
+
+    #[test]
+    fn hook_is_recognized_only_as_the_command() {
+        for (line, expected) in [
+            ("haltgate hook codex", true),
+            ("haltgate --output json --context=a hook codex", true),
+            ("haltgate --context hook status", false),
+            ("haltgate run hook", false),
+            ("haltgate", false),
+        ] {
+            let arguments = Vec::from_iter(line.split(' ').map(OsString::from));
+            assert_eq!(is_hook(&arguments), expected, "{line}");
+        }
+    }
 }

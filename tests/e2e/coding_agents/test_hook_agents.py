@@ -302,6 +302,17 @@ def test_deadline_blocks_the_tool_if_the_input_never_ends(chat: Conversation) ->
         assert chat.finish(process).decision == "deny"
 
 
+def test_failure_to_start_the_runtime_blocks_the_tool() -> None:
+    # No thread can have a stack of this size.
+    environment = os.environ | {"RUST_MIN_STACK": str(2**60)}
+    command = [BINARY, "hook", "codex"]
+    result = subprocess.run(
+        command, env=environment, input=b"", capture_output=True, timeout=TIMEOUT, check=False
+    )
+    assert b"worker thread" in result.stderr
+    assert result.returncode == 2
+
+
 def test_closed_output_blocks_the_tool(chat: Conversation) -> None:
     with chat.start() as process:
         assert process.stdout
