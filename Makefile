@@ -1,5 +1,5 @@
 # The entry point for building, testing and trying Haltgate. Run `make help` to list the targets.
-# On a Debian machine with rustup, every target installs the tools that it needs.
+# On Debian or Ubuntu with rustup, every target installs the tools that it needs.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -81,9 +81,10 @@ bench: setup-runner ## Run the benchmarks in SUITE.
 ##@ Update files
 
 .PHONY: fmt
-fmt: setup-test ## Format the Rust and protobuf sources.
+fmt: setup-test ## Format the Rust, protobuf and TypeScript sources.
 	@cargo fmt --all
 	@cd proto && buf format -w
+	@scripts/test/typescript format
 
 .PHONY: dashboards
 dashboards: ## Regenerate the Grafana dashboards after a change to deploy/grafana.
