@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use haltgate_audit::{Entry, Seal};
 use haltgate_store::{EntryRange, ObjectStorage, Segment};
 
-use crate::error::CliError;
+use crate::error::ToolError;
 
 /// An entry, or the seal of the preceding entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +33,12 @@ pub struct ArchiveReader {
 
 impl ArchiveReader {
     /// Starts at the entry `from`, and ignores the segments that start after the entry `to`.
-    pub async fn open(storage: &ObjectStorage, chain_id: &str, from: u64, to: u64) -> Result<Self, CliError> {
+    pub async fn open(
+        storage: &ObjectStorage,
+        chain_id: &str,
+        from: u64,
+        to: u64,
+    ) -> Result<Self, ToolError> {
         let ranges = segment_ranges(storage, chain_id).await?.into_iter();
         Ok(Self {
             storage: storage.clone(),
@@ -51,7 +56,7 @@ impl ArchiveReader {
     }
 
     /// Returns the next record, or `None` after the last segment.
-    pub async fn read(&mut self) -> Result<Option<Record>, CliError> {
+    pub async fn read(&mut self) -> Result<Option<Record>, ToolError> {
         while self.records.is_empty()
             && let Some(range) = self.unread.pop_front()
         {
@@ -60,7 +65,7 @@ impl ArchiveReader {
         Ok(self.records.pop_front())
     }
 
-    async fn load(&mut self, range: EntryRange) -> Result<(), CliError> {
+    async fn load(&mut self, range: EntryRange) -> Result<(), ToolError> {
         if range.from > self.next {
             return Err(self.missing_until(range.from));
         }
@@ -92,18 +97,19 @@ impl ArchiveReader {
     }
 
     /// Returns the error for the gap between the segments read so far and the entry `until`.
-    pub fn missing_until(&self, until: u64) -> CliError {
+    pub fn missing_until(&self, until: u64) -> ToolError {
         let (from, to, location) = (self.next, until.saturating_sub(1), self.storage.location());
-        CliError::failure(format!(
-            "a segment is missing: {location} does not contain the entries {from} to {to} of the audit log {}",
-            self.chain_id
-        ))
-        .with_hint("copy the segment from another node's archive or from a backup")
+        ToolError::MissingSegment {
+            location: location.to_owned(),
+            from,
+            to,
+            chain_id: self.chain_id.clone(),
+        }
     }
 }
 
 /// Lists the ranges of a chain's segments, ordered by their first entry.
-pub async fn segment_ranges(storage: &ObjectStorage, chain_id: &str) -> Result<Vec<EntryRange>, CliError> {
+pub async fn segment_ranges(storage: &ObjectStorage, chain_id: &str) -> Result<Vec<EntryRange>, ToolError> {
     let segments = storage.segments(chain_id).await?;
     Ok(segments.iter().map(|segment| segment.range).collect())
 }

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use futures::TryStreamExt as _;
 use haltgate_audit::Entry;
 use haltgate_store::{Location, ObjectStorage};
-use haltgate_terminal::{output, progress};
+use haltgate_terminal::{file_error, output, progress};
 use haltgate_wire::audit_export::EntryLine;
 use object_store::ObjectStoreExt as _;
 use object_store::buffered::BufWriter;
@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 use tokio::io::AsyncWriteExt as _;
 
-use crate::error::{CliError, file_error};
+use crate::error::ToolError;
 
 const PREFIX: &str = "backups";
 const MANIFEST: &str = ".json";
@@ -59,25 +59,24 @@ impl Manifest {
         first_unsealed.map_or(self.head_sequence, |entry| entry.sequence.saturating_sub(1))
     }
 
-    pub fn unsealed_entries(&self) -> Result<Vec<Entry>, CliError> {
+    pub fn unsealed_entries(&self) -> Result<Vec<Entry>, ToolError> {
         let entries: Result<_, _> = self.unsealed.iter().cloned().map(Entry::try_from).collect();
-        entries.map_err(|error| {
-            CliError::failure(format!(
-                "the manifest of backup {} is damaged: {error}",
-                self.name
-            ))
+        entries.map_err(|error| ToolError::MalformedManifestEntry {
+            name: self.name.clone(),
+            error,
         })
     }
 }
 
 /// The backups that a location contained when it was opened.
+#[derive(Debug)]
 pub struct BackupCatalog {
     pub storage: ObjectStorage,
     files: BTreeSet<String>,
 }
 
 impl BackupCatalog {
-    pub async fn open(storage: ObjectStorage) -> Result<Self, CliError> {
+    pub async fn open(storage: ObjectStorage) -> Result<Self, ToolError> {
         let listing = storage.objects().list_with_delimiter(Some(&PREFIX.into())).await;
         let listing = listing.map_err(|error| storage.location().access_error(error))?;
         let names = listing
@@ -102,24 +101,29 @@ impl BackupCatalog {
 
     /// Returns the named backup, or else the newest one. This never falls back to an older backup,
     /// which could lack a halt or a revocation.
-    pub async fn select(&self, name: Option<&str>) -> Result<Manifest, CliError> {
+    pub async fn select(&self, name: Option<&str>) -> Result<Manifest, ToolError> {
         let location = self.storage.location();
         let newest = self.names(MANIFEST).pop().max(self.names(STATE).pop());
         let Some(name) = name.or(newest) else {
-            return Err(CliError::failure(format!("{location} contains no backups"))
-                .with_hint("pass the same location that you passed to `haltgate backup`"));
+            return Err(ToolError::NoBackups {
+                location: location.to_owned(),
+            });
         };
         let found = match [MANIFEST, STATE].map(|suffix| self.names(suffix).contains(&name)) {
             [true, true] => self.manifest(name).await,
-            [false, false] => Err(CliError::failure(format!(
-                "{location} has no backup named {name:?}"
-            ))),
-            [has_manifest, _] => Err(CliError::failure(format!(
-                "the backup {name} is incomplete: {location}/{} is missing",
-                path(name, if has_manifest { STATE } else { MANIFEST })
-            ))),
+            [false, false] => Err(ToolError::UnknownBackup {
+                location: location.to_owned(),
+                name: name.to_owned(),
+            }),
+            [has_manifest, _] => Err(ToolError::IncompleteBackup {
+                name: name.to_owned(),
+                location: location.to_owned(),
+                file: path(name, if has_manifest { STATE } else { MANIFEST }).to_string(),
+            }),
         };
-        found.map_err(|error| error.with_hint("list the backups with --list, and select one with --backup"))
+        found.map_err(|error| ToolError::SelectBackup {
+            error: Box::new(error),
+        })
     }
 
     fn names(&self, suffix: &str) -> Vec<&str> {
@@ -129,9 +133,13 @@ impl BackupCatalog {
             .collect()
     }
 
-    async fn manifest(&self, name: &str) -> Result<Manifest, CliError> {
+    async fn manifest(&self, name: &str) -> Result<Manifest, ToolError> {
         let (location, path) = (self.storage.location(), path(name, MANIFEST));
-        let damaged = |reason: &str| CliError::failure(format!("{location}/{path} is damaged: {reason}"));
+        let damaged = |reason: &str| ToolError::DamagedManifest {
+            location: location.to_owned(),
+            path: path.to_string(),
+            reason: reason.to_owned(),
+        };
         let object = self
             .storage
             .objects()
@@ -151,11 +159,10 @@ impl BackupCatalog {
     }
 
     /// Stores a backup whose segments have already been stored.
-    pub async fn add(&self, manifest: &Manifest, state: &std::path::Path) -> Result<(), CliError> {
-        let json = serde_json::to_vec_pretty(manifest).map_err(CliError::failure)?;
+    pub async fn add(&self, manifest: &Manifest, state: &std::path::Path) -> Result<(), ToolError> {
+        let json = serde_json::to_vec_pretty(manifest).map_err(ToolError::Encode)?;
         if !u64::try_from(json.len()).is_ok_and(|bytes| bytes <= MANIFEST_BYTES_MAX) {
-            return Err(CliError::failure("too many audit entries are not signed")
-                .with_hint("pass --state-only, and check the signing keys with `haltgate audit key list`"));
+            return Err(ToolError::TooManyUnsealed);
         }
         let objects = self.storage.objects();
         let mut file = tokio::fs::File::open(state).await.map_err(file_error(state))?;
@@ -171,7 +178,7 @@ impl BackupCatalog {
     }
 
     /// Deletes the manifest and the state of a backup. Segments are never deleted.
-    pub async fn delete(&self, name: &str) -> Result<(), CliError> {
+    pub async fn delete(&self, name: &str) -> Result<(), ToolError> {
         for suffix in [MANIFEST, STATE] {
             self.storage
                 .objects()
@@ -184,7 +191,7 @@ impl BackupCatalog {
 
     /// Returns a local file with the state of a backup. If the state had to be downloaded, dropping
     /// the result deletes the file.
-    pub async fn state_file(&self, name: &str) -> Result<Box<dyn AsRef<std::path::Path> + Send>, CliError> {
+    pub async fn state_file(&self, name: &str) -> Result<Box<dyn AsRef<std::path::Path> + Send>, ToolError> {
         if let Location::Directory(dir) = self.storage.location() {
             return Ok(Box::new(dir.join(PREFIX).join(format!("{name}{STATE}"))));
         }
@@ -198,23 +205,21 @@ impl BackupCatalog {
         let bar = progress::bytes("Downloading the state", object.meta.size);
         let mut chunks = object.into_stream();
         while let Some(chunk) = chunks.try_next().await.map_err(self.access_error())? {
-            std::io::Write::write_all(&mut bar.wrap_write(&mut file), &chunk).map_err(CliError::failure)?;
+            std::io::Write::write_all(&mut bar.wrap_write(&mut file), &chunk)
+                .map_err(ToolError::WriteState)?;
         }
         Ok(Box::new(file))
     }
 
     /// Creates a private file for a state. `/tmp` is often small, so it is used only for a bucket.
-    pub fn temp_file(&self) -> Result<NamedTempFile, CliError> {
+    pub fn temp_file(&self) -> Result<NamedTempFile, ToolError> {
         match self.storage.location() {
             Location::Directory(dir) => NamedTempFile::new_in(dir).map_err(self.access_error()),
-            Location::S3 { .. } => NamedTempFile::new().map_err(|error| {
-                CliError::failure(format!("cannot create a temporary file: {error}"))
-                    .with_hint("set TMPDIR to a writable directory")
-            }),
+            Location::S3 { .. } => NamedTempFile::new().map_err(|error| ToolError::TempFile { error }),
         }
     }
 
-    fn access_error<E: ToString>(&self) -> impl Fn(E) -> CliError {
+    fn access_error<E: ToString>(&self) -> impl Fn(E) -> ToolError {
         move |error| self.storage.location().access_error(error).into()
     }
 }

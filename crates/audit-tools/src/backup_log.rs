@@ -12,12 +12,13 @@ use haltgate_terminal::progress;
 use haltgate_wire::proto::haltgate::audit::v1 as proto;
 use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 
+use crate::archive::{ArchiveReader, Record, segment_ranges};
 use crate::backup_catalog::Manifest;
-use crate::command::audit::archive::{ArchiveReader, Record, segment_ranges};
-use crate::command::audit::next_entry;
-use crate::error::CliError;
+use crate::error::ToolError;
+use crate::stream::next_entry;
 
 /// The result of copying the audit log.
+#[derive(Debug)]
 pub struct CopyResult {
     /// The location has every sealed entry from this one to the head of the backup.
     pub first: u64,
@@ -28,7 +29,11 @@ pub struct CopyResult {
 }
 
 /// Stores the entries of a backup that the location does not have yet.
-pub async fn copy(remote: &Remote, storage: &ObjectStorage, backup: &Backup) -> Result<CopyResult, CliError> {
+pub async fn copy(
+    remote: &Remote,
+    storage: &ObjectStorage,
+    backup: &Backup,
+) -> Result<CopyResult, ToolError> {
     let (head, mut available) = (&backup.head, backup.first_sequence);
     // This node may have entries that another node has discarded. Asking for them needs a quorum.
     if available > 1
@@ -72,7 +77,7 @@ async fn copy_range(
     gap: EntryRange,
     head: u64,
     result: &mut CopyResult,
-) -> Result<(), CliError> {
+) -> Result<(), ToolError> {
     // The seal of the last entry can extend beyond the gap, so the stream has no upper bound.
     let request = proto::AuditStreamRequest {
         from_sequence: gap.from,
@@ -92,7 +97,7 @@ async fn copy_range(
                 bar.inc(1);
             }
             Some(Item::Seal(seal)) => {
-                let seal = haltgate_wire::audit::seal(&seal).map_err(CliError::failure)?;
+                let seal = haltgate_wire::audit::seal(&seal).map_err(ToolError::InvalidResponse)?;
                 sealed = seal.to;
                 let covered = unsealed.partition_point(|entry| entry.sequence <= sealed);
                 segment.push(seal, unsealed.drain(..covered).collect());
@@ -112,8 +117,7 @@ async fn copy_range(
     }
     unsealed.retain(|entry| entry.sequence <= gap.to);
     if received < gap.to || (gap.to < head && !unsealed.is_empty()) {
-        let message = format!("the node stopped sending the audit log at entry {received} of {head}");
-        return Err(CliError::unavailable(message).with_hint("run the backup again"));
+        return Err(ToolError::CopyInterrupted { received, head });
     }
     result.unsealed = unsealed.into();
     Ok(())
@@ -126,7 +130,7 @@ pub async fn verify(
     backup: &Backup,
     manifest: &Manifest,
     from: u64,
-) -> Result<(), CliError> {
+) -> Result<(), ToolError> {
     let (head, sealed_to) = (&backup.head, manifest.sealed_to());
     let mut reader = ArchiveReader::open(storage, &head.chain_id, from, sealed_to).await?;
     let bar = progress::entries("Checking the audit log", head.sequence);
@@ -164,10 +168,7 @@ pub async fn verify(
         links.push(entry)?;
     }
     if !links.has_reached_head {
-        return Err(CliError::failure(format!(
-            "the stored audit log does not match the state, which ends at entry {}",
-            head.sequence
-        )));
+        return Err(ToolError::StateMismatch { head: head.sequence });
     }
     Ok(())
 }
@@ -180,14 +181,16 @@ struct LinkChecker<'h> {
 }
 
 impl LinkChecker<'_> {
-    fn push(&mut self, entry: &Entry) -> Result<(), CliError> {
+    fn push(&mut self, entry: &Entry) -> Result<(), ToolError> {
         if self
             .last
             .as_ref()
             .is_some_and(|last| !chain::follows(last, entry))
         {
-            return Err(CliError::from(haltgate_audit::Error::Unlinked)
-                .context(format!("audit entry {}", entry.sequence)));
+            return Err(ToolError::StoredEntry {
+                sequence: entry.sequence,
+                error: haltgate_audit::Error::Unlinked,
+            });
         }
         self.last = Some(ChainHead::at(entry));
         self.has_reached_head |= self.last.as_ref() == Some(self.head);

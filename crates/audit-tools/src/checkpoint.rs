@@ -1,49 +1,53 @@
-//! `haltgate audit checkpoint`: fetches a checkpoint, and collects signatures from the nodes and
-//! from external witnesses.
+//! Fetches checkpoints, and collects signatures from the nodes and from external witnesses.
 //!
 //! A witness is an independent service that remembers the last checkpoint that it signed. It signs
 //! a new one only with a consistency proof, which shows that the log has only grown since then. A
 //! cluster therefore cannot rewrite its log, or show different logs to different auditors (a fork),
 //! without being detected.
 
+use std::path::Path;
+use std::time::Duration;
+
+use axum::http::StatusCode;
 use futures::future::join_all;
 use haltgate_audit::transparency::merkle::Prover;
 use haltgate_audit::transparency::signed_note::NoteSignature;
 use haltgate_audit::transparency::witness;
 use haltgate_audit::{Checkpoint, Frontier, WitnessKey, canonical_encoding};
+use haltgate_client::Credentials;
 use haltgate_client::remote::Remote;
-use haltgate_decision::hex;
 use haltgate_local_node::files::AtomicFile;
-use haltgate_terminal::{ExitStatus, output};
+use haltgate_terminal::{Diagnostic as _, ExitStatus, file_error, output};
 use haltgate_wire::proto::haltgate::audit::v1 as proto;
 use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
-use hyper::StatusCode;
-use serde_json::json;
 
-use crate::args::{Output, RemoteArgs, TakeCheckpoint};
-use crate::command::audit::next_entry;
-use crate::command::audit::witness::{ADD_CHECKPOINT_PATH, send_request};
-use crate::error::{CliError, file_error};
+use crate::error::ToolError;
+use crate::stream::next_entry;
+use crate::witness::{ADD_CHECKPOINT_PATH, send_request};
 
 /// The maximum number of attempts to obtain signatures from the nodes or from a witness. An attempt
 /// can fail because the log has grown in the meantime.
 const ATTEMPTS_MAX: usize = 4;
 
-/// Fetches a checkpoint, has the witnesses sign it, prints it and updates the cache file.
-pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> {
-    let mut witnesses = Vec::new();
-    // Each `--witness` option has two values: a URL and a public key.
-    for [url, key] in args.witness.as_chunks().0 {
-        witnesses.push((url, key.parse::<WitnessKey>().map_err(CliError::usage)?));
-    }
-    let (remote, mut checkpoint) = if args.cosigned || !witnesses.is_empty() {
-        fetch_cosigned(&args.remote).await?
-    } else {
-        let remote = args.remote.connect()?;
-        // A size of 0 selects the latest checkpoint.
-        let checkpoint = fetch(&remote, 0).await?;
-        (remote, checkpoint)
-    };
+/// A checkpoint whose signatures have been verified.
+#[derive(Debug)]
+pub struct Signed {
+    pub checkpoint: Checkpoint,
+    /// The IDs of the nodes' keys that signed it.
+    pub key_ids: Vec<String>,
+    /// The same keys, in the format that verifiers of signed notes read.
+    pub verifier_keys: Vec<String>,
+}
+
+/// Verifies a checkpoint, submits it to each witness's URL and updates the cache file. `show`
+/// receives the checkpoint even if this then fails because of a witness.
+pub async fn collect_signatures(
+    remote: &Remote,
+    mut checkpoint: Checkpoint,
+    witnesses: Vec<(&str, WitnessKey)>,
+    cache_file: Option<&Path>,
+    show: impl FnOnce(Signed),
+) -> Result<(), ToolError> {
     let mut keys = haltgate_audit::KeyRing::default();
     for key in remote.signing_keys().await? {
         keys.trust(key.public, key.node)?;
@@ -58,7 +62,7 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
     // A consistency proof requires hashing the log's entries. The cache contains the frontier of
     // the Merkle tree (the roots of its complete subtrees) from the previous run, so that only
     // newer entries must be downloaded. A missing or damaged cache is treated as empty.
-    let cache = args.cache.as_ref().and_then(|path| std::fs::read(path).ok());
+    let cache = cache_file.and_then(|path| std::fs::read(path).ok());
     let cached: Option<Frontier> = cache.and_then(|bytes| minicbor::decode(&bytes).ok());
     let cached = cached.unwrap_or_default();
     let (mut tree, mut failures) = (cached.clone(), Vec::new());
@@ -66,28 +70,29 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
         // Each witness needs a proof from its own previous size, so each starts from the cached
         // tree. The tree of the last witness is saved.
         tree = cached.clone();
-        match submit(&remote, &checkpoint, (url, &key), &mut tree).await {
+        match submit(remote, &checkpoint, (url, &key), &mut tree).await {
             Ok(new) => {
                 // The new signature replaces any earlier one from the same key.
                 let signatures = &mut checkpoint.signatures;
                 signatures.retain(|old| (&old.name, old.key_hash) != (&new.name, new.key_hash));
                 signatures.push(new);
             }
-            Err(error) => failures.push(error.context(format!("witness {}", key.name()))),
+            Err(error) => failures.push(ToolError::Witness {
+                name: key.name().to_owned(),
+                error: Box::new(error),
+            }),
         }
     }
-    // Print the checkpoint even if a witness rejected it. Together with the witness's own
+    // Show the checkpoint even if a witness rejected it. Together with the witness's own
     // checkpoint, it is evidence of a fork.
-    let note = checkpoint.to_note();
-    let value = json!({
-        "chain_id": checkpoint.chain_id, "size": checkpoint.size, "note": note,
-        "head_hash": hex(&checkpoint.head), "root_hash": hex(&checkpoint.root),
-        "key_ids": key_ids, "verifier_keys": verifier_keys,
+    show(Signed {
+        checkpoint,
+        key_ids,
+        verifier_keys,
     });
-    output.summary(value, note.trim_end());
     // Sort rejections last, so that a rejection rather than an unreachable witness determines the
     // exit status.
-    failures.sort_by_key(|error| error.status() == ExitStatus::Failure);
+    failures.sort_by_key(|error| error.exit_status() == ExitStatus::Failure);
     if let Some(worst) = failures.pop() {
         failures.iter().for_each(output::error);
         return Err(worst);
@@ -95,35 +100,39 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
     // `row::bytes` encodes the tree as CBOR, which `minicbor::decode` reads above.
     let save_cache =
         |path| AtomicFile::write(path, &haltgate_state_machine::row::bytes(&tree)).map_err(file_error(path));
-    args.cache.as_deref().map_or(Ok(()), save_cache)
+    Ok(cache_file.map_or(Ok(()), save_cache)?)
 }
 
 /// Fetches one node's checkpoint of the first `size` entries, or of all entries if `size` is 0.
-pub async fn fetch(remote: &Remote, size: u64) -> Result<Checkpoint, CliError> {
+pub async fn fetch(remote: &Remote, size: u64) -> Result<Checkpoint, ToolError> {
     let response = remote.call(proto::AuditGetCheckpointRequest { size }).await?;
     let checkpoint = Checkpoint::parse(&response.checkpoint.unwrap_or_default().note)?;
     if size != 0 && size != checkpoint.size {
-        let message = "the node returned a checkpoint of a different size than requested";
-        return Err(CliError::failure(message));
+        return Err(ToolError::CheckpointSize);
     }
     Ok(checkpoint)
 }
 
 /// Returns a checkpoint signed by every reachable node, and a connection to one of those nodes.
-/// Fails unless a majority of the endpoints signs it, or if the nodes' logs differ.
-async fn fetch_cosigned(args: &RemoteArgs) -> Result<(Remote, Checkpoint), CliError> {
+/// Fails unless a majority of the endpoints signs it, or if the nodes' logs differ. After a fork,
+/// it prints both checkpoints as evidence.
+pub async fn fetch_cosigned(
+    endpoints: &[String],
+    credentials: &Credentials,
+    timeout: Duration,
+) -> Result<(Remote, Checkpoint), ToolError> {
     let connect = async |endpoint: &String| {
-        let remote = args.connect_to(endpoint)?;
+        let remote = Remote::new(std::slice::from_ref(endpoint), credentials, timeout)?;
         let size = fetch(&remote, 0).await?.size;
-        Ok::<_, CliError>((remote, size))
+        Ok::<_, ToolError>((remote, size))
     };
     let warn_unsigned =
-        |endpoint: &str, error: &CliError| output::warning(&format!("{endpoint} did not sign: {error}"));
+        |endpoint: &str, error: &ToolError| output::warning(&format!("{endpoint} did not sign: {error}"));
     // First ask every node for its log size, to find out which nodes are reachable. A node can sign
     // only recent sizes, so the unreachable nodes must time out before the checkpoint is fetched.
     let mut nodes = Vec::new();
-    let connections = join_all(args.endpoints.iter().map(connect)).await;
-    for (endpoint, connection) in args.endpoints.iter().zip(connections) {
+    let connections = join_all(endpoints.iter().map(connect)).await;
+    for (endpoint, connection) in endpoints.iter().zip(connections) {
         match connection {
             Ok((remote, size)) => nodes.push((endpoint, remote, size)),
             Err(error) => warn_unsigned(endpoint, &error),
@@ -133,10 +142,7 @@ async fn fetch_cosigned(args: &RemoteArgs) -> Result<(Remote, Checkpoint), CliEr
     // checkpoint of that size. That node is removed from the list, and the rest are asked to sign.
     nodes.sort_by_key(|(.., size)| std::cmp::Reverse(*size));
     let longest = nodes.first().map(|(endpoint, _, size)| (*endpoint, *size));
-    let too_few = || {
-        CliError::unavailable("the checkpoint was not signed by a majority of the nodes in --endpoints")
-            .with_hint("run `haltgate status` to find the unreachable nodes")
-    };
+    let too_few = || ToolError::NoMajority;
     let (shortest, remote, _) = nodes.pop().ok_or_else(too_few)?;
     let mut retries_left = 1..ATTEMPTS_MAX;
     loop {
@@ -151,9 +157,11 @@ async fn fetch_cosigned(args: &RemoteArgs) -> Result<(Remote, Checkpoint), CliEr
                 }
                 Ok(other) => {
                     output::outln!("{}\n{}", checkpoint.to_note(), other.to_note().trim_end());
-                    return Err(CliError::failure(format!(
-                        "the audit log has forked: {shortest} and {endpoint} signed different checkpoints of {size} entries"
-                    )));
+                    return Err(ToolError::NodesForked {
+                        shortest: shortest.to_owned(),
+                        endpoint: (*endpoint).clone(),
+                        size,
+                    });
                 }
                 Err(error) => missing.push((endpoint, error)),
             }
@@ -161,15 +169,18 @@ async fn fetch_cosigned(args: &RemoteArgs) -> Result<(Remote, Checkpoint), CliEr
         // Reads are linearizable, so this checkpoint must cover every entry that any node reported
         // before it was fetched. A shorter log cannot be explained by replication lag.
         if let Some((other, earlier_size)) = longest.filter(|(_, earlier_size)| *earlier_size > size) {
-            return Err(CliError::failure(format!(
-                "the audit logs differ: {shortest} has {size} entries, but {other} had already reported {earlier_size}; replication lag cannot explain this"
-            )));
+            return Err(ToolError::LogsDiffer {
+                shortest: shortest.to_owned(),
+                size,
+                other: other.to_owned(),
+                earlier_size,
+            });
         }
         if missing.is_empty() || retries_left.next().is_none() {
             for (endpoint, error) in &missing {
                 warn_unsigned(endpoint, error);
             }
-            let is_majority = nodes.len() + 1 - missing.len() > args.endpoints.len() / 2;
+            let is_majority = nodes.len() + 1 - missing.len() > endpoints.len() / 2;
             return is_majority.then_some((remote, checkpoint)).ok_or_else(too_few);
         }
     }
@@ -186,7 +197,7 @@ async fn submit(
     checkpoint: &Checkpoint,
     (url, key): (&str, &WitnessKey),
     tree: &mut Frontier,
-) -> Result<NoteSignature, CliError> {
+) -> Result<NoteSignature, ToolError> {
     let (mut old_size, mut proof) = (0, Vec::new());
     for _ in 0..ATTEMPTS_MAX {
         let request = witness::request(old_size, &proof, checkpoint);
@@ -203,32 +214,28 @@ async fn submit(
                 if witness_size <= log_size {
                     break;
                 }
-                return Err(CliError::failure(format!(
-                    "the audit log was rolled back: the witness has seen {witness_size} entries, but the log has {log_size}"
-                )));
+                return Err(ToolError::RolledBack {
+                    witness_size,
+                    log_size,
+                });
             }
             (StatusCode::CONFLICT, Ok(witness_size)) if witness_size != old_size => {
                 (old_size, proof) = (witness_size, prove(remote, witness_size, checkpoint, tree).await?)
             }
             (StatusCode::CONFLICT, Ok(_)) | (StatusCode::UNPROCESSABLE_ENTITY, _) => {
                 // The witness agrees about the old size, but rejects the checkpoint or its proof.
-                return Err(CliError::failure(format!(
-                    "the audit log has forked: its first {old_size} entries differ from those that the witness has seen"
-                )));
+                return Err(ToolError::WitnessSawFork { old_size });
             }
             _ => {
-                let message = format!("{status}: {:.200}", output::one_line(text.trim_end()));
+                let body = output::one_line(text.trim_end());
                 return Err(match status.as_u16() {
-                    408 | 429 | 500.. => CliError::unavailable(message),
-                    _ => CliError::failure(message),
+                    408 | 429 | 500.. => ToolError::WitnessUnavailable { status, body },
+                    _ => ToolError::WitnessRejected { status, body },
                 });
             }
         }
     }
-    let error = CliError::unavailable(
-        "the witness did not cosign the checkpoint, because another client submitted a newer checkpoint in the meantime",
-    );
-    Err(error.with_hint("run the command again"))
+    Err(ToolError::CheckpointSuperseded)
 }
 
 /// Builds a proof that the checkpoint extends the first `old_size` entries, and advances `tree` to
@@ -239,8 +246,8 @@ async fn prove(
     old_size: u64,
     checkpoint: &Checkpoint,
     tree: &mut Frontier,
-) -> Result<Vec<[u8; 32]>, CliError> {
-    let incomplete = || CliError::unavailable("the node did not send all audit entries");
+) -> Result<Vec<[u8; 32]>, ToolError> {
+    let incomplete = || ToolError::IncompleteStream;
     loop {
         // `take` leaves `tree` empty, so a second iteration starts from the first entry.
         let mut prover = Prover::consistency(old_size, checkpoint.size, std::mem::take(tree));
@@ -267,8 +274,7 @@ async fn prove(
             return Ok(proof);
         }
         if cached_size == 0 {
-            let message = "the node's audit entries do not match its checkpoint";
-            return Err(CliError::failure(message));
+            return Err(ToolError::CheckpointMismatch);
         }
     }
 }

@@ -9,7 +9,7 @@ use haltgate_terminal::output;
 use haltgate_wire::agent::nanoseconds;
 use serde::{Deserialize, Serialize};
 
-use crate::error::CliError;
+use crate::error::ToolError;
 
 /// The number of entries that are cited for one query. It bounds the size of a report.
 const CITATIONS_MAX: usize = 1_000;
@@ -74,15 +74,16 @@ pub struct Collector {
 
 impl Collector {
     /// Creates a collector for the queries whose IDs `is_used` accepts.
-    pub fn new(is_used: impl Fn(&String) -> bool, period: Range<i64>) -> Result<Self, CliError> {
-        let all: BTreeMap<String, Query> =
-            toml::from_str(include_str!("../../../reports/evidence.toml")).map_err(CliError::failure)?;
+    pub fn new(is_used: impl Fn(&String) -> bool, period: Range<i64>) -> Result<Self, ToolError> {
+        let all: BTreeMap<String, Query> = toml::from_str(include_str!("../reports/evidence.toml"))
+            .map_err(|error| ToolError::ReportDefinition(Box::new(error)))?;
         let mut queries = Vec::new();
         for (id, query) in all.into_iter().filter(|(id, _)| is_used(id)) {
             if let Some(kind) = query.kinds.iter().find(|kind| Kind::from_name(kind).is_none()) {
-                return Err(CliError::failure(format!(
-                    "the query {id} names the unknown kind {kind}"
-                )));
+                return Err(ToolError::UnknownKind {
+                    id,
+                    kind: kind.to_owned(),
+                });
             }
             let evidence = Evidence {
                 id,

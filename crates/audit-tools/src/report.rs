@@ -1,21 +1,21 @@
-//! `haltgate audit report`: lists the audit entries that are evidence for a framework's controls.
+//! Lists the audit entries that are evidence for a framework's controls.
 //!
-//! The controls and their queries are the data files in `crates/cli/reports`. Evidence is collected
-//! while the export is being verified, so the report describes exactly the bytes that were verified.
+//! The controls and their queries are the data files in this crate's `reports`. Evidence is
+//! collected during verification, so the report describes exactly the bytes that were verified.
 //!
 //! Redaction leaves out all free text instead of searching it for names.
 
 mod html;
 
-use haltgate_local_node::files::AtomicFile;
-use haltgate_terminal::output::{self, outln};
+use std::path::PathBuf;
+
+use haltgate_store::Location;
+use haltgate_terminal::output;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::evidence::{Collector, Evidence};
 use super::verify::{self, Verification};
-use crate::args::{Framework, Output, ReportAudit, VerifyAudit};
-use crate::error::{CliError, file_error};
+use crate::error::ToolError;
 
 const DISCLAIMER: &str = "This report lists audit log entries that may serve as evidence for selected controls. It \
     does not state that any control is met, or that an organization or system is compliant. It covers only the \
@@ -40,8 +40,9 @@ struct Control {
     evidence: Vec<String>,
 }
 
+/// A compliance report.
 #[derive(Debug, Serialize)]
-struct Report {
+pub struct Report {
     #[serde(flatten)]
     controls: Controls,
     disclaimer: &'static str,
@@ -51,67 +52,70 @@ struct Report {
     warnings: Vec<String>,
     verification: Verification,
     /// The IDs of the controls for which no query found an entry.
-    gaps: Vec<String>,
+    pub gaps: Vec<String>,
     evidence: Vec<Evidence>,
 }
 
-pub async fn run(args: ReportAudit, output: Output) -> Result<(), CliError> {
-    if args.from.zip(args.to).is_some_and(|(from, to)| to <= from) {
-        return Err(CliError::usage("--to must be later than --from"));
+impl Report {
+    /// Renders the report as a self-contained page.
+    pub fn to_html(&self) -> String {
+        html::render(self)
     }
-    let extension = args.out.as_ref().and_then(|path| path.extension());
-    if extension.is_some_and(|extension| extension.eq_ignore_ascii_case("pdf")) {
-        return Err(
-            CliError::usage("--out: a report can be written only as HTML or JSON")
-                .with_hint("write an .html file, and print it to PDF in a browser"),
-        );
+
+    /// Returns the number of controls in the framework.
+    pub fn control_count(&self) -> usize {
+        self.controls.controls.len()
     }
-    let report = build(&args).await?;
-    let Some(path) = &args.out else {
-        match output {
-            Output::Json => output.summary(json!(report), ""),
-            _ => outln!("{}", html::render(&report)),
-        }
-        return Ok(());
-    };
-    let text = match output == Output::Json || path.extension().is_some_and(|extension| extension == "json") {
-        true => format!("{:#}\n", json!(report)),
-        false => html::render(&report),
-    };
-    AtomicFile::write(path, text.as_bytes()).map_err(file_error(path))?;
-    let (controls, gaps) = (report.controls.controls.len(), report.gaps.len());
-    let message = format!(
-        "wrote the report to {} (controls: {controls}, gaps: {gaps})",
-        path.display()
-    );
-    output.summary(
-        json!({ "file": path, "controls": controls, "gaps": report.gaps }),
-        message,
-    );
-    Ok(())
 }
 
-async fn build(args: &ReportAudit) -> Result<Report, CliError> {
-    let controls = controls(args.framework)?;
+/// A compliance framework that has a data file.
+#[derive(Debug, Clone, Copy)]
+pub enum Framework {
+    Soc2,
+    Iso27001,
+    Gdpr,
+    EuAiAct,
+}
+
+/// The inputs of `haltgate audit report`, whose help describes each of them.
+#[derive(Debug)]
+pub struct Options {
+    pub framework: Framework,
+    pub export: Option<PathBuf>,
+    pub from: Option<i64>,
+    pub to: Option<i64>,
+    pub redact: bool,
+    pub keys: Option<PathBuf>,
+    pub checkpoint: Option<PathBuf>,
+    pub self_signed_ok: bool,
+    pub archive: Option<Location>,
+    pub first_entry: Option<u64>,
+}
+
+/// Verifies a log, and builds its report only if it is valid.
+pub async fn build(options: &Options) -> Result<Report, ToolError> {
+    let controls = controls(options.framework)?;
     let is_used = |id: &String| {
         controls
             .controls
             .iter()
             .any(|control| control.evidence.contains(id))
     };
-    let collector = Collector::new(is_used, args.from.unwrap_or(0)..args.to.unwrap_or(i64::MAX))?;
-    let options = VerifyAudit {
-        file: args.export.clone(),
-        archive: args.archive.clone(),
-        from: args.first_entry,
-        keys: args.keys.clone(),
-        checkpoint: args.checkpoint.clone(),
-        self_signed_ok: args.self_signed_ok,
-        replay: args.first_entry.is_none(),
-        ..VerifyAudit::default()
+    let collector = Collector::new(is_used, options.from.unwrap_or(0)..options.to.unwrap_or(i64::MAX))?;
+    let inputs = verify::Options {
+        file: options.export.clone(),
+        archive: options.archive.clone(),
+        from: options.first_entry,
+        keys: options.keys.clone(),
+        checkpoint: options.checkpoint.clone(),
+        self_signed_ok: options.self_signed_ok,
+        replay: options.first_entry.is_none(),
+        ..verify::Options::default()
     };
-    let verified = verify::collect_evidence(&options, collector).await;
-    let (verification, collector) = verified.map_err(|error| error.context("no report was written"))?;
+    let verified = verify::collect_evidence(&inputs, collector).await;
+    let (verification, collector) = verified.map_err(|error| ToolError::NoReport {
+        error: Box::new(error),
+    })?;
 
     let (first, last) = collector.log_times.unwrap_or_default();
     let mut warnings = Vec::new();
@@ -120,10 +124,10 @@ async fn build(args: &ReportAudit) -> Result<Report, CliError> {
             "No trusted key or checkpoint authenticates the whole export, so it could be forged.".to_owned(),
         );
     }
-    if args
+    if options
         .from
         .iter()
-        .chain(&args.to)
+        .chain(&options.to)
         .any(|time| !(first..=last).contains(time))
     {
         warnings.push(format!(
@@ -132,7 +136,7 @@ async fn build(args: &ReportAudit) -> Result<Report, CliError> {
             output::utc(last)
         ));
     }
-    let evidence = collector.finish(args.redact);
+    let evidence = collector.finish(options.redact);
     let is_gap = |control: &&Control| {
         !evidence
             .iter()
@@ -147,9 +151,9 @@ async fn build(args: &ReportAudit) -> Result<Report, CliError> {
     Ok(Report {
         controls,
         disclaimer: DISCLAIMER,
-        from: output::utc(args.from.unwrap_or(first)),
-        to: output::utc(args.to.unwrap_or(last)),
-        redacted: args.redact,
+        from: output::utc(options.from.unwrap_or(first)),
+        to: output::utc(options.to.unwrap_or(last)),
+        redacted: options.redact,
         warnings,
         verification,
         gaps,
@@ -157,12 +161,12 @@ async fn build(args: &ReportAudit) -> Result<Report, CliError> {
     })
 }
 
-fn controls(framework: Framework) -> Result<Controls, CliError> {
+fn controls(framework: Framework) -> Result<Controls, ToolError> {
     let text = match framework {
-        Framework::Soc2 => include_str!("../../../reports/soc2.toml"),
-        Framework::Iso27001 => include_str!("../../../reports/iso27001.toml"),
-        Framework::Gdpr => include_str!("../../../reports/gdpr.toml"),
-        Framework::EuAiAct => include_str!("../../../reports/eu-ai-act.toml"),
+        Framework::Soc2 => include_str!("../reports/soc2.toml"),
+        Framework::Iso27001 => include_str!("../reports/iso27001.toml"),
+        Framework::Gdpr => include_str!("../reports/gdpr.toml"),
+        Framework::EuAiAct => include_str!("../reports/eu-ai-act.toml"),
     };
-    toml::from_str(text).map_err(CliError::failure)
+    toml::from_str(text).map_err(|error| ToolError::ReportDefinition(Box::new(error)))
 }

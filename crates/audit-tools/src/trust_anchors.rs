@@ -7,16 +7,16 @@ use std::fmt;
 use std::path::Path;
 
 use haltgate_audit::{Checkpoint, KeyRing, WitnessKey};
-use haltgate_terminal::{input_file, output};
+use haltgate_terminal::{file_error, input_file, output};
 
-use crate::error::{CliError, file_error};
+use crate::error::ToolError;
 use haltgate_wire::audit_export::{KeyLine, unhex_array};
 
 /// Reads the output of `audit key list --output json`.
-pub fn keys(path: &Path) -> Result<KeyRing, CliError> {
-    parse_keys(&input_file::read_text(path)?).map_err(|error| {
-        file_error(path)(format!("not a valid list of signing keys: {error}"))
-            .with_hint("create this file with `haltgate audit key list --output json`")
+pub fn keys(path: &Path) -> Result<KeyRing, ToolError> {
+    parse_keys(&input_file::read_text(path)?).map_err(|error| ToolError::InvalidKeyList {
+        path: path.to_owned(),
+        reason: error.to_string(),
     })
 }
 
@@ -33,8 +33,8 @@ fn parse_keys(text: &str) -> Result<KeyRing, Box<dyn std::error::Error>> {
 }
 
 /// Reads the output of `audit checkpoint`.
-pub fn checkpoint(path: &Path) -> Result<Checkpoint, CliError> {
-    Checkpoint::parse(&input_file::read_text(path)?).map_err(file_error(path))
+pub fn checkpoint(path: &Path) -> Result<Checkpoint, ToolError> {
+    Ok(Checkpoint::parse(&input_file::read_text(path)?).map_err(file_error(path))?)
 }
 
 /// A witness's verified co-signature of a checkpoint.
@@ -57,7 +57,7 @@ impl fmt::Display for Cosignature {
 pub fn verify_cosignatures(
     checkpoint: &Checkpoint,
     witnesses: &[WitnessKey],
-) -> Result<Vec<Cosignature>, CliError> {
+) -> Result<Vec<Cosignature>, ToolError> {
     let verify = |key: &WitnessKey| {
         let (_, seconds) = key.cosignature(&checkpoint.body(), &checkpoint.signatures)?;
         Ok(Cosignature {

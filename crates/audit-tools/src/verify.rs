@@ -1,4 +1,4 @@
-//! `haltgate audit verify`: verifies an export or an archive without contacting the cluster.
+//! Verifies an export or an archive without contacting the cluster.
 //!
 //! An export has one JSON object per line. Each range of entries is followed by its seal, which
 //! contains the signature of those entries. The file ends with one line for each signing key.
@@ -12,21 +12,21 @@
 //! recomputed from the inputs that its entry records.
 
 use std::io::{BufRead, BufReader, Read as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use haltgate_audit::verdict_replay::{Replayed, Replayer};
-use haltgate_audit::{Checkpoint, KeyRing, Start, TrustAnchor, Unsealed, Verified, Verifier};
+use haltgate_audit::{Checkpoint, KeyRing, Start, TrustAnchor, Unsealed, Verified, Verifier, WitnessKey};
 use haltgate_decision::hex;
 use haltgate_state_machine::signed_command::SignedCommandVerifier;
-use haltgate_terminal::{ExitStatus, output, progress};
+use haltgate_store::Location;
+use haltgate_terminal::{file_error, output, progress};
 use serde_json::{Value, json};
 
 use self::restore_link::Restores;
-use crate::args::{Output, VerifyAudit};
-use crate::command::audit::archive::Record;
-use crate::command::audit::evidence::Collector;
-use crate::command::audit::key_lines;
-use crate::error::{CliError, file_error};
+use crate::archive::Record;
+use crate::error::ToolError;
+use crate::evidence::Collector;
+use crate::export::key_lines;
 use crate::trust_anchors::{self, Cosignature};
 use haltgate_wire::audit_export::{KeyLine, Line, unhex_array};
 
@@ -34,7 +34,6 @@ mod restore_link;
 mod with_archive;
 
 const VERIFY_LABEL: &str = "Verifying the audit log";
-const TRUST_HINT: &str = "pass --keys or --checkpoint with a file that you stored outside the cluster";
 /// The maximum length of a line in bytes. The longest line is an entry that contains a guard.
 const LINE_MAX: u64 = 4 << 20;
 
@@ -74,21 +73,51 @@ struct Report {
     evidence: Collector,
 }
 
-pub async fn run(args: &VerifyAudit, output: Output) -> Result<(), CliError> {
-    let trusted = TrustedInputs::read(args)?;
-    let report = check(args, &trusted, Collector::default()).await?;
+/// The inputs of `haltgate audit verify`, whose help describes each of them.
+#[derive(Debug, Default)]
+pub struct Options {
+    pub file: Option<PathBuf>,
+    pub archive: Option<Location>,
+    pub from: Option<u64>,
+    pub keys: Option<PathBuf>,
+    pub key: Vec<String>,
+    pub checkpoint: Option<PathBuf>,
+    pub witness_key: Vec<WitnessKey>,
+    pub allow_unwitnessed: bool,
+    pub genesis: Option<String>,
+    pub chain: Option<String>,
+    pub allow_unsealed: bool,
+    pub self_signed_ok: bool,
+    pub replay: bool,
+    pub restored_as: Option<PathBuf>,
+}
+
+/// A description of a log whose integrity has been verified. The log may still be forged.
+#[derive(Debug)]
+pub struct Summary {
+    pub json: Value,
+    pub text: String,
+}
+
+/// Verifies a log. `show` receives the summary once the integrity is verified, even if this then
+/// fails because the trust anchors do not cover the log.
+pub async fn run(options: &Options, show: impl FnOnce(Summary)) -> Result<(), ToolError> {
+    let trusted = TrustedInputs::read(options)?;
+    let report = check(options, &trusted, Collector::default()).await?;
     let restores = &report.restores;
     let mut value = report_json(&report, &trusted);
     output::add_fields(&mut value, restores.to_json());
     let lines = [describe(&report, &trusted), restores.describe()].concat();
-    output.summary(value, lines.join("\n"));
+    show(Summary {
+        json: value,
+        text: lines.join("\n"),
+    });
 
     if let Some(message) = not_authenticated(&report.verified) {
-        warn_or_fail(args.self_signed_ok, &message, TRUST_HINT)?;
+        warn_or_fail(options.self_signed_ok, ToolError::NotAuthenticated(message))?;
     }
     if let Some(message) = not_witnessed(&report.verified, &trusted) {
-        let hint = "pass a newer witnessed checkpoint, or --allow-unwitnessed";
-        warn_or_fail(args.allow_unwitnessed, &message, hint)?;
+        warn_or_fail(options.allow_unwitnessed, ToolError::NotWitnessed(message))?;
     }
     Ok(())
 }
@@ -106,13 +135,16 @@ pub(super) struct Verification {
 
 /// Verifies a log and passes its entries to `evidence`, which is returned only if the log is valid.
 pub(super) async fn collect_evidence(
-    args: &VerifyAudit,
+    options: &Options,
     evidence: Collector,
-) -> Result<(Verification, Collector), CliError> {
-    let report = check(args, &TrustedInputs::read(args)?, evidence).await?;
+) -> Result<(Verification, Collector), ToolError> {
+    let report = check(options, &TrustedInputs::read(options)?, evidence).await?;
     let problem = not_authenticated(&report.verified);
     if let Some(message) = &problem {
-        warn_or_fail(args.self_signed_ok, message, TRUST_HINT)?;
+        warn_or_fail(
+            options.self_signed_ok,
+            ToolError::NotAuthenticated(message.clone()),
+        )?;
     }
     let verification = Verification {
         head_hash: hex(&report.verified.head.hash),
@@ -125,20 +157,20 @@ pub(super) async fn collect_evidence(
     Ok((verification, report.evidence))
 }
 
-/// Checks the integrity of the export and the archive that `args` name.
-async fn check(args: &VerifyAudit, trusted: &TrustedInputs, evidence: Collector) -> Result<Report, CliError> {
-    let unsealed = if args.allow_unsealed {
+/// Checks the integrity of the export and the archive that `options` name.
+async fn check(options: &Options, trusted: &TrustedInputs, evidence: Collector) -> Result<Report, ToolError> {
+    let unsealed = if options.allow_unsealed {
         Unsealed::Allow
     } else {
         Unsealed::Refuse
     };
-    let mut checker = ExportChecker::new(trusted, args.replay)?;
+    let mut checker = ExportChecker::new(trusted, options.replay)?;
     checker.evidence = evidence;
-    checker.restores = Restores::new(args.restored_as.as_deref())?;
-    let report = match (&args.archive, args.file.as_deref()) {
+    checker.restores = Restores::new(options.restored_as.as_deref())?;
+    let report = match (&options.archive, options.file.as_deref()) {
         (Some(archive), file) => with_archive::verify(archive, file, trusted, checker, unsealed).await?,
         (None, Some(file)) => verify_file(file, checker, unsealed)?,
-        (None, None) => return Err(CliError::usage("pass an export, --archive or both")),
+        (None, None) => return Err(ToolError::NothingToVerify),
     };
     // The verifier checks the chain ID at entry 1, which a partial log lacks.
     let found = report.verified.head.chain_id.clone();
@@ -149,41 +181,40 @@ async fn check(args: &VerifyAudit, trusted: &TrustedInputs, evidence: Collector)
 }
 
 /// Reports entries that no trust anchor covers. This is an error unless the user has accepted it.
-fn warn_or_fail(is_accepted: bool, message: &str, hint: &str) -> Result<(), CliError> {
+fn warn_or_fail(is_accepted: bool, error: ToolError) -> Result<(), ToolError> {
     if !is_accepted {
-        return Err(CliError::new(ExitStatus::NotAuthenticated, message).with_hint(hint));
+        return Err(error);
     }
-    output::warning(message);
+    output::warning(&error.to_string());
     Ok(())
 }
 
 impl TrustedInputs {
-    fn read(args: &VerifyAudit) -> Result<Self, CliError> {
+    fn read(options: &Options) -> Result<Self, ToolError> {
         let parse_hex = |text: &str, flag: &'static str| {
-            let message = format!("invalid {flag}: expected 64 lowercase hexadecimal digits");
-            unhex_array(text, flag).map_err(|_| CliError::usage(message))
+            unhex_array(text, flag).map_err(|_| ToolError::InvalidHex { flag })
         };
         let mut trusted = Self {
-            chain: args.chain.clone(),
-            from: args.from.filter(|from| *from > 1),
+            chain: options.chain.clone(),
+            from: options.from.filter(|from| *from > 1),
             keys_source: "the command line".to_owned(),
             ..Self::default()
         };
-        for key in &args.key {
+        for key in &options.key {
             trusted.keys.push((parse_hex(key, "--key")?, None));
         }
-        if let Some(path) = &args.keys {
+        if let Some(path) = &options.keys {
             for key in trust_anchors::keys(path)?.iter() {
                 trusted.keys.push((key.public, key.retired_at));
             }
             trusted.keys_source = path.display().to_string();
         }
-        if let Some(genesis) = &args.genesis {
+        if let Some(genesis) = &options.genesis {
             trusted.genesis = Some(parse_hex(genesis, "--genesis")?);
         }
-        if let Some(path) = &args.checkpoint {
+        if let Some(path) = &options.checkpoint {
             let checkpoint = trust_anchors::checkpoint(path)?;
-            trusted.witnesses = trust_anchors::verify_cosignatures(&checkpoint, &args.witness_key)?;
+            trusted.witnesses = trust_anchors::verify_cosignatures(&checkpoint, &options.witness_key)?;
             trusted.checkpoint = Some(checkpoint);
             trusted.checkpoint_source = path.display().to_string();
         }
@@ -203,15 +234,15 @@ impl TrustedInputs {
     }
 
     /// Creates a verifier that checks the log from its first entry against these trust anchors.
-    fn verifier(&self) -> Result<Verifier, CliError> {
+    fn verifier(&self) -> Result<Verifier, ToolError> {
         let mut ring = KeyRing::default();
         for (key, retired) in &self.keys {
             // The second argument is the name of the key's node, which is not known here.
-            ring.trust(*key, "").map_err(CliError::usage)?;
+            ring.trust(*key, "").map_err(ToolError::InvalidKey)?;
             // A retired key must not sign later entries, even if the file omits its retirement.
             if let Some(sequence) = retired {
                 ring.retire(&haltgate_audit::crypto::signer::key_id(key), *sequence)
-                    .map_err(CliError::usage)?;
+                    .map_err(ToolError::InvalidKey)?;
             }
         }
         let start = self
@@ -232,14 +263,15 @@ impl TrustedInputs {
 }
 
 /// Verifies an export file without replaying its verdicts.
-pub fn verify(path: &Path, trusted: &TrustedInputs, unsealed: Unsealed) -> Result<Verified, CliError> {
+pub fn verify(path: &Path, trusted: &TrustedInputs, unsealed: Unsealed) -> Result<Verified, ToolError> {
     Ok(verify_file(path, ExportChecker::new(trusted, false)?, unsealed)?.verified)
 }
 
-fn verify_file(path: &Path, checker: ExportChecker, unsealed: Unsealed) -> Result<Report, CliError> {
+fn verify_file(path: &Path, checker: ExportChecker, unsealed: Unsealed) -> Result<Report, ToolError> {
     if path.is_dir() {
-        let error = CliError::usage(format!("{} is a directory, and not an export", path.display()));
-        return Err(error.with_hint("to verify an archive or a backup location, pass it with --archive"));
+        return Err(ToolError::ExportIsDirectory {
+            path: path.to_owned(),
+        });
     }
     let file = std::fs::File::open(path).map_err(file_error(path))?;
     let bar = match file.metadata() {
@@ -249,7 +281,10 @@ fn verify_file(path: &Path, checker: ExportChecker, unsealed: Unsealed) -> Resul
     };
     let lines = BufReader::new(bar.wrap_read(file));
     let report = checker.read_all(lines, unsealed);
-    report.map_err(|error| error.context(path.display()))
+    report.map_err(|error| ToolError::InExport {
+        path: path.to_owned(),
+        error: Box::new(error),
+    })
 }
 
 /// The state of the verification after the lines that have been read so far.
@@ -262,7 +297,7 @@ struct ExportChecker {
     /// The verifier of signed commands, or its first error. That error is reported last, because an
     /// altered entry also fails other checks. A partial log has no verifier, because it lacks the
     /// entries that define the command-signing CAs.
-    commands: Result<Option<SignedCommandVerifier>, String>,
+    commands: Result<Option<SignedCommandVerifier>, (u64, String)>,
     restores: Restores,
     /// The number of lines that have been read.
     line_number: u64,
@@ -280,7 +315,7 @@ struct ExportChecker {
 
 impl ExportChecker {
     /// Creates a checker. If `replay` is set, it also recomputes each verdict.
-    fn new(trusted: &TrustedInputs, replay: bool) -> Result<Self, CliError> {
+    fn new(trusted: &TrustedInputs, replay: bool) -> Result<Self, ToolError> {
         Ok(Self {
             verifier: trusted.verifier()?,
             replayer: replay.then(Replayer::default),
@@ -296,12 +331,12 @@ impl ExportChecker {
     }
 
     /// Verifies all lines of an export. An error identifies the line or entry that is invalid.
-    fn read_all(mut self, lines: impl BufRead, unsealed: Unsealed) -> Result<Report, CliError> {
+    fn read_all(mut self, lines: impl BufRead, unsealed: Unsealed) -> Result<Report, ToolError> {
         self.check_lines(lines)?;
         self.finish(unsealed)
     }
 
-    fn check_lines(&mut self, mut lines: impl BufRead) -> Result<(), CliError> {
+    fn check_lines(&mut self, mut lines: impl BufRead) -> Result<(), ToolError> {
         while let Some(record) = self.read_record(&mut lines)? {
             self.push(&record)?;
         }
@@ -309,17 +344,19 @@ impl ExportChecker {
     }
 
     /// Returns the next entry or seal of an export, and collects the key lines at its end.
-    fn read_record(&mut self, lines: &mut impl BufRead) -> Result<Option<Record>, CliError> {
+    fn read_record(&mut self, lines: &mut impl BufRead) -> Result<Option<Record>, ToolError> {
         loop {
             let mut line = String::new();
             let length = lines.by_ref().take(LINE_MAX).read_line(&mut line);
-            if length.map_err(CliError::failure)? == 0 {
+            if length.map_err(ToolError::ReadExport)? == 0 {
                 return Ok(None);
             }
             self.line_number = self.line_number.saturating_add(1);
             let number = self.line_number;
-            let invalid =
-                |error: &dyn std::fmt::Display| CliError::failure(format!("line {number}: {error}"));
+            let invalid = |error: &dyn std::fmt::Display| ToolError::InvalidLine {
+                number,
+                error: error.to_string(),
+            };
             match serde_json::from_str(&line).map_err(|error| invalid(&error))? {
                 Line::Key(key) => self.keys.push(key),
                 _ if !self.keys.is_empty() => {
@@ -328,7 +365,7 @@ impl ExportChecker {
                 Line::Entry(entry) => {
                     let sequence = entry.sequence;
                     let entry = haltgate_audit::Entry::try_from(*entry)
-                        .map_err(|error| CliError::failure(format!("entry {sequence}: {error}")))?;
+                        .map_err(|error| ToolError::MalformedEntry { sequence, error })?;
                     return Ok(Some(Record::Entry(Box::new(entry))));
                 }
                 Line::Seal(seal) => {
@@ -339,42 +376,39 @@ impl ExportChecker {
         }
     }
 
-    fn push(&mut self, record: &Record) -> Result<(), CliError> {
+    fn push(&mut self, record: &Record) -> Result<(), ToolError> {
         match record {
             Record::Entry(entry) => {
                 self.last_sequence = entry.sequence;
-                self.verifier.push_entry(entry).map_err(CliError::failure)?;
+                self.verifier.push_entry(entry)?;
                 self.restores.push(entry);
                 self.evidence.push(entry);
                 // `commands` is `Err` after its first error, and later entries are then skipped.
                 if let Ok(Some(commands)) = &mut self.commands
                     && let Err(error) = commands.push(entry)
                 {
-                    self.commands = Err(format!("entry {}: {error}", entry.sequence));
+                    self.commands = Err((entry.sequence, error.to_string()));
                 }
                 if let Some(replayer) = &mut self.replayer {
-                    replayer.push(entry).map_err(CliError::failure)?;
+                    replayer.push(entry)?;
                 }
             }
             Record::Seal(seal) => {
                 if seal.to != self.last_sequence {
                     self.misplaced_seal.get_or_insert(self.line_number);
                 }
-                self.verifier.push_seal(seal).map_err(CliError::failure)?;
+                self.verifier.push_seal(seal)?;
             }
         }
         Ok(())
     }
 
     /// Runs the checks that need the whole file, and returns the report.
-    fn finish(mut self, unsealed: Unsealed) -> Result<Report, CliError> {
-        let verified = self.verifier.finish(unsealed).map_err(CliError::failure)?;
+    fn finish(mut self, unsealed: Unsealed) -> Result<Report, ToolError> {
+        let verified = self.verifier.finish(unsealed)?;
         // If the file has no key lines, `check_key_lines` reports that instead.
         if let Some(seal) = self.misplaced_seal.filter(|_| !self.keys.is_empty()) {
-            let message = format!(
-                "line {seal}: the seal (the signature of a range of entries) does not directly follow the last entry that it signs"
-            );
-            return Err(CliError::failure(message));
+            return Err(ToolError::MisplacedSeal { seal });
         }
         // A partial log cannot confirm the registrations that precede it.
         self.keys
@@ -387,26 +421,26 @@ impl ExportChecker {
             restores: self.restores,
             evidence: self.evidence,
             archived_to: None,
-            commands: self.commands.map_err(CliError::failure)?,
-            replayed: replayed.map_err(CliError::failure)?,
+            commands: self
+                .commands
+                .map_err(|(sequence, reason)| ToolError::SignedCommand { sequence, reason })?,
+            replayed: replayed?,
         })
     }
 }
 
 /// Checks that the key lines list exactly the keys that the log registers, in the same order.
-fn check_key_lines(registered: &[KeyLine], key_lines: &[KeyLine]) -> Result<(), CliError> {
+fn check_key_lines(registered: &[KeyLine], key_lines: &[KeyLine]) -> Result<(), ToolError> {
     if registered == key_lines {
         return Ok(());
     }
     let missing = registered.iter().find(|key| !key_lines.contains(key));
     let added = key_lines.iter().find(|key| !registered.contains(key));
-    Err(CliError::failure(
-        match [missing, added].map(|key| Some(&key?.key_id)) {
-            [Some(id), _] => format!("key {id} is registered in the chain but has no matching key line"),
-            [None, Some(id)] => format!("key {id} has a key line but is not registered in the chain"),
-            [None, None] => "the key lines are duplicated or out of order".to_owned(),
-        },
-    ))
+    Err(match [missing, added].map(|key| Some(&key?.key_id)) {
+        [Some(id), _] => ToolError::MissingKeyLine { id: id.to_owned() },
+        [None, Some(id)] => ToolError::UnregisteredKeyLine { id: id.to_owned() },
+        [None, None] => ToolError::KeyLineOrder,
+    })
 }
 
 /// Describes the sealed entries that no trust anchor covers, if there are any.

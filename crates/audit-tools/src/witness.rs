@@ -1,4 +1,4 @@
-//! `haltgate witness`: a C2SP tlog-witness server and client.
+//! A C2SP tlog-witness server and client.
 //!
 //! A witness stores the latest checkpoint that it co-signed, outside the control of the cluster's
 //! operators. It co-signs a new checkpoint only with a proof that it extends the stored one, so a
@@ -8,6 +8,8 @@
 //! witnesses.
 
 use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -23,40 +25,51 @@ use haltgate_audit::{Checkpoint, Signer, WitnessKey};
 use haltgate_decision::Digest;
 use haltgate_http_client::HttpClient;
 use haltgate_local_node::files::AtomicFile;
-use haltgate_terminal::{input_file, output};
-use serde_json::json;
+use haltgate_terminal::{file_error, input_file, output};
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 
-use crate::args::{self, LatestWitnessed, Output, ServeWitness};
-use crate::error::{CliError, file_error};
-use crate::trust_anchors;
+use crate::error::ToolError;
+use crate::trust_anchors::{self, Cosignature};
 
-pub const ADD_CHECKPOINT_PATH: &str = "/add-checkpoint";
+pub(crate) const ADD_CHECKPOINT_PATH: &str = "/add-checkpoint";
 
-pub async fn run(command: args::Witness, output: Output) -> Result<(), CliError> {
-    match command {
-        args::Witness::Serve(args) => serve(args, output).await,
-        args::Witness::Latest(args) => print_latest(args, output).await,
-    }
+/// The inputs of `haltgate witness serve`, whose help describes each of them.
+#[derive(Debug)]
+pub struct Options {
+    pub dir: PathBuf,
+    pub name: String,
+    pub chain: String,
+    pub keys: PathBuf,
+    pub signers: NonZeroUsize,
+    pub listen: SocketAddr,
 }
 
-async fn print_latest(args: LatestWitnessed, output: Output) -> Result<(), CliError> {
-    let LatestWitnessed {
-        url,
-        chain,
-        witness_key,
-    } = args;
-    let (status, note) = send_request(&url, &latest_checkpoint_path(&chain), None).await?;
+/// The latest checkpoint of a witness.
+#[derive(Debug)]
+pub struct Latest {
+    pub size: u64,
+    pub note: String,
+    pub witnesses: Vec<Cosignature>,
+}
+
+/// Fetches a witness's latest checkpoint of a chain, and verifies its co-signature.
+pub async fn latest(url: &str, chain: &str, witness_key: WitnessKey) -> Result<Latest, ToolError> {
+    let (status, note) = send_request(url, &latest_checkpoint_path(chain), None).await?;
     let parsed = Checkpoint::parse(&note).ok();
     let Some(checkpoint) = parsed.filter(|checkpoint| checkpoint.chain_id == chain) else {
-        let message = format!("{url} returned no checkpoint for chain {chain} (HTTP status {status})");
-        return Err(CliError::failure(message));
+        return Err(ToolError::NoWitnessedCheckpoint {
+            url: url.to_owned(),
+            chain: chain.to_owned(),
+            status,
+        });
     };
     let witnesses = trust_anchors::verify_cosignatures(&checkpoint, &[witness_key])?;
-    let value = json!({ "size": checkpoint.size, "note": note, "witnesses": witnesses });
-    output.summary(value, note.trim_end());
-    Ok(())
+    Ok(Latest {
+        size: checkpoint.size,
+        note,
+        witnesses,
+    })
 }
 
 /// Returns the URL path of a log's latest checkpoint. It contains the hash of the log's origin,
@@ -67,42 +80,50 @@ fn latest_checkpoint_path(chain_id: &str) -> String {
 }
 
 /// Sends a request to a witness, and retries once if it fails. All requests are idempotent.
-pub async fn send_request(
+pub(crate) async fn send_request(
     url: &str,
     path: &str,
     body: Option<String>,
-) -> Result<(StatusCode, String), CliError> {
+) -> Result<(StatusCode, String), ToolError> {
     // Use the default CAs, and allow witnesses at private addresses.
-    let client = HttpClient::new(None, true, None).map_err(CliError::usage)?;
+    let client = HttpClient::new(None, true, None).map_err(ToolError::HttpClient)?;
     let request = Request::builder()
         .method(if body.is_some() { "POST" } else { "GET" })
         .uri(format!("{}{path}", url.trim_end_matches('/')))
         .body(body.unwrap_or_default().into_bytes())
-        .map_err(|error| CliError::usage(format!("invalid witness URL {url}: {error}")))?;
+        .map_err(|error| ToolError::InvalidWitnessUrl {
+            url: url.to_owned(),
+            error,
+        })?;
     let response = match client.send(request.clone()).await {
         Err(_) => client.send(request).await,
         response => response,
     };
-    let response = response.map_err(|error| CliError::unavailable(error).context(url))?;
+    let response = response.map_err(|error| ToolError::WitnessUnreachable {
+        url: url.to_owned(),
+        error: Box::new(error),
+    })?;
     let text = String::from_utf8_lossy(response.body()).into_owned();
     Ok((response.status(), text))
 }
 
-async fn serve(args: ServeWitness, output: Output) -> Result<(), CliError> {
-    haltgate_logging::capture_diagnostics(haltgate_logging::LogFormat::Text);
-    let server = WitnessServer::open(&args)?;
-    let listen_error = |error| CliError::failure(format!("cannot listen on {}: {error}", args.listen));
-    let listener = TcpListener::bind(args.listen).await.map_err(listen_error)?;
+/// Runs a witness. `on_ready` receives its URL and its public key once it is listening.
+pub async fn serve(options: Options, on_ready: impl FnOnce(&str, &str)) -> Result<(), ToolError> {
+    let server = WitnessServer::open(&options)?;
+    let listen_error = |error| ToolError::Listen {
+        address: options.listen,
+        error,
+    };
+    let listener = TcpListener::bind(options.listen).await.map_err(listen_error)?;
     let url = format!("http://{}", listener.local_addr().map_err(listen_error)?);
     let key = server.witness.key.to_string();
-    let value = json!({ "url": url, "witness_key": key });
-    output.summary(value, format!("ready: --witness {url} {key}"));
+    on_ready(&url, &key);
     let add =
         async |State(server), body: String| one_at_a_time(server, move |server| server.add(&body)).await;
     let show = async |State(server)| one_at_a_time(server, WitnessServer::show).await;
     let routes = Router::new()
         .route(ADD_CHECKPOINT_PATH, post(add))
-        .route(&latest_checkpoint_path(&args.chain), get(show))
+        .route(&latest_checkpoint_path(&options.chain), get(show))
         .layer(DefaultBodyLimit::max(NOTE_BYTES_MAX))
         .with_state(Arc::new(Mutex::new(server)));
     let listener = haltgate_server::LimitedListener::new(listener);
@@ -113,7 +134,7 @@ async fn serve(args: ServeWitness, output: Output) -> Result<(), CliError> {
 /// extend the same stored one could both be co-signed.
 async fn one_at_a_time(
     server: Arc<Mutex<WitnessServer>>,
-    work: impl FnOnce(&WitnessServer) -> Result<Response, CliError>,
+    work: impl FnOnce(&WitnessServer) -> Result<Response, ToolError>,
 ) -> Response {
     let server = server.lock().await;
     tokio::task::block_in_place(|| work(&server)).unwrap_or_else(|error| {
@@ -139,39 +160,41 @@ const NO_CHECKPOINT: &str = "no checkpoint yet\n";
 
 impl WitnessServer {
     /// Locks the state directory and loads the witness, creating its key on first use.
-    fn open(args: &ServeWitness) -> Result<Self, CliError> {
+    fn open(options: &Options) -> Result<Self, ToolError> {
         // Fail at startup if the key file is invalid. Each request reads it again.
-        trust_anchors::keys(&args.keys)?;
-        let dir = fs::create_dir_all(&args.dir)
-            .and_then(|()| File::open(&args.dir))
-            .map_err(file_error(&args.dir))?;
-        dir.try_lock()
-            .map_err(|_| CliError::failure(format!("{} is in use by another witness", args.dir.display())))?;
-        let [latest, secret] = ["checkpoint", "witness.key"].map(|name| args.dir.join(name));
+        trust_anchors::keys(&options.keys)?;
+        let dir = fs::create_dir_all(&options.dir)
+            .and_then(|()| File::open(&options.dir))
+            .map_err(file_error(&options.dir))?;
+        dir.try_lock().map_err(|_| ToolError::WitnessInUse {
+            dir: options.dir.clone(),
+        })?;
+        let [latest, secret] = ["checkpoint", "witness.key"].map(|name| options.dir.join(name));
         // Only a witness with a new key may start without a checkpoint.
         if !secret.exists() && !latest.exists() {
             AtomicFile::write(&latest, NO_CHECKPOINT.as_bytes()).map_err(file_error(&latest))?;
         }
-        let seed = haltgate_server::signing_seed(&secret).map_err(CliError::usage)?;
-        dir.sync_all().map_err(file_error(&args.dir))?;
+        let seed =
+            haltgate_server::signing_seed(&secret).map_err(|error| ToolError::WitnessSeed(error.into()))?;
+        dir.sync_all().map_err(file_error(&options.dir))?;
         let signer = Signer::from_seed(&seed);
         let witness = Witness {
-            key: WitnessKey::new(&args.name, signer.public()).map_err(CliError::usage)?,
+            key: WitnessKey::new(&options.name, signer.public()).map_err(ToolError::InvalidKey)?,
             signer,
-            chain_id: args.chain.clone(),
-            signers: args.signers.get(),
+            chain_id: options.chain.clone(),
+            signers: options.signers.get(),
         };
         let server = Self {
             witness,
             dir,
             latest,
-            keys: args.keys.clone(),
+            keys: options.keys.clone(),
         };
         server.latest().map(|_| server)
     }
 
     /// Reads the stored checkpoint, and checks that this witness co-signed it for this log.
-    fn latest(&self) -> Result<Option<Checkpoint>, CliError> {
+    fn latest(&self) -> Result<Option<Checkpoint>, ToolError> {
         let note = input_file::read_text(&self.latest)?;
         let Witness { key, chain_id, .. } = &self.witness;
         let is_ours = |checkpoint: &Checkpoint| {
@@ -181,21 +204,20 @@ impl WitnessServer {
         match Checkpoint::parse(&note) {
             Ok(checkpoint) if is_ours(&checkpoint) => Ok(Some(checkpoint)),
             _ if note == NO_CHECKPOINT => Ok(None),
-            _ => Err(CliError::usage(format!(
-                "the checkpoint file {} is corrupt, or was written for a different audit log, witness name or key",
-                self.latest.display()
-            ))),
+            _ => Err(ToolError::CorruptWitnessState {
+                path: self.latest.clone(),
+            }),
         }
     }
 
-    fn show(&self) -> Result<Response, CliError> {
+    fn show(&self) -> Result<Response, ToolError> {
         let note = self.latest()?.map(|checkpoint| checkpoint.to_note());
         Ok(note.ok_or(StatusCode::NOT_FOUND).into_response())
     }
 
     /// Handles a request to add a checkpoint. If the checkpoint is accepted, this stores it durably
     /// and then responds with the co-signature.
-    fn add(&self, request: &str) -> Result<Response, CliError> {
+    fn add(&self, request: &str) -> Result<Response, ToolError> {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let latest = self.latest()?;
         let keys = trust_anchors::keys(&self.keys)?;

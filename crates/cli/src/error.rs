@@ -97,6 +97,7 @@ macro_rules! from_diagnostic {
 }
 
 from_diagnostic! {
+    haltgate_audit_tools::ToolError,
     haltgate_bench::cluster::BenchError,
     haltgate_client::OpenError,
     haltgate_client::remote::RequestError,
@@ -127,15 +128,7 @@ impl From<haltgate_audit::Error> for CliError {
 
 impl From<haltgate_store::ObjectStorageError> for CliError {
     fn from(error: haltgate_store::ObjectStorageError) -> Self {
-        let hint = match error {
-            haltgate_store::ObjectStorageError::Damaged { .. } => {
-                "replace the segment with a copy from another node's archive or from a backup"
-            }
-            _ => {
-                "check the location, its permissions and its free space, and for a bucket the AWS_* variables"
-            }
-        };
-        Self::failure(error).with_hint(hint)
+        haltgate_audit_tools::ToolError::from(error).into()
     }
 }
 

@@ -9,14 +9,12 @@
 //! typed errors.
 
 mod args;
-mod backup_catalog;
 mod command;
 mod connection;
 mod discovery;
 mod error;
 mod lookup;
 mod results;
-mod trust_anchors;
 
 use std::ffi::OsString;
 use std::process::ExitCode;

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use haltgate_audit_tools::ToolError;
 use haltgate_client::OpenError;
 use haltgate_client::remote::RequestError;
 use haltgate_decision::MoneyError;
@@ -59,8 +60,8 @@ pub enum DemoError {
     #[error(transparent)]
     ModelRequest(#[from] reqwest::Error),
     /// The audit log cannot be exported or verified.
-    #[error("{0}")]
-    Audit(Box<dyn Diagnostic + Send + Sync>),
+    #[error(transparent)]
+    Audit(#[from] ToolError),
     /// An amount in the script is invalid.
     #[error(transparent)]
     Amount(#[from] MoneyError),
@@ -91,7 +92,7 @@ impl DemoError {
             Self::Pki(error) => Some(error),
             Self::Node(error) => Some(error),
             Self::Console(error) => Some(error),
-            Self::Audit(error) => Some(&**error),
+            Self::Audit(error) => Some(error),
             _ => None,
         }
     }

@@ -1,14 +1,16 @@
 //! `haltgate demo`: demonstrates the main features on three real node processes, and fails if any
 //! of them does not behave as described.
 
-use std::path::Path;
 use std::time::Instant;
 
+use haltgate_audit::Unsealed;
+use haltgate_audit_tools::export;
+use haltgate_audit_tools::verify::{TrustedInputs, verify};
 use haltgate_client::remote::Remote;
 use haltgate_client::{Call, Client, GuardedSession, Registration, RunError, ToolOutput, request_id};
 use haltgate_decision::NanoUsd;
 use haltgate_local_node::process_cluster::{CLUSTER_READY_TIMEOUT, ProcessCluster};
-use haltgate_terminal::{Diagnostic, file_error, input_file};
+use haltgate_terminal::{file_error, input_file};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
@@ -16,20 +18,13 @@ use crate::error::{DemoError, FailedCheck};
 use crate::model::{MODEL, ProxiedModel, error_message};
 
 /// Runs the tour and prints each step.
-///
-/// The last step uses the code of `haltgate audit`, which the caller provides. `export` writes the
-/// whole audit log to a file and returns the number of entries. `verify` checks such a file against
-/// trusted public keys and returns the last sequence number that their signatures cover.
-pub async fn run<E: Diagnostic + Send + Sync + 'static>(
-    export: impl AsyncFnOnce(&Remote, &Path) -> Result<u64, E>,
-    verify: impl Fn(&Path, &[[u8; 32]]) -> Result<u64, E>,
-) -> Result<(), DemoError> {
+pub async fn run() -> Result<(), DemoError> {
     let cluster = ProcessCluster::prepare("demo", "")?;
     let operator = cluster.remote("admin")?;
     let mut demo = Demo { cluster, operator };
     let steps = async {
         demo.run_scenarios().await?;
-        demo.verify_audit_log(export, verify).await
+        demo.verify_audit_log().await
     };
     let result = Box::pin(steps).await;
     result.inspect_err(|_| demo.cluster.print_logs())?;
@@ -232,20 +227,15 @@ impl Demo {
         Ok(self.cluster.wait_for_catch_up().await?)
     }
 
-    async fn verify_audit_log<E: Diagnostic + Send + Sync + 'static>(
-        &self,
-        export: impl AsyncFnOnce(&Remote, &Path) -> Result<u64, E>,
-        verify: impl Fn(&Path, &[[u8; 32]]) -> Result<u64, E>,
-    ) -> Result<(), DemoError> {
+    async fn verify_audit_log(&self) -> Result<(), DemoError> {
         section("Verifying the audit log");
         let file = self.cluster.dir.path().join("audit.jsonl");
-        let failed = |error: E| DemoError::Audit(Box::new(error));
-        let entries = export(&self.operator, &file).await.map_err(failed)?;
+        let entries = export(&self.operator, &file, 1).await?;
         // A real auditor would have stored these keys earlier. The keys inside the export prove
         // nothing.
         let keys = self.operator.signing_keys().await?;
-        let trusted = Vec::from_iter(keys.iter().map(|key| key.public));
-        let verified = verify(&file, &trusted).map_err(failed)?;
+        let trusted = TrustedInputs::keys(keys.iter().map(|key| key.public).collect());
+        let verified = verify(&file, &trusted, Unsealed::Refuse)?.anchored.to;
         step(&format!(
             "exported {entries} entries and verified the hashes, links and signatures of {verified}"
         ));
@@ -253,7 +243,7 @@ impl Demo {
         let text = input_file::read_text(&file)?;
         let changed = text.replacen("\"verdict\":\"DENY\"", "\"verdict\":\"ALLOW\"", 1);
         std::fs::write(&tampered, changed).map_err(file_error(&tampered))?;
-        let Err(error) = verify(&tampered, &trusted) else {
+        let Err(error) = verify(&tampered, &trusted, Unsealed::Refuse) else {
             return Err(FailedCheck::Tampering.into());
         };
         let (error, prefix) = (error.to_string(), format!("{}: ", tampered.display()));

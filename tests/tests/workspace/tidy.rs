@@ -145,8 +145,25 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "audit-tools",
+        &[
+            "local-node",
+            "terminal",
+            "server",
+            "store",
+            "client",
+            "http-client",
+            "wire",
+            "state-machine",
+            "audit",
+            "decision",
+        ],
+    ),
+    (
         "demo",
         &[
+            "audit-tools",
+            "audit",
             "local-node",
             "terminal",
             "server",
@@ -197,6 +214,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "cli",
         &[
+            "audit-tools",
             "apply",
             "pipeline",
             "coding-agents",
@@ -236,6 +254,7 @@ const TEST_DEPENDENCIES: &[(&str, &str)] = &[
     // These tests build commands, which contain the results of the first phase of policy evaluation.
     ("state-machine", "pipeline"),
     ("store", "pipeline"),
+    ("audit-tools", "pipeline"),
 ];
 
 /// The crates that must build without `inspect`. This proves that `apply` never inspects arguments,

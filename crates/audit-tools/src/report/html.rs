@@ -3,7 +3,7 @@
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::{Control, Report};
-use crate::command::audit::evidence::Evidence;
+use crate::evidence::Evidence;
 
 /// The number of sequence numbers that a line cites before it skips to the last one.
 const CITATIONS_SHOWN: usize = 6;
@@ -18,7 +18,7 @@ pub(super) fn render(report: &Report) -> String {
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'";
                 title { "Audit evidence for " (framework) }
-                style { (PreEscaped(include_str!("../../../../reports/style.css"))) }
+                style { (PreEscaped(include_str!("../../reports/style.css"))) }
             }
             body { main {
                 p.quiet { "Haltgate audit evidence" }

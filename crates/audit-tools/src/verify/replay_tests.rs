@@ -7,19 +7,19 @@
 //!
 //! The modules included below are the random command generator of the state machine's tests.
 
-#[path = "../../../../../state-machine/tests/machine/extreme_amounts.rs"]
+#[path = "../../../state-machine/tests/machine/extreme_amounts.rs"]
 mod extreme_amounts;
-#[path = "../../../../../state-machine/tests/machine/generator.rs"]
+#[path = "../../../state-machine/tests/machine/generator.rs"]
 mod generator;
-#[path = "../../../../../state-machine/tests/machine/log_batches.rs"]
+#[path = "../../../state-machine/tests/machine/log_batches.rs"]
 mod log_batches;
-#[path = "../../../../../state-machine/tests/machine/sample_values.rs"]
+#[path = "../../../state-machine/tests/machine/sample_values.rs"]
 mod sample_values;
-#[path = "../../../../../state-machine/tests/machine/state_lookup.rs"]
+#[path = "../../../state-machine/tests/machine/state_lookup.rs"]
 mod state_lookup;
-#[path = "../../../../../state-machine/tests/machine/step.rs"]
+#[path = "../../../state-machine/tests/machine/step.rs"]
 mod step;
-#[path = "../../../../../state-machine/tests/machine/signed_commands/test_ca.rs"]
+#[path = "../../../state-machine/tests/machine/signed_commands/test_ca.rs"]
 mod test_ca;
 
 use haltgate_audit::facts::DecisionInputs;
@@ -33,7 +33,7 @@ use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, TestCaseError, TestRunner};
 
 use super::{ExportChecker, TrustedInputs};
-use crate::error::CliError;
+use crate::error::ToolError;
 use haltgate_wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
 
 fn signer() -> Signer {
@@ -69,7 +69,7 @@ fn chain(count: usize) -> Vec<Entry> {
 
 /// Links the entries by their hashes and signs them without validating them, as an attacker with
 /// the key could. Then verifies the resulting export. Returns `Ok(None)` if `replay` is false.
-fn verify_export(entries: &[Entry], replay: bool) -> Result<Option<Replayed>, CliError> {
+fn verify_export(entries: &[Entry], replay: bool) -> Result<Option<Replayed>, ToolError> {
     let (mut head, mut ring, mut file) = (ChainHead::empty("chain"), KeyRing::default(), String::new());
     let mut write = |line| file += &(serde_json::to_string::<Line>(&line).unwrap() + "\n");
     for range in entries.chunks(1_000) {

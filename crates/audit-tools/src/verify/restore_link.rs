@@ -11,11 +11,12 @@ use std::path::Path;
 
 use haltgate_audit::{ChainHead, Detail, Entry};
 use haltgate_decision::hex;
+use haltgate_terminal::file_error;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::LINE_MAX;
-use crate::error::{CliError, file_error};
+use crate::error::ToolError;
 use haltgate_wire::audit_export::Line;
 
 /// The log that an export was restored from, and the log that was restored from it, if any.
@@ -43,7 +44,7 @@ struct RestoredLog {
 
 impl Restores {
     /// `restored_as` is an export that claims to continue the log that will be pushed.
-    pub fn new(restored_as: Option<&Path>) -> Result<Self, CliError> {
+    pub fn new(restored_as: Option<&Path>) -> Result<Self, ToolError> {
         Ok(Self {
             from: None,
             into: restored_as.map(RestoredLog::load).transpose()?,
@@ -70,12 +71,13 @@ impl Restores {
     }
 
     /// Checks that the restored log, if any, continues from one of the pushed entries.
-    pub fn check_link(&self) -> Result<(), CliError> {
+    pub fn check_link(&self) -> Result<(), ToolError> {
         match &self.into {
-            Some(log) if !log.is_linked => Err(CliError::failure(format!(
-                "the cluster {} was restored from a backup ending at entry {} of the audit log {}, but the verified log does not contain that entry",
-                log.chain_id, log.sequence, log.head.chain_id
-            ))),
+            Some(log) if !log.is_linked => Err(ToolError::RestoreNotLinked {
+                cluster: log.chain_id.clone(),
+                sequence: log.sequence,
+                chain_id: log.head.chain_id.clone(),
+            }),
             Some(_) | None => Ok(()),
         }
     }
@@ -108,11 +110,12 @@ impl Restores {
 }
 
 impl RestoredLog {
-    fn load(newer: &Path) -> Result<Self, CliError> {
+    fn load(newer: &Path) -> Result<Self, ToolError> {
         let first = first_entry(newer)?;
         let (Some(head), Some(first)) = (first.as_ref().and_then(restored_from), first) else {
-            let message = format!("{} is not the audit log of a restored cluster", newer.display());
-            return Err(CliError::failure(message));
+            return Err(ToolError::NotRestored {
+                path: newer.to_owned(),
+            });
         };
         Ok(Self {
             chain_id: first.chain_id,
@@ -142,7 +145,7 @@ fn restored_from(first: &Entry) -> Option<ChainHead> {
 }
 
 /// Returns the entry on the first line of an export.
-fn first_entry(export: &Path) -> Result<Option<Entry>, CliError> {
+fn first_entry(export: &Path) -> Result<Option<Entry>, ToolError> {
     let file = File::open(export).map_err(file_error(export))?;
     let mut line = String::new();
     BufReader::new(file.take(LINE_MAX))

@@ -9,12 +9,12 @@ use std::path::Path;
 
 use haltgate_audit::Unsealed;
 use haltgate_store::{Location, ObjectStorage};
-use haltgate_terminal::progress;
+use haltgate_terminal::{file_error, progress};
 
 use super::{ExportChecker, Report, TrustedInputs, VERIFY_LABEL};
+use crate::archive::{ArchiveReader, Record};
 use crate::backup_catalog::BackupCatalog;
-use crate::command::audit::archive::{ArchiveReader, Record};
-use crate::error::{CliError, file_error};
+use crate::error::ToolError;
 
 pub(super) async fn verify(
     location: &Location,
@@ -22,7 +22,7 @@ pub(super) async fn verify(
     trusted: &TrustedInputs,
     mut checker: ExportChecker,
     unsealed: Unsealed,
-) -> Result<Report, CliError> {
+) -> Result<Report, ToolError> {
     let storage = ObjectStorage::open(location)?;
     let open = |path| File::open(path).map(BufReader::new).map_err(file_error(path));
     let mut lines = export.map(open).transpose()?;
@@ -34,10 +34,9 @@ pub(super) async fn verify(
     let (chain_id, export_start) = match (&exported, export) {
         (Some(Record::Entry(first)), _) => (first.chain_id.clone(), first.sequence),
         (_, Some(path)) => {
-            return Err(CliError::failure(format!(
-                "{} does not start with an audit entry",
-                path.display()
-            )));
+            return Err(ToolError::NoFirstEntry {
+                path: path.to_owned(),
+            });
         }
         (_, None) => (select_chain(&storage, trusted, &checker).await?, u64::MAX),
     };
@@ -47,23 +46,27 @@ pub(super) async fn verify(
     let backup = backups.iter().max_by_key(|backup| backup.head_sequence);
     let mut archive = ArchiveReader::open(&storage, &chain_id, trusted.first(), u64::MAX).await?;
     let Some(archived_to) = archive.last_unread() else {
-        let message = format!("{location} contains no segments of the audit log {chain_id}");
-        return Err(CliError::failure(message)
-            .with_hint("check the location, or verify a complete export without --archive"));
+        return Err(ToolError::ChainNotArchived {
+            location: location.to_owned(),
+            chain_id,
+        });
     };
 
     let bar = progress::entries(VERIFY_LABEL, archived_to);
     let mut exported_to = 0;
     while let Some(record) = archive.read().await? {
-        checker.push(&record).map_err(|error| error.context(location))?;
+        checker.push(&record).map_err(|error| ToolError::InArchive {
+            location: location.clone(),
+            error: Box::new(error),
+        })?;
         let sequence = checker.last_sequence;
         bar.set_position(sequence);
         if sequence >= export_start && exported.is_some() {
             if exported != Some(record) {
-                return Err(CliError::failure(format!(
-                    "entry {sequence}: line {} of the export differs from the archive, so one of them was altered",
-                    checker.line_number
-                )));
+                return Err(ToolError::ExportDiffers {
+                    sequence,
+                    line: checker.line_number,
+                });
             }
             (exported, exported_to) = (read_export(&mut checker)?, sequence);
         }
@@ -103,7 +106,7 @@ async fn select_chain(
     storage: &ObjectStorage,
     trusted: &TrustedInputs,
     checker: &ExportChecker,
-) -> Result<String, CliError> {
+) -> Result<String, ToolError> {
     let of_checkpoint = trusted
         .checkpoint
         .as_ref()
@@ -119,16 +122,12 @@ async fn select_chain(
     let location = storage.location();
     match storage.chains().await?.as_slice() {
         [only] => Ok(only.clone()),
-        [] => Err(
-            CliError::failure(format!("{location} contains no segments of an audit log"))
-                .with_hint("pass the value of the `audit.archive` setting, or the location of your backups; a new cluster may not have archived any entries yet"),
-        ),
-        several => Err(CliError::usage(format!(
-            "{location} contains several audit logs: {}",
-            several.join(", ")
-        ))
-        .with_hint(
-            "select one with --chain, and take its ID from your own records, because --chain trusts it",
-        )),
+        [] => Err(ToolError::EmptyArchive {
+            location: location.to_owned(),
+        }),
+        several => Err(ToolError::SeveralChains {
+            location: location.to_owned(),
+            chains: several.join(", "),
+        }),
     }
 }

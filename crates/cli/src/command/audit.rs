@@ -5,48 +5,39 @@
 //! after they are written, and the signature of a range of entries is called a seal. This file uses
 //! a checkpoint only to learn the log's size.
 
-use std::collections::VecDeque;
-use std::io::Write as _;
-use std::path::Path;
-
-use haltgate_audit::{Detail, Entry, PublicKey};
-use haltgate_client::remote::Remote;
-use haltgate_local_node::files::AtomicFile;
+use haltgate_audit::{Detail, Entry};
+use haltgate_audit_tools::checkpoint::fetch as fetch_checkpoint;
+use haltgate_audit_tools::export;
 use haltgate_state_machine::Scope;
-use haltgate_terminal::{output, progress};
+use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::audit::v1 as proto;
 use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
-use haltgate_wire::proto::shackle::v1::AuditEntry;
 use serde_json::json;
-use tokio::time::Instant;
 
 use crate::args::{Audit, Output, TailAudit};
-use crate::error::{CliError, file_error};
+use crate::error::CliError;
 use crate::lookup::{self, Among};
-use haltgate_wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
+use haltgate_wire::audit_export::{EntryLine, Line};
 
-pub mod archive;
 mod checkpoint;
-mod evidence;
 pub mod explain;
 mod inclusion_proof;
 mod report;
 mod search;
 mod signing_keys;
-pub mod verify;
+mod verify;
 pub mod witness;
 
 /// The number of recent entries that `tail` prints without `--from`.
 const TAIL_ENTRIES: u64 = 10;
 /// The number of recent entries that `tail` searches for a scope without `--from`.
 const TAIL_SEARCH_ENTRIES: u64 = 10_000;
-const EXPORT_LABEL: &str = "Exporting the audit log";
 
 pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
     match command {
         Audit::Search(args) => search::run(*args, output).await,
         Audit::Tail(args) => tail(args, output).await,
-        Audit::Verify(args) => Box::pin(verify::run(&args, output)).await,
+        Audit::Verify(args) => Box::pin(verify::run(*args, output)).await,
         Audit::Report(args) => Box::pin(report::run(*args, output)).await,
         Audit::Export { remote, to, from } => {
             let remote = remote.connect()?;
@@ -132,7 +123,7 @@ async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
         None => None,
     };
     // A requested size of 0 selects the latest checkpoint.
-    let log_size = async || Ok::<_, CliError>(checkpoint::fetch(&remote, 0).await?.size);
+    let log_size = async || Ok::<_, CliError>(fetch_checkpoint(&remote, 0).await?.size);
     let from_sequence = match (from, &filter) {
         (Some(from), _) => from.max(1),
         (None, Some(_)) => log_size().await?.saturating_sub(TAIL_SEARCH_ENTRIES) + 1,
@@ -166,153 +157,6 @@ async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
         }
     }
     Ok(())
-}
-
-/// Decodes a streamed entry, and checks that it directly follows the first `entries` entries. A gap
-/// means that the node has omitted the entries of other organizations.
-pub fn next_entry(message: &AuditEntry, entries: u64) -> Result<Entry, CliError> {
-    let entry = haltgate_wire::audit::entry(message).map_err(CliError::failure)?;
-    if entry.sequence != entries.saturating_add(1) {
-        let error = CliError::failure("this certificate can read only its own organization's audit entries");
-        return Err(error.with_hint("use a cluster auditor's certificate to read the entire log"));
-    }
-    Ok(entry)
-}
-
-/// Exports the audit log from the entry `first`, with its keys, and returns the number of entries.
-/// If the nodes have stopped signing, this writes the signed entries and then fails.
-pub async fn export(remote: &Remote, path: &Path, first: u64) -> Result<u64, CliError> {
-    let size = match checkpoint::fetch(remote, 0).await {
-        Ok(checkpoint) => checkpoint.size,
-        Err(error) => unsigned_size(remote).await.ok_or(error)?,
-    };
-    if first > size {
-        return Err(CliError::usage(format!(
-            "cannot export from entry {first}, because the audit log ends at entry {size}"
-        )));
-    }
-    let skipped = first.saturating_sub(1);
-    let mut export = Export::create(path, skipped)?;
-    let request = proto::AuditStreamRequest {
-        from_sequence: first,
-        follow: true,
-        ..Default::default()
-    };
-    // Follow the log until the first `size` entries are sealed. Give up if no seal arrives within
-    // the timeout.
-    let mut items = remote.subscribe(request).await?;
-    let mut seal_deadline = Instant::now() + remote.timeout;
-    let bar = progress::entries(EXPORT_LABEL, size);
-    while export.sealed < size {
-        let Ok(item) = tokio::time::timeout_at(seal_deadline, items.message()).await else {
-            break;
-        };
-        let Some(item) = item? else {
-            let message = "the node closed the stream before all entries were signed";
-            return Err(CliError::failure(message));
-        };
-        if matches!(item.item, Some(Item::Seal(_))) {
-            seal_deadline = Instant::now() + remote.timeout;
-        }
-        export.push(item)?;
-        bar.set_position(export.entries.min(size));
-    }
-    let sealed = export.sealed;
-    if sealed == skipped {
-        return Err(not_sealed(size.saturating_sub(skipped), "no file was written"));
-    }
-    export.finish(&remote.signing_keys().await?)?;
-    if sealed < size {
-        let written = format!("{} ends with entry {sealed}", path.display());
-        return Err(not_sealed(size.saturating_sub(sealed), &written));
-    }
-    Ok(sealed.saturating_sub(skipped))
-}
-
-/// Returns the key lines of an export that ends with the entry `last`.
-fn key_lines<'k>(keys: impl Iterator<Item = &'k PublicKey>, last: u64) -> Vec<KeyLine> {
-    let line = |key: &PublicKey| KeyLine {
-        retired_sequence: key.retired_at.filter(|retired_at| *retired_at <= last),
-        ..KeyLine::from(key)
-    };
-    keys.filter(|key| (1..=last).contains(&key.registered_at))
-        .map(line)
-        .collect()
-}
-
-/// An export file that is being written.
-struct Export<'p> {
-    path: &'p Path,
-    file: AtomicFile,
-    /// Entries that are buffered until their seal (the signature that covers them) arrives.
-    unsealed: VecDeque<Entry>,
-    /// The last entry that has been received.
-    entries: u64,
-    /// The last entry that a seal covers.
-    sealed: u64,
-}
-
-impl<'p> Export<'p> {
-    /// Starts an export that omits the first `skipped` entries.
-    fn create(path: &'p Path, skipped: u64) -> Result<Self, CliError> {
-        Ok(Self {
-            path,
-            file: AtomicFile::create(path).map_err(file_error(path))?,
-            unsealed: VecDeque::new(),
-            entries: skipped,
-            sealed: skipped,
-        })
-    }
-
-    /// Buffers an entry, or writes a seal after the buffered entries that it covers.
-    fn push(&mut self, item: proto::AuditStreamResponse) -> Result<(), CliError> {
-        match item.item {
-            Some(Item::Entry(message)) => {
-                let entry = next_entry(&message, self.entries)?;
-                self.entries = entry.sequence;
-                self.unsealed.push_back(entry);
-            }
-            Some(Item::Seal(message)) => {
-                let seal = haltgate_wire::audit::seal(&message).map_err(CliError::failure)?;
-                while let Some(entry) = self.unsealed.pop_front_if(|entry| entry.sequence <= seal.to) {
-                    self.write(&entry_line(&entry))?;
-                }
-                self.sealed = self.sealed.max(seal.to);
-                self.write(&Line::Seal(SealLine::from(&seal)))?;
-            }
-            None => {}
-        }
-        Ok(())
-    }
-
-    fn write(&mut self, line: &Line) -> Result<(), CliError> {
-        // `json!` would sort the fields of the detail, which must appear as they are hashed.
-        let text = serde_json::to_string(line).map_err(CliError::failure)?;
-        writeln!(self.file.out, "{text}").map_err(file_error(self.path))
-    }
-
-    fn finish(mut self, keys: &[PublicKey]) -> Result<(), CliError> {
-        let mut lines = key_lines(keys.iter(), self.sealed);
-        lines.sort_by(|a, b| a.key_id.cmp(&b.key_id));
-        for key in lines {
-            self.write(&Line::Key(key))?;
-        }
-        self.file.finish().map_err(file_error(self.path))
-    }
-}
-
-/// Returns the length of the audit log if the cluster has a leader. This is the fallback when no
-/// node can sign a checkpoint.
-async fn unsigned_size(remote: &Remote) -> Option<u64> {
-    let status = remote.status().await.ok()?;
-    let head = status.chain_head.filter(|_| status.leader_id != 0)?;
-    Some(head.sequence)
-}
-
-/// Returns the error for `entries` unsigned entries. `written` describes what the export wrote.
-fn not_sealed(entries: u64, written: &str) -> CliError {
-    let message = format!("no node has signed the last {entries} entries; {written}");
-    CliError::unavailable(message).with_hint("check the signing keys with `haltgate audit key list`")
 }
 
 fn entry_line(entry: &Entry) -> Line {

@@ -10,13 +10,13 @@ use std::io::BufReader;
 use haltgate_audit::transparency::merkle::Prover;
 use haltgate_audit::transparency::witness::Inclusion;
 use haltgate_audit::{Entry, canonical_encoding};
+use haltgate_audit_tools::trust_anchors;
 use haltgate_terminal::{input_file, output};
 use serde_json::json;
 
 use crate::args::{Output, ProveEntry, VerifyProof};
 use crate::command::audit::{HEADER, columns, row};
 use crate::error::{CliError, file_error};
-use crate::trust_anchors;
 use haltgate_wire::audit_export::{EntryLine, Line};
 
 /// Builds the proof for one entry from an export of the audit log, and prints it.

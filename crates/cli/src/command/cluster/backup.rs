@@ -7,12 +7,12 @@
 //! creates a new cluster whose audit log continues from that head. The new cluster starts with a
 //! global halt, which means that the kill switch denies all calls until an admin releases it.
 
-mod audit_log;
-
 use std::io::Write as _;
 use std::path::Path;
 use std::time::SystemTime;
 
+use haltgate_audit_tools::backup_catalog::{BackupCatalog, Manifest};
+use haltgate_audit_tools::backup_log;
 use haltgate_client::remote::Remote;
 use haltgate_decision::hex;
 use haltgate_server::Config;
@@ -26,7 +26,6 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use crate::args::{self, Output};
-use crate::backup_catalog::{BackupCatalog, Manifest};
 use crate::error::CliError;
 
 /// The action that a command performed on a backup's audit log.
@@ -85,12 +84,12 @@ pub async fn create(args: args::Backup, output: Output) -> Result<(), CliError> 
     };
     let mut action = LogAction::Skipped;
     if !args.state_only {
-        let copied = audit_log::copy(&remote, &catalog.storage, &backup).await?;
+        let copied = backup_log::copy(&remote, &catalog.storage, &backup).await?;
         manifest.first_sequence = Some(copied.first);
         manifest.unsealed = copied.unsealed.iter().map(EntryLine::from).collect();
         // Read back only the end of the log, so that a backup's duration does not grow with the log.
         let from = manifest.sealed_to().max(copied.first);
-        audit_log::verify(&catalog.storage, &backup, &manifest, from).await?;
+        backup_log::verify(&catalog.storage, &backup, &manifest, from).await?;
         action = LogAction::Copied {
             new_entries: copied.new_entries,
         };
@@ -239,9 +238,9 @@ async fn verify(
     let Some(first) = manifest.first_sequence.filter(|_| !args.state_only) else {
         return Ok(LogAction::Skipped);
     };
-    let verified = audit_log::verify(storage, backup, manifest, first).await;
+    let verified = backup_log::verify(storage, backup, manifest, first).await;
     verified.map(|()| LogAction::Verified).map_err(|error| {
-        error
+        CliError::from(error)
             .context(format!("cannot verify the audit log of the backup {name}"))
             .with_hint("the state is intact, so you can restore it with --state-only")
     })

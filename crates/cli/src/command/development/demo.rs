@@ -1,27 +1,15 @@
 //! `haltgate demo`: runs one of the two demonstrations.
 
-use std::path::Path;
-
-use haltgate_audit::Unsealed;
-use haltgate_client::remote::Remote;
 use haltgate_demo::console::{self, Access};
 use haltgate_demo::tour;
 use haltgate_terminal::output::{self, outln};
 use serde_json::json;
 
 use crate::args::Output;
-use crate::command::audit::export;
-use crate::command::audit::verify::{TrustedInputs, verify};
 use crate::error::CliError;
 
 pub async fn run_tour() -> Result<(), CliError> {
-    let export_all = async |remote: &Remote, file: &Path| export(remote, file, 1).await;
-    Ok(Box::pin(tour::run(export_all, verify_with_keys)).await?)
-}
-
-fn verify_with_keys(file: &Path, keys: &[[u8; 32]]) -> Result<u64, CliError> {
-    let verified = verify(file, &TrustedInputs::keys(keys.to_vec()), Unsealed::Refuse)?;
-    Ok(verified.anchored.to)
+    Ok(Box::pin(tour::run()).await?)
 }
 
 pub async fn run_console(output: Output) -> Result<(), CliError> {

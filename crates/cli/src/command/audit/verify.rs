@@ -1,0 +1,26 @@
+//! `haltgate audit verify`: verifies an export or an archive without contacting the cluster.
+
+use haltgate_audit_tools::verify::{self, Options};
+
+use crate::args::{Output, VerifyAudit};
+use crate::error::CliError;
+
+pub async fn run(args: VerifyAudit, output: Output) -> Result<(), CliError> {
+    let options = Options {
+        file: args.file,
+        archive: args.archive,
+        from: args.from,
+        keys: args.keys,
+        key: args.key,
+        checkpoint: args.checkpoint,
+        witness_key: args.witness_key,
+        allow_unwitnessed: args.allow_unwitnessed,
+        genesis: args.genesis,
+        chain: args.chain,
+        allow_unsealed: args.allow_unsealed,
+        self_signed_ok: args.self_signed_ok,
+        replay: args.replay,
+        restored_as: args.restored_as,
+    };
+    Ok(verify::run(&options, |summary| output.summary(summary.json, summary.text)).await?)
+}
