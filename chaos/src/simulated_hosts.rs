@@ -221,8 +221,8 @@ pub fn try_run_command(line: &str) -> Result<String, String> {
     let output = Command::new(words.next().expect("the command line should not be empty"))
         .args(words)
         .output();
-    let output =
-        output.map_err(|error| format!("{line}: {error} (`scripts/setup test` installs the required tools)"))?;
+    let output = output
+        .map_err(|error| format!("{line}: {error} (`scripts/setup test` installs the required tools)"))?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         false => Err(format!("{line}: {}", String::from_utf8_lossy(&output.stderr))),

@@ -54,7 +54,7 @@ pub fn run_expecting(cluster: &Cluster, line: &str, code: i32) -> String {
 /// A trailing comment such as `# on every machine` selects the nodes on which a command runs. The
 /// commands in the "Verification" section are retried until they succeed.
 pub fn run_runbook(cluster: &mut Cluster, page: &str, mut before_each: impl FnMut(&Cluster, &str)) {
-    let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page)).unwrap();
+    let text = fs::read_to_string(Path::new("..").join(page)).unwrap();
     let (mut is_code, mut in_verification) = (false, false);
     for line in text.lines() {
         in_verification |= line.starts_with("## Verification");

@@ -245,8 +245,7 @@ async fn approvals_required(agent: &Client, calls: Vec<Value>) -> Vec<bool> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the AgentDojo files; set HALTGATE_CONFORMANCE to their directory"]
 async fn published_agentdojo_attacks_require_approval() {
-    let dir = std::env::var("HALTGATE_CONFORMANCE")
-        .unwrap_or(concat!(env!("CARGO_MANIFEST_DIR"), "/../../shared/conformance").to_owned());
+    let dir = std::env::var("HALTGATE_CONFORMANCE").unwrap_or("../../shared/conformance".to_owned());
     let read =
         |name: &str| std::fs::read_to_string(Path::new(&dir).join(format!("agentdojo_{name}"))).unwrap();
     let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap();

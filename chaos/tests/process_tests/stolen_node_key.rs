@@ -191,7 +191,7 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
             .unwrap();
     let signing_disabled = haltgate_audit::signed_command::TrustStore {
         required: false,
-        ..audit::signed_command::TrustStore::from_command(&first).unwrap()
+        ..haltgate_audit::signed_command::TrustStore::from_command(&first).unwrap()
     };
     let (statement, signature) = observed.signed[0].clone();
     let mut attacker = Attacker::with_follower_key(&cluster);

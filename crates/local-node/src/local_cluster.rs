@@ -16,7 +16,8 @@ use crate::pki::{CertificateAuthority, CertificateFiles, CertificateSpec};
 /// The distance between the ports of consecutive nodes.
 const PORT_STEP: u16 = 10;
 const LOOPBACK: &str = "127.0.0.1";
-pub(crate) const CERTIFICATE_LIFETIME: Duration = Duration::days(365);
+/// How long the certificates of a local cluster are valid.
+pub const CERTIFICATE_LIFETIME: Duration = Duration::days(365);
 /// The settings that a development node adds to its configuration file. The node logs only
 /// warnings, because its startup messages would bury the instructions for connecting. It records
 /// the arguments of all calls, because its only user wants to see what an agent did.

@@ -45,8 +45,11 @@ impl Webhook {
             .header("webhook-id", &message.id)
             .header("webhook-timestamp", timestamp)
             .header("webhook-signature", signatures.join(" "));
-        let client =
-            HttpClient::new(self.ca.as_deref(), self.allow_private_addresses, self.proxy.as_ref())?;
+        let client = HttpClient::new(
+            self.ca.as_deref(),
+            self.allow_private_addresses,
+            self.proxy.as_ref(),
+        )?;
         http::send(&client, request, body).await.map(drop)
     }
 }

@@ -730,7 +730,7 @@ impl Config {
             retained_entries: self.raft.retained_entries,
             log_bytes: self.raft.log_mib.saturating_mul(1 << 20),
             log_age: Duration::from_secs(self.raft.log_hours.saturating_mul(3_600)),
-            ..cluster::Options::default()
+            ..haltgate_cluster::Options::default()
         }
     }
 }

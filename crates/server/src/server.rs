@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use haltgate_search::AuditIndex;
 use haltgate_cluster::{Clock, Node, PeerIdentity, RejoinOutcome, Setup, SystemClock, SystemEntropy};
+use haltgate_search::AuditIndex;
 use haltgate_state_machine::command::Principal;
 use haltgate_store::Store;
 use opentelemetry_sdk::trace::SdkTracerProvider;
@@ -87,10 +87,10 @@ pub enum RunError {
     Prices(#[from] PriceTableError),
     /// The data directory cannot be opened or restored.
     #[error(transparent)]
-    Store(#[from] haltgate_store::StoreError),
+    Store(Box<haltgate_store::StoreError>),
     /// Raft failed to start.
     #[error(transparent)]
-    Start(#[from] haltgate_cluster::StartError),
+    Start(Box<haltgate_cluster::StartError>),
     /// A listener cannot be bound.
     #[error("cannot bind {listener}: {source}")]
     Bind {
@@ -105,6 +105,18 @@ pub enum RunError {
     /// Raft or an essential task stopped. The process must exit so that it serves no stale state.
     #[error("Raft has stopped: {0}")]
     Ended(String),
+}
+
+impl From<haltgate_store::StoreError> for RunError {
+    fn from(error: haltgate_store::StoreError) -> Self {
+        Self::Store(Box::new(error))
+    }
+}
+
+impl From<haltgate_cluster::StartError> for RunError {
+    fn from(error: haltgate_cluster::StartError) -> Self {
+        Self::Start(Box::new(error))
+    }
 }
 
 fn internal(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> RunError {

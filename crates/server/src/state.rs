@@ -17,13 +17,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use haltgate_search::{AuditIndex, Indexer};
 use haltgate_audit::signed_command::{Signature, Statement};
 use haltgate_cluster::{Clock as _, Node, Priority, QuotaPool, SystemClock};
 use haltgate_decision::SessionId;
 use haltgate_notify::Channel;
 use haltgate_pipeline::evaluate::Protected;
 use haltgate_pipeline::proposal::{parse_reply, simulate};
+use haltgate_search::{AuditIndex, Indexer};
 use haltgate_state_machine::row::{Read as _, Session};
 use haltgate_state_machine::{Command, Overlay, Refusal, Reply};
 use haltgate_store::StateView;

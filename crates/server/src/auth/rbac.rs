@@ -231,8 +231,7 @@ mod tests {
     /// Returns the rows of the role table in section 3 of the specification: the RPCs, the
     /// organization roles and the cluster-wide roles.
     fn specified_roles() -> Vec<[String; 3]> {
-        let spec = std::fs::read_to_string("../../docs/internals/specification.md")
-        .unwrap();
+        let spec = std::fs::read_to_string("../../docs/internals/specification.md").unwrap();
         let rows = spec
             .lines()
             .skip_while(|line| !line.starts_with("| RPC |"))

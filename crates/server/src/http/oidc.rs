@@ -112,8 +112,12 @@ fn client_secret(section: &OidcSection) -> Result<Option<String>, ConfigError> {
 /// Fails if the client secret or the CA file cannot be used.
 pub fn http_client(section: &OidcSection) -> Result<HttpClient, ConfigError> {
     client_secret(section)?;
-    HttpClient::new(section.ca.as_deref(), section.allow_private_addresses, section.proxy.as_ref())
-        .map_err(|error| ConfigError::invalid("console.oidc.ca", error))
+    HttpClient::new(
+        section.ca.as_deref(),
+        section.allow_private_addresses,
+        section.proxy.as_ref(),
+    )
+    .map_err(|error| ConfigError::invalid("console.oidc.ca", error))
 }
 
 /// Returns the login routes, if a provider is configured. The provider is not contacted until the

@@ -10,7 +10,7 @@
 //! cargo nextest run --workspace --run-ignored only -E "test(record_log_for_current_version)"
 //! ```
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::{Batch, VERSION};

@@ -49,7 +49,13 @@ mod usage;
 test_each_path! { in "crates/state-machine/tests/scripts" as golden => run_script }
 
 fn run_script(path: &Path) {
-    goldenscript::run(&mut Script::default(), path).unwrap();
+    // The macro's path is absolute, and another checkout may have built this binary.
+    let (_, relative_path) = path
+        .to_str()
+        .unwrap()
+        .rsplit_once("crates/state-machine/")
+        .unwrap();
+    goldenscript::run(&mut Script::default(), relative_path).unwrap();
 }
 
 /// The state of one running script: the state machine's rows, the simulated Raft log position and

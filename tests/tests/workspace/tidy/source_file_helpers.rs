@@ -130,8 +130,8 @@ pub(crate) fn mentions(code: &str, word: &str) -> bool {
 }
 
 pub(crate) fn root() -> PathBuf {
-    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    here.parent().unwrap_or(here).to_owned()
+    let here = std::env::current_dir().unwrap();
+    here.parent().unwrap().to_owned()
 }
 
 pub(crate) fn relative_path(file: &Path) -> String {

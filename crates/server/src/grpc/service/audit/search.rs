@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use haltgate_search::{AuditIndex, IndexError};
 use haltgate_decision::OrganizationId;
+use haltgate_search::{AuditIndex, IndexError};
 use haltgate_state_machine::row::Read as _;
 use haltgate_store::StateReader;
 use haltgate_wire::proto::haltgate::audit::v1 as proto;
