@@ -282,7 +282,16 @@ fn replay_identifies_forged_and_re_signed_entries() {
     assert_detected(guard, guard, |entry| entry.facts.as_mut().unwrap()[30] ^= 1);
     assert_detected(guard, guard, |entry| entry.facts = None);
     // If the guard change is disguised, the first verdict that refers to the guard fails.
-    assert_detected(guard, verdict, |entry| entry.kind = Kind::AccessDenied);
+    assert_detected(guard, verdict, |entry| {
+        (entry.kind, entry.detail) = (
+            Kind::AccessDenied,
+            haltgate_audit::Detail::AccessDenied {
+                message: String::new(),
+                repeats: 0,
+                others: 0,
+            },
+        );
+    });
     assert_detected(0, 0, |entry| entry.facts = None);
     let without_facts = Vec::from_iter(chain.iter().map(|entry| Entry {
         facts: None,

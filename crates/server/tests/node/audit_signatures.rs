@@ -43,7 +43,10 @@ async fn entries_are_signed_only_on_request() {
                 sign,
             };
             let response = auditor.get_entry(request).await.unwrap().into_inner();
-            assert_eq!(response.entry.as_ref(), Some(expected));
+            let mut entry = response.entry.unwrap();
+            // A stream omits the two derived fields.
+            assert!(entry.detail.take().is_some() && entry.decoded_facts.take().is_some());
+            assert_eq!(&entry, expected);
         }
     }
     node.stop().await;

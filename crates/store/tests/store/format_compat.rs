@@ -39,7 +39,8 @@ async fn data_directories_of_earlier_binaries_open_and_replay() {
         let unpacked = Command::new("tar")
             .arg("-xzf")
             .arg(&archive)
-            .current_dir(dir.path())
+            .arg("-C")
+            .arg(dir.path())
             .status();
         assert!(unpacked.unwrap().success());
         let expected = fs::read_to_string(dir.path().join("expected")).unwrap();
