@@ -137,9 +137,11 @@ lint-proto:
 	  || { echo 'proto/$(PROTO_BASELINE) is out of date; run `make proto-baseline`' >&2; exit 1; }
 
 # rustdoc needs the metadata of every crate. With the two variables that `cargo clippy` sets, Cargo
-# reuses Clippy's metadata instead of checking the workspace again.
+# reuses Clippy's metadata instead of checking the workspace again. `--examples` selects the same
+# features as in Clippy's run.
 .PHONY: lint-rustdoc
 lint-rustdoc:
 	@RUSTC_WORKSPACE_WRAPPER=$$(rustc --print sysroot)/bin/clippy-driver \
 	  CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ \
-	  RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
+	  RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --keep-going \
+	  --lib --bin haltgate --bin authorize --examples

@@ -77,7 +77,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ),
 ];
 
-/// The meaning of each exit status, starting at 0. See [`crate::error::ExitStatus`].
+/// The meaning of each exit status, starting at 0. See [`haltgate_terminal::ExitStatus`].
 pub(super) const EXIT_STATUSES: [&str; 8] = [
     "The command succeeded, or the call was allowed",
     "The command failed or was rejected, or the call was denied",
