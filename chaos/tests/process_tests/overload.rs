@@ -99,8 +99,11 @@ fn kill_engage_responds_within_a_second_while_queues_are_full() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sustained_overload_sheds_calls_and_keeps_queue_short() {
+    // The rate is low so that the disks are the bottleneck. If the CPUs were, calls would wait in
+    // the connection, before the node can shed them.
+    let fsync = Duration::from_millis(300);
+    let waiting = Box::pin(overload_with_slow_disks(320, fsync, "deadline_ms = 5000")).await;
     // Without load shedding, the leader's queue would hold 512 calls of one identity.
-    let waiting = Box::pin(overload_with_slow_disks(800, "")).await;
     assert!(
         (32.0..256.0).contains(&waiting),
         "the average queue length was {waiting}, which is outside the expected range"
@@ -115,7 +118,12 @@ async fn measure_tenfold_overload() {
         println!("[limits] {limits}");
         println!(
             "{:.0} calls waited on average",
-            Box::pin(overload_with_slow_disks(3_600, limits)).await
+            Box::pin(overload_with_slow_disks(
+                3_600,
+                Duration::from_millis(120),
+                limits
+            ))
+            .await
         );
     }
 }
@@ -124,13 +132,13 @@ async fn measure_tenfold_overload() {
 const MEASURED_PERIOD: Duration = Duration::from_secs(4);
 const OPEN_LOOP_DURATION: Duration = Duration::from_secs(10);
 
-/// Sends `rate` calls per second to a leader that can handle about 360 per second, while another
-/// organization also makes calls. Returns the average number of waiting calls. By Little's law,
-/// that is the sum of the calls' latencies divided by the length of the measured period.
+/// Sends `rate` calls per second to a leader that decides about 45 in the time of one `fsync`,
+/// while another organization also makes calls. Returns the average number of waiting calls. By
+/// Little's law, that is the sum of the latencies divided by the length of the measured period.
 ///
 /// The test lowers the cluster's capacity by slowing the followers' disks, because one machine
 /// cannot generate enough load to overload the cluster tenfold otherwise.
-async fn overload_with_slow_disks(rate: u32, limits: &str) -> f64 {
+async fn overload_with_slow_disks(rate: u32, fsync: Duration, limits: &str) -> f64 {
     let cluster = Cluster::launch(
         3,
         &format!("[limits]\ncalls_per_second_per_session = 0\n{limits}\n"),
@@ -138,8 +146,7 @@ async fn overload_with_slow_disks(rate: u32, limits: &str) -> f64 {
     cluster.set_budget("org/acme", "1000.00");
     cluster.set_budget("org/globex", "1000.00");
     let leader = cluster.wait_for_leader();
-    let _slow =
-        [1, 2].map(|next| Strace::delay_syncs(&cluster, (leader + next) % 3, Duration::from_millis(120)));
+    let _slow = [1, 2].map(|next| Strace::delay_syncs(&cluster, (leader + next) % 3, fsync));
     // Run three activities concurrently: another organization's calls, which never end; a light
     // load followed by the flood; and one halt during the flood.
     let others = async {
@@ -152,7 +159,7 @@ async fn overload_with_slow_disks(rate: u32, limits: &str) -> f64 {
         println!("kill engage: {:?}", engage(&cluster, leader).await);
     };
     let baseline_then_flood = async {
-        let baseline = open_loop(&cluster, leader, 150).await;
+        let baseline = open_loop(&cluster, leader, 50).await;
         assert!(
             baseline.rejected.is_empty(),
             "calls were rejected before the overload: {:?}",
