@@ -10,6 +10,9 @@ CACHE := $(HOME)/.cache/haltgate
 export CARGO_TARGET_DIR ?= $(CACHE)/target
 export PATH := $(CACHE)/venv/bin:$(CACHE)/node/bin:$(HOME)/.cargo/bin:$(PATH)
 export UV_PYTHON_DOWNLOADS := never
+# Python caches its bytecode, and does so outside the work tree.
+unexport PYTHONDONTWRITEBYTECODE
+export PYTHONPYCACHEPREFIX := $(CACHE)/pycache
 
 # scripts/cargo runs Cargo with ccache, and with the prebuilt RocksDB if that is installed.
 CARGO := scripts/cargo
