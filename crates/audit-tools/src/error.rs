@@ -9,8 +9,9 @@ use haltgate_audit::ChainError;
 use haltgate_audit::verdict_replay::ReplayMismatch;
 use haltgate_client::OpenError;
 use haltgate_client::remote::RequestError;
+use haltgate_decision::Digest;
 use haltgate_http_client::{CaError, HttpError};
-use haltgate_store::{Location, ObjectStorageError};
+use haltgate_store::{Location, ObjectStorageError, StoreError};
 use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
 use haltgate_wire::ValidationError;
 use haltgate_wire::audit_export::MalformedFieldError;
@@ -37,6 +38,12 @@ pub enum ToolError {
     InvalidResponse(ValidationError),
     #[error(transparent)]
     Encode(serde_json::Error),
+    #[error(transparent)]
+    Decode(serde_json::Error),
+    #[error(transparent)]
+    MalformedField(MalformedFieldError),
+    #[error(transparent)]
+    InvalidState(Box<StoreError>),
     #[error(transparent)]
     ReadExport(io::Error),
     #[error(transparent)]
@@ -130,6 +137,20 @@ pub enum ToolError {
     },
     #[error("{path} is not the audit log of a restored cluster")]
     NotRestored { path: PathBuf },
+
+    // Single entries and their proofs.
+    #[error("{path} has no entry {sequence}")]
+    EntryNotInExport { path: PathBuf, sequence: u64 },
+    #[error("entry {sequence} is not in the checkpoint, which covers entries 1 to {size}")]
+    EntryNotInCheckpoint { sequence: u64, size: u64 },
+    #[error("the export does not contain the entries that the checkpoint covers")]
+    ExportLacksCheckpoint,
+    #[error("{path}: not a valid tlog-proof file")]
+    MalformedProof { path: PathBuf },
+    #[error("{path}: the entry is not included in the proof's checkpoint")]
+    ProofMismatch { path: PathBuf },
+
+    // Compliance reports.
     #[error("the query {id} names the unknown kind {kind}")]
     UnknownKind { id: String, kind: String },
     #[error("no report was written: {error}")]
@@ -201,6 +222,26 @@ pub enum ToolError {
     WitnessUnavailable { status: StatusCode, body: String },
     #[error("{status}: {body:.200}")]
     WitnessRejected { status: StatusCode, body: String },
+
+    // Backups.
+    #[error("{location} contains the backups of the cluster {stored}, but this is the cluster {current}")]
+    BackupsOfOtherCluster {
+        location: Location,
+        stored: String,
+        current: String,
+    },
+    #[error("this node's state is older than the backup {name} in {location}")]
+    StateOlderThanBackup { name: String, location: Location },
+    #[error("the backup {name} is dated in the future, so a restore would prefer it to a new backup")]
+    BackupInFuture { name: String },
+    #[error("the digest of the backup {name} is {digest}, which does not match --digest")]
+    DigestMismatch { name: String, digest: Digest },
+    #[error("the state of the backup {name} does not match its manifest")]
+    ManifestMismatch { name: String },
+    #[error("{error}")]
+    InBackupState { name: String, error: Box<ToolError> },
+    #[error("cannot verify the audit log of the backup {name}: {error}")]
+    InBackupLog { name: String, error: Box<ToolError> },
     #[error("the manifest of backup {name} is damaged: {error}")]
     MalformedManifestEntry {
         name: String,
@@ -248,6 +289,8 @@ impl ToolError {
             Self::Request(error) => Some(error),
             Self::InExport { error, .. }
             | Self::InArchive { error, .. }
+            | Self::InBackupState { error, .. }
+            | Self::InBackupLog { error, .. }
             | Self::NoReport { error }
             | Self::Witness { error, .. }
             | Self::SelectBackup { error } => Some(&**error),
@@ -264,6 +307,8 @@ impl Diagnostic for ToolError {
             | Self::WitnessSeed(_)
             | Self::InvalidKeyList { .. }
             | Self::ExportBeyondEnd { .. }
+            | Self::EntryNotInCheckpoint { .. }
+            | Self::BackupsOfOtherCluster { .. }
             | Self::NothingToVerify
             | Self::InvalidHex { .. }
             | Self::ExportIsDirectory { .. }
@@ -321,6 +366,16 @@ impl Diagnostic for ToolError {
             Self::TempFile { .. } => "set TMPDIR to a writable directory",
             Self::SelectBackup { .. } => "list the backups with --list, and select one with --backup",
             Self::CopyInterrupted { .. } => "run the backup again",
+            Self::BackupsOfOtherCluster { .. } => "give each cluster its own directory or prefix",
+            Self::StateOlderThanBackup { .. } => "restore that backup, or choose another location",
+            Self::BackupInFuture { .. } => {
+                "correct this machine's clock, or move that backup's two files elsewhere"
+            }
+            Self::ManifestMismatch { .. } => "select another backup with --backup",
+            Self::InBackupState { name, .. } => {
+                return Some(format!("select a backup other than {name} with --backup"));
+            }
+            Self::InBackupLog { .. } => "the state is intact, so you can restore it with --state-only",
             _ => return self.inner()?.hint(),
         };
         Some(hint.to_owned())

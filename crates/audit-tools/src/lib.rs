@@ -1,16 +1,17 @@
 //! The programs that work on audit logs outside a node: export, verification, compliance reports,
-//! witnesses and the copy of the log in a backup.
+//! witnesses, inclusion proofs and backups.
 //!
 //! The hashes, signatures and proofs themselves belong in `audit`, the format of segments in
-//! `store`, and command-line arguments in `cli`.
+//! `store`, restoring a data directory in `server`, and command-line arguments in `cli`.
 
 mod archive;
-pub mod backup_catalog;
-pub mod backup_log;
+pub mod backup;
 pub mod checkpoint;
 mod error;
 mod evidence;
+pub mod explain;
 mod export;
+pub mod inclusion_proof;
 pub mod report;
 mod stream;
 pub mod trust_anchors;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
 use haltgate_client::{Client, Credentials};
 use haltgate_decision::NanoUsd;
+use haltgate_doctor::Cluster;
 
 use crate::args::RemoteArgs;
 use crate::error::CliError;
@@ -49,6 +50,15 @@ impl RemoteArgs {
     /// Creates a client for the RPCs that an agent makes.
     pub fn agent_client(&self) -> Result<Client, CliError> {
         Ok(Client::open(&self.endpoints, &self.credentials())?.timeout(self.timeout))
+    }
+
+    /// Returns the options with which the health checks connect.
+    pub fn cluster(&self) -> Cluster {
+        Cluster {
+            endpoints: self.endpoints.clone(),
+            credentials: self.credentials(),
+            timeout: self.timeout,
+        }
     }
 
     pub fn credentials(&self) -> Credentials {

@@ -102,6 +102,7 @@ from_diagnostic! {
     haltgate_client::OpenError,
     haltgate_client::remote::RequestError,
     haltgate_demo::DemoError,
+    haltgate_doctor::QueryError,
     haltgate_kubernetes::KubernetesError,
     haltgate_coding_agents::run::RunError,
     haltgate_coding_agents::setup::SetupError,
@@ -117,18 +118,6 @@ from_diagnostic! {
 impl From<Status> for CliError {
     fn from(status: Status) -> Self {
         RequestError::from(status).into()
-    }
-}
-
-impl From<haltgate_audit::Error> for CliError {
-    fn from(error: haltgate_audit::Error) -> Self {
-        Self::failure(error)
-    }
-}
-
-impl From<haltgate_store::ObjectStorageError> for CliError {
-    fn from(error: haltgate_store::ObjectStorageError) -> Self {
-        haltgate_audit_tools::ToolError::from(error).into()
     }
 }
 

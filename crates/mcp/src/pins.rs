@@ -83,11 +83,32 @@ impl PinFile {
         pins.map_err(|cause| self.error(cause))
     }
 
+    /// Accepts the changes that match `tool` and `digest`, and returns the names of their tools. A
+    /// filter that is `None` matches every change.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or replaced.
+    pub fn accept(&self, tool: Option<&str>, digest: Option<&str>) -> Result<Vec<String>, PinError> {
+        self.update(|pins| {
+            let mut accepted = Vec::new();
+            for (pinned, pin) in pins {
+                if tool.is_none_or(|tool| tool == pinned)
+                    && digest.is_none_or(|digest| pin.change_digest().as_deref() == Some(digest))
+                    && let Some(changed) = pin.changed.take()
+                {
+                    pin.accepted = changed;
+                    accepted.push(pinned.clone());
+                }
+            }
+            accepted
+        })
+    }
+
     /// Applies `change` to the pins while other processes are locked out, and stores the result.
     ///
     /// # Errors
     /// Fails if the file cannot be read or replaced. It is then unchanged.
-    pub fn update<T>(&self, change: impl FnOnce(&mut Pins) -> T) -> Result<T, PinError> {
+    fn update<T>(&self, change: impl FnOnce(&mut Pins) -> T) -> Result<T, PinError> {
         let _lock = self.lock().map_err(|cause| self.error(cause))?;
         let before = self.read()?;
         let mut pins = before.clone();

@@ -212,8 +212,13 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "doctor",
+        &["coding-agents", "terminal", "client", "wire", "decision"],
+    ),
+    (
         "cli",
         &[
+            "doctor",
             "audit-tools",
             "apply",
             "pipeline",

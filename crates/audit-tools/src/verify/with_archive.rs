@@ -13,7 +13,7 @@ use haltgate_terminal::{file_error, progress};
 
 use super::{ExportChecker, Report, TrustedInputs, VERIFY_LABEL};
 use crate::archive::{ArchiveReader, Record};
-use crate::backup_catalog::BackupCatalog;
+use crate::backup::catalog::BackupCatalog;
 use crate::error::ToolError;
 
 pub(super) async fn verify(

@@ -238,17 +238,6 @@ fn warn_latched(scope: &str) {
     ));
 }
 
-/// Returns the agents and guards that are still blocked by a circuit breaker that an earlier
-/// session tripped.
-pub async fn latched(remote: &Remote) -> Result<Vec<String>, CliError> {
-    // The first page of the session list contains these scopes, so request the smallest page.
-    let request = admin::SessionsListRequest {
-        page_size: 1,
-        ..admin::SessionsListRequest::default()
-    };
-    Ok(remote.call(request).await?.latched)
-}
-
 /// Resets the circuit breaker of a session, an agent or a guard.
 async fn reset_circuit(reset: ResetCircuit, output: Output) -> Result<(), CliError> {
     let remote = reset.remote.connect()?;

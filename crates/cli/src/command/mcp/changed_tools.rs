@@ -67,20 +67,7 @@ fn print_difference(path: &str, old: Option<&Value>, new: Option<&Value>) {
 
 /// Accepts the change of `tool`, or all changes if it is `None`.
 pub fn accept(name: &str, tool: Option<&str>, digest: Option<&str>, output: Output) -> Result<(), CliError> {
-    let accepted = pin_file(name)?.update(|pins| {
-        let mut accepted = Vec::new();
-        for (pinned, pin) in pins {
-            if tool.is_none_or(|tool| tool == pinned)
-                && digest.is_none_or(|digest| pin.change_digest().as_deref() == Some(digest))
-                && let Some(changed) = pin.changed.take()
-            {
-                pin.accepted = changed;
-                accepted.push(pinned.clone());
-            }
-        }
-        accepted
-    });
-    let accepted = accepted.map_err(pin_error)?;
+    let accepted = pin_file(name)?.accept(tool, digest).map_err(pin_error)?;
     if accepted.is_empty() {
         return Err(
             CliError::failure(format!("the server `{name}` has no such change to accept")).with_hint(

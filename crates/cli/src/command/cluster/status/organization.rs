@@ -4,12 +4,14 @@
 //! the organization, using only the lists that each of its roles may read.
 
 use haltgate_client::remote::Remote;
+use haltgate_doctor::Problem;
+use haltgate_doctor::health::{halt_problem, latch_problem};
 use haltgate_terminal::output::{self, Style, outln};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1::{ApprovalStatus, SessionStatus};
 use serde_json::json;
 
-use super::{Problem, halt_problem, latch_problem};
+use super::print_problem;
 use crate::args::Output;
 use crate::command::budget;
 use crate::error::CliError;
@@ -71,7 +73,7 @@ pub async fn run(remote: &Remote, organization: &str, user: &str, output: Output
         false => (Style::Bad, "needs attention"),
     };
     output::headline(style, &format!("organization {organization}: {health}"));
-    problems.iter().for_each(Problem::print);
+    problems.iter().for_each(print_problem);
     outln!("");
     let fields = json!({
         "identity": user, "budget": account.map(budget::describe),

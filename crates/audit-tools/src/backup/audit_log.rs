@@ -12,8 +12,8 @@ use haltgate_terminal::progress;
 use haltgate_wire::proto::haltgate::audit::v1 as proto;
 use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 
+use super::catalog::Manifest;
 use crate::archive::{ArchiveReader, Record, segment_ranges};
-use crate::backup_catalog::Manifest;
 use crate::error::ToolError;
 use crate::stream::next_entry;
 

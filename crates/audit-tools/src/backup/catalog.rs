@@ -10,6 +10,7 @@
 //! by default.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 use futures::TryStreamExt as _;
 use haltgate_audit::Entry;
@@ -49,17 +50,17 @@ pub struct Manifest {
     #[serde(deserialize_with = "Option::deserialize")]
     pub first_sequence: Option<u64>,
     /// The entries up to `head_sequence` that had no seal, and therefore are not in a segment.
-    pub unsealed: Vec<EntryLine>,
+    pub(crate) unsealed: Vec<EntryLine>,
 }
 
 impl Manifest {
     /// Returns the last entry that the backup needs from the segments.
-    pub fn sealed_to(&self) -> u64 {
+    pub(crate) fn sealed_to(&self) -> u64 {
         let first_unsealed = self.unsealed.first();
         first_unsealed.map_or(self.head_sequence, |entry| entry.sequence.saturating_sub(1))
     }
 
-    pub fn unsealed_entries(&self) -> Result<Vec<Entry>, ToolError> {
+    pub(crate) fn unsealed_entries(&self) -> Result<Vec<Entry>, ToolError> {
         let entries: Result<_, _> = self.unsealed.iter().cloned().map(Entry::try_from).collect();
         entries.map_err(|error| ToolError::MalformedManifestEntry {
             name: self.name.clone(),
@@ -189,11 +190,11 @@ impl BackupCatalog {
         Ok(())
     }
 
-    /// Returns a local file with the state of a backup. If the state had to be downloaded, dropping
-    /// the result deletes the file.
-    pub async fn state_file(&self, name: &str) -> Result<Box<dyn AsRef<std::path::Path> + Send>, ToolError> {
+    /// Returns the local path of a backup's state. If the state had to be downloaded, this also
+    /// returns the temporary file, which is deleted when it is dropped.
+    pub async fn state_file(&self, name: &str) -> Result<(PathBuf, Option<NamedTempFile>), ToolError> {
         if let Location::Directory(dir) = self.storage.location() {
-            return Ok(Box::new(dir.join(PREFIX).join(format!("{name}{STATE}"))));
+            return Ok((dir.join(PREFIX).join(format!("{name}{STATE}")), None));
         }
         let mut file = self.temp_file()?;
         let object = self
@@ -208,7 +209,7 @@ impl BackupCatalog {
             std::io::Write::write_all(&mut bar.wrap_write(&mut file), &chunk)
                 .map_err(ToolError::WriteState)?;
         }
-        Ok(Box::new(file))
+        Ok((file.path().to_owned(), Some(file)))
     }
 
     /// Creates a private file for a state. `/tmp` is often small, so it is used only for a bucket.

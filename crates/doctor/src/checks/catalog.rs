@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use haltgate_client::remote::Remote;
+use haltgate_client::remote::{Remote, RequestError};
 use haltgate_coding_agents::SupportedAgent;
 use haltgate_decision::{ToolName, ToolPattern};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
@@ -13,13 +13,12 @@ use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use haltgate_wire::proto::haltgate::audit::v1::{AuditGetCheckpointRequest, AuditStreamRequest};
 
 use super::AUDIT_PAGE_SIZE;
-use crate::command::cluster::status::Problem;
-use crate::error::CliError;
+use crate::problem::Problem;
 
 const TOOLS_SHOWN_MAX: usize = 5;
 
 /// Compares the guards with the calls in the latest page of the audit log.
-pub async fn check(remote: &Remote, guards: &[admin::Guard]) -> Result<Vec<Problem>, CliError> {
+pub async fn check(remote: &Remote, guards: &[admin::Guard]) -> Result<Vec<Problem>, RequestError> {
     let response = remote.call(AuditGetCheckpointRequest::default()).await?;
     let size = response.checkpoint.unwrap_or_default().size;
     let latest = AuditStreamRequest {

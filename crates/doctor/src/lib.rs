@@ -1,0 +1,19 @@
+//! Finds the problems of a cluster, and suggests a command to fix each one.
+//!
+//! `haltgate status` shows the problems that [`health`] finds. `haltgate doctor` uses
+//! [`check_cluster`], which also checks credentials, guards and detectors.
+//!
+//! # What belongs here
+//!
+//! This crate has the read-only queries, and the rules and thresholds that make a condition a
+//! [`Problem`]. The warnings that a node reports about itself belong in `server`, the checks of
+//! hooks in `coding-agents`, and arguments and printing in `cli`.
+
+mod checks;
+mod connection;
+pub mod health;
+mod problem;
+
+pub use checks::check_cluster;
+pub use connection::{Cluster, QueryError};
+pub use problem::Problem;
