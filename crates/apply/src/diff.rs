@@ -12,6 +12,7 @@ use crate::state::{Settings, State};
 #[derive(Debug, Serialize)]
 pub struct Change {
     pub action: Action,
+    /// `budget`, `meter` or `guard`.
     pub kind: &'static str,
     pub name: String,
     pub before: Value,

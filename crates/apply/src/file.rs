@@ -245,14 +245,14 @@ fn parse_guard(scope: &GuardScope, config: &GuardConfig) -> Result<Guard, Valida
     }
     let guard = haltgate_wire::guard_config::guard(config).map_err(nested)?;
     // The parent may exist only in the cluster, so the plan checks it.
-    let alone = guard_order::command(
+    let without_parent = guard_order::command(
         scope,
         Guard {
             parent: None,
             ..guard.clone()
         },
     )?;
-    guard_order::write(&mut Overlay::over(&guard_rows(&State::new())), &[alone])?;
+    guard_order::write(&mut Overlay::over(&guard_rows(&State::new())), &[without_parent])?;
     Ok(guard)
 }
 

@@ -52,13 +52,13 @@ pub fn stages(
     let mut simulation = Simulation {
         old: &old,
         new,
-        now: Overlay::over(&old),
+        scheduled: Overlay::over(&old),
         scopes,
     };
     let mut stages = Vec::new();
     while !PutBundle::has_room_for(&pending) {
         let count = pending.len();
-        stages.extend(simulation.round(&mut pending)?);
+        stages.extend(simulation.schedule_safe_changes(&mut pending)?);
         if let Some(first) = pending.first().filter(|_| pending.len() == count) {
             let reason = format!(
                 "{count} guards must change together to keep every agent restricted, but at most \
@@ -133,7 +133,7 @@ pub fn required_signer(rows: &GuardRows, scope: &GuardScope) -> Result<Option<Gu
 struct Simulation<'a> {
     old: &'a GuardRows,
     new: Overlay<'a, GuardRows>,
-    now: Overlay<'a, GuardRows>,
+    scheduled: Overlay<'a, GuardRows>,
     /// The scopes whose paths must stay strict, by organization.
     scopes: BTreeMap<OrganizationId, BTreeSet<GuardScope>>,
 }
@@ -141,7 +141,7 @@ struct Simulation<'a> {
 impl Simulation<'_> {
     /// Schedules the pending changes that are safe now, and leaves the others in `pending`. Returns
     /// a stage for the default guard and the ceiling, and one for the organizations.
-    fn round(&mut self, pending: &mut Vec<PutGuard>) -> Result<[Stage; 2], ValidationError> {
+    fn schedule_safe_changes(&mut self, pending: &mut Vec<PutGuard>) -> Result<[Stage; 2], ValidationError> {
         let mut groups = BTreeMap::<_, Bundle>::new();
         for put in pending.drain(..) {
             groups
@@ -174,13 +174,13 @@ impl Simulation<'_> {
         Ok([cluster_wide, organizations])
     }
 
-    /// Writes a bundle if it is valid and safe, and returns whether it was.
+    /// Writes a bundle if it is valid and safe, and returns whether it was written.
     fn try_write(
         &mut self,
         organization: Option<&OrganizationId>,
         bundle: &[PutGuard],
     ) -> Result<bool, ValidationError> {
-        let mut candidate = Overlay::over(&self.now);
+        let mut candidate = Overlay::over(&self.scheduled);
         // A guard is invalid until its parent has been written.
         if write(&mut candidate, bundle).is_err() {
             return Ok(false);
@@ -194,7 +194,7 @@ impl Simulation<'_> {
                 return Ok(false);
             }
         }
-        write(&mut self.now, bundle)?;
+        write(&mut self.scheduled, bundle)?;
         Ok(true)
     }
 
@@ -236,21 +236,21 @@ impl Simulation<'_> {
         let Some(interim) = selectable_path(candidate, scope, named)? else {
             return Ok(true);
         };
-        let ends = [
+        let old_and_new = [
             selectable_path(self.old, scope, named)?,
             selectable_path(&self.new, scope, named)?,
         ];
-        let previous = selectable_path(&self.now, scope, named)?;
+        let previous = selectable_path(&self.scheduled, scope, named)?;
         // Comparing digests is much faster than comparing settings, and is usually sufficient.
-        Ok(ends
+        Ok(old_and_new
             .iter()
             .flatten()
             .chain(&previous)
             .any(|safe| safe.digest() == interim.digest())
-            || ends
+            || old_and_new
                 .iter()
                 .flatten()
-                .any(|end| is_at_least_as_strict(scope, &interim, end)))
+                .any(|safe| is_at_least_as_strict(scope, &interim, safe)))
     }
 }
 

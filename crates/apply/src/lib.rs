@@ -4,8 +4,9 @@
 //! A [`state::State`] comes from a [file](mod@file) or from a cluster. A [`plan::Plan`] has the
 //! admin commands that safely turn one state into another, and [`diff`] lists what they change.
 //!
-//! One atomic command for a whole file would delay verdicts and halts. Pruning never deletes an
-//! account, because removing and restoring a line would then reset its spending.
+//! A file is applied in many small commands, because one atomic command would delay verdicts and
+//! halts. Pruning never deletes an account, because removing it from the file and adding it again
+//! would then reset its spending.
 //!
 //! # What belongs here
 //!

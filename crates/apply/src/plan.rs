@@ -84,8 +84,8 @@ impl Plan {
 /// Keeps one tenant's policy keys from blocking the changes to all others. In `target`, such an
 /// organization keeps its guards and gets the stricter of its old and new accounts.
 ///
-/// If `default` or `ceiling` changes, a restriction may be moving to the organization's guards, so
-/// it is skipped only if it is suspended.
+/// If `default` or `ceiling` changes, a restriction may be moving to the organization's guards. The
+/// whole plan then fails, unless the organization is suspended.
 fn skip_blocked_organizations(
     current: &State,
     target: &mut State,
@@ -127,8 +127,8 @@ fn skip_blocked_organizations(
     Ok(blocked.into_values().collect())
 }
 
-/// Returns the commands that remove a tenant's meters whose names the file uses for meters with
-/// another unit, period or time zone.
+/// Returns the commands that remove a tenant's meter if the file redefines it with another unit,
+/// period or time zone.
 fn remove_incompatible_meters(scope: &GuardScope, old: &Settings, new: &Settings) -> Vec<Step> {
     let is_incompatible = |name: &&String| {
         let [old, new] = [old, new].map(|side| side.meters.get(*name).map(Meter::fixed_settings));
@@ -195,7 +195,7 @@ fn target(current: &State, declared: &State, prune: bool) -> Result<State, Valid
             return Err(missing_budget(scope));
         }
     }
-    follow_guard_budgets(&mut target, declared)?;
+    set_limits_from_guards(&mut target, declared)?;
     if prune {
         prune_limits(&mut target, declared)?;
     }
@@ -204,7 +204,7 @@ fn target(current: &State, declared: &State, prune: bool) -> Result<State, Valid
 
 /// Sets the limit of each account for which the file has a guard with `budget_usd`, but no `budget`.
 /// The cluster uses `budget_usd` only to open an account, so a changed value would have no effect.
-fn follow_guard_budgets(target: &mut State, declared: &State) -> Result<(), ValidationError> {
+fn set_limits_from_guards(target: &mut State, declared: &State) -> Result<(), ValidationError> {
     let rows = guard_rows(target);
     for (scope, settings) in target {
         let new = declared.get(scope).filter(|new| new.limit.is_none());

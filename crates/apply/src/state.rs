@@ -24,15 +24,16 @@ pub struct Settings {
     /// Whether the account is an allocation. It then has no `limit`, because that cannot be set.
     pub(crate) is_allocation: bool,
     pub(crate) meters: BTreeMap<String, Meter>,
-    /// The names of the meters that the organization set itself, and could therefore remove. It is
-    /// empty unless a cluster-wide user has read the state.
+    /// The names of the meters that the tenant (the organization) set itself, and could therefore
+    /// remove. It is empty unless a cluster-wide user has read the state.
     pub(crate) tenant_meters: BTreeSet<String>,
     pub(crate) guard: Option<Guard>,
 }
 
 impl Settings {
-    /// Returns these settings without the tenant's meters that `new` takes over. They count as new
-    /// meters, because only a command from a cluster-wide user protects them from the tenant.
+    /// Returns these settings without the tenant's meters that `new` replaces. The plan must write
+    /// those even if they are unchanged, because the tenant can remove a meter until a cluster-wide
+    /// user has written it.
     pub(crate) fn without_replaced_meters(&self, new: &Self) -> Self {
         let mut settings = self.clone();
         for name in self.tenant_meters.difference(&new.tenant_meters) {
@@ -66,7 +67,7 @@ pub fn from_messages(
             continue;
         }
         let scope = parse_scope(&account.scope)?;
-        let has_owners = is_cluster_wide && matches!(scope, GuardScope::Organization(_));
+        let tracks_tenant_meters = is_cluster_wide && matches!(scope, GuardScope::Organization(_));
         let settings = state.entry(scope).or_default();
         settings.is_allocation = !account.allocated_from.is_empty();
         settings.limit = (!settings.is_allocation).then_some(match account.limit {
@@ -76,7 +77,7 @@ pub fn from_messages(
         });
         for state in &account.meters {
             let Some(message) = &state.meter else { continue };
-            if has_owners && !state.by_cluster_operator {
+            if tracks_tenant_meters && !state.by_cluster_operator {
                 settings.tenant_meters.insert(message.name.clone());
             }
             let meter = meter::read(message).map_err(|error| error.nested_in(&account.scope))?;
@@ -103,7 +104,7 @@ pub(crate) fn guard_rows(state: &State) -> BTreeMap<Key, Row> {
     )
 }
 
-/// Returns the path in the file of a key of a scope, or of the scope itself if `key` is empty.
+/// Returns a path such as `organizations.acme.budget`. An empty `key` gives the scope's table.
 pub(crate) fn field_path(scope: &GuardScope, key: &str) -> String {
     let table = match scope {
         GuardScope::Organization(organization) => format!("organizations.{organization}"),

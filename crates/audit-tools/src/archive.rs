@@ -23,8 +23,8 @@ pub struct ArchiveReader {
     chain_id: String,
     /// The segments that have not been read, ordered by their first entry.
     unread: VecDeque<EntryRange>,
-    /// The segment that reaches furthest so far. Because of the order, it contains every entry that
-    /// a later segment repeats.
+    /// The segment with the highest entry that has been read. Segments are read in order, so it
+    /// contains every entry that a later segment repeats.
     furthest: Segment,
     /// The first entry that has not been added to `records`.
     next: u64,
@@ -67,7 +67,7 @@ impl ArchiveReader {
 
     async fn load(&mut self, range: EntryRange) -> Result<(), ToolError> {
         if range.from > self.next {
-            return Err(self.missing_until(range.from));
+            return Err(self.missing_segment_error(range.from));
         }
         let segment = self.storage.get_segment(&self.chain_id, range).await?;
         if let Some(EntryRange { from, to }) = self.furthest.range() {
@@ -97,7 +97,7 @@ impl ArchiveReader {
     }
 
     /// Returns the error for the gap between the segments read so far and the entry `until`.
-    pub fn missing_until(&self, until: u64) -> ToolError {
+    pub fn missing_segment_error(&self, until: u64) -> ToolError {
         let (from, to, location) = (self.next, until.saturating_sub(1), self.storage.location());
         ToolError::MissingSegment {
             location: location.to_owned(),

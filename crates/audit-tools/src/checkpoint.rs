@@ -31,7 +31,7 @@ const ATTEMPTS_MAX: usize = 4;
 
 /// A checkpoint whose signatures have been verified.
 #[derive(Debug)]
-pub struct Signed {
+pub struct VerifiedCheckpoint {
     pub checkpoint: Checkpoint,
     /// The IDs of the nodes' keys that signed it.
     pub key_ids: Vec<String>,
@@ -40,13 +40,13 @@ pub struct Signed {
 }
 
 /// Verifies a checkpoint, submits it to each witness's URL and updates the cache file. `show`
-/// receives the checkpoint even if this then fails because of a witness.
+/// receives the checkpoint even if a witness rejects it or is unreachable.
 pub async fn collect_signatures(
     remote: &Remote,
     mut checkpoint: Checkpoint,
     witnesses: Vec<(&str, WitnessKey)>,
     cache_file: Option<&Path>,
-    show: impl FnOnce(Signed),
+    show: impl FnOnce(VerifiedCheckpoint),
 ) -> Result<(), ToolError> {
     let mut keys = haltgate_audit::KeyRing::default();
     for key in remote.signing_keys().await? {
@@ -85,7 +85,7 @@ pub async fn collect_signatures(
     }
     // Show the checkpoint even if a witness rejected it. Together with the witness's own
     // checkpoint, it is evidence of a fork.
-    show(Signed {
+    show(VerifiedCheckpoint {
         checkpoint,
         key_ids,
         verifier_keys,
@@ -108,7 +108,7 @@ pub async fn fetch(remote: &Remote, size: u64) -> Result<Checkpoint, ToolError> 
     let response = remote.call(proto::AuditGetCheckpointRequest { size }).await?;
     let checkpoint = Checkpoint::parse(&response.checkpoint.unwrap_or_default().note)?;
     if size != 0 && size != checkpoint.size {
-        return Err(ToolError::CheckpointSize);
+        return Err(ToolError::WrongCheckpointSize);
     }
     Ok(checkpoint)
 }
@@ -142,8 +142,8 @@ pub async fn fetch_cosigned(
     // checkpoint of that size. That node is removed from the list, and the rest are asked to sign.
     nodes.sort_by_key(|(.., size)| std::cmp::Reverse(*size));
     let longest = nodes.first().map(|(endpoint, _, size)| (*endpoint, *size));
-    let too_few = || ToolError::NoMajority;
-    let (shortest, remote, _) = nodes.pop().ok_or_else(too_few)?;
+    let no_majority = || ToolError::NoMajority;
+    let (shortest, remote, _) = nodes.pop().ok_or_else(no_majority)?;
     let mut retries_left = 1..ATTEMPTS_MAX;
     loop {
         let mut checkpoint = fetch(&remote, 0).await?;
@@ -181,7 +181,9 @@ pub async fn fetch_cosigned(
                 warn_unsigned(endpoint, error);
             }
             let is_majority = nodes.len() + 1 - missing.len() > endpoints.len() / 2;
-            return is_majority.then_some((remote, checkpoint)).ok_or_else(too_few);
+            return is_majority
+                .then_some((remote, checkpoint))
+                .ok_or_else(no_majority);
         }
     }
 }

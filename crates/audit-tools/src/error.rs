@@ -17,9 +17,10 @@ use haltgate_wire::ValidationError;
 use haltgate_wire::audit_export::MalformedFieldError;
 use tonic::Status;
 
-/// The reason why an audit log could not be read, stored, verified or witnessed.
+/// The reason why an audit log or a backup could not be read, stored, verified or witnessed.
 #[derive(Debug, thiserror::Error)]
 pub enum ToolError {
+    // Errors from other crates.
     #[error(transparent)]
     File(#[from] FileError),
     #[error(transparent)]
@@ -56,6 +57,8 @@ pub enum ToolError {
     HttpClient(CaError),
     #[error(transparent)]
     WitnessSeed(Box<dyn std::error::Error + Send + Sync>),
+
+    // Exports, archives and their verification.
     #[error("{path}: not a valid list of signing keys: {reason}")]
     InvalidKeyList { path: PathBuf, reason: String },
     #[error("this certificate can read only its own organization's audit entries")]
@@ -96,12 +99,12 @@ pub enum ToolError {
         error: MalformedFieldError,
     },
     #[error(
-        "line {seal}: the seal (the signature of a range of entries) does not directly follow \
+        "line {line}: the seal (the signature of a range of entries) does not directly follow \
          the last entry that it signs"
     )]
-    MisplacedSeal { seal: u64 },
+    MisplacedSeal { line: u64 },
     #[error("entry {sequence}: {reason}")]
-    SignedCommand { sequence: u64, reason: String },
+    InvalidSignedCommand { sequence: u64, reason: String },
     #[error("key {id} is registered in the chain but has no matching key line")]
     MissingKeyLine { id: String },
     #[error("key {id} has a key line but is not registered in the chain")]
@@ -144,7 +147,7 @@ pub enum ToolError {
     #[error("entry {sequence} is not in the checkpoint, which covers entries 1 to {size}")]
     EntryNotInCheckpoint { sequence: u64, size: u64 },
     #[error("the export does not contain the entries that the checkpoint covers")]
-    ExportLacksCheckpoint,
+    CheckpointEntriesMissing,
     #[error("{path}: not a valid tlog-proof file")]
     MalformedProof { path: PathBuf },
     #[error("{path}: the entry is not included in the proof's checkpoint")]
@@ -155,6 +158,8 @@ pub enum ToolError {
     UnknownKind { id: String, kind: String },
     #[error("no report was written: {error}")]
     NoReport { error: Box<ToolError> },
+
+    // Checkpoints and witnesses.
     #[error("{url} returned no checkpoint for chain {chain} (HTTP status {status})")]
     NoWitnessedCheckpoint {
         url: String,
@@ -177,7 +182,7 @@ pub enum ToolError {
     #[error("witness {name}: {error}")]
     Witness { name: String, error: Box<ToolError> },
     #[error("the node returned a checkpoint of a different size than requested")]
-    CheckpointSize,
+    WrongCheckpointSize,
     #[error("the checkpoint was not signed by a majority of the nodes in --endpoints")]
     NoMajority,
     #[error(
@@ -274,7 +279,7 @@ pub enum ToolError {
     #[error("the stored audit log does not match the state, which ends at entry {head}")]
     StateMismatch { head: u64 },
     #[error("audit entry {sequence}: {error}")]
-    StoredEntry {
+    InvalidStoredEntry {
         sequence: u64,
         error: haltgate_audit::Error,
     },

@@ -24,7 +24,7 @@ const EXPORT_LABEL: &str = "Exporting the audit log";
 pub async fn export(remote: &Remote, path: &Path, first: u64) -> Result<u64, ToolError> {
     let size = match checkpoint::fetch(remote, 0).await {
         Ok(checkpoint) => checkpoint.size,
-        Err(error) => unsigned_size(remote).await.ok_or(error)?,
+        Err(error) => size_from_status(remote).await.ok_or(error)?,
     };
     if first > size {
         return Err(ToolError::ExportBeyondEnd { first, size });
@@ -52,7 +52,7 @@ pub async fn export(remote: &Remote, path: &Path, first: u64) -> Result<u64, Too
             seal_deadline = Instant::now() + remote.timeout;
         }
         export.push(item)?;
-        bar.set_position(export.entries.min(size));
+        bar.set_position(export.received.min(size));
     }
     let sealed = export.sealed;
     if sealed == skipped {
@@ -84,7 +84,7 @@ struct Export<'p> {
     /// Entries that are buffered until their seal (the signature that covers them) arrives.
     unsealed: VecDeque<Entry>,
     /// The last entry that has been received.
-    entries: u64,
+    received: u64,
     /// The last entry that a seal covers.
     sealed: u64,
 }
@@ -96,7 +96,7 @@ impl<'p> Export<'p> {
             path,
             file: AtomicFile::create(path).map_err(file_error(path))?,
             unsealed: VecDeque::new(),
-            entries: skipped,
+            received: skipped,
             sealed: skipped,
         })
     }
@@ -105,8 +105,8 @@ impl<'p> Export<'p> {
     fn push(&mut self, item: proto::AuditStreamResponse) -> Result<(), ToolError> {
         match item.item {
             Some(Item::Entry(message)) => {
-                let entry = next_entry(&message, self.entries)?;
-                self.entries = entry.sequence;
+                let entry = next_entry(&message, self.received)?;
+                self.received = entry.sequence;
                 self.unsealed.push_back(entry);
             }
             Some(Item::Seal(message)) => {
@@ -140,7 +140,7 @@ impl<'p> Export<'p> {
 
 /// Returns the length of the audit log if the cluster has a leader. This is the fallback when no
 /// node can sign a checkpoint.
-async fn unsigned_size(remote: &Remote) -> Option<u64> {
+async fn size_from_status(remote: &Remote) -> Option<u64> {
     let status = remote.status().await.ok()?;
     let head = status.chain_head.filter(|_| status.leader_id != 0)?;
     Some(head.sequence)

@@ -57,7 +57,7 @@ pub fn prove(export: &Path, sequence: u64, checkpoint: Checkpoint) -> Result<Inc
     }
     let hashes = prover
         .proof(&checkpoint.root)
-        .ok_or_else(|| invalid(ToolError::ExportLacksCheckpoint))?;
+        .ok_or_else(|| invalid(ToolError::CheckpointEntriesMissing))?;
     Ok(Inclusion {
         extra: entry_json.into_bytes(),
         index,

@@ -1,6 +1,6 @@
 //! Lists the audit entries that are evidence for a framework's controls.
 //!
-//! The controls and their queries are the data files in this crate's `reports`. Evidence is
+//! The controls and their queries are the data files in `crates/audit-tools/reports`. Evidence is
 //! collected during verification, so the report describes exactly the bytes that were verified.
 //!
 //! Redaction leaves out all free text instead of searching it for names.
@@ -13,9 +13,9 @@ use haltgate_store::Location;
 use haltgate_terminal::output;
 use serde::{Deserialize, Serialize};
 
-use super::evidence::{Collector, Evidence};
-use super::verify::{self, Verification};
 use crate::error::ToolError;
+use crate::evidence::{Collector, Evidence};
+use crate::verify::{self, Verification};
 
 const DISCLAIMER: &str = "This report lists audit log entries that may serve as evidence for selected controls. It \
     does not state that any control is met, or that an organization or system is compliant. It covers only the \
@@ -106,7 +106,7 @@ pub async fn build(options: &Options) -> Result<Report, ToolError> {
         file: options.export.clone(),
         archive: options.archive.clone(),
         from: options.first_entry,
-        keys: options.keys.clone(),
+        keys_file: options.keys.clone(),
         checkpoint: options.checkpoint.clone(),
         self_signed_ok: options.self_signed_ok,
         replay: options.first_entry.is_none(),

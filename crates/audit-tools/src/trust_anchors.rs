@@ -8,9 +8,9 @@ use std::path::Path;
 
 use haltgate_audit::{Checkpoint, KeyRing, WitnessKey};
 use haltgate_terminal::{file_error, input_file, output};
+use haltgate_wire::audit_export::{KeyLine, unhex_array};
 
 use crate::error::ToolError;
-use haltgate_wire::audit_export::{KeyLine, unhex_array};
 
 /// Reads the output of `audit key list --output json`.
 pub fn keys(path: &Path) -> Result<KeyRing, ToolError> {

@@ -20,22 +20,22 @@ use haltgate_decision::hex;
 use haltgate_state_machine::signed_command::SignedCommandVerifier;
 use haltgate_store::Location;
 use haltgate_terminal::{file_error, output, progress};
+use haltgate_wire::audit_export::{KeyLine, Line, unhex_array};
 use serde_json::{Value, json};
 
-use self::restore_link::Restores;
+use self::restore_link::RestoreLinks;
 use crate::archive::Record;
 use crate::error::ToolError;
 use crate::evidence::Collector;
 use crate::export::key_lines;
 use crate::trust_anchors::{self, Cosignature};
-use haltgate_wire::audit_export::{KeyLine, Line, unhex_array};
 
 mod restore_link;
 mod with_archive;
 
 const VERIFY_LABEL: &str = "Verifying the audit log";
 /// The maximum length of a line in bytes. The longest line is an entry that contains a guard.
-const LINE_MAX: u64 = 4 << 20;
+const LINE_BYTES_MAX: u64 = 4 << 20;
 
 /// A public key and, if it was retired, the last entry that it may sign.
 type TrustedKey = ([u8; 32], Option<u64>);
@@ -61,11 +61,11 @@ pub struct TrustedInputs {
 }
 
 /// The result of a successful integrity check.
-struct Report {
+struct IntegrityReport {
     verified: Verified,
     /// The counts of signed and unsigned admin commands, or `None` for a partial log.
     commands: Option<SignedCommandVerifier>,
-    restores: Restores,
+    restores: RestoreLinks,
     /// The last entry in the archive, or `None` without `--archive`.
     archived_to: Option<u64>,
     /// The result of recomputing the verdicts, or `None` without `--replay`.
@@ -79,10 +79,10 @@ pub struct Options {
     pub file: Option<PathBuf>,
     pub archive: Option<Location>,
     pub from: Option<u64>,
-    pub keys: Option<PathBuf>,
-    pub key: Vec<String>,
+    pub keys_file: Option<PathBuf>,
+    pub public_keys: Vec<String>,
     pub checkpoint: Option<PathBuf>,
-    pub witness_key: Vec<WitnessKey>,
+    pub witness_keys: Vec<WitnessKey>,
     pub allow_unwitnessed: bool,
     pub genesis: Option<String>,
     pub chain: Option<String>,
@@ -99,8 +99,8 @@ pub struct Summary {
     pub text: String,
 }
 
-/// Verifies a log. `show` receives the summary once the integrity is verified, even if this then
-/// fails because the trust anchors do not cover the log.
+/// Verifies a log. If its integrity is intact, `show` receives the summary. The function can still
+/// fail afterward, if the trust anchors do not cover the log.
 pub async fn run(options: &Options, show: impl FnOnce(Summary)) -> Result<(), ToolError> {
     let trusted = TrustedInputs::read(options)?;
     let report = check(options, &trusted, Collector::default()).await?;
@@ -124,7 +124,7 @@ pub async fn run(options: &Options, show: impl FnOnce(Summary)) -> Result<(), To
 
 /// What a compliance report states about the verification of its export.
 #[derive(Debug, serde::Serialize)]
-pub(super) struct Verification {
+pub(crate) struct Verification {
     pub chain_id: String,
     pub first: u64,
     pub last: u64,
@@ -134,7 +134,7 @@ pub(super) struct Verification {
 }
 
 /// Verifies a log and passes its entries to `evidence`, which is returned only if the log is valid.
-pub(super) async fn collect_evidence(
+pub(crate) async fn collect_evidence(
     options: &Options,
     evidence: Collector,
 ) -> Result<(Verification, Collector), ToolError> {
@@ -158,7 +158,11 @@ pub(super) async fn collect_evidence(
 }
 
 /// Checks the integrity of the export and the archive that `options` name.
-async fn check(options: &Options, trusted: &TrustedInputs, evidence: Collector) -> Result<Report, ToolError> {
+async fn check(
+    options: &Options,
+    trusted: &TrustedInputs,
+    evidence: Collector,
+) -> Result<IntegrityReport, ToolError> {
     let unsealed = if options.allow_unsealed {
         Unsealed::Allow
     } else {
@@ -166,7 +170,7 @@ async fn check(options: &Options, trusted: &TrustedInputs, evidence: Collector) 
     };
     let mut checker = ExportChecker::new(trusted, options.replay)?;
     checker.evidence = evidence;
-    checker.restores = Restores::new(options.restored_as.as_deref())?;
+    checker.restores = RestoreLinks::new(options.restored_as.as_deref())?;
     let report = match (&options.archive, options.file.as_deref()) {
         (Some(archive), file) => with_archive::verify(archive, file, trusted, checker, unsealed).await?,
         (None, Some(file)) => verify_file(file, checker, unsealed)?,
@@ -200,10 +204,10 @@ impl TrustedInputs {
             keys_source: "the command line".to_owned(),
             ..Self::default()
         };
-        for key in &options.key {
+        for key in &options.public_keys {
             trusted.keys.push((parse_hex(key, "--key")?, None));
         }
-        if let Some(path) = &options.keys {
+        if let Some(path) = &options.keys_file {
             for key in trust_anchors::keys(path)?.iter() {
                 trusted.keys.push((key.public, key.retired_at));
             }
@@ -214,7 +218,7 @@ impl TrustedInputs {
         }
         if let Some(path) = &options.checkpoint {
             let checkpoint = trust_anchors::checkpoint(path)?;
-            trusted.witnesses = trust_anchors::verify_cosignatures(&checkpoint, &options.witness_key)?;
+            trusted.witnesses = trust_anchors::verify_cosignatures(&checkpoint, &options.witness_keys)?;
             trusted.checkpoint = Some(checkpoint);
             trusted.checkpoint_source = path.display().to_string();
         }
@@ -267,7 +271,11 @@ pub fn verify(path: &Path, trusted: &TrustedInputs, unsealed: Unsealed) -> Resul
     Ok(verify_file(path, ExportChecker::new(trusted, false)?, unsealed)?.verified)
 }
 
-fn verify_file(path: &Path, checker: ExportChecker, unsealed: Unsealed) -> Result<Report, ToolError> {
+fn verify_file(
+    path: &Path,
+    checker: ExportChecker,
+    unsealed: Unsealed,
+) -> Result<IntegrityReport, ToolError> {
     if path.is_dir() {
         return Err(ToolError::ExportIsDirectory {
             path: path.to_owned(),
@@ -298,7 +306,7 @@ struct ExportChecker {
     /// altered entry also fails other checks. A partial log has no verifier, because it lacks the
     /// entries that define the command-signing CAs.
     commands: Result<Option<SignedCommandVerifier>, (u64, String)>,
-    restores: Restores,
+    restores: RestoreLinks,
     /// The number of lines that have been read.
     line_number: u64,
     /// The sequence number of the last entry that has been read.
@@ -321,7 +329,7 @@ impl ExportChecker {
             replayer: replay.then(Replayer::default),
             evidence: Collector::default(),
             commands: Ok(trusted.from.is_none().then(SignedCommandVerifier::default)),
-            restores: Restores::default(),
+            restores: RestoreLinks::default(),
             keys_as_of: u64::MAX,
             line_number: 0,
             last_sequence: 0,
@@ -331,7 +339,7 @@ impl ExportChecker {
     }
 
     /// Verifies all lines of an export. An error identifies the line or entry that is invalid.
-    fn read_all(mut self, lines: impl BufRead, unsealed: Unsealed) -> Result<Report, ToolError> {
+    fn read_all(mut self, lines: impl BufRead, unsealed: Unsealed) -> Result<IntegrityReport, ToolError> {
         self.check_lines(lines)?;
         self.finish(unsealed)
     }
@@ -347,7 +355,7 @@ impl ExportChecker {
     fn read_record(&mut self, lines: &mut impl BufRead) -> Result<Option<Record>, ToolError> {
         loop {
             let mut line = String::new();
-            let length = lines.by_ref().take(LINE_MAX).read_line(&mut line);
+            let length = lines.by_ref().take(LINE_BYTES_MAX).read_line(&mut line);
             if length.map_err(ToolError::ReadExport)? == 0 {
                 return Ok(None);
             }
@@ -404,11 +412,11 @@ impl ExportChecker {
     }
 
     /// Runs the checks that need the whole file, and returns the report.
-    fn finish(mut self, unsealed: Unsealed) -> Result<Report, ToolError> {
+    fn finish(mut self, unsealed: Unsealed) -> Result<IntegrityReport, ToolError> {
         let verified = self.verifier.finish(unsealed)?;
         // If the file has no key lines, `check_key_lines` reports that instead.
-        if let Some(seal) = self.misplaced_seal.filter(|_| !self.keys.is_empty()) {
-            return Err(ToolError::MisplacedSeal { seal });
+        if let Some(line) = self.misplaced_seal.filter(|_| !self.keys.is_empty()) {
+            return Err(ToolError::MisplacedSeal { line });
         }
         // A partial log cannot confirm the registrations that precede it.
         self.keys
@@ -416,14 +424,14 @@ impl ExportChecker {
         check_key_lines(&key_lines(verified.ring.iter(), self.keys_as_of), &self.keys)?;
         self.restores.check_link()?;
         let replayed = self.replayer.map(Replayer::finish).transpose();
-        Ok(Report {
+        Ok(IntegrityReport {
             verified,
             restores: self.restores,
             evidence: self.evidence,
             archived_to: None,
             commands: self
                 .commands
-                .map_err(|(sequence, reason)| ToolError::SignedCommand { sequence, reason })?,
+                .map_err(|(sequence, reason)| ToolError::InvalidSignedCommand { sequence, reason })?,
             replayed: replayed?,
         })
     }
@@ -468,7 +476,7 @@ fn not_witnessed(verified: &Verified, trusted: &TrustedInputs) -> Option<String>
 }
 
 /// Returns the lines of the text report.
-fn describe(report: &Report, trusted: &TrustedInputs) -> Vec<String> {
+fn describe(report: &IntegrityReport, trusted: &TrustedInputs) -> Vec<String> {
     let (keys, checkpoint) = (&trusted.keys_source, &trusted.checkpoint_source);
     let verified = &report.verified;
     let (first, last, unsealed) = (verified.first, verified.last, verified.unsealed);
@@ -522,7 +530,7 @@ fn describe(report: &Report, trusted: &TrustedInputs) -> Vec<String> {
     lines
 }
 
-fn report_json(report: &Report, trusted: &TrustedInputs) -> Value {
+fn report_json(report: &IntegrityReport, trusted: &TrustedInputs) -> Value {
     let (keys, checkpoint) = (&trusted.keys_source, &trusted.checkpoint_source);
     let verified = &report.verified;
     let anchors = verified.anchored.anchors.iter().map(|(anchor, to)| match anchor {

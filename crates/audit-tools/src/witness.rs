@@ -47,14 +47,14 @@ pub struct Options {
 
 /// The latest checkpoint of a witness.
 #[derive(Debug)]
-pub struct Latest {
+pub struct LatestCheckpoint {
     pub size: u64,
     pub note: String,
     pub witnesses: Vec<Cosignature>,
 }
 
 /// Fetches a witness's latest checkpoint of a chain, and verifies its co-signature.
-pub async fn latest(url: &str, chain: &str, witness_key: WitnessKey) -> Result<Latest, ToolError> {
+pub async fn latest(url: &str, chain: &str, witness_key: WitnessKey) -> Result<LatestCheckpoint, ToolError> {
     let (status, note) = send_request(url, &latest_checkpoint_path(chain), None).await?;
     let parsed = Checkpoint::parse(&note).ok();
     let Some(checkpoint) = parsed.filter(|checkpoint| checkpoint.chain_id == chain) else {
@@ -65,7 +65,7 @@ pub async fn latest(url: &str, chain: &str, witness_key: WitnessKey) -> Result<L
         });
     };
     let witnesses = trust_anchors::verify_cosignatures(&checkpoint, &[witness_key])?;
-    Ok(Latest {
+    Ok(LatestCheckpoint {
         size: checkpoint.size,
         note,
         witnesses,

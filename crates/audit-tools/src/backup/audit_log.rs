@@ -35,7 +35,8 @@ pub async fn copy(
     backup: &Backup,
 ) -> Result<CopyResult, ToolError> {
     let (head, mut available) = (&backup.head, backup.first_sequence);
-    // This node may have entries that another node has discarded. Asking for them needs a quorum.
+    // This node may still have entries that another node has discarded. The request for its first
+    // entry fails without a quorum, and the value in the state is then used.
     if available > 1
         && let Ok(response) = remote.call(proto::AuditListKeysRequest {}).await
     {
@@ -158,7 +159,7 @@ pub async fn verify(
         .as_ref()
         .map_or(from.saturating_sub(1), |last| last.sequence);
     if stored_to < sealed_to {
-        return Err(reader.missing_until(sealed_to.saturating_add(1)));
+        return Err(reader.missing_segment_error(sealed_to.saturating_add(1)));
     }
     for entry in manifest
         .unsealed_entries()?
@@ -187,7 +188,7 @@ impl LinkChecker<'_> {
             .as_ref()
             .is_some_and(|last| !chain::follows(last, entry))
         {
-            return Err(ToolError::StoredEntry {
+            return Err(ToolError::InvalidStoredEntry {
                 sequence: entry.sequence,
                 error: haltgate_audit::Error::Unlinked,
             });

@@ -27,8 +27,8 @@ use tokio::io::AsyncWriteExt as _;
 use crate::error::ToolError;
 
 const PREFIX: &str = "backups";
-const MANIFEST: &str = ".json";
-const STATE: &str = ".state";
+const MANIFEST_SUFFIX: &str = ".json";
+const STATE_SUFFIX: &str = ".state";
 /// The size limit of a manifest, which allows for about 200,000 unsealed entries.
 const MANIFEST_BYTES_MAX: u64 = 256 << 20;
 /// The number of 10 MiB parts of a state that are uploaded at once, which bounds the memory.
@@ -91,7 +91,7 @@ impl BackupCatalog {
     /// Returns all manifests, oldest first. It warns about those that cannot be read.
     pub async fn manifests(&self) -> Vec<Manifest> {
         let mut manifests = Vec::new();
-        for name in self.names(MANIFEST) {
+        for name in self.names(MANIFEST_SUFFIX) {
             match self.manifest(name).await {
                 Ok(manifest) => manifests.push(manifest),
                 Err(error) => output::warning(&error.to_string()),
@@ -104,13 +104,16 @@ impl BackupCatalog {
     /// which could lack a halt or a revocation.
     pub async fn select(&self, name: Option<&str>) -> Result<Manifest, ToolError> {
         let location = self.storage.location();
-        let newest = self.names(MANIFEST).pop().max(self.names(STATE).pop());
+        let newest = self
+            .names(MANIFEST_SUFFIX)
+            .pop()
+            .max(self.names(STATE_SUFFIX).pop());
         let Some(name) = name.or(newest) else {
             return Err(ToolError::NoBackups {
                 location: location.to_owned(),
             });
         };
-        let found = match [MANIFEST, STATE].map(|suffix| self.names(suffix).contains(&name)) {
+        let found = match [MANIFEST_SUFFIX, STATE_SUFFIX].map(|suffix| self.names(suffix).contains(&name)) {
             [true, true] => self.manifest(name).await,
             [false, false] => Err(ToolError::UnknownBackup {
                 location: location.to_owned(),
@@ -119,7 +122,15 @@ impl BackupCatalog {
             [has_manifest, _] => Err(ToolError::IncompleteBackup {
                 name: name.to_owned(),
                 location: location.to_owned(),
-                file: path(name, if has_manifest { STATE } else { MANIFEST }).to_string(),
+                file: path(
+                    name,
+                    if has_manifest {
+                        STATE_SUFFIX
+                    } else {
+                        MANIFEST_SUFFIX
+                    },
+                )
+                .to_string(),
             }),
         };
         found.map_err(|error| ToolError::SelectBackup {
@@ -135,7 +146,7 @@ impl BackupCatalog {
     }
 
     async fn manifest(&self, name: &str) -> Result<Manifest, ToolError> {
-        let (location, path) = (self.storage.location(), path(name, MANIFEST));
+        let (location, path) = (self.storage.location(), path(name, MANIFEST_SUFFIX));
         let damaged = |reason: &str| ToolError::DamagedManifest {
             location: location.to_owned(),
             path: path.to_string(),
@@ -167,20 +178,22 @@ impl BackupCatalog {
         }
         let objects = self.storage.objects();
         let mut file = tokio::fs::File::open(state).await.map_err(file_error(state))?;
-        let mut writer = BufWriter::new(objects.clone(), path(&manifest.name, STATE))
+        let mut writer = BufWriter::new(objects.clone(), path(&manifest.name, STATE_SUFFIX))
             .with_max_concurrency(CONCURRENT_PARTS);
         if let Err(error) = tokio::io::copy(&mut file, &mut writer).await {
             let _best_effort = writer.abort().await;
             return Err(self.access_error()(error));
         }
         writer.shutdown().await.map_err(self.access_error())?;
-        let written = objects.put(&path(&manifest.name, MANIFEST), json.into()).await;
+        let written = objects
+            .put(&path(&manifest.name, MANIFEST_SUFFIX), json.into())
+            .await;
         written.map(drop).map_err(self.access_error())
     }
 
     /// Deletes the manifest and the state of a backup. Segments are never deleted.
     pub async fn delete(&self, name: &str) -> Result<(), ToolError> {
-        for suffix in [MANIFEST, STATE] {
+        for suffix in [MANIFEST_SUFFIX, STATE_SUFFIX] {
             self.storage
                 .objects()
                 .delete(&path(name, suffix))
@@ -194,13 +207,13 @@ impl BackupCatalog {
     /// returns the temporary file, which is deleted when it is dropped.
     pub async fn state_file(&self, name: &str) -> Result<(PathBuf, Option<NamedTempFile>), ToolError> {
         if let Location::Directory(dir) = self.storage.location() {
-            return Ok((dir.join(PREFIX).join(format!("{name}{STATE}")), None));
+            return Ok((dir.join(PREFIX).join(format!("{name}{STATE_SUFFIX}")), None));
         }
         let mut file = self.temp_file()?;
         let object = self
             .storage
             .objects()
-            .get(&path(name, STATE))
+            .get(&path(name, STATE_SUFFIX))
             .await
             .map_err(self.access_error())?;
         let bar = progress::bytes("Downloading the state", object.meta.size);

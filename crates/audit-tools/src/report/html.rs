@@ -6,7 +6,7 @@ use super::{Control, Report};
 use crate::evidence::Evidence;
 
 /// The number of sequence numbers that a line cites before it skips to the last one.
-const CITATIONS_SHOWN: usize = 6;
+const CITATIONS_SHOWN_MAX: usize = 6;
 
 pub(super) fn render(report: &Report) -> String {
     let (framework, controls) = (&report.controls.framework, &report.controls.controls);
@@ -114,12 +114,12 @@ fn citations(evidence: &Evidence) -> String {
         evidence
             .sequences
             .iter()
-            .take(CITATIONS_SHOWN)
+            .take(CITATIONS_SHOWN_MAX)
             .map(u64::to_string),
     );
     match evidence.samples.last() {
         None => cited.push("None in this period".to_owned()),
-        Some(last) if evidence.sequences.len() > CITATIONS_SHOWN => {
+        Some(last) if evidence.sequences.len() > CITATIONS_SHOWN_MAX => {
             cited.push(format!("… {}", last.sequence))
         }
         Some(_) => {}

@@ -27,6 +27,7 @@ use haltgate_audit::verdict_replay::Replayed;
 use haltgate_audit::{ChainHead, Entry, KeyRing, Kind, Signer, Unsealed, link, seal};
 use haltgate_state_machine::command::RegisterKey;
 use haltgate_state_machine::{Command, Guard, Reply};
+use haltgate_wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
 use proptest::collection::vec;
 use proptest::prelude::any;
 use proptest::strategy::{Strategy as _, ValueTree as _};
@@ -34,7 +35,6 @@ use proptest::test_runner::{Config, TestCaseError, TestRunner};
 
 use super::{ExportChecker, TrustedInputs};
 use crate::error::ToolError;
-use haltgate_wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
 
 fn signer() -> Signer {
     Signer::from_seed(&[9; 32])

@@ -12,16 +12,16 @@ use std::path::Path;
 use haltgate_audit::{ChainHead, Detail, Entry};
 use haltgate_decision::hex;
 use haltgate_terminal::file_error;
+use haltgate_wire::audit_export::Line;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::LINE_MAX;
+use super::LINE_BYTES_MAX;
 use crate::error::ToolError;
-use haltgate_wire::audit_export::Line;
 
 /// The log that an export was restored from, and the log that was restored from it, if any.
 #[derive(Clone, Default)]
-pub struct Restores {
+pub struct RestoreLinks {
     from: Option<ChainHead>,
     into: Option<RestoredLog>,
 }
@@ -42,8 +42,8 @@ struct RestoredLog {
     is_linked: bool,
 }
 
-impl Restores {
-    /// `restored_as` is an export that claims to continue the log that will be pushed.
+impl RestoreLinks {
+    /// Starts the check. `restored_as` is an export that claims to continue the verified log.
     pub fn new(restored_as: Option<&Path>) -> Result<Self, ToolError> {
         Ok(Self {
             from: None,
@@ -148,7 +148,7 @@ fn restored_from(first: &Entry) -> Option<ChainHead> {
 fn first_entry(export: &Path) -> Result<Option<Entry>, ToolError> {
     let file = File::open(export).map_err(file_error(export))?;
     let mut line = String::new();
-    BufReader::new(file.take(LINE_MAX))
+    BufReader::new(file.take(LINE_BYTES_MAX))
         .read_line(&mut line)
         .map_err(file_error(export))?;
     match serde_json::from_str(&line) {

@@ -11,7 +11,7 @@ use haltgate_audit::Unsealed;
 use haltgate_store::{Location, ObjectStorage};
 use haltgate_terminal::{file_error, progress};
 
-use super::{ExportChecker, Report, TrustedInputs, VERIFY_LABEL};
+use super::{ExportChecker, IntegrityReport, TrustedInputs, VERIFY_LABEL};
 use crate::archive::{ArchiveReader, Record};
 use crate::backup::catalog::BackupCatalog;
 use crate::error::ToolError;
@@ -22,7 +22,7 @@ pub(super) async fn verify(
     trusted: &TrustedInputs,
     mut checker: ExportChecker,
     unsealed: Unsealed,
-) -> Result<Report, ToolError> {
+) -> Result<IntegrityReport, ToolError> {
     let storage = ObjectStorage::open(location)?;
     let open = |path| File::open(path).map(BufReader::new).map_err(file_error(path));
     let mut lines = export.map(open).transpose()?;
@@ -72,12 +72,12 @@ pub(super) async fn verify(
         }
     }
 
-    // Only a later source can show that the newest segments are missing.
+    // Only the export or a backup's manifest can show that the newest segments are missing.
     let after_backup = backup.map(|backup| backup.sealed_to().saturating_add(1));
     if let Some(next) = export.map(|_| export_start).max(after_backup)
         && next > archived_to.saturating_add(1)
     {
-        return Err(archive.missing_until(next));
+        return Err(archive.missing_segment_error(next));
     }
     if exported.is_none() {
         checker.keys_as_of = exported_to;
@@ -95,7 +95,7 @@ pub(super) async fn verify(
             checker.push(&Record::Entry(Box::new(entry)))?;
         }
     }
-    Ok(Report {
+    Ok(IntegrityReport {
         archived_to: Some(archived_to),
         ..checker.finish(unsealed)?
     })

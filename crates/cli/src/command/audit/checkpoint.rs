@@ -2,7 +2,7 @@
 //! from external witnesses.
 
 use haltgate_audit::WitnessKey;
-use haltgate_audit_tools::checkpoint::{Signed, collect_signatures, fetch, fetch_cosigned};
+use haltgate_audit_tools::checkpoint::{VerifiedCheckpoint, collect_signatures, fetch, fetch_cosigned};
 use haltgate_decision::hex;
 use serde_json::json;
 
@@ -33,8 +33,8 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
     Ok(collect_signatures(&remote, checkpoint, witnesses, args.cache.as_deref(), show).await?)
 }
 
-fn print_checkpoint(signed: Signed, output: Output) {
-    let Signed {
+fn print_checkpoint(signed: VerifiedCheckpoint, output: Output) {
+    let VerifiedCheckpoint {
         checkpoint,
         key_ids,
         verifier_keys,
