@@ -60,7 +60,7 @@ pub struct OpenBackup {
     _temp_file: Option<NamedTempFile>,
 }
 
-/// What was done with a backup's audit log.
+/// The action that was performed on a backup's audit log.
 #[derive(Debug, Clone, Copy)]
 pub enum LogAction {
     Copied { new_entries: u64 },
