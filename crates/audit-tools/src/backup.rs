@@ -1,7 +1,7 @@
 //! Creates backups, and selects and verifies one for a restore.
 //!
-//! A backup is a snapshot of the state and, optionally, the audit log. The log is stored in the same
-//! segments as an audit archive, so a backup copies only the entries that its location lacks.
+//! A backup is a snapshot of the state and, optionally, the audit log. The log is stored in the
+//! same segments as an audit archive, so a backup copies only the entries that its location lacks.
 //!
 //! The snapshot records the head of the audit log, which identifies its last entry. A restore
 //! creates a new cluster whose audit log continues from that head. The new cluster starts with a
@@ -52,7 +52,7 @@ pub struct OpenOptions {
 
 /// A backup whose state has been verified and can be restored.
 #[derive(Debug)]
-pub struct OpenBackup {
+pub struct RestorableBackup {
     pub state: Backup,
     pub manifest: Manifest,
     pub log_action: LogAction,
@@ -68,8 +68,9 @@ pub enum LogAction {
     Skipped,
 }
 
-/// Stores a new backup, and deletes the expired ones. The process's umask sets the files' modes.
-pub async fn create(remote: &Remote, options: &CreateOptions) -> Result<OpenBackup, ToolError> {
+/// Stores a new backup, and deletes the expired ones. The caller must first set a umask that keeps
+/// the new files private.
+pub async fn create(remote: &Remote, options: &CreateOptions) -> Result<RestorableBackup, ToolError> {
     let catalog = BackupCatalog::open(ObjectStorage::create(&options.location)?).await?;
     let earlier = catalog.manifests().await;
     let name = new_name(&earlier)?;
@@ -107,7 +108,7 @@ pub async fn create(remote: &Remote, options: &CreateOptions) -> Result<OpenBack
         first_sequence: None,
         unsealed: Vec::new(),
     };
-    let mut action = LogAction::Skipped;
+    let mut log_action = LogAction::Skipped;
     if !options.state_only {
         let copied = audit_log::copy(remote, &catalog.storage, &backup).await?;
         manifest.first_sequence = Some(copied.first);
@@ -115,7 +116,7 @@ pub async fn create(remote: &Remote, options: &CreateOptions) -> Result<OpenBack
         // Read back only the end of the log, so that a backup's duration does not grow with the log.
         let from = manifest.sealed_to().max(copied.first);
         audit_log::verify(&catalog.storage, &backup, &manifest, from).await?;
-        action = LogAction::Copied {
+        log_action = LogAction::Copied {
             new_entries: copied.new_entries,
         };
     }
@@ -125,20 +126,17 @@ pub async fn create(remote: &Remote, options: &CreateOptions) -> Result<OpenBack
             "the backup was stored, but the cluster's metrics will not show it: {error}"
         ));
     }
-    // The new backup counts as one of those to keep.
-    for expired in own
-        .iter()
-        .rev()
-        .skip(options.keep.checked_sub(1).unwrap_or(own.len()))
-    {
+    // The new backup counts as one of those to keep, and 0 keeps all of them.
+    let earlier_to_keep = options.keep.checked_sub(1).unwrap_or(own.len());
+    for expired in own.iter().rev().skip(earlier_to_keep) {
         if let Err(error) = catalog.delete(&expired.name).await {
             output::warning(&format!("cannot delete the old backup {}: {error}", expired.name));
         }
     }
-    Ok(OpenBackup {
+    Ok(RestorableBackup {
         state: backup,
         manifest,
-        log_action: action,
+        log_action,
         _temp_file: Some(file),
     })
 }
@@ -179,7 +177,7 @@ pub async fn list(location: &Location) -> Result<Vec<Manifest>, ToolError> {
 }
 
 /// Selects a backup, downloads its state if necessary, and verifies it.
-pub async fn open(options: &OpenOptions) -> Result<OpenBackup, ToolError> {
+pub async fn open(options: &OpenOptions) -> Result<RestorableBackup, ToolError> {
     let catalog = BackupCatalog::open(ObjectStorage::open(&options.location)?).await?;
     let manifest = catalog.select(options.name.as_deref()).await?;
     if options.name.is_none() {
@@ -191,7 +189,7 @@ pub async fn open(options: &OpenOptions) -> Result<OpenBackup, ToolError> {
         error: Box::new(error),
     })?;
     let log_action = verify(options, &catalog.storage, &state, &manifest).await?;
-    Ok(OpenBackup {
+    Ok(RestorableBackup {
         state,
         manifest,
         log_action,

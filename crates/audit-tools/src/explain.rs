@@ -118,8 +118,8 @@ fn approvers(decision: &Entry) -> Option<String> {
     Some(votes.map_or_else(|| decision.operator_id.clone(), |(_, votes)| votes))
 }
 
-/// Finds an entry in an export, and loads the guards recorded before it. The export is not
-/// verified.
+/// Finds an entry in an export, with the guards and the approval that were recorded before it. The
+/// export is not verified.
 pub fn find_in_export(path: &Path, sequence: u64) -> Result<FoundEntry, ToolError> {
     let (mut decisions, mut guards) = (BTreeMap::new(), Guards::new());
     let lines = BufReader::new(std::fs::File::open(path).map_err(file_error(path))?);

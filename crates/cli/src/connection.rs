@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
 use haltgate_client::{Client, Credentials};
 use haltgate_decision::NanoUsd;
-use haltgate_doctor::Cluster;
+use haltgate_doctor::ConnectionOptions;
 
 use crate::args::RemoteArgs;
 use crate::error::CliError;
@@ -53,8 +53,8 @@ impl RemoteArgs {
     }
 
     /// Returns the options with which the health checks connect.
-    pub fn cluster(&self) -> Cluster {
-        Cluster {
+    pub fn connection_options(&self) -> ConnectionOptions {
+        ConnectionOptions {
             endpoints: self.endpoints.clone(),
             credentials: self.credentials(),
             timeout: self.timeout,

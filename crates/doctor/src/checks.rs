@@ -13,11 +13,12 @@ use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use haltgate_wire::proto::haltgate::audit::v1::{AuditGetCheckpointRequest, AuditStreamRequest};
 use haltgate_wire::proto::shackle::v1::GuardMode;
 
-use crate::connection::Cluster;
+use crate::connection::ConnectionOptions;
 use crate::health;
 use crate::problem::Problem;
 
-/// API keys that expire within this period are reported, so a weekly check finds them in time.
+/// API keys and service tokens that expire within this period are reported, so a weekly check finds
+/// them in time.
 const KEY_EXPIRY_WARNING: Duration = Duration::from_secs(7 * 86_400);
 /// An agent that has made no call for this long is either unused or bypassing Haltgate.
 const IDLE_THRESHOLD: Duration = Duration::from_secs(86_400);
@@ -28,7 +29,7 @@ const AUDIT_PAGES_MAX: usize = 100;
 
 /// Runs every check, including those of [`health`]. A check that cannot run is itself a problem.
 /// `api_key` is the key that this machine is configured with, if any.
-pub async fn check_cluster(cluster: &Cluster, api_key: Option<&str>) -> Vec<Problem> {
+pub async fn check_cluster(cluster: &ConnectionOptions, api_key: Option<&str>) -> Vec<Problem> {
     let mut problems = health::all_problems(cluster).await.unwrap_or_else(|error| {
         vec![Problem::new(
             format!("cannot query the cluster with this certificate: {error}"),

@@ -6,16 +6,16 @@ use haltgate_client::remote::{Remote, RequestError};
 use haltgate_client::{Credentials, OpenError};
 use haltgate_terminal::{Diagnostic, ExitStatus};
 
-/// The connection options of the cluster to check.
+/// How to reach the cluster to check.
 #[derive(Debug)]
-pub struct Cluster {
+pub struct ConnectionOptions {
     pub endpoints: Vec<String>,
     pub credentials: Credentials,
     /// The time limit for each request.
     pub timeout: Duration,
 }
 
-impl Cluster {
+impl ConnectionOptions {
     pub(crate) fn connect(&self) -> Result<Remote, OpenError> {
         Remote::new(&self.endpoints, &self.credentials, self.timeout)
     }

@@ -15,5 +15,5 @@ pub mod health;
 mod problem;
 
 pub use checks::check_cluster;
-pub use connection::{Cluster, QueryError};
+pub use connection::{ConnectionOptions, QueryError};
 pub use problem::Problem;

@@ -91,13 +91,13 @@ impl PinFile {
     pub fn accept(&self, tool: Option<&str>, digest: Option<&str>) -> Result<Vec<String>, PinError> {
         self.update(|pins| {
             let mut accepted = Vec::new();
-            for (pinned, pin) in pins {
-                if tool.is_none_or(|tool| tool == pinned)
+            for (name, pin) in pins {
+                if tool.is_none_or(|tool| tool == name)
                     && digest.is_none_or(|digest| pin.change_digest().as_deref() == Some(digest))
                     && let Some(changed) = pin.changed.take()
                 {
                     pin.accepted = changed;
-                    accepted.push(pinned.clone());
+                    accepted.push(name.clone());
                 }
             }
             accepted

@@ -35,8 +35,8 @@ pub async fn copy(
     backup: &Backup,
 ) -> Result<CopyResult, ToolError> {
     let (head, mut available) = (&backup.head, backup.first_sequence);
-    // This node may still have entries that another node has discarded. The request for its first
-    // entry fails without a quorum, and the value in the state is then used.
+    // This node may still have entries that another node has discarded. Asking for its first entry
+    // needs a quorum, so fall back to the first entry that the state records.
     if available > 1
         && let Ok(response) = remote.call(proto::AuditListKeysRequest {}).await
     {

@@ -33,12 +33,12 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
     Ok(collect_signatures(&remote, checkpoint, witnesses, args.cache.as_deref(), show).await?)
 }
 
-fn print_checkpoint(signed: VerifiedCheckpoint, output: Output) {
+fn print_checkpoint(verified: VerifiedCheckpoint, output: Output) {
     let VerifiedCheckpoint {
         checkpoint,
         key_ids,
         verifier_keys,
-    } = signed;
+    } = verified;
     let note = checkpoint.to_note();
     let value = json!({
         "chain_id": checkpoint.chain_id, "size": checkpoint.size, "note": note,

@@ -1,6 +1,6 @@
 //! `haltgate backup` and `haltgate restore`.
 
-use haltgate_audit_tools::backup::{self, CreateOptions, LogAction, Manifest, OpenBackup, OpenOptions};
+use haltgate_audit_tools::backup::{self, CreateOptions, LogAction, Manifest, OpenOptions, RestorableBackup};
 use haltgate_decision::hex;
 use haltgate_server::Config;
 use haltgate_terminal::{output, progress};
@@ -81,9 +81,9 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
 }
 
 /// Describes a backup and, after a restore, the new cluster.
-fn report(output: Output, opened: &OpenBackup, restored_as: Option<&str>) {
-    let (backup, manifest, action) = (&opened.state, &opened.manifest, opened.log_action);
-    let (head, time, digest) = (&backup.head, backup.time.utc(), &manifest.digest);
+fn report(output: Output, backup: &RestorableBackup, restored_as: Option<&str>) {
+    let (state, manifest, action) = (&backup.state, &backup.manifest, backup.log_action);
+    let (head, time, digest) = (&state.head, state.time.utc(), &manifest.digest);
     let (log, new_entries) = match (manifest.first_sequence, action) {
         (None, _) => ("not included".to_owned(), None),
         (Some(_), LogAction::Skipped) => ("not verified".to_owned(), None),
@@ -106,7 +106,7 @@ fn report(output: Output, opened: &OpenBackup, restored_as: Option<&str>) {
     }
     let value = json!({
         "chain_id": head.chain_id, "head_sequence": head.sequence, "head_hash": hex(&head.hash), "time": time,
-        "version": backup.version, "digest": digest, "restored_as": restored_as, "name": manifest.name,
+        "version": state.version, "digest": digest, "restored_as": restored_as, "name": manifest.name,
         "first_sequence": manifest.first_sequence, "new_entries": new_entries,
         "audit_log_verified": matches!(action, LogAction::Verified),
     });
