@@ -162,7 +162,8 @@ class Release:
             return call
 
         # A client stays connected to one pod. The third agent keeps reconnecting to reach new pods.
-        with repeating(agent(), 0.2), repeating(agent(), 0.2), repeating(agent(reconnects=True), 1):
+        # The load is light, because five development builds and Kubernetes may share two cores.
+        with repeating(agent(), 0.5), repeating(agent(), 1), repeating(agent(reconnects=True), 1):
             wait_for("the first calls", lambda: len(latencies) > 5)
             yield
         print(f"\n{len(allowed)} calls allowed, {len(failures)} failed, slowest {max(latencies):.2f} s", flush=True)
