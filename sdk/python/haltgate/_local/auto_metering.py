@@ -127,7 +127,8 @@ class _MeteredAttribute:
 
         if is_metered(inner):
             return inner
-        metered = metered_client(inner, _CurrentSession(), None, wraps_denials=not self._is_google)
+        session: Any = _CurrentSession()
+        metered = metered_client(inner, session, None, wraps_denials=not self._is_google)
         # Unlike a copy from `Session.wrap`, this client owns its connections.
         for name in {"close", "aclose"}.intersection(dir(inner)):
             setattr(metered, name, getattr(inner, name))

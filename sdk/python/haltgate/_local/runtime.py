@@ -12,7 +12,7 @@ import multiprocessing
 import os
 import warnings
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Literal, TypeVar, overload
+from typing import Any, Literal, TypeVar, cast, overload
 
 from haltgate import _context
 from haltgate._guard import guard_decorator
@@ -251,7 +251,7 @@ def guard(
     if callable(tool) or isinstance(tool, (classmethod, staticmethod)):
         return guard(
             estimate=estimate, wait=wait, exclude=exclude, proposal=proposal, dispatcher=dispatcher
-        )(tool)
+        )(cast(Any, tool))
     _has_priced_tool |= estimate is not None
     parse_wait(wait)
     price = _exact_estimate(estimate)

@@ -11,7 +11,7 @@ import importlib
 import io
 import sys
 from collections.abc import Iterator
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -26,6 +26,7 @@ class UnauthorizedExecution:
 
     is_replaced = False
     edit_notice = ""
+    _call = SimpleNamespace(_abortable=contextlib.nullcontext)
 
     def __init__(self, arguments: Arguments, on_exit: Any = lambda: None) -> None:
         self.arguments, self._on_exit = arguments, on_exit
