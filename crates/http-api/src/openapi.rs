@@ -25,14 +25,16 @@ struct ApiDoc;
 
 /// The pattern of an agent, approval or guard ID.
 const NAME: &str = "[A-Za-z0-9_-][A-Za-z0-9._-]{0,63}";
+/// The pattern of an idempotency key.
+const REQUEST_ID: &str = "[!-~]{1,64}";
 /// The patterns of string fields and parameters, by name. The server also accepts non-ASCII tool
 /// names (docs/internals/specification.md, section 18).
 const PATTERNS: [(&str, &str); 13] = [
-    ("Idempotency-Key", "[!-~]{1,64}"),
+    ("Idempotency-Key", REQUEST_ID),
     ("agent", NAME),
     ("approval", NAME),
-    ("attempt", "[!-~]{1,64}"),
-    ("call", "[!-~]{1,64}"),
+    ("attempt", REQUEST_ID),
+    ("call", REQUEST_ID),
     ("framework", "[ -~]{1,256}"),
     ("guard", NAME),
     ("model", "[ -~]{1,256}"),
@@ -112,6 +114,7 @@ pub fn openapi_document() -> Value {
     for body in ["Call", "CallOfRun", "Outcome", "OutcomeOfRun", "Run", "Ticket"] {
         add_constraints(&mut schemas[body]);
     }
+    schemas["Heartbeat"]["properties"]["renew_holds"]["items"]["pattern"] = json!(format!("^{REQUEST_ID}$"));
     // A call is either a tool call or a model call.
     for body in ["Call", "CallOfRun"] {
         let (text, absent) = (json!({ "type": "string", "minLength": 1 }), json!(false));
@@ -133,7 +136,13 @@ pub fn openapi_document() -> Value {
         body["schema"] = json!({ "$ref": format!("#/components/schemas/{}", variant.schema_name) });
     }
     // An empty body is equivalent to an empty object.
-    paths["/v1/sessions"]["post"]["requestBody"]["required"] = json!(false);
+    for path in [
+        "/v1/sessions",
+        "/v1/sessions/{session}/delegations",
+        "/v1/sessions/{session}/heartbeat",
+    ] {
+        paths[path]["post"]["requestBody"]["required"] = json!(false);
+    }
     // Describe every response, and add patterns to the path and header parameters.
     let operations = members(paths).flat_map(|(_, path)| members(path));
     for (_, operation) in operations {

@@ -112,6 +112,7 @@ pub struct ChildSession {
 pub struct Heartbeat {
     /// The `Idempotency-Key` of up to 256 calls that are still running. Their holds get a new
     /// lifetime. A key without an open hold is ignored.
+    #[schema(max_items = 256)]
     renew_holds: Vec<String>,
 }
 
@@ -258,7 +259,7 @@ pub async fn delegate(
 ///
 /// Send one every 30 seconds to prevent the session from becoming stale.
 #[utoipa::path(
-    post, path = "/v1/sessions/{session}/heartbeat", request_body = Option<Heartbeat>, params(("session" = String, Path)),
+    post, path = "/v1/sessions/{session}/heartbeat", request_body = Heartbeat, params(("session" = String, Path)),
     responses((status = OK, body = HeartbeatResponse), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn heartbeat(
