@@ -228,7 +228,7 @@ const BATCHES: u64 = 32;
 
 /// The baseline for instructions and allocations per call, measured with the development profile
 /// (optimization level 1). The test fails at more than 5% above it.
-const BASELINE_INSTRUCTIONS: u64 = 196_676;
+const BASELINE_INSTRUCTIONS: u64 = 173_491;
 const BASELINE_ALLOCATIONS: u64 = 69;
 
 /// Marks the measured region. Callgrind counts only the work done inside this function.
