@@ -78,11 +78,9 @@ impl LinearizableReader {
                     Err(_) => tokio::time::sleep(READ_INDEX_RETRY_INTERVAL).await,
                 }
             };
-            let mut progress = self.replica.reader.progress();
-            let _applied = progress
-                .wait_for(|progress| progress.applied_index >= read_point.index || injected_bug!(StaleRead))
-                .await
-                .map_err(|_closed| Unavailable::Stopped("the state machine stopped".to_owned()))?;
+            if !injected_bug!(StaleRead) {
+                self.replica.reader.wait_applied(read_point.index).await;
+            }
             let now = match injected_bug!(ReadAtOldTime) {
                 true => self.replica.progress().log_time,
                 false => read_point.now,

@@ -255,9 +255,8 @@ impl ArgumentRecorder {
 
     /// Waits until this node has applied a log entry, and then carries out all erasures.
     pub(crate) async fn erase_through(self: &Arc<Self>, log_index: u64) -> Result<(), StoreError> {
-        let mut progress = self.replica.reader.progress();
-        let applied = progress.wait_for(|progress| progress.applied_index >= log_index);
-        if !matches!(timeout(APPLY_TIMEOUT, applied).await, Ok(Ok(_))) {
+        let applied = self.replica.reader.wait_applied(log_index);
+        if timeout(APPLY_TIMEOUT, applied).await.is_err() {
             return Err(StoreError::Io {
                 operation: "waiting for the log entry of an erasure".to_owned(),
                 source: io::ErrorKind::TimedOut.into(),

@@ -113,8 +113,23 @@ impl StateReader {
     }
 
     /// Subscribes to the apply progress.
+    ///
+    /// A borrowed value holds a read lock, which blocks the state machine. Borrowing again while the
+    /// state machine waits causes a deadlock. Copy the value at once, and use
+    /// [`Self::wait_applied`] to wait for an entry.
     pub fn progress(&self) -> watch::Receiver<Progress> {
         self.ctx.current.progress.subscribe()
+    }
+
+    /// Waits until the log entry at `index` has been applied. It has no timeout.
+    pub async fn wait_applied(&self, index: u64) {
+        let mut progress = self.progress();
+        // `wait_for` cannot fail, because `self` keeps the sender alive.
+        drop(
+            progress
+                .wait_for(|progress| progress.applied_index >= index)
+                .await,
+        );
     }
 
     /// Returns the state fingerprint after a log entry, or `None` if that entry was not applied

@@ -1,5 +1,5 @@
-//! Tests that span several crates: fixed scenarios on a simulated cluster, and checks of the
-//! repository's conventions.
+//! Tests that span several crates: fixed scenarios on a simulated or in-memory cluster, and checks
+//! of the repository's conventions.
 
 #![expect(
     clippy::indexing_slicing,
@@ -9,6 +9,7 @@
 )]
 
 mod clock_skew;
+mod concurrent_reads;
 mod membership_and_failover;
 mod module_graph;
 mod module_layers;

@@ -11,6 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use haltgate_state_machine::refusal::InvalidError;
 use haltgate_state_machine::{Command, Refusal, Reply};
 use haltgate_store::Member;
@@ -253,8 +254,9 @@ impl Submitter {
             tokio::select! {
                 response = response => response,
                 // A leader that fails without closing its connections never responds, and a new
-                // leader is elected long before an admin command's deadline.
-                _ = updates.wait_for(|status| !is_leader(status)) => {
+                // leader is elected long before an admin command's deadline. `drop` releases the
+                // lock on the status before the branch runs.
+                () = updates.wait_for(|status| !is_leader(status)).map(drop) => {
                     drop_if_unresponsive();
                     None
                 }

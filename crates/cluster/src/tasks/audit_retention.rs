@@ -279,9 +279,8 @@ impl RetentionTask {
         let Ok(Reply::Done(position)) = reply else {
             return false;
         };
-        let mut progress = replica.reader.progress();
-        let applied = progress.wait_for(|progress| progress.applied_index >= position.log_index);
-        matches!(tokio::time::timeout(PROPOSAL_TIMEOUT, applied).await, Ok(Ok(_)))
+        let applied = replica.reader.wait_applied(position.log_index);
+        tokio::time::timeout(PROPOSAL_TIMEOUT, applied).await.is_ok()
     }
 
     /// Copies the pruned entries that the archive lacks from the peers, newest first.

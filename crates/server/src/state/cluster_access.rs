@@ -55,9 +55,8 @@ impl ClusterAccess {
 
     /// Waits until this node has applied a log entry. Returns `false` if the deadline passes first.
     pub async fn wait_applied(&self, ctx: &RequestContext, log_index: u64) -> bool {
-        let mut progress = self.node.reader().progress();
-        let applied = progress.wait_for(|progress| progress.applied_index >= log_index);
-        matches!(tokio::time::timeout(ctx.time_left(), applied).await, Ok(Ok(_)))
+        let applied = self.node.reader().wait_applied(log_index);
+        tokio::time::timeout(ctx.time_left(), applied).await.is_ok()
     }
 
     /// Fails if this node's data is inconsistent with the cluster.
