@@ -55,7 +55,7 @@ use crate::validate::{
 /// The maximum length of a descriptive name, such as a framework or a model, in bytes.
 pub(crate) const LABEL_BYTES_MAX: usize = 256;
 /// The maximum number of holds that one heartbeat renews, which bounds the work of its command.
-const RENEWED_HOLDS_MAX: usize = 256;
+pub const RENEWED_HOLDS_MAX: usize = 256;
 
 /// Parses a Register request and negotiates the protocol version.
 ///

@@ -22,9 +22,6 @@
 //! Parsing also converts floating-point amounts to integers (see [`money`]), and computes the
 //! fingerprint that distinguishes a retry from a different request with the same idempotency key.
 //!
-//! A guard is a set of limits and policy rules for agents. A seal contains the signature for a
-//! range of audit entries, and a checkpoint is a signed Merkle tree head of the audit log.
-//!
 //! Conversions, the RPC table and the presets belong here. Checks that need stored state belong in
 //! `state-machine`, handlers in `server`, and the agents' JSON types in `http-api`.
 

@@ -116,6 +116,9 @@ pub struct Heartbeat {
     renew_holds: Vec<String>,
 }
 
+// `max_items` above must be a literal, so check that it equals the limit.
+const _: () = assert!(haltgate_wire::agent::RENEWED_HOLDS_MAX == 256);
+
 /// The response to a heartbeat.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct HeartbeatResponse {
