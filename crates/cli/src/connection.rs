@@ -2,10 +2,9 @@
 
 use std::path::PathBuf;
 
-use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
+use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote, RemoteOptions};
 use haltgate_client::{Client, Credentials};
 use haltgate_decision::NanoUsd;
-use haltgate_doctor::ConnectionOptions;
 
 use crate::args::RemoteArgs;
 use crate::error::CliError;
@@ -13,16 +12,16 @@ use crate::error::CliError;
 impl RemoteArgs {
     /// Creates a connection pool for all nodes in `--endpoints`.
     pub fn connect(&self) -> Result<Remote, CliError> {
-        Ok(Remote::new(&self.endpoints, &self.credentials(), self.timeout)?)
+        Ok(self.options().connect()?)
     }
 
     /// Like [`Self::connect`], but with [`Self::approver_credentials`].
     pub fn connect_as_approver(&self) -> Result<Remote, CliError> {
-        Ok(Remote::new(
-            &self.endpoints,
-            &self.approver_credentials(),
-            self.timeout,
-        )?)
+        let options = RemoteOptions {
+            credentials: self.approver_credentials(),
+            ..self.options()
+        };
+        Ok(options.connect()?)
     }
 
     /// Like [`Self::credentials`], but an approver's certificate in the environment replaces the one
@@ -38,23 +37,14 @@ impl RemoteArgs {
         credentials
     }
 
-    /// Creates a connection pool for a single node.
-    pub fn connect_to(&self, endpoint: &str) -> Result<Remote, CliError> {
-        Ok(Remote::new(
-            &[endpoint.to_owned()],
-            &self.credentials(),
-            self.timeout,
-        )?)
-    }
-
     /// Creates a client for the RPCs that an agent makes.
     pub fn agent_client(&self) -> Result<Client, CliError> {
         Ok(Client::open(&self.endpoints, &self.credentials())?.timeout(self.timeout))
     }
 
-    /// Returns the options with which the health checks connect.
-    pub fn connection_options(&self) -> ConnectionOptions {
-        ConnectionOptions {
+    /// Returns the endpoints, credentials and timeout.
+    pub fn options(&self) -> RemoteOptions {
+        RemoteOptions {
             endpoints: self.endpoints.clone(),
             credentials: self.credentials(),
             timeout: self.timeout,

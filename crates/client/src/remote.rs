@@ -28,6 +28,29 @@ pub const PROXY_CERT_VARIABLE: &str = "HALTGATE_PROXY_CERT";
 /// The variable with the key of the LLM proxy's certificate.
 pub const PROXY_KEY_VARIABLE: &str = "HALTGATE_PROXY_KEY";
 
+/// How to reach a cluster with a client certificate.
+#[derive(Debug)]
+pub struct RemoteOptions {
+    /// The gRPC addresses of the nodes.
+    pub endpoints: Vec<String>,
+    /// The CA file and the client's certificate and key.
+    pub credentials: Credentials,
+    /// The time limit for each request, including its retries.
+    pub timeout: Duration,
+}
+
+impl RemoteOptions {
+    /// Creates a connection pool for all nodes.
+    pub fn connect(&self) -> Result<Remote, OpenError> {
+        Remote::new(&self.endpoints, &self.credentials, self.timeout)
+    }
+
+    /// Creates a connection pool for a single node.
+    pub fn connect_to(&self, endpoint: &str) -> Result<Remote, OpenError> {
+        Remote::new(&[endpoint.to_owned()], &self.credentials, self.timeout)
+    }
+}
+
 /// A connection pool for a cluster's nodes, and the timeout for each request.
 #[derive(Debug)]
 pub struct Remote {

@@ -5,7 +5,7 @@ mod catalog;
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use haltgate_client::remote::{Remote, RequestError};
+use haltgate_client::remote::{Remote, RemoteOptions, RequestError};
 use haltgate_coding_agents::quote;
 use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
@@ -13,7 +13,6 @@ use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use haltgate_wire::proto::haltgate::audit::v1::{AuditGetCheckpointRequest, AuditStreamRequest};
 use haltgate_wire::proto::shackle::v1::GuardMode;
 
-use crate::connection::ConnectionOptions;
 use crate::health;
 use crate::problem::Problem;
 
@@ -29,7 +28,7 @@ const AUDIT_PAGES_MAX: usize = 100;
 
 /// Runs every check, including those of [`health`]. A check that cannot run is itself a problem.
 /// `api_key` is the key that this machine is configured with, if any.
-pub async fn check_cluster(cluster: &ConnectionOptions, api_key: Option<&str>) -> Vec<Problem> {
+pub async fn check_cluster(cluster: &RemoteOptions, api_key: Option<&str>) -> Vec<Problem> {
     let mut problems = health::all_problems(cluster).await.unwrap_or_else(|error| {
         vec![Problem::new(
             format!("cannot query the cluster with this certificate: {error}"),

@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use haltgate_client::remote::{Remote, RequestError};
+use haltgate_client::remote::{Remote, RemoteOptions, RequestError};
 use haltgate_wire::admin::halt_text::mode_name;
 use haltgate_wire::proto::haltgate::admin::v1::{self as admin, ClusterStatusRequest, ClusterStatusResponse};
 
-use crate::connection::{ConnectionOptions, QueryError};
+use crate::error::QueryError;
 use crate::problem::Problem;
 
 /// The timeout of the supplementary queries, so that a slow node does not delay the report.
@@ -74,7 +74,7 @@ pub fn degraded_reason(
 }
 
 /// Returns the problems of all nodes and of the cluster as a whole.
-pub(crate) async fn all_problems(cluster: &ConnectionOptions) -> Result<Vec<Problem>, QueryError> {
+pub(crate) async fn all_problems(cluster: &RemoteOptions) -> Result<Vec<Problem>, QueryError> {
     let (status, mut problems) = query_node(cluster, false).await?;
     problems.extend(query_cluster(cluster, &status).await?);
     Ok(problems)
@@ -82,7 +82,7 @@ pub(crate) async fn all_problems(cluster: &ConnectionOptions) -> Result<Vec<Prob
 
 /// Returns the status of the first node that responds, and the problems that it shows.
 pub async fn query_node(
-    cluster: &ConnectionOptions,
+    cluster: &RemoteOptions,
     with_state_hash: bool,
 ) -> Result<(ClusterStatusResponse, Vec<Problem>), QueryError> {
     let remote = cluster.connect()?;
@@ -94,7 +94,7 @@ pub async fn query_node(
 
 /// Returns the problems that the other nodes report, the active halts and the tripped breakers.
 pub async fn query_cluster(
-    cluster: &ConnectionOptions,
+    cluster: &RemoteOptions,
     status: &ClusterStatusResponse,
 ) -> Result<Vec<Problem>, QueryError> {
     let mut problems = match status.ready {
@@ -131,7 +131,7 @@ async fn latched_scopes(remote: &Remote) -> Result<Vec<String>, RequestError> {
 
 /// Names the other endpoints that are ready. The queried node is not ready and may not even be a
 /// member, so its view of the cluster is unreliable.
-async fn suggest_ready_nodes(cluster: &ConnectionOptions, status: &ClusterStatusResponse) -> Option<Problem> {
+async fn suggest_ready_nodes(cluster: &RemoteOptions, status: &ClusterStatusResponse) -> Option<Problem> {
     let responses = join_all(
         cluster
             .endpoints
@@ -155,10 +155,7 @@ async fn suggest_ready_nodes(cluster: &ConnectionOptions, status: &ClusterStatus
 }
 
 /// Queries the status of one other node. Returns `None` if its address is invalid.
-async fn query_peer(
-    cluster: &ConnectionOptions,
-    endpoint: &str,
-) -> Option<tonic::Result<ClusterStatusResponse>> {
+async fn query_peer(cluster: &RemoteOptions, endpoint: &str) -> Option<tonic::Result<ClusterStatusResponse>> {
     let pool = cluster.connect_to(endpoint).ok()?.pool;
     let request = ClusterStatusRequest::default();
     Some(pool.call(&request, SUPPLEMENTARY_TIMEOUT).await)
@@ -184,7 +181,7 @@ async fn revoked_nodes(remote: &Remote, status: &ClusterStatusResponse) -> Vec<u
 
 /// Queries the other members for problems that only they know about, such as an emergency stop or
 /// clock skew.
-async fn peer_problems(cluster: &ConnectionOptions, status: &ClusterStatusResponse) -> Vec<Problem> {
+async fn peer_problems(cluster: &RemoteOptions, status: &ClusterStatusResponse) -> Vec<Problem> {
     let is_peer = |member: &&admin::Member| member.reachable && member.raft_id != status.raft_id;
     let peers = status.members.iter().filter(is_peer);
     let responses = join_all(peers.clone().map(|peer| query_peer(cluster, &peer.grpc_addr))).await;

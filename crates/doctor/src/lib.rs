@@ -10,10 +10,10 @@
 //! hooks in `coding-agents`, and arguments and printing in `cli`.
 
 mod checks;
-mod connection;
+mod error;
 pub mod health;
 mod problem;
 
 pub use checks::check_cluster;
-pub use connection::{ConnectionOptions, QueryError};
+pub use error::QueryError;
 pub use problem::Problem;

@@ -40,7 +40,7 @@ pub async fn run(args: Doctor, output: Output) -> Result<(), CliError> {
             key,
             timeout: args.timeout,
         };
-        problems.extend(check_cluster(&remote.connection_options(), args.api_key.as_deref()).await);
+        problems.extend(check_cluster(&remote.options(), args.api_key.as_deref()).await);
     } else {
         if !args.endpoints.is_empty() {
             return Err(CliError::usage("checking a cluster needs an admin's certificate")
@@ -86,7 +86,7 @@ async fn check_local_node(timeout: Duration) -> Result<Vec<Problem>, CliError> {
     // A node that has just started serves calls before its periodic readiness check has passed. If
     // the node does not become ready, the checks below report the reason.
     let _ = tokio::time::timeout(timeout, wait_until_ready(&remote.connect()?)).await;
-    let problems = check_cluster(&remote.connection_options(), None).await;
+    let problems = check_cluster(&remote.options(), None).await;
     Ok(problems.into_iter().map(Problem::for_local_node).collect())
 }
 

@@ -115,7 +115,7 @@ fn row(member: &admin::Member, leader_id: u64) -> Value {
 /// continues the join even if this command is interrupted.
 pub async fn join(args: Join, output: Output) -> Result<(), CliError> {
     let addresses = Config::load(&args.config)?.member();
-    let new_node = args.remote.connect_to(&addresses.client)?;
+    let new_node = args.remote.options().connect_to(&addresses.client)?;
     let initial = new_node.status().await?;
     let member = admin::Member {
         node_id: initial.node_id,

@@ -33,7 +33,7 @@ pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
     {
         return organization::run(&args.remote.connect()?, id.as_str(), &user, output).await;
     }
-    let cluster = args.remote.connection_options();
+    let cluster = args.remote.options();
     let (status, mut problems) = query_node(&cluster, args.state_hash).await?;
     if !args.local {
         problems.extend(query_cluster(&cluster, &status).await?);
