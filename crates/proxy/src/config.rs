@@ -132,6 +132,32 @@ const PROVIDERS: [(&str, Provider, &[&str]); 3] = [
 ];
 
 impl Config {
+    /// Records that the proxy presents a certificate, and limits every upstream to the certificate's
+    /// organization. `None` stands for a cluster-wide certificate, which serves all organizations.
+    ///
+    /// # Errors
+    /// Fails if an upstream lists another organization.
+    pub fn restrict_to_certificate(
+        &mut self,
+        organization: Option<&OrganizationId>,
+    ) -> Result<(), StartError> {
+        if let Some(own) = organization {
+            for upstream in &mut self.upstreams {
+                if let Some(other) = upstream.organizations.iter().flatten().find(|id| *id != own) {
+                    return Err(StartError::invalid(
+                        format_args!("the upstream `{}`", upstream.name),
+                        format_args!(
+                            "it lists the organization {other}, but the proxy's certificate is only for {own}"
+                        ),
+                    ));
+                }
+                upstream.organizations = Some(vec![own.clone()]);
+            }
+        }
+        self.has_certificate = true;
+        Ok(())
+    }
+
     /// Reads the configuration file, if there is one, and the provider keys.
     ///
     /// # Errors
@@ -261,6 +287,11 @@ impl Config {
 }
 
 impl Upstream {
+    /// Returns whether every organization may use this upstream's provider key.
+    pub fn shares_key_with_everyone(&self) -> bool {
+        self.api_key.is_some() && self.organizations.is_none()
+    }
+
     /// Creates an upstream that receives the client's own credential.
     pub fn new(name: &str, provider: Provider, url: &str) -> Self {
         let price_provider = match provider {

@@ -43,7 +43,6 @@ mod verdict_pipeline;
 pub use config::{Config, ConfigError};
 pub use haltgate_cluster::PROBE_ORGANIZATION;
 pub use haltgate_cluster::{Clock, SystemClock};
-pub use haltgate_pipeline::{OfflineSession, prices};
 pub use http::probes::LimitedListener;
 pub use identity::bearer_credential::ConsoleToken;
 pub use net::unix::bind as bind_unix_socket;

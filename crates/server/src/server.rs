@@ -41,7 +41,6 @@ use crate::net::agent_runtime::AgentRuntime;
 use crate::net::connection::{grpc, http1_and_grpc, http2, serve, supervise};
 use crate::net::listener::{Listener, incoming, split_agent_connections};
 use crate::net::unix;
-use crate::prices::{PriceTable, PriceTableError};
 use crate::server::listeners::Listeners;
 use crate::server::private_node::PrivateOptions;
 use crate::state::ServerState;
@@ -51,6 +50,7 @@ use crate::tasks::{metrics_collector, readiness, usage_metrics};
 use crate::telemetry::metrics::{Metrics, Port};
 use crate::telemetry::otlp;
 use crate::tls::{Tls, TlsConnector, TlsError};
+use haltgate_pipeline::prices::{PriceTable, PriceTableError};
 
 /// The number of listeners to which `limits.connections` applies: gRPC, HTTPS, the Unix socket and
 /// the peer port.

@@ -39,7 +39,6 @@ use crate::config::Config;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::limits::request_body::STREAM_BUFFER_BYTES_MAX;
 use crate::limits::token_bucket::BoundedSet;
-use crate::prices::PriceTable;
 use crate::state::audit_quota::{Allowance, AuditQuota};
 use crate::state::cluster_access::{ClusterAccess, log_index, storage_error};
 use crate::state::emergency_stop::EmergencyStop;
@@ -48,6 +47,7 @@ use crate::state::proposal_target::TargetedProposal;
 use crate::state::rate_limits::RateLimits;
 use crate::telemetry::metrics::Metrics;
 use crate::tls::Tls;
+use haltgate_pipeline::prices::PriceTable;
 
 /// The number of usage queries that run at once. Each one occupies a thread of Tokio's blocking
 /// pool, which Raft needs to apply log entries.

@@ -2,7 +2,7 @@
 
 use haltgate_decision::NanoUsd;
 use haltgate_local_node::local_node;
-use haltgate_server::prices::PriceTable;
+use haltgate_pipeline::prices::PriceTable;
 use haltgate_state_machine::GuardScope;
 use haltgate_terminal::output::{self, outln};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;

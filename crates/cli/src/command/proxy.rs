@@ -82,22 +82,18 @@ fn connect(args: &args::Proxy, config: &mut Config) -> Result<Client, CliError> 
             "the certificate of {name} is not a proxy certificate"
         )));
     };
-    for upstream in &mut config.upstreams {
-        let (label, listed) = (&upstream.name, &mut upstream.organizations);
-        match &organization {
-            Some(own) if let Some(other) = listed.iter().flatten().find(|id| *id != own) => {
-                return Err(invalid(&format!(
-                    "the upstream `{label}` lists the organization {other}, which needs another certificate than {name}"
-                )));
-            }
-            Some(own) => *listed = Some(vec![own.clone()]),
-            None if listed.is_none() && upstream.api_key.is_some() => output::warning(&format!(
-                "every organization can use the provider key of the upstream `{label}`; to limit that, set `organizations`"
-            )),
-            None => {}
-        }
+    let restricted = config.restrict_to_certificate(organization.as_ref());
+    restricted.map_err(|error| invalid(&error.to_string()))?;
+    for upstream in config
+        .upstreams
+        .iter()
+        .filter(|upstream| upstream.shares_key_with_everyone())
+    {
+        output::warning(&format!(
+            "every organization can use the provider key of the upstream `{}`; to limit that, set `organizations`",
+            upstream.name
+        ));
     }
-    config.has_certificate = true;
     Client::connect_as_proxy(&args.url, &credentials).map_err(CliError::usage)
 }
 

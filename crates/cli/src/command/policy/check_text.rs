@@ -7,8 +7,8 @@
 
 use haltgate_decision::Signals;
 use haltgate_decision::session_labels::Findings;
+use haltgate_pipeline::OfflineSession;
 use haltgate_pipeline::text_kind;
-use haltgate_server::OfflineSession;
 use haltgate_terminal::{ExitStatus, input_file};
 use haltgate_wire::guard_config::presets;
 use haltgate_wire::proto::shackle::v1::{

@@ -6,7 +6,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::path::Path;
 
 use haltgate_decision::NanoUsd;
-use haltgate_server::OfflineSession;
+use haltgate_pipeline::OfflineSession;
 use haltgate_terminal::{input_file, output};
 use haltgate_wire::proto::shackle::v1::{GuardConfig, PreExecRequest, Verdict};
 use serde::Deserialize;

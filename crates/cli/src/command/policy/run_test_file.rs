@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
-use haltgate_server::OfflineSession;
+use haltgate_pipeline::OfflineSession;
 use haltgate_terminal::{input_file, output};
 use haltgate_wire::proto::shackle::v1::{GuardConfig, PreExecRequest};
 use serde::Deserialize;
