@@ -171,6 +171,12 @@ impl Entry {
     }
 }
 
+/// Returns the reason in the entry that registers a delegated session. A search for this reason
+/// finds the children of `parent_session`.
+pub fn delegation_reason(parent_session: &str) -> String {
+    format!("delegated by session/{parent_session}")
+}
+
 /// Truncates `entries` so that their facts and signed commands take about `remaining` bytes. The
 /// entry that reaches the limit is the last one kept.
 ///

@@ -251,8 +251,10 @@ impl PolicySimulator {
         let Some(mut session) = PastSession::new(entry) else {
             return;
         };
-        if let Some(text) = entry.reason.strip_prefix("delegated by session/") {
-            let Some(parent) = text.split(' ').next().and_then(|id| self.sessions.get_mut(id)) else {
+        if let Detail::SessionOpened { parent_session, .. } = &entry.detail
+            && !parent_session.is_empty()
+        {
+            let Some(parent) = self.sessions.get_mut(parent_session) else {
                 return;
             };
             session.attach_to(parent);

@@ -48,12 +48,16 @@ impl PastSession {
         let organization = OrganizationId::parse(&entry.organization_id).ok()?;
         let agent = AgentId::parse(&entry.agent_id).ok()?;
         let mut row = Session::new(organization, agent, BTreeMap::new(), entry.timestamp);
+        let mut continues_run = false;
         if let Detail::SessionOpened {
             guard,
             shared_session,
             session_key,
+            previous_session,
+            ..
         } = &entry.detail
         {
+            continues_run = !previous_session.is_empty();
             row.guard = GuardId::parse(guard).ok();
             row.key = SessionKey::parse(session_key).ok();
             row.shared_by = shared_session.then_some(match entry.credential_id.is_empty() {
@@ -64,7 +68,7 @@ impl PastSession {
         Some(Self {
             lenient: row.clone(),
             row,
-            continues_run: entry.reason.starts_with("continues "),
+            continues_run,
             has_counters: true,
             prerequisite_guards: Vec::new(),
             root: entry.session_id.clone(),

@@ -54,12 +54,7 @@ pub type Term<'v> = (Field, &'v str);
 
 /// Returns the terms of an entry, except for the name of its session. They contain no duplicates.
 pub fn entry_terms(entry: &Entry) -> impl Iterator<Item = Term<'_>> {
-    let category = if entry.kind == Kind::SessionRegistered {
-        // A search for the reason `delegated by session/ID` finds the children of that session.
-        entry.reason.split_once(" until ")
-    } else {
-        entry.verdict.and(entry.reason.split_once(':'))
-    };
+    let category = entry.verdict.and(entry.reason.split_once(':'));
     let is_denial = entry.verdict == Some(Verdict::Deny);
     let model = model(entry);
     // A provider can report a more specific model than the one that was requested.

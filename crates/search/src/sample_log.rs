@@ -75,6 +75,9 @@ impl SampleLog {
                     guard: String::new(),
                     shared_session: false,
                     session_key: format!("ticket-{session}"),
+                    previous_session: String::new(),
+                    parent_session: String::new(),
+                    expires_at: None,
                 };
                 entry.detail = opened;
             }

@@ -335,6 +335,8 @@ pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     let Some(kind) = entry_kind(entry) else {
         return html! { (detail.to_string()) };
     };
+    let continues_run =
+        matches!(&detail, Detail::SessionOpened { previous_session, .. } if !previous_session.is_empty());
     let change = match (kind, detail) {
         (Kind::Verdict, _) => return explanation(entry, messages),
         (Kind::TicketRedeemed, _) if entry.reason == "redeemed" => {
@@ -370,7 +372,7 @@ pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     let reason = match kind {
         // For these kinds, the reason only repeats the title or the badge.
         Kind::ArgumentsViewed | Kind::ApprovalDecided | Kind::ApprovalVoted | Kind::ApprovalShown => "",
-        Kind::SessionRegistered if entry.reason.starts_with("continues ") => "continues an earlier session",
+        _ if continues_run => "continues an earlier session",
         _ => entry.reason.as_str(),
     };
     let texts = [change.as_str(), reason];

@@ -7,6 +7,8 @@
 use axum::extract::Path;
 use axum::response::Response;
 use futures::FutureExt as _;
+use haltgate_audit::Detail;
+use haltgate_audit::entry::delegation_reason;
 use haltgate_wire::agent::labels::describe_findings;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::audit::v1::{
@@ -42,8 +44,6 @@ use crate::view::widgets::{
 
 /// The number of audit entries on one page of the timeline. A call usually has two.
 const PAGE_SIZE: u32 = 400;
-/// The start of the reason in the first audit entry of a delegated session.
-const DELEGATED_BY: &str = "delegated by session/";
 
 pub async fn show(Path(id): Path<String>, query: QueryParams, ctx: PageContext) -> Response {
     let body = body(&ctx, &id, query_param(&query, "after")).await;
@@ -241,7 +241,7 @@ fn tiles(summary: &AuditSession) -> Markup {
 
 /// Renders the sessions to which a session has delegated, including those that have ended.
 async fn children_card(ctx: &PageContext, parent: &AuditSession) -> Markup {
-    let reason = format!("{DELEGATED_BY}{}", parent.session_id);
+    let reason = delegation_reason(&parent.session_id);
     let all = url("/console/audit").query("reason", &reason);
     let request = AuditSearchRequest {
         organization_id: parent.organization_id.clone(),
@@ -271,6 +271,14 @@ async fn children_card(ctx: &PageContext, parent: &AuditSession) -> Markup {
         more,
         table(columns, rows, Markup::default()),
     )
+}
+
+/// Returns the session that delegated to the one that `registration` opened, if any.
+fn parent_session(registration: &AuditEntry) -> Option<String> {
+    match haltgate_wire::audit::detail(registration) {
+        Detail::SessionOpened { parent_session, .. } if !parent_session.is_empty() => Some(parent_session),
+        _ => None,
+    }
 }
 
 /// Returns links to the sessions, or `None` if there are none.
@@ -473,8 +481,8 @@ impl Timeline {
                 },
                 "session_registered" => {
                     span.quiet { "The session started." }
-                    @if let Some((parent, _)) = entry.reason.strip_prefix(DELEGATED_BY).and_then(|rest| rest.split_once(' ')) {
-                        " " a href=(session_url(parent)) { "View the session that delegated to it." }
+                    @if let Some(parent) = parent_session(entry) {
+                        " " a href=(session_url(&parent)) { "View the session that delegated to it." }
                     }
                 },
                 "session_ended" if entry.operator_id.is_empty() => { span.quiet { "The session ended." } },

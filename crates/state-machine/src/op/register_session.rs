@@ -212,6 +212,9 @@ fn open(
         guard: register.guard.as_ref().map_or(String::new(), ToString::to_string),
         shared_session: path.is_shared(),
         session_key: session.key.as_ref().map_or(String::new(), ToString::to_string),
+        previous_session: previous.as_ref().map_or(String::new(), ToString::to_string),
+        parent_session: String::new(),
+        expires_at: None,
     };
     let sequence = ctx.record(Entry {
         policy_digest: path.digest().as_bytes().to_vec(),

@@ -160,12 +160,16 @@ fn row(entry: &Entry, hit: &proto::AuditSearchHit) -> Value {
         agent => format!("{}/{agent}", entry.organization_id),
     };
     // The details of these entries only repeat other columns.
-    let only_name = Detail::SessionOpened {
-        guard: String::new(),
-        shared_session: false,
-        session_key: hit.session_name.clone(),
+    let is_repeated = match &entry.detail {
+        Detail::SessionOpened {
+            guard,
+            shared_session: false,
+            session_key,
+            expires_at: None,
+            ..
+        } => guard.is_empty() && *session_key == hit.session_name,
+        _ => entry.kind == Kind::Settlement,
     };
-    let is_repeated = entry.kind == Kind::Settlement || entry.detail == only_name;
     json!({
         "sequence": entry.sequence,
         "time": output::utc(entry.timestamp.nanos()),

@@ -9,6 +9,7 @@
 //! INVARIANT: the principal of a worker matches no agent. `may_act_as` rejects it, and
 //! `Session::is_usable_by` accepts it only for its own subtree.
 
+use haltgate_audit::entry::delegation_reason;
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::tool_catalog::LEVEL_MAX;
 use haltgate_decision::{CredentialId, Digest, Limit, NanoUsd, Reason, SessionId, Timestamp, ToolName};
@@ -115,15 +116,14 @@ fn insert(
         guard: child.guard.as_ref().map_or(String::new(), ToString::to_string),
         shared_session: path.is_shared(),
         session_key: String::new(),
+        previous_session: String::new(),
+        parent_session: command.parent.to_string(),
+        expires_at: Some(expires_at),
     };
     ctx.record(Entry {
         policy_digest: path.digest().as_bytes().to_vec(),
         detail: opened,
-        reason: format!(
-            "delegated by session/{} until {}",
-            command.parent,
-            expires_at.utc()
-        ),
+        reason: delegation_reason(command.parent.as_str()),
         ..ctx.session_entry(Kind::SessionRegistered, &child)
     });
     let entry = ctx.session_entry(Kind::LimitsSet, &child);
