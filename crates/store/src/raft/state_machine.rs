@@ -240,7 +240,9 @@ impl StateMachine {
         self.last_reported_snapshot = info.applied.max(self.last_reported_snapshot);
         self.membership = info.membership;
         let progress = Progress::load(&*self.rows, info.applied).map_err(StoreError::corrupt)?;
-        self.ctx.current.replace(state, info.applied, progress);
+        let old = self.ctx.current.replace(state, info.applied, progress);
+        let delete = move || drop(old);
+        self.ctx.executor.run("deleting the old state", delete).await?;
         // The new state may leave a gap in the audit log. This call updates the count of missing
         // entries, and its result is not needed.
         self.history.newest_gap().map(drop)

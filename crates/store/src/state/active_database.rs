@@ -110,12 +110,13 @@ impl CurrentState {
         Arc::clone(&self.state.read())
     }
 
-    /// Switches to a newly installed database and retires the old one.
-    pub fn replace(&self, state: Arc<StateDb>, applied: Option<LogId>, progress: Progress) {
+    /// Switches to a newly installed database and returns the old one, which it retires.
+    #[must_use = "dropping the old database can block, because that closes and deletes it"]
+    pub fn replace(&self, state: Arc<StateDb>, applied: Option<LogId>, progress: Progress) -> Arc<StateDb> {
         let mut slot = self.state.write();
         // The old directory is deleted when its last reader has finished.
         slot.db.retire();
-        *slot = state;
+        let old = std::mem::replace(&mut *slot, state);
         *self.applied.lock() = Applied {
             last: applied,
             durable: applied,
@@ -124,6 +125,7 @@ impl CurrentState {
         self.progress.send_replace(progress);
         // An empty list tells the subscribers that a snapshot was installed.
         let _ = self.watched_events.send(Arc::default());
+        old
     }
 
     /// Makes all applied entries durable.
