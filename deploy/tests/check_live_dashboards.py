@@ -29,7 +29,7 @@ from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from monitoring_helpers import ROOT, RULES, dashboard_queries, free_address, wait_until
+from monitoring_helpers import ROOT, RULES, LocalCluster, dashboard_queries, free_address, wait_until
 
 BINARY = str(Path(os.environ["HALTGATE_BIN"]).resolve())
 # The limit for every wait. It is generous because the machine may be busy.
@@ -90,13 +90,13 @@ def check_spend(prometheus: "Prometheus", blue: "Cluster", green: "Cluster", pro
     compare("another cluster", green)
 
     leader = blue.leader()
-    blue.kill(leader)
+    blue.stop(leader, signal.SIGKILL)
     for node in blue.running():
         blue.pay("1.50", node)
     expect(blue.leader() != leader, "the leader did not change")
     compare("after the leader failed", blue)
 
-    blue.start(leader)
+    blue.start_with_log(leader)
     blue.wait_ready()
     blue.wait_counting_spend()
     blue.pay("2.00", leader)
@@ -174,23 +174,19 @@ def check_alerts(prometheus: "Prometheus") -> None:
     print("the alert fires only for the affected cluster, and the runbook links work")
 
 
-class Cluster:
+class Cluster(LocalCluster):
     """A running cluster with the organization `acme`, which has a budget and a guard."""
 
     def __init__(self, name: str, nodes: int) -> None:
-        self.name, self.directory, self.processes = name, workdir / name, {}
-        command = [BINARY, "local-cluster", self.directory, f"--nodes={nodes}", "--base-port=0", "--output=json"]
-        self.layout = json.loads(subprocess.check_output(command, env=ENVIRONMENT))
-        self.nodes = {node["id"]: node for node in self.layout["nodes"]}
-        self.tls = ssl.create_default_context(cafile=self.layout["ca"])
+        # Long timeouts prevent leader changes when the machine is busy.
+        timing = "[timing]\nheartbeat_ms = 500\nelection_min_ms = 3000\nelection_max_ms = 4000\n"
+        channel = '[[channel]]\nname = "on-call"\nto.command = ["/bin/true"]'
+        super().__init__(workdir / name, timing + channel, nodes, ENVIRONMENT)
+        cleanup.callback(self.kill_all)
+        self.name, self.tls = name, ssl.create_default_context(cafile=self.layout["ca"])
         for node in self.nodes:
-            # Long timeouts prevent leader changes when the machine is busy.
-            with (self.directory / f"node-{node}.toml").open("a") as config:
-                config.write("\n[timing]\nheartbeat_ms = 500\nelection_min_ms = 3000\nelection_max_ms = 4000\n")
-                config.write('\n[[channel]]\nname = "on-call"\nto.command = ["/bin/true"]\n')
-            self.start(node)
-        init = [BINARY, "init", "--config", self.directory / "node-1.toml"]
-        wait_until("the cluster is formed", TIMEOUT, lambda: not subprocess.run(init, env=self.credentials("admin"), capture_output=True).returncode)
+            self.start_with_log(node)
+        self.initialize(TIMEOUT)
         self.wait_ready()
         self.run("budget", "set", "org/acme", "1000.00")
         rules = '{ id = "ask", effect = "ask", tools = ["refund"] }, { id = "deny", effect = "deny", tools = ["forbidden"] }'
@@ -198,14 +194,10 @@ class Cluster:
         self.run("guard", "put", "org/acme", f"{self.directory}/guard.toml")
         self.key = json.loads(self.run("api-key", "issue", "org/acme/agent/bot-1", "--shared-sessions", "--output=json"))["key"]
 
-    def start(self, node: int) -> None:
+    def start_with_log(self, node: int) -> None:
         # Node 3 has a rate limit that a short burst exceeds.
         limit = {"HALTGATE_LIMITS_CALLS_PER_SECOND_PER_SESSION": "1"} if node == 3 else {}
-        self.processes[node] = spawn(f"{self.name}-{node}", [BINARY, "server", "--config", self.directory / f"node-{node}.toml"], limit)
-
-    def kill(self, node: int) -> None:
-        self.processes[node].kill()
-        self.processes[node].wait()
+        self.start(node, limit, log=workdir / f"{self.name}-{node}.log")
 
     def running(self) -> list[int]:
         return [node for node, process in self.processes.items() if process.poll() is None]
@@ -231,15 +223,9 @@ class Cluster:
         """Returns the amount in USD that the organization's budget has been charged."""
         return float(json.loads(self.run("budget", "show", "org/acme", "--output=json"))["spent"])
 
-    def credentials(self, client: str) -> dict[str, str]:
-        files = self.layout["clients"][client]
-        endpoints = ",".join(node["grpc"] for node in self.nodes.values())
-        variables = {"ENDPOINTS": endpoints, "CA": self.layout["ca"], "CERT": files["cert"], "KEY": files["key"]}
-        return ENVIRONMENT | {f"HALTGATE_{name}": value for name, value in variables.items()}
-
     def run(self, *arguments: str, client: str = "admin") -> str:
         """Runs a CLI command, which uses gRPC, and returns its output."""
-        result = subprocess.run([BINARY, *arguments], env=self.credentials(client), text=True, capture_output=True)
+        result = subprocess.run([BINARY, *arguments], env=ENVIRONMENT | self.credentials(client), text=True, capture_output=True)
         expect(result.returncode == 0, f"haltgate {' '.join(arguments)}: {result.stdout}{result.stderr}")
         return result.stdout
 

@@ -10,6 +10,7 @@ import promql_parser as promql
 
 # These tests run without pytest, which would add the directory.
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests"))
+from support.local_cluster import LocalCluster as LocalCluster
 from support.paths import ROOT
 from support.polling import until
 

@@ -32,13 +32,13 @@ from pathlib import Path
 
 import yaml
 
-from monitoring_helpers import ROOT, RULES, free_address, wait_until
+from monitoring_helpers import ROOT, RULES, LocalCluster, free_address, wait_until
 
 ALERTS = {rule["alert"]: rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"] if "alert" in rule}
 
 scratch = tempfile.TemporaryDirectory()
 workdir = Path(scratch.name)
-processes: dict[object, subprocess.Popen] = {}
+processes: dict[str, subprocess.Popen] = {}
 (workdir / "bin").mkdir()
 (workdir / "bin/haltgate").symlink_to(Path(os.environ["HALTGATE_BIN"]).resolve())
 os.environ["PATH"] = f"{workdir}/bin:{os.environ['PATH']}"
@@ -58,22 +58,13 @@ def run(command: str) -> str:
 
 # The cluster. Faults are injected into node 3.
 
-layout = json.loads(run(f"haltgate local-cluster {workdir}/cluster --base-port 0 --output json"))
-cluster_dir, nodes = workdir / "cluster", {node["id"]: node for node in layout["nodes"]}
-os.environ |= {
-    "HALTGATE_ENDPOINTS": ",".join(node["grpc"] for node in nodes.values()),
-    "HALTGATE_CA": layout["ca"],
-    "HALTGATE_CERT": layout["clients"]["admin"]["cert"],
-    "HALTGATE_KEY": layout["clients"]["admin"]["key"],
-}
-
-
 # Use long election timeouts, so that other load on this machine does not cause leader changes.
 # Also add a notification channel, which fails while the file `channel-fails` exists.
-for node in nodes:
-    with (cluster_dir / f"node-{node}.toml").open("a") as config:
-        config.write("\n[timing]\nheartbeat_ms = 500\nelection_min_ms = 5000\nelection_max_ms = 6000\n")
-        config.write(f'\n[[channel]]\nname = "on-call"\nto.command = ["/bin/sh", "-c", "! test -e {workdir}/channel-fails"]\n')
+timing = "[timing]\nheartbeat_ms = 500\nelection_min_ms = 5000\nelection_max_ms = 6000\n"
+channel = f'[[channel]]\nname = "on-call"\nto.command = ["/bin/sh", "-c", "! test -e {workdir}/channel-fails"]'
+cluster = LocalCluster(workdir / "cluster", timing + channel)
+cluster_dir, layout, nodes = cluster.directory, cluster.layout, cluster.nodes
+os.environ |= cluster.credentials("admin")
 
 agent = layout["clients"]["agent"]
 tls = ssl.create_default_context(cafile=layout["ca"])
@@ -95,25 +86,15 @@ def post(path: str, key: str, **body: object) -> dict:
     raise SystemExit(f"FAILED: {path} remained unavailable")
 
 
-def start(node: int, config: str = "", **extra: str) -> None:
-    """Starts a node. `config` names another configuration file, and `extra` adds environment
-    variables.
-    """
-    with (cluster_dir / f"{node}.log").open("a") as log:
-        command = ["haltgate", "server", "--config", str(cluster_dir / (config or f"node-{node}.toml"))]
-        processes[node] = subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | extra)
-
-
-def stop(node: int, signal_number: int = signal.SIGTERM) -> None:
-    processes[node].send_signal(signal_number)
-    processes[node].wait()
+def start(node: int, config: Path | None = None, **variables: str) -> None:
+    cluster.start(node, variables, config, log=cluster_dir / f"{node}.log")
 
 
 def systemctl(verb: str) -> None:
     """Simulates systemctl on every node that is down, or on node 3 if all nodes are up."""
-    for node in [node for node in nodes if processes[node].poll() is not None] or [3]:
-        if verb != "start" and processes[node].poll() is None:
-            stop(node, signal.SIGKILL if verb == "restart" else signal.SIGTERM)
+    for node in [node for node in nodes if cluster.processes[node].poll() is not None] or [3]:
+        if verb != "start" and cluster.processes[node].poll() is None:
+            cluster.stop(node, signal.SIGKILL if verb == "restart" else signal.SIGTERM)
         if verb != "stop":
             start(node)
 
@@ -127,7 +108,7 @@ def generate_traffic() -> None:
     while True:
         name = f"web-{time.time_ns()}"
         call = f"haltgate call --org acme --agent bot-1 --cost 0.001 web --timeout 2s --request-id {name} --output json"
-        result = subprocess.run(["bash", "-c", call], capture_output=True, env=os.environ | {"HALTGATE_CERT": agent["cert"], "HALTGATE_KEY": agent["key"]})
+        result = subprocess.run(["bash", "-c", call], capture_output=True, env=os.environ | cluster.credentials("agent"))
         if not result.returncode:
             # Node 1 may be down or may have no quorum.
             with suppress(OSError, SystemExit):
@@ -198,32 +179,32 @@ def make_node_3_leader() -> None:
 
 
 def quorum_lost() -> None:
-    stop(2, signal.SIGKILL)
-    stop(3, signal.SIGKILL)
+    cluster.stop(2, signal.SIGKILL)
+    cluster.stop(3, signal.SIGKILL)
 
 
 def leader_killed() -> None:
     make_node_3_leader()
-    stop(3, signal.SIGKILL)
+    cluster.stop(3, signal.SIGKILL)
 
 
 def foreign_data_directory() -> None:
     """Restarts node 3 with the data directory of a different cluster."""
-    stop(3)
+    cluster.stop(3)
     (cluster_dir / "data-3").rename(cluster_dir / "data-3.original")
     # Create that directory by running node 3 as a single-node cluster. Its configuration keeps the
     # settings before the member list, and only its own member entry.
     head, *members = (cluster_dir / "node-3.toml").read_text().split("[[cluster.members]]")
     own_entry = next(member for member in members if "id = 3" in member).split("[timing]")[0]
     (cluster_dir / "single-node.toml").write_text(f"{head}[cluster]\nbootstrap = true\n\n[[cluster.members]]{own_entry}")
-    start(3, "single-node.toml")
+    start(3, cluster_dir / "single-node.toml")
     wait_until("node 3 has bootstrapped its own cluster", 30, lambda: "haltgate_ready 1" in run(f"curl -s http://{nodes[3]['http']}/metrics || true"))
-    stop(3)
+    cluster.stop(3)
     start(3)
 
 
 def paused_and_halted() -> None:
-    processes[3].send_signal(signal.SIGSTOP)
+    cluster.processes[3].send_signal(signal.SIGSTOP)
     time.sleep(3)
     run("haltgate kill engage org/acme --reason 'runaway spend'")
 
@@ -256,7 +237,7 @@ def expiring_certificate() -> None:
 
 def clock_skew() -> None:
     """Restarts node 3 with a preloaded library that sets its clock three seconds ahead."""
-    stop(3)
+    cluster.stop(3)
     run(f"gcc -O2 -shared -fPIC -o {workdir}/preload.so {ROOT}/chaos/src/simulated_hosts/preload.c")
     start(3, LD_PRELOAD=f"{workdir}/preload.so", CHAOS_AHEAD_S="3")
 
@@ -275,7 +256,7 @@ def unsigned_audit_log() -> None:
 
 def old_backup() -> None:
     """Restarts node 3 with the record of a backup that is two days old."""
-    stop(3)
+    cluster.stop(3)
     (cluster_dir / "data-3/LAST_BACKUP").write_text(f"{int(time.time()) - 2 * 86400}\n")
     start(3)
 
@@ -297,7 +278,7 @@ def frequent_leader_changes() -> None:
 def unpromoted_learner() -> None:
     """Adds node 3 again, but does not wait for its promotion to voter."""
     run("haltgate members remove 3 --justification 'a new machine'")
-    stop(3)
+    cluster.stop(3)
     shutil.rmtree(cluster_dir / "data-3")
     start(3)
     run(f"haltgate join --config {cluster_dir}/node-3.toml --wait 1ms || true")
@@ -431,7 +412,7 @@ def quiet() -> None:
     """Checks that a rolling restart and a leader change fire no alert."""
     time.sleep(60)
     for node in nodes:
-        stop(node)
+        cluster.stop(node)
         start(node)
         wait_until("the cluster is healthy again", 60, healthy)
     make_node_3_leader()
@@ -494,7 +475,7 @@ def runbook_scenario(page: str) -> None:
 try:
     for node in nodes:
         start(node)
-    wait_until("the cluster is formed", 60, lambda: not subprocess.run(["haltgate", "init", "--config", f"{cluster_dir}/node-1.toml"], capture_output=True).returncode)
+    cluster.initialize()
     run("haltgate budget set org/acme 1000.00")
     set_targets(*nodes)
     with (workdir / "prometheus.log").open("w") as log:
@@ -520,6 +501,7 @@ except (AssertionError, SystemExit):
     print(run(f"tail -n 10 {cluster_dir}/?.log"))
     raise
 finally:
+    cluster.kill_all()
     for process in processes.values():
         if process.poll() is None:
             process.kill()

@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from haltgate.testing import Node
+from support.local_cluster import LocalCluster
 from support.paths import BINARY
-from support.polling import until
 
 DEFAULT_HOLD, ZERO = Decimal("0.01"), Decimal()
 """`DEFAULT_HOLD` is the cost that a `DevNode` charges for a call without an estimate."""
@@ -140,30 +140,20 @@ class ThreeNodeCluster(ClusterAdmin):
 
     def __init__(self, settings: str = "") -> None:
         self.binary, self.directory = BINARY, Path(tempfile.mkdtemp(prefix="haltgate-"))
-        process = subprocess.run(
-            [BINARY, "local-cluster", str(self.directory), "--base-port=0", "--output=json"],
-            stdout=subprocess.PIPE,
-            check=True,
-        )
-        nodes = json.loads(process.stdout)["nodes"]
-        for node in nodes:
-            with open(node["config"], "a") as config:
-                config.write(f"\n{settings}\n")
-        self.endpoints = ",".join(node["grpc"] for node in nodes)
-        self.https = [node["https"] for node in nodes]
-        self.url, self.ca = f"https://{nodes[0]['https']}", str(self.directory / "ca.crt")
-        # `setpriv` kills the nodes when this process exits for any reason.
-        server = ["setpriv", "--pdeathsig", "KILL", BINARY, "server", "--config"]
-        self.nodes = [subprocess.Popen([*server, node["config"]]) for node in nodes]
-        until(
-            lambda: (
-                not subprocess.run(
-                    [BINARY, "init", "--config", nodes[0]["config"]], check=False
-                ).returncode
-            )
-        )
+        self.local = LocalCluster(self.directory, settings)
+        self.endpoints = self.local.endpoints
+        self.https = [node["https"] for node in self.local.nodes.values()]
+        self.url, self.ca = f"https://{self.https[0]}", str(self.directory / "ca.crt")
+        for node in self.local.nodes:
+            self.local.start(node)
+        self.local.initialize()
         self.cli("budget", "set", "org/acme", "5.00")
         self.api_key = self.cli("api-key", "issue", "org/acme/agent/bot-1")["key"]
+
+    @property
+    def nodes(self) -> tuple[subprocess.Popen[bytes], ...]:
+        """The processes of the nodes, by zero-based index."""
+        return tuple(self.local.processes.values())
 
     def post(self, node: int, path: str, body: Any, token: str = "") -> Any:
         """Sends a request to the node with this index, and returns the body of its response."""
@@ -192,7 +182,5 @@ class ThreeNodeCluster(ClusterAdmin):
         return index
 
     def stop(self) -> None:
-        for node in self.nodes:
-            node.kill()
-            node.wait()
+        self.local.kill_all()
         shutil.rmtree(self.directory)

@@ -86,14 +86,17 @@ class Api:
         key = self.token if path.startswith("admin/") else self.user.node.api_key
         headers = {"Authorization": f"Bearer {key}", "Content-Type": "application/json"}
         headers |= {"Idempotency-Key": request_id or os.urandom(8).hex(), "grpc-timeout": "30S"}
-        while True:
+
+        def send() -> list[Any]:
             self.connection.request("POST", f"/v1/{path}", json.dumps(body), headers)
             response = self.connection.getresponse()
             result = json.loads(response.read())
-            if response.status != 429:
-                assert response.status < 300 or "verdict" in result, result
-                return result
-            time.sleep(0.1)
+            if response.status == 429:
+                return []
+            assert response.status < 300 or "verdict" in result, result
+            return [result]  # An empty result must also end the wait.
+
+        return wait_until(send, description=f"{path} is not rate limited", interval=0.1)[0]
 
     def put(self, config: Json, scope: str = "org/acme") -> None:
         self.post("admin/guards/put", {"scope": scope, "config": config})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import ssl
 import subprocess
 import tempfile
@@ -90,26 +91,19 @@ class Cluster(ThreeNodeCluster):
     def kill(self, *nodes: int) -> None:
         """Kills the nodes with these zero-based indexes."""
         for node in nodes:
-            self.nodes[node].kill()
-            self.nodes[node].wait()
+            self.local.stop(node + 1, signal.SIGKILL)
 
     def start(self, *nodes: int, **environment: str) -> None:
         """Restarts nodes with extra environment variables, and waits until they are ready."""
         for node in nodes:
-            self.nodes[node] = subprocess.Popen(self.nodes[node].args, env=os.environ | environment)
+            self.local.start(node + 1, environment)
         for node in nodes:
             probe = [self.binary, "probe", f"--config={self.directory}/node-{node + 1}.toml"]
             until(lambda probe=probe: not subprocess.run(probe, check=False).returncode)
 
     def shell(self, line: str, user: str = "admin") -> subprocess.CompletedProcess[str]:
         """Runs a shell command line with the CLI credentials of `user`."""
-        remote = {
-            "ENDPOINTS": self.endpoints,
-            "CA": self.ca,
-            "CERT": f"clients/{user}.crt",
-            "KEY": f"clients/{user}.key",
-        }
-        environment = os.environ | {f"HALTGATE_{name}": text for name, text in remote.items()}
+        environment = os.environ | self.local.credentials(user)
         # Define `haltgate` as a shell function that runs the binary under test, which is `$0`.
         command = ["bash", "-c", f'haltgate() {{ "$0" "$@"; }}; {line}', self.binary]
         return subprocess.run(

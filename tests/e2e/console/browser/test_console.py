@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import re
 import signal
-import subprocess
 import time
 from pathlib import Path
 
@@ -354,8 +353,7 @@ def test_ten_consoles_reconnect_after_the_leader_is_killed(
     for page in pages:
         page.goto(f"https://{cluster.https[killed]}/console/approvals")
         expect(page.get_by_text("Live", exact=True)).to_be_visible()
-    cluster.nodes[killed].kill()
-    cluster.nodes[killed].wait()
+    cluster.kill(killed)
     deadline = time.monotonic() + 5
     for page in pages:
         expect(page.get_by_text("Disconnected")).to_be_visible(
@@ -363,7 +361,7 @@ def test_ten_consoles_reconnect_after_the_leader_is_killed(
         )
     tools = [f"missed-{number}" for number in range(3)]
     waiting = [cluster.submit_call(tool, "0s").result(60)["approval"]["id"] for tool in tools]
-    cluster.nodes[killed] = subprocess.Popen(cluster.nodes[killed].args)
+    cluster.local.start(killed + 1)
     for page in pages:
         expect(page.get_by_text("Live", exact=True)).to_be_visible(timeout=60_000)
         for tool in tools:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -89,9 +88,8 @@ def test_doctor_reports_an_unfinished_upgrade() -> None:
         pytest.fail("`make build-next` builds the newer binary that this test needs")
     with Cluster() as cluster:
         cluster.kill(2)
-        cluster.nodes[2] = subprocess.Popen(
-            [newer_binary if arg == cluster.binary else arg for arg in cluster.nodes[2].args]
-        )
+        cluster.local.binary = str(newer_binary)
+        cluster.local.start(3)
         assert "dpkg" in wait_for_finding(cluster, "finish the upgrade")
 
 
