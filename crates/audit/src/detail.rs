@@ -105,15 +105,18 @@ details! {
     2 Expired for HoldExpired { 0 held as "held_nanos": NanoUsd, 1 charged as "charged_nanos": NanoUsd }
         => format!("held {held} charged {charged}");
     /// A session was opened. It can continue the run of `previous_session`, or be delegated by
-    /// `parent_session` until `expires_at`. Each text can be empty. The entry's reason names those
-    /// sessions for people.
+    /// `parent_session` until `expires_at`. Each text can be empty.
     3 SessionOpened for SessionRegistered {
         0 guard: String, 1 shared_session: bool, 2 session_key: String, 3 previous_session: String,
         4 parent_session: String, 5 expires_at as "expires_at_ns": Option<Timestamp>,
-    } => [
-        if_set("guard", guard), flag("shared_session", *shared_session), if_set("session_key", session_key),
-        each("until", expires_at.as_ref().map(time)),
-    ].concat().trim_start();
+    } => {
+        // The entry's reason already names these sessions.
+        let _ = (previous_session, parent_session);
+        [
+            if_set("guard", guard), flag("shared_session", *shared_session), if_set("session_key", session_key),
+            each("until", expires_at.as_ref().map(time)),
+        ].concat().trim_start().to_owned()
+    };
     /// The operator named an earlier session of a run, so the command applied to this open one.
     4 OpenSession for SessionPaused | SessionUnpaused | CircuitReset { 0 session_id: String }
         => format!("session/{session_id}");
