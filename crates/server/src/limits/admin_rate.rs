@@ -28,8 +28,9 @@ const MAX_CHARGED_BYTES: usize = 1 << 20;
 /// The admin commands per second that one user may send, excluding stop commands.
 const COMMANDS_PER_SECOND: u32 = 100;
 /// The stop commands per second that one user may send. Halts are counted separately from the other
-/// stop commands, so a script that terminates sessions cannot block the kill switch.
-const STOPS_PER_SECOND: u32 = 100;
+/// stop commands, so a script that terminates sessions cannot block the kill switch. One halt
+/// covers a whole scope, so stopping a fleet does not need a high rate.
+const STOPS_PER_SECOND: u32 = 20;
 /// The longest time that a stop command waits for the rate limit. Beyond that, the client must
 /// retry.
 const STOP_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -164,12 +165,12 @@ mod tests {
         // wait of the last accepted command in ms.
         let rows = [
             ("eve", Rpc::GuardsPutBundle, 2_047, 5_000, 100, Some(0)),
-            ("eve", Rpc::SessionsTerminate, 0, 5_000, 151, Some(500)),
+            ("eve", Rpc::SessionsTerminate, 0, 5_000, 31, Some(500)),
             ("eve", Rpc::SessionsPause, 0, 5_000, 0, None),
-            ("eve", Rpc::HaltsEngage, 0, 5_000, 151, Some(500)),
-            ("ada", Rpc::HaltsEngage, 0, 400, 111, Some(100)),
+            ("eve", Rpc::HaltsEngage, 0, 5_000, 31, Some(500)),
+            ("ada", Rpc::HaltsEngage, 0, 400, 23, Some(100)),
             ("bob", Rpc::GuardsPutBundle, 8 << 10, 5_000, 20, Some(0)),
-            ("bob", Rpc::HaltsEngage, 8 << 10, 5_000, 31, Some(500)),
+            ("bob", Rpc::HaltsEngage, 8 << 10, 5_000, 7, Some(500)),
         ];
         for (user, rpc, certificates, timeout_ms, accepted, last_ms) in rows {
             let timeout = Duration::from_millis(timeout_ms);
@@ -178,7 +179,7 @@ mod tests {
             let last = waits.last().map(Duration::as_millis);
             assert_eq!((waits.len(), last), (accepted, last_ms), "{user}: {rpc:?}");
         }
-        let later = now + Duration::from_millis(10);
+        let later = now + Duration::from_millis(50);
         for rpc in [Rpc::GuardsPutBundle, Rpc::SessionsPause, Rpc::HaltsEngage] {
             let result = limiter.check_command("eve".into(), rpc, 0, Duration::from_secs(5), later);
             assert!(result.is_ok(), "{rpc:?}");
