@@ -349,7 +349,14 @@ pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
         (_, Detail::Expired { charged, .. }) => {
             return html! { "The agent reported no outcome. Charged " (dollars(charged.nanos())) "." };
         }
-        (_, Detail::SessionOpened { guard, .. }) if !guard.is_empty() => {
+        (
+            _,
+            Detail::SessionOpened {
+                guard,
+                expires_at: None,
+                ..
+            },
+        ) if !guard.is_empty() => {
             format!("with the guard {guard}")
         }
         (_, Detail::Engaged { scope, mode, .. }) => format!("{} ({mode})", scope_label(&scope)),
