@@ -11,10 +11,11 @@
 use std::error::Error as _;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::StreamExt as _;
+use futures::future::select_ok;
 use futures::stream::FuturesUnordered;
 use haltgate_audit::signed_command::{AdminCommand, Statement, parse_user};
 use haltgate_decision::Timestamp;
@@ -35,7 +36,7 @@ use crate::leader_search::{SearchSchedule, find_leader};
 use crate::multiplex::Streams;
 use crate::status::error_detail;
 use crate::tls::{Credentials, FileVersions, HANDSHAKE_DROPPED, OpenError};
-use crate::transport::Transport;
+use crate::transport::{Stream, Transport};
 
 /// The delay before the first retry. It doubles with each retry, so that retries do not add to an
 /// overload.
@@ -45,6 +46,9 @@ const BACKOFF_MAX: Duration = Duration::from_millis(100);
 /// of attempts may be needed: if a node is flooded with connections from the client's address, it
 /// may accept only one handshake in twenty.
 const HANDSHAKE_RETRY_INTERVAL: Duration = Duration::from_millis(1);
+/// The number of handshakes that such a retry starts at once. A flooded node is slow to drop each
+/// one, so too few consecutive attempts fit into a second.
+const PARALLEL_HANDSHAKES: usize = 16;
 /// Each attempt gets the remaining time divided by this number. That leaves time to try another
 /// node if one is frozen and never responds.
 const ATTEMPT_TIMEOUT_DIVISOR: u32 = 2;
@@ -72,6 +76,9 @@ pub struct Pool {
     /// The index of the preferred node, to which requests are sent first.
     preferred: Arc<AtomicUsize>,
     leader_search: Mutex<SearchSchedule>,
+    /// Whether this pool has been given a stop command. Only then does it start parallel
+    /// handshakes, with which a fleet of agents would overload a node further.
+    has_stop_command: Arc<AtomicBool>,
     connections: Mutex<Connections>,
 }
 
@@ -142,12 +149,16 @@ impl Attempt {
 }
 
 impl Connections {
-    fn new(endpoints: &[String], transport: &Arc<Transport>) -> Result<Self, OpenError> {
+    fn new(
+        endpoints: &[String],
+        transport: &Arc<Transport>,
+        has_stop_command: &Arc<AtomicBool>,
+    ) -> Result<Self, OpenError> {
         // Record the metadata before reading the files, so that a concurrent change causes another
         // reload.
         let file_versions = transport.file_versions();
         let nodes = endpoints.iter().map(|endpoint| {
-            channel(endpoint, transport).map(|channel| Connection {
+            channel(endpoint, transport, has_stop_command).map(|channel| Connection {
                 channel,
                 streams: Arc::default(),
             })
@@ -161,10 +172,15 @@ impl Connections {
     }
 }
 
-fn channel(endpoint: &str, transport: &Arc<Transport>) -> Result<Channel, OpenError> {
+fn channel(
+    endpoint: &str,
+    transport: &Arc<Transport>,
+    has_stop_command: &Arc<AtomicBool>,
+) -> Result<Channel, OpenError> {
     // Fail now if the files are unusable. Each connection builds its own TLS configuration later.
     let authority = transport.check(endpoint)?;
     let (address, transport) = (endpoint.to_owned(), Arc::clone(transport));
+    let has_stop_command = Arc::clone(has_stop_command);
     // The scheme is `http` because the custom connector performs the TLS handshake.
     let builder =
         Endpoint::from_shared(format!("http://{authority}")).map_err(|error| OpenError::Endpoint {
@@ -177,8 +193,20 @@ fn channel(endpoint: &str, transport: &Arc<Transport>) -> Result<Channel, OpenEr
         .keep_alive_timeout(Duration::from_secs(5))
         .connect_with_connector_lazy(service_fn(move |_uri| {
             let (address, transport) = (address.clone(), Arc::clone(&transport));
-            async move { transport.connect(&address).await.map(TokioIo::new) }
+            let is_urgent = has_stop_command.load(Ordering::Relaxed);
+            async move { connect(&transport, &address, is_urgent).await.map(TokioIo::new) }
         })))
+}
+
+/// Connects to a node. If it drops the handshake of an urgent connection, this starts several.
+async fn connect(transport: &Transport, address: &str, is_urgent: bool) -> io::Result<Box<dyn Stream>> {
+    match transport.connect(address).await {
+        Err(error) if is_urgent && error.kind() == HANDSHAKE_DROPPED => {
+            let attempts = (0..PARALLEL_HANDSHAKES).map(|_| Box::pin(transport.connect(address)));
+            select_ok(attempts).await.map(|(stream, _others)| stream)
+        }
+        result => result,
+    }
 }
 
 impl Pool {
@@ -195,10 +223,11 @@ impl Pool {
         if endpoints.is_empty() {
             return Err(OpenError::NoEndpoint);
         }
-        let transport = Arc::new(transport);
+        let (transport, has_stop_command) = (Arc::new(transport), Arc::default());
         Ok(Self {
             endpoints: endpoints.to_vec(),
-            connections: Mutex::new(Connections::new(endpoints, &transport)?),
+            connections: Mutex::new(Connections::new(endpoints, &transport, &has_stop_command)?),
+            has_stop_command,
             transport,
             preferred: Arc::default(),
             leader_search: Mutex::default(),
@@ -209,7 +238,12 @@ impl Pool {
     pub(crate) fn duplicate(&self) -> Result<Self, OpenError> {
         Ok(Self {
             endpoints: self.endpoints.clone(),
-            connections: Mutex::new(Connections::new(&self.endpoints, &self.transport)?),
+            connections: Mutex::new(Connections::new(
+                &self.endpoints,
+                &self.transport,
+                &self.has_stop_command,
+            )?),
+            has_stop_command: Arc::clone(&self.has_stop_command),
             transport: Arc::clone(&self.transport),
             preferred: Arc::new(AtomicUsize::new(self.preferred.load(Ordering::Relaxed))),
             leader_search: Mutex::default(),
@@ -274,7 +308,7 @@ impl Pool {
     /// Replaces the connections. If the files are inconsistent because only one has been renewed so
     /// far, the old connections remain until the next check.
     fn renew(&self, connections: &mut Connections) {
-        if let Ok(renewed) = Connections::new(&self.endpoints, &self.transport) {
+        if let Ok(renewed) = Connections::new(&self.endpoints, &self.transport, &self.has_stop_command) {
             *connections = renewed;
         }
     }
@@ -389,6 +423,7 @@ impl Pool {
         if !M::RPC.is_stop() {
             return self.retry(None, authorization, timeout, invoke).await;
         }
+        self.has_stop_command.store(true, Ordering::Relaxed);
         let (started, first) = (Instant::now(), self.preferred.load(Ordering::Relaxed));
         let mut in_flight: FuturesUnordered<_> = (0..self.endpoints.len())
             .zip(0..)

@@ -7,10 +7,13 @@
 use std::fmt;
 use std::io;
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use haltgate_audit::signed_command::Statement;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
@@ -144,9 +147,26 @@ pub(crate) fn without_certificate(ca: &Path) -> Result<ClientConfig, OpenError> 
 pub(crate) async fn connect(config: ClientConfig, address: &str) -> io::Result<TlsStream<TcpStream>> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-    let tcp = TcpStream::connect(address).await?;
+    let resolved = Vec::from_iter(tokio::net::lookup_host(address).await?);
+    let tcp = connect_tcp(&resolved).await?;
     tcp.set_nodelay(true)?;
     handshake(config, host, tcp).await
+}
+
+/// Opens a TCP connection, and starts a further attempt every 250 ms until one of them finishes.
+///
+/// If a flood fills a node's listen backlog, the node's kernel ignores new connections. The
+/// client's kernel retries only after one and three seconds, which is too late for a halt.
+async fn connect_tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    // RFC 8305 recommends this delay between connection attempts.
+    const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+    let mut attempts = FuturesUnordered::new();
+    loop {
+        attempts.push(TcpStream::connect(addresses));
+        if let Ok(Some(result)) = tokio::time::timeout(ATTEMPT_DELAY, attempts.next()).await {
+            return result;
+        }
+    }
 }
 
 /// Performs the TLS handshake on an open connection and negotiates HTTP/2.
@@ -301,8 +321,31 @@ mod tests {
     use rustls::crypto::ring;
     use rustls::{CertificateError, RootCertStore};
     use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+    use tokio::net::TcpSocket;
+    use tokio::time::{Duration, sleep, timeout};
 
-    use super::{NodeVerifier, spiffe_id};
+    use super::{NodeVerifier, connect_tcp, spiffe_id};
+
+    /// The clock is paused, so the test ends before the kernel repeats the ignored attempt.
+    #[cfg(target_os = "linux")]
+    #[tokio::test(start_paused = true)]
+    async fn connection_is_attempted_again_when_the_backlog_was_full() {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let listener = socket.listen(0).unwrap().into_std().unwrap();
+        listener.set_nonblocking(false).unwrap();
+        let addresses = [listener.local_addr().unwrap()];
+        let _fills_backlog = std::net::TcpStream::connect(addresses[0]).unwrap();
+        let empty_backlog = async {
+            sleep(Duration::from_millis(100)).await;
+            listener.accept().unwrap()
+        };
+        let connect = timeout(Duration::from_secs(2), connect_tcp(&addresses));
+        let (connected, _accepted) = tokio::join!(connect, empty_backlog);
+        connected
+            .expect("the connection should not wait for the kernel's retry")
+            .unwrap();
+    }
 
     /// A test CA's issuer and its self-signed certificate.
     struct Authority(Issuer<'static, KeyPair>, CertificateDer<'static>);
