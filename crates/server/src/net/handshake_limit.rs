@@ -32,6 +32,9 @@ const CLIENT_HELLO_GRACE: Duration = Duration::from_millis(10);
 /// A client that is waiting for the ServerHello does not count as stalled. Otherwise a slow node
 /// would evict every client before responding.
 const CLIENT_FINISHED_GRACE: Duration = Duration::from_millis(250);
+/// How long a network's new handshakes are rejected without a search after a search has found no
+/// stalled one. Searching for each connection of a flood would let the listen backlog fill up.
+const SEARCH_PAUSE: Duration = Duration::from_millis(2);
 
 /// The handshakes in progress on one port.
 pub struct Handshakes {
@@ -39,8 +42,10 @@ pub struct Handshakes {
     /// The queues for the two phases of a handshake. They limit the CPU time of handshakes, which
     /// run on the same threads as Raft and must not starve it.
     queues: [FairQueues; 2],
-    /// Ordered from oldest to newest.
+    /// Ordered from oldest to newest. It includes some handshakes that have finished.
     pending: VecDeque<PendingHandshake>,
+    /// The network and the time of the last search that found no handshake to evict.
+    failed_search: Option<(QuotaKey, Instant)>,
 }
 
 struct PendingHandshake {
@@ -89,6 +94,7 @@ impl Handshakes {
             pool: QuotaPool::new(connections.min(HANDSHAKES_MAX)),
             queues: [FairQueues::new(), FairQueues::new()],
             pending: VecDeque::new(),
+            failed_search: None,
         }
     }
 
@@ -100,7 +106,9 @@ impl Handshakes {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.pending.retain(|other| !other.task.is_finished());
+        if self.pending.len() >= 2 * HANDSHAKES_MAX {
+            self.remove_finished();
+        }
         let network = quota_key::for_address(from);
         let mut permit = self.pool.try_acquire(&network, 1);
         let is_full = permit.is_none();
@@ -133,13 +141,18 @@ impl Handshakes {
     /// `network`, preferably one without a ClientHello. Returns `None` if there is no such
     /// handshake.
     fn take_eviction_victim(&mut self, network: &QuotaKey) -> Option<PendingHandshake> {
+        let now = Instant::now();
+        let failed_search = self.failed_search.as_ref();
+        if failed_search.is_some_and(|(other, at)| other == network && now < *at + SEARCH_PAUSE) {
+            return None;
+        }
+        self.remove_finished();
         if !self.pool.is_used_by(network) {
             return self.pending.pop_front();
         }
-        let now = Instant::now();
         let lacks_client_hello = |other: &PendingHandshake| {
-            other.started + CLIENT_HELLO_GRACE <= now
-                && !other.progress.hello_received.load(Ordering::Relaxed)
+            !other.progress.hello_received.load(Ordering::Relaxed)
+                && other.started + CLIENT_HELLO_GRACE <= now
         };
         let lacks_client_finished = |other: &PendingHandshake| {
             let responded = other.progress.responded.get();
@@ -149,8 +162,15 @@ impl Handshakes {
             let mut all = self.pending.iter();
             all.position(|other| has_stalled(other) && other.network == *network)
         };
-        let index = oldest(&lacks_client_hello).or_else(|| oldest(&lacks_client_finished))?;
-        self.pending.remove(index)
+        let index = oldest(&lacks_client_hello).or_else(|| oldest(&lacks_client_finished));
+        if index.is_none() {
+            self.failed_search = Some((network.clone(), now));
+        }
+        self.pending.remove(index?)
+    }
+
+    fn remove_finished(&mut self) {
+        self.pending.retain(|other| !other.task.is_finished());
     }
 }
 
