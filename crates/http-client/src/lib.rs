@@ -2,7 +2,8 @@
 //!
 //! - [`HttpClient`] protects against server-side request forgery (SSRF). It is for notification
 //!   channels, the OIDC identity provider and audit witnesses. A node must use no other client.
-//! - [`trusted_client`] is for the upstreams of the proxies and for the Kubernetes API.
+//! - [`trusted_client`] is for the upstreams of the proxies, the clouds' token services and the
+//!   Kubernetes API.
 //! - [`direct_client`] and [`probe`] are for servers on this machine.
 //!
 //! TLS, proxies, limits and the rules for [`forwarding`] headers belong here. The content of a
@@ -27,8 +28,8 @@ use hyper::{Request, Response};
 pub use crate::builder::BuildError;
 use crate::builder::{client_builder, load_roots};
 pub use crate::proxy::{HttpProxy, InvalidProxyError};
-pub use crate::response::{HttpError, describe_error};
-use crate::response::{REQUEST_TIMEOUT, RESPONSE_BYTES_MAX, read_up_to};
+pub use crate::response::{HttpError, describe_error, read_up_to};
+use crate::response::{REQUEST_TIMEOUT, RESPONSE_BYTES_MAX};
 use crate::ssrf::{PublicResolver, is_private_host};
 pub use crate::trusted::{direct_client, is_loopback, probe, trusted_client};
 

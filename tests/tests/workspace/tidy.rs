@@ -63,6 +63,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     ("logging", &[]),
     ("http-client", &[]),
+    ("cloud-credentials", &["http-client"]),
     (
         "notify",
         &[
