@@ -246,6 +246,14 @@ details! {
     /// of that chain and the digest of the backup.
     55 Restored for Genesis { 0 chain_id: String, 1 head_sequence: u64, 2 head_hash: Digest, 3 backup: Digest }
         => format!("restored {chain_id} entry {head_sequence} head {head_hash} backup {backup}");
+    /// A price table was loaded or, if there is no digest, the built-in one was selected. Users sign
+    /// this text.
+    56 PriceTableSet for PriceTableSet { 0 digest: Option<Digest>, 1 date as "date_ns": Option<Timestamp> }
+        => format!(
+            "{}{}",
+            digest.map_or("built-in".to_owned(), |digest| digest.to_string()),
+            date.map_or(String::new(), |date| format!(" dated {}", date.utc())),
+        );
 }
 
 impl Detail {

@@ -89,6 +89,11 @@ pub struct CallMetadata<'f> {
     pub fallback_price: bool,
     /// The tools that the provider may run during a model call.
     pub hosted_tools: Vec<String>,
+    /// For a model call, the amount that it holds if it is allowed.
+    pub hold: Option<NanoUsd>,
+    /// For a model call, whether that amount is a `bound`, covers the `worst_case` of an estimate,
+    /// or is an `estimate` that the cost can exceed.
+    pub hold_kind: Option<&'f str>,
     /// Whether the call identified its conversation within the session.
     pub in_conversation: bool,
     /// Whether the tool's annotation or name suggests that it only reads.
@@ -145,12 +150,17 @@ pub struct Usage<'f> {
     pub usage_estimated: bool,
     /// The provider, the price options and the counts of other units, each as `KEY=VALUE`.
     pub usage_details: Vec<String>,
-    /// Where the price of the tokens came from: `table`, `guard` or `fallback`.
+    /// Where the price of the tokens came from: `table`, `guard`, `provider` or `fallback`. It is
+    /// `fee` if the report has only a fee.
     pub price_source: &'f str,
     /// The version of the price table of the node that received the report.
     pub price_table: &'f str,
     /// The ID of the model in the price table.
     pub priced_as: &'f str,
+    /// The fee that the caller reported in addition to the usage.
+    pub fee: Option<NanoUsd>,
+    /// The cost that the provider stated, according to the caller.
+    pub stated_cost: Option<NanoUsd>,
     /// Whether a successful call counts as a failure, because its report has an error marker.
     pub error_signal: bool,
 }
@@ -321,13 +331,13 @@ maps! {
         0 guards, 1 model, 2 estimated_tokens, 3 inspectors, 4 signals, 5 rules, 6 labels, 7 points, 8 level,
         9 unprefixed_model, 10 model_aliases,
         16 exceeded_meter, 17 subagent, 18 input_tokens, 19 max_output_tokens, 20 price_table, 21 fallback_price,
-        22 hosted_tools, 30 in_conversation, 31 appears_read_only,
+        22 hosted_tools, 23 hold, 24 hold_kind, 30 in_conversation, 31 appears_read_only,
         50 proposal, 80 proposal_summary,
     }
     Usage<'f> {
         0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms, 6 tokens_cached, 7 closed_periods, 8 labels,
         9 execution, 10 tokens_cache_write, 11 usage_estimated, 12 usage_details, 13 price_source, 14 price_table,
-        15 priced_as, 80 error_signal,
+        15 priced_as, 16 fee, 17 stated_cost, 80 error_signal,
     }
     Receipt {
         0 opened_at, 1 waited_ms, 2 required_role, 3 level, 4 votes, 5 shown,

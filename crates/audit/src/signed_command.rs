@@ -80,6 +80,8 @@ haltgate_decision::string_enum! {
         22 DeleteBudget "delete_budget",
         /// Erases recorded arguments.
         23 EraseArguments "erase_arguments",
+        /// Replaces the price table.
+        24 SetPriceTable "set_price_table",
         /// Issues a service token.
         80 IssueToken "issue_token",
         /// Records the outcome of an unresolved call.
@@ -105,7 +107,9 @@ impl CommandKind {
             Self::Release | Self::ReinstateIdentity | Self::EraseArguments | Self::RequireCheckIn => {
                 role == "admin"
             }
-            Self::RetireKey | Self::SetAuthorities => role == "admin" && organization.is_none(),
+            Self::RetireKey | Self::SetAuthorities | Self::SetPriceTable => {
+                role == "admin" && organization.is_none()
+            }
             Self::ActivateVersion | Self::ChangeMembers => is_operator && organization.is_none(),
             Self::SetBudget
             | Self::Grant

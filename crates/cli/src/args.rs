@@ -296,8 +296,8 @@ pub enum Command {
         "haltgate usage org/acme --per day --since 2026-03-01 --until 2026-04-01 --csv",
     ])]
     Usage(Usage),
-    /// Look up the prices of language models.
-    #[command(subcommand, after_help = examples!["haltgate prices show claude-sonnet-4-5"])]
+    /// Look up the prices of language models, and load newer ones.
+    #[command(subcommand, after_help = examples!["haltgate prices show claude-sonnet-4-5", "haltgate prices load data.json"])]
     Prices(Prices),
 
     /// Engage, release and test the kill switch.

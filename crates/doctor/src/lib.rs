@@ -12,6 +12,7 @@
 mod checks;
 mod error;
 pub mod health;
+pub mod price_table;
 mod problem;
 
 pub use checks::check_cluster;

@@ -54,8 +54,6 @@ const CERTIFICATES: [(&str, &str); 4] = [
 const RENEWAL_MARGIN: time::Duration = time::Duration::days(90);
 const CONFIG_FILE: &str = "node-1.toml";
 const LOG_FILE: &str = "node.log";
-/// An optional file that replaces the built-in price table.
-const PRICE_TABLE_FILE: &str = "prices.json";
 const USERS_LOCK: &str = "users.lock";
 const NODE_LOCK: &str = "node.pid";
 const SETUP_LOCK: &str = "setup.lock";
@@ -376,10 +374,6 @@ pub async fn serve(dir: &Path, idle_timeout: Duration) -> Result<(), NodeError> 
     setsid().map_err(|error| NodeError::Detach(error.into()))?;
     let (mut config, users) = (load_config(dir)?, open(dir, USERS_LOCK)?);
     config.node.protected_paths.push(dir.to_owned());
-    let price_table = dir.join(PRICE_TABLE_FILE);
-    if price_table.exists() {
-        config.node.price_table = Some(price_table);
-    }
     let stop_when_idle = async {
         wait_until_idle(&users, idle_timeout).await;
         let _ = kill_process(getpid(), Signal::TERM);

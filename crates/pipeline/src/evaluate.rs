@@ -62,6 +62,7 @@ fn without_authority(mut reply: VerdictReply) -> VerdictReply {
     reply.authorization = None;
     reply.hold_ttl = None;
     reply.max_output_tokens = None;
+    reply.covered_input_tokens = None;
     // No audit entry was written.
     reply.position.sequence = 0;
     reply

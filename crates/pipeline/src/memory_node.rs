@@ -56,7 +56,7 @@ impl MemoryNode {
     pub fn new(chain_id: String, by: Principal, guard: Guard, now: Timestamp) -> Result<Self, RpcError> {
         let mut node = Self {
             rows: BTreeMap::new(),
-            prices: PriceTable::load(None).map_err(RpcError::internal)?,
+            prices: PriceTable::built_in(),
             now,
             index: 0,
             term: 1,

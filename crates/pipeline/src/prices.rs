@@ -1,147 +1,112 @@
 //! The price table, which gives the list prices of language models.
 //!
-//! The table comes from the crate `genai-prices`, which computes with floating-point numbers and
-//! can differ between nodes. The node that receives a request therefore looks up the price before
-//! it proposes the command, and the command carries the result as a [`Quote`]. The state machine
-//! combines the quote with the prices in the guards, using only integers.
+//! The table is that of the genai-prices project. Its crate computes with floating-point numbers
+//! and the current time, so results can differ between nodes. The node that receives a request
+//! therefore looks up the price before it proposes the command, and the command carries the result
+//! as a [`Quote`]. The state machine combines the quote with the prices in the guards, using only
+//! integers.
 //!
 //! A retry is recognized by its usage and not by its quote, so it may reach a node with another
 //! table.
 
+mod lookup;
 mod price_list;
 mod similar_models;
+mod table;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+use std::time::{Duration, SystemTime};
 
-use genai_prices::{Calculator, PriceCalculation, PriceRequest, Usage};
-use haltgate_decision::{Digest, ModelAliases, NanoUsd};
-use haltgate_state_machine::row::price::{ListPrice, Quote, Tokens};
+use genai_prices::{PriceCalculation, PriceRequest, Usage};
+use haltgate_decision::{ModelAliases, NanoUsd};
+use haltgate_state_machine::row::price::{FullContext, ListPrice, Quote, Tokens};
 use haltgate_wire::agent::report::PriceDetails;
 use haltgate_wire::proto::shackle::v1 as proto;
 
-/// The version of the table that is compiled into the executable. It names the version of the
-/// crate, and then that of the Python package from which the supplement was generated.
-pub const BUILT_IN_VERSION: &str = "genai-prices-0.2.1+0.4.1";
+use self::lookup::Entry;
+pub use self::table::{DOWNLOAD_URL, PriceTable, PriceTableError};
 
-/// The models that are newer than the crate. `scripts/generate/price-supplement` generates the file.
-static SUPPLEMENT: LazyLock<Option<Calculator>> =
-    LazyLock::new(|| Calculator::from_json(include_str!("prices/supplement.json")).ok());
-
-/// The providers that are tried last, because the names of some of their models do not identify
-/// them. Examples are `text-embedding-3-small` and `us.anthropic.claude-sonnet-4-6`.
-const LAST_PROVIDERS: [&str; 2] = ["openai", "aws"];
 /// The service tiers that cost the standard price unless the table lists another one.
-const KNOWN_TIERS: [&str; 11] = [
+const KNOWN_TIERS: [&str; 12] = [
     "",
     "auto",
     "batch",
     "default",
     "fast",
     "flex",
+    "on_demand",
     "priority",
     "scale",
     "standard",
     "standard_only",
     "unspecified",
 ];
-/// The cost of a web search by a model that is not in the table. It is the highest common price.
+/// The cost of a web search that the table has no price for. It is the highest common price.
 const FALLBACK_SEARCH_USD: f64 = 0.035;
+/// The cost of a character of speech that the table has no price for: 300 USD per million.
+const FALLBACK_CHARACTER_USD: f64 = 0.000_3;
+/// The cost of a second of audio that the table has no price for: 7.20 USD per hour.
+const FALLBACK_AUDIO_SECOND_USD: f64 = 0.002;
+/// The times at which a hold looks for a higher price, in hours from now. They cover a day, and no
+/// price in the table applies for less than three hours.
+const HOURS_AHEAD: [u64; 8] = [3, 6, 9, 12, 15, 18, 21, 24];
 const MILLION: u64 = 1_000_000;
 /// The largest common context window in tokens, which the table often rounds down to a million.
 const LARGE_CONTEXT_WINDOW: u64 = 1_050_000;
 
-/// The list prices of language models.
-#[derive(Debug)]
-pub struct PriceTable {
-    /// The table that was loaded from a file, or `None` for the built-in one.
-    loaded: Option<Calculator>,
-    version: String,
-}
-
-/// A price table file could not be loaded.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "cannot load the price table {}: {reason}. The file must have the format of {}",
-    path.display(),
-    genai_prices::REMOTE_DATA_URL
-)]
-pub struct PriceTableError {
-    path: PathBuf,
-    reason: String,
-}
-
 impl PriceTable {
-    /// Loads the table in a file, or the built-in table if there is no file.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read, is not a valid table, or lists no models.
-    pub fn load(file: Option<&Path>) -> Result<Self, PriceTableError> {
-        let Some(path) = file else {
-            return Ok(Self {
-                loaded: None,
-                version: BUILT_IN_VERSION.to_owned(),
-            });
-        };
-        let error = |reason: String| PriceTableError {
-            path: path.to_owned(),
-            reason,
-        };
-        let json = std::fs::read(path).map_err(|cause| error(cause.to_string()))?;
-        let loaded = Calculator::from_json(&json).map_err(|cause| error(cause.to_string()))?;
-        if loaded
-            .providers()
-            .all(|provider| provider.models().next().is_none())
-        {
-            return Err(error("it lists no models".to_owned()));
-        }
-        let digest = Digest::sha256(&json);
-        let hex: Vec<_> = digest
-            .as_bytes()
-            .iter()
-            .take(8)
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
-        Ok(Self {
-            loaded: Some(loaded),
-            version: format!("sha256-{}", hex.concat()),
-        })
-    }
-
     /// Returns the highest list price that a model call can have. [`ListPrice::tokens`] is the cost
     /// of the input.
     pub fn quote(&self, model: &str, call: &proto::ModelCall) -> Quote {
+        self.quote_at(model, call, SystemTime::now())
+    }
+
+    fn quote_at(&self, model: &str, call: &proto::ModelCall, now: SystemTime) -> Quote {
         let options = Options::new(&call.price_context, &call.usage_details);
         let entry = self.find(model, &call.provider);
-        let cost = entry.as_ref().and_then(|entry| {
-            // A provider can answer a request for any tier at its standard tier.
-            let mut contexts = options.contexts();
-            if !contexts.contains(&Context::new()) {
-                contexts.push(Context::new());
-            }
-            let costs = contexts
-                .iter()
-                .map(|context| entry.worst_case(call, &options, context));
-            let cost = costs.flatten().reduce(Cost::max)?;
-            (!cost.is_zero() || call.input_tokens == 0 || entry.is_free()).then_some(cost)
+        // A provider can answer a request for any tier at its standard tier.
+        let mut contexts = options.contexts();
+        if !contexts.contains(&Context::new()) {
+            contexts.push(Context::new());
+        }
+        let contexts = &contexts;
+        let rates = entry.iter().flat_map(|entry| {
+            let times = price_changes(entry, now).into_iter();
+            times.flat_map(move |time| contexts.iter().map(move |context| Rates { entry, context, time }))
         });
-        self.to_quote(model, entry.as_ref(), cost, &options)
+        let rates = Vec::from_iter(rates);
+        let cost = |input_tokens: u64| {
+            let costs = rates
+                .iter()
+                .filter_map(|rates| rates.worst_case(input_tokens, call, &options));
+            costs.reduce(Cost::max)
+        };
+        let mut quote = self.to_quote(model, entry.as_ref(), cost(call.input_tokens), &options);
+        if call.context_reads > 0 {
+            let tokens = context_window(entry.as_ref()).max(call.input_tokens);
+            let listed = self
+                .to_quote(model, entry.as_ref(), cost(tokens), &options)
+                .listed;
+            quote.full_context = Some(Box::new(FullContext { tokens, listed }));
+        }
+        quote
     }
 
     /// Returns the list price of the usage in a report. [`ListPrice::tokens`] is the cost of all
     /// tokens.
     pub fn price_usage(&self, model: &str, tokens: Tokens, details: &PriceDetails) -> Quote {
+        self.price_usage_at(model, tokens, details, SystemTime::now())
+    }
+
+    fn price_usage_at(&self, model: &str, tokens: Tokens, details: &PriceDetails, time: SystemTime) -> Quote {
         let options = Options::new(&details.context, &details.units);
         let entry = self.find(model, &details.provider);
         let cost = entry.as_ref().and_then(|entry| {
             let contexts = options.contexts();
-            let costs = contexts
-                .iter()
-                .map(|context| entry.cost(tokens, &options, context));
-            // If the table has no price for the reported units, the model counts as unlisted.
-            let cost = costs.flatten().reduce(Cost::max)?;
-            (!cost.is_zero() || entry.is_free()).then_some(cost)
+            let rates = contexts.iter().map(|context| Rates { entry, context, time });
+            rates
+                .filter_map(|rates| rates.cost(tokens, &options))
+                .reduce(Cost::max)
         });
         self.to_quote(model, entry.as_ref(), cost, &options)
     }
@@ -149,23 +114,7 @@ impl PriceTable {
     /// Returns the most input tokens that a model accepts. A model whose context window the table
     /// does not list is assumed to have a large one.
     pub fn context_window(&self, model: &str, provider: &str) -> u64 {
-        // A request header can extend the listed window of Claude Sonnet 4.
-        let entry = self
-            .find(model, provider)
-            .filter(|entry| !entry.id.contains("sonnet-4"));
-        let listed = entry.and_then(|entry| {
-            let provider = entry
-                .calculator
-                .providers()
-                .find(|provider| provider.id() == entry.provider)?;
-            provider
-                .models()
-                .find(|model| model.id() == entry.id)?
-                .context_window()
-        });
-        listed
-            .filter(|window| *window != MILLION)
-            .unwrap_or(LARGE_CONTEXT_WINDOW)
+        context_window(self.find(model, provider).as_ref())
     }
 
     /// Returns the other names of a model. There are none if the table does not list it.
@@ -184,65 +133,50 @@ impl PriceTable {
     ) -> Quote {
         let percent = options.surcharge_percent(model);
         let factor = 1.0 + f64::from(percent) / 100.0;
-        let searches = options.details.get("web_searches").copied().unwrap_or(0);
+        let fallback = || options.fallback_searches() + options.fallback_media();
         Quote {
-            table: self.version.clone(),
+            table: self.version().to_owned(),
             listed: entry.zip(cost).map(|(entry, cost)| ListPrice {
                 provider: entry.provider.clone(),
                 model: entry.id.clone(),
                 tokens: round_up(cost.tokens * factor),
                 output_price: round_up(cost.output_price * factor),
             }),
-            other_units: round_up(
-                cost.map_or(float(searches) * FALLBACK_SEARCH_USD, |cost| cost.other_units),
-            ),
+            other_units: round_up(cost.map_or_else(fallback, |cost| cost.other_units)),
             surcharge_percent: percent,
             requested_model: None,
             aliases: entry.map(|entry| entry.aliases(model)).unwrap_or_default(),
+            full_context: None,
         }
     }
 
-    /// Returns the parts of the table, in the order in which they are searched.
-    fn calculators(&self) -> impl Iterator<Item = &Calculator> {
-        let main = self.loaded.as_ref().unwrap_or_else(|| Calculator::bundled());
-        std::iter::once(main).chain(SUPPLEMENT.as_ref().filter(|_| self.loaded.is_none()))
-    }
-
     fn find<'t>(&'t self, model: &'t str, provider: &str) -> Option<Entry<'t>> {
-        self.calculators()
-            .find_map(|calculator| Self::find_in(calculator, model, provider))
+        Entry::find(self.calculator()?, model, provider)
     }
+}
 
-    /// Finds a model. Gateways and frameworks add prefixes to its name, as in `openai/gpt-5`,
-    /// `openai:gpt-5` and `models/gemini-2.5-pro`.
-    fn find_in<'t>(calculator: &'t Calculator, model: &'t str, provider: &str) -> Option<Entry<'t>> {
-        let lookup = |provider: Option<&str>, name: &'t str| {
-            let usage = Usage::new();
-            let mut request = PriceRequest::new(name, &usage);
-            request.provider_id = provider;
-            let found = calculator.calculate(&request).ok()?;
-            Some(Entry {
-                calculator,
-                name,
-                provider: found.provider_id,
-                id: found.model_id,
-            })
-        };
-        let provider = Some(provider).filter(|provider| !provider.is_empty());
-        provider
-            .and_then(|provider| lookup(Some(provider), model))
-            .or_else(|| {
-                let (prefix, name) = model.split_once(['/', ':'])?;
-                lookup(Some(prefix), name)
-            })
-            .or_else(|| lookup(None, model))
-            .or_else(|| lookup(None, model.rsplit_once(['/', ':'])?.1))
-            .or_else(|| {
-                LAST_PROVIDERS
-                    .into_iter()
-                    .find_map(|provider| lookup(Some(provider), model))
-            })
-    }
+fn context_window(entry: Option<&Entry<'_>>) -> u64 {
+    entry
+        // A request header can extend the listed window of Claude Sonnet 4.
+        .filter(|entry| !entry.id.contains("sonnet-4"))
+        .and_then(Entry::context_window)
+        .filter(|window| *window != MILLION)
+        .unwrap_or(LARGE_CONTEXT_WINDOW)
+}
+
+/// Returns `now`, and a time for each other price that the model has within the next day. Some
+/// prices depend on the hour, and a call can end in a more expensive one than it began in.
+fn price_changes(entry: &Entry<'_>, now: SystemTime) -> Vec<SystemTime> {
+    let context = &Context::new();
+    let sample = |time| {
+        let price = Rates { entry, context, time }.calculate([("input_tokens", 1), ("output_tokens", 1)]);
+        price.map(|price| [price.input_price, price.output_price].map(f64::to_bits))
+    };
+    let later = HOURS_AHEAD
+        .into_iter()
+        .filter_map(|hours| now.checked_add(Duration::from_hours(hours)));
+    let times = BTreeMap::from_iter(later.chain([now]).map(|time| (sample(time), time)));
+    times.into_values().collect()
 }
 
 /// The options that select a variant of a model's prices in the table.
@@ -251,8 +185,11 @@ type Context<'r> = BTreeMap<&'r str, &'r str>;
 /// The parts of a request or report that affect its price, apart from the token counts.
 struct Options<'r> {
     context: Context<'r>,
-    /// The units that have their own price. The counts are positive.
-    details: BTreeMap<&'r str, u64>,
+    /// The kinds of tokens that have their own price. The counts are positive.
+    tokens: BTreeMap<&'r str, u64>,
+    /// The units other than tokens, such as web searches and seconds of audio. The counts are
+    /// positive.
+    units: BTreeMap<&'r str, u64>,
 }
 
 impl<'r> Options<'r> {
@@ -271,26 +208,57 @@ impl<'r> Options<'r> {
             "cache_read_tokens",
             "cache_write_tokens",
         ];
+        let (tokens, mut units): (BTreeMap<_, _>, BTreeMap<_, _>) = details
+            .filter(|(key, count)| *count > 0 && !totals.contains(key))
+            .partition(|(key, _)| key.ends_with("_tokens"));
+        // The table needs the total of which a unit is a part.
+        for (total, parts) in [
+            (
+                "audio_seconds",
+                ["input_audio_seconds", "output_audio_seconds"].as_slice(),
+            ),
+            ("input_document_pages", &["input_annotated_document_pages"]),
+        ] {
+            let counts = parts.iter().filter_map(|part| units.get(part)).copied();
+            if let Some(sum) = counts.reduce(u64::saturating_add) {
+                let count = units.entry(total).or_default();
+                *count = sum.max(*count);
+            }
+        }
         Self {
             context: context.collect(),
-            details: details
-                .filter(|(key, count)| *count > 0 && !totals.contains(key))
-                .collect(),
+            tokens,
+            units,
         }
+    }
+
+    fn count(&self, unit: &str) -> f64 {
+        float(self.units.get(unit).copied().unwrap_or(0))
+    }
+
+    /// Returns the cost of the web searches if the table has no price for them.
+    fn fallback_searches(&self) -> f64 {
+        self.count("web_searches") * FALLBACK_SEARCH_USD
+    }
+
+    /// Returns the cost of speech and transcription if the table has no price for them.
+    fn fallback_media(&self) -> f64 {
+        self.count("input_characters") * FALLBACK_CHARACTER_USD
+            + self.count("audio_seconds") * FALLBACK_AUDIO_SECOND_USD
     }
 
     /// Returns the contexts whose highest price applies. The table gives an unknown service tier
     /// the standard price, but a new tier is usually a faster and more expensive one.
     fn contexts(&self) -> Vec<Context<'r>> {
         let mut given = self.context.clone();
-        // A table that priced these options would charge for them a second time.
+        // The surcharge covers these options, which the table prices for only some models.
         given.retain(|key, _| !["speed", "inference_geo"].contains(key));
         let mut contexts = vec![given.clone()];
         if given
             .get("service_tier")
             .is_some_and(|tier| !KNOWN_TIERS.contains(tier))
         {
-            for tier in ["default", "priority", "fast"] {
+            for tier in ["default", "priority", "fast", "ultrafast"] {
                 given.insert("service_tier", tier);
                 contexts.push(given.clone());
             }
@@ -299,7 +267,7 @@ impl<'r> Options<'r> {
     }
 
     /// Returns what Anthropic adds to token prices for its fast mode and for inference in a fixed
-    /// region, neither of which is in the table. An unknown value counts as the expensive one.
+    /// region. An unknown value counts as the expensive one.
     fn surcharge_percent(&self, model: &str) -> u32 {
         let is_set = |key, free: &[&str]| self.context.get(key).is_some_and(|value| !free.contains(value));
         let is_early_fast_model = || {
@@ -319,49 +287,24 @@ impl<'r> Options<'r> {
     }
 }
 
-/// A model that the table lists.
-struct Entry<'t> {
-    calculator: &'t Calculator,
-    /// The name under which the model was found.
-    name: &'t str,
-    provider: String,
-    id: String,
+/// The prices of a model for one context at one time.
+struct Rates<'r> {
+    entry: &'r Entry<'r>,
+    context: &'r Context<'r>,
+    time: SystemTime,
 }
 
-impl Entry<'_> {
-    /// Returns the other names of this model, which the caller named `model`.
-    fn aliases(&self, model: &str) -> ModelAliases {
-        let prefixed = model
-            .split_once(['/', ':'])
-            .filter(|(prefix, _)| *prefix == self.provider);
-        let unprefixed = prefixed.map(|(_, name)| name);
-        // The IDs of a gateway have prefixes too, as in `anthropic/claude-sonnet-4.5`.
-        let last_part = self.id.rsplit('/').next().unwrap_or_default();
-        let qualified = format!("{}/{}", self.provider, self.id);
-        let mut others =
-            Vec::from([self.name.trim(), &self.id, last_part, &qualified].map(str::to_lowercase));
-        others.retain(|name| name != model && Some(name.as_str()) != unprefixed);
-        others.dedup();
-        ModelAliases {
-            unprefixed: unprefixed.map(str::to_owned),
-            others,
-        }
-    }
-
+impl Rates<'_> {
     /// Returns the cost of a request's input, and the highest price that its output can have.
-    fn worst_case(
-        &self,
-        call: &proto::ModelCall,
-        options: &Options<'_>,
-        context: &Context<'_>,
-    ) -> Option<Cost> {
+    /// Returns `None` if the table has no price for what the request uses.
+    fn worst_case(&self, input_tokens: u64, call: &proto::ModelCall, options: &Options<'_>) -> Option<Cost> {
         // The length of the input selects the long-context tier of the output, too.
-        let totals = [("input_tokens", call.input_tokens), ("output_tokens", MILLION)];
-        let plain = self.calculate(totals, context)?;
-        let with = |more: &[(&str, u64)]| self.calculate(totals.iter().chain(more).copied(), context);
+        let totals = [("input_tokens", input_tokens), ("output_tokens", MILLION)];
+        let plain = self.calculate(totals)?;
+        let with = |more: &[(&str, u64)]| self.calculate(totals.iter().chain(more).copied());
         let writes = [
-            ("cache_write_tokens", call.input_tokens),
-            ("cache_write_1h_tokens", call.input_tokens),
+            ("cache_write_tokens", input_tokens),
+            ("cache_write_1h_tokens", input_tokens),
         ];
         let lifetimes = match call.cache_write() {
             proto::CacheWrite::None => 0,
@@ -373,27 +316,43 @@ impl Entry<'_> {
             tokens: written
                 .map(|price| price.input_price)
                 .fold(plain.input_price, f64::max),
-            other_units: other_units(&plain),
+            other_units: 0.0,
             output_price: plain.output_price,
         };
-        for (&key, &count) in &options.details {
-            let count = match key.ends_with("_tokens") {
+        for (&key, &count) in &options.tokens {
+            let count = match key.starts_with("output_") {
                 // Any output token can be of the most expensive kind.
-                true if key.starts_with("output_") => MILLION,
-                true => count.min(call.input_tokens),
-                false => count,
+                true => MILLION,
+                // If the input is an estimate, the provider can add tokens of this kind.
+                false if input_tokens > call.input_tokens => input_tokens,
+                false => count.min(input_tokens),
             };
             if let Some(price) = with(&[(key, count)]) {
                 cost.tokens += (price.input_price - plain.input_price).max(0.0);
-                cost.other_units += other_units(&price) - other_units(&plain);
                 cost.output_price = cost.output_price.max(price.output_price);
             }
         }
+        // A call that has only a fee does not pay the model's price per request.
+        if input_tokens == 0 && call.max_output_tokens == 0 && options.units.is_empty() {
+            return Some(cost);
+        }
+        let has_token_price = cost.tokens > 0.0 || (call.max_output_tokens > 0 && cost.output_price > 0.0);
+        cost.other_units = self.other_units(options, input_tokens, has_token_price)?;
         Some(cost)
     }
 
-    /// Returns the cost of reported usage.
-    fn cost(&self, tokens: Tokens, options: &Options<'_>, context: &Context<'_>) -> Option<Cost> {
+    /// Returns the cost of reported usage, or `None` if the table has no price for any of it.
+    fn cost(&self, tokens: Tokens, options: &Options<'_>) -> Option<Cost> {
+        let cost = self.token_cost(tokens, options)?;
+        Some(Cost {
+            tokens: cost,
+            other_units: self.other_units(options, tokens.input, cost > 0.0)?,
+            output_price: 0.0,
+        })
+    }
+
+    fn token_cost(&self, tokens: Tokens, options: &Options<'_>) -> Option<f64> {
+        let of_tokens = |price: PriceCalculation| price.input_price + price.output_price;
         let totals = [("input_tokens", tokens.input), ("output_tokens", tokens.output)];
         let cache = [
             ("cache_read_tokens", tokens.cached),
@@ -401,20 +360,46 @@ impl Entry<'_> {
             ("cache_write_1h_tokens", tokens.cache_write_long),
         ];
         let counts = totals.into_iter().chain(cache);
-        let details = options.details.iter().map(|(key, count)| (*key, *count));
-        if let Some(exact) = self.calculate(details.clone().chain(counts.clone()), context) {
-            return Some(Cost::from(&exact));
+        let details = options.tokens.iter().map(|(key, count)| (*key, *count));
+        if let Some(exact) = self.calculate(details.clone().chain(counts.clone())) {
+            return Some(of_tokens(exact));
         }
         // The details contradict each other, or do not say how they overlap. Each one then adds
         // what it costs more than plain tokens, and none is a discount.
-        let plain = Cost::from(&self.calculate(totals, context)?);
-        let mut cost = Cost::from(&self.calculate(counts, context)?);
+        let plain = of_tokens(self.calculate(totals)?);
+        let mut cost = of_tokens(self.calculate(counts)?);
         for detail in details.filter(|(key, _)| !key.starts_with("cache_write_")) {
-            if let Some(price) = self.calculate(totals.into_iter().chain([detail]), context) {
-                let price = Cost::from(&price);
-                cost.tokens += (price.tokens - plain.tokens).max(0.0);
-                cost.other_units += price.other_units - plain.other_units;
+            if let Some(price) = self.calculate(totals.into_iter().chain([detail])) {
+                cost += (of_tokens(price) - plain).max(0.0);
             }
+        }
+        Some(cost)
+    }
+
+    /// Returns the price per request plus the cost of the units other than tokens. Returns `None` if
+    /// the model is not free, but neither these units nor the call's tokens have a price.
+    fn other_units(&self, options: &Options<'_>, input_tokens: u64, has_token_price: bool) -> Option<f64> {
+        let mut cost = self
+            .calculate(options.units.iter().map(|(key, count)| (*key, *count)))?
+            .total_price;
+        if cost <= 0.0 && !has_token_price && !self.is_free() {
+            return None;
+        }
+        let lacks_price = |units: &[&str]| {
+            let price = self.calculate(units.iter().map(|unit| (*unit, 1)));
+            price.is_none_or(|price| price.total_price <= 0.0)
+        };
+        // A price per request, which `lacks_price` also sees, includes the searches.
+        if options.fallback_searches() > 0.0 && lacks_price(&["web_searches"]) {
+            cost += options.fallback_searches();
+        }
+        // If there are input tokens, they already pay for the text or the audio.
+        if options.fallback_media() > 0.0
+            && input_tokens == 0
+            && lacks_price(&["input_characters", "audio_seconds"])
+            && !self.is_free()
+        {
+            cost += options.fallback_media();
         }
         Some(cost)
     }
@@ -428,23 +413,23 @@ impl Entry<'_> {
             "input_audio_seconds",
             "input_characters",
             "input_document_pages",
+            "input_text_messages",
         ];
-        let price = self.calculate(units.map(|unit| (unit, MILLION)), &Context::new());
-        price.is_some_and(|price| price.total_price <= 0.0)
+        // A warning means that a newer table has a price for a unit that this release does not know.
+        let price = self.calculate(units.map(|unit| (unit, MILLION)));
+        price.is_some_and(|price| price.total_price <= 0.0 && price.warnings.is_empty())
     }
 
-    fn calculate<'k>(
-        &self,
-        counts: impl IntoIterator<Item = (&'k str, u64)>,
-        context: &Context<'_>,
-    ) -> Option<PriceCalculation> {
+    fn calculate<'k>(&self, counts: impl IntoIterator<Item = (&'k str, u64)>) -> Option<PriceCalculation> {
         let usage: Usage = counts
             .into_iter()
             .map(|(key, count)| (key, float(count)))
             .collect();
-        let mut request = PriceRequest::new(self.name, &usage).with_provider_id(&self.provider);
-        request.price_context = context.iter().map(|(key, value)| (*key, *value)).collect();
-        self.calculator.calculate(&request).ok()
+        let mut request = PriceRequest::new(&self.entry.name, &usage)
+            .with_provider_id(&self.entry.provider)
+            .with_timestamp(self.time);
+        request.price_context = self.context.iter().map(|(key, value)| (*key, *value)).collect();
+        self.entry.calculator.calculate(&request).ok()
     }
 }
 
@@ -465,25 +450,6 @@ impl Cost {
             output_price: self.output_price.max(other.output_price),
         }
     }
-
-    fn is_zero(self) -> bool {
-        self.tokens + self.other_units + self.output_price <= 0.0
-    }
-}
-
-impl From<&PriceCalculation> for Cost {
-    fn from(price: &PriceCalculation) -> Self {
-        Self {
-            tokens: price.input_price + price.output_price,
-            other_units: other_units(price),
-            output_price: 0.0,
-        }
-    }
-}
-
-/// Returns the cost of the units that are neither input nor output, such as web searches.
-fn other_units(price: &PriceCalculation) -> f64 {
-    (price.total_price - (price.input_price + price.output_price)).max(0.0)
 }
 
 #[expect(clippy::as_conversions, reason = "counts above 2^53 do not need to be exact")]

@@ -6,7 +6,7 @@ use haltgate_state_machine::command::{
     DetectorReport, EndConsole, EndSession, Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken,
     OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds,
     RequireCheckIn, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential, RevokeToken,
-    SetAuthorities, SetBudget, SetMeter, SetRevocation, ViewArguments,
+    SetAuthorities, SetBudget, SetMeter, SetPriceTable, SetRevocation, ViewArguments,
 };
 use haltgate_state_machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
@@ -93,6 +93,7 @@ proposals! {
     ClearLabels => ClearLabels { Reply::Done(value) => value } -> CommitPosition;
     PutBundle   => PutBundle   { Reply::Bundle(value, at) => (value, at) } -> (Vec<u64>, CommitPosition);
     RetireKey   => RetireKey   { Reply::Done(value) => value } -> CommitPosition;
+    SetPriceTable => SetPriceTable { Reply::Done(value) => value } -> CommitPosition;
     SetAuthorities => SetAuthorities { Reply::Done(value) => value } -> CommitPosition;
     SetRevocation  => SetRevocation  { Reply::Done(value) => (value, false), Reply::NeedsSecondApprover(value) => (value, true) } -> (CommitPosition, bool);
     IssueCredential  => IssueCredential  { Reply::Issued(value) => value } -> Issued;

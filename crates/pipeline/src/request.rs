@@ -1,6 +1,6 @@
 //! Parses calls, and adds price quotes to calls and reports.
 //!
-//! The state machine has no price table, so each command carries the quote that it needs.
+//! The state machine does not read the price table, so each command carries the quote that it needs.
 
 use haltgate_state_machine::command::{PostExec, Principal};
 use haltgate_state_machine::row::Hold;

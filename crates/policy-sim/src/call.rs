@@ -220,6 +220,8 @@ pub(crate) fn command(entry: &Entry, inputs: &DecisionInputs<'_>) -> Option<PreE
                 writes_cache: false,
                 writes_long_cache: false,
                 is_exclusive: false,
+                context_reads: 0,
+                fee: NanoUsd::ZERO,
             })),
         ),
     };

@@ -147,10 +147,6 @@ section! { "node" NodeSection
     /// accepted. The default is one fifth of the disk, up to 2,048.
     #[serde(default)]
     min_free_disk_mib: Option<u32>;
-    /// A file with a price table in the format of `genai-prices`, which replaces the built-in one.
-    /// It is read when the node starts.
-    #[serde(default)]
-    price_table: Option<PathBuf>;
     /// Further files and directories that the presets keep agents away from, such as the
     /// credentials of administrators.
     #[serde(default)]
@@ -510,7 +506,6 @@ impl Config {
         let tls = &mut self.tls;
         let mut paths = vec![&mut self.node.data_dir, &mut tls.ca, &mut tls.cert, &mut tls.key];
         paths.extend(&mut tls.crl);
-        paths.extend(&mut self.node.price_table);
         paths.extend(&mut self.node.protected_paths);
         paths.extend(&mut self.listen.socket);
         paths.extend(&mut self.audit.signing_key);

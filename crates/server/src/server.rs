@@ -50,7 +50,6 @@ use crate::tasks::{metrics_collector, readiness, usage_metrics};
 use crate::telemetry::metrics::{Metrics, Port};
 use crate::telemetry::otlp;
 use crate::tls::{Tls, TlsConnector, TlsError};
-use haltgate_pipeline::prices::{PriceTable, PriceTableError};
 
 /// The number of listeners to which `limits.connections` applies: gRPC, HTTPS, the Unix socket and
 /// the peer port.
@@ -82,9 +81,6 @@ pub enum RunError {
     /// The audit signing key cannot be used.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// The file in `node.price_table` cannot be used.
-    #[error(transparent)]
-    Prices(#[from] PriceTableError),
     /// The data directory cannot be opened or restored.
     #[error(transparent)]
     Store(Box<haltgate_store::StoreError>),
@@ -184,11 +180,10 @@ pub async fn run(config: Config, on_listening: impl FnOnce()) -> Result<(), RunE
 /// node.
 ///
 /// # Errors
-/// Fails if `log.level` is invalid, or if a certificate, key, secret or price file cannot be used.
+/// Fails if `log.level` is invalid, or if a certificate, key or secret cannot be used.
 pub fn check(config: &Config) -> Result<(), RunError> {
     init_logging(config)?;
     Tls::load(&config.tls, config.node.id)?;
-    PriceTable::load(config.node.price_table.as_deref())?;
     config.console.oidc.as_ref().map(oidc::http_client).transpose()?;
     config.channel.iter().try_for_each(slack_buttons::check)?;
     Ok(())
@@ -232,7 +227,6 @@ impl Running {
         let metrics = Arc::new(Metrics::new().map_err(internal)?);
         let tls = Arc::new(Tls::load(&config.tls, config.node.id)?);
         metrics.certificate_expiry_seconds.set(tls.not_after());
-        let prices = PriceTable::load(config.node.price_table.as_deref())?;
         create_private_dir(&config.node.data_dir);
         // Open the store before creating the signing key, because the store detects a new directory
         // by its contents.
@@ -283,7 +277,6 @@ impl Running {
             metrics,
             health,
             tls,
-            prices,
             audit_index,
         ));
         let mut running = Self {

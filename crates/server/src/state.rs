@@ -9,6 +9,7 @@ pub(crate) mod audit_quota;
 pub(crate) mod cluster_access;
 pub mod emergency_stop;
 pub(crate) mod health;
+mod price_table;
 pub(crate) mod proposal_target;
 pub(crate) mod rate_limits;
 mod tightening;
@@ -22,6 +23,7 @@ use haltgate_cluster::{Clock as _, Node, Priority, QuotaPool, SystemClock};
 use haltgate_decision::SessionId;
 use haltgate_notify::Channel;
 use haltgate_pipeline::evaluate::Protected;
+use haltgate_pipeline::prices::PriceTable;
 use haltgate_pipeline::proposal::{parse_reply, simulate};
 use haltgate_search::{AuditIndex, Indexer};
 use haltgate_state_machine::row::{Read as _, Session};
@@ -43,11 +45,11 @@ use crate::state::audit_quota::{Allowance, AuditQuota};
 use crate::state::cluster_access::{ClusterAccess, log_index, storage_error};
 use crate::state::emergency_stop::EmergencyStop;
 use crate::state::health::Health;
+use crate::state::price_table::PriceTableCache;
 use crate::state::proposal_target::TargetedProposal;
 use crate::state::rate_limits::RateLimits;
 use crate::telemetry::metrics::Metrics;
 use crate::tls::Tls;
-use haltgate_pipeline::prices::PriceTable;
 
 /// The number of usage queries that run at once. Each one occupies a thread of Tokio's blocking
 /// pool, which Raft needs to apply log entries.
@@ -59,7 +61,7 @@ pub struct ServerState {
     pub config: Config,
     pub metrics: Arc<Metrics>,
     pub tls: Arc<Tls>,
-    pub prices: PriceTable,
+    prices: PriceTableCache,
     pub protected: Protected,
     pub admission: Admission,
     pub limits: RateLimits,
@@ -88,7 +90,6 @@ impl ServerState {
         metrics: Arc<Metrics>,
         health: Health,
         tls: Arc<Tls>,
-        prices: PriceTable,
         audit_index: AuditIndex,
     ) -> Self {
         Self {
@@ -124,7 +125,21 @@ impl ServerState {
             config,
             metrics,
             tls,
-            prices,
+            prices: PriceTableCache::default(),
+        }
+    }
+
+    /// Returns the price table as of the last log entry that this node has applied.
+    pub fn prices(&self) -> Result<PriceTable, RpcError> {
+        self.cluster.read_local(|view| self.prices.get(view))
+    }
+
+    /// Returns the price table for a call that names `model`. Most tool calls name none, and do not
+    /// need to read the state.
+    pub fn prices_for(&self, model: &str) -> Result<PriceTable, RpcError> {
+        match model.is_empty() {
+            true => Ok(PriceTable::built_in()),
+            false => self.prices(),
         }
     }
 

@@ -174,6 +174,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::RetireKey(retire) => op::audit_log::retire_key(ctx, retire),
         Command::SetRevocation(command) => op::set_revocation::apply(ctx, command),
         Command::SetAuthorities(set) => op::cluster::set_authorities(ctx, set),
+        Command::SetPriceTable(set) => op::cluster::set_price_table(ctx, set),
         Command::IssueCredential(command) => op::api_key::issue(ctx, command),
         Command::RevokeCredential(command) => op::api_key::revoke(ctx, command),
         Command::IssueToken(command) => op::service_token::issue(ctx, command),

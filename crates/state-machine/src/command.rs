@@ -31,7 +31,7 @@ use crate::row::detector::Severity;
 use crate::row::erasure::ErasureScope;
 use crate::row::meter::Meter;
 use crate::row::outcome::ReconciledOutcome;
-use crate::row::price::{Quote, Tokens};
+use crate::row::price::{PriceFile, Quote, Tokens};
 use crate::row::proposal::Proposal;
 use crate::row::steps::BUNDLE_STEPS_MAX;
 use crate::row::{Guard, SharedGuard};
@@ -139,6 +139,8 @@ haltgate_decision::stored! {
         42 SetAuthorities(SetAuthorities),
         /// Deletes an account.
         43 DeleteBudget(DeleteBudget),
+        /// Replaces the price table.
+        44 SetPriceTable(SetPriceTable),
         /// Records that an approver requested the secret parameters of a call.
         50 RevealSecrets(RevealSecrets),
         /// Extends the budget holds for calls that are still running.
@@ -199,7 +201,7 @@ impl_caller! {
     Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnAllocation
     AdjustSpend PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
     ActivateVersion ResetLatch RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole
-    IssueToken RevokeToken
+    IssueToken RevokeToken SetPriceTable
     EndConsole DeleteBudget RevealSecrets SetAuthorities RenewHolds ViewArguments EraseArguments;
     Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_)
         | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
@@ -213,6 +215,16 @@ impl RequireCheckIn {
             scope: self.scope.to_string(),
             detector: self.detector.to_string(),
             period_seconds: self.period_seconds,
+        }
+    }
+}
+
+impl SetPriceTable {
+    /// Describes the change. This text is signed and written to the audit log.
+    pub(crate) fn detail(&self) -> Detail {
+        Detail::PriceTableSet {
+            digest: self.file.as_ref().map(|file| Digest::sha256(&file.gzip)),
+            date: self.file.as_ref().map(|file| file.date),
         }
     }
 }
@@ -427,6 +439,11 @@ haltgate_decision::stored! {
         8 writes_long_cache: bool,
         /// Whether the call is [exclusive](crate::row::CallOwner::is_exclusive).
         10 is_exclusive: bool,
+        /// If it is positive, `input_tokens` is only an estimate, and the model reads its whole
+        /// context window this many times in the worst case.
+        11 context_reads: u32,
+        /// A cost that the price table does not know. It is not negative.
+        12 fee: NanoUsd,
     }
 
     /// Extends the budget holds for calls that are still running.
@@ -615,6 +632,10 @@ haltgate_decision::stored! {
         7 quote: Option<Box<Quote>>,
         /// The other names of `model`.
         8 model_aliases: ModelAliases,
+        /// A positive cost that the price table does not know.
+        9 fee: Option<NanoUsd>,
+        /// The cost that the provider stated. It is not negative.
+        10 stated_cost: Option<NanoUsd>,
     }
 
     /// Records the heartbeats that one node has received since its previous command of this kind.
@@ -1093,6 +1114,18 @@ haltgate_decision::stored! {
         0 by: Principal,
         /// The new CAs and signing requirements.
         1 authorities: TrustStore,
+        /// The caller's justification, for the audit log.
+        2 justification: String,
+        /// The idempotency key.
+        3 request: Request,
+    }
+
+    /// Replaces the price table.
+    pub struct SetPriceTable {
+        /// The authenticated caller.
+        0 by: Principal,
+        /// The new table, or `None` for the one that is built into each node.
+        1 file: Option<PriceFile>,
         /// The caller's justification, for the audit log.
         2 justification: String,
         /// The idempotency key.

@@ -73,6 +73,7 @@ pub use key::{Key, Requester, Timer};
 pub use nonces::Nonces;
 use outcome::TrackedCalls;
 pub use pending_action::{Actor, PendingAction};
+use price::PriceFile;
 pub use revocation::{REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX, Revoked};
 pub use run::{Run, RunHalt, RunPause};
 pub use scope_state::{GuardMembership, Latch, ScopeState};
@@ -155,6 +156,8 @@ haltgate_decision::stored! {
         170 Conversation(Box<Conversation>),
         /// The conversation that a marker belongs to.
         171 ConversationIndex(ConversationIndex),
+        /// The price table that an admin has loaded.
+        180 PriceFile(PriceFile),
     }
 }
 
@@ -328,6 +331,7 @@ tables! {
     UsagePeriod() by (Interval, Timestamp, UsageOwner): |(interval, start, owner)| Key::UsagePeriod(*interval, *start, owner.clone());
     UsageAgents() by OrganizationId: |id| Key::UsageAgents(id.clone());
     TrustStore() by (): |()| Key::Authorities;
+    PriceFile() by (): |()| Key::PriceFile;
     AuditUsage() by OrganizationId: |id| Key::AuditUsage(id.clone());
     RevokedCredential() by CredentialId: |id| Key::RevokedCredential(id.clone());
     Erasure() by String: |scope| Key::Erasure(scope.clone());

@@ -162,6 +162,10 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
             text.fields.extend(set.authorities.to_command().fields);
             text
         }
+        Command::SetPriceTable(set) => {
+            with_request(CommandKind::SetPriceTable, &set.request, &set.justification)
+                .with("table", set.detail())
+        }
         Command::OpenConsole(command) => open_console(command.key.map(Into::into)),
         Command::Init(_)
         | Command::Register(_)

@@ -65,6 +65,7 @@ pub(crate) mod table {
     pub const UNFINISHED_REVOCATION: u8 = 172;
     pub const CONVERSATION: u8 = 173;
     pub const CONVERSATION_INDEX: u8 = 174;
+    pub const PRICE_FILE: u8 = 180;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -188,6 +189,7 @@ pub(crate) fn encode_inline(key: &Key) -> InlineKey {
             .usage_owner(owner),
         Key::UsageAgents(organization) => writer.byte(table::USAGE_AGENTS).text(organization.as_str()),
         Key::Authorities => writer.byte(table::AUTHORITIES),
+        Key::PriceFile => writer.byte(table::PRICE_FILE),
         Key::AuditUsage(organization) => writer.byte(table::AUDIT_USAGE).text(organization.as_str()),
         Key::RevokedCredential(id) => writer.byte(table::REVOKED_CREDENTIAL).text(id.as_str()),
         Key::TokenIndex(organization, id) => writer
@@ -252,6 +254,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         ),
         table::USAGE_AGENTS => Key::UsageAgents(reader.organization()?),
         table::AUTHORITIES => Key::Authorities,
+        table::PRICE_FILE => Key::PriceFile,
         table::AUDIT_USAGE => Key::AuditUsage(reader.organization()?),
         table::REVOKED_CREDENTIAL => Key::RevokedCredential(reader.credential()?),
         table::TOKEN_INDEX => Key::TokenIndex(reader.text()?, reader.credential()?),

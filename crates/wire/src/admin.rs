@@ -33,9 +33,10 @@ use haltgate_decision::{CredentialId, Digest, DurationNs, GuardId, MeterName, Na
 use haltgate_state_machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, ControlSession, DeleteBudget, EndConsole, Engage, GrantBudget,
     IssueCredential, Limit, MeterChange, Principal, PutGuard, Release, ResetLatch, RetireKey,
-    ReturnAllocation, RevokeCredential, SessionAction, SetBudget, SetMeter, SetRevocation,
+    ReturnAllocation, RevokeCredential, SessionAction, SetBudget, SetMeter, SetPriceTable, SetRevocation,
 };
 use haltgate_state_machine::query::{AccountFilter, SessionFilter};
+use haltgate_state_machine::row::price::PriceFile;
 use haltgate_state_machine::row::{Account, Credential, Halt, HaltMode, REVOCATION_KEY_BYTES_MAX, Revoked};
 use haltgate_state_machine::{AccountId, Guard, GuardScope, Scope};
 
@@ -743,6 +744,41 @@ pub fn retire_key(
     Ok(RetireKey {
         by: caller,
         key_id: message.key_id.clone(),
+        justification: message.justification.clone(),
+        request,
+    })
+}
+
+/// The maximum size of a compressed price table. It is several times that of the current table, and
+/// fits into a request and a log entry.
+pub const PRICE_FILE_BYTES_MAX: usize = 512 << 10;
+
+/// Parses a `Cluster.SetPriceTable` request. The node must also check the contents of the table.
+pub fn set_price_table(
+    message: &proto::ClusterSetPriceTableRequest,
+    caller: Principal,
+) -> Result<SetPriceTable, ValidationError> {
+    bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
+    if message.table_gzip.len() > PRICE_FILE_BYTES_MAX {
+        return reject("table_gzip", "must be at most 512 KiB");
+    }
+    let file = match (message.table_gzip.is_empty(), u64::try_from(message.date_ns)) {
+        (true, Ok(0)) => None,
+        (true, _) => return reject("date_ns", "must be omitted if there is no table"),
+        (false, Ok(0) | Err(_)) => return reject("date_ns", "must be the date of the table"),
+        (false, Ok(nanos)) => Some(PriceFile {
+            gzip: message.table_gzip.to_vec(),
+            date: Timestamp::from_nanos(nanos),
+        }),
+    };
+    let request = Fingerprint::new("set_price_table")
+        .bytes(&message.table_gzip)
+        .number(message.date_ns.unsigned_abs())
+        .text(&message.justification)
+        .finish(&message.request_id)?;
+    Ok(SetPriceTable {
+        by: caller,
+        file,
         justification: message.justification.clone(),
         request,
     })

@@ -586,6 +586,7 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
         request_id: String::new(),
         approval_expires_at_ns: 0,
         context_window: 0,
+        covered_input_tokens: reply.covered_input_tokens.unwrap_or(0),
         max_output_tokens: reply.max_output_tokens.unwrap_or(0),
         hold_ttl_ms: reply.hold_ttl.map_or(0, DurationNs::millis_rounded_up),
         await_report: reply.is_prerequisite.is_some(),

@@ -121,6 +121,7 @@ macro_rules! rpcs {
                 ClusterConfirmBackup  ConfirmBackup       confirm_backup(ClusterConfirmBackupRequest)      ClusterConfirmBackupResponse  CLUSTER_AUDIT   one
                 ClusterActivateVersion ActivateVersion    activate_version(ClusterActivateVersionRequest)  ClusterActivateVersionResponse CLUSTER_OPERATE one
                 ClusterRetireKey      RetireKey           retire_key(ClusterRetireKeyRequest)              ClusterRetireKeyResponse      CLUSTER_ADMIN   one
+                ClusterSetPriceTable  SetPriceTable       set_price_table(ClusterSetPriceTableRequest)     ClusterSetPriceTableResponse  CLUSTER_ADMIN   one
             }
             "haltgate.admin.v1.Identities" = admin_v1::identities_server::{Identities, IdentitiesServer}, identities, Urgent {
                 IdentitiesRevoke      Revoke              revoke(IdentitiesRevokeRequest)                  IdentitiesRevokeResponse      RELEASE         one

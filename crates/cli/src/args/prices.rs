@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
+use super::time::parse_time;
 use super::{CONNECTION_HEADING, RemoteArgs, parse_duration};
 
 #[derive(Debug, Subcommand)]
@@ -17,9 +18,42 @@ pub enum Prices {
     #[command(after_help = examples![
         "haltgate prices show claude-sonnet-4-5",
         "haltgate prices show gpt-5 --agent org/acme/agent/bot-1",
-        "haltgate prices show gpt-5 --table prices.json",
+        "haltgate prices show gpt-5 --table data.json",
     ])]
     Show(ShowPrices),
+    /// Replace the price table of a running cluster.
+    ///
+    /// The file is `data.json` of the genai-prices project. All nodes use it until you load another
+    /// one or run `haltgate prices reset`, even after an upgrade. This requires a cluster admin. See
+    /// docs/concepts/model-calls.md.
+    #[command(after_help = examples![
+        "haltgate prices load data.json",
+        "haltgate prices load data.json --date 2026-12-01 --justification \"December prices\"",
+    ])]
+    Load(LoadPrices),
+    /// Return to the price table that is built into Haltgate.
+    #[command(after_help = examples!["haltgate prices reset"])]
+    Reset(ChangePrices),
+}
+
+#[derive(Debug, Args)]
+pub struct LoadPrices {
+    /// Price table in the JSON format of genai-prices.
+    pub file: PathBuf,
+    /// Date on which the prices were current. The default is the file's modification time.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub date: Option<i64>,
+    #[command(flatten)]
+    pub change: ChangePrices,
+}
+
+#[derive(Debug, Args)]
+pub struct ChangePrices {
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "reason")]
+    pub justification: Option<String>,
+    #[command(flatten)]
+    pub remote: RemoteArgs,
 }
 
 #[derive(Debug, Args)]

@@ -1,21 +1,111 @@
-//! `haltgate prices`: shows the price of a language model and the source of that price.
+//! `haltgate prices`: shows the price of a language model, and replaces the price table.
 
-use haltgate_decision::NanoUsd;
+use std::path::Path;
+use std::time::SystemTime;
+
+use haltgate_decision::{NanoUsd, Timestamp};
+use haltgate_doctor::Problem;
 use haltgate_local_node::local_node;
-use haltgate_pipeline::prices::PriceTable;
+use haltgate_pipeline::prices::{DOWNLOAD_URL, PriceTable, PriceTableError};
 use haltgate_state_machine::GuardScope;
+use haltgate_state_machine::row::price::PriceFile;
 use haltgate_terminal::output::{self, outln};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 
-use crate::args::{Output, Prices, ShowPrices};
-use crate::error::CliError;
+use crate::args::{ChangePrices, Output, Prices, RemoteArgs, ShowPrices};
+use crate::error::{CliError, file_error};
 use crate::results;
 
 const COLUMNS: &str = "above_input_tokens input cache_read cache_write cache_write_1h output";
 
-pub async fn run(Prices::Show(args): Prices, output: Output) -> Result<(), CliError> {
-    let prices = fetch(&args).await?;
+pub async fn run(command: Prices, output: Output) -> Result<(), CliError> {
+    match command {
+        Prices::Show(args) => show(&args, output).await,
+        Prices::Load(args) => {
+            let (file, _) = read_table(&args.file, args.date)?;
+            set_table(Some(file), args.change, output).await
+        }
+        Prices::Reset(args) => set_table(None, args, output).await,
+    }
+}
+
+async fn set_table(file: Option<PriceFile>, args: ChangePrices, output: Output) -> Result<(), CliError> {
+    let request = admin::ClusterSetPriceTableRequest {
+        request_id: haltgate_client::request_id(),
+        date_ns: file
+            .as_ref()
+            .map_or(0, |file| haltgate_wire::agent::nanoseconds(file.date)),
+        table_gzip: file.map(|file| file.gzip).unwrap_or_default(),
+        justification: args.justification.unwrap_or_default(),
+    };
+    let response = args.remote.connect()?.call(request).await?;
+    let (table, log_index) = (response.price_table.unwrap_or_default(), response.log_index);
+    let message = format!(
+        "the price table is now {}, dated {:.10} (log index {log_index})",
+        table.version,
+        output::utc(table.date_ns)
+    );
+    output.summary(
+        json!({ "version": table.version, "date_ns": table.date_ns, "log_index": log_index }),
+        message,
+    );
+    check_prices(&table, &args.remote)
+        .iter()
+        .for_each(warn_about_prices);
+    Ok(())
+}
+
+/// Reads and validates a price table. Without `date_ns`, its date is the file's modification time.
+fn read_table(path: &Path, date_ns: Option<i64>) -> Result<(PriceFile, PriceTable), CliError> {
+    let json = std::fs::read(path).map_err(file_error(path))?;
+    let nanos = match date_ns {
+        Some(nanos) => nanos.unsigned_abs(),
+        None => {
+            let modified = path
+                .metadata()
+                .and_then(|file| file.modified())
+                .map_err(file_error(path))?;
+            let since_epoch = modified
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default();
+            // A date of zero would mean that there is none.
+            u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX).max(1)
+        }
+    };
+    let invalid = |error: PriceTableError| {
+        CliError::usage(format!("{}: {error}", path.display()))
+            .with_hint(format!("the file must have the format of {DOWNLOAD_URL}"))
+    };
+    let file = PriceTable::compress(&json, Timestamp::from_nanos(nanos)).map_err(invalid)?;
+    let table = PriceTable::from_file(&file).map_err(invalid)?;
+    Ok((file, table))
+}
+
+/// Returns a problem if the table of the cluster that `remote` connects to is out of date.
+pub fn check_prices(table: &admin::PriceTableInfo, remote: &RemoteArgs) -> Option<Problem> {
+    let problem = haltgate_doctor::price_table::check(table, DOWNLOAD_URL, SystemTime::now())?;
+    Some(match local_node::is_admin_certificate(&remote.cert) {
+        true => problem.for_local_node(),
+        false => problem,
+    })
+}
+
+pub fn warn_about_prices(problem: &Problem) {
+    output::warning(&problem.problem);
+    output::hint(&problem.fix);
+}
+
+/// Returns the table to use without a cluster.
+fn offline_table(args: &ShowPrices) -> Result<PriceTable, CliError> {
+    match &args.table {
+        Some(path) => Ok(read_table(path, None)?.1),
+        None => Ok(PriceTable::built_in()),
+    }
+}
+
+async fn show(args: &ShowPrices, output: Output) -> Result<(), CliError> {
+    let prices = fetch(args).await?;
     let tiers = Vec::from_iter(prices.tiers.iter().map(tier_json));
     let mut value = json!({
         "model": args.model,
@@ -35,12 +125,14 @@ pub async fn run(Prices::Show(args): Prices, output: Output) -> Result<(), CliEr
             "the price table {} has no token prices for {}",
             prices.table, args.model
         ));
-        let table = PriceTable::load(args.table.as_deref()).map_err(CliError::usage)?;
+        let table = offline_table(args)?;
         let similar = table.similar_models(&args.model);
         if !similar.is_empty() {
             output::hint(&format!("did you mean {}?", similar.join(" or ")));
         }
-        output::hint("check the name, give --provider, or add the model to model_prices in a guard");
+        output::hint(
+            "check the name, give --provider, load a newer table, or add the model to model_prices in a guard",
+        );
     }
     let source = match prices.source.as_str() {
         "table" => format!(
@@ -63,7 +155,7 @@ async fn fetch(args: &ShowPrices) -> Result<admin::PriceList, CliError> {
             let hint = "set HALTGATE_ENDPOINTS, HALTGATE_CA, HALTGATE_CERT and HALTGATE_KEY";
             return Err(CliError::usage("--agent requires a cluster").with_hint(hint));
         }
-        let table = PriceTable::load(args.table.as_deref()).map_err(CliError::usage)?;
+        let table = offline_table(args)?;
         return Ok(table.describe(&args.model, &provider, None));
     };
     let default_scope = if local_node::is_admin_certificate(&remote.cert) {

@@ -11,10 +11,9 @@ use crate::args::{Output, Usage, UsagePeriod, UsageProperty};
 use crate::error::CliError;
 use crate::results;
 
-/// The columns that follow those of the groups.
-const TABLE_TOTALS: &str = "cost input_tokens output_tokens allowed denied approval_requests";
-const CSV_TOTALS: &str =
-    "cost adjustments input_tokens output_tokens calls allowed denied approval_requests last_activity";
+/// The columns that follow those of the groups and the amounts.
+const TABLE_COUNTS: &str = "input_tokens output_tokens allowed denied approval_requests";
+const CSV_TOTALS: &str = "cost adjustments estimated fallback input_tokens output_tokens calls allowed denied approval_requests last_activity";
 
 pub async fn run(args: Usage, output: Output) -> Result<(), CliError> {
     if args.csv && output == Output::Json {
@@ -122,6 +121,8 @@ fn to_json(row: &admin::UsageRow, groups: &[&str]) -> Value {
     let totals = json!({
         "cost": NanoUsd::new(row.cost_nanos).to_string(),
         "adjustments": NanoUsd::new(row.adjustment_nanos).to_string(),
+        "estimated": NanoUsd::new(row.estimated_nanos).to_string(),
+        "fallback": NanoUsd::new(row.fallback_nanos).to_string(),
         "input_tokens": row.input_tokens,
         "output_tokens": row.output_tokens,
         "calls": row.calls,
@@ -134,8 +135,11 @@ fn to_json(row: &admin::UsageRow, groups: &[&str]) -> Value {
     value
 }
 
-/// Prints the rows with their costs rounded and aligned, followed by the exact total.
+/// Prints the rows with their costs rounded and aligned, followed by the exact total. The parts of
+/// the cost that are uncertain have columns only if they occur.
 fn print_table(rows: &[admin::UsageRow], groups: &[&str], summary: &admin::UsageGetResponse) {
+    type Amount = fn(&admin::UsageRow) -> i64;
+
     let range = format!(
         "from {} to {}",
         output::utc(summary.since_ns),
@@ -144,19 +148,30 @@ fn print_table(rows: &[admin::UsageRow], groups: &[&str], summary: &admin::Usage
     let Some(total) = summary.total.as_ref().filter(|_| !rows.is_empty()) else {
         return outln!("no usage {range}");
     };
-    let cost = |row: &admin::UsageRow| {
-        format!(
-            "{:.4}",
-            haltgate_wire::money::to_dollars(NanoUsd::new(row.cost_nanos))
-        )
-    };
-    let width = rows.iter().map(|row| cost(row).len()).max().unwrap_or(0);
-    let table = Vec::from_iter(rows.iter().map(|row| {
-        let mut value = to_json(row, groups);
-        output::add_fields(&mut value, json!({ "cost": format!("{:>width$}", cost(row)) }));
-        value
-    }));
-    results::table(&table, &format!("{} {TABLE_TOTALS}", groups.join(" ")));
+    let amounts: [(&str, Amount); 3] = [
+        ("cost", |row| row.cost_nanos),
+        ("estimated", |row| row.estimated_nanos),
+        ("fallback", |row| row.fallback_nanos),
+    ];
+    let mut table = Vec::from_iter(rows.iter().map(|row| to_json(row, groups)));
+    let mut columns = groups.to_vec();
+    for (name, amount) in amounts {
+        if name != "cost" && rows.iter().all(|row| amount(row) == 0) {
+            continue;
+        }
+        let text = |row| {
+            format!(
+                "{:.4}",
+                haltgate_wire::money::to_dollars(NanoUsd::new(amount(row)))
+            )
+        };
+        let width = rows.iter().map(|row| text(row).len()).max().unwrap_or(0);
+        for (value, row) in table.iter_mut().zip(rows) {
+            output::add_fields(value, json!({ name: format!("{:>width$}", text(row)) }));
+        }
+        columns.push(name);
+    }
+    results::table(&table, &format!("{} {TABLE_COUNTS}", columns.join(" ")));
     let adjustments = match total.adjustment_nanos {
         0 => String::new(),
         nanos => format!(", including adjustments of {} USD", NanoUsd::new(nanos)),
@@ -165,6 +180,11 @@ fn print_table(rows: &[admin::UsageRow], groups: &[&str], summary: &admin::Usage
         "\nTotal: {} USD {range}{adjustments}",
         NanoUsd::new(total.cost_nanos)
     );
+    if total.fallback_nanos > 0 {
+        output::hint(
+            "FALLBACK is the cost of models without a known price; see `haltgate prices show MODEL`",
+        );
+    }
 }
 
 fn to_csv(rows: &[admin::UsageRow], groups: &[&str]) -> Result<String, csv::Error> {
@@ -200,14 +220,16 @@ mod tests {
             model: "a,\"b\"\nc".to_owned(),
             tool: "=SUM(A1)".to_owned(),
             cost_nanos: -1_000_000_001,
+            estimated_nanos: 2,
+            fallback_nanos: 3,
             input_tokens: 7,
             last_activity_ns: 90_000_000_000_000,
             ..UsageRow::default()
         };
         let csv = to_csv(&[row], &["start", "model", "tool"]).unwrap();
         let expected = [
-            "start,model,tool,cost,adjustments,input_tokens,output_tokens,calls,allowed,denied,approval_requests,last_activity",
-            r#"1970-01-02T00:00:00Z,"a,""b""\u000ac",'=SUM(A1),-1.000000001,0.00,7,0,0,0,0,0,1970-01-02T01:00:00Z"#,
+            "start,model,tool,cost,adjustments,estimated,fallback,input_tokens,output_tokens,calls,allowed,denied,approval_requests,last_activity",
+            r#"1970-01-02T00:00:00Z,"a,""b""\u000ac",'=SUM(A1),-1.000000001,0.00,0.000000002,0.000000003,7,0,0,0,0,0,1970-01-02T01:00:00Z"#,
         ];
         assert_eq!(Vec::from_iter(csv.lines()), expected);
     }

@@ -11,7 +11,7 @@ use maud::{Markup, html};
 use crate::auth::PageContext;
 use crate::data::time_range::TimeRange;
 use crate::view::chart::{OTHER_COLOR, SERIES_COLORS, Series, Unit, bar, stacked_columns};
-use crate::view::format::{compact_number, dollars, number, scaled, signed};
+use crate::view::format::{compact_number, dollars, dollars_text, number, scaled, signed};
 use crate::view::url::{Url, agent_url};
 use crate::view::verdict::verdict_style;
 use crate::view::widgets::{Tone, empty_state, tile};
@@ -132,13 +132,22 @@ impl UsageReport {
     pub fn tiles(&self, search: &Url) -> Markup {
         let total = sum(&self.by_agent);
         let tokens = compact_number(total.input_tokens.saturating_add(total.output_tokens));
+        let mut spend_note = format!("{tokens} tokens");
+        for (nanos, label) in [
+            (total.estimated_nanos, "estimated"),
+            (total.fallback_nanos, "at the fallback price"),
+        ] {
+            if nanos > 0 {
+                spend_note += &format!(", {} {label}", dollars_text(nanos));
+            }
+        }
         let denied_permille = scaled(signed(total.denied), signed(total.calls), 1_000);
         let denied_share = format!("{}.{}% of calls", denied_permille / 10, denied_permille % 10);
         let search = self.range.limit_search(search.clone());
         let calls = search.clone().query("kind", "verdict");
         let approvals = format!("{} needed approval", number(total.approval_requests));
         html! {
-            (tile("Spend", dollars(total.cost_nanos), format!("{tokens} tokens"), Tone::Neutral, None))
+            (tile("Spend", dollars(total.cost_nanos), spend_note, Tone::Neutral, None))
             (tile("Calls", number(total.calls), approvals, Tone::Neutral, Some(calls)))
             (tile("Denied", number(total.denied), denied_share, Tone::Neutral, Some(search.query("verdict", "DENY"))))
         }
@@ -312,6 +321,8 @@ fn sum<'a>(rows: impl IntoIterator<Item = &'a UsageRow>) -> UsageRow {
     let mut total = rows.next().cloned().unwrap_or_default();
     for row in rows {
         total.cost_nanos = total.cost_nanos.saturating_add(row.cost_nanos);
+        total.estimated_nanos = total.estimated_nanos.saturating_add(row.estimated_nanos);
+        total.fallback_nanos = total.fallback_nanos.saturating_add(row.fallback_nanos);
         total.input_tokens = total.input_tokens.saturating_add(row.input_tokens);
         total.output_tokens = total.output_tokens.saturating_add(row.output_tokens);
         total.calls = total.calls.saturating_add(row.calls);

@@ -309,6 +309,7 @@ const fn kind_title(kind: Kind) -> &'static str {
         Kind::ConsoleSignedIn => "Console sign-in",
         Kind::ConsoleEnded => "Console session ended",
         Kind::AuthoritiesSet => "Command-signing CAs replaced",
+        Kind::PriceTableSet => "Price table replaced",
         Kind::KeyRegistered => "Node signing key registered",
         Kind::KeyRotated => "Node signing key rotated",
         Kind::KeyRetired => "Node signing key retired",

@@ -209,6 +209,13 @@ pub struct ModelCall {
     /// Upper estimates of up to 32 other billed units, such as `web_searches`.
     #[serde(default)]
     usage_details: HashMap<String, Count>,
+    /// If it is positive, `input_tokens` is only an estimate, and the model reads its whole context
+    /// window this many times in the worst case.
+    #[serde(default)]
+    context_reads: Count,
+    /// A cost that the price table does not know, in billionths of a US dollar.
+    #[serde(default)]
+    fee_nanos: Count,
 }
 
 /// The most expensive way in which the provider may store the input in its prompt cache: not at
@@ -242,6 +249,8 @@ impl From<ModelCall> for proto::ModelCall {
             hosted_tools: call.hosted_tools,
             usage_details: usage_details.map(|(unit, count)| (unit, count.0)).collect(),
             exclusive: false,
+            context_reads: u32::try_from(call.context_reads.0).unwrap_or(u32::MAX),
+            fee_nanos: i64::try_from(call.fee_nanos.0).unwrap_or(i64::MAX),
         }
     }
 }
@@ -352,6 +361,9 @@ pub struct Decision {
     /// For an allowed model call, the output limit that the hold covers. Do not request more from
     /// the provider.
     max_output_tokens: Option<u64>,
+    /// For an allowed model call, 0 if the hold is a bound or covers the worst case. Otherwise, the
+    /// number of input tokens that the hold pays for.
+    covered_input_tokens: Option<u64>,
     /// For an allowed call, the number of milliseconds after which its hold expires unless a
     /// heartbeat renews it.
     hold_ttl_ms: Option<u64>,
@@ -565,6 +577,7 @@ fn to_decision(
         }),
         retry_after_ms: response.retry_after_ms,
         max_output_tokens: (is_allowed && is_model_call).then_some(response.max_output_tokens),
+        covered_input_tokens: (is_allowed && is_model_call).then_some(response.covered_input_tokens),
         hold_ttl_ms: is_allowed.then_some(response.hold_ttl_ms),
         await_report: response.await_report,
         warnings: response.warnings,

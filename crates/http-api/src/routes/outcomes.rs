@@ -75,6 +75,11 @@ pub struct Outcome {
     usage_details: Option<HashMap<String, u64>>,
     /// Whether the counts are an estimate, because the provider reported none.
     usage_estimated: Option<bool>,
+    /// A cost that the price table does not know, in billionths of a US dollar. It is added to the
+    /// charge.
+    fee_nanos: Option<Count>,
+    /// The cost that the provider stated, in billionths of a US dollar. It replaces the price table.
+    stated_cost_nanos: Option<Count>,
     /// The model that the response names. For a model call, the default is the requested model.
     model: Option<String>,
     /// The provider's ID in the price table, such as `openai`.
@@ -216,6 +221,8 @@ impl Outcome {
             tokens_cache_write: reader.take("tokens_cache_write", count, read_count),
             usage_details: reader.take_pairs("usage_details", count, |raw| Some(read_count(raw)?.0)),
             usage_estimated: reader.take("usage_estimated", "true or false", read_flag),
+            fee_nanos: reader.take("fee_nanos", count, read_count),
+            stated_cost_nanos: reader.take("stated_cost_nanos", count, read_count),
             model: reader.take("model", string, read_text),
             provider: reader.take("provider", string, read_text),
             price_context: reader.take_pairs("price_context", string, read_text),
@@ -265,12 +272,15 @@ impl Outcome {
             }
         };
         let count = |count: Option<Count>| count.unwrap_or_default().0;
+        let signed = |count: Count| i64::try_from(count.0).unwrap_or(i64::MAX);
         proto::PostExecNotification {
             execution: execution.into(),
             attempt: self.attempt.unwrap_or_default(),
             success: self.ok.unwrap_or(is_completed && error_message.is_empty()),
             error_message,
-            duration_ms: i64::try_from(count(self.duration_ms)).unwrap_or(i64::MAX),
+            duration_ms: self.duration_ms.map_or(0, signed),
+            fee_nanos: self.fee_nanos.map_or(0, signed),
+            stated_cost_nanos: self.stated_cost_nanos.map(signed),
             tokens_in: count(self.tokens_in),
             tokens_out: count(self.tokens_out),
             tokens_cached: count(self.tokens_cached),

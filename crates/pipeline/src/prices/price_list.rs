@@ -30,7 +30,7 @@ impl PriceTable {
         let price = |tokens| {
             let quote = self.price_usage(model, tokens, &details);
             let (cost, source) = match path {
-                Some(path) => path.usage_cost(model, tokens, &quote),
+                Some(path) => path.usage_cost(model, tokens, None, &quote),
                 None => cost_without_guards(tokens, &quote),
             };
             (cost, source, quote)
@@ -61,7 +61,9 @@ impl PriceTable {
             source: source.as_str().to_owned(),
             guard: match source {
                 PriceSource::Guard(scope) => scope.to_string(),
-                PriceSource::Table | PriceSource::Fallback => String::new(),
+                PriceSource::Table | PriceSource::Fallback | PriceSource::Provider | PriceSource::Fee => {
+                    String::new()
+                }
             },
             table: quote.table,
             table_provider: listed.provider,

@@ -14,7 +14,10 @@ impl PriceTable {
     /// The most similar name comes first.
     pub fn similar_models(&self, model: &str) -> Vec<&str> {
         let model = model.to_lowercase();
-        let providers = self.calculators().flat_map(genai_prices::Calculator::providers);
+        let providers = self
+            .calculator()
+            .into_iter()
+            .flat_map(genai_prices::Calculator::providers);
         let ids = providers
             .flat_map(genai_prices::ProviderInfo::models)
             .map(genai_prices::ModelInfo::id);

@@ -1,16 +1,37 @@
 //! Tests the list prices of calls and reports. The expected amounts are computed by hand from the
 //! providers' price lists.
 
-use haltgate_state_machine::row::price::{Quote, Tokens};
+use std::time::{Duration, SystemTime};
+
+use haltgate_decision::Timestamp;
+use haltgate_state_machine::row::price::{PriceFile, Quote, Tokens};
 use haltgate_wire::agent::report::PriceDetails;
 use haltgate_wire::proto::shackle::v1::{CacheWrite, ModelCall};
 
-use super::{BUILT_IN_VERSION, PriceTable};
+use super::{PriceTable, PriceTableError};
 
 type Pairs<'p, T> = &'p [(&'p str, T)];
 
 fn table() -> PriceTable {
-    PriceTable::load(None).unwrap()
+    PriceTable::built_in()
+}
+
+/// Returns an hour of 2026-12-29 in UTC, so that scheduled price changes do not affect the tests.
+fn at_hour(hour: u64) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(1_798_502_400) + Duration::from_hours(hour)
+}
+
+fn load(json: &str) -> Result<PriceTable, PriceTableError> {
+    PriceTable::from_file(&PriceTable::compress(json.as_bytes(), Timestamp::from_nanos(1))?)
+}
+
+/// Returns a table whose only model is `new`.
+fn table_with(prices: &str) -> PriceTable {
+    let model = format!(r#"{{"id": "new", "match": {{"equals": "new"}}, "prices": {prices}}}"#);
+    load(&format!(
+        r#"[{{"id": "openai", "name": "O", "api_pattern": "o", "models": [{model}]}}]"#
+    ))
+    .unwrap()
 }
 
 fn details(context: Pairs<'_, &str>, units: Pairs<'_, u64>) -> PriceDetails {
@@ -43,19 +64,34 @@ fn cost(model: &str, counts: [u64; 5], details: &PriceDetails) -> Option<i64> {
         cache_write_long,
         output,
     };
-    total(&table().price_usage(model, tokens, details), 0)
+    total(&table().price_usage_at(model, tokens, details, at_hour(0)), 0)
 }
 
 #[test]
-fn built_in_version_names_the_locked_crate() {
-    let version = BUILT_IN_VERSION.strip_prefix("genai-prices-").unwrap();
-    let (version, _supplement) = version.split_once('+').unwrap();
-    let lock = std::fs::read_to_string("../../Cargo.lock").unwrap();
-    assert!(lock.contains(&format!("name = \"genai-prices\"\nversion = \"{version}\"")));
+fn built_in_table_is_valid_and_has_only_known_units() {
+    let table = table();
+    let calculator = table.calculator().unwrap();
+    let usage = genai_prices::Usage::new();
+    let mut priced = 0;
+    for provider in calculator.providers() {
+        for model in provider.models() {
+            let request = genai_prices::PriceRequest::new(model.id(), &usage).with_provider_id(provider.id());
+            if let Ok(price) = calculator.calculate(&request) {
+                assert!(price.warnings.is_empty(), "{model:?}: {:?}", price.warnings);
+                priced += 1;
+            }
+        }
+    }
+    assert!(priced > 2_000, "{priced}");
+    let info = table.info();
+    assert!(
+        info.version.starts_with("genai-prices-") && info.date_ns > 0,
+        "{info:?}"
+    );
 }
 
 #[test]
-fn supplement_prices_the_default_models_of_coding_agents() {
+fn table_prices_the_default_models_of_coding_agents() {
     for (model, input, output) in [
         ("claude-opus-5-6", 4, 20),
         ("anthropic/claude-opus-5-6", 4, 20),
@@ -108,6 +144,16 @@ fn usage_has_its_list_price() {
         ("gpt-5.4", plain, option("service_tier", "flex"), 2_000_000),
         ("gpt-5.4", plain, option("service_tier", "priority"), 8_000_000),
         ("gpt-5.4", plain, option("service_tier", "ultrafast"), 8_000_000),
+        ("gpt-5.4", plain, option("service_tier", "on_demand"), 4_000_000),
+        // The table has no price for this model's searches.
+        (
+            "gpt-4o-search-preview",
+            plain,
+            unit("web_searches", 1),
+            38_500_000,
+        ),
+        // The price per request includes the search.
+        ("perplexity/sonar-pro", plain, unit("web_searches", 1), 18_500_000),
         ("gpt-5.4", plain, unit("input_tokens", 1), 4_000_000),
         (
             "gemini-2.5-flash",
@@ -140,6 +186,7 @@ fn model_is_found_under_the_names_that_clients_use() {
         let prices = table().describe(model, provider, None);
         format!("{}/{}", prices.table_provider, prices.table_model)
     };
+    let regional_haiku = "aws/regional.anthropic.claude-haiku-4-5-20251001-v1:0";
     for (model, provider, expected) in [
         ("gpt-4o-2024-08-06", "", "openai/gpt-4o"),
         ("openai:gpt-4o", "", "openai/gpt-4o"),
@@ -149,6 +196,41 @@ fn model_is_found_under_the_names_that_clients_use() {
         ("models/gemini-2.5-flash", "", "google/gemini-2.5-flash"),
         ("text-embedding-3-small", "", "openai/text-embedding-3-small"),
         ("no-such-model", "openai", "/"),
+        ("claude-sonnet-4-6", "snowflake", "anthropic/claude-sonnet-4-6"),
+        ("claude-sonnet-4-5@20250929", "google", "google/claude-sonnet-4-5"),
+        ("claude-sonnet-4-5@20250929", "", "anthropic/claude-sonnet-4-5"),
+        ("gemini-2.5-flash@001", "google", "google/gemini-2.5-flash"),
+        ("us.anthropic.claude-haiku-4-5", "", regional_haiku),
+        ("anthropic.claude-haiku-4-5", "aws", regional_haiku),
+        ("eu.anthropic.claude-haiku-4-5-v1:0", "aws", regional_haiku),
+        (
+            "ca.anthropic.claude-haiku-4-5-20251001-v1:0",
+            "aws",
+            regional_haiku,
+        ),
+        ("bedrock/us.anthropic.claude-haiku-4-5", "", regional_haiku),
+        (
+            "global.anthropic.claude-haiku-4-5",
+            "aws",
+            "aws/global.anthropic.claude-haiku-4-5-20251001-v1:0",
+        ),
+        (
+            "us.anthropic.claude-opus-4",
+            "aws",
+            "aws/regional.anthropic.claude-opus-4-20250514-v1:0",
+        ),
+        ("openai.gpt-oss-120b", "aws", "aws/openai.gpt-oss-120b-1:0"),
+        ("anthropic.claude-v2", "aws", "/"),
+        (
+            "openai/gpt-oss-120b:groq",
+            "huggingface",
+            "huggingface_groq/openai/gpt-oss-120b",
+        ),
+        (
+            "openai/gpt-oss-120b:together",
+            "huggingface_together",
+            "huggingface_together/openai/gpt-oss-120b",
+        ),
     ] {
         assert_eq!(id(model, provider), expected, "{model}");
     }
@@ -187,7 +269,7 @@ fn quote_covers_every_usage_that_the_request_allows() {
                     usage_details: requested.units.clone().into_iter().collect(),
                     ..ModelCall::default()
                 };
-                let held = total(&table().quote(model, &call), 500).unwrap();
+                let held = total(&table().quote_at(model, &call, at_hour(0)), 500).unwrap();
                 for (cached, write, long) in [(0, 0, 0), (input, 0, 0), (0, input, 0), (0, input, input)] {
                     for reported in [&requested, &details(&[], &units)] {
                         let charged = cost(model, [input, cached, write, long, 500], reported).unwrap();
@@ -211,7 +293,10 @@ fn quote_uses_the_cache_write_rate_of_the_request() {
             cache_write: cache_write.into(),
             ..ModelCall::default()
         };
-        assert_eq!(total(&table().quote("claude-opus-5", &call), 100), Some(expected));
+        assert_eq!(
+            total(&table().quote_at("claude-opus-5", &call, at_hour(0)), 100),
+            Some(expected)
+        );
     }
 }
 
@@ -238,19 +323,143 @@ fn description_lists_the_long_context_tier() {
 }
 
 #[test]
-fn table_is_loaded_from_a_valid_file_only() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let load = |json: &str| {
-        std::fs::write(file.path(), json).unwrap();
-        PriceTable::load(Some(file.path()))
+fn rules_see_the_vendor_name_of_a_bedrock_model() {
+    let aliases = table().aliases("us.anthropic.claude-haiku-4-5", "aws");
+    assert!(
+        aliases.names().any(|name| name.starts_with("claude-haiku-4-5")),
+        "{aliases:?}"
+    );
+    assert_eq!(aliases.unprefixed, None);
+}
+
+#[test]
+fn hugging_face_model_without_a_provider_has_the_highest_price() {
+    let price = |model: &str| {
+        let prices = table().describe(model, "huggingface", None);
+        assert!(prices.table_provider.starts_with("huggingface_"), "{prices:?}");
+        prices.tiers[0].input_nanos + prices.tiers[0].output_nanos
     };
-    assert!(load("{").is_err());
-    assert!(load("[]").unwrap_err().to_string().contains("lists no models"));
-    let model = r#"{"id": "new", "match": {"equals": "new"}, "prices": {"input_mtok": 2}}"#;
-    let table = load(&format!(
-        r#"[{{"id": "openai", "name": "O", "api_pattern": "o", "models": [{model}]}}]"#
-    ))
-    .unwrap();
+    let prices =
+        ["groq", "novita", "together"].map(|provider| price(&format!("openai/gpt-oss-120b:{provider}")));
+    assert!(prices.iter().min() < prices.iter().max());
+    assert!(Some(price("openai/gpt-oss-120b")) >= prices.into_iter().max());
+}
+
+#[test]
+fn speech_and_transcription_are_held_and_charged_alike() {
+    // Each row ends with whether the table has a price, and with the cost.
+    for (model, unit, count, is_listed, expected) in [
+        ("tts-1", "input_characters", 1_000, true, 15_000_000),
+        ("whisper-1", "input_audio_seconds", 60, true, 6_000_000),
+        ("gpt-live-transcribe", "input_audio_seconds", 60, true, 17_000_000),
+        ("gpt-4o", "input_characters", 1_000, false, 300_000_000),
+        ("no-such-model", "input_characters", 1_000, false, 300_000_000),
+        ("no-such-model", "input_audio_seconds", 60, false, 120_000_000),
+    ] {
+        let details = details(&[], &[(unit, count)]);
+        let call = ModelCall {
+            usage_details: details.units.clone().into_iter().collect(),
+            ..ModelCall::default()
+        };
+        for quote in [
+            table().quote_at(model, &call, at_hour(0)),
+            table().price_usage_at(model, Tokens::default(), &details, at_hour(0)),
+        ] {
+            assert_eq!(
+                (quote.listed.is_some(), quote.other_units.nanos()),
+                (is_listed, expected),
+                "{model}"
+            );
+        }
+    }
+}
+
+#[test]
+fn call_without_usage_does_not_pay_the_price_per_request() {
+    assert_eq!(
+        total(&table().quote("perplexity/sonar-pro", &ModelCall::default()), 0),
+        Some(0)
+    );
+}
+
+#[test]
+fn full_context_has_the_highest_input_price() {
+    let call = ModelCall {
+        input_tokens: 1_000,
+        max_output_tokens: 1_000,
+        context_reads: 3,
+        cache_write: CacheWrite::Default.into(),
+        ..ModelCall::default()
+    };
+    let full = table()
+        .quote_at("claude-sonnet-4-5", &call, at_hour(0))
+        .full_context
+        .unwrap();
+    let listed = full.listed.unwrap();
+    assert_eq!(
+        (full.tokens, listed.tokens.nanos(), listed.output_price.nanos()),
+        (1_050_000, 1_050_000 * 7_500, 22_500_000_000)
+    );
+}
+
+#[test]
+fn charge_uses_the_current_hour_and_hold_the_most_expensive_one() {
+    let table = table_with(
+        r#"[{"prices": {"input_mtok": 1}},
+            {"constraint": {"start_time": "01:00:00Z", "end_time": "04:00:00Z"}, "prices": {"input_mtok": 2}}]"#,
+    );
+    let call = ModelCall {
+        input_tokens: 1,
+        ..ModelCall::default()
+    };
+    let tokens = Tokens {
+        input: 1,
+        ..Tokens::default()
+    };
+    for hour in 0..24 {
+        let charged = table.price_usage_at("new", tokens, &details(&[], &[]), at_hour(hour));
+        assert_eq!(
+            total(&charged, 0),
+            Some(if (1..4).contains(&hour) { 2_000 } else { 1_000 })
+        );
+        assert_eq!(
+            total(&table.quote_at("new", &call, at_hour(hour)), 0),
+            Some(2_000),
+            "{hour}"
+        );
+    }
+}
+
+#[test]
+fn model_with_only_unknown_units_is_not_free() {
+    assert_eq!(
+        table_with(r#"{"holograms_kcount": 5}"#)
+            .describe("new", "", None)
+            .source,
+        "fallback"
+    );
+}
+
+#[test]
+fn table_is_loaded_from_a_valid_file_only() {
+    assert!(matches!(load("{"), Err(PriceTableError::Format(_))));
+    assert!(matches!(load("[]"), Err(PriceTableError::Empty)));
+    let file = |gzip| PriceFile {
+        gzip,
+        date: Timestamp::ZERO,
+    };
+    assert!(matches!(
+        PriceTable::from_file(&file(b"[]".to_vec())),
+        Err(PriceTableError::Gzip(_))
+    ));
+    let mut bomb = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    std::io::Write::write_all(&mut bomb, &vec![b' '; 17 << 20]).unwrap();
+    assert!(matches!(
+        PriceTable::from_file(&file(bomb.finish().unwrap())),
+        Err(PriceTableError::TooLarge)
+    ));
+
+    let table = table_with(r#"{"input_mtok": 2}"#);
     let prices = table.describe("new", "", None);
     assert_eq!(prices.tiers[0].input_nanos, 2_000_000_000);
     assert!(prices.table.starts_with("sha256-"), "{prices:?}");

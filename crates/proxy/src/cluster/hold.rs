@@ -67,6 +67,8 @@ pub fn model_call(
         price_context: request.price_context.clone().into_iter().collect(),
         hosted_tools: request.hosted_tools.clone(),
         usage_details: request.usage_details.clone().into_iter().collect(),
+        context_reads: 0,
+        fee_nanos: 0,
     }
 }
 

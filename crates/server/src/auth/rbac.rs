@@ -339,6 +339,7 @@ mod tests {
                 CommandKind::IssueKey => Rpc::CredentialsIssue,
                 CommandKind::ReinstateIdentity => Rpc::IdentitiesReinstate,
                 CommandKind::RetireKey => Rpc::ClusterRetireKey,
+                CommandKind::SetPriceTable => Rpc::ClusterSetPriceTable,
                 CommandKind::ActivateVersion => Rpc::ClusterActivateVersion,
                 CommandKind::ChangeMembers => Rpc::ClusterRemove,
                 CommandKind::SetAuthorities => Rpc::IdentitiesSetAuthorities,

@@ -10,7 +10,7 @@ use haltgate_state_machine::command::{
     DetectorReport, EndConsole, EndSession, Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken,
     OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds,
     RequireCheckIn, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential, RevokeToken,
-    SetAuthorities, SetBudget, SetMeter, SetRevocation, ViewArguments,
+    SetAuthorities, SetBudget, SetMeter, SetPriceTable, SetRevocation, ViewArguments,
 };
 
 use crate::auth::rbac::{Target, account_target, guard_write_target, holder_target, scope_target};
@@ -64,6 +64,7 @@ targets! {
     PutBundle        => |_| Target::CheckedLater;
     RetireKey        => |_| Target::Cluster;
     SetAuthorities   => |_| Target::Cluster;
+    SetPriceTable    => |_| Target::Cluster;
     SetRevocation    => |_| Target::CheckedLater;
     IssueCredential  => |command| holder_target(&command.holder);
     IssueToken       => |_| Target::CheckedLater;

@@ -59,12 +59,10 @@ pub async fn pre_exec(
     let _memory = state
         .limits
         .reserve_params_memory(ctx, message.params_json.len())?;
+    let prices = state.prices_for(&message.model)?;
     // The parsed command contains only data that may be written to the log, and no parameters.
-    let request = haltgate_pipeline::request::parse_call(
-        &message,
-        ctx.principal_with_certificate_keys(),
-        &state.prices,
-    )?;
+    let request =
+        haltgate_pipeline::request::parse_call(&message, ctx.principal_with_certificate_keys(), &prices)?;
     state.limits.check_session(ctx, &request.call.session)?;
     state.check_session_owner(ctx, &request.call.session).await?;
     let reply = if request.dry_run {
@@ -88,9 +86,7 @@ pub async fn pre_exec(
     };
     let exclusive = message.model_call.as_ref().filter(|call| call.exclusive);
     let response = proto::PreExecResponse {
-        context_window: exclusive.map_or(0, |call| {
-            state.prices.context_window(&message.model, &call.provider)
-        }),
+        context_window: exclusive.map_or(0, |call| prices.context_window(&message.model, &call.provider)),
         request_id: message.request_id,
         approval_expires_at_ns: approval_expiry(&state.cluster, ctx, &reply).await?,
         ..signed_response(&state.cluster, &reply)?

@@ -6,8 +6,11 @@
     reason = "a panic in a helper fails the test"
 )]
 
+use haltgate_decision::Timestamp;
+use haltgate_pipeline::prices::PriceTable;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use haltgate_wire::proto::haltgate::admin::v1::cluster_client::ClusterClient;
 use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
@@ -169,6 +172,147 @@ async fn tenant_cannot_price_below_the_operator() {
             source,
             "row {number}"
         );
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stated_cost_replaces_the_table_but_not_the_prices_of_guards() {
+    let (node, root, key) = start_with_api_key().await;
+    let tenant = node.connect("org/acme/operator/olga").await.unwrap();
+    put_price(&root, "default", "discounted", 1.0).await;
+    put_price(&tenant, "org/acme", "gpt-4o", 1.0).await;
+    let stated = |nanos: i64| json!({ "stated_cost_nanos": nanos });
+    // Each row has the requested model, the report, the charge and the field of its warning.
+    let rows = [
+        ("claude-opus-5", stated(500_000_000), "0.50", ""),
+        ("claude-opus-5", stated(0), "0.00", ""),
+        ("claude-opus-5", stated(-1), "0.075", "stated_cost_nanos"),
+        (
+            "claude-opus-5",
+            json!({ "stated_cost_nanos": 1_000_000, "usage_details": { "web_searches": 9 } }),
+            "0.001",
+            "",
+        ),
+        (
+            "claude-opus-5",
+            json!({ "stated_cost_nanos": 1_000_000, "fee_nanos": 2_000_000 }),
+            "0.003",
+            "",
+        ),
+        ("claude-opus-5", json!({ "fee_nanos": 5_000_000 }), "0.08", ""),
+        ("claude-opus-5", json!({ "fee_nanos": -1 }), "0.075", "fee_nanos"),
+        ("unknown", stated(1_000_000), "0.001", ""),
+        ("discounted", stated(500_000_000), "0.011", ""),
+        ("gpt-4o", stated(500_000_000), "0.50", ""),
+        ("gpt-4o", stated(0), "0.011", ""),
+    ];
+    for (number, (model, usage, charged, field)) in rows.iter().enumerate() {
+        let response = settle(&node, &key.key, &format!("call-{number}"), model, usage).await;
+        let warning = response["warnings"][0].as_str().unwrap_or_default();
+        assert_eq!(response["charged"], *charged, "{usage}: {response}");
+        assert_eq!(warning.split(':').next(), Some(*field), "{usage}: {response}");
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn call_without_tokens_costs_its_fee_or_its_units() {
+    let (node, root, key) = start_with_api_key().await;
+    // Token prices do not make other units free.
+    put_price(&root, "default", "tts-*", 0.0).await;
+    let fee = json!({ "fee_nanos": 40_000_000 });
+    let speech = json!({ "usage_details": { "input_characters": 1_000 } });
+    let rows = [
+        ("batch", &fee, "0.04", json!([])),
+        ("perplexity/sonar", &fee, "0.04", json!([])),
+        ("tts-1", &speech, "0.015", json!([])),
+        ("my-voice", &speech, "0.30", json!(["fallback_price"])),
+    ];
+    for (number, (model, call, charged, warnings)) in rows.into_iter().enumerate() {
+        let id = format!("call-{number}");
+        let body = json!({ "session_key": "run", "model": model, "model_call": call });
+        let (_, verdict) = post(&node, &key.key, &id, CALLS, &body).await;
+        assert_eq!(
+            (&verdict["verdict"], &verdict["warnings"]),
+            (&json!("ALLOW"), &warnings),
+            "{model}"
+        );
+        let mut usage = call.clone();
+        (usage["tokens_in"], usage["tokens_out"]) = (json!(0), json!(0));
+        assert_eq!(
+            report(&node, &key.key, &id, &usage).await.1["charged"],
+            charged,
+            "{model}"
+        );
+    }
+    let body = json!({ "session_key": "run", "model": "batch", "model_call": { "fee_nanos": -1 } });
+    assert_eq!(post(&node, &key.key, "negative", CALLS, &body).await.0, 400);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn estimated_call_is_told_how_much_input_its_hold_covers() {
+    let (node, _, key) = start_with_api_key().await;
+    let call = json!({ "input_tokens": 1_000, "max_output_tokens": 1_000, "context_reads": 5 });
+    let body =
+        json!({ "session_key": "run", "limits": { "budget_usd": 1 }, "model": "gpt-4o", "model_call": call });
+    let (_, verdict) = post(&node, &key.key, "first", CALLS, &body).await;
+    // The output costs 0.01 USD, and a million input tokens cost 2.50 USD.
+    assert_eq!(verdict["covered_input_tokens"], 395_999, "{verdict}");
+    assert_eq!(
+        post(&node, &key.key, "second", CALLS, &body).await.1["code"],
+        "BUDGET_HELD"
+    );
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn loaded_table_applies_until_it_is_reset() {
+    let (node, root, key) = start_with_api_key().await;
+    let table = |usd: u32| {
+        let model =
+            json!({ "id": "gpt-4o", "match": { "equals": "gpt-4o" }, "prices": { "input_mtok": usd } });
+        json!([{ "id": "openai", "name": "O", "api_pattern": "o", "models": [model] }]).to_string()
+    };
+    let load = |json: &str, date_ns| admin::ClusterSetPriceTableRequest {
+        table_gzip: PriceTable::compress(json.as_bytes(), Timestamp::ZERO)
+            .unwrap()
+            .gzip,
+        date_ns,
+        ..Default::default()
+    };
+    let operator = node.connect("cluster/operator/olga").await.unwrap();
+    let tenant = node.connect("org/acme/admin/ada").await.unwrap();
+    // Each row has a request, a part of its error message, and the charge afterward.
+    let rows = [
+        (&root, load(&table(10), 1), "", "0.10"),
+        (&root, load("[{}]", 1), "the price table is invalid", "0.10"),
+        (&root, load(&table(1), i64::MAX), "future", "0.10"),
+        (&operator, load(&table(1), 1), "operator", "0.10"),
+        (&tenant, load(&table(1), 1), "admin", "0.10"),
+        (&root, load(&table(20), 1), "", "0.20"),
+        (&root, Default::default(), "", "0.035"),
+    ];
+    for (number, (user, mut request, message, charged)) in rows.into_iter().enumerate() {
+        request.request_id = haltgate_client::request_id();
+        let mut client = ClusterClient::new(user.clone());
+        match client.set_price_table(request).await {
+            Ok(response) => {
+                assert_eq!(message, "", "row {number}");
+                let status = client
+                    .status(admin::ClusterStatusRequest::default())
+                    .await
+                    .unwrap();
+                assert_eq!(status.into_inner().price_table, response.into_inner().price_table);
+            }
+            Err(error) => assert!(
+                !message.is_empty() && error.message().contains(message),
+                "row {number}: {error}"
+            ),
+        }
+        let response = settle(&node, &key.key, &format!("call-{number}"), "gpt-4o", &json!({})).await;
+        assert_eq!(response["charged"], charged, "row {number}");
     }
     node.stop().await;
 }

@@ -175,6 +175,7 @@ const EXEMPT: &[&str] = &[
     "Cluster.ConfirmBackup",
     "Cluster.ActivateVersion",
     "Cluster.RetireKey",
+    "Cluster.SetPriceTable",
     "Identities.List",
     "Identities.GetAuthorities",
     "Identities.SetAuthorities",

@@ -5,49 +5,108 @@ use haltgate_decision::NanoUsd;
 use crate::command::{ModelCall, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::model_price::ModelRate;
-use crate::row::price::{PRICED_TOKENS, Tokens};
+use crate::row::price::{ListPrice, PRICED_TOKENS, Tokens};
 
 /// A model call together with its prices.
 pub(crate) struct ModelCost<'c> {
+    model: &'c str,
     request: &'c ModelCall,
-    pub rate: ModelRate,
+    input_tokens: u64,
+    /// The prices for `input_tokens`.
+    rate: ModelRate,
 }
 
 impl<'c> ModelCost<'c> {
-    pub fn new(path: &GuardPath, call: &PreExec, request: &'c ModelCall) -> Self {
-        let input = request.input_tokens;
+    pub fn new(path: &GuardPath, call: &'c PreExec, request: &'c ModelCall) -> Self {
+        let model = call.model.as_deref().unwrap_or_default();
+        Self::with_input(
+            path,
+            model,
+            request,
+            request.input_tokens,
+            request.quote.listed.as_ref(),
+        )
+    }
+
+    /// Returns the same call with as much input as the provider can add to it, or `None` if its
+    /// input is already an upper bound.
+    pub fn worst_case(&self, path: &GuardPath) -> Option<Self> {
+        let reads = Some(self.request.context_reads).filter(|reads| *reads > 0)?;
+        let full = self.request.quote.full_context.as_deref()?;
+        let mut worst = Self::with_input(path, self.model, self.request, full.tokens, full.listed.as_ref());
+        worst.input_tokens = full.tokens.saturating_mul(reads.into());
+        worst.rate.input = NanoUsd::new(worst.rate.input.nanos().saturating_mul(reads.into()));
+        Some(worst)
+    }
+
+    fn with_input(
+        path: &GuardPath,
+        model: &'c str,
+        request: &'c ModelCall,
+        input: u64,
+        listed: Option<&ListPrice>,
+    ) -> Self {
         let tokens = Tokens {
             input,
             cache_write: if request.writes_cache { input } else { 0 },
             cache_write_long: if request.writes_long_cache { input } else { 0 },
             ..Tokens::default()
         };
-        let model = call.model.as_deref().unwrap_or_default();
         Self {
+            model,
             request,
-            rate: path.model_rate(model, tokens, &request.quote),
+            input_tokens: input,
+            rate: path.model_rate(model, tokens, listed, &request.quote),
         }
+    }
+
+    /// Returns whether the fallback price applies. It does not apply to a call that has only a fee.
+    pub fn is_fallback(&self) -> bool {
+        let request = self.request;
+        let has_usage = self.tokens(request.max_output_tokens) > 0
+            || request.context_reads > 0
+            || request.quote.other_units > NanoUsd::ZERO;
+        self.rate.is_fallback && has_usage
     }
 
     /// Returns the cost, rounded up, if every candidate reaches the output limit.
     pub fn cost(&self, output_limit: u64) -> NanoUsd {
-        let price = u128::try_from(self.rate.output_price.nanos()).unwrap_or(0);
-        let nanos = price
-            .saturating_mul(self.output_tokens(output_limit).into())
-            .div_ceil(PRICED_TOKENS.into());
         self.rate
             .input
-            .saturating_add(i64::try_from(nanos).map_or(NanoUsd::MAX, NanoUsd::new))
+            .saturating_add(self.cost_without_input(output_limit))
     }
 
     /// Returns the input and output tokens if every candidate reaches the output limit.
     pub fn tokens(&self, output_limit: u64) -> u64 {
-        self.request
-            .input_tokens
-            .saturating_add(self.output_tokens(output_limit))
+        self.input_tokens.saturating_add(self.output_tokens(output_limit))
+    }
+
+    /// Returns how many input tokens `amount` pays for after all other costs, and at least 1.
+    pub fn covered_input_tokens(&self, amount: NanoUsd, output_limit: u64) -> u64 {
+        let left = unsigned(amount.saturating_sub(self.cost_without_input(output_limit)));
+        let tokens = left
+            .saturating_mul(self.input_tokens.into())
+            .checked_div(unsigned(self.rate.input));
+        let tokens = tokens.and_then(|tokens| u64::try_from(tokens).ok());
+        tokens.unwrap_or(self.input_tokens).max(1)
+    }
+
+    fn cost_without_input(&self, output_limit: u64) -> NanoUsd {
+        let nanos = unsigned(self.rate.output_price)
+            .saturating_mul(self.output_tokens(output_limit).into())
+            .div_ceil(PRICED_TOKENS.into());
+        let output = i64::try_from(nanos).map_or(NanoUsd::MAX, NanoUsd::new);
+        let fee = self.request.fee.max(NanoUsd::ZERO);
+        output
+            .saturating_add(self.request.quote.other_units)
+            .saturating_add(fee)
     }
 
     fn output_tokens(&self, output_limit: u64) -> u64 {
         output_limit.saturating_mul(self.request.candidates.into())
     }
+}
+
+fn unsigned(amount: NanoUsd) -> u128 {
+    u128::try_from(amount.nanos()).unwrap_or(0)
 }

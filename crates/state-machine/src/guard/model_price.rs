@@ -1,24 +1,25 @@
 //! Chooses the price of a model's tokens from the [guards](crate::Guard) and the price table.
 //!
-//! The price table is not replicated, so a command carries what the table of the proposing node
-//! says, as a [`Quote`].
+//! The state machine does not read the price table, so a command carries what the table of the
+//! proposing node says, as a [`Quote`].
 //!
 //! The operator's price is one that a cluster-wide user wrote into a guard, and otherwise the
-//! table's. A tenant can only raise it, because it could otherwise spend more than the budget that
-//! the operator has given it. A model that nothing lists has the fallback price.
+//! cost that the provider states or the table's. A tenant can only raise it, because it could
+//! otherwise spend more than the budget that the operator has given it. A model that nothing lists
+//! has the fallback price.
 
 use haltgate_decision::NanoUsd;
 
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::Guard;
 use crate::row::guard::Setting;
-use crate::row::price::{PRICED_TOKENS, Quote, TokenPrice, Tokens};
+use crate::row::price::{ListPrice, PRICED_TOKENS, Quote, TokenPrice, Tokens};
 use crate::scope::GuardScope;
 
 /// The highest prices that a model call can have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ModelRate {
-    /// The cost of the input and of units other than tokens.
+    /// The cost of the input tokens.
     pub input: NanoUsd,
     /// The price of a million output tokens.
     pub output_price: NanoUsd,
@@ -35,6 +36,10 @@ pub enum PriceSource<'p> {
     Guard(&'p GuardScope),
     /// The `other_models` setting.
     Fallback,
+    /// The cost that the provider stated in its response.
+    Provider,
+    /// Nothing had to be priced, because the report has only a fee.
+    Fee,
 }
 
 impl PriceSource<'_> {
@@ -44,6 +49,8 @@ impl PriceSource<'_> {
             Self::Table => "table",
             Self::Guard(_) => "guard",
             Self::Fallback => "fallback",
+            Self::Provider => "provider",
+            Self::Fee => "fee",
         }
     }
 }
@@ -58,11 +65,17 @@ struct GuardPrices<'p> {
 
 impl GuardPath {
     /// Returns the highest prices that a model call can have. `input` has the input tokens, and
-    /// the most of them that may be written to a cache. Its other counts are ignored.
-    pub fn model_rate(&self, model: &str, input: Tokens, quote: &Quote) -> ModelRate {
+    /// the most of them that may be written to a cache. Its other counts are ignored. `listed` is the
+    /// table's price for that input.
+    pub fn model_rate(
+        &self,
+        model: &str,
+        input: Tokens,
+        listed: Option<&ListPrice>,
+        quote: &Quote,
+    ) -> ModelRate {
         let prices = self.matching_prices(model, quote);
         let cost = |tokens, listed| self.token_cost(&prices, tokens, listed, quote);
-        let listed = quote.listed.as_ref();
         // The provider decides whether it writes to its cache, and that can be the cheaper case.
         let writes = [
             (0, 0),
@@ -84,21 +97,30 @@ impl GuardPath {
         };
         let (output_price, source) = cost(output, listed.map(|listed| listed.output_price));
         ModelRate {
-            input: costs
-                .into_iter()
-                .max()
-                .unwrap_or_default()
-                .saturating_add(quote.other_units),
+            input: costs.into_iter().max().unwrap_or_default(),
             output_price,
             is_fallback: source == PriceSource::Fallback,
         }
     }
 
-    /// Returns the cost of reported usage, and where its price comes from.
-    pub fn usage_cost(&self, model: &str, tokens: Tokens, quote: &Quote) -> (NanoUsd, PriceSource<'_>) {
-        let listed = quote.listed.as_ref().map(|listed| listed.tokens);
+    /// Returns the cost of reported usage, and where its price comes from. `stated` is the cost that
+    /// the provider stated, which takes the place of the price table.
+    pub fn usage_cost(
+        &self,
+        model: &str,
+        tokens: Tokens,
+        stated: Option<NanoUsd>,
+        quote: &Quote,
+    ) -> (NanoUsd, PriceSource<'_>) {
+        let listed = stated.or(quote.listed.as_ref().map(|listed| listed.tokens));
         let (cost, source) = self.token_cost(&self.matching_prices(model, quote), tokens, listed, quote);
-        (cost.saturating_add(quote.other_units), source)
+        // A guard has prices only for tokens, so it cannot replace the cost of a call without any.
+        let is_guard_price =
+            matches!(source, PriceSource::Guard(_)) && (tokens.input, tokens.output) != (0, 0);
+        match stated {
+            Some(stated) if !is_guard_price => (stated, PriceSource::Provider),
+            Some(_) | None => (cost.saturating_add(quote.other_units), source),
+        }
     }
 
     /// Returns the prices of the enforced guards that list the model under any of its names.

@@ -132,6 +132,8 @@ impl AuditedUsage {
         for id @ (interval, start, owner) in BTreeSet::from_iter(stored.keys().chain(audited.keys())) {
             let [stored, audited] = [&stored, &audited].map(|periods| {
                 let mut totals = periods.get(id).copied().unwrap_or_default();
+                // An entry does not state how much of an expired hold a late report replaces.
+                (totals.estimated, totals.fallback) = (NanoUsd::ZERO, NanoUsd::ZERO);
                 if self.saturated.contains(&owner.organization) {
                     (totals.cost, totals.adjusted) = (NanoUsd::ZERO, NanoUsd::ZERO);
                 }

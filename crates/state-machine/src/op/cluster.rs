@@ -1,5 +1,5 @@
 //! The commands that configure the cluster as a whole: its initialization, state machine version,
-//! membership and command-signing CAs.
+//! membership, command-signing CAs and price table.
 //!
 //! The command-signing CAs are the certificate authorities whose users can sign admin commands.
 //! They are stored as a `TrustStore`. The state machine version selects the behavior that all
@@ -9,7 +9,8 @@ use haltgate_audit::signed_command::{CommandKind, TrustStore};
 use haltgate_audit::{Detail, Entry, Kind};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::command::{ActivateVersion, Init, RecordMembership, SetAuthorities};
+use crate::command::{ActivateVersion, Init, RecordMembership, SetAuthorities, SetPriceTable};
+use crate::row::price::PriceFile;
 use crate::row::refusal::{AccessError, InvalidError, PreconditionError, ProofError, Refusal};
 use crate::row::reply::Reply;
 use crate::row::{Chain, Cluster, Record, Requester, SharedGuard};
@@ -45,6 +46,7 @@ pub(crate) fn init(ctx: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
         entries_before: None,
         erasures: None,
         has_argument_meters: None,
+        price_file: None,
     };
     ctx.chain = Chain::empty(&init.chain_id);
     let mut guard = init.default_guard.clone();
@@ -118,6 +120,24 @@ pub(crate) fn set_authorities(ctx: &mut ApplyContext<'_>, set: &SetAuthorities) 
             ..ctx.admin_entry(Kind::AuthoritiesSet, &set.by, &set.request, &set.justification)
         });
         ctx.save(Record::new((), new.clone()));
+        Ok(Reply::Done(ctx.position(sequence)))
+    })
+}
+
+/// Stores or deletes the price table. The state machine never reads its contents, which the
+/// receiving node has validated.
+pub(crate) fn set_price_table(ctx: &mut ApplyContext<'_>, set: &SetPriceTable) -> ApplyResult {
+    ctx.check_access(&set.by, None, || AccessError::Cluster)?;
+    ctx.idempotent(Requester::identity(&set.by), &set.request, |ctx| {
+        let sequence = ctx.record(Entry {
+            detail: set.detail(),
+            ..ctx.admin_entry(Kind::PriceTableSet, &set.by, &set.request, &set.justification)
+        });
+        ctx.cluster.price_file = set.file.as_ref().map(|_| ctx.cluster.unique_id(sequence));
+        match &set.file {
+            Some(file) => ctx.save(Record::new((), file.clone())),
+            None => ctx.remove::<PriceFile>(&()),
+        }
         Ok(Reply::Done(ctx.position(sequence)))
     })
 }

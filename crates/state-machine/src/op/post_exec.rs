@@ -46,6 +46,8 @@ use crate::step::{conversations, labels, meters, outcomes, tree_counters, usage}
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
     let session = ctx.session_for_agent(&report.by, &report.session)?;
     not_negative_or_unset("actual_cost", &report.actual)?;
+    not_negative_or_unset("fee", &fee(report))?;
+    not_negative_or_unset("stated_cost", &stated_cost(report))?;
     if report.partial && report.request.is_none() {
         return Err(InvalidError::PartialWithoutRequestId.into());
     }
@@ -242,7 +244,7 @@ fn settle_call(
         facts: Some(usage.bytes()),
         ..ctx.session_entry(Kind::Settlement, &session)
     });
-    count_usage(ctx, &session, &call, &hold, &usage, amount, charge.replaced)?;
+    count_usage(ctx, &session, &call, &hold, &usage, amount, &charge)?;
     let is_fallback = charge.price_source == Some(PriceSource::Fallback);
     ctx.emit(Event::Settled {
         uncharged,
@@ -269,7 +271,7 @@ fn settle_call(
 }
 
 /// Adds a report to the usage totals. `amount` is what the report charged, after subtracting
-/// `replaced`, the part of the charge at expiry that it replaces.
+/// the part of the charge at expiry that it replaces.
 fn count_usage(
     ctx: &mut ApplyContext<'_>,
     session: &Session,
@@ -277,13 +279,14 @@ fn count_usage(
     hold: &Hold,
     reported: &Usage<'_>,
     amount: NanoUsd,
-    replaced: NanoUsd,
+    charge: &Charge<'_>,
 ) -> Result<(), Fault> {
-    let requested_model = hold.model.as_deref();
+    let (requested_model, replaced) = (hold.model.as_deref(), charge.replaced);
     // The charge at expiry was counted before the report could name a model.
     if replaced != NanoUsd::ZERO {
         let refund = UsageTotals {
             cost: NanoUsd::ZERO.saturating_sub(replaced),
+            estimated: NanoUsd::ZERO.saturating_sub(replaced),
             ..UsageTotals::default()
         };
         usage::count(
@@ -293,8 +296,12 @@ fn count_usage(
             refund,
         )?;
     }
+    let cost = amount.saturating_add(replaced);
+    let cost_if = |applies| if applies { cost } else { NanoUsd::ZERO };
     let totals = UsageTotals {
-        cost: amount.saturating_add(replaced),
+        cost,
+        estimated: cost_if(reported.usage_estimated || charge.source == CostSource::Held),
+        fallback: cost_if(charge.price_source == Some(PriceSource::Fallback)),
         input_tokens: reported.tokens_in,
         output_tokens: reported.tokens_out,
         ..UsageTotals::default()
@@ -378,6 +385,8 @@ fn charge_accounts_and_meters<'r>(
         priced_as: quote
             .and_then(|quote| quote.listed.as_ref())
             .map_or("", |listed| &listed.model),
+        fee: fee(report),
+        stated_cost: stated_cost(report),
         error_signal: report.success && report.error_signal,
         closed_periods: meters::settle(ctx, hold, meter_settlement, &model_names, tokens(report))?,
         execution: (!is_completed).then_some(report.execution),
@@ -510,7 +519,7 @@ impl<'p> Charge<'p> {
     ///
     /// A final report adds to the partial ones and replaces what was charged at expiry. The rest of
     /// the hold is charged instead if the final cost is unknown, or if it is lower and the guard
-    /// requires that a call costs at least its hold (`at_least`).
+    /// requires that a call costs at least its hold (`at_least`). Neither case charges the margin.
     fn new(report: &PostExec, path: &'p GuardPath, call: &Call, hold: &Hold) -> Self {
         let (is_late, charged_at_expiry) = match call.phase {
             Phase::Expired(charged) => (true, charged),
@@ -527,8 +536,10 @@ impl<'p> Charge<'p> {
         let reported = report.actual.map(|actual| (actual, CostSource::Reported));
         let priced = usage_cost(path, report, hold);
         let known = reported.or(priced.map(|(cost, _)| (cost, CostSource::Priced)));
+        let known =
+            known.map(|(cost, source)| (cost.saturating_add(fee(report).unwrap_or_default()), source));
         let partial_charges = hold.charged.saturating_sub(charged_at_expiry);
-        let rest_of_hold = hold.amount.saturating_sub(partial_charges).max(NanoUsd::ZERO);
+        let rest_of_hold = hold.estimate().saturating_sub(partial_charges).max(NanoUsd::ZERO);
         let (cost, source) = match known {
             Some(known) if report.partial || !at_least || known.0 >= rest_of_hold => known,
             None if report.partial => (NanoUsd::ZERO, CostSource::Held),
@@ -557,6 +568,14 @@ fn tokens(report: &PostExec) -> u64 {
     report.tokens_in.saturating_add(report.tokens_out)
 }
 
+fn fee(report: &PostExec) -> Option<NanoUsd> {
+    report.usage.as_ref()?.fee
+}
+
+fn stated_cost(report: &PostExec) -> Option<NanoUsd> {
+    report.usage.as_ref()?.stated_cost
+}
+
 fn quote(report: &PostExec) -> Option<&Quote> {
     report.usage.as_ref()?.quote.as_deref()
 }
@@ -572,6 +591,8 @@ fn usage_fingerprint(report: &PostExec) -> u64 {
     if let Some(usage) = &report.usage {
         text.extend(usage.details.iter().map(|detail| format!("\r{detail}")));
         text.extend(usage.is_estimated.then_some('~'));
+        text.extend(usage.fee.map(|fee| format!("\rfee {fee}")));
+        text.extend(usage.stated_cost.map(|cost| format!("\rstated {cost}")));
     }
     if let Some(model) = &report.model {
         text = format!("{text} {model}");
@@ -583,21 +604,25 @@ fn usage_fingerprint(report: &PostExec) -> u64 {
     Digest::sha256(text.as_bytes()).leading_numbers().0
 }
 
-/// Prices the reported usage, for a report without a cost. Returns `None` if the agent declared the
-/// cost unknown, or if the report has neither tokens nor other units with a price.
+/// Prices the reported usage without its fee, for a report without a cost. Returns `None` if the
+/// agent declared the cost unknown, or if the report has nothing that has a price.
 fn usage_cost<'p>(path: &'p GuardPath, report: &PostExec, hold: &Hold) -> Option<(NanoUsd, PriceSource<'p>)> {
     let model = report.model.as_ref().filter(|_| report.actual.is_none())?;
     let no_quote = Quote::default();
     let quote = quote(report).unwrap_or(&no_quote);
-    let mut priced = path.usage_cost(model, report.tokens(), quote);
+    let stated = stated_cost(report);
+    let mut priced = path.usage_cost(model, report.tokens(), stated, quote);
     // A guard may have a higher price for the requested name, such as that of a deployment.
     if let Some(requested) = &hold.model {
-        let as_requested = path.usage_cost(requested, report.tokens(), quote);
+        let as_requested = path.usage_cost(requested, report.tokens(), stated, quote);
         if matches!(as_requested.1, PriceSource::Guard(_)) && as_requested.0 > priced.0 {
             priced = as_requested;
         }
     }
-    (tokens(report) > 0 || priced.0 > NanoUsd::ZERO).then_some(priced)
+    match tokens(report) > 0 || priced.0 > NanoUsd::ZERO || stated.is_some() {
+        true => Some(priced),
+        false => fee(report).map(|_| (NanoUsd::ZERO, PriceSource::Fee)),
+    }
 }
 
 /// Returns the most that can still be charged for a call: its hold plus the guard's

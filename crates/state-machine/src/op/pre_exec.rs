@@ -37,8 +37,8 @@ use crate::row::key::CallFingerprint;
 use crate::row::refusal::Refusal;
 use crate::row::reply::{Reply, VerdictReply, Warning};
 use crate::row::{
-    Approval, Authorization, Call, CallOwner, Fault, Nonces, PendingAction, Phase, Record, Session, Ticket,
-    TripPolicy,
+    Account, Approval, Authorization, Call, CallOwner, Fault, Nonces, PendingAction, Phase, Record, Session,
+    Ticket, TripPolicy,
 };
 use crate::step::accounts::{Accounts, Demand};
 use crate::step::conversations::{LoopScope, explain_stop};
@@ -204,7 +204,7 @@ fn load_accounts(
     let demand = Demand {
         cost: path.price(&call.tool, call.estimate).max(min_cost),
         tokens: path.expected_tokens(call.tokens),
-        ignores_holds: false,
+        ..Demand::default()
     };
     Ok((None, Accounts::load(ctx, call, session, path, demand)?))
 }
@@ -439,7 +439,7 @@ impl UnappliedDecision<'_> {
         let (guard, observed) = (self.path.effective(), self.path.observed());
         session
             .held
-            .add(accounts.hold, self.model.map(|_| accounts.tokens()));
+            .add(accounts.reserved(), self.model.map(|_| accounts.tokens()));
         accounts.hold(ctx, self.call, self.path)?;
         nonces.add(self.call.nonce);
         ctx.save(nonces);
@@ -597,8 +597,14 @@ impl UnappliedDecision<'_> {
             None => retry_after(self.path, session, call, &decision.reason, now),
         };
         let is_allowed = decision.verdict == Verdict::Allow;
+        // The call's margin is rarely spent, so it does not bring the budget near its limit.
+        let own = accounts.own().filter(|_| is_allowed).map(|own| Account {
+            spent: own.spent,
+            held: own.held.saturating_sub(accounts.margin),
+            ..Account::new(own.limit)
+        });
         let mut warnings = match is_allowed {
-            true => warnings(guard, session, accounts.own(), repeats, now),
+            true => warnings(guard, session, own.as_ref(), repeats, now),
             false => Vec::new(),
         };
         if self.model.is_some_and(|plan| plan.is_fallback_price) {
@@ -629,6 +635,10 @@ impl UnappliedDecision<'_> {
                 })
                 .filter(|_| call.model_call.is_none()),
             max_output_tokens: self.model.filter(|_| is_allowed).map(|plan| plan.output_tokens),
+            covered_input_tokens: self
+                .model
+                .filter(|_| is_allowed)
+                .and_then(|plan| plan.kind.covered_input_tokens()),
             explanation: match (&decision.reason, &self.stops.trip) {
                 (Reason::CircuitOpen, Some(trip)) => explain_open_circuit(&trip.reason),
                 (Reason::CircuitOpen, None) => self

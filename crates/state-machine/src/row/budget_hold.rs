@@ -40,6 +40,10 @@ haltgate_decision::stored! {
         9 taken: u64,
         /// For a model call, the most tokens that it can use.
         12 model_tokens: Option<u64>,
+        /// The *margin*, which is the part of `amount` that exceeds the estimate of a model call. It
+        /// keeps other calls from using money that this one may need, and is charged only if the
+        /// call reports such a cost.
+        14 margin: Option<NanoUsd>,
     }
 
     /// A call's use of meters.
@@ -69,10 +73,17 @@ haltgate_decision::stored! {
         4 charged: i64,
         /// For a meter that adds up an argument, the call's value.
         5 argument_value: Option<i64>,
+        /// The part of `open` that is the [margin](Hold::margin) of the hold.
+        6 margin: Option<i64>,
     }
 }
 
 impl Hold {
+    /// Returns the amount that the call costs if its cost is never reported.
+    pub(crate) fn estimate(&self) -> NanoUsd {
+        self.amount.saturating_sub(self.margin.unwrap_or_default())
+    }
+
     /// Returns the tokens that count as used if the hold expires.
     pub(crate) fn tokens_at_expiry(&self) -> u64 {
         self.model_tokens

@@ -44,6 +44,9 @@ haltgate_decision::stored! {
         /// Set when the first meter with an `argument` is created. Until then, calls skip the
         /// search for such meters.
         12 has_argument_meters: Option<bool>,
+        /// The unique ID of the loaded [`PriceFile`](crate::row::price::PriceFile), if there is
+        /// one. Nodes compare it to detect a change without reading that large row.
+        13 price_file: Option<u64>,
     }
 
     /// The term of a Raft leader.

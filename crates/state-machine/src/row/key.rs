@@ -106,6 +106,8 @@ haltgate_decision::stored! {
         173 Conversation(SessionId, u64),
         /// The slot of a conversation, by its session and one of its markers.
         174 ConversationIndex(SessionId, u64),
+        /// The price table that an admin has loaded.
+        180 PriceFile,
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.

@@ -100,6 +100,8 @@ haltgate_decision::stored! {
         /// Whether any call was counted. If so, a timer records the end of the period in the audit
         /// log.
         4 is_used: bool,
+        /// The part of `held` that is the [margin](crate::row::Hold::margin) of holds.
+        5 margin: Option<i64>,
     }
 }
 
@@ -276,9 +278,15 @@ impl PeriodUsage {
         meter.amount.saturating_sub(self.spent).saturating_sub(self.held)
     }
 
-    /// Returns whether at least this percentage of the meter's amount is spent or held.
+    /// Adds to the margins of the open holds. A negative amount releases a margin.
+    pub(crate) fn add_margin(&mut self, amount: i64) {
+        self.margin = Some(self.margin.unwrap_or(0).saturating_add(amount)).filter(|sum| *sum > 0);
+    }
+
+    /// Returns whether at least this percentage of the meter's amount is spent or held. The
+    /// margins of holds do not count, because they are rarely spent.
     pub fn reaches_percent(&self, meter: &Meter, percent: u8) -> bool {
-        (i128::from(self.spent) + i128::from(self.held)) * 100
+        (i128::from(self.spent) + i128::from(self.held) - i128::from(self.margin.unwrap_or(0))) * 100
             >= i128::from(meter.amount) * i128::from(percent)
     }
 }

@@ -4,7 +4,7 @@
 //! The tables are part of a [guard](crate::Guard). To hold an amount is to reserve it for a call
 //! until the actual cost is reported. `NanoUsd` counts billionths of a US dollar.
 
-use haltgate_decision::{ModelAliases, NanoUsd, Pattern, ToolName, ToolPattern};
+use haltgate_decision::{ModelAliases, NanoUsd, Pattern, Timestamp, ToolName, ToolPattern};
 
 haltgate_decision::stored! {
     /// The price tables of a guard.
@@ -70,6 +70,25 @@ haltgate_decision::stored! {
         4 requested_model: Option<String>,
         /// The other names of the model that was looked up.
         5 aliases: ModelAliases,
+        /// For a model call whose input is only an estimate, the price of a full context window.
+        6 full_context: Option<Box<FullContext>>,
+    }
+
+    /// What the price table says about a request that fills the context window of its model.
+    pub struct FullContext {
+        /// The size of the context window in tokens.
+        0 tokens: u64,
+        /// The list price, or `None` if the model is not in the table.
+        1 listed: Option<ListPrice>,
+    }
+
+    /// A price table that replaces the one that is built into the nodes.
+    pub struct PriceFile {
+        /// The table in the format of the genai-prices project, compressed with gzip.
+        #[cbor(with = "minicbor::bytes")]
+        0 gzip: Vec<u8>,
+        /// The time at which the prices were current.
+        1 date: Timestamp,
     }
 
     /// The price of tokens according to the price table.

@@ -163,6 +163,9 @@ haltgate_decision::stored! {
         18 argument_retention: Option<DurationNs>,
         /// Set if the call is allowed and a rule depends on its success.
         19 is_prerequisite: Option<bool>,
+        /// For an allowed model call whose hold does not cover its worst case, the input tokens
+        /// that the hold pays for.
+        20 covered_input_tokens: Option<u64>,
     }
 }
 

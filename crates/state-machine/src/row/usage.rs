@@ -80,6 +80,10 @@ haltgate_decision::stored! {
         6 approval_requests: u64,
         /// The time of the last verdict or charge.
         7 last_activity: Timestamp,
+        /// The part of `cost` that comes from charged holds and from estimated usage.
+        8 estimated: NanoUsd,
+        /// The part of `cost` that was charged at the fallback price.
+        9 fallback: NanoUsd,
     }
 
     /// The usage of one agent in the completed hours of one period.
@@ -198,6 +202,8 @@ impl UsageTotals {
         *self = Self {
             cost: self.cost.saturating_add(other.cost),
             adjusted: self.adjusted.saturating_add(other.adjusted),
+            estimated: self.estimated.saturating_add(other.estimated),
+            fallback: self.fallback.saturating_add(other.fallback),
             input_tokens: self.input_tokens.saturating_add(other.input_tokens),
             output_tokens: self.output_tokens.saturating_add(other.output_tokens),
             allowed: self.allowed.saturating_add(other.allowed),

@@ -132,6 +132,7 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
         }
         (Kind::AuthoritiesSet, _) => with_request(CommandKind::SetAuthorities),
         (Kind::CheckInChanged, change) => with_request(CommandKind::RequireCheckIn).with("change", change),
+        (Kind::PriceTableSet, table) => with_request(CommandKind::SetPriceTable).with("table", table),
         (Kind::ConsoleSignedIn, _) => AdminCommand::new(CommandKind::OpenConsole),
         _ => return None,
     })

@@ -59,8 +59,10 @@ pub(crate) struct Accounts {
     pub observed_ancestor: Option<String>,
     /// Whether the organization's account is missing or does not cover the call.
     pub organization_exceeded: bool,
-    /// The amount that the call holds if it is allowed.
+    /// The amount that the call holds if it is allowed, without its margin.
     pub hold: NanoUsd,
+    /// The [margin](Hold::margin) that the call holds in addition. No check depends on it.
+    pub margin: NanoUsd,
     /// The amounts that the call reserves on meters if it is allowed.
     metered: Metered,
     /// The meters that do not cover the call, each with the mode in which it applies.
@@ -78,6 +80,8 @@ pub(crate) struct Accounts {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Demand {
     pub cost: NanoUsd,
+    /// The [margin](Hold::margin). Every enforced balance must cover it together with `cost`.
+    pub margin: NanoUsd,
     pub tokens: u64,
     /// Whether to check the accounts as if no other call had a hold. Accounts that were loaded in
     /// this way must not be used to take a hold.
@@ -96,6 +100,8 @@ pub(crate) struct Balance {
     pub held: i64,
     /// The end of the period, for a meter that has one.
     pub resets_at: Option<Timestamp>,
+    /// Whether `held` can include budgets that were delegated to other sessions.
+    pub can_delegate: bool,
 }
 
 impl Accounts {
@@ -149,6 +155,7 @@ impl Accounts {
             observed_ancestor: None,
             organization_exceeded: false,
             hold: demand.cost,
+            margin: demand.margin,
             metered: Metered {
                 tokens_held: i64::try_from(demand.tokens)
                     .unwrap_or(i64::MAX)
@@ -227,7 +234,10 @@ impl Accounts {
                 Some(argument) => _ = self.invalid_amount.get_or_insert_with(|| argument.clone()),
                 None => {}
             }
-            for meter in self.metered.plan(&account, call, self.hold, ctx.now()) {
+            for meter in self
+                .metered
+                .plan(&account, call, self.hold, self.margin, ctx.now())
+            {
                 // If the meter's sums would overflow (`fits` is false), neither observe mode nor an
                 // approver can allow the call.
                 let mode = if meter.fits { mode } else { Mode::Enforce };
@@ -250,6 +260,8 @@ impl Accounts {
             self.own_index = payer.or(Some(self.accounts.len()));
         }
         if payer.is_none() {
+            let room = room(&account).saturating_sub(self.hold);
+            self.margin = self.margin.min(room).max(NanoUsd::ZERO);
             self.accounts.push(account);
         }
         Ok(())
@@ -309,6 +321,11 @@ impl Accounts {
         account
             .is_none_or(|account| covers(&without_holds(account), self.hold))
             .then_some(meter)
+    }
+
+    /// Returns the amount that the call holds if it is allowed, including its margin.
+    pub fn reserved(&self) -> NanoUsd {
+        self.hold.saturating_add(self.margin)
     }
 
     /// Returns the tokens that the call holds if it is allowed.
@@ -400,8 +417,9 @@ impl Accounts {
             true => Unsettled::Charge,
             false => guard.unsettled,
         };
+        let amount = self.reserved();
         for account in &mut self.accounts {
-            account.held = account.held.saturating_add(self.hold);
+            account.held = account.held.saturating_add(amount);
             ctx.save(account.clone());
         }
         for account in self
@@ -409,15 +427,16 @@ impl Accounts {
             .iter()
             .filter(|account| account.reservation.is_some())
         {
-            reservations::consume(ctx, &account.id, self.hold)?;
+            reservations::consume(ctx, &account.id, amount)?;
         }
         self.metered.hold(ctx)?;
         let allocation = |account: &Record<Account>| Some((account.id.clone(), *account.allocation.clone()?));
         let allocations: Vec<_> = self.accounts.iter().filter_map(allocation).collect();
         let hold = Hold {
             model: call.model.clone(),
-            amount: self.hold,
-            open: self.hold,
+            amount,
+            open: amount,
+            margin: Some(self.margin).filter(|margin| *margin > NanoUsd::ZERO),
             charged: NanoUsd::ZERO,
             accounts: self.accounts.iter().map(|account| account.id.clone()).collect(),
             expires_at: ctx.now().plus(guard.hold_ttl),
@@ -448,6 +467,7 @@ fn account_balance(account: &Record<Account>) -> Option<Balance> {
         unspent: unspent.nanos(),
         held: unspent.saturating_sub(account.available()?).nanos(),
         resets_at: None,
+        can_delegate: matches!(account.id, AccountId::Session(_)),
     })
 }
 
@@ -466,6 +486,7 @@ fn meter_balances(account: &Record<Account>, call: &PreExec, now: Timestamp) -> 
                 unspent: meter.amount.saturating_sub(usage.spent),
                 held: usage.held,
                 resets_at: usage.end(meter),
+                can_delegate: false,
             }
         })
         .collect()

@@ -389,6 +389,8 @@ impl CallFacts<'_> {
                 .map(|proposal| evaluation.sources.summary(proposal)),
             exceeded_meter: self.accounts.exceeded_meter(),
             max_output_tokens: self.model.map(|plan| plan.output_tokens),
+            hold: self.model.map(|_| self.accounts.reserved()),
+            hold_kind: self.model.map(|plan| plan.kind.as_str()),
             fallback_price: self.model.is_some_and(|plan| plan.is_fallback_price),
             ..call_metadata(self.path, self.call)
         }

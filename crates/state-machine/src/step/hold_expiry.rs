@@ -16,8 +16,8 @@ use crate::step::dedup::close_call;
 use crate::step::run_limits::BeforeSettlement;
 use crate::step::{meters, outcomes, tree_counters, usage};
 
-/// Settles a hold according to its `unsettled` policy, which either charges or releases the amount
-/// that is still reserved. Returns `true` if it did so. Returns `false`, and changes nothing, if
+/// Settles a hold according to its `unsettled` policy, which either charges or releases the rest
+/// of the call's estimate. Returns `true` if it did so. Returns `false`, and changes nothing, if
 /// the hold was no longer open.
 ///
 /// This also updates the meters (the limits per calendar period), writes an audit entry and adds
@@ -40,7 +40,11 @@ pub(crate) fn expire_hold(
     let before = own_available(ctx, &path, &session)?;
     let partial_charges = hold.charged;
     let charge = match hold.unsettled {
-        Unsettled::Charge => hold.open,
+        Unsettled::Charge => hold
+            .estimate()
+            .saturating_sub(hold.charged)
+            .max(NanoUsd::ZERO)
+            .min(hold.open),
         Unsettled::Release => NanoUsd::ZERO,
     };
     let unsettled = BeforeSettlement::of(&hold);
@@ -72,6 +76,7 @@ pub(crate) fn expire_hold(
     let charged = hold.charged.saturating_sub(partial_charges);
     let totals = UsageTotals {
         cost: charged,
+        estimated: charged,
         ..UsageTotals::default()
     };
     let name = UsageName::for_call(&call.tool, hold.model.as_deref());

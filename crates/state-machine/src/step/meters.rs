@@ -42,12 +42,13 @@ pub(crate) struct MeterShortfall {
 
 impl Metered {
     /// Computes the call's charges on an account's meters without applying them, and returns the
-    /// meters that do not cover the call.
+    /// meters that do not cover the call. The `margin` is reserved, but need not be covered.
     pub(crate) fn plan(
         &mut self,
         account: &Record<Account>,
         call: &PreExec,
         hold: NanoUsd,
+        margin: NanoUsd,
         now: Timestamp,
     ) -> Vec<MeterShortfall> {
         let (mut charges, mut shortfalls) = (Vec::new(), Vec::new());
@@ -80,11 +81,15 @@ impl Metered {
                     }),
                 });
             }
+            let room = i64::MAX.saturating_sub(usage.held).saturating_sub(open);
+            let margin = Some(margin.nanos().min(room))
+                .filter(|margin| *margin > 0 && counts && meter.unit == Unit::Usd);
             charges.push(MeterCharge {
                 meter: state.id,
                 start: usage.start,
                 counts,
-                open,
+                open: open.saturating_add(margin.unwrap_or(0)),
+                margin,
                 charged: 0,
                 argument_value,
             });
@@ -99,6 +104,7 @@ impl Metered {
     pub(crate) fn hold(&mut self, ctx: &mut ApplyContext<'_>) -> Result<(), Fault> {
         self.update_each(ctx, &[], |_, state, charge| {
             state.usage.held = state.usage.held.saturating_add(charge.open);
+            state.usage.add_margin(charge.margin.unwrap_or(0));
         })
     }
 
@@ -206,9 +212,13 @@ pub(crate) fn settle(
             charge.open
         };
         (charge.charged, charge.open) = (charged, charge.open.saturating_sub(released));
+        // The margin is the last part of a reservation to be released.
+        let margin_before = charge.margin.unwrap_or(0);
+        charge.margin = Some(margin_before.min(charge.open)).filter(|margin| *margin > 0);
         if charge.start == usage.start {
             usage.spent = usage.spent.saturating_add(added).max(0);
             usage.held = usage.held.saturating_sub(released);
+            usage.add_margin(charge.margin.unwrap_or(0).saturating_sub(margin_before));
         // The call's period has ended, so only describe the charge. The list is capped to bound the
         // size of the audit entry.
         } else if closed.len() < METERS_MAX {

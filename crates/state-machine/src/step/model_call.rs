@@ -8,6 +8,11 @@
 //! while money is left, and each retry would add an audit entry. The caller waits, so the state
 //! needs no queue, and waiting calls are not served in order.
 //!
+//! If the provider adds input, such as search results, the cost can only be estimated. Such a call
+//! is decided on its estimate, but also holds a [margin](crate::row::Hold::margin) up to its worst
+//! case. If a balance cannot cover that, the call runs alone on that balance, so that at most one
+//! call can exceed it.
+//!
 //! The call is stored under the tool name `(model) NAME`, so that retries, approvals and the audit
 //! log handle it with the same code as a tool call.
 
@@ -27,8 +32,38 @@ pub(crate) struct ModelPlan {
     /// The limit that is granted if the call is allowed.
     pub output_tokens: u64,
     pub is_fallback_price: bool,
+    pub kind: HoldKind,
     /// Set if the call cannot be granted a limit now.
     pub shortage: Option<Shortage>,
+}
+
+/// How the hold of a model call relates to what the call can cost.
+#[derive(Clone, Copy)]
+pub(crate) enum HoldKind {
+    /// The request itself limits the cost.
+    Bound,
+    /// The input is an estimate, and the hold covers the worst case.
+    WorstCase,
+    /// The input is an estimate, and the hold pays for only this many input tokens.
+    Estimate(u64),
+}
+
+impl HoldKind {
+    /// Returns the name of the kind in audit entries.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Bound => "bound",
+            Self::WorstCase => "worst_case",
+            Self::Estimate(_) => "estimate",
+        }
+    }
+
+    pub const fn covered_input_tokens(self) -> Option<u64> {
+        match self {
+            Self::Bound | Self::WorstCase => None,
+            Self::Estimate(tokens) => Some(tokens),
+        }
+    }
 }
 
 /// The reason why a model call cannot be granted an output limit now.
@@ -58,12 +93,13 @@ impl ModelPlan {
         let demand = |output_tokens| Demand {
             cost: price.cost(output_tokens).max(min_cost),
             tokens: price.tokens(output_tokens),
-            ignores_holds: false,
+            ..Demand::default()
         };
         let load = |demand| Accounts::load(ctx, call, session, path, demand);
         let (min, max) = (request.min_output_tokens, request.max_output_tokens);
         let at_max = load(demand(max))?;
-        let session_limits = session_balances(path.root().unwrap_or(session), path.effective());
+        let root = path.root().unwrap_or(session);
+        let session_limits = session_balances(root, path.effective());
         let balances = || at_max.balances.iter().chain(&session_limits);
 
         // These bounds apply to each call separately. If even `min` exceeds one, the decision
@@ -91,7 +127,32 @@ impl ModelPlan {
         let output_tokens = limit_with_holds.unwrap_or(min);
         // A limit that never resets is named first, because waiting would not help.
         let exhausted = blocking(without_holds(min)).min_by_key(|balance| balance.resets_at.is_some());
-        let shortage = match exhausted.or_else(|| blocking(demand(wanted)).next()) {
+        let mut granted = demand(output_tokens);
+        let (mut kind, mut shared) = (HoldKind::Bound, None);
+        if let Some(worst_case) = price.worst_case(path) {
+            let needed = Demand {
+                cost: worst_case.cost(output_tokens).max(granted.cost),
+                ..granted
+            };
+            let too_low = || blocking(needed).filter(|balance| balance.unit == Unit::Usd);
+            // A delegated budget is held until its session ends, so waiting for it would not help.
+            let has_open_calls = root.held.total_cost() > NanoUsd::ZERO;
+            shared = too_low().find(|balance| balance.held > 0 && (has_open_calls || !balance.can_delegate));
+            let hold = match too_low().map(Balance::available).min() {
+                None => {
+                    kind = HoldKind::WorstCase;
+                    needed.cost
+                }
+                // An empty balance would also deny free tool calls, so one nano-USD is left.
+                Some(available) => {
+                    let hold = NanoUsd::new(available.saturating_sub(1)).max(granted.cost);
+                    kind = HoldKind::Estimate(worst_case.covered_input_tokens(hold, output_tokens));
+                    hold
+                }
+            };
+            granted.margin = hold.saturating_sub(granted.cost);
+        }
+        let shortage = match exhausted.or_else(|| blocking(demand(wanted)).next()).or(shared) {
             None => None,
             Some(balance) => {
                 let mut accounts = load(without_holds(min))?;
@@ -110,12 +171,13 @@ impl ModelPlan {
         };
         let plan = Self {
             output_tokens,
-            is_fallback_price: price.rate.is_fallback,
+            is_fallback_price: price.is_fallback(),
+            kind,
             shortage,
         };
-        let accounts = match output_tokens == max {
+        let accounts = match output_tokens == max && granted.margin == NanoUsd::ZERO {
             true => at_max,
-            false => load(demand(output_tokens))?,
+            false => load(granted)?,
         };
         Ok((plan, accounts))
     }
@@ -186,6 +248,7 @@ fn session_balances(session: &Session, guard: &Guard) -> Vec<Balance> {
         unspent: amount.saturating_sub(spent),
         held,
         resets_at: None,
+        can_delegate: false,
     };
     let cost = guard.max_cost.map(|max| {
         let name = "cost limit of this run (max_cost_usd)";
@@ -215,6 +278,10 @@ fn signed(count: u64) -> i64 {
 }
 
 impl Balance {
+    fn available(&self) -> i64 {
+        self.unspent.saturating_sub(self.held)
+    }
+
     fn needed(&self, demand: Demand) -> i64 {
         match self.unit {
             Unit::Usd => demand.cost.nanos(),

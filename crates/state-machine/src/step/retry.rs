@@ -120,6 +120,7 @@ pub(crate) fn answer_retry(
         hold_ttl: None,
         is_prerequisite: None,
         max_output_tokens: None,
+        covered_input_tokens: None,
         explanation: None,
         argument_retention: None,
         warnings: Vec::new(),

@@ -66,6 +66,7 @@ pub fn kind(command: &Command) -> Option<&'static str> {
         | Command::ActivateVersion(_)
         | Command::AdvanceChannelCursor(_)
         | Command::SetAuthorities(_)
+        | Command::SetPriceTable(_)
         | Command::RecordRetention(_) => return None,
     })
 }

@@ -311,6 +311,8 @@ impl Tenant {
                 writes_cache: true,
                 writes_long_cache: true,
                 is_exclusive: false,
+                context_reads: 0,
+                fee: haltgate_decision::NanoUsd::ZERO,
             })),
             ..self.tool_call(session, ToolName::for_model_call(model).as_str())
         }

@@ -549,6 +549,7 @@ fn open_holds_are_counted_on_every_account_of_their_path() {
         Row::Hold(Hold {
             model: None,
             model_tokens: None,
+            margin: None,
             amount: NanoUsd::new(3),
             open: NanoUsd::new(open),
             charged: NanoUsd::ZERO,

@@ -21,10 +21,11 @@ use haltgate_decision::{
 use haltgate_state_machine::command::{
     AdvanceChannelCursor, AgentPattern, ControlSession, EndSession, Engage, Execution, Init, IssueCredential,
     Params, PostExec, PreExec, Principal, PutGuard, RecordAuthFailure, RecordHeartbeats, Redeem, Register,
-    RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, SessionAction, SetRevocation,
-    Usage,
+    RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, SessionAction, SetPriceTable,
+    SetRevocation, Usage,
 };
 use haltgate_state_machine::reply::{Reply, VerdictReply};
+use haltgate_state_machine::row::price::PriceFile;
 use haltgate_state_machine::row::{CREDENTIAL_TTL_MIN, Chain, HaltMode, Key, Row};
 use haltgate_state_machine::{Applied, Batch, Command, Position, VERSION, invariants};
 use haltgate_state_machine::{Change, Overlay};
@@ -40,6 +41,7 @@ mod approvals;
 mod budgets;
 mod detectors;
 mod labels_and_rules;
+mod model_calls;
 mod outcomes;
 mod output;
 mod parse;
@@ -179,6 +181,16 @@ impl Script {
             }
             "delegate" => Command::Delegate(self.delegate(args)?),
             "call" => Command::PreExec(self.pre_exec(args)?),
+            "model-call" => Command::PreExec(model_calls::model_call(self.pre_exec(args)?, args)?),
+            "load-prices" | "reset-prices" => Command::SetPriceTable(SetPriceTable {
+                by: operator(args)?,
+                file: (name == "load-prices").then(|| PriceFile {
+                    gzip: b"table".to_vec(),
+                    date: haltgate_decision::Timestamp::ZERO,
+                }),
+                justification: String::new(),
+                request: required(request(args)?, &format!("prices{}", self.index)),
+            }),
             "call-with-rules" | "add-labels" | "clear-labels" | "bundle" => {
                 self.policy_command(name, args)?
             }
@@ -418,6 +430,9 @@ impl Script {
                 model,
                 duration_ms: number(args, "ms", 0)?,
                 tokens_cached: number(args, "cached", 0)?,
+                is_estimated: flag(args, "estimated")?,
+                fee: args.take_key("fee").map(str::parse).transpose()?,
+                stated_cost: args.take_key("stated").map(str::parse).transpose()?,
                 ..Usage::default()
             }),
             labels: None,

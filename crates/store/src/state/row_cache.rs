@@ -46,7 +46,7 @@ impl fmt::Debug for StateDb {
 
 /// Returns whether a row is kept out of the row cache. Such rows are rarely read again: the records
 /// of calls, their budget reservations (holds), used nonces, stored replies for retries, audit log
-/// signatures (seals), timers and conversations.
+/// signatures (seals), timers, conversations and the price table.
 fn bypasses_row_cache(key: &Key) -> bool {
     matches!(
         key,
@@ -58,6 +58,7 @@ fn bypasses_row_cache(key: &Key) -> bool {
             | Key::Timer(..)
             | Key::Conversation(..)
             | Key::ConversationIndex(..)
+            | Key::PriceFile
     )
 }
 

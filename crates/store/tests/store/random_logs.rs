@@ -300,5 +300,6 @@ fn kind(command: &Command) -> &'static str {
         Command::EndConsole(_) => "EndConsole",
         Command::AdvanceChannelCursor(_) => "AdvanceChannelCursor",
         Command::SetAuthorities(_) => "SetAuthorities",
+        Command::SetPriceTable(_) => "SetPriceTable",
     }
 }

@@ -93,6 +93,7 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
         // the key for an empty secret, so never sign a command that authorizes it.
         CredentialsOpenConsoleRequest: |request| (!request.secret.is_empty()).then(|| signed_command::open_console(Some(browser_key(&request.secret).public())));
         ClusterRetireKeyRequest: |request| to_signable(admin::retire_key(request, caller()).map(Command::RetireKey));
+        ClusterSetPriceTableRequest: |request| to_signable(admin::set_price_table(request, caller()).map(Command::SetPriceTable));
         ClusterActivateVersionRequest: |request| Some(signed_command::activate_version(request.version));
         ClusterAddLearnerRequest: |request| {
             let member = request.member.as_ref()?;

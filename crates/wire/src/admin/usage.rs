@@ -156,5 +156,7 @@ fn row(group: &UsageGroup, totals: &UsageTotals) -> proto::UsageRow {
         approval_requests: totals.approval_requests,
         last_activity_ns: nanoseconds(totals.last_activity),
         adjustment_nanos: totals.adjusted.nanos(),
+        estimated_nanos: totals.estimated.nanos(),
+        fallback_nanos: totals.fallback.nanos(),
     }
 }

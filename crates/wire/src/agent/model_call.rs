@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use haltgate_decision::NanoUsd;
 use haltgate_state_machine::Quote;
 use haltgate_state_machine::command::ModelCall;
 use haltgate_state_machine::row::meter::CALL_TOKENS_MAX;
@@ -19,6 +20,8 @@ pub const PARAMS_JSON: &[u8] = b"{}";
 
 /// The maximum number of candidate responses, which is well above what providers accept.
 const CANDIDATES_MAX: u32 = 1_024;
+/// The most context reads that count. It keeps one hold from filling an account without a limit.
+const CONTEXT_READS_MAX: u32 = 1_024;
 /// The maximum number of hosted tools, which is the maximum length of `allowed_tools`.
 const HOSTED_TOOLS_MAX: usize = 64;
 /// The maximum number of price options.
@@ -69,6 +72,9 @@ fn parse_details(call: &proto::ModelCall) -> Result<ModelCall, ValidationError> 
             return reject(field, format!("must be at most {max}"));
         }
     }
+    if call.fee_nanos < 0 {
+        return reject("fee_nanos", "must not be negative");
+    }
     let cache_write = parse_enum::<proto::CacheWrite>("cache_write", call.cache_write)?;
     bounded("provider", &call.provider, 0, PRICE_KEY_BYTES_MAX)?;
     max_items("price_context", call.price_context.len(), PRICE_OPTIONS_MAX)?;
@@ -103,6 +109,8 @@ fn parse_details(call: &proto::ModelCall) -> Result<ModelCall, ValidationError> 
         writes_cache: cache_write != proto::CacheWrite::None,
         writes_long_cache: cache_write == proto::CacheWrite::Long,
         is_exclusive: call.exclusive,
+        context_reads: call.context_reads.min(CONTEXT_READS_MAX),
+        fee: NanoUsd::new(call.fee_nanos),
     })
 }
 
@@ -121,6 +129,14 @@ pub(super) fn fingerprint(fingerprint: Fingerprint, call: Option<&proto::ModelCa
         .pairs(&call.price_context);
     if call.exclusive {
         fingerprint = fingerprint.text("exclusive");
+    }
+    if call.context_reads > 0 {
+        fingerprint = fingerprint
+            .text("context_reads")
+            .number(call.context_reads.into());
+    }
+    if call.fee_nanos != 0 {
+        fingerprint = fingerprint.text("fee").amount(Some(NanoUsd::new(call.fee_nanos)));
     }
     for tool in &call.hosted_tools {
         fingerprint = fingerprint.optional_text("hosted_tool", tool);

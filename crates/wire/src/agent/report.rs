@@ -176,6 +176,15 @@ impl Warnings {
         self.0.push(ValidationError::new(field, reason));
     }
 
+    /// Returns an amount that is 0 or more, and adds a warning for a negative one.
+    fn ignore_negative(&mut self, field: &'static str, nanos: Option<i64>) -> Option<NanoUsd> {
+        let mut amount = nanos.map(NanoUsd::new);
+        if amount.take_if(|amount| amount.is_negative()).is_some() {
+            self.add(field, "ignored, because it is negative");
+        }
+        amount
+    }
+
     /// Returns a valid value, or adds a warning and returns `None`.
     fn ignore_invalid<T>(&mut self, parsed: Result<T, ValidationError>) -> Option<T> {
         let warn = |invalid: ValidationError| {
@@ -231,10 +240,7 @@ fn cost(message: &proto::PostExecNotification, warnings: &mut Warnings) -> (Opti
         }
         invalid => warnings.ignore_invalid(invalid),
     };
-    let mut exact = message.actual_cost_nanos.map(NanoUsd::new);
-    if exact.take_if(|amount| amount.is_negative()).is_some() {
-        warnings.add("actual_cost_nanos", "ignored, because it is negative");
-    }
+    let exact = warnings.ignore_negative("actual_cost_nanos", message.actual_cost_nanos);
     if rounded
         .zip(exact)
         .is_some_and(|(rounded, exact)| rounded != exact)
@@ -244,7 +250,9 @@ fn cost(message: &proto::PostExecNotification, warnings: &mut Warnings) -> (Opti
     }
     match (message.cost_known, rounded.max(exact)) {
         (Some(false), _) => (None, false),
-        (Some(true), None) if warnings.0.len() > warnings_before => (None, true),
+        (Some(true), None) if warnings.0.len() > warnings_before || message.stated_cost_nanos.is_some() => {
+            (None, true)
+        }
         (Some(true), reported) => (Some(reported.unwrap_or(NanoUsd::ZERO)), false),
         (None, reported) => (reported, true),
     }
@@ -367,6 +375,8 @@ fn usage(message: &proto::PostExecNotification, details: &PriceDetails, warnings
         tokens_cache_write_long: long_writes,
         is_estimated: message.usage_estimated,
         details: details.pairs(),
+        fee: warnings.ignore_negative("fee_nanos", Some(message.fee_nanos).filter(|fee| *fee != 0)),
+        stated_cost: warnings.ignore_negative("stated_cost_nanos", message.stated_cost_nanos),
         ..Usage::default()
     }
 }
@@ -433,6 +443,11 @@ fn fingerprint(message: &proto::PostExecNotification, report: &PostExec) -> Fing
     }
     if let Some(usage) = &report.usage {
         fingerprint = fingerprint.optional_text("details", &usage.details.join(" "));
+        for (field, amount) in [("fee", usage.fee), ("stated_cost", usage.stated_cost)] {
+            if amount.is_some() {
+                fingerprint = fingerprint.text(field).amount(amount);
+            }
+        }
     }
     if report.execution != Execution::Completed {
         fingerprint = fingerprint.text("execution").text(report.execution.as_str());

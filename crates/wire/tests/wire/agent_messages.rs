@@ -547,6 +547,7 @@ fn verdict_reply(verdict: Verdict, reason: Reason) -> VerdictReply {
         is_prerequisite: None,
         argument_retention: None,
         max_output_tokens: None,
+        covered_input_tokens: None,
         explanation: None,
         replayed: false,
         position: CommitPosition {

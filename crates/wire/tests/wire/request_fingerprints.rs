@@ -348,6 +348,10 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             ("usage_estimated", Changed, |message| {
                 message.usage_estimated = true
             }),
+            ("fee_nanos", Changed, |message| message.fee_nanos = 1),
+            ("stated_cost_nanos", Changed, |message| {
+                message.stated_cost_nanos = Some(0)
+            }),
             ("provider", Changed, |message| message.provider = text("openai")),
             ("usage_details", Changed, |message| {
                 message.usage_details = [(text("web_searches"), 1)].into()
@@ -433,6 +437,8 @@ fn check_model_call(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             ("model_call", Unchanged, |message| {
                 call(message).preferred_output_tokens = 1
             }),
+            ("model_call", Changed, |message| call(message).context_reads = 1),
+            ("model_call", Changed, |message| call(message).fee_nanos = 1),
             ("model_call", Changed, |message| call(message).candidates = 2),
             ("model_call", Changed, |message| call(message).cache_write = 1),
             ("model_call", Changed, |message| {
@@ -940,6 +946,30 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
             ("authorities", Changed, |message| {
                 message.authorities.as_mut().unwrap().require_signed_commands = false
             }),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
+        ],
+    );
+
+    let base = admin::ClusterSetPriceTableRequest {
+        request_id: text("r"),
+        table_gzip: vec![1],
+        date_ns: 1,
+        justification: text("test"),
+    };
+    check_fields(
+        unchecked,
+        "ClusterSetPriceTableRequest",
+        &base,
+        |message| {
+            haltgate_wire::admin::set_price_table(message, caller())
+                .unwrap()
+                .request
+        },
+        &[
+            ("table_gzip", Changed, |message| message.table_gzip = vec![2]),
+            ("date_ns", Changed, |message| message.date_ns = 2),
             ("justification", Changed, |message| {
                 message.justification = text("other")
             }),

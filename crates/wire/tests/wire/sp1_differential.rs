@@ -475,6 +475,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
             is_prerequisite: None,
             argument_retention: None,
             max_output_tokens: None,
+            covered_input_tokens: None,
             explanation: None,
             findings: None,
         },

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use crate::args::{Output, Status};
 use crate::command::cluster::members;
+use crate::command::prices::{check_prices, warn_about_prices};
 use crate::error::CliError;
 use crate::results;
 
@@ -38,8 +39,12 @@ pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
     if !args.local {
         problems.extend(query_cluster(&cluster, &status).await?);
     }
+    let old_prices = status
+        .price_table
+        .as_ref()
+        .and_then(|table| check_prices(table, &args.remote));
     if output == Output::Json {
-        outln!("{}", status_json(&status, &problems));
+        outln!("{}", status_json(&status, &problems, old_prices.as_ref()));
         return check_health(&status, &problems, args.local);
     }
     let (style, health) = match (problems.is_empty(), status.members.len()) {
@@ -61,6 +66,7 @@ pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
         &members::rows(&status.members, status.leader_id),
         members::COLUMNS,
     );
+    old_prices.iter().for_each(warn_about_prices);
     check_health(&status, &problems, args.local)
 }
 
@@ -132,7 +138,8 @@ fn role_name(status: &ClusterStatusResponse) -> String {
     name.trim_start_matches("NODE_ROLE_").to_lowercase()
 }
 
-fn status_json(status: &ClusterStatusResponse, problems: &[Problem]) -> Value {
+fn status_json(status: &ClusterStatusResponse, problems: &[Problem], old_prices: Option<&Problem>) -> Value {
+    let table = status.price_table.clone().unwrap_or_default();
     let head = status.chain_head.clone().unwrap_or_default();
     json!({
         "node": status.node_id,
@@ -158,6 +165,7 @@ fn status_json(status: &ClusterStatusResponse, problems: &[Problem]) -> Value {
         "ready": status.ready,
         "not_ready": status.not_ready,
         "problems": problems,
+        "price_table": { "version": table.version, "date_ns": table.date_ns, "warning": old_prices },
         "version": status.version,
         "members": members::rows(&status.members, status.leader_id),
     })

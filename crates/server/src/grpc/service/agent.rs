@@ -126,14 +126,19 @@ async fn add_quote(
     report: &mut PostExec,
     details: &PriceDetails,
 ) -> Result<(), RpcError> {
-    if request::quote_report(report, details, &state.prices) == ReportedModel::Unlisted {
+    // A report without usage has nothing to price or resolve.
+    if report.usage.is_none() && (report.tokens_in, report.tokens_out) == (0, 0) {
+        return Ok(());
+    }
+    let prices = state.prices()?;
+    if request::quote_report(report, details, &prices) == ReportedModel::Unlisted {
         let read = |view: &StateView<'_>| query::reported_hold(view, report);
         // A call that was just allowed through another node may not be applied here yet.
         let hold = match state.cluster.read_local(read)? {
             Some(hold) => Some(hold),
             None => state.cluster.read(ctx, read).await?,
         };
-        request::quote_requested_model(report, details, &state.prices, hold);
+        request::quote_requested_model(report, details, &prices, hold);
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use haltgate_cluster::{BootstrapConfig, Force, MemberStatus, Node, Role, Unavailable};
+use haltgate_pipeline::prices::PriceTable;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::row::Read as _;
 use haltgate_store::Member;
@@ -29,6 +30,8 @@ use crate::tasks::readiness::warnings;
 
 /// The timeout for checking whether the members are reachable.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
+/// How far in the future the date of a price table may be, which allows for any time zone.
+const PRICE_DATE_TOLERANCE: Duration = Duration::from_hours(24);
 
 /// Creates the cluster. If it already exists with the same members, this succeeds and changes
 /// nothing.
@@ -144,6 +147,7 @@ pub async fn status(
         log_time_ahead_ms: node.log_time_ahead().nanos() / 1_000_000,
         membership_changing: status.membership_changing,
         warnings: warnings(state),
+        price_table: Some(state.prices()?.info()),
         ready: not_ready.is_empty(),
         not_ready,
     })
@@ -252,6 +256,31 @@ pub async fn retire_key(
     let command = admin::retire_key(&message, ctx.principal())?;
     let log_index = state.propose(ctx, command).await?.log_index;
     Ok(proto::ClusterRetireKeyResponse { log_index })
+}
+
+/// Replaces the price table, after checking that this node can read the new one.
+pub async fn set_price_table(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::ClusterSetPriceTableRequest,
+) -> Result<proto::ClusterSetPriceTableResponse, RpcError> {
+    let command = admin::set_price_table(&message, ctx.principal())?;
+    let date = Duration::from_nanos(message.date_ns.unsigned_abs());
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    if date.saturating_sub(now) > PRICE_DATE_TOLERANCE {
+        return Err(ValidationError::new("date_ns", "must not be in the future").into());
+    }
+    let table = match command.file.clone() {
+        Some(file) => tokio::task::spawn_blocking(move || PriceTable::from_file(&file))
+            .await
+            .map_err(RpcError::internal)?
+            .map_err(|error| ValidationError::new("table_gzip", error.to_string()))?,
+        None => PriceTable::built_in(),
+    };
+    Ok(proto::ClusterSetPriceTableResponse {
+        log_index: state.propose(ctx, command).await?.log_index,
+        price_table: Some(table.info()),
+    })
 }
 
 /// Starts a snapshot and waits until one covers everything that this node had applied.

@@ -179,11 +179,8 @@ pub async fn get(
     };
     let (found, log_index) = state.cluster.read_at(ctx, read).await?;
     let (guard, path) = found?;
-    let describe = || {
-        state
-            .prices
-            .describe(&message.model, &message.provider, path.as_ref())
-    };
+    let prices = state.prices_for(&message.model)?;
+    let describe = || prices.describe(&message.model, &message.provider, path.as_ref());
     Ok(proto::GuardsGetResponse {
         guard,
         log_index,
@@ -231,7 +228,8 @@ pub async fn check(
         let target = Target::Organization(organization);
         state.admission.check_role(ctx, target)?;
     }
-    let request = haltgate_pipeline::request::parse_call(&call, ctx.principal(), &state.prices)?;
+    let prices = state.prices_for(&call.model)?;
+    let request = haltgate_pipeline::request::parse_call(&call, ctx.principal(), &prices)?;
     let check = |view: &StateView<'_>| Ok(evaluate_check(state, view, ctx, &subject, &request, &drafts));
     let checked = state.cluster.read(ctx, check).await??;
     Ok(dry_run::check_response(&checked))

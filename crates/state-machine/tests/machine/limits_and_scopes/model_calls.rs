@@ -49,6 +49,8 @@ fn model_call(world: &World, number: u64, [min, preferred, max]: [u64; 3]) -> Pr
             writes_cache: false,
             writes_long_cache: false,
             is_exclusive: false,
+            context_reads: 0,
+            fee: NanoUsd::ZERO,
         })),
         ..world.default_call(number)
     }

@@ -92,6 +92,12 @@ pub fn verdict(reply: &VerdictReply) -> String {
     if let Some(wait) = reply.retry_after {
         text.push_str(&format!(" retry after {}", seconds(Timestamp::ZERO.plus(wait))));
     }
+    if let Some(tokens) = reply.max_output_tokens {
+        text.push_str(&format!(" output {tokens}"));
+    }
+    if let Some(tokens) = reply.covered_input_tokens {
+        text.push_str(&format!(" covers {tokens}"));
+    }
     if reply.authorization.is_some() {
         text.push_str(" ticket");
     }

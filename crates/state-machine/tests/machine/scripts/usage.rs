@@ -51,9 +51,12 @@ impl Script {
                 group.name.model.as_str(),
                 group.name.tool.as_str(),
             ];
+            let marks = [("estimated", totals.estimated), ("fallback", totals.fallback)];
+            let marks = marks.iter().filter(|(_, amount)| amount.nanos() != 0);
+            let marks = Vec::from_iter(marks.map(|(name, amount)| format!(" {name} {amount}"))).concat();
             writeln!(
                 output,
-                "  {} [{}]: cost {} adjusted {} tokens {}/{} verdicts {}/{}/{}",
+                "  {} [{}]: cost {}{marks} adjusted {} tokens {}/{} verdicts {}/{}/{}",
                 hours(group.start),
                 names.join("|"),
                 totals.cost,
