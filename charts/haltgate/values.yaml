@@ -153,6 +153,9 @@ proxy:
   configSecrets: []
   # The protocol of the probes. Set it to HTTPS if the configuration has a [tls] section.
   scheme: HTTP
+  # The name of an existing ServiceAccount. Upstreams with cloud_credentials use its workload
+  # identity. Do not reuse the nodes' account, which may have access to the backups.
+  serviceAccountName: ""
   # Additional variables, such as OPENAI_API_KEY.
   extraEnv: []
   extraEnvFrom: []

@@ -19,6 +19,9 @@ spec:
       {{- include "haltgate.podMetadata" (list . "proxy" (dict "haltgate/config" .Values.proxy.config)) | nindent 6 }}
     spec:
       {{- include "haltgate.pod" . | nindent 6 }}
+      {{- with .Values.proxy.serviceAccountName }}
+      serviceAccountName: {{ . | quote }}
+      {{- end }}
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 40
       containers:

@@ -3,7 +3,7 @@
 //! The value that a variable had becomes the upstream of its requests. A variable that was not set
 //! shares the upstream of another variable of the same provider, or else gets the provider's own.
 
-use haltgate_model_api::Provider;
+use haltgate_model_api::Family;
 use haltgate_proxy::{Proxy, Upstream};
 
 /// Returns the value of an environment variable, or `None` if it is unset or empty.
@@ -11,14 +11,14 @@ pub type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Each variable, its provider, and the path that its readers expect after the SDK's base URL. The
 /// official SDK's variable comes first. LiteLLM and LangChain read the others.
-const VARIABLES: [(&str, Provider, &str); 7] = [
-    ("OPENAI_BASE_URL", Provider::OpenAi, ""),
-    ("OPENAI_API_BASE", Provider::OpenAi, ""),
-    ("ANTHROPIC_BASE_URL", Provider::Anthropic, ""),
-    ("ANTHROPIC_API_BASE", Provider::Anthropic, ""),
-    ("ANTHROPIC_API_URL", Provider::Anthropic, ""),
-    ("GOOGLE_GEMINI_BASE_URL", Provider::Gemini, ""),
-    ("GEMINI_API_BASE", Provider::Gemini, "/v1beta"),
+const VARIABLES: [(&str, Family, &str); 7] = [
+    ("OPENAI_BASE_URL", Family::OpenAi, ""),
+    ("OPENAI_API_BASE", Family::OpenAi, ""),
+    ("ANTHROPIC_BASE_URL", Family::Anthropic, ""),
+    ("ANTHROPIC_API_BASE", Family::Anthropic, ""),
+    ("ANTHROPIC_API_URL", Family::Anthropic, ""),
+    ("GOOGLE_GEMINI_BASE_URL", Family::Gemini, ""),
+    ("GEMINI_API_BASE", Family::Gemini, "/v1beta"),
 ];
 const LOOPBACK_HOSTS: [&str; 2] = ["127.0.0.1", "localhost"];
 
@@ -40,19 +40,15 @@ pub struct BaseUrlVariable(pub &'static str, pub Route);
 
 impl Upstreams {
     /// Adds the upstream for a client whose base URL is `url`.
-    pub fn add(&mut self, provider: Provider, url: &str) -> Route {
+    pub fn add(&mut self, provider: Family, url: &str) -> Route {
         let (base, suffix) = split(provider, url);
-        let is_same = |other: &&Upstream| other.provider == provider && other.url == base;
+        let is_same = |other: &&Upstream| other.family == provider && other.url == base;
         if let Some(existing) = self.0.iter().find(is_same) {
             let upstream = existing.name.clone();
             return Route { upstream, suffix };
         }
-        let family = match provider {
-            Provider::OpenAi => "openai",
-            Provider::Anthropic => "anthropic",
-            Provider::Gemini => "gemini",
-        };
-        let upstream = match self.0.iter().filter(|other| other.provider == provider).count() {
+        let family = provider.name();
+        let upstream = match self.0.iter().filter(|other| other.family == provider).count() {
             0 => family.to_owned(),
             count => format!("{family}-{}", count + 1),
         };
@@ -79,7 +75,7 @@ impl BaseUrlVariable {
 
 /// Adds the upstream of each base URL variable.
 pub fn redirects(upstreams: &mut Upstreams, variable: Variables<'_>) -> Vec<BaseUrlVariable> {
-    let redirect = |(name, provider, suffix): (&'static str, Provider, &str)| {
+    let redirect = |(name, provider, suffix): (&'static str, Family, &str)| {
         let url = variable(name).unwrap_or_else(|| base_url(provider, variable) + suffix);
         BaseUrlVariable(name, upstreams.add(provider, &url))
     };
@@ -87,7 +83,7 @@ pub fn redirects(upstreams: &mut Upstreams, variable: Variables<'_>) -> Vec<Base
 }
 
 /// Returns the base URL that the user has chosen for a provider, in the form of its official SDK.
-pub fn base_url(provider: Provider, variable: Variables<'_>) -> String {
+pub fn base_url(provider: Family, variable: Variables<'_>) -> String {
     let mut names = VARIABLES.iter().filter(|(_, owner, _)| *owner == provider);
     let url = names.find_map(|(name, ..)| variable(name));
     split(
@@ -99,11 +95,11 @@ pub fn base_url(provider: Provider, variable: Variables<'_>) -> String {
 }
 
 /// Splits a URL into the official SDK's base URL and the start of the path that this SDK appends.
-fn split(provider: Provider, url: &str) -> (&str, &'static str) {
+fn split(provider: Family, url: &str) -> (&str, &'static str) {
     let suffixes: &[&str] = match provider {
-        Provider::OpenAi => &[],
-        Provider::Anthropic => &["/v1/messages", "/v1"],
-        Provider::Gemini => &["/v1beta", "/v1alpha", "/v1"],
+        Family::OpenAi | Family::Bedrock => &[],
+        Family::Anthropic => &["/v1/messages", "/v1"],
+        Family::Gemini => &["/v1beta", "/v1alpha", "/v1"],
     };
     let url = url.trim().trim_end_matches('/');
     let split = suffixes

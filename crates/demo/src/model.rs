@@ -9,7 +9,7 @@ use axum::body::{Body, Bytes};
 use axum::routing::post;
 use futures::{StreamExt as _, stream};
 use haltgate_client::{Client, request_id};
-use haltgate_model_api::Provider;
+use haltgate_model_api::Family;
 use haltgate_proxy::{Config, Proxy, SingleRun, TotalsHandle, Upstream};
 use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::{Value, json};
@@ -45,7 +45,7 @@ impl ProxiedModel {
         );
         let config = Config {
             listen: ANY_PORT,
-            upstreams: vec![Upstream::new("openai", Provider::OpenAi, &upstream)],
+            upstreams: vec![Upstream::new("openai", Family::OpenAi, &upstream)],
             ..Config::default()
         };
         let registration = sp::RegisterRequest {

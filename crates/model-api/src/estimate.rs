@@ -10,15 +10,18 @@ use crate::json::Json;
 pub(crate) const STORED_INPUT: u64 = 64_000;
 /// The allowance for the results that hosted tools add to the input.
 pub(crate) const HOSTED_TOOL_INPUT: u64 = 16_000;
-/// The allowance for the instructions that a provider adds to a request with tools.
-pub(crate) const TOOL_INSTRUCTIONS: u64 = 400;
+/// The allowance for the instructions that a provider adds to a request with tools or an output
+/// schema. The longest in the recordings have about 800 tokens.
+pub(crate) const TOOL_INSTRUCTIONS: u64 = 1_000;
 /// The allowance for the definition of a tool that the provider supplies, such as a text editor.
 pub(crate) const BUILT_IN_TOOL: u64 = 1_500;
 /// The allowance for a chat template, which can include a default system prompt.
-pub(crate) const TEMPLATE: u64 = 32;
+pub(crate) const TEMPLATE: u64 = 96;
 
 /// The allowance for an image at the highest resolution that the providers accept by default.
-const IMAGE: u64 = 4_800;
+pub(crate) const IMAGE: u64 = 4_800;
+/// The tokens that GPT-4o mini counts for such an image, so that it costs as much as with GPT-4o.
+pub(crate) const GPT_4O_MINI_IMAGE: u64 = 48_169;
 /// The allowance for a recording, which covers about five minutes.
 const AUDIO: u64 = 10_000;
 /// The allowance for a file, which covers about ten pages of a PDF file.
@@ -32,7 +35,7 @@ const ENCRYPTED_BYTES_PER_TOKEN: u64 = 5;
 
 /// The members that lead to the parts of a message. Elsewhere, such as in a schema or in the
 /// arguments of a call, the model reads an object as text even if it looks like an image.
-const CONTENT_KEYS: [&str; 17] = [
+const CONTENT_KEYS: [&str; 19] = [
     "messages",
     "contents",
     "content",
@@ -50,6 +53,8 @@ const CONTENT_KEYS: [&str; 17] = [
     "tool_calls",
     "extra_content",
     "google",
+    "toolResult",
+    "reasoningContent",
 ];
 /// The types of the parts of a message that contain only text or further parts.
 const TEXT_PARTS: [&str; 9] = [
@@ -62,6 +67,15 @@ const TEXT_PARTS: [&str; 9] = [
     "thinking",
     "tool_result",
     "tool_use",
+];
+/// The same for the Converse API, in which the only member of a part is its type.
+const CONVERSE_TEXT_PARTS: [&str; 6] = [
+    "cachePoint",
+    "json",
+    "reasoningContent",
+    "text",
+    "toolResult",
+    "toolUse",
 ];
 /// The members that have the data, the URL or the ID of an image, a recording or a file.
 const PAYLOAD_KEYS: [&str; 6] = ["data", "url", "file_id", "file_data", "fileUri", "file_uri"];
@@ -127,7 +141,8 @@ pub(crate) fn output(json: &Json) -> u64 {
 
 fn is_encrypted(object: &Json, key: &str) -> bool {
     match key {
-        "encrypted_content" | "encrypted_index" | "thoughtSignature" | "thought_signature" => true,
+        "encrypted_content" | "encrypted_index" | "thoughtSignature" | "thought_signature"
+        | "redactedContent" => true,
         "signature" => object.has("type"),
         "data" => matches!(
             &*object["type"].text(),
@@ -139,7 +154,10 @@ fn is_encrypted(object: &Json, key: &str) -> bool {
 
 /// Returns whether a request has a part that is not known to be text, such as an image or a file.
 pub(crate) fn has_media(json: &Json) -> bool {
-    let is_unknown = |part: &Json| part.is_object() && !TEXT_PARTS.contains(&&*part["type"].text());
+    let is_unknown = |part: &Json| {
+        !TEXT_PARTS.contains(&&*part["type"].text())
+            && part.members().any(|(key, _)| !CONVERSE_TEXT_PARTS.contains(&key))
+    };
     json["content"].items().iter().any(is_unknown)
         || json.items().iter().any(has_media)
         || json
@@ -147,14 +165,64 @@ pub(crate) fn has_media(json: &Json) -> bool {
             .any(|(key, member)| media(json, key).is_some() || has_media(member))
 }
 
+/// The images, recordings and files in a request.
+#[derive(Default)]
+pub(crate) struct Attachments {
+    /// The number of images. Providers scale an image down, so its tokens have a bound.
+    pub images: u64,
+    /// Whether there is any other attachment.
+    pub has_unbounded: bool,
+}
+
+impl Attachments {
+    pub fn add(&mut self, json: &Json) {
+        json.items().iter().for_each(|item| self.add(item));
+        for (key, member) in json.members() {
+            match allowance(json, key) {
+                // An image in its original resolution is not scaled down.
+                Some(IMAGE)
+                    if [json, member]
+                        .iter()
+                        .all(|part| part["detail"].text() != "original") =>
+                {
+                    self.images += 1
+                }
+                Some(_) => self.has_unbounded = true,
+                None => self.add(member),
+            }
+        }
+    }
+}
+
 /// Estimates a member of `part` that is an image, a recording or a file. The allowance replaces
 /// only the payload, and everything next to the payload counts as text.
 fn media(part: &Json, key: &str) -> Option<u64> {
+    let allowance = allowance(part, key)?;
+    let is_payload = |(key, value): &(&str, &Json)| {
+        (PAYLOAD_KEYS.contains(key) && value.escaped().is_some())
+            || (*key == "source" && is_converse_file(value))
+    };
+    let text = part[key].members().filter(|member| !is_payload(member));
+    Some(allowance + text.map(literal_member).sum::<u64>())
+}
+
+fn is_converse_file(source: &Json) -> bool {
+    source.members().count() == 1 && (source.has("bytes") || source.has("s3Location"))
+}
+
+/// Returns the allowance for a member of `part`, if it is an image, a recording or a file.
+fn allowance(part: &Json, key: &str) -> Option<u64> {
     let member = &part[key];
     if !member.is_object() && member.escaped().is_none() {
         return None;
     }
-    let allowance = match (&*part["type"].text(), key) {
+    let is_converse = is_converse_file(&member["source"]);
+    Some(match (&*part["type"].text(), key) {
+        ("", "image") if is_converse => IMAGE,
+        ("", "audio") if is_converse => AUDIO,
+        ("", "document") if is_converse => FILE,
+        ("", "video") if is_converse => VIDEO,
+        ("document_url", "document_url") => FILE,
         ("image", "source")
         | ("image_url" | "input_image" | "computer_screenshot", "image_url" | "file_id")
         | ("image_generation_call", "result") => IMAGE,
@@ -166,9 +234,7 @@ fn media(part: &Json, key: &str) -> Option<u64> {
             blob_allowance(member)
         }
         _ => return None,
-    };
-    let is_text = |(key, value): &(&str, &Json)| !PAYLOAD_KEYS.contains(key) || value.escaped().is_none();
-    Some(allowance + member.members().filter(is_text).map(literal_member).sum::<u64>())
+    })
 }
 
 /// Returns the allowance for a file in Gemini's format.

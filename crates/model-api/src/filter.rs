@@ -6,14 +6,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use haltgate_decision::Digest;
 
+use crate::api::{Api, Family};
+use crate::apis::{chat_completions, converse, embeddings, generate_content, media, messages, responses};
 use crate::format::{Format, Progress, Stage};
 use crate::invalid_response::{BUFFER_MAX, InvalidResponse};
 use crate::json::Json;
+use crate::meter::{EndedBy, Meter};
 use crate::request::Request;
-use crate::sse::{Codec, Event};
+use crate::stream::event::Event;
+use crate::stream::{Codec, aws};
 use crate::tool::{Review, ToolCall, ToolVerdict};
-use crate::usage::{EndedBy, Meter, Usage};
-use crate::{Api, chat_completions, embeddings, generate_content, messages, responses};
+use crate::usage::Usage;
 
 /// The memory that a held event takes in addition to its text, approximately.
 const EVENT_OVERHEAD: usize = 128;
@@ -25,9 +28,13 @@ const FAULT_STATUS: u16 = 502;
 /// Filters a successful response on its way to the client, and reads its usage.
 ///
 /// Text passes at once. The final events, and everything from the first tool call on, are held back
-/// until [`release`](Self::release). A response that is not streamed is held back completely.
+/// until [`release`](Self::release). A response that is not streamed is held back completely,
+/// except for audio, plain transcripts and the response to a request with a fixed price, which pass unread.
 pub struct ResponseFilter {
     api: Api,
+    family: Family,
+    /// Whether a response that is not an event stream passes at once.
+    passes_unread: bool,
     format: Box<dyn Format>,
     /// `None` if the response is not an event stream.
     codec: Option<Codec>,
@@ -41,7 +48,7 @@ pub struct ResponseFilter {
 }
 
 impl ResponseFilter {
-    /// Creates a filter. `is_event_stream` comes from the upstream's content type. If
+    /// Creates a filter. `is_event_stream` comes from [`Request::is_event_stream`]. If
     /// `check_tool_calls` is false, tool calls pass like text.
     pub fn new(
         request: &Request,
@@ -50,18 +57,25 @@ impl ResponseFilter {
         check_tool_calls: bool,
     ) -> Self {
         let format: Box<dyn Format> = match request.api {
-            Api::ChatCompletions => Box::new(chat_completions::Reader::new(request)),
-            Api::Responses => Box::new(responses::Reader::default()),
-            Api::Embeddings => Box::new(embeddings::Reader),
+            Api::ChatCompletions | Api::Completions => Box::new(chat_completions::Reader::new(request)),
+            Api::Responses | Api::Compaction => Box::new(responses::Reader::new(request)),
+            Api::Embeddings | Api::EmbedContent => Box::new(embeddings::Reader),
             Api::Messages => Box::new(messages::Reader::default()),
             Api::GenerateContent => Box::new(generate_content::Reader::new(request)),
+            Api::Converse => Box::new(converse::Reader::new(request)),
+            Api::Images | Api::Speech | Api::Transcription | Api::FixedPrice => Box::new(media::Reader {
+                generates_images: request.api == Api::Images,
+            }),
         };
         ResponseFilter {
             api: request.api,
+            family: request.family,
+            passes_unread: matches!(request.api, Api::Speech | Api::FixedPrice) || request.expects_plain_text,
             format,
-            codec: is_event_stream.then(Codec::new),
+            codec: is_event_stream.then(|| Codec::new(request.family, request.api)),
             progress: Progress {
-                checks_calls: check_tool_calls,
+                // The result of a compaction repeats earlier calls, which the client does not run again.
+                checks_calls: check_tool_calls && request.api != Api::Compaction,
                 has_call: false,
                 stage: Stage::Generating,
                 error: None,
@@ -81,6 +95,8 @@ impl ResponseFilter {
         }
         let result = if self.codec.is_some() {
             self.read_events(chunk, true)
+        } else if self.passes_unread {
+            Ok(Bytes::copy_from_slice(chunk))
         } else if self.body.len() + chunk.len() > BUFFER_MAX {
             Err(InvalidResponse::TooLarge)
         } else {
@@ -162,10 +178,10 @@ impl ResponseFilter {
 
     /// Returns bytes that keep the connection alive and that every client ignores.
     pub fn keep_alive(&self) -> Bytes {
-        if self.codec.is_some() {
-            self.format.keep_alive()
-        } else {
-            " ".into()
+        match (&self.codec, self.family) {
+            (None, _) => " ".into(),
+            (Some(_), Family::Bedrock) => aws::keep_alive(),
+            (Some(_), _) => self.format.keep_alive(),
         }
     }
 
@@ -173,16 +189,20 @@ impl ResponseFilter {
     /// not a stream. A `code` that contains `upstream` or ends with `unavailable` marks an error
     /// that clients may retry.
     pub fn error_event(&self, code: &str, message: &str) -> Bytes {
-        let provider = self.api.provider();
         let status = if code.contains("upstream") || code.ends_with("unavailable") {
             FAULT_STATUS
         } else {
             CUT_STATUS
         };
-        if self.codec.is_none() {
-            return provider.error_body(status, code, message);
-        }
-        self.write(&[self.format.error_event(provider.error(status, code, message))])
+        let event = match (&self.codec, self.family) {
+            (None, family) => return family.error_body(status, code, message),
+            (Some(_), Family::Bedrock) if status == FAULT_STATUS => {
+                aws::exception("internalServerException", message)
+            }
+            (Some(_), Family::Bedrock) => aws::exception("validationException", message),
+            (Some(_), family) => self.format.error_event(family.error(status, code, message)),
+        };
+        self.write(&[event])
     }
 
     fn read_events(&mut self, mut chunk: &[u8], may_pass: bool) -> Result<Bytes, InvalidResponse> {
@@ -213,8 +233,7 @@ impl ResponseFilter {
     }
 
     fn finish_events(&mut self, review: &mut Review) -> Result<(), InvalidResponse> {
-        // Some servers omit the blank line after their last event.
-        self.read_events(b"\n\n", false)
+        self.read_events(self.codec.as_ref().map_or(b"", Codec::terminator), false)
             .map_err(|_| InvalidResponse::Truncated)?;
         if let Some(error) = &self.progress.error {
             if let Ok(data) = error.json() {
@@ -232,12 +251,16 @@ impl ResponseFilter {
     }
 
     fn finish_body(&mut self, review: &mut Review) -> Result<(), InvalidResponse> {
-        let levels = if self.api == Api::Embeddings {
-            embeddings::LEVELS
-        } else {
-            usize::MAX
+        let parsed = match self.api {
+            Api::Embeddings | Api::EmbedContent => Json::parse_levels(&self.body, embeddings::LEVELS),
+            Api::Images => Json::parse_levels(&self.body, media::LEVELS),
+            // A transcript can also be plain text or subtitles, and the other bodies are not kept.
+            Api::Transcription | Api::Speech | Api::FixedPrice => {
+                Ok(Json::parse_levels(&self.body, media::LEVELS).unwrap_or_default())
+            }
+            _ => Json::parse(&self.body),
         };
-        let mut body = Json::parse_levels(&self.body, levels)?;
+        let mut body = parsed?;
         self.format.read_body(&body, &mut self.meter);
         if !body["error"].is_null() {
             self.meter.record_error(&body);
@@ -272,7 +295,7 @@ impl ResponseFilter {
     }
 
     fn write(&self, events: &[Event]) -> Bytes {
-        let mut output = String::new();
+        let mut output = Vec::new();
         if let Some(codec) = &self.codec {
             for event in events {
                 codec.write(event, &mut output);

@@ -4,9 +4,9 @@ use bytes::Bytes;
 
 use crate::invalid_response::InvalidResponse;
 use crate::json::Json;
-use crate::sse::Event;
+use crate::meter::Meter;
+use crate::stream::event::Event;
 use crate::tool::Review;
-use crate::usage::Meter;
 
 pub(crate) const KEEP_ALIVE_COMMENT: &str = ": keep-alive\n\n";
 

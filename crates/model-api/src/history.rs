@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use haltgate_decision::Digest;
 
-use crate::Api;
+use crate::api::Api;
 use crate::json::Json;
 use crate::tool::ToolCall;
 

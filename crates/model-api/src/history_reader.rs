@@ -3,10 +3,12 @@
 use haltgate_decision::Digest;
 use sha2::{Digest as _, Sha256};
 
+use crate::api::Api;
+use crate::apis::{chat_completions, converse, generate_content, messages, responses};
 use crate::history::{History, PastCall, Position, id_digest};
 use crate::json::Json;
+use crate::summary;
 use crate::tool::ToolCall;
-use crate::{Api, chat_completions, generate_content, messages, responses, summary};
 
 /// The number of the latest call IDs that are kept, to notice that a server repeats its IDs.
 const CALL_IDS_MAX: usize = 64;
@@ -50,7 +52,7 @@ impl History {
             _ => calls(api, entry)
                 .into_iter()
                 .rev()
-                .map(|call| &call["id"])
+                .map(|call| &call[id_key(api)])
                 .collect(),
         });
         let ids = Vec::from_iter(ids.filter_map(id_digest).take(CALL_IDS_MAX));
@@ -78,9 +80,9 @@ impl History {
 /// Returns the name of the field that has the history, and its entries.
 fn entries<'a>(api: Api, body: &'a Json<'a>) -> (&'static str, &'a [Json<'a>]) {
     let field = match api {
-        Api::ChatCompletions | Api::Messages => "messages",
-        Api::Responses | Api::Embeddings => "input",
+        Api::Responses => "input",
         Api::GenerateContent => "contents",
+        _ => "messages",
     };
     let value = &body[field];
     (field, value.as_list().unwrap_or(std::slice::from_ref(value)))
@@ -96,7 +98,10 @@ fn is_from_model(entry: &Json) -> bool {
 /// Returns whether an entry that is not from the model has anything from the user but tool results.
 fn is_user_text(entry: &Json) -> bool {
     let is_result = |part: &Json| {
-        part["type"].text() == "tool_result" || part.has("functionResponse") || part.has("function_response")
+        part["type"].text() == "tool_result"
+            || ["functionResponse", "function_response", "toolResult"]
+                .iter()
+                .any(|key| part.has(key))
     };
     let parts = generate_content::repeated(&entry[if entry.has("parts") { "parts" } else { "content" }]);
     matches!(&*entry["role"].text(), "user" | "")
@@ -109,7 +114,7 @@ fn calls<'a>(api: Api, entry: &'a Json<'a>) -> Vec<&'a Json<'a>> {
         Api::ChatCompletions if chat_completions::has_legacy_call(entry) => vec![entry],
         Api::ChatCompletions => entry["tool_calls"].items().iter().collect(),
         Api::Responses if entry.has("call_id") => vec![entry],
-        Api::Responses | Api::Embeddings => Vec::new(),
+        Api::Converse => converse::calls(entry).collect(),
         Api::Messages => entry["content"]
             .items()
             .iter()
@@ -120,19 +125,29 @@ fn calls<'a>(api: Api, entry: &'a Json<'a>) -> Vec<&'a Json<'a>> {
             .flat_map(|part| [&part["functionCall"], &part["function_call"]])
             .filter(|call| call.is_object())
             .collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the member of a call that has its ID.
+fn id_key(api: Api) -> &'static str {
+    match api {
+        Api::Responses => "call_id",
+        Api::Converse => "toolUseId",
+        _ => "id",
     }
 }
 
 /// Reads a call in a history. A call whose arguments have another layout is recognized by its ID.
 fn read_call(api: Api, call: &Json) -> ToolCall {
-    let (id, name, arguments) = match api {
+    let (name, arguments) = match api {
         Api::ChatCompletions => {
             let function = &call[chat_completions::call_layout(call).0];
-            ("id", function["name"].text().into_owned(), &function["arguments"])
+            (function["name"].text().into_owned(), &function["arguments"])
         }
-        Api::Responses | Api::Embeddings => ("call_id", responses::tool_name(call), &call["arguments"]),
-        Api::Messages => ("id", messages::tool_name(call), &call["input"]),
-        Api::GenerateContent => ("id", call["name"].text().into_owned(), &call["args"]),
+        Api::Responses => (responses::tool_name(call), &call["arguments"]),
+        Api::GenerateContent => (call["name"].text().into_owned(), &call["args"]),
+        _ => (messages::tool_name(call), &call["input"]),
     };
     let arguments = match arguments.as_string() {
         Some(text) if !text.is_empty() => text,
@@ -140,7 +155,7 @@ fn read_call(api: Api, call: &Json) -> ToolCall {
         Some(_) | None => "{}".to_owned(),
     };
     ToolCall {
-        id: call[id].as_string(),
+        id: call[id_key(api)].as_string(),
         name,
         arguments: arguments.into_bytes(),
     }
@@ -159,7 +174,7 @@ fn digest(value: &Json) -> Digest {
         }
         for (key, member) in value.members() {
             match (key, member.escaped()) {
-                ("cache_control", _)
+                ("cache_control" | "cachePoint", _)
                 | ("role", Some("user"))
                 | ("type", Some("text" | "input_text" | "message")) => continue,
                 ("content" | "text", _) => {}

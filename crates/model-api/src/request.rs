@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use haltgate_decision::Digest;
+use haltgate_decision::{Digest, NanoUsd};
 
-use crate::Api;
+use crate::api::{Api, Family};
 use crate::history::History;
 use crate::json::{InvalidJson, Json};
+use crate::provider::{OutputLimit, Provider};
 use crate::tool::{self, ToolResult};
+use crate::usage::Usage;
 
 /// The longest name of a model, in bytes.
 pub(crate) const MODEL_MAX: usize = 256;
@@ -21,6 +23,8 @@ pub(crate) const CANDIDATES_MAX: u32 = 128;
 const ANSWER_RESERVE: u64 = 8192;
 /// The number of searches that a hold covers if the request does not limit them.
 const SEARCHES_DEFAULT: u64 = 5;
+/// The rounds of hosted tools after which a provider pauses a response, or usually has finished it.
+pub(crate) const TOOL_ROUNDS_MAX: u64 = 10;
 const AUDIO_OUTPUT: &str = "output_audio_tokens";
 const IMAGE_OUTPUT: &str = "output_image_tokens";
 
@@ -30,6 +34,9 @@ pub enum InvalidRequest {
     /// The body is not an acceptable JSON object.
     #[error("the request body {0}")]
     Json(#[from] InvalidJson),
+    /// The body is not an acceptable form.
+    #[error("the request body is not a valid form, or has a field twice or in the form of a file")]
+    Form,
     /// A field has the wrong type or is out of range.
     #[error("the field `{field}` must be {expected}")]
     Field {
@@ -63,8 +70,16 @@ pub enum CacheWrite {
 pub struct Request {
     /// The API that the request is for.
     pub api: Api,
-    /// The model that the client asked for.
+    /// The provider that the request is for.
+    pub provider: &'static Provider,
+    pub(crate) family: Family,
+    /// The model that the client asked for, to which a deployment's name has been resolved.
     pub model: String,
+    /// The name of the model or deployment in the request.
+    pub(crate) requested_name: String,
+    /// Whether `model` is more specific than the name in the response. The ID of a model at Amazon
+    /// Bedrock includes the region, which affects the price.
+    pub(crate) is_model_final: bool,
     /// Whether the client asked for an event stream.
     pub is_streamed: bool,
     /// A conservative estimate, including an allowance for input that is stored at the provider.
@@ -72,12 +87,24 @@ pub struct Request {
     /// The most input tokens that any tokenizer can count. It is `None` if the request does not show
     /// the size of its input, because it has media, stored objects or hosted tools.
     pub input_tokens_max: Option<u64>,
+    /// Zero if the hold is a *bound*, which the cost cannot exceed. Otherwise the hold is an
+    /// *estimate*, and this is how often the model may read its whole context window.
+    pub context_reads: u32,
+    /// A cost that the price table does not have: the fees for hosted tools, or a fixed price.
+    pub fee: NanoUsd,
+    /// The usage that is charged unless the response reports one, in the APIs that do not produce text.
+    pub(crate) unreported_usage: Option<Usage>,
     /// The digests of the IDs of the objects at the provider that the request refers to.
     pub stored_objects: Vec<Digest>,
     /// The client's own limit, if it sent one. `Some(0)` for embeddings.
     pub max_output_tokens: Option<u64>,
     /// The lowest limit with which the request is valid and useful. Never above the client's limit.
     pub min_output_tokens: u64,
+    /// The field that limits the output, or `None` if the proxy must forward the body unchanged.
+    pub(crate) limit_field: OutputLimit,
+    /// Whether the limit must be written even if it is not lowered, because the provider would not
+    /// find it in the request.
+    pub(crate) must_write_limit: bool,
     /// The number of responses, each of which can reach the output limit.
     pub candidates: u32,
     /// How the provider may store the input in its prompt cache.
@@ -97,11 +124,33 @@ pub struct Request {
     /// Whether the request continues a conversation that is stored at the provider, in which a
     /// denied tool call can lack a result.
     pub continues_stored_conversation: bool,
+    /// Whether the response is a plain transcript, which must not be taken for JSON with usage.
+    pub(crate) expects_plain_text: bool,
     /// Whether the model may generate reasoning tokens that the response does not show.
     pub(crate) may_reason: bool,
 }
 
 impl Request {
+    /// Returns whether the proxy can add or lower the output limit.
+    pub fn can_limit_output(&self) -> bool {
+        self.limit_field != OutputLimit::None
+    }
+
+    /// Makes the hold an estimate, because the model may read its context window this many times.
+    pub(crate) fn may_read_context(&mut self, times: u64) {
+        self.context_reads = self.context_reads.max(u32::try_from(times).unwrap_or(u32::MAX));
+    }
+
+    /// Sets the usage that is charged unless the response reports one, and holds that usage.
+    pub(crate) fn set_unreported_usage(&mut self, usage: Usage) {
+        self.input_tokens = usage.input_tokens;
+        self.max_output_tokens = Some(usage.output_tokens);
+        self.usage_details.extend(usage.details.clone());
+        self.limit_field = OutputLimit::None;
+        self.may_read_context(usage.is_estimated.into());
+        self.unreported_usage = Some(usage);
+    }
+
     /// Returns the unit of the image or audio output that the request asks for. Images take
     /// precedence, because they cost more.
     pub(crate) fn media_output_unit(&self) -> Option<&'static str> {
@@ -112,7 +161,7 @@ impl Request {
 
     /// Returns whether `model` names a model other than the one that is checked and priced.
     pub(crate) fn is_other_model(&self, model: &Json) -> bool {
-        !model.is_null() && model.text() != self.model
+        !model.is_null() && model.text() != self.requested_name
     }
 
     /// Makes the hold use the price of audio or image output, if `modality` is one of them.
@@ -168,6 +217,11 @@ impl Request {
                 "the usage omits the fee for generated images; remove the tool `image_generation`",
             ));
         }
+        // Each use can add another round, in which the model reads everything again.
+        let rounds = uses
+            .unwrap_or(TOOL_ROUNDS_MAX)
+            .saturating_add(self.context_reads.max(1).into());
+        self.may_read_context(rounds.min(TOOL_ROUNDS_MAX + 1));
         if self.hosted_tools.iter().any(|known| known == name) {
             return Ok(());
         }
@@ -231,9 +285,13 @@ fn reasons_by_default(model: &str) -> bool {
     has_version("o", 1) || has_version("gpt-", 5) || has_version("gemini-", 2) || has_version("grok-", 4)
 }
 
-/// Returns the most expensive `cache_control` marker in a request.
+/// Returns the most expensive cache marker in a request.
 pub(crate) fn cache_control(json: &Json) -> CacheWrite {
-    let marker = &json["cache_control"];
+    let marker = &json[if json.has("cachePoint") {
+        "cachePoint"
+    } else {
+        "cache_control"
+    }];
     let own = match &*marker["ttl"].text() {
         _ if marker.is_null() => CacheWrite::None,
         "" | "5m" => CacheWrite::Default,
@@ -325,6 +383,11 @@ pub(crate) fn lower_limit(object: &mut Json, key: &str, limit: u64) {
     if object[key].as_u64().is_some_and(|own| own > limit) {
         object.set(key, limit);
     }
+}
+
+/// Sets the limit at `key`, unless there is a lower one.
+pub(crate) fn add_limit(object: &mut Json, key: &str, limit: u64) {
+    object.set(key, object[key].as_u64().map_or(limit, |own| own.min(limit)));
 }
 
 /// Lowers a thinking budget that would use up the output limit. A budget that still fits is kept,

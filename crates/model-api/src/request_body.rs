@@ -1,17 +1,24 @@
 //! Parses and rewrites the body of a request, with the help of the module of its API.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use haltgate_decision::{Digest, NanoUsd};
 
+use crate::api::{Api, Family};
+use crate::apis::media::{self, Form};
+use crate::apis::{chat_completions, converse, embeddings, generate_content, messages, responses};
+use crate::estimate::{self, Attachments};
 use crate::history::History;
 use crate::json::Json;
+use crate::provider::{Cloud, Endpoint, OutputLimit};
 use crate::request::{
-    CacheWrite, InvalidRequest, MODEL_MAX, Request, check_spelling, invalid, is_valid_name, list,
+    self, CacheWrite, InvalidRequest, MODEL_MAX, Request, TOOL_ROUNDS_MAX, check_spelling, invalid,
+    is_valid_name, list,
 };
-use crate::{
-    Api, chat_completions, embeddings, estimate, generate_content, messages, responses, stored_objects,
-};
+use crate::stored_objects;
+use crate::usage::Usage;
 
 /// The lowest output limit that leaves room for a short answer or a tool call.
 const USEFUL_OUTPUT: u64 = 256;
@@ -19,38 +26,91 @@ const USEFUL_OUTPUT: u64 = 256;
 const USEFUL_OUTPUT_WITH_REASONING: u64 = 1024;
 /// The levels of a request that contain output limits. The deepest is `fallbacks[].thinking`.
 const EDITED_LEVELS: usize = 4;
+/// The fields, other than `tools`, in which a request gives schemas for the model's output.
+const SCHEMA_FIELDS: [&str; 5] = [
+    "functions",
+    "outputConfig",
+    "output_format",
+    "response_format",
+    "toolConfig",
+];
+/// Parts of the errors with which providers reject an output limit, in lowercase without underscores.
+const LIMIT_ERRORS: [&str; 5] = [
+    "maxtokens",
+    "maxcompletiontokens",
+    "maxoutputtokens",
+    "maximum tokens",
+    "context length",
+];
+/// The lowest maximum output of a model. A lower number in an error is something else, like a status.
+const MODEL_OUTPUT_MIN: u64 = 512;
+
+/// What is known about a metered request before its body is read.
+#[derive(Debug, Clone)]
+pub struct RequestHead {
+    /// What the path shows.
+    pub endpoint: Endpoint,
+    /// The query, without the question mark.
+    pub query: String,
+    /// The value of the `Content-Type` header.
+    pub content_type: String,
+    /// The model of each deployment or inference profile whose name does not show it.
+    pub deployments: Arc<BTreeMap<String, String>>,
+    /// Whether the body must be forwarded unchanged, because a signature covers it.
+    pub is_read_only: bool,
+}
+
+/// What the hold of a request pays for.
+#[derive(Debug, Clone, Copy)]
+pub struct Grant {
+    /// The output limit.
+    pub max_output_tokens: u64,
+    /// The input tokens, if the hold is an estimate that does not cover the worst case.
+    pub input_tokens: Option<u64>,
+}
+
+/// Returns the value of [`Request::stored_objects`] for the body of a free request.
+///
+/// # Errors
+/// Fails if the body is not an acceptable JSON object.
+pub fn referenced_objects(body: &[u8]) -> Result<Vec<Digest>, InvalidRequest> {
+    let body = Json::parse(body)?;
+    Ok([
+        stored_objects::referenced(&body),
+        stored_objects::fine_tuned_models(&body),
+    ]
+    .concat())
+}
 
 impl Request {
-    /// Reads a request. `path` is the provider's own path, and `query` has no question mark.
-    pub fn parse(api: Api, path: &str, query: &str, body: &[u8]) -> Result<Self, InvalidRequest> {
-        let body_bytes = u64::try_from(body.len()).unwrap_or(u64::MAX);
-        let body = Json::parse(body)?;
-        let mut request = Request {
-            api,
-            model: body["model"].text().into_owned(),
-            is_streamed: false,
-            input_tokens: 0,
-            input_tokens_max: None,
-            stored_objects: stored_objects::referenced(&body),
-            max_output_tokens: None,
-            min_output_tokens: USEFUL_OUTPUT,
-            candidates: 1,
-            cache_write: CacheWrite::None,
-            price_context: BTreeMap::new(),
-            hosted_tools: Vec::new(),
-            usage_details: BTreeMap::new(),
-            tool_results: Vec::new(),
-            history: (api != Api::Embeddings).then(|| Box::new(History::read(api, &body))),
-            adds_usage_chunk: false,
-            continues_stored_conversation: false,
-            may_reason: false,
+    /// Reads a request.
+    ///
+    /// # Errors
+    /// Fails if the request is malformed, or uses a feature whose cost cannot be measured.
+    pub fn parse(head: &RequestHead, bytes: &Bytes) -> Result<Self, InvalidRequest> {
+        let api = head.endpoint.api;
+        let form = match api {
+            Api::Images | Api::Transcription => Form::parse(&head.content_type, bytes)?,
+            _ => None,
         };
+        let (body, files) = match form {
+            Some(form) => (form.fields, form.files),
+            None => (Json::parse(bytes)?, Vec::new()),
+        };
+        let mut request = Self::new(head, &body);
         match api {
             Api::ChatCompletions => chat_completions::read_request(&mut request, &body),
-            Api::Responses => responses::read_request(&mut request, &body),
+            Api::Completions => chat_completions::read_completion_request(&mut request, &body),
+            Api::Responses | Api::Compaction => responses::read_request(&mut request, &body),
             Api::Embeddings => embeddings::read_request(&mut request, &body),
+            Api::Images => media::read_images(&mut request, &body, &files),
+            Api::Speech => media::read_speech(&mut request, &body),
+            Api::Transcription => media::read_transcription(&mut request, &body, &files),
             Api::Messages => messages::read_request(&mut request, &body),
-            Api::GenerateContent => generate_content::read_request(&mut request, path, query, &body),
+            Api::GenerateContent => generate_content::read_request(&mut request, &head.query, &body),
+            Api::EmbedContent => embeddings::read_google_request(&mut request, &body),
+            Api::Converse => converse::read_request(&mut request, &body),
+            Api::FixedPrice => Err(InvalidRequest::Unsupported("its format is unknown")),
         }?;
         if !is_valid_name(&request.model, MODEL_MAX) {
             return Err(invalid("model", "the name of a model, of at most 256 bytes"));
@@ -64,53 +124,278 @@ impl Request {
                 "the hold covers only one model; remove `models`",
             ));
         }
-        if !body["tools"].items().is_empty() {
-            request.input_tokens += estimate::TOOL_INSTRUCTIONS;
+        if request.unreported_usage.is_none() {
+            request.estimate_input(&body, u64::try_from(bytes.len()).unwrap_or(u64::MAX));
         }
-        if !request.hosted_tools.is_empty() {
-            request.input_tokens += estimate::HOSTED_TOOL_INPUT;
-        }
-        if request.stored_objects.is_empty() && request.hosted_tools.is_empty() && !estimate::has_media(&body)
-        {
-            // The provider adds the allowances above to the text, and no token is shorter than a byte.
-            request.input_tokens_max = Some(request.input_tokens + estimate::TEMPLATE + body_bytes);
-        }
-        request
-            .stored_objects
-            .extend(stored_objects::fine_tuned_models(&body));
-        if api != Api::Embeddings {
-            request.input_tokens += estimate::TEMPLATE + estimate::value(&body);
-        }
-        if request.may_reason {
-            request.min_output_tokens = request.min_output_tokens.max(USEFUL_OUTPUT_WITH_REASONING);
-        }
-        request.min_output_tokens = request
-            .min_output_tokens
-            .min(request.max_output_tokens.unwrap_or(u64::MAX));
+        request.add_fine_tuned_models(&body);
+        request.choose_output_range();
         Ok(request)
     }
 
-    /// Returns the body to forward. It differs from `body` only in the output limit and the options
-    /// needed to get usage.
-    pub fn upstream_body(&self, body: Bytes, max_output_tokens: u64) -> Result<Bytes, InvalidRequest> {
-        let set_limit = match self.api {
-            Api::ChatCompletions => chat_completions::set_limit,
-            Api::Responses => responses::set_limit,
-            Api::Messages => messages::set_limit,
-            Api::GenerateContent => generate_content::set_limit,
-            Api::Embeddings => return Ok(body),
+    /// Reads a request for which the operator has set a fixed price. `name` stands for the model if
+    /// the request names none.
+    ///
+    /// # Errors
+    /// Fails if `checks_tool_calls` is set and the response could have tool calls, because it is not read.
+    pub fn with_fixed_price(
+        head: &RequestHead,
+        bytes: &Bytes,
+        name: &str,
+        price: NanoUsd,
+        checks_tool_calls: bool,
+    ) -> Result<Self, InvalidRequest> {
+        let body = match Form::parse(&head.content_type, bytes)? {
+            Some(form) => form.fields,
+            None if bytes.is_empty() => Json::Null,
+            None => Json::parse(bytes)?,
         };
-        let keeps_limit = self.max_output_tokens.is_some_and(|own| own <= max_output_tokens);
-        if keeps_limit && !self.adds_usage_chunk {
+        check_spelling(&body, &["model", "tools"])?;
+        if checks_tool_calls && offers_tools(&body) {
+            return Err(InvalidRequest::Field {
+                field: "tools",
+                expected: "absent, because Haltgate cannot check tool calls at a fixed price",
+            });
+        }
+        let mut request = Self::new(head, &body);
+        if head.endpoint.model.is_none() && media::model_name(&body).is_none() {
+            name.clone_into(&mut request.model);
+        }
+        // The cluster checks these names against `allowed_tools`.
+        if body["tools"].items().iter().any(generates_images) {
+            request.hosted_tools.push("image_generation".to_owned());
+        }
+        (request.api, request.fee, request.history) = (Api::FixedPrice, price, None);
+        request.add_fine_tuned_models(&body);
+        request.set_unreported_usage(Usage::default());
+        request.choose_output_range();
+        Ok(request)
+    }
+
+    fn new(head: &RequestHead, body: &Json) -> Self {
+        let Endpoint {
+            provider,
+            family,
+            api,
+            ..
+        } = head.endpoint;
+        let requested_name = match (&head.endpoint.model, body["model"].as_string()) {
+            (Some(name), _) => name.clone(),
+            (None, Some(name)) => name,
+            // Without a model, OpenAI uses its cheapest one. The fallback price covers it.
+            (None, None) if api == Api::Images => "dall-e-2".to_owned(),
+            (None, None) => String::new(),
+        };
+        // An ARN ends with the ID of the model or of the inference profile.
+        let id = match provider.cloud == Some(Cloud::Aws) && requested_name.starts_with("arn:") {
+            true => requested_name.rsplit('/').next().unwrap_or_default(),
+            false => &requested_name,
+        };
+        let resolved = [&*requested_name, id]
+            .into_iter()
+            .find_map(|name| head.deployments.get(name));
+        let model = resolved.map_or(id, String::as_str).to_owned();
+        let has_limit_field = !head.is_read_only && api != Api::Compaction && !api.is_embedding();
+        Request {
+            api,
+            provider,
+            family,
+            is_model_final: family == Family::Bedrock
+                && model.contains('.')
+                && !requested_name.contains("prompt-router"),
+            model,
+            requested_name,
+            is_streamed: head.endpoint.is_streamed.unwrap_or(false),
+            input_tokens: 0,
+            input_tokens_max: None,
+            context_reads: 0,
+            fee: NanoUsd::ZERO,
+            unreported_usage: None,
+            stored_objects: stored_objects::referenced(body),
+            max_output_tokens: None,
+            min_output_tokens: USEFUL_OUTPUT,
+            limit_field: match has_limit_field {
+                true => provider.output_limit(&head.query),
+                false => OutputLimit::None,
+            },
+            must_write_limit: false,
+            candidates: 1,
+            cache_write: CacheWrite::None,
+            price_context: BTreeMap::new(),
+            hosted_tools: Vec::new(),
+            usage_details: BTreeMap::new(),
+            tool_results: Vec::new(),
+            history: api.is_chat().then(|| Box::new(History::read(api, body))),
+            adds_usage_chunk: false,
+            continues_stored_conversation: false,
+            expects_plain_text: false,
+            may_reason: false,
+        }
+    }
+
+    fn add_fine_tuned_models(&mut self, body: &Json) {
+        self.stored_objects
+            .extend(stored_objects::fine_tuned_models(body));
+        // The path can also name the model.
+        let named = Json::object().with("model", self.requested_name.as_str());
+        if named["model"] != body["model"] {
+            self.stored_objects
+                .extend(stored_objects::fine_tuned_models(&named));
+        }
+    }
+
+    /// Completes the estimate of the input, and decides whether it is a bound.
+    fn estimate_input(&mut self, body: &Json, body_bytes: u64) {
+        let has_schema = SCHEMA_FIELDS.iter().any(|field| body.has(field))
+            || ["output_config", "text"]
+                .iter()
+                .any(|field| body[field].has("format"));
+        if !body["tools"].items().is_empty() || has_schema {
+            self.input_tokens += estimate::TOOL_INSTRUCTIONS;
+        }
+        if !self.hosted_tools.is_empty() {
+            self.input_tokens += estimate::HOSTED_TOOL_INPUT;
+        }
+        let mut attachments = Attachments::default();
+        attachments.add(body);
+        let is_unbounded_model = self
+            .provider
+            .unbounded_models
+            .iter()
+            .any(|part| self.model.contains(part));
+        // OpenRouter's plugins and presets, and Azure's data sources, can add search results and files.
+        let adds_input = is_unbounded_model
+            || ["plugins", "preset", "data_sources"]
+                .iter()
+                .any(|key| body.has(key));
+        let has_hidden_input = adds_input || !self.stored_objects.is_empty() || !self.hosted_tools.is_empty();
+        if has_hidden_input || attachments.has_unbounded || self.provider.is_router {
+            self.may_read_context(1);
+        }
+        if !has_hidden_input && !estimate::has_media(body) {
+            // The provider adds the allowances above to the text, and no token is shorter than a byte.
+            self.input_tokens_max = Some(self.input_tokens + estimate::TEMPLATE + body_bytes);
+        }
+        if self.model.contains("gpt-4o-mini") {
+            self.input_tokens += attachments.images * (estimate::GPT_4O_MINI_IMAGE - estimate::IMAGE);
+        }
+        if !self.api.is_embedding() {
+            self.input_tokens += estimate::TEMPLATE + estimate::value(body);
+        }
+        // A request that names its container or continues a conversation reuses one that is paid for.
+        let names_container = body["tools"]
+            .items()
+            .iter()
+            .any(|tool| tool["container"].as_str().is_some());
+        if !names_container && !self.continues_stored_conversation {
+            let fees = self.hosted_tools.iter().map(|tool| self.provider.tool_fee(tool));
+            self.fee = fees.fold(NanoUsd::ZERO, NanoUsd::saturating_add);
+        }
+    }
+
+    /// Sets the lowest output limit that the cluster may grant.
+    fn choose_output_range(&mut self) {
+        if self.may_reason {
+            self.min_output_tokens = self.min_output_tokens.max(USEFUL_OUTPUT_WITH_REASONING);
+        }
+        // This API has no output limit, so one in the request proves nothing.
+        if self.api == Api::Compaction {
+            self.max_output_tokens = None;
+        }
+        self.adds_usage_chunk &= self.can_limit_output();
+        match (self.max_output_tokens, self.can_limit_output()) {
+            (Some(own), true) => self.min_output_tokens = self.min_output_tokens.min(own),
+            (Some(own), false) => self.min_output_tokens = own,
+            (None, true) => {}
+            (None, false) => self.may_read_context(1),
+        }
+    }
+
+    /// Returns whether a response with this content type is a stream of events.
+    pub fn is_event_stream(&self, content_type: Option<&str>) -> bool {
+        let stream_type = match self.family {
+            Family::Bedrock => "application/vnd.amazon.eventstream",
+            Family::OpenAi | Family::Anthropic | Family::Gemini => "text/event-stream",
+        };
+        let has_type = content_type.map(|own| own.to_ascii_lowercase().starts_with(stream_type));
+        self.api != Api::FixedPrice && has_type.unwrap_or(self.is_streamed)
+    }
+
+    /// Returns the body to forward. It differs from `body` only in the limits on output and on hosted
+    /// tools, and in the options needed to get usage.
+    ///
+    /// # Errors
+    /// Fails if `body` is not the body that was parsed.
+    pub fn upstream_body(&self, body: Bytes, grant: Grant) -> Result<Bytes, InvalidRequest> {
+        let limit = grant
+            .max_output_tokens
+            .min(self.max_output_tokens.unwrap_or(u64::MAX));
+        let keeps_limit = self.max_output_tokens == Some(limit) && !self.must_write_limit;
+        let tool_uses = grant.input_tokens.filter(|_| !self.hosted_tools.is_empty());
+        let tool_uses = tool_uses.map(|tokens| self.affordable_tool_uses(tokens));
+        if !self.can_limit_output() || (keeps_limit && !self.adds_usage_chunk && tool_uses.is_none()) {
             return Ok(body);
         }
         let mut json = Json::parse_levels(&body, EDITED_LEVELS)?;
-        if !keeps_limit {
-            set_limit(&mut json, max_output_tokens);
+        match self.api {
+            _ if keeps_limit => {}
+            Api::Responses => responses::set_limit(&mut json, limit),
+            Api::Messages => messages::set_limit(&mut json, limit),
+            Api::GenerateContent => generate_content::set_limit(&mut json, limit),
+            Api::Converse => converse::set_limit(&mut json, limit),
+            _ => chat_completions::set_limit(&mut json, limit, self.limit_field),
+        }
+        match (self.api, tool_uses) {
+            (Api::Messages, Some(uses)) => messages::limit_tool_uses(&mut json, uses),
+            (Api::Responses, Some(uses)) => request::add_limit(&mut json, "max_tool_calls", uses),
+            _ => {}
         }
         if self.adds_usage_chunk {
             chat_completions::ask_for_usage(&mut json);
         }
         Ok(json.to_string().into())
     }
+
+    /// Returns how many uses of hosted tools `input_tokens` pay for, but at least one. After each use,
+    /// the model reads the request and all results so far again.
+    fn affordable_tool_uses(&self, input_tokens: u64) -> u64 {
+        let request = self.input_tokens.saturating_sub(estimate::HOSTED_TOOL_INPUT);
+        let total = |uses: u64| (uses + 1) * request + uses * (uses + 1) / 2 * estimate::HOSTED_TOOL_INPUT;
+        (1..=TOOL_ROUNDS_MAX)
+            .rfind(|uses| total(*uses) <= input_tokens)
+            .unwrap_or(1)
+    }
+
+    /// Returns a lower output limit to try if the provider's `error` rejects the limit `sent`, and the
+    /// proxy has added that limit. Models differ in their maximum, which most errors state.
+    pub fn limit_after_error(&self, sent: u64, error: &[u8]) -> Option<u64> {
+        let error = String::from_utf8_lossy(error).to_lowercase().replace('_', "");
+        let is_added = self.max_output_tokens.is_none() && self.can_limit_output();
+        if !is_added || !LIMIT_ERRORS.iter().any(|part| error.contains(part)) {
+            return None;
+        }
+        let numbers = error
+            .split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
+            .filter_map(|word| word.parse().ok());
+        let stated = numbers
+            .filter(|number| (MODEL_OUTPUT_MIN..sent).contains(number))
+            .max();
+        // An error about the context gives the length of the prompt, but no maximum for the output.
+        let stated = stated.filter(|_| !error.contains("context length"));
+        Some(stated.unwrap_or(sent / 2)).filter(|limit| *limit >= self.min_output_tokens)
+    }
+}
+
+/// Returns whether a request, or one that it contains, offers a tool other than image generation.
+fn offers_tools(json: &Json) -> bool {
+    let is_offer = |(key, value): (&str, &Json)| match &*key.to_lowercase().replace('_', "") {
+        "tools" | "functions" | "mcpservers" => !value
+            .as_list()
+            .is_some_and(|tools| tools.iter().all(generates_images)),
+        _ => offers_tools(value),
+    };
+    json.members().any(is_offer) || json.items().iter().any(offers_tools)
+}
+
+fn generates_images(tool: &Json) -> bool {
+    tool["type"].text() == "image_generation"
 }

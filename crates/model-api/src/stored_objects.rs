@@ -7,7 +7,7 @@ use haltgate_decision::Digest;
 use crate::json::Json;
 
 /// The members that name a stored object. Here and below, keys are in the form that [`fold`] returns.
-const REFERENCE_KEYS: [&str; 16] = [
+const REFERENCE_KEYS: [&str; 17] = [
     "cachedcontent",
     "container",
     "containerid",
@@ -17,6 +17,7 @@ const REFERENCE_KEYS: [&str; 16] = [
     "fileids",
     "filesearchstorenames",
     "fileuri",
+    "indexname",
     "previousmessageid",
     "previousresponseid",
     "ragcorpora",
@@ -28,11 +29,12 @@ const REFERENCE_KEYS: [&str; 16] = [
 /// The members whose value is an object with the `id` of a stored object.
 const KEYS_WITH_ID: [&str; 6] = ["audio", "container", "conversation", "prompt", "thread", "voice"];
 /// The members that contain the caller's own data, in which any key can occur.
-const DATA_KEYS: [&str; 12] = [
+const DATA_KEYS: [&str; 14] = [
     "args",
     "clientmetadata",
     "inputexamples",
     "inputschema",
+    "json",
     "metadata",
     "outputschema",
     "parameters",
@@ -41,6 +43,7 @@ const DATA_KEYS: [&str; 12] = [
     "responsejsonschema",
     "responseschema",
     "schema",
+    "tooluse",
 ];
 
 /// Returns the digests of the IDs of the stored objects that a request refers to.
@@ -70,12 +73,22 @@ pub(crate) fn fine_tuned_models(body: &Json) -> Vec<Digest> {
     ids
 }
 
-/// Recognizes the names that OpenAI, Azure, Mistral and Google assign, also after a gateway's prefix.
+/// Recognizes the names that OpenAI, Azure, Mistral, Google and AWS assign, also after a gateway's prefix.
 fn is_fine_tuned(model: &str) -> bool {
     let name = format!("/{}", fold(model.trim()));
-    ["/ft:", ":ft:", ":ft-", ".ft-", "/tunedmodels/", "/endpoints/"]
-        .into_iter()
-        .any(|marker| name.contains(marker))
+    [
+        "/ft:",
+        ":ft:",
+        ":ft-",
+        ".ft-",
+        "/tunedmodels/",
+        "/endpoints/",
+        ":custom-model",
+        ":imported-model",
+        ":provisioned-model",
+    ]
+    .into_iter()
+    .any(|marker| name.contains(marker))
 }
 
 /// Returns the digests of the IDs of the objects that the provider may have stored for a response.
@@ -100,8 +113,19 @@ fn collect(json: &Json, ids: &mut Vec<Digest>) {
             value.members().for_each(|(_, variable)| collect(variable, ids));
             continue;
         }
+        // These parameters are not the caller's own data. They name a search index at Azure.
+        if key == "datasources" {
+            value
+                .items()
+                .iter()
+                .for_each(|source| collect(&source["parameters"], ids));
+        }
         if REFERENCE_KEYS.contains(&key.as_str()) {
             ids.extend(value.items().iter().chain([value]).filter_map(digest));
+        }
+        if key == "s3location" {
+            let uris = value.members().filter(|(key, _)| fold(key) == "uri");
+            ids.extend(uris.filter_map(|(_, uri)| digest(uri)));
         }
         if KEYS_WITH_ID.contains(&key.as_str()) {
             ids.extend(own_ids(value));
@@ -156,6 +180,8 @@ mod tests {
         for (body, is_reference) in [
             (r#"{"previous_response_id":"X"}"#, true),
             (r#"{"conversation":{"id":"X"}}"#, true),
+            (r#"{"source":{"s3Location":{"owned":"Y","uri":"X"}}}"#, true),
+            (r#"{"toolResult":{"content":[{"json":{"file_id":"X"}}]}}"#, false),
             (r#"{"conversation":{"ID":"X"}}"#, true),
             (r#"{"prompt":{"id":"X"}}"#, true),
             (r#"{"input":[{"id":"X"}]}"#, true),

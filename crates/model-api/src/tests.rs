@@ -1,6 +1,10 @@
 //! Tests of the public interface, and the helpers that they share.
 
+mod bedrock;
+mod media;
+mod providers;
 mod requests;
+mod shared_cases;
 mod tool_calls;
 mod usage;
 
@@ -8,7 +12,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::{Api, EndedBy, InvalidRequest, InvalidResponse, Request, ResponseFilter, ToolVerdict};
+use crate::{
+    Api, EndedBy, Grant, InvalidRequest, InvalidResponse, Provider, Request, RequestHead, ResponseFilter,
+    RouteKind, ToolVerdict,
+};
 
 const GENERATIVE_APIS: [Api; 4] = [
     Api::ChatCompletions,
@@ -19,13 +26,43 @@ const GENERATIVE_APIS: [Api; 4] = [
 /// The output limit that the cluster granted.
 const LIMIT: u64 = 20_000;
 
+/// Returns the head of a request to a URL of one of the known providers.
+fn head(url: &str) -> RequestHead {
+    let (url, query) = url.split_once('?').unwrap_or((url, ""));
+    let (host, path) = url.split_at(url.find('/').unwrap());
+    let RouteKind::Metered(endpoint) = Provider::from_host(host).unwrap().route("POST", path).kind else {
+        panic!("{url} is not metered");
+    };
+    RequestHead {
+        endpoint,
+        query: query.to_owned(),
+        content_type: "application/json".to_owned(),
+        deployments: Default::default(),
+        is_read_only: false,
+    }
+}
+
+fn parse_at(url: &str, body: &str) -> Result<Request, InvalidRequest> {
+    Request::parse(&head(url), &body.to_owned().into())
+}
+
 fn parse(api: Api, body: &str) -> Result<Request, InvalidRequest> {
-    Request::parse(
-        api,
-        "/v1beta/models/m:streamGenerateContent",
-        "alt=sse",
-        body.as_bytes(),
-    )
+    let url = match api {
+        Api::ChatCompletions => "api.openai.com/v1/chat/completions",
+        Api::Responses => "api.openai.com/v1/responses",
+        Api::Embeddings => "api.openai.com/v1/embeddings",
+        Api::Messages => "api.anthropic.com/v1/messages",
+        _ => "generativelanguage.googleapis.com/v1beta/models/m:streamGenerateContent?alt=sse",
+    };
+    parse_at(url, body)
+}
+
+/// Returns the grant of a hold that covers the worst case at this output limit.
+fn grant(max_output_tokens: u64) -> Grant {
+    Grant {
+        max_output_tokens,
+        input_tokens: None,
+    }
 }
 
 /// Returns a small request with the members of `extra` added.
@@ -33,7 +70,7 @@ fn body(api: Api, extra: Value) -> String {
     let mut body = match api {
         Api::ChatCompletions | Api::Messages => json!({"model": "m", "messages": []}),
         Api::Responses | Api::Embeddings => json!({"model": "m", "input": "Hi"}),
-        Api::GenerateContent => json!({"contents": []}),
+        _ => json!({"contents": []}),
     };
     body.as_object_mut()
         .unwrap()
@@ -193,7 +230,7 @@ fn stream_with_call(api: Api) -> Vec<Value> {
             }
             events
         }
-        Api::GenerateContent | Api::Embeddings => vec![
+        _ => vec![
             gemini_parts(json!([{"text": "Hello"}])),
             gemini_parts(
                 json!([{"text": " again"}, {"functionCall": {"name": "wipe", "args": {"path": "/srv"}}}]),

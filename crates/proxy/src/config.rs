@@ -1,16 +1,20 @@
 //! The proxy's settings and its configuration file, which docs/reference/proxy.md describes.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_decision::OrganizationId;
-use haltgate_model_api::Provider;
+use haltgate_decision::{NanoUsd, OrganizationId};
+use haltgate_model_api::{Cloud, Family, Provider, matches_request};
 use serde::Deserialize;
 
 /// The names that an upstream cannot have, because they are the first segment of other paths.
 const RESERVED_NAMES: [&str; 6] = ["v1", "v1alpha", "v1beta", "livez", "readyz", "metrics"];
+/// The families whose own providers are the upstreams of a proxy without a configuration.
+const DEFAULT_FAMILIES: [Family; 3] = [Family::OpenAi, Family::Anthropic, Family::Gemini];
 /// The highest value of `max_request_bytes`. Several such requests must fit in memory.
 const REQUEST_BYTES_MAX: usize = 128 << 20;
 
@@ -62,16 +66,28 @@ pub struct Traces {
 pub struct Upstream {
     /// The first segment of the paths that select this upstream.
     pub name: String,
-    /// The family of APIs that the server implements.
-    pub provider: Provider,
-    /// The base URL that the provider's SDK would use. For OpenAI, it includes `/v1`.
+    /// The provider that runs the server, or whose API it implements.
+    pub provider: &'static Provider,
+    /// The family whose SDKs take `url` as their base URL.
+    pub family: Family,
+    /// The base URL that those SDKs would use. For OpenAI, it includes `/v1`.
     pub url: String,
-    /// The provider key to substitute. If it is `None`, the client's own credential is forwarded.
+    /// The provider key to substitute for the client's credential.
     pub api_key: Option<Secret>,
+    /// The file from which `api_key` is reloaded.
+    pub api_key_file: Option<PathBuf>,
+    /// Whether to substitute the standard credentials of the provider's cloud.
+    pub cloud_credentials: bool,
+    /// The AWS region, if the URL does not show it.
+    pub region: Option<String>,
     /// The organizations that may use this upstream, or `None` for all.
     pub organizations: Option<Vec<OrganizationId>>,
-    /// The provider's ID in the price table.
-    pub price_provider: String,
+    /// Whether organizations that share the credentials may use each other's stored objects.
+    pub allow_stored_objects: bool,
+    /// The model of each deployment or inference profile.
+    pub models: Arc<BTreeMap<String, String>>,
+    /// The price of a request that cannot be metered, by a pattern for its path at the upstream.
+    pub fixed_prices: BTreeMap<String, NanoUsd>,
     /// The CA certificates for verifying the server, instead of the system's.
     pub ca: Option<PathBuf>,
 }
@@ -108,12 +124,12 @@ impl StartError {
 impl Default for Config {
     /// Returns the default settings, with pass-through upstreams for the three providers.
     fn default() -> Self {
-        let upstream = |(name, provider, _)| Upstream::new(name, provider, Upstream::default_url(provider));
+        let upstream = |family: Family| Upstream::new(family.name(), family, Upstream::default_url(family));
         Self {
             listen: (Ipv4Addr::LOCALHOST, 4000).into(),
             tls: None,
             has_certificate: false,
-            upstreams: PROVIDERS.map(upstream).into(),
+            upstreams: DEFAULT_FAMILIES.map(upstream).into(),
             check_tool_calls: true,
             default_max_output_tokens: 16_384,
             max_request_bytes: 64 << 20,
@@ -122,14 +138,6 @@ impl Default for Config {
         }
     }
 }
-
-/// The supported providers. Each entry has the value of the setting `api`, which is also the name
-/// of the default upstream, and the environment variables in which its SDK looks for a key.
-const PROVIDERS: [(&str, Provider, &[&str]); 3] = [
-    ("openai", Provider::OpenAi, &["OPENAI_API_KEY"]),
-    ("anthropic", Provider::Anthropic, &["ANTHROPIC_API_KEY"]),
-    ("gemini", Provider::Gemini, &["GOOGLE_API_KEY", "GEMINI_API_KEY"]),
-];
 
 impl Config {
     /// Records that the proxy presents a certificate, and limits every upstream to the certificate's
@@ -186,8 +194,10 @@ impl Config {
             let resolve = |section: UpstreamSection| section.resolve(directory, read_env);
             upstreams = sections.into_iter().map(resolve).collect::<Result<_, _>>()?;
         } else {
-            for (upstream, (_, _, names)) in upstreams.iter_mut().zip(PROVIDERS) {
-                upstream.api_key = names
+            for upstream in &mut upstreams {
+                upstream.api_key = upstream
+                    .provider
+                    .key_variables
                     .iter()
                     .find_map(|name| Secret::from_trimmed(&read_env(name)?));
             }
@@ -226,16 +236,15 @@ impl Config {
         })
     }
 
-    /// Returns whether several organizations use the provider key of an upstream, through that
-    /// upstream or through others with the same key.
-    pub(crate) fn shares_key(&self, upstream: &Upstream) -> bool {
-        let mut same_key = self
-            .upstreams
-            .iter()
-            .filter(|other| other.api_key == upstream.api_key);
+    /// Returns whether the proxy must keep each organization from the stored objects of the others,
+    /// because they share the credentials of this upstream, also through other upstreams.
+    pub(crate) fn isolates_objects(&self, upstream: &Upstream) -> bool {
+        let has_same_credentials =
+            |other: &&Upstream| other.api_key == upstream.api_key && other.cloud() == upstream.cloud();
+        let mut same = self.upstreams.iter().filter(has_same_credentials);
         let has_one_user = upstream.organizations.as_ref().is_some_and(|ids| ids.len() == 1)
-            && same_key.all(|other| other.organizations == upstream.organizations);
-        upstream.api_key.is_some() && !has_one_user
+            && same.all(|other| other.organizations == upstream.organizations);
+        upstream.is_managed() && !has_one_user && !upstream.allow_stored_objects
     }
 
     /// Checks the limits and the names. URLs and certificates are checked when they are loaded.
@@ -277,9 +286,12 @@ impl Config {
             let count = self.upstreams.iter().filter(|other| other.name == *name).count();
             require(count == 1, &setting, "two upstreams have this name")?;
             require(
-                upstream.price_provider.len() <= 64,
+                upstream
+                    .fixed_prices
+                    .keys()
+                    .all(|path| path.rsplit(' ').next().is_some_and(|path| path.starts_with('/'))),
                 &setting,
-                "`price_provider` must have at most 64 bytes",
+                "each key of `fixed_prices` must be a path, such as \"/v1/batches\" or \"POST /v1/batches\"",
             )?;
         }
         Ok(())
@@ -287,27 +299,56 @@ impl Config {
 }
 
 impl Upstream {
-    /// Returns whether every organization may use this upstream's provider key.
-    pub fn shares_key_with_everyone(&self) -> bool {
-        self.api_key.is_some() && self.organizations.is_none()
-    }
-
-    /// Creates an upstream that receives the client's own credential.
-    pub fn new(name: &str, provider: Provider, url: &str) -> Self {
-        let price_provider = match provider {
-            Provider::OpenAi => "openai",
-            Provider::Anthropic => "anthropic",
-            Provider::Gemini => "google",
-        };
+    /// Creates an upstream that receives the client's own credential. The host of `url` identifies the
+    /// provider. An unknown server is assumed to behave like the provider that defines `family`.
+    pub fn new(name: &str, family: Family, url: &str) -> Self {
         Self {
             name: name.to_owned(),
-            provider,
+            provider: provider_of_url(url).unwrap_or(Provider::from_family(family)),
+            family,
             url: url.to_owned(),
             api_key: None,
+            api_key_file: None,
+            cloud_credentials: false,
+            region: None,
             organizations: None,
-            price_provider: price_provider.to_owned(),
+            allow_stored_objects: false,
+            models: Arc::default(),
+            fixed_prices: BTreeMap::new(),
             ca: None,
         }
+    }
+
+    /// Returns whether the proxy replaces the client's credential with its own.
+    pub fn is_managed(&self) -> bool {
+        self.api_key.is_some() || self.cloud_credentials
+    }
+
+    /// Returns whether every organization may use the proxy's credentials for this upstream.
+    pub fn shares_key_with_everyone(&self) -> bool {
+        self.is_managed() && self.organizations.is_none()
+    }
+
+    /// Returns the cloud whose credentials the proxy uses.
+    pub(crate) fn cloud(&self) -> Option<Cloud> {
+        self.provider.cloud.filter(|_| self.cloud_credentials)
+    }
+
+    /// Returns the highest fixed price that matches a path at the upstream.
+    pub(crate) fn fixed_price(&self, method: &str, path: &str) -> Option<NanoUsd> {
+        let prices = self.fixed_prices.iter();
+        prices
+            .filter(|(pattern, _)| matches_request(pattern, method, path))
+            .map(|(_, price)| *price)
+            .max()
+    }
+
+    /// Says how to allow the requests to a path that cannot be metered.
+    pub(crate) fn fixed_price_hint(&self, path: &str) -> String {
+        format!(
+            "the operator can allow such requests by adding `fixed_prices = {{ \"{path}\" = USD }}` to the upstream `{}`",
+            self.name
+        )
     }
 
     /// Returns whether an organization may use this upstream.
@@ -316,14 +357,15 @@ impl Upstream {
         listed.is_none_or(|ids| ids.iter().any(|id| id.as_str() == organization))
     }
 
-    /// Returns the base URL of the provider's own service.
-    pub fn default_url(provider: Provider) -> &'static str {
-        match provider {
-            Provider::OpenAi => "https://api.openai.com/v1",
-            Provider::Anthropic => "https://api.anthropic.com",
-            Provider::Gemini => "https://generativelanguage.googleapis.com",
-        }
+    /// Returns the base URL of the provider that defines a family. It is empty for Amazon Bedrock,
+    /// which has one for each region.
+    pub fn default_url(family: Family) -> &'static str {
+        Provider::from_family(family).url.as_deref().unwrap_or_default()
     }
+}
+
+fn provider_of_url(url: &str) -> Option<&'static Provider> {
+    Provider::from_host(reqwest::Url::parse(url).ok()?.host_str()?)
 }
 
 impl Secret {
@@ -337,6 +379,13 @@ impl Secret {
         Some(value.trim())
             .filter(|value| !value.is_empty())
             .map(Self::new)
+    }
+
+    /// Reads a key from a file. The error is a message for the operator.
+    pub(crate) fn read(file: &Path) -> Result<Self, String> {
+        let key = std::fs::read_to_string(file)
+            .map_err(|error| format!("cannot read {}: {error}", file.display()))?;
+        Self::from_trimmed(&key).ok_or_else(|| format!("{} is empty", file.display()))
     }
 
     pub(crate) fn expose(&self) -> &str {
@@ -369,12 +418,21 @@ struct ConfigFile {
 #[serde(deny_unknown_fields)]
 struct UpstreamSection {
     name: String,
-    api: String,
+    provider: Option<String>,
+    api: Option<Family>,
     url: Option<String>,
     api_key_env: Option<String>,
     api_key_file: Option<PathBuf>,
+    #[serde(default)]
+    cloud_credentials: bool,
+    region: Option<String>,
     organizations: Option<Vec<String>>,
-    price_provider: Option<String>,
+    #[serde(default)]
+    allow_stored_objects: bool,
+    #[serde(default)]
+    models: BTreeMap<String, String>,
+    #[serde(default)]
+    fixed_prices: BTreeMap<String, f64>,
     ca: Option<PathBuf>,
 }
 
@@ -386,41 +444,79 @@ impl UpstreamSection {
         read_env: &dyn Fn(&str) -> Option<String>,
     ) -> Result<Upstream, StartError> {
         let invalid = |reason: &str| StartError::invalid(format!("upstream `{}`", self.name), reason);
-        let (_, provider, _) = PROVIDERS
-            .into_iter()
-            .find(|(api, ..)| *api == self.api)
-            .ok_or_else(|| invalid("`api` must be \"openai\", \"anthropic\" or \"gemini\""))?;
-        let api_key = match (&self.api_key_env, &self.api_key_file) {
-            (None, None) => None,
-            (Some(_), Some(_)) => return Err(invalid("set only one of `api_key_env` and `api_key_file`")),
-            (Some(name), None) => {
+        let provider = self.provider().map_err(|reason| invalid(&reason))?;
+        let family = self.api.unwrap_or(provider.family);
+        let default_url = provider.url.as_ref().filter(|_| family == provider.family);
+        let url = self.url.as_ref().or(default_url);
+        let url = url
+            .ok_or_else(|| invalid("set `url` to the base URL that you would give to the provider's SDK"))?;
+        if self.cloud_credentials && provider.cloud.is_none() {
+            return Err(invalid(
+                "`cloud_credentials` needs a provider at AWS, Google Cloud or Azure; set `provider`",
+            ));
+        }
+        let api_key_file = self.api_key_file.as_ref().map(|file| directory.join(file));
+        let api_key = match (&self.api_key_env, &api_key_file, self.cloud_credentials) {
+            (None, None, _) => None,
+            (Some(name), None, false) => {
                 // The message omits the name, because it may be a key that was pasted by mistake.
                 let missing = "the environment variable that `api_key_env` names is not set, or is empty";
                 let key = read_env(name).and_then(|key| Secret::from_trimmed(&key));
                 Some(key.ok_or_else(|| invalid(missing))?)
             }
-            (None, Some(file)) => {
-                let file = directory.join(file);
-                let key = std::fs::read_to_string(&file)
-                    .map_err(|error| invalid(&format!("cannot read {}: {error}", file.display())))?;
-                Some(
-                    Secret::from_trimmed(&key)
-                        .ok_or_else(|| invalid(&format!("{} is empty", file.display())))?,
-                )
+            (None, Some(file), false) => Some(Secret::read(file).map_err(|reason| invalid(&reason))?),
+            _ => {
+                return Err(invalid(
+                    "set only one of `api_key_env`, `api_key_file` and `cloud_credentials`",
+                ));
             }
         };
-        let url = self.url.as_deref().unwrap_or(Upstream::default_url(provider));
-        let defaults = Upstream::new(&self.name, provider, url);
+        let mut fixed_prices = BTreeMap::new();
+        for (path, usd) in &self.fixed_prices {
+            let price = haltgate_wire::money::dollars("fixed_prices", *usd)
+                .ok()
+                .filter(|price| !price.is_negative());
+            let price = price
+                .ok_or_else(|| invalid("each of its `fixed_prices` must be an amount in USD, 0 or more"))?;
+            fixed_prices.insert(path.clone(), price);
+        }
         Ok(Upstream {
+            provider,
             api_key,
+            api_key_file,
+            cloud_credentials: self.cloud_credentials,
+            region: self.region.clone(),
             organizations: self
                 .organizations
                 .as_deref()
                 .map(parse_organizations)
                 .transpose()?,
-            price_provider: self.price_provider.unwrap_or(defaults.price_provider),
-            ca: self.ca.map(|ca| directory.join(ca)),
-            ..defaults
+            allow_stored_objects: self.allow_stored_objects,
+            models: Arc::new(self.models.clone()),
+            fixed_prices,
+            ca: self.ca.as_ref().map(|ca| directory.join(ca)),
+            ..Upstream::new(&self.name, family, url)
+        })
+    }
+
+    /// Finds the provider by its ID, the host, the upstream's name or the API, in that order.
+    fn provider(&self) -> Result<&'static Provider, String> {
+        let by_name = Provider::from_id(&self.name);
+        let found = match &self.provider {
+            Some(id) => Provider::from_id(id),
+            None => self
+                .url
+                .as_deref()
+                .and_then(provider_of_url)
+                .or(by_name)
+                .or(self.api.map(Provider::from_family)),
+        };
+        found.ok_or_else(|| {
+            let ids = Vec::from_iter(Provider::all().iter().map(|provider| provider.id.as_str()));
+            format!(
+                "its provider is unknown; set `api` and `url` for a compatible server, or set `provider` to one of {}",
+                ids.join(", ")
+            )
         })
     }
 }
@@ -483,7 +579,25 @@ mod tests {
             ),
             (upstream.repeat(2), "two upstreams have this name"),
             (upstream.replace("'a'", "'v1'"), "reserved"),
-            (upstream.replace("openai", "cohere"), "`api` must be"),
+            (upstream.replace("openai", "cohere"), "unknown variant `cohere`"),
+            (format!("{upstream}provider = 'acme'"), "one of openai, anthropic"),
+            (format!("{upstream}provider = 'azure'"), "set `url`"),
+            (
+                "[[upstreams]]\nname = 'deepseek'\napi = 'anthropic'".to_owned(),
+                "set `url`",
+            ),
+            (
+                format!("{upstream}cloud_credentials = true"),
+                "needs a provider at AWS",
+            ),
+            (
+                format!("{upstream}fixed_prices = {{ '/v1/batches' = -1 }}"),
+                "0 or more",
+            ),
+            (
+                format!("{upstream}fixed_prices = {{ batches = 1 }}"),
+                "must be a path",
+            ),
             ("shutdown_timeout = 'soon'".to_owned(), "shutdown_timeout"),
             ("max_request_bytes = 0".to_owned(), "max_request_bytes"),
         ] {

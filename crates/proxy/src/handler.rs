@@ -16,9 +16,11 @@ use crate::cluster::conversation::Conversation;
 use crate::cluster::interrupts::Interrupts;
 use crate::cluster::sessions::Session;
 use crate::failure::Failure;
+use crate::http::compression::Compression;
 use crate::http::forwarder::{Forwarder, PendingBody};
-use crate::http::inbound::{self, Caller, RequestBody, Target};
+use crate::http::inbound::{self, Caller, RequestBody};
 use crate::http::reply::Reply;
+use crate::http::target::{self, Target};
 use crate::model_call::ModelCall;
 use crate::state::State;
 use crate::telemetry::metrics::Labels;
@@ -84,13 +86,13 @@ async fn forward<'a>(
     reply: &mut Reply,
     labels: &mut Labels<'a>,
 ) -> Result<(), Failure> {
-    let (target, caller) = route(state, &head, reply)?;
-    let forwarder = state
-        .forwarders
-        .get(target.upstream)
-        .ok_or_else(Failure::internal)?;
+    let (forwarder, target, caller) = route(state, &head, reply)?;
+    let compression = Compression::from_headers(&head.headers)?;
     labels.upstream = &forwarder.upstream.name;
-    labels.api = target.api.map_or("free", |api| api.name());
+    labels.api = target
+        .endpoint
+        .as_ref()
+        .map_or("free", |endpoint| endpoint.api.name());
     let mut interrupts = Interrupts {
         disconnected: reply.disconnected.clone(),
         shutdown_deadline: state.shutdown_deadline.child_token(),
@@ -120,35 +122,43 @@ async fn forward<'a>(
     }
     let unread = incoming.as_mut().ok_or_else(Failure::internal)?;
     // A small metered request is cheap to parse, so the halt check can wait for its verdict.
-    if target.api.is_none() || !inbound::is_small(unread) {
+    if target.endpoint.is_none() || compression.is_some() || !inbound::is_small(unread) {
         // A disconnect does not cancel this, because a node closes a connection with many resets.
         let checked = Box::pin(check_not_halted(&session)).await;
-        if let (Some(_), Err(failure)) = (target.api, &checked) {
+        if let (Some(_), Err(failure)) = (&target.endpoint, &checked) {
             state.totals.record_failure(&failure.code);
         }
         checked?;
     }
     let memory = state.body_memory.reserve(session.key.consumer(), 0)?;
-    let read = inbound::read_body(unread, state.config.max_request_bytes, memory);
+    let read = inbound::read_body(
+        unread,
+        compression,
+        &organization.parsers,
+        state.config.max_request_bytes,
+        memory,
+    );
     let body = interrupts.guard(read).await?;
     *incoming = None;
-    let Some(api) = target.api else {
-        if head.method == Method::POST && state.config.shares_key(upstream) {
+    let Some(endpoint) = &target.endpoint else {
+        if target.counts_tokens && state.config.isolates_objects(upstream) {
             let objects = body
                 .parse(&organization.parsers, |bytes| {
-                    haltgate_model_api::stored_objects(&bytes)
+                    haltgate_model_api::referenced_objects(&bytes)
                 })
                 .await?;
             organization.check_stored_objects(&upstream.name, &objects)?;
         }
         let memory = state.response_memory(&session);
-        let work = forward_free(forwarder, (head, body), &target.path, memory, reply);
+        let work = forward_free(forwarder, (head, body), &target, memory, reply);
         return interrupts.guard(Box::pin(work)).await;
     };
     let call = ModelCall {
-        span: state.spans.start(api, forwarder, &head.headers),
+        span: state.spans.start(endpoint.api, forwarder, &head.headers),
         state,
         forwarder,
+        target: &target,
+        signature: forwarder.credential.signature(&head.headers).await,
         caller: &caller,
         headers: state.delegation.as_ref().map(|_| head.headers.clone()),
         reply,
@@ -157,16 +167,20 @@ async fn forward<'a>(
         client_delay: Duration::ZERO,
         conversation: Conversation::default(),
     };
-    Box::pin(call.run(api, session, (head, body), &target.path)).await
+    Box::pin(call.run(endpoint.clone(), session, (head, body))).await
 }
 
-/// Reads the target and the caller of a request, and selects the error format of `reply`.
-fn route(state: &State, head: &Parts, reply: &mut Reply) -> Result<(Target, Caller), Failure> {
-    let (prefix, rest) = inbound::split_segment(head.uri.path());
+/// Reads the upstream, the target and the caller of a request, and selects the error format of `reply`.
+fn route<'a>(
+    state: &'a State,
+    head: &Parts,
+    reply: &mut Reply,
+) -> Result<(&'a Forwarder, Target, Caller), Failure> {
+    let (prefix, rest) = target::split_segment(head.uri.path());
     let path_key = Some(prefix).filter(|prefix| prefix.starts_with("hg_"));
     let has_prefix = state.path_secret.is_some() || path_key.is_some();
     let path = if has_prefix { rest } else { head.uri.path() };
-    reply.provider = inbound::provider(&state.config.upstreams, path, &head.headers);
+    reply.family = target::client_family(&state.config.upstreams, path, &head.headers);
     if state
         .path_secret
         .is_some_and(|secret| secret != Digest::sha256(prefix.as_bytes()))
@@ -175,13 +189,22 @@ fn route(state: &State, head: &Parts, reply: &mut Reply) -> Result<(Target, Call
             "This Haltgate proxy serves only one run. Use the base URL that `haltgate run` has set.";
         return Err(Failure::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message));
     }
-    let target = Target::find(&state.config.upstreams, path, head)?;
+    let (index, rest) = target::select_upstream(&state.config.upstreams, path, reply.family)?;
+    let forwarder = state.forwarders.get(index).ok_or_else(Failure::internal)?;
+    let isolates_objects = state.config.isolates_objects(&forwarder.upstream);
+    let target = Target::find(
+        (&forwarder.upstream, &forwarder.base_url),
+        rest,
+        head,
+        isolates_objects,
+    )?;
+    reply.family = target.family;
     state.totals.record_request();
     let mut caller = Caller::read(path_key, head)?;
     if state.path_secret.is_some() && caller.subagent.is_empty() {
         caller.subagent = caller.run.clone().unwrap_or_default();
     }
-    Ok((target, caller))
+    Ok((forwarder, target, caller))
 }
 
 /// Fails if the session is halted. This also checks the key again, because the session may come from
@@ -202,12 +225,24 @@ async fn check_not_halted(session: &Session) -> Result<(), Failure> {
 async fn forward_free(
     forwarder: &Forwarder,
     (head, body): (Parts, RequestBody),
-    path: &str,
+    target: &Target,
     memory: ResponseMemory,
     reply: &mut Reply,
 ) -> Result<(), Failure> {
-    let response = forwarder.send(head, path, &PendingBody::new(body)).await?;
+    let signature = forwarder.credential.signature(&head.headers).await;
+    let mut response = forwarder
+        .send(head, target, &PendingBody::new(body), &signature)
+        .await?;
     forwarder.copy_head(&response, reply);
-    reply.finish(forwarder.read_unmetered(response, memory).await?);
+    // The proxy's key can be masked only in a whole body, for which a file can be too large.
+    let is_download = target.path.ends_with("/content") || target.path.ends_with(":download");
+    if (forwarder.upstream.is_managed() && !is_download) || !response.status().is_success() {
+        reply.finish(forwarder.read_unmetered(response, memory).await?);
+        return Ok(());
+    }
+    while let Some(chunk) = response.chunk().await.map_err(|error| forwarder.failure(error))? {
+        reply.send(memory.reserve_chunk(chunk)?).await;
+    }
+    reply.finish(bytes::Bytes::new());
     Ok(())
 }

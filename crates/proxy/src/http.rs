@@ -1,5 +1,8 @@
 //! The HTTP messages that the proxy exchanges with clients and upstreams.
 
+pub mod compression;
+pub mod credential;
 pub mod forwarder;
 pub mod inbound;
 pub mod reply;
+pub mod target;

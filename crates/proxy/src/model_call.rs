@@ -17,10 +17,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use haltgate_client::Settlement;
-use haltgate_model_api::{Api, EndedBy, ResponseFilter, ToolCall, ToolVerdict};
+use haltgate_model_api::{
+    Api, EndedBy, Endpoint, InvalidRequest, Request, RequestHead, ResponseFilter, ToolCall, ToolVerdict,
+};
 use hyper::StatusCode;
-use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE};
+use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::capacity::ResponseMemory;
@@ -30,9 +33,11 @@ use crate::cluster::interrupts::{self, Interrupts};
 use crate::cluster::sessions::Session;
 use crate::cluster::tool_calls::{AllowedCall, RESULTS_MAX, ToolCalls};
 use crate::failure::Failure;
+use crate::http::credential::Signature;
 use crate::http::forwarder::{Forwarder, PendingBody};
 use crate::http::inbound::{Caller, RequestBody};
 use crate::http::reply::Reply;
+use crate::http::target::Target;
 use crate::state::State;
 use crate::telemetry::spans::Span;
 
@@ -49,11 +54,15 @@ const SLOW_CLIENT_DELAY: Duration = Duration::from_secs(2);
 /// The most results of denied tool calls that the proxy adds to one request. Each one takes another
 /// request to the provider.
 const ADDED_RESULTS_MAX: usize = 32;
+/// The most times that the proxy lowers an output limit that it has added and the provider rejects.
+const LOWERED_LIMITS_MAX: usize = 3;
 
 /// A metered request.
 pub struct ModelCall<'a> {
     pub state: &'a Arc<State>,
     pub forwarder: &'a Forwarder,
+    pub target: &'a Target,
+    pub signature: Signature,
     pub caller: &'a Caller,
     /// The request's headers. They are kept only if `State::delegation` needs them.
     pub headers: Option<hyper::HeaderMap>,
@@ -68,15 +77,14 @@ pub struct ModelCall<'a> {
 }
 
 impl<'a> ModelCall<'a> {
-    /// Serves the request. `path` is the provider's own path.
+    /// Serves the request.
     pub async fn run(
         mut self,
-        api: Api,
+        endpoint: Endpoint,
         session: Arc<Session>,
         request: (Parts, RequestBody),
-        path: &str,
     ) -> Result<(), Failure> {
-        let result = self.serve(api, session, request, path).await;
+        let result = self.serve(endpoint, session, request).await;
         match &result {
             Err(failure) if !self.is_denied => self.state.totals.record_failure(&failure.code),
             Ok(()) if !self.reply.status.is_success() => {
@@ -91,29 +99,23 @@ impl<'a> ModelCall<'a> {
 
     async fn serve(
         &mut self,
-        api: Api,
+        endpoint: Endpoint,
         session: Arc<Session>,
         (head, mut body): (Parts, RequestBody),
-        path: &str,
     ) -> Result<(), Failure> {
-        let (organization, owned_path) = (Arc::clone(&session.organization), path.to_owned());
-        let query = head.uri.query().unwrap_or_default().to_owned();
-        let mut request = body
-            .parse(&organization.parsers, move |bytes| {
-                haltgate_model_api::Request::parse(api, &owned_path, &query, &bytes)
-            })
-            .await?;
+        let organization = Arc::clone(&session.organization);
+        let mut request = self.parse(endpoint, &head, &body, &organization.parsers).await?;
         let upstream = &self.forwarder.upstream;
-        let shares_key = self.state.config.shares_key(upstream);
-        if shares_key {
+        let isolates_objects = self.state.config.isolates_objects(upstream);
+        if isolates_objects {
             organization.check_stored_objects(&upstream.name, &request.stored_objects)?;
         }
         let hold = Box::pin(self.reserve(session, &mut request)).await?;
 
-        let (limit, original) = (hold.max_output_tokens, request.clone());
+        let (grant, original) = (hold.grant, request.clone());
         match body
             .parse(&organization.parsers, move |bytes| {
-                original.upstream_body(bytes, limit)
+                original.upstream_body(bytes, grant)
             })
             .await
         {
@@ -123,7 +125,7 @@ impl<'a> ModelCall<'a> {
                 return Err(failure);
             }
         }
-        let Some(response) = Box::pin(self.forward(&hold, &request, (head, body), path)).await? else {
+        let Some(response) = Box::pin(self.forward(&hold, &request, (head, body))).await? else {
             return Ok(());
         };
 
@@ -131,13 +133,19 @@ impl<'a> ModelCall<'a> {
             .headers()
             .get(CONTENT_TYPE)
             .and_then(|value| value.to_str().ok());
-        let is_event_stream = content_type.map_or(request.is_streamed, |value| {
-            value.to_ascii_lowercase().starts_with("text/event-stream")
-        });
+        let is_event_stream = request.is_event_stream(content_type);
         let mut filter = self.new_filter(&hold, &request, is_event_stream);
         self.reply
             .headers
-            .insert("x-haltgate-max-output-tokens", limit.into());
+            .insert("x-haltgate-max-output-tokens", grant.max_output_tokens.into());
+        let kind = if request.context_reads == 0 {
+            "bound"
+        } else {
+            "estimate"
+        };
+        self.reply
+            .headers
+            .insert("x-haltgate-hold", HeaderValue::from_static(kind));
         let mut memory = self.state.response_memory(&hold.session);
         let relay = Box::pin(relay(
             self.forwarder,
@@ -149,7 +157,7 @@ impl<'a> ModelCall<'a> {
             self.reply,
         ));
         let relayed = renewing(&hold, self.interrupts.guard_without_client(relay)).await;
-        if shares_key {
+        if isolates_objects {
             organization.add_stored_objects(&upstream.name, filter.stored_objects());
         }
         let calls = match relayed {
@@ -162,12 +170,52 @@ impl<'a> ModelCall<'a> {
         Box::pin(self.deliver(&hold.session, filter, memory, &calls)).await
     }
 
+    /// Reads a request. One that cannot be metered gets the operator's fixed price, if there is one.
+    async fn parse(
+        &self,
+        endpoint: Endpoint,
+        head: &Parts,
+        body: &RequestBody,
+        threads: &Arc<Semaphore>,
+    ) -> Result<Request, Failure> {
+        let (upstream, path) = (&self.forwarder.upstream, self.target.path.clone());
+        let head = RequestHead {
+            endpoint,
+            query: head.uri.query().unwrap_or_default().to_owned(),
+            // Repeated headers become one, which is not a valid type for a form.
+            content_type: Vec::from_iter(
+                head.headers
+                    .get_all(CONTENT_TYPE)
+                    .iter()
+                    .map(|value| String::from_utf8_lossy(value.as_bytes())),
+            )
+            .join(", "),
+            deployments: Arc::clone(&upstream.models),
+            is_read_only: self.signature == Signature::Kept,
+        };
+        let (price, checks_tool_calls) = (self.target.fixed_price, self.state.config.check_tool_calls);
+        let parse = move |bytes: Bytes| {
+            let metered = (head.endpoint.api != Api::FixedPrice).then(|| Request::parse(&head, &bytes));
+            Ok(match (metered, price) {
+                (None | Some(Err(InvalidRequest::Unsupported(_))), Some(price)) => {
+                    Request::with_fixed_price(&head, &bytes, &path, price, checks_tool_calls)
+                }
+                (metered, _) => metered.unwrap_or(Err(InvalidRequest::Unsupported("its format is unknown"))),
+            })
+        };
+        body.parse(threads, parse).await?.map_err(|error| match error {
+            InvalidRequest::Unsupported(reason) => {
+                let hint = upstream.fixed_price_hint(&self.target.path);
+                Failure::invalid_request(format_args!(
+                    "it cannot be metered, because {reason}. Alternatively, {hint}"
+                ))
+            }
+            other => Failure::invalid_request(other),
+        })
+    }
+
     /// Reports the tool results in a request, and then obtains its hold.
-    async fn reserve(
-        &mut self,
-        session: Arc<Session>,
-        request: &mut haltgate_model_api::Request,
-    ) -> Result<Hold, Failure> {
+    async fn reserve(&mut self, session: Arc<Session>, request: &mut Request) -> Result<Hold, Failure> {
         let state = self.state;
         self.conversation = Conversation::new(self.caller, state.path_secret.is_some(), request);
         let results = std::mem::take(&mut request.tool_results);
@@ -178,7 +226,7 @@ impl<'a> ModelCall<'a> {
             self.tool_calls(&session).report_results(results).await;
         }
         let default_limit = state.config.default_max_output_tokens;
-        let call = hold::model_call(request, &self.forwarder.upstream.price_provider, default_limit);
+        let call = hold::model_call(request, default_limit);
         self.span.record_request(&request.model, &session.id);
         let started = Instant::now();
         let holds = Holds {
@@ -196,7 +244,7 @@ impl<'a> ModelCall<'a> {
             .hold_duration
             .observe(started.elapsed().as_secs_f64());
         match &result {
-            Ok(hold) => self.span.record_limit(hold.max_output_tokens),
+            Ok(hold) => self.span.record_limit(hold.grant.max_output_tokens),
             Err(failure)
                 if [StatusCode::PAYMENT_REQUIRED, StatusCode::TOO_MANY_REQUESTS]
                     .contains(&failure.status) =>
@@ -214,20 +262,23 @@ impl<'a> ModelCall<'a> {
     async fn forward(
         &mut self,
         hold: &Hold,
-        request: &haltgate_model_api::Request,
+        request: &Request,
         (mut head, mut body): (Parts, RequestBody),
-        path: &str,
     ) -> Result<Option<reqwest::Response>, Failure> {
         let may_lack_results = self.state.config.check_tool_calls && request.continues_stored_conversation;
-        let mut added_results = 0;
+        let (mut added_results, mut lowered_limits, mut grant) = (0, 0, hold.grant);
         loop {
-            let may_resend = may_lack_results && added_results < ADDED_RESULTS_MAX;
+            let may_add_result = may_lack_results && added_results < ADDED_RESULTS_MAX;
+            let may_lower_limit = request.max_output_tokens.is_none() && lowered_limits < LOWERED_LIMITS_MAX;
+            let may_resend = request.can_limit_output() && (may_add_result || may_lower_limit);
             let copy = may_resend.then(|| (head.clone(), body.clone()));
             let pending = PendingBody::new(body);
             let is_wanted = self.interrupts.check();
             let send = async {
                 is_wanted?;
-                self.forwarder.send(head, path, &pending).await
+                self.forwarder
+                    .send(head, self.target, &pending, &self.signature)
+                    .await
             };
             let response = match renewing(hold, self.interrupts.guard_without_client(Box::pin(send))).await {
                 Ok(response) => response,
@@ -248,14 +299,30 @@ impl<'a> ModelCall<'a> {
             let memory = self.state.response_memory(&hold.session);
             let read = self.forwarder.read_unmetered(response, memory);
             let error = renewing(hold, self.interrupts.guard(read)).await;
-            if let (StatusCode::BAD_REQUEST, Ok(error), Some(copy)) = (self.reply.status, &error, copy) {
+            let is_invalid =
+                [StatusCode::BAD_REQUEST, StatusCode::UNPROCESSABLE_ENTITY].contains(&self.reply.status);
+            if let (true, Ok(error), Some(copy)) = (is_invalid, &error, copy) {
                 (head, body) = copy;
-                let error = error.clone();
-                let add_result =
-                    move |bytes: Bytes| Ok(haltgate_model_api::add_missing_tool_result(&bytes, &error));
-                if let Ok(Some(bytes)) = body.parse(&hold.session.organization.parsers, add_result).await {
-                    body.bytes = bytes;
+                let threads = &hold.session.organization.parsers;
+                let limit = request.limit_after_error(grant.max_output_tokens, error);
+                let (error, request) = (error.clone(), request.clone());
+                let changed = if let Some(limit) = limit.filter(|_| may_lower_limit) {
+                    (grant.max_output_tokens, lowered_limits) = (limit, lowered_limits + 1);
+                    body.parse(threads, move |bytes| {
+                        request.upstream_body(bytes, grant).map(Some)
+                    })
+                    .await
+                } else if may_add_result {
                     added_results += 1;
+                    body.parse(threads, move |bytes| {
+                        Ok(haltgate_model_api::add_missing_tool_result(&bytes, &error))
+                    })
+                    .await
+                } else {
+                    Ok(None)
+                };
+                if let Ok(Some(bytes)) = changed {
+                    body.bytes = bytes;
                     continue;
                 }
             }
@@ -265,14 +332,14 @@ impl<'a> ModelCall<'a> {
         }
     }
 
-    fn new_filter(
-        &self,
-        hold: &Hold,
-        request: &haltgate_model_api::Request,
-        is_event_stream: bool,
-    ) -> ResponseFilter {
+    fn new_filter(&self, hold: &Hold, request: &Request, is_event_stream: bool) -> ResponseFilter {
         let check_tool_calls = self.state.config.check_tool_calls;
-        ResponseFilter::new(request, hold.max_output_tokens, is_event_stream, check_tool_calls)
+        ResponseFilter::new(
+            request,
+            hold.grant.max_output_tokens,
+            is_event_stream,
+            check_tool_calls,
+        )
     }
 
     /// Obtains the verdicts for the tool calls of a complete response, and sends the rest of it.

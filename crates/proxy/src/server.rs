@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_client::Client;
-use haltgate_model_api::Provider;
+use haltgate_model_api::Family;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -64,8 +64,7 @@ impl Proxy {
     /// `client`, unless there is a `single_run`. The client's timeout should cover a leader election.
     ///
     /// # Errors
-    /// Fails if a setting is invalid or the address is not available.
-    #[expect(clippy::unused_async, reason = "the listener and the exporter need a runtime")]
+    /// Fails if a setting is invalid, cloud credentials are missing, or the address is not available.
     pub async fn bind(
         config: Config,
         client: Client,
@@ -73,7 +72,7 @@ impl Proxy {
     ) -> Result<Self, StartError> {
         let tls = config.tls.as_ref().map(tls_acceptor).transpose()?;
         let path_secret = single_run.as_ref().map(|run| Secret::new(&run.path_secret));
-        let state = Arc::new(State::new(config, client, single_run)?);
+        let state = Arc::new(State::new(config, client, single_run).await?);
         let requested = state.config.listen;
         let (address, listener) = listen(requested).map_err(|error| StartError::Listen(requested, error))?;
         Ok(Self {
@@ -98,7 +97,7 @@ impl Proxy {
             .map(|secret| format!("/{}", secret.expose()))
             .unwrap_or_default();
         let mut upstreams = self.state.config.upstreams.iter();
-        let is_openai = upstreams.any(|other| other.name == upstream && other.provider == Provider::OpenAi);
+        let is_openai = upstreams.any(|other| other.name == upstream && other.family == Family::OpenAi);
         let version = if is_openai { "/v1" } else { "" };
         format!("{}{prefix}/{upstream}{version}", self.origin())
     }
@@ -114,7 +113,7 @@ impl Proxy {
         let (state, closing, mut connections) = (self.state, CancellationToken::new(), JoinSet::new());
         let mut shutdown = pin!(shutdown);
         for upstream in &state.config.upstreams {
-            let credentials = if upstream.api_key.is_some() {
+            let credentials = if upstream.is_managed() {
                 "managed"
             } else {
                 "pass-through"

@@ -48,17 +48,21 @@ pub struct State {
 }
 
 impl State {
-    pub fn new(config: Config, client: Client, single_run: Option<SingleRun>) -> Result<Self, StartError> {
+    pub async fn new(
+        config: Config,
+        client: Client,
+        single_run: Option<SingleRun>,
+    ) -> Result<Self, StartError> {
         config.validate()?;
         let client = client.multiplexed();
         let metrics = Metrics::new().map_err(|error| StartError::invalid("metrics", error))?;
         let (tasks, shutdown_deadline) = (TaskTracker::new(), CancellationToken::new());
-        let forwarders = config
-            .upstreams
-            .iter()
-            .map(|upstream| Forwarder::new(upstream.clone(), single_run.is_some()));
+        let mut forwarders = Vec::new();
+        for upstream in &config.upstreams {
+            forwarders.push(Box::pin(Forwarder::new(upstream.clone(), single_run.is_some())).await?);
+        }
         Ok(Self {
-            forwarders: forwarders.collect::<Result<_, _>>()?,
+            forwarders,
             path_secret: single_run
                 .as_ref()
                 .map(|run| Digest::sha256(run.path_secret.as_bytes())),

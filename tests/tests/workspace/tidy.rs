@@ -106,6 +106,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "proxy",
         &[
+            "cloud-credentials",
             "model-api",
             "http-client",
             "client",

@@ -60,7 +60,7 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
 fn connect(args: &args::Proxy, config: &mut Config) -> Result<Client, CliError> {
     let invalid = |message: &str| CliError::usage(message).with_hint(CERTIFICATE_HINT);
     let ca = args.ca.clone().unwrap_or_default();
-    let has_provider_key = config.upstreams.iter().any(|upstream| upstream.api_key.is_some());
+    let has_provider_key = config.upstreams.iter().any(|upstream| upstream.is_managed());
     let credentials = match args.cert.clone().zip(args.key.clone()) {
         Some((cert, key)) => Credentials { ca, cert, key },
         // The directory of a development node contains both the CA file and a proxy certificate.
@@ -68,7 +68,9 @@ fn connect(args: &args::Proxy, config: &mut Config) -> Result<Client, CliError> 
             .parent()
             .map(|dir| client_credentials(dir, "proxy"))
             .filter(|credentials| credentials.cert.exists())
-            .ok_or_else(|| invalid("a proxy that has a provider key needs its own certificate"))?,
+            .ok_or_else(|| {
+                invalid("a proxy that has a provider key or cloud credentials needs its own certificate")
+            })?,
         None => return Client::connect(&args.url, &ca).map_err(CliError::usage),
     };
     if let Some(url) = args.url.iter().find(|url| url.starts_with("unix://")) {

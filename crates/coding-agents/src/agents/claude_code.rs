@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use haltgate_http_api::hook::{CLAUDE_CODE_EVENTS, Event, permission_decision};
 use haltgate_local_node::agent_connection::variable;
-use haltgate_model_api::Provider;
+use haltgate_model_api::Family;
 use haltgate_proxy::Proxy;
 use haltgate_terminal::output;
 use serde_json::{Value, json};
@@ -252,10 +252,10 @@ impl RunSettings {
             Some(_) | None => {}
         }
         let url = layers.variable(BASE_URL).filter(|url| !url.trim().is_empty());
-        let url = url.unwrap_or_else(|| base_url(Provider::Anthropic, &variable));
+        let url = url.unwrap_or_else(|| base_url(Family::Anthropic, &variable));
         Ok(Self {
             settings,
-            route: upstreams.add(Provider::Anthropic, &url),
+            route: upstreams.add(Family::Anthropic, &url),
         })
     }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use haltgate_http_api::hook::{Event, permission_decision};
 use haltgate_local_node::agent_connection::variable;
-use haltgate_model_api::Provider;
+use haltgate_model_api::Family;
 use haltgate_proxy::Proxy;
 use serde_json::{Value, json};
 use toml::Table;
@@ -221,7 +221,7 @@ impl RunOptions {
             let url = setting(&["model_providers", id, "base_url"])?;
             return Some(Self {
                 provider_id: id.to_owned(),
-                route: upstreams.add(Provider::OpenAi, url),
+                route: upstreams.add(Family::OpenAi, url),
                 settings: vec![format!("model_providers.{id}.supports_websockets=false")],
             });
         }
@@ -234,7 +234,7 @@ impl RunOptions {
         let url = match setting(&["openai_base_url"]) {
             Some(url) => url.to_owned(),
             None if uses_chatgpt => CHATGPT_URL.to_owned(),
-            None => base_url(Provider::OpenAi, &variable),
+            None => base_url(Family::OpenAi, &variable),
         };
         let credential = match !has_login && variable("OPENAI_API_KEY").is_some() {
             true => r#"env_key="OPENAI_API_KEY""#,
@@ -246,7 +246,7 @@ impl RunOptions {
         settings.push(format!(r#"model_provider="{PROVIDER_ID}""#));
         Some(Self {
             provider_id: PROVIDER_ID.to_owned(),
-            route: upstreams.add(Provider::OpenAi, &url),
+            route: upstreams.add(Family::OpenAi, &url),
             settings,
         })
     }

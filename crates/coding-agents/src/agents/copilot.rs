@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use haltgate_http_api::hook::{Event, Phase, parse_object, reject_unknown_tool_event};
 use haltgate_local_node::agent_connection::variable;
-use haltgate_model_api::Provider;
+use haltgate_model_api::Family;
 use haltgate_terminal::output;
 use haltgate_wire::ValidationError;
 use serde::Deserialize;
@@ -170,8 +170,8 @@ fn add_hooks(launch: &Launch<'_>) -> io::Result<Additions> {
 fn redirect(upstreams: &mut Upstreams) -> Option<BaseUrlVariable> {
     const BASE_URL: &str = "COPILOT_PROVIDER_BASE_URL";
     let provider = match variable("COPILOT_PROVIDER_TYPE").as_deref() {
-        None | Some("openai") => Provider::OpenAi,
-        Some("anthropic") => Provider::Anthropic,
+        None | Some("openai") => Family::OpenAi,
+        Some("anthropic") => Family::Anthropic,
         Some(_) => return None,
     };
     let has_own_provider = variable("COPILOT_PROVIDER_API_KEY").is_some()

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use haltgate_http_api::hook::Event;
 use haltgate_local_node::agent_connection::variable;
-use haltgate_model_api::Provider;
+use haltgate_model_api::Family;
 use haltgate_proxy::Proxy;
 use haltgate_terminal::output;
 use serde_json::{Map, Value, json};
@@ -28,12 +28,12 @@ use crate::settings::{Level, SettingsFiles, directory, project_dirs, read, read_
 
 const CONTENT_VARIABLE: &str = "OPENCODE_CONFIG_CONTENT";
 /// Each built-in provider's ID, its API, the path after the SDK's base URL, and its key variables.
-const BUILT_IN: [(&str, Provider, &str, &[&str]); 3] = [
-    ("openai", Provider::OpenAi, "", &["OPENAI_API_KEY"]),
-    ("anthropic", Provider::Anthropic, "/v1", &["ANTHROPIC_API_KEY"]),
+const BUILT_IN: [(&str, Family, &str, &[&str]); 3] = [
+    ("openai", Family::OpenAi, "", &["OPENAI_API_KEY"]),
+    ("anthropic", Family::Anthropic, "/v1", &["ANTHROPIC_API_KEY"]),
     (
         "google",
-        Provider::Gemini,
+        Family::Gemini,
         "/v1beta",
         &["GEMINI_API_KEY", "GOOGLE_API_KEY", "GOOGLE_GENERATIVE_AI_API_KEY"],
     ),
@@ -269,11 +269,11 @@ impl InlineConfig {
 }
 
 /// Returns the API of a configured provider, or `None` if the proxy does not serve it.
-fn api(id: &str, settings: &Value) -> Option<Provider> {
+fn api(id: &str, settings: &Value) -> Option<Family> {
     match settings.get("npm").and_then(Value::as_str) {
-        Some("@ai-sdk/openai" | "@ai-sdk/openai-compatible") => Some(Provider::OpenAi),
-        Some("@ai-sdk/anthropic") => Some(Provider::Anthropic),
-        Some("@ai-sdk/google") => Some(Provider::Gemini),
+        Some("@ai-sdk/openai" | "@ai-sdk/openai-compatible") => Some(Family::OpenAi),
+        Some("@ai-sdk/anthropic") => Some(Family::Anthropic),
+        Some("@ai-sdk/google") => Some(Family::Gemini),
         Some(_) => None,
         None => BUILT_IN
             .iter()

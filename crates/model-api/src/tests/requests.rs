@@ -1,68 +1,17 @@
 use serde_json::{Value, json};
 
-use super::{GENERATIVE_APIS, body, parse, request, text};
-use crate::Api::{ChatCompletions, Embeddings, GenerateContent, Messages, Responses};
-use crate::{Api, CacheWrite, Provider, Request, Route, estimate, route};
+use super::{GENERATIVE_APIS, body, grant, parse, parse_at, request, text};
+use crate::Api::{ChatCompletions, GenerateContent, Messages, Responses};
+use crate::{Api, CacheWrite, estimate};
 
 /// Returns the body that the upstream receives if the cluster grants `limit`.
 fn forwarded(api: Api, extra: Value, limit: u64) -> Value {
     let body = body(api, extra);
     let forwarded = parse(api, &body)
         .unwrap()
-        .upstream_body(body.into(), limit)
+        .upstream_body(body.into(), grant(limit))
         .unwrap();
     serde_json::from_slice(&forwarded).unwrap()
-}
-
-#[test]
-fn only_exact_paths_are_metered_or_free() {
-    for (method, path, expected) in [
-        ("POST", "/v1/chat/completions", Route::Metered(ChatCompletions)),
-        ("POST", "/v1/responses", Route::Metered(Responses)),
-        ("POST", "/v1/embeddings", Route::Metered(Embeddings)),
-        ("POST", "/v1/messages", Route::Metered(Messages)),
-        (
-            "POST",
-            "/v1beta/models/gemini-2.5-pro:streamGenerateContent",
-            Route::Metered(GenerateContent),
-        ),
-        ("POST", "/v1beta/models/m:countTokens", Route::Free),
-        ("POST", "/v1/messages/count_tokens", Route::Free),
-        ("GET", "/v1/models/gpt-5.4", Route::Free),
-    ] {
-        assert_eq!(route(method, path), expected, "{path}");
-    }
-    for path in [
-        "/v1/batches",
-        "/v1/messages/batches",
-        "/v1/realtime",
-        "/v1beta/interactions",
-        "/v1/responses/compact",
-        "/v1/messages/",
-        "//v1/messages",
-        "/v1/models/..",
-        "/v1/models/%2e%2e",
-        "/v1beta/models/m:predict",
-        "/v1beta/models/m:generateContent:countTokens",
-        "v1/models",
-        "",
-    ] {
-        assert_eq!(
-            [route("POST", path), route("GET", path)],
-            [Route::Unsupported; 2],
-            "{path}"
-        );
-    }
-    assert_eq!(
-        route("GET", "/v1/responses"),
-        Route::Unsupported,
-        "a WebSocket upgrade"
-    );
-    assert_eq!(Provider::from_path("/v1/models"), None);
-    assert_eq!(
-        Provider::from_path("/v1/models/m:generateContent"),
-        Some(Provider::Gemini)
-    );
 }
 
 #[test]
@@ -139,9 +88,9 @@ fn request_that_cannot_be_metered_is_rejected() {
         let error = parse(Responses, body).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
-    let path = "/v1beta/models/m:streamGenerateContent";
+    let url = "generativelanguage.googleapis.com/v1beta/models/m:streamGenerateContent";
     for query in ["", "alt=json", "alt=sse&$alt=json"] {
-        assert!(Request::parse(GenerateContent, path, query, br#"{"contents":[]}"#).is_err());
+        assert!(parse_at(&format!("{url}?{query}"), r#"{"contents":[]}"#).is_err());
     }
 }
 
@@ -150,7 +99,13 @@ fn forwarded_body_keeps_key_order_numbers_and_escapes() {
     let rest = r#""z":{"b":1.10,"a":123456789012345678901234567890},"input":"\u00e9\ud83d""#;
     let original = format!(r#"{{"model":"m", "max_output_tokens":900,{rest}}}"#);
     let request = parse(Responses, &original).unwrap();
-    let forward = |limit| text(&request.upstream_body(original.clone().into(), limit).unwrap());
+    let forward = |limit| {
+        text(
+            &request
+                .upstream_body(original.clone().into(), grant(limit))
+                .unwrap(),
+        )
+    };
     assert_eq!(forward(900), original);
     assert_eq!(
         forward(300),
@@ -342,7 +297,7 @@ fn input_that_is_stored_at_the_provider_gets_an_allowance() {
         ),
         (GenerateContent, json!({"cached_content": "c"})),
     ] {
-        assert!(request(api, json!({})).input_tokens < 100);
+        assert!(request(api, json!({})).input_tokens < 200);
         assert!(request(api, extra).input_tokens > estimate::STORED_INPUT);
     }
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_client::{Attempt, Step};
-use haltgate_model_api::{CacheWrite, Usage};
+use haltgate_decision::NanoUsd;
+use haltgate_model_api::{CacheWrite, Grant, Usage};
 use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use tokio::time::Instant;
@@ -22,6 +23,8 @@ use crate::http::inbound::Caller;
 
 /// The highest output limit that a request waits for. Few responses are longer.
 const PREFERRED_OUTPUT_TOKENS_MAX: u64 = 32_000;
+/// The longest output of current models. It is held for a request whose output cannot be limited.
+const MODEL_OUTPUT_TOKENS_MAX: u64 = 128_000;
 /// How long a request waits for its preferred output limit before it accepts a lower one.
 const PREFERRED_WAIT_MAX: Duration = Duration::from_secs(10);
 /// How long a request waits for the holds of other calls to be settled.
@@ -31,8 +34,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 /// The budget that is reserved for an allowed model call.
 pub struct Hold {
     pub session: Arc<Session>,
-    /// The output limit that the hold covers.
-    pub max_output_tokens: u64,
+    pub grant: Grant,
     /// The most input tokens that the model accepts.
     pub context_window: u64,
     /// Whether the model is missing from the price table.
@@ -43,13 +45,13 @@ pub struct Hold {
 }
 
 /// Describes a request to the cluster, without its prompt.
-pub fn model_call(
-    request: &haltgate_model_api::Request,
-    price_provider: &str,
-    default_limit: u64,
-) -> sp::ModelCall {
+pub fn model_call(request: &haltgate_model_api::Request, default_limit: u64) -> sp::ModelCall {
     let default_limit = default_limit.max(request.min_output_tokens);
-    let max_output_tokens = request.max_output_tokens.unwrap_or(default_limit);
+    let (min_output_tokens, max_output_tokens) = match request.max_output_tokens {
+        Some(own) => (request.min_output_tokens, own),
+        None if request.can_limit_output() => (request.min_output_tokens, default_limit),
+        None => (default_limit, MODEL_OUTPUT_TOKENS_MAX.max(default_limit)),
+    };
     let cache_write = match request.cache_write {
         CacheWrite::None => sp::CacheWrite::None,
         CacheWrite::Default => sp::CacheWrite::Default,
@@ -58,17 +60,19 @@ pub fn model_call(
     sp::ModelCall {
         input_tokens: request.input_tokens,
         max_output_tokens,
-        min_output_tokens: request.min_output_tokens,
-        preferred_output_tokens: max_output_tokens.min(PREFERRED_OUTPUT_TOKENS_MAX),
+        min_output_tokens,
+        context_reads: request.context_reads,
+        fee_nanos: request.fee.nanos(),
+        preferred_output_tokens: max_output_tokens
+            .min(PREFERRED_OUTPUT_TOKENS_MAX)
+            .max(min_output_tokens),
         candidates: request.candidates,
         exclusive: true,
         cache_write: cache_write.into(),
-        provider: price_provider.to_owned(),
+        provider: request.provider.price_provider().to_owned(),
         price_context: request.price_context.clone().into_iter().collect(),
         hosted_tools: request.hosted_tools.clone(),
         usage_details: request.usage_details.clone().into_iter().collect(),
-        context_reads: 0,
-        fee_nanos: 0,
     }
 }
 
@@ -116,7 +120,10 @@ impl Holds<'_> {
                     watch_from(self.halt_watch, &session, &verdict, interrupts);
                     return Ok(Hold {
                         session,
-                        max_output_tokens: verdict.max_output_tokens,
+                        grant: Grant {
+                            max_output_tokens: verdict.max_output_tokens,
+                            input_tokens: Some(verdict.covered_input_tokens).filter(|tokens| *tokens > 0),
+                        },
                         context_window: verdict.context_window,
                         has_fallback_price: verdict
                             .warnings
@@ -199,9 +206,9 @@ impl Hold {
             .model_call
             .as_ref()
             .map_or(0, |call| call.max_output_tokens);
-        self.max_output_tokens < requested
+        self.grant.max_output_tokens < requested
             && !usage.is_estimated
-            && usage.output_tokens >= self.max_output_tokens
+            && usage.output_tokens >= self.grant.max_output_tokens
     }
 
     /// Returns the report for a request that the provider has rejected or never received.
@@ -233,6 +240,8 @@ impl Hold {
             tokens_out: usage.output_tokens,
             usage_details: usage.details.clone().into_iter().collect(),
             price_context: usage.price_context.clone().into_iter().collect(),
+            stated_cost_nanos: usage.stated_cost.map(NanoUsd::nanos),
+            fee_nanos: usage.fee.nanos(),
             usage_estimated: usage.is_estimated,
             ..self.attempt.report(sp::Execution::Completed)
         }

@@ -39,7 +39,7 @@ pub struct Key {
 
 pub struct Organization {
     pub id: String,
-    pub parsers: Semaphore,
+    pub parsers: Arc<Semaphore>,
     /// The objects that providers have stored for this organization's responses.
     stored_objects: Mutex<BoundedMap<()>>,
 }
@@ -72,7 +72,7 @@ impl Tenants {
         let create = |id: &String| {
             Arc::new(Organization {
                 id: id.clone(),
-                parsers: Semaphore::new(PARSERS_MAX),
+                parsers: Arc::new(Semaphore::new(PARSERS_MAX)),
                 stored_objects: Mutex::new(BoundedMap::new(OBJECTS_GENERATION_SIZE)),
             })
         };

@@ -3,20 +3,22 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use haltgate_http_client::forwarding::{self, contains_api_key, is_api_key};
+use haltgate_http_client::forwarding::{self, contains_api_key};
 use haltgate_http_client::{describe_error, trusted_client};
-use haltgate_model_api::{EndedBy, InvalidJson, InvalidResponse, Provider};
-use hyper::header::{self, HeaderName, HeaderValue};
+use haltgate_model_api::{EndedBy, InvalidJson, InvalidResponse};
+use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
 use parking_lot::Mutex;
 use reqwest::Url;
 
 use crate::capacity::ResponseMemory;
-use crate::config::{StartError, Upstream};
+use crate::config::{Secret, StartError, Upstream};
 use crate::failure::Failure;
+use crate::http::credential::{Credential, Signature};
 use crate::http::inbound::{KEY_HEADERS, RequestBody};
 use crate::http::reply::{Cut, Reply};
+use crate::http::target::Target;
 
 /// The size limit of an error, or of the response to a free request.
 const UNMETERED_BYTES_MAX: usize = 16 << 20;
@@ -26,7 +28,7 @@ const MASKED_KEY_BYTES_MIN: usize = 8;
 
 /// The request headers that are forwarded with the proxy's provider key. Any other header could
 /// select a project, an account to bill or a gateway's route, as `OpenAI-Project` does.
-const MANAGED_KEY_HEADERS: [&str; 17] = [
+const MANAGED_KEY_HEADERS: [&str; 26] = [
     "accept",
     "anthropic-beta",
     "anthropic-version",
@@ -39,26 +41,47 @@ const MANAGED_KEY_HEADERS: [&str; 17] = [
     "traceparent",
     "tracestate",
     "user-agent",
+    "x-amzn-bedrock-accept",
+    "x-amzn-bedrock-guardrailidentifier",
+    "x-amzn-bedrock-guardrailversion",
+    "x-amzn-bedrock-trace",
     "x-app",
     "x-claude-code-session-id",
     "x-client-request-id",
     "x-goog-api-client",
+    "x-goog-upload-command",
+    "x-goog-upload-header-content-length",
+    "x-goog-upload-header-content-type",
+    "x-goog-upload-offset",
+    "x-goog-upload-protocol",
     "x-title",
 ];
 /// The query parameters that are forwarded with the proxy's provider key.
-const MANAGED_KEY_PARAMETERS: [&str; 12] = [
+const MANAGED_KEY_PARAMETERS: [&str; 24] = [
     "$alt",
+    "after",
     "after_id",
     "alt",
     "api-version",
+    "before",
     "before_id",
     "beta",
     "client_version",
+    "force",
+    "include",
+    "include[]",
     "limit",
+    "order",
     "pageSize",
     "pageToken",
     "page_size",
     "page_token",
+    "purpose",
+    "starting_after",
+    "stream",
+    "uploadType",
+    "upload_id",
+    "upload_protocol",
 ];
 /// The response headers that identify the account of a provider key.
 const ACCOUNT_HEADERS: [&str; 3] = [
@@ -71,8 +94,7 @@ const ACCOUNT_HEADERS: [&str; 3] = [
 pub struct Forwarder {
     pub upstream: Upstream,
     pub base_url: Url,
-    /// The header with the provider key, if the proxy has one.
-    credential: Option<(HeaderName, HeaderValue)>,
+    pub credential: Credential,
     /// Whether the client's Haltgate key is meant for the upstream. The proxy of a single run takes
     /// no keys, and its upstream can be another Haltgate proxy.
     forwards_api_key: bool,
@@ -96,36 +118,21 @@ impl PendingBody {
 }
 
 impl Forwarder {
-    pub fn new(upstream: Upstream, is_single_run: bool) -> Result<Self, StartError> {
+    pub async fn new(upstream: Upstream, is_single_run: bool) -> Result<Self, StartError> {
         let invalid = |reason: &str| StartError::invalid(format!("upstream `{}`", upstream.name), reason);
         let base_url = Url::parse(&upstream.url)
             .ok()
             .filter(|url| ["http", "https"].contains(&url.scheme()))
             .ok_or_else(|| invalid("the URL is not valid; it must start with http:// or https://"))?;
-        let mut credential = None;
-        if let Some(key) = upstream.api_key.as_ref().map(|key| key.expose()) {
-            if is_api_key(key) {
-                return Err(invalid(
-                    "its key is a Haltgate API key; give the proxy the provider's key",
-                ));
-            }
-            let (name, value) = match upstream.provider {
-                Provider::OpenAi => ("authorization", format!("Bearer {key}")),
-                Provider::Anthropic => ("x-api-key", key.to_owned()),
-                Provider::Gemini => ("x-goog-api-key", key.to_owned()),
-            };
-            let mut value =
-                HeaderValue::try_from(value).map_err(|_| invalid("its key has invalid characters"))?;
-            value.set_sensitive(true);
-            credential = Some((HeaderName::from_static(name), value));
-        }
+        let credential = Credential::load(&upstream, &base_url, is_single_run).await;
+        let credential = credential.map_err(|reason| invalid(&reason))?;
         let client =
             trusted_client(&base_url, upstream.ca.as_deref()).map_err(|error| invalid(&error.to_string()))?;
         Ok(Self {
             client,
+            forwards_api_key: is_single_run && !upstream.is_managed(),
             upstream,
             base_url,
-            forwards_api_key: is_single_run && credential.is_none(),
             credential,
         })
     }
@@ -134,37 +141,61 @@ impl Forwarder {
     pub async fn send(
         &self,
         head: Parts,
-        path: &str,
+        target: &Target,
         body: &PendingBody,
+        signature: &Signature,
     ) -> Result<reqwest::Response, Failure> {
-        let url = self.url(path, head.uri.query().unwrap_or_default());
-        let mut request = self.client.request(head.method.clone(), url);
-        request = request.headers(self.request_headers(&head.headers));
-        if head.method == Method::POST {
-            let length = body.0.lock().as_ref().map_or(0, |body| body.bytes.len());
+        let url = self.url(&target.path, head.uri.query().unwrap_or_default());
+        let mut outgoing = hyper::Request::new(()).into_parts().0;
+        outgoing.uri = url
+            .as_str()
+            .parse()
+            .map_err(|_| Failure::invalid_request("its URL is not valid"))?;
+        outgoing.headers = self.request_headers(&head.headers, *signature == Signature::Kept);
+        outgoing.method = head.method.clone();
+        // The client's headers keep the connection's read buffer allocated.
+        drop(head);
+        let mut bytes = Bytes::new();
+        if let Some(body) = body.0.lock().as_mut() {
+            if let Some(compressed) = body.compressed.take().filter(|_| *signature == Signature::Kept) {
+                body.bytes = compressed;
+            }
+            bytes = body.bytes.clone();
+        }
+        let provider = (self.upstream.provider, target.family);
+        let authorized = self
+            .credential
+            .authorize(&mut outgoing, &bytes, provider, signature)
+            .await;
+        authorized.map_err(|error| {
+            tracing::warn!(upstream = self.upstream.name, error, "cannot obtain credentials");
+            Failure::unavailable(
+                "upstream_unavailable",
+                "The Haltgate proxy cannot obtain its credentials for the provider. Its log has the reason.",
+            )
+        })?;
+        let has_body = outgoing.method == Method::POST || !bytes.is_empty();
+        let mut request = self
+            .client
+            .request(outgoing.method, url)
+            .headers(outgoing.headers);
+        if has_body {
             let pending = body.clone();
             let take = async move { pending.0.lock().take().map(Bytes::from_owner).ok_or(Cut) };
             request = request
-                .header(header::CONTENT_LENGTH, length)
+                .header(header::CONTENT_LENGTH, bytes.len())
                 .body(reqwest::Body::wrap_stream(futures::stream::once(take)));
         }
-        // The client's headers keep the connection's read buffer allocated.
-        drop(head);
+        drop(bytes);
         request.send().await.map_err(|error| self.failure(error))
     }
 
     fn url(&self, path: &str, query: &str) -> Url {
-        let base_path = self.base_url.path().trim_end_matches('/');
-        let has_version = self.upstream.provider == Provider::OpenAi || base_path.ends_with("/v1");
-        let path = match path.strip_prefix("/v1/") {
-            Some(rest) if has_version => format!("{base_path}/{rest}"),
-            _ => format!("{base_path}{path}"),
-        };
         let is_forwarded = |pair: &&str| {
             form_urlencoded::parse(pair.as_bytes())
                 .next()
                 .is_some_and(|(name, value)| {
-                    let is_permitted = self.credential.is_none()
+                    let is_permitted = !self.upstream.is_managed()
                         || (MANAGED_KEY_PARAMETERS.contains(&&*name) && !pair.contains(';'));
                     is_permitted && (self.forwards_api_key || !contains_api_key(value.as_bytes()))
                 })
@@ -178,12 +209,13 @@ impl Forwarder {
             .collect::<Vec<_>>()
             .join("&");
         let mut url = self.base_url.clone();
-        url.set_path(&path);
+        url.set_path(path);
         url.set_query(Some(query.as_str()).filter(|query| !query.is_empty()));
         url
     }
 
-    fn request_headers(&self, received: &HeaderMap) -> HeaderMap {
+    /// Selects the headers to forward. If `is_signed`, their values must not change.
+    fn request_headers(&self, received: &HeaderMap, is_signed: bool) -> HeaderMap {
         let mut headers = forwarding::request_headers(received);
         if self.forwards_api_key {
             for name in KEY_HEADERS.into_iter().chain(["x-haltgate-key"]) {
@@ -192,16 +224,23 @@ impl Forwarder {
                 }
             }
         }
-        if let Some((name, value)) = &self.credential {
+        if self.upstream.is_managed() {
             for name in received
                 .keys()
                 .filter(|name| !MANAGED_KEY_HEADERS.contains(&name.as_str()))
             {
                 headers.remove(name);
             }
-            headers.insert(name, value.clone());
         }
-        headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        if !is_signed {
+            headers.remove(header::CONTENT_ENCODING);
+        }
+        let signed_headers = received
+            .get(header::AUTHORIZATION)
+            .and_then(|value| value.to_str().ok());
+        if !(is_signed && signed_headers.is_some_and(|names| names.contains("accept-encoding"))) {
+            headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        }
         headers
     }
 
@@ -209,33 +248,32 @@ impl Forwarder {
     pub fn copy_head(&self, response: &reqwest::Response, reply: &mut Reply) {
         reply.status = response.status();
         reply.headers = forwarding::response_headers(response.headers());
-        if let Some(key) = self.secret_key() {
-            for (name, value) in response.headers() {
-                if ACCOUNT_HEADERS.contains(&name.as_str())
-                    || String::from_utf8_lossy(value.as_bytes()).contains(key)
-                {
-                    reply.headers.remove(name);
-                }
+        let keys = self.secret_keys();
+        for (name, value) in response.headers().iter().filter(|_| self.upstream.is_managed()) {
+            let value = String::from_utf8_lossy(value.as_bytes());
+            if ACCOUNT_HEADERS.contains(&name.as_str()) || keys.iter().any(|key| value.contains(key.expose()))
+            {
+                reply.headers.remove(name);
             }
         }
     }
 
-    /// Returns the provider key, if it must not appear in a response.
-    fn secret_key(&self) -> Option<&str> {
-        let key = self.upstream.api_key.as_ref()?.expose();
-        (key.len() >= MASKED_KEY_BYTES_MIN).then_some(key)
+    /// Returns the provider keys that must not appear in a response.
+    fn secret_keys(&self) -> Vec<Secret> {
+        let mut keys = self.credential.keys();
+        keys.retain(|key| key.expose().len() >= MASKED_KEY_BYTES_MIN);
+        keys
     }
 
     /// Masks the provider key in a body or in whole events, because some servers quote it in errors.
     pub fn mask_key(&self, mut bytes: Bytes) -> Bytes {
-        let Some(key) = self.secret_key() else {
-            return bytes;
-        };
-        // Some JSON encoders escape slashes.
-        for spelling in [key, &key.replace('/', "\\/")] {
-            let text = String::from_utf8_lossy(&bytes);
-            if text.contains(spelling) {
-                bytes = text.replace(spelling, "[masked]").into();
+        for key in self.secret_keys() {
+            // Some JSON encoders escape slashes.
+            for spelling in [key.expose(), &key.expose().replace('/', "\\/")] {
+                let text = String::from_utf8_lossy(&bytes);
+                if text.contains(spelling) {
+                    bytes = text.replace(spelling, "[masked]").into();
+                }
             }
         }
         bytes
@@ -281,34 +319,36 @@ impl Forwarder {
 
 #[cfg(test)]
 mod tests {
-    use haltgate_model_api::Provider;
+    use haltgate_model_api::Family;
     use hyper::HeaderMap;
 
     use super::{Forwarder, Reply};
     use crate::config::{Secret, Upstream};
 
-    fn forwarder(provider: Provider, url: &str, key: Option<&str>) -> Forwarder {
-        let mut upstream = Upstream::new("test", provider, url);
+    async fn forwarder(family: Family, url: &str, key: Option<&str>) -> Forwarder {
+        let mut upstream = Upstream::new("test", family, url);
         upstream.api_key = key.map(Secret::new);
-        Forwarder::new(upstream, false).unwrap()
+        Forwarder::new(upstream, false).await.unwrap()
     }
 
-    #[test]
-    fn url_extends_the_base_url_and_has_no_haltgate_key() {
-        let azure = forwarder(Provider::OpenAi, "http://host/openai/?version=1", None);
+    #[tokio::test]
+    async fn url_extends_the_base_url_and_has_no_haltgate_key() {
+        let azure = forwarder(Family::OpenAi, "http://host/openai/?version=1", None).await;
         assert_eq!(
-            azure.url("/v1/responses", "key=hg%5Fa_b&x=1").as_str(),
+            azure.url("/openai/responses", "key=hg%5Fa_b&x=1").as_str(),
             "http://host/openai/responses?version=1&x=1"
         );
         for (key, expected) in [(None, "?key=own"), (Some("managed"), "")] {
-            let url = forwarder(Provider::Gemini, "http://host", key).url("/v1beta/models", "key=own");
+            let url = forwarder(Family::Gemini, "http://host", key)
+                .await
+                .url("/v1beta/models", "key=own");
             assert_eq!(url.as_str(), format!("http://host/v1beta/models{expected}"));
         }
     }
 
     #[tokio::test]
     async fn provider_key_is_masked_and_redirect_is_not_passed_on() {
-        let forwarder = forwarder(Provider::OpenAi, "http://host", Some("sk-provider"));
+        let forwarder = forwarder(Family::OpenAi, "http://host", Some("sk-provider")).await;
         let response = hyper::Response::builder()
             .status(307)
             .header("x-echo", "Bearer sk-provider")
@@ -329,8 +369,8 @@ mod tests {
         );
     }
 
-    #[test]
-    fn only_the_provider_credential_is_forwarded() {
+    #[tokio::test]
+    async fn client_credential_is_forwarded_only_without_a_managed_key() {
         let received = [
             ("accept-encoding", "gzip"),
             ("anthropic-beta", "a,b"),
@@ -345,34 +385,35 @@ mod tests {
         let received = HeaderMap::from_iter(
             received.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())),
         );
-        for (key, name, value) in [
-            (None, "authorization", "Bearer own"),
-            (Some("real"), "x-api-key", "real"),
+        for (key, own) in [
+            (None, Some(("authorization", "Bearer own"))),
+            (Some("real"), None),
         ] {
-            let headers = forwarder(Provider::Anthropic, "http://host", key).request_headers(&received);
+            let headers = forwarder(Family::Anthropic, "http://host", key)
+                .await
+                .request_headers(&received, false);
             let mut sent: Vec<_> = headers
                 .iter()
                 .map(|(name, value)| (name.as_str(), value.to_str().unwrap()))
                 .collect();
             sent.sort_unstable();
-            assert_eq!(
-                sent,
-                [
-                    ("accept-encoding", "identity"),
-                    ("anthropic-beta", "a,b"),
-                    (name, value)
-                ]
-            );
+            let common = [("accept-encoding", "identity"), ("anthropic-beta", "a,b")];
+            assert_eq!(sent, Vec::from_iter(common.into_iter().chain(own)));
         }
     }
 
-    #[test]
-    fn single_run_forwards_the_key_for_another_proxy() {
-        let forwarder = Forwarder::new(Upstream::new("test", Provider::Gemini, "http://host"), true).unwrap();
+    #[tokio::test]
+    async fn single_run_forwards_the_key_for_another_proxy() {
+        let forwarder = Forwarder::new(Upstream::new("test", Family::Gemini, "http://host"), true)
+            .await
+            .unwrap();
         for name in ["authorization", "x-api-key", "x-haltgate-key"] {
             let mut received = HeaderMap::new();
             received.insert(name, "hg_a_b".parse().unwrap());
-            assert_eq!(forwarder.request_headers(&received).get(name), received.get(name));
+            assert_eq!(
+                forwarder.request_headers(&received, false).get(name),
+                received.get(name)
+            );
         }
         assert_eq!(
             forwarder.url("/v1/models", "key=hg_a_b").query(),

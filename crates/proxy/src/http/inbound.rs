@@ -1,4 +1,4 @@
-//! Reads the destination and the caller of a request from its path and headers, and reads its body.
+//! Reads the caller of a request from its path and headers, and reads its body.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,17 +6,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use haltgate_decision::Digest;
 use haltgate_http_client::forwarding::is_api_key;
-use haltgate_model_api::{Api, InvalidRequest, Json, Provider, Route};
+use haltgate_model_api::{InvalidRequest, Json};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{CONTENT_ENCODING, UPGRADE};
 use hyper::http::request::Parts;
-use hyper::{HeaderMap, Method, StatusCode};
+use hyper::{HeaderMap, StatusCode};
 use tokio::sync::Semaphore;
 
 use crate::capacity::Reservation;
-use crate::config::{Secret, Upstream};
+use crate::config::Secret;
 use crate::failure::Failure;
+use crate::http::compression::Compression;
 
 /// The headers in which the provider SDKs send their key.
 pub const KEY_HEADERS: [&str; 4] = ["authorization", "x-api-key", "x-goog-api-key", "api-key"];
@@ -41,17 +41,6 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the proxy keeps reading the body of a request that it has refused.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The destination of a request.
-#[derive(Debug)]
-pub struct Target {
-    /// The index of the upstream in the configuration.
-    pub upstream: usize,
-    /// The provider's own path, such as `/v1/messages`.
-    pub path: String,
-    /// The API of a request that is metered, or `None` if the request is free.
-    pub api: Option<Api>,
-}
-
 /// The identity and the run that a request claims.
 #[derive(Debug, Default)]
 pub struct Caller {
@@ -61,104 +50,6 @@ pub struct Caller {
     pub agent: String,
     pub guard: String,
     pub subagent: String,
-}
-
-/// Splits `/first/rest` into `first` and `/rest`.
-pub fn split_segment(path: &str) -> (&str, &str) {
-    let path = path.strip_prefix('/').unwrap_or(path);
-    path.split_at(path.find('/').unwrap_or(path.len()))
-}
-
-/// Returns the provider whose API the client uses. `path` has no key or secret prefix.
-pub fn provider(upstreams: &[Upstream], path: &str, headers: &HeaderMap) -> Provider {
-    let (name, rest) = split_segment(path);
-    let named = upstreams.iter().find(|upstream| upstream.name == name);
-    let from_headers = match () {
-        () if headers.contains_key("anthropic-version") => Provider::Anthropic,
-        () if headers.contains_key("x-goog-api-key") => Provider::Gemini,
-        () => Provider::OpenAi,
-    };
-    named
-        .map(|upstream| upstream.provider)
-        .or_else(|| Provider::from_path(path))
-        .or_else(|| Provider::from_path(rest))
-        .unwrap_or(from_headers)
-}
-
-impl Target {
-    /// Finds the upstream and the API of a request. `path` has no key or secret prefix.
-    pub fn find(upstreams: &[Upstream], path: &str, request: &Parts) -> Result<Self, Failure> {
-        let upgrade = header(&request.headers, UPGRADE.as_str());
-        if upgrade.is_some_and(|protocol| protocol.eq_ignore_ascii_case("websocket")) {
-            // On this status, Codex falls back to HTTP at once.
-            let message = "The Haltgate proxy does not support WebSocket connections. Use HTTP.";
-            return Err(Failure::new(
-                StatusCode::UPGRADE_REQUIRED,
-                "websocket_not_supported",
-                message,
-            ));
-        }
-        let not_found = || {
-            let message = "The Haltgate proxy does not serve this method and path. It forwards only \
-                           requests that it can meter. Check that the base URL has the form \
-                           /UPSTREAM/v1 for OpenAI, or /UPSTREAM for Anthropic and Gemini.";
-            Failure::new(StatusCode::NOT_FOUND, "unsupported_path", message)
-        };
-        let provider = provider(upstreams, path, &request.headers);
-        let (name, rest) = split_segment(path);
-        let (upstream, path) = match upstreams.iter().position(|upstream| upstream.name == name) {
-            Some(index) => (index, rest),
-            None => {
-                let default = upstreams
-                    .iter()
-                    .position(|upstream| upstream.provider == provider);
-                (default.ok_or_else(not_found)?, path)
-            }
-        };
-        let path = match provider {
-            // Unlike Anthropic's SDKs, the Vercel AI SDK expects the version in the base URL.
-            Provider::OpenAi | Provider::Anthropic if !path.starts_with("/v1/") => format!("/v1{path}"),
-            _ => path.to_owned(),
-        };
-        let api = match haltgate_model_api::route(request.method.as_str(), &path) {
-            Route::Metered(api) if api.provider() == provider => Some(api),
-            Route::Free if Provider::from_path(&path).is_none_or(|owner| owner == provider) => None,
-            Route::Metered(_) | Route::Free | Route::Unsupported => return Err(not_found()),
-        };
-        if provider == Provider::Gemini {
-            // A colon selects a method, and only the methods for POST have been checked.
-            if request.method == Method::GET && path.contains(':') {
-                return Err(not_found());
-            }
-            check_gemini_query(request.uri.query().unwrap_or_default())?;
-        }
-        let encoding = header(&request.headers, CONTENT_ENCODING.as_str());
-        if encoding.is_some_and(|encoding| !encoding.eq_ignore_ascii_case("identity")) {
-            let message = "The Haltgate proxy cannot read a compressed request. Send it uncompressed.";
-            return Err(Failure::new(
-                StatusCode::UNSUPPORTED_MEDIA_TYPE,
-                "unsupported_encoding",
-                message,
-            ));
-        }
-        Ok(Self { upstream, path, api })
-    }
-}
-
-/// Accepts only known parameters. Google's servers have others that change the method, or that
-/// remove the usage from the response.
-fn check_gemini_query(query: &str) -> Result<(), Failure> {
-    let is_known = form_urlencoded::parse(query.as_bytes()).all(|(name, value)| match &*name {
-        "alt" | "$alt" => matches!(&*value, "sse" | "json"),
-        // Some servers treat a semicolon as a separator.
-        "key" | "pageSize" | "page_size" | "pageToken" | "page_token" => !value.contains(';'),
-        _ => false,
-    });
-    is_known.then_some(()).ok_or_else(|| {
-        Failure::invalid_request(
-            "its query may contain only `alt=sse`, `alt=json`, `key`, `pageSize` and `pageToken`",
-        )
-    })
 }
 
 impl Caller {
@@ -215,7 +106,10 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 /// A request body, and the memory that is reserved for it until all copies are dropped.
 #[derive(Clone)]
 pub struct RequestBody {
+    /// The body without any compression.
     pub bytes: Bytes,
+    /// The body as it arrived, if it was compressed.
+    pub compressed: Option<Bytes>,
     _memory: Arc<Reservation>,
 }
 
@@ -230,19 +124,27 @@ impl RequestBody {
     /// does not delay streams. `threads` limits the number of those.
     pub async fn parse<T: Send + 'static>(
         &self,
-        threads: &Semaphore,
+        threads: &Arc<Semaphore>,
         work: impl FnOnce(Bytes) -> Result<T, InvalidRequest> + Send + 'static,
     ) -> Result<T, Failure> {
         let bytes = self.bytes.clone();
         if bytes.len() <= SMALL_BODY_BYTES {
             return work(bytes).map_err(Failure::invalid_request);
         }
-        let _thread = threads.acquire().await;
-        let result = tokio::task::spawn_blocking(|| work(bytes)).await;
-        result
-            .map_err(|_| Failure::internal())?
+        run_blocking(threads, || work(bytes))
+            .await?
             .map_err(Failure::invalid_request)
     }
+}
+
+/// Runs `work` on one of `threads`, which stays taken even if the caller stops waiting.
+async fn run_blocking<T: Send + 'static>(
+    threads: &Arc<Semaphore>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
+    let permit = Arc::clone(threads).acquire_owned().await;
+    let result = tokio::task::spawn_blocking(move || (work(), permit).0).await;
+    result.map_err(|_| Failure::internal())
 }
 
 /// Returns whether a body that has not been read yet is known to be small.
@@ -254,13 +156,16 @@ pub fn is_small(body: &Incoming) -> bool {
     length.is_some_and(|length| length <= SMALL_BODY_BYTES)
 }
 
-/// Reads a body of at most `limit` bytes, and extends `memory` by its size and its parsed size.
+/// Reads a body of at most `limit` bytes, and extends `memory` by its size and its parsed size. The
+/// limit also applies after decompression, which takes one of `threads`.
 pub async fn read_body(
     body: &mut Incoming,
+    compression: Option<Compression>,
+    threads: &Arc<Semaphore>,
     limit: usize,
     mut memory: Reservation,
 ) -> Result<RequestBody, Failure> {
-    let too_large = || {
+    let too_large = move || {
         let message = format!("The request is larger than the Haltgate proxy's limit of {limit} bytes.");
         Failure::new(StatusCode::PAYLOAD_TOO_LARGE, "request_too_large", message)
     };
@@ -279,6 +184,23 @@ pub async fn read_body(
             memory.grow(chunk.len())?;
             bytes.extend_from_slice(&chunk);
         }
+        let (mut bytes, mut compressed) = (Bytes::from(bytes), None);
+        if let Some(compression) = compression {
+            compressed = Some(bytes.clone());
+            let work = run_blocking(threads, move || {
+                let reserve = |size, total| {
+                    if total > limit {
+                        Err(too_large())
+                    } else {
+                        memory.grow(size)
+                    }
+                };
+                compression
+                    .decompress(&bytes, reserve)
+                    .map(|bytes| (bytes.into(), memory))
+            });
+            (bytes, memory) = work.await??;
+        }
         let parsed_size = Json::parsed_size(&bytes);
         if bytes.len() + parsed_size > ONE_BODY_MEMORY_BYTES {
             let message = "The request has too many JSON values for the Haltgate proxy. Send a smaller one.";
@@ -290,7 +212,8 @@ pub async fn read_body(
         }
         memory.grow(parsed_size)?;
         Ok(RequestBody {
-            bytes: bytes.into(),
+            bytes,
+            compressed,
             _memory: Arc::new(memory),
         })
     };
@@ -318,8 +241,7 @@ mod tests {
     use hyper::Request;
     use hyper::http::request::Parts;
 
-    use super::{Caller, Target};
-    use crate::config::Config;
+    use super::Caller;
 
     fn request(method: &str, uri: &str, headers: &[(&str, &str)]) -> Parts {
         let builder = Request::builder().method(method).uri(uri);
@@ -327,43 +249,6 @@ mod tests {
             .iter()
             .fold(builder, |builder, (name, value)| builder.header(*name, *value));
         builder.body(()).unwrap().into_parts().0
-    }
-
-    #[test]
-    fn path_selects_the_upstream_or_is_refused() {
-        let anthropic = &[("anthropic-version", "2023-06-01")][..];
-        for (method, path, headers, expected) in [
-            ("POST", "/openai/v1/responses", &[][..], Ok((0, "/v1/responses"))),
-            ("POST", "/openai/responses", &[], Ok((0, "/v1/responses"))),
-            ("POST", "/v1/messages", &[], Ok((1, "/v1/messages"))),
-            ("POST", "/anthropic/messages", &[], Ok((1, "/v1/messages"))),
-            ("GET", "/v1/models", anthropic, Ok((1, "/v1/models"))),
-            ("POST", "/openai/v1/messages", &[], Err(404)),
-            ("POST", "/other/v1/messages", &[], Err(404)),
-            ("POST", "/openai/v1/batches", &[], Err(404)),
-            ("GET", "/openai/v1/models/../files", &[], Err(404)),
-            (
-                "GET",
-                "/openai/v1/responses",
-                &[("upgrade", "WebSocket")],
-                Err(426),
-            ),
-            ("POST", "/v1/responses", &[("content-encoding", "zstd")], Err(415)),
-        ] {
-            let target = Target::find(
-                &Config::default().upstreams,
-                path,
-                &request(method, path, headers),
-            );
-            let actual = target
-                .as_ref()
-                .map(|target| (target.upstream, target.path.as_str()));
-            assert_eq!(
-                actual.map_err(|failure| failure.status.as_u16()),
-                expected,
-                "{path}"
-            );
-        }
     }
 
     #[test]
@@ -380,27 +265,6 @@ mod tests {
         ] {
             let caller = Caller::read(None, &request("POST", uri, headers)).unwrap();
             assert_eq!(caller.api_key.as_ref().map(|key| key.expose()), expected);
-        }
-    }
-
-    #[test]
-    fn gemini_request_cannot_hide_its_usage_or_change_its_method() {
-        for (method, rest, expected) in [
-            ("POST", "/m:streamGenerateContent?alt=sse&key=k", None),
-            ("GET", "?pageSize=5&pageToken=t", None),
-            ("POST", "/m:generateContent?fields=candidates", Some(400)),
-            ("POST", "/m:generateContent?%24fields=candidates", Some(400)),
-            ("POST", "/m:generateContent?key=k;fields=candidates", Some(400)),
-            ("GET", "/m?$httpMethod=POST", Some(400)),
-            ("GET", "/m:generateContent", Some(404)),
-        ] {
-            let request = request(method, &format!("/gemini/v1/models{rest}"), &[]);
-            let target = Target::find(&Config::default().upstreams, request.uri.path(), &request);
-            assert_eq!(
-                target.err().map(|failure| failure.status.as_u16()),
-                expected,
-                "{rest}"
-            );
         }
     }
 }

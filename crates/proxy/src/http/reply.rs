@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use haltgate_model_api::Provider;
+use haltgate_model_api::Family;
 use hyper::body::{Frame, SizeHint};
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::{HeaderMap, Response, StatusCode};
@@ -30,8 +30,8 @@ pub struct Cut;
 pub struct Reply {
     pub status: StatusCode,
     pub headers: HeaderMap,
-    /// The provider whose error format the client expects.
-    pub provider: Provider,
+    /// The family whose error format the client expects.
+    pub family: Family,
     /// Canceled when the client disconnects.
     pub disconnected: CancellationToken,
     progress: Progress,
@@ -60,7 +60,7 @@ impl Reply {
         let reply = Self {
             status: StatusCode::OK,
             headers: HeaderMap::new(),
-            provider: Provider::OpenAi,
+            family: Family::OpenAi,
             disconnected: CancellationToken::new(),
             progress: Progress::Unsent(sender),
         };
@@ -113,7 +113,10 @@ impl Reply {
                 .insert("x-should-retry", HeaderValue::from_static("false")),
         };
         let status = failure.status.as_u16();
-        self.finish(self.provider.error_body(status, &failure.code, &failure.message));
+        if let Some((name, kind)) = self.family.error_header(status) {
+            self.headers.insert(name, HeaderValue::from_static(kind));
+        }
+        self.finish(self.family.error_body(status, &failure.code, &failure.message));
     }
 
     /// Does the same as [`Self::fail`], but sends `error_event` before it drops the connection. The

@@ -53,9 +53,10 @@ impl Spans {
     /// Starts a span, which joins the client's trace if the request has a `traceparent` header.
     pub fn start(&self, api: Api, forwarder: &Forwarder, headers: &HeaderMap) -> Span {
         let operation = match api {
-            Api::ChatCompletions | Api::Responses | Api::Messages => "chat",
-            Api::Embeddings => "embeddings",
-            Api::GenerateContent => "generate_content",
+            Api::ChatCompletions | Api::Responses | Api::Messages | Api::Converse => "chat",
+            Api::Completions => "text_completion",
+            Api::EmbedContent => "embeddings",
+            other => other.name(),
         };
         let inner = self.0.as_ref().map(|provider| {
             let header = headers.get("traceparent").and_then(|value| value.to_str().ok());
@@ -64,8 +65,11 @@ impl Spans {
                 .into_iter()
                 .collect();
             let parent = TraceContextPropagator::new().extract_with_context(&Context::new(), &carrier);
-            let provider_name = match forwarder.upstream.price_provider.as_str() {
-                "google" => "gcp.gemini",
+            let provider_name = match forwarder.upstream.provider.id.as_str() {
+                "azure" => "azure.ai.openai",
+                "bedrock" | "bedrock-mantle" => "aws.bedrock",
+                "gemini" => "gcp.gemini",
+                "vertex" => "gcp.vertex_ai",
                 name => name,
             };
             let url = &forwarder.base_url;

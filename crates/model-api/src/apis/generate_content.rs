@@ -11,37 +11,17 @@ use crate::estimate;
 use crate::format::{self, Format, Progress, Stage};
 use crate::invalid_response::InvalidResponse;
 use crate::json::Json;
+use crate::meter::Meter;
 use crate::request::{self, InvalidRequest, Request};
-use crate::sse::Event;
+use crate::stream::event::Event;
 use crate::tool::{self, CALLS_MAX, Encoding, Review, ToolResult};
-use crate::usage::{Meter, Usage, count};
+use crate::usage::{Usage, count};
 
 /// The lowest thinking budget that every model accepts.
 const THINKING_BUDGET_MIN: u64 = 512;
 
-/// Returns the model and the method of a path such as `/v1beta/models/MODEL:generateContent`.
-pub(crate) fn split_path(path: &str) -> Option<(&str, &str)> {
-    let (version, rest) = path.strip_prefix('/')?.split_once("/models/")?;
-    let (model, method) = rest.split_once(':')?;
-    let is_valid = matches!(version, "v1" | "v1beta" | "v1alpha") && !model.is_empty() && !rest.contains('/');
-    is_valid.then_some((model, method))
-}
-
-pub(crate) fn read_request(
-    request: &mut Request,
-    path: &str,
-    query: &str,
-    body: &Json,
-) -> Result<(), InvalidRequest> {
-    let (model, method) = split_path(path).ok_or(InvalidRequest::Unsupported("the path names no model"))?;
-    if !field(body, "model")?.is_null() && request.model.trim_start_matches("models/") != model {
-        return Err(request::invalid(
-            "model",
-            "absent or equal to the model in the path",
-        ));
-    }
-    model.clone_into(&mut request.model);
-    request.is_streamed = method == "streamGenerateContent";
+pub(crate) fn read_request(request: &mut Request, query: &str, body: &Json) -> Result<(), InvalidRequest> {
+    check_model(request, body)?;
     let mut formats = query
         .split('&')
         .filter_map(|pair| pair.trim_start_matches('$').strip_prefix("alt="))
@@ -66,7 +46,7 @@ pub(crate) fn read_request(
         }
     }
     // These models generate images without being asked to.
-    if model.contains("-image") {
+    if request.model.contains("-image") {
         request.add_output_modality("image");
     }
     // Thinking is on by default, and its tokens count toward the output limit.
@@ -111,6 +91,18 @@ pub(crate) fn read_request(
         ));
     }
     Ok(())
+}
+
+/// Rejects a body that names another model than the path.
+pub(crate) fn check_model(request: &Request, body: &Json) -> Result<(), InvalidRequest> {
+    let model = field(body, "model")?;
+    match model.is_null() || model.text().rsplit('/').next() == Some(&request.requested_name) {
+        true => Ok(()),
+        false => Err(request::invalid(
+            "model",
+            "absent or equal to the model in the path",
+        )),
+    }
 }
 
 pub(crate) fn set_limit(body: &mut Json, limit: u64) {
@@ -210,10 +202,11 @@ impl Format for Reader {
                 .insert("web_searches", u64::try_from(searches).unwrap_or(u64::MAX));
         }
         let usage = &body["usageMetadata"];
-        match &*usage["trafficType"].text() {
-            "ON_DEMAND" => meter.record_price_option("service_tier", &"standard".into()),
-            "ON_DEMAND_PRIORITY" => meter.record_price_option("service_tier", &"priority".into()),
-            "ON_DEMAND_FLEX" => meter.record_price_option("service_tier", &"flex".into()),
+        // Some clients ask for the numbers of enumerations instead of their names.
+        match usage["trafficType"].to_string().trim_matches('"') {
+            "ON_DEMAND" | "1" => meter.record_price_option("service_tier", &"standard".into()),
+            "ON_DEMAND_PRIORITY" | "3" => meter.record_price_option("service_tier", &"priority".into()),
+            "ON_DEMAND_FLEX" | "4" => meter.record_price_option("service_tier", &"flex".into()),
             _ => {}
         }
         meter.record_price_option("service_tier", &usage["serviceTier"]);
@@ -244,8 +237,8 @@ impl Format for Reader {
             self.has_text |= !progress.has_call && parts.iter().any(is_text);
             let index = candidate["index"].as_u64().unwrap_or(0);
             let has_finished = !matches!(
-                &*candidate["finishReason"].text(),
-                "" | "FINISH_REASON_UNSPECIFIED"
+                candidate["finishReason"].to_string().trim_matches('"'),
+                "null" | "" | "0" | "FINISH_REASON_UNSPECIFIED"
             );
             if has_finished && index < self.candidates.into() {
                 self.finished.insert(index);
@@ -281,7 +274,7 @@ impl Format for Reader {
     }
 }
 
-fn read_usage(json: &Json) -> Option<Usage> {
+pub(crate) fn read_usage(json: &Json) -> Option<Usage> {
     let mut usage = Usage {
         input_tokens: count(&json["promptTokenCount"])? + count(&json["toolUsePromptTokenCount"])?,
         cache_read_tokens: count(&json["cachedContentTokenCount"])?,
@@ -291,15 +284,17 @@ fn read_usage(json: &Json) -> Option<Usage> {
     usage.add_detail("output_reasoning_tokens", &json["thoughtsTokenCount"])?;
     for (field, prefix, suffix) in [
         ("promptTokensDetails", "input", "tokens"),
+        // The spelling in the responses of `embedContent`.
+        ("promptTokenDetails", "input", "tokens"),
         ("toolUsePromptTokensDetails", "input", "tokens"),
         ("cacheTokensDetails", "cache", "read_tokens"),
         ("candidatesTokensDetails", "output", "tokens"),
     ] {
         for detail in json[field].items() {
-            let modality = match &*detail["modality"].text() {
-                "AUDIO" => "audio",
-                "IMAGE" | "DOCUMENT" => "image",
-                "VIDEO" => "video",
+            let modality = match detail["modality"].to_string().trim_matches('"') {
+                "AUDIO" | "4" => "audio",
+                "IMAGE" | "DOCUMENT" | "2" | "5" => "image",
+                "VIDEO" | "3" => "video",
                 _ => continue,
             };
             usage.add_detail(&format!("{prefix}_{modality}_{suffix}"), &detail["tokenCount"])?;

@@ -13,10 +13,11 @@ use crate::format::{self, Format, Progress, Stage};
 use crate::history::id_digest;
 use crate::invalid_response::InvalidResponse;
 use crate::json::Json;
+use crate::meter::Meter;
 use crate::request::{self, InvalidRequest, MODEL_MAX, Request};
-use crate::sse::Event;
+use crate::stream::event::Event;
 use crate::tool::{self, CALLS_MAX, Encoding, Review, ToolResult};
-use crate::usage::{Meter, Usage};
+use crate::usage::Usage;
 
 const FIELDS: [&str; 8] = [
     "model",
@@ -111,6 +112,10 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
         request.input_tokens += estimate::STORED_INPUT;
     }
 
+    // A compaction reads the input again, and the pro mode reads it once for each of its attempts.
+    if body.has("context_management") || !matches!(&*body["reasoning"]["mode"].text(), "" | "standard") {
+        request.may_read_context(2);
+    }
     request.continues_stored_conversation = body.has("previous_response_id") || body.has("conversation");
 
     let uses = request::positive_integer(&body["max_tool_calls"], "max_tool_calls")?;
@@ -195,6 +200,8 @@ pub fn add_missing_tool_result(body: &[u8], error: &[u8]) -> Option<Bytes> {
 
 #[derive(Default)]
 pub(crate) struct Reader {
+    /// Whether the provider sends `[DONE]` after the final event, as routers do.
+    expects_done: bool,
     response_id: String,
     /// Whether the client has received an event.
     has_started: bool,
@@ -224,6 +231,7 @@ impl Format for Reader {
         }
         if body.has("usage") {
             meter.record_usage(Usage::from_openai(&body["usage"], "input", "output"));
+            meter.record_stated_cost(&body["usage"]);
         }
     }
 
@@ -241,6 +249,10 @@ impl Format for Reader {
         progress: &mut Progress,
         meter: &mut Meter,
     ) -> Result<bool, InvalidResponse> {
+        if progress.stage == Stage::MayEnd {
+            progress.stage = Stage::Complete;
+            return Ok(event.is_done());
+        }
         let mut data = event.json()?;
         let kind = event.kind(&data)?;
         meter.record_output(&data["delta"]);
@@ -265,7 +277,11 @@ impl Format for Reader {
             return Ok(false);
         }
         if is_final(&kind) {
-            progress.stage = Stage::Complete;
+            progress.stage = if self.expects_done {
+                Stage::MayEnd
+            } else {
+                Stage::Complete
+            };
         }
         let has_call = lists_call || is_call(&data["item"]) || is_fragment(&kind, &data);
         progress.has_call |= progress.checks_calls && has_call;
@@ -281,6 +297,7 @@ impl Format for Reader {
     }
 
     fn review_events(&self, held: &[Event], review: &mut Review) -> Result<Vec<Event>, InvalidResponse> {
+        let (held, done) = held.split_at(held.iter().position(Event::is_done).unwrap_or(held.len()));
         let mut calls = collect_calls(held)?;
         for call in &mut calls {
             self.review_item(&mut call.item, review)?;
@@ -327,6 +344,7 @@ impl Format for Reader {
                 output.push(data.with("type", kind.as_str()));
             }
         }
+        output.events.extend_from_slice(done);
         Ok(output.events)
     }
 
@@ -366,6 +384,13 @@ impl Format for Reader {
 }
 
 impl Reader {
+    pub fn new(request: &Request) -> Self {
+        Reader {
+            expects_done: request.provider.is_router,
+            ..Reader::default()
+        }
+    }
+
     /// Reviews a call, and replaces it with a message if it is denied.
     fn review_item(&self, item: &mut Json, review: &mut Review) -> Result<(), InvalidResponse> {
         let id = item["call_id"].as_string().or_else(|| item["id"].as_string());
@@ -402,6 +427,7 @@ impl Reader {
 fn read_item(item: &Json, meter: &mut Meter) {
     match &*item["type"].text() {
         "reasoning" => meter.may_reason = true,
+        "code_interpreter_call" => meter.has_started_paid_tool = true,
         "file_search_call" => meter.record_hosted_tool_use("storage_searches"),
         // Opening a page and searching in it are free.
         "web_search_call" if matches!(&*item["action"]["type"].text(), "" | "search") => {

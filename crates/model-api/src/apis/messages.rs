@@ -5,15 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde_json::json;
 
+use crate::api::Family;
 use crate::estimate;
 use crate::format::{self, Format, Progress, Stage};
 use crate::history::id_digest;
 use crate::invalid_response::InvalidResponse;
 use crate::json::Json;
+use crate::meter::Meter;
 use crate::request::{self, InvalidRequest, Request};
-use crate::sse::Event;
+use crate::stream::event::Event;
 use crate::tool::{self, CALLS_MAX, Encoding, Review, ToolResult};
-use crate::usage::{Meter, Usage, count};
+use crate::usage::{Usage, count};
 
 const FIELDS: [&str; 12] = [
     "model",
@@ -47,7 +49,14 @@ const BLOCKS_MAX: u64 = 65_536;
 
 pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
     request::check_spelling(body, &FIELDS)?;
-    request.is_streamed = request::flag(body, "stream")?;
+    // The ID of an application inference profile has no vendor, unless the operator has mapped it.
+    let is_anthropic = request.model.contains("claude") && body.has("messages");
+    if request.family == Family::Bedrock && !is_anthropic {
+        return Err(InvalidRequest::Unsupported(
+            "`invoke` is supported only for Claude models with the Messages format; use the Converse API, or map an inference profile in `models`",
+        ));
+    }
+    request.is_streamed |= request::flag(body, "stream")?;
     request.cache_write = request::cache_control(body);
     // A limit of zero is valid here. It fills the cache without generating anything.
     if body["max_tokens"].as_u64() == Some(0) {
@@ -65,11 +74,7 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
         if request.max_output_tokens.is_some() && attempt["max_tokens"].as_u64() != Some(0) {
             request.read_limit(&attempt["max_tokens"], "max_tokens")?;
         }
-        let thinking = &attempt["thinking"];
-        request.may_reason |= !thinking.is_null() && thinking["type"].text() != "disabled";
-        if request::positive_integer(&thinking["budget_tokens"], "budget_tokens")?.is_some() {
-            request.min_output_tokens = 2 * THINKING_BUDGET_MIN;
-        }
+        read_thinking(request, &attempt["thinking"])?;
         for option in PRICE_OPTIONS {
             if request
                 .price_context
@@ -84,24 +89,16 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
         request.input_tokens += estimate::STORED_INPUT;
     }
 
-    for tool in request::list(&body["tools"], "tools")? {
-        match request::without_version(&tool["type"].text()) {
-            "" | "custom" => {}
-            "advisor" if request.is_other_model(&tool["model"]) => {
-                return Err(InvalidRequest::Unsupported(
-                    "the hold covers only one model; remove the tool `advisor`",
-                ));
-            }
-            "mcp_toolset" => request.add_mcp_server(&tool["mcp_server_name"])?,
-            kind if CLIENT_TOOLS.contains(&kind) => request.input_tokens += estimate::BUILT_IN_TOOL,
-            hosted => {
-                request.add_hosted_tool(hosted, request::positive_integer(&tool["max_uses"], "max_uses")?)?
-            }
-        }
+    // A compaction and a fallback each read the input again, and have their own output.
+    let edits = body["context_management"]["edits"].items();
+    if body.has("fallbacks")
+        || edits
+            .iter()
+            .any(|edit| edit["type"].text().starts_with("compact"))
+    {
+        request.may_read_context(2);
     }
-    for server in request::list(&body["mcp_servers"], "mcp_servers")? {
-        request.add_mcp_server(&server["name"])?;
-    }
+    read_tools(request, body)?;
 
     let (turn, rest) = request::split_messages(body)?;
     let blocks = rest.iter().flat_map(|message| message["content"].items());
@@ -123,12 +120,62 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
     Ok(())
 }
 
+pub(crate) fn read_thinking(request: &mut Request, thinking: &Json) -> Result<(), InvalidRequest> {
+    request.may_reason |= !thinking.is_null() && thinking["type"].text() != "disabled";
+    if request::positive_integer(&thinking["budget_tokens"], "budget_tokens")?.is_some() {
+        request.min_output_tokens = 2 * THINKING_BUDGET_MIN;
+    }
+    Ok(())
+}
+
+pub(crate) fn read_tools(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
+    for tool in request::list(&body["tools"], "tools")? {
+        match request::without_version(&tool["type"].text()) {
+            "" | "custom" => {}
+            "advisor" if request.is_other_model(&tool["model"]) => {
+                return Err(InvalidRequest::Unsupported(
+                    "the hold covers only one model; remove the tool `advisor`",
+                ));
+            }
+            "mcp_toolset" => request.add_mcp_server(&tool["mcp_server_name"])?,
+            kind if CLIENT_TOOLS.contains(&kind) => request.input_tokens += estimate::BUILT_IN_TOOL,
+            hosted => {
+                request.add_hosted_tool(hosted, request::positive_integer(&tool["max_uses"], "max_uses")?)?
+            }
+        }
+    }
+    for server in request::list(&body["mcp_servers"], "mcp_servers")? {
+        request.add_mcp_server(&server["name"])?;
+    }
+    Ok(())
+}
+
+/// Lowers the budget in the member `thinking` of `parent`, so that it fits the output limit.
+pub(crate) fn lower_thinking(parent: &mut Json, limit: u64) {
+    if let Some(thinking) = parent.get_mut("thinking") {
+        request::lower_thinking_budget(thinking, "budget_tokens", limit, THINKING_BUDGET_MIN);
+    }
+}
+
+/// Limits the hosted tools that accept a limit to about `uses` uses together.
+pub(crate) fn limit_tool_uses(body: &mut Json, uses: u64) {
+    let has_limit = |tool: &&mut Json| {
+        matches!(
+            request::without_version(&tool["type"].text()),
+            "web_search" | "web_fetch" | "advisor"
+        )
+    };
+    let tools = Vec::from_iter(body.items_mut("tools").iter_mut().filter(has_limit));
+    let each = (uses / u64::try_from(tools.len().max(1)).unwrap_or(u64::MAX)).max(1);
+    for tool in tools {
+        request::add_limit(tool, "max_uses", each);
+    }
+}
+
 pub(crate) fn set_limit(body: &mut Json, limit: u64) {
     let lower = |attempt: &mut Json| {
         request::lower_limit(attempt, "max_tokens", limit);
-        if let Some(thinking) = attempt.get_mut("thinking") {
-            request::lower_thinking_budget(thinking, "budget_tokens", limit, THINKING_BUDGET_MIN);
-        }
+        lower_thinking(attempt, limit);
     };
     if !body.has("max_tokens") {
         body.set("max_tokens", limit);
@@ -175,6 +222,7 @@ impl Reader {
             }
         }
         meter.record_usage(total_usage(&self.usage));
+        meter.record_stated_cost(usage);
         meter.is_report_current &= usage.has("output_tokens");
     }
 

@@ -1,4 +1,5 @@
-//! OpenAI's Chat Completions API, which most other model servers also implement.
+//! OpenAI's Chat Completions API, which most other model servers also implement, and the legacy
+//! Completions API, whose responses have the same structure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,10 +8,12 @@ use serde_json::json;
 use crate::format::{self, Format, Progress, Stage};
 use crate::invalid_response::InvalidResponse;
 use crate::json::Json;
+use crate::meter::Meter;
+use crate::provider::OutputLimit;
 use crate::request::{self, CANDIDATES_MAX, InvalidRequest, Request};
-use crate::sse::Event;
+use crate::stream::event::Event;
 use crate::tool::{CALLS_MAX, Encoding, Review, ToolResult};
-use crate::usage::{Meter, Usage};
+use crate::usage::Usage;
 
 /// The spellings of the output limit. OpenAI's reasoning models accept only the first.
 const LIMITS: [&str; 2] = ["max_completion_tokens", "max_tokens"];
@@ -29,12 +32,15 @@ const OTHER_FIELDS: [&str; 9] = [
     "background",
     LLAMA_LIMIT,
 ];
-/// The data of the last event.
-const DONE: &str = "[DONE]";
+/// Parts of the names of OpenAI's models for legacy completions.
+const COMPLETION_MODELS: [&str; 3] = ["turbo-instruct", "davinci-002", "babbage-002"];
+/// The output limit of those models for a request that has none.
+const COMPLETION_LIMIT_DEFAULT: u64 = 16;
 /// The field of the deprecated form of a call. A message has at most one, and it has no ID.
 const LEGACY_CALL: &str = "function_call";
 
-pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
+/// Reads the options that both APIs have.
+fn read_options(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
     request::check_spelling(body, &[&LIMITS[..], &CANDIDATES, &OTHER_FIELDS].concat())?;
     request.read_openai_options(body, &body["reasoning_effort"])?;
     for field in LIMITS {
@@ -51,8 +57,33 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
     let options = &body["stream_options"];
     request::check_object(options, "stream_options")?;
     request::check_spelling(options, &["include_usage"])?;
-    request.adds_usage_chunk = request.is_streamed && !request::flag(options, "include_usage")?;
+    let reports_usage = request::flag(options, "include_usage")? || request.provider.always_streams_usage;
+    request.adds_usage_chunk = request.is_streamed && !reports_usage;
+    request.must_write_limit = request.limit_field == OutputLimit::MaxTokens && !body.has("max_tokens");
+    Ok(())
+}
 
+pub(crate) fn read_completion_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
+    request::check_spelling(body, &["prompt"])?;
+    if request.can_limit_output() {
+        request.limit_field = OutputLimit::MaxTokens;
+    }
+    read_options(request, body)?;
+    if COMPLETION_MODELS.iter().any(|name| request.model.contains(name)) {
+        request.max_output_tokens.get_or_insert(COMPLETION_LIMIT_DEFAULT);
+    }
+    // Each prompt gets its own responses. A list of numbers is one prompt that has been tokenized.
+    let prompts = body["prompt"]
+        .items()
+        .iter()
+        .filter(|prompt| prompt.as_u64().is_none());
+    let prompts = u64::try_from(prompts.count().max(1)).unwrap_or(u64::MAX);
+    let candidates = prompts.saturating_mul(request.candidates.into());
+    request.read_candidates(&candidates.into(), "n")
+}
+
+pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
+    read_options(request, body)?;
     // OpenAI's search models search once for every request, even without the options.
     if body.has("web_search_options") || request.model.contains("-search-") {
         request.add_hosted_tool("web_search", Some(1))?;
@@ -80,8 +111,11 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
     Ok(())
 }
 
-pub(crate) fn set_limit(body: &mut Json, limit: u64) {
-    if !LIMITS.iter().any(|field| body.has(field)) {
+pub(crate) fn set_limit(body: &mut Json, limit: u64, field: OutputLimit) {
+    if field == OutputLimit::MaxTokens && !body.has("max_tokens") {
+        body.remove("max_completion_tokens");
+        body.set("max_tokens", limit);
+    } else if !LIMITS.iter().any(|field| body.has(field)) {
         body.set("max_completion_tokens", limit);
     }
     for field in LIMITS.into_iter().chain([LLAMA_LIMIT]) {
@@ -119,6 +153,7 @@ impl Format for Reader {
     fn read_body(&mut self, body: &Json, meter: &mut Meter) {
         for choice in body["choices"].items() {
             meter.record_output(&choice["message"]);
+            meter.record_output(&choice["text"]);
         }
         read_usage(body, meter);
     }
@@ -158,12 +193,18 @@ impl Format for Reader {
         progress: &mut Progress,
         meter: &mut Meter,
     ) -> Result<bool, InvalidResponse> {
-        if event.data.trim() == DONE {
+        if event.is_done() {
             progress.stage = Stage::Complete;
             return Ok(true);
         }
         let chunk = event.json()?;
-        if progress.read_error(event, &chunk, "choices") {
+        // OpenRouter puts an error next to the text, and reports the usage in a later chunk.
+        let is_text =
+            |choice: &Json| choice.has("delta") && has_call(&choice["delta"]).is_ok_and(|has_call| !has_call);
+        let continues = !progress.has_call && matches!(chunk["choices"].items(), [choice] if is_text(choice));
+        if continues && chunk.has("error") {
+            meter.record_error(&chunk);
+        } else if progress.read_error(event, &chunk, "choices") {
             read_usage(&chunk, meter);
             return Ok(false);
         }
@@ -171,6 +212,7 @@ impl Format for Reader {
         for choice in choices {
             let index = choice_index(choice)?;
             meter.record_output(&choice["delta"]);
+            meter.record_output(&choice["text"]);
             if progress.checks_calls {
                 // The Node SDK would merge this field into the message that it assembles.
                 if has_call(&choice["message"])? {
@@ -208,7 +250,7 @@ impl Format for Reader {
         let mut next_index = BTreeMap::<u64, u64>::new();
         let mut events = Vec::new();
         for (position, event) in held.iter().enumerate() {
-            if event.data.trim() == DONE {
+            if event.is_done() {
                 events.push(event.clone());
                 continue;
             }
@@ -258,8 +300,13 @@ impl Format for Reader {
 fn read_usage(response: &Json, meter: &mut Meter) {
     meter.record_model(&response["model"]);
     meter.record_price_option("service_tier", &response["service_tier"]);
-    if response.has("usage") {
-        meter.record_usage(Usage::from_openai(&response["usage"], "prompt", "completion"));
+    // The streams of Groq and Moonshot AI have the usage in other places.
+    let places = [response, &response["x_groq"]]
+        .into_iter()
+        .chain(response["choices"].items().first());
+    if let Some(usage) = places.map(|place| &place["usage"]).find(|usage| !usage.is_null()) {
+        meter.record_usage(Usage::from_openai(usage, "prompt", "completion"));
+        meter.record_stated_cost(usage);
     }
 }
 
@@ -294,11 +341,7 @@ enum Slot {
 
 fn assemble(held: &[Event]) -> Result<Vec<Call<'_>>, InvalidResponse> {
     let mut calls: Vec<Call> = Vec::new();
-    for (position, event) in held
-        .iter()
-        .enumerate()
-        .filter(|(_, event)| event.data.trim() != DONE)
-    {
+    for (position, event) in held.iter().enumerate().filter(|(_, event)| !event.is_done()) {
         for choice in event.json()?.items_mut("choices") {
             let index = choice_index(choice)?;
             let Some(delta) = choice.get_mut("delta") else {
@@ -382,7 +425,7 @@ impl<'a> Call<'a> {
 pub(crate) fn call_layout(call: &Json) -> (&'static str, &'static str, Encoding) {
     if call.has(LEGACY_CALL) {
         (LEGACY_CALL, "arguments", Encoding::JsonText)
-    } else if call.has("custom") {
+    } else if is_present(&call["custom"]) {
         ("custom", "input", Encoding::FreeText)
     } else {
         ("function", "arguments", Encoding::JsonText)
@@ -393,9 +436,12 @@ fn has_call(message: &Json) -> Result<bool, InvalidResponse> {
     Ok(!format::list(&message["tool_calls"])?.is_empty() || has_legacy_call(message))
 }
 
-/// Some servers send an empty legacy call with every message.
 pub(crate) fn has_legacy_call(message: &Json) -> bool {
-    let call = &message[LEGACY_CALL];
+    is_present(&message[LEGACY_CALL])
+}
+
+/// Some servers send every form of a call, and leave the fields of the unused ones empty.
+fn is_present(call: &Json) -> bool {
     let is_empty = |value: &Json| value.is_null() || value.escaped() == Some("");
     if call.is_object() {
         !call.members().all(|(_, value)| is_empty(value))
@@ -430,7 +476,7 @@ fn put_call<'a>(message: &mut Json<'a>, mut call: Json<'a>) {
 }
 
 fn review_call(call: &mut Json, review: &mut Review) -> Result<Option<String>, InvalidResponse> {
-    if call.has("function") && call.has("custom") {
+    if is_present(&call["function"]) && is_present(&call["custom"]) {
         return Err(InvalidResponse::Malformed("a tool call has two types"));
     }
     let (kind, key, encoding) = call_layout(call);

@@ -1,0 +1,355 @@
+//! Collects the usage of a response, and estimates what the provider has not reported.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use haltgate_decision::{Digest, NanoUsd};
+
+use crate::api::Api;
+use crate::json::Json;
+use crate::provider::Provider;
+use crate::request::{self, CacheWrite, MODEL_MAX, Request};
+use crate::summary::Answer;
+use crate::usage::Usage;
+use crate::{estimate, stored_objects};
+
+/// The fixed allowance for each candidate's hidden output. A provider may continue to generate it
+/// after the stream has closed, because it has nothing to write that would fail.
+const HIDDEN_OUTPUT_MIN: u64 = 8192;
+/// The rate at which that allowance grows, which is chosen to exceed the speed of hosted models
+/// that hide their reasoning.
+const HIDDEN_OUTPUT_PER_SECOND: u64 = 500;
+/// The estimated number of tokens that a provider generates before it detects a closed stream.
+const UNDELIVERED_OUTPUT: u64 = 128;
+/// The time after which a provider that fails without any output is assumed to have read the input.
+const INPUT_ASSUMED_READ_AFTER: Duration = Duration::from_secs(10);
+/// Parts of the error codes with which providers reject a request because they lack capacity.
+const OVERLOAD_CODES: [&str; 10] = [
+    "429",
+    "503",
+    "529",
+    "overloaded",
+    "rate_limit",
+    "resource_exhausted",
+    "slow_down",
+    "throttling",
+    "too_many_requests",
+    "unavailable",
+];
+
+/// Who ended a response. This determines what is charged if its usage has not arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EndedBy {
+    /// The provider completed the response or failed. The output is estimated.
+    Provider,
+    /// A halt, a revoked key, a shutdown or a lack of memory cut the response. A caller can provoke
+    /// some of these, so the highest possible usage up to that moment is charged.
+    Interruption,
+    /// The caller may have caused the cut. The highest possible usage is charged, because a caller
+    /// can choose a text for which the estimate is too low.
+    Caller,
+}
+
+/// Returns the size of a part of the output in bytes.
+fn output_bytes(output: &Json) -> usize {
+    let members = output.members().map(|(key, member)| match key {
+        "type" | "role" => 0,
+        "input" | "args" => member.to_string().len(),
+        _ => output_bytes(member),
+    });
+    output.text().len()
+        + output
+            .items()
+            .iter()
+            .map(output_bytes)
+            .chain(members)
+            .sum::<usize>()
+}
+
+/// An error that a provider reports after a successful status.
+#[derive(Debug, Clone, Copy)]
+enum ProviderError {
+    Overload,
+    /// The caller may have caused the error, for example through a content filter.
+    Other,
+}
+
+/// Collects the usage information in a response.
+#[derive(Debug)]
+pub(crate) struct Meter {
+    provider: &'static Provider,
+    /// The usage that the hold was computed for.
+    held: Usage,
+    /// See [`Request::input_tokens_max`].
+    input_tokens_max: Option<u64>,
+    has_hosted_tools: bool,
+    /// The digests of the IDs of the objects that the provider may have stored for this response.
+    pub stored_objects: BTreeSet<Digest>,
+    model: String,
+    /// See [`Request::is_model_final`].
+    is_model_final: bool,
+    /// See [`Request::unreported_usage`].
+    unreported_usage: Option<Usage>,
+    stated_cost: Option<NanoUsd>,
+    /// The fee for the hosted tools that the request may start, and whether it has started one.
+    fee: NanoUsd,
+    pub has_started_paid_tool: bool,
+    price_context: BTreeMap<String, String>,
+    reported: Option<Usage>,
+    /// Whether `reported` covers all output so far.
+    pub is_report_current: bool,
+    /// The digest of the response's ID, in the APIs in which a request can continue a response.
+    pub response_id: Option<haltgate_decision::Digest>,
+    pub answer: Answer,
+    /// The estimated tokens of the output so far.
+    output_seen: u64,
+    /// The size of that output. No token is shorter than a byte.
+    output_bytes: u64,
+    error: Option<ProviderError>,
+    /// Whether the request or the response shows that the model may reason.
+    pub may_reason: bool,
+    candidates: u64,
+    /// The unit of the audio or image output that the request asks for.
+    media_unit: Option<&'static str>,
+    /// The uses of hosted tools that the response shows, for APIs that do not count them.
+    pub hosted_tool_uses: BTreeMap<&'static str, u64>,
+}
+
+impl Meter {
+    pub fn new(request: &Request, max_output_tokens: u64) -> Self {
+        let mut held = Usage {
+            input_tokens: request.input_tokens.max(1),
+            ..Usage::default()
+        };
+        if !request.api.is_embedding() {
+            held.output_tokens = max_output_tokens.saturating_mul(request.candidates.into());
+        }
+        if matches!(request.api, Api::Messages | Api::Converse) && request.cache_write != CacheWrite::None {
+            held.cache_write_tokens = held.input_tokens;
+            if request.cache_write == CacheWrite::Long {
+                held.details
+                    .insert("cache_write_1h_tokens".to_owned(), held.input_tokens);
+            }
+        }
+        let mut uses = BTreeMap::new();
+        if request.api == Api::ChatCompletions && request.usage_details.contains_key("web_searches") {
+            uses.insert("web_searches", 1);
+        }
+        Meter {
+            provider: request.provider,
+            is_model_final: request.is_model_final,
+            unreported_usage: request.unreported_usage.clone(),
+            stated_cost: None,
+            fee: request.fee,
+            has_started_paid_tool: false,
+            held,
+            input_tokens_max: request.input_tokens_max,
+            has_hosted_tools: !request.hosted_tools.is_empty(),
+            stored_objects: BTreeSet::new(),
+            model: request.model.clone(),
+            price_context: request.price_context.clone(),
+            reported: None,
+            is_report_current: false,
+            response_id: None,
+            answer: Answer::default(),
+            output_seen: 0,
+            output_bytes: 0,
+            error: None,
+            may_reason: request.may_reason,
+            candidates: request.candidates.into(),
+            media_unit: request.media_output_unit(),
+            hosted_tool_uses: uses,
+        }
+    }
+
+    pub fn model(&self) -> &str {
+        &self.model
+    }
+
+    pub fn record_model(&mut self, model: &Json) {
+        if let Some(model) = model.as_str().filter(|model| {
+            !self.is_model_final && *model != self.model && request::is_valid_name(model, MODEL_MAX)
+        }) {
+            self.model = model.into_owned();
+        }
+    }
+
+    pub fn record_stored_objects(&mut self, response: &Json) {
+        self.stored_objects.extend(stored_objects::created(response));
+    }
+
+    pub fn record_price_option(&mut self, key: &str, value: &Json) {
+        if let Some(option) = request::price_option(value) {
+            self.price_context.insert(key.to_owned(), option);
+        }
+    }
+
+    pub fn record_output(&mut self, output: &Json) {
+        self.answer.push(output);
+        let tokens = estimate::output(output);
+        self.output_seen = self.output_seen.saturating_add(tokens);
+        if tokens > 0 {
+            let bytes = u64::try_from(output_bytes(output)).unwrap_or(u64::MAX);
+            self.output_bytes = self.output_bytes.saturating_add(bytes);
+            self.is_report_current = false;
+        }
+    }
+
+    /// Records the complete output, of which some parts may have been seen already.
+    pub fn record_all_output(&mut self, output: &Json) {
+        self.answer = Answer::default();
+        self.answer.push(output);
+        self.output_seen = self.output_seen.max(estimate::output(output));
+    }
+
+    /// Records an error event or body. Its message is ignored, because it can quote the caller.
+    pub fn record_error(&mut self, data: &Json) {
+        let is_overload = [data, &data["error"], &data["response"]["error"]]
+            .into_iter()
+            .flat_map(|error| ["type", "code", "status"].map(|key| error[key].to_string().to_lowercase()))
+            .any(|code| OVERLOAD_CODES.iter().any(|part| code.contains(*part)));
+        self.error = Some(match is_overload {
+            true => ProviderError::Overload,
+            false => ProviderError::Other,
+        });
+    }
+
+    pub fn record_hosted_tool_use(&mut self, unit: &'static str) {
+        *self.hosted_tool_uses.entry(unit).or_default() += 1;
+    }
+
+    /// Records the totals that the provider reported. `None` means that they were malformed.
+    pub fn record_usage(&mut self, usage: Option<Usage>) {
+        self.is_report_current = usage.is_some();
+        if let Some(mut usage) = usage {
+            // Some compatible servers leave cached tokens out of the input.
+            let cached = usage.cache_read_tokens + usage.cache_write_tokens;
+            if cached > usage.input_tokens {
+                usage.input_tokens += cached;
+            }
+            self.reported = Some(usage);
+        }
+    }
+
+    /// Records the cost that the `usage` of a response states, if it states one.
+    pub fn record_stated_cost(&mut self, usage: &Json) {
+        self.stated_cost = self.provider.stated_cost(usage).or(self.stated_cost);
+    }
+
+    /// Returns the reported usage, with an estimate for each part that is missing or out of date.
+    /// `elapsed` is the time for which the provider has worked on the request.
+    pub fn usage(
+        &self,
+        has_ended: bool,
+        is_event_stream: bool,
+        elapsed: Duration,
+        ended_by: EndedBy,
+        context_window: u64,
+    ) -> Usage {
+        if let Some(unreported) = &self.unreported_usage {
+            let mut usage = self.reported.as_ref().unwrap_or(unreported).clone();
+            if self.reported.is_none() && !has_ended {
+                usage.output_tokens = self.held.output_tokens;
+            }
+            if let Some(unit) = self.media_unit.filter(|_| self.reported.is_none()) {
+                usage.details.insert(unit.to_owned(), usage.output_tokens);
+            }
+            return Usage {
+                model: self.model.clone(),
+                stated_cost: self.stated_cost,
+                fee: self.fee,
+                ..usage
+            };
+        }
+        let reported = self.reported.clone().unwrap_or_default();
+        let reported_output = reported.output_tokens;
+        let has_input = reported.input_tokens > 0;
+        let is_plausible = reported_output > 0 || (has_input && self.output_seen == 0);
+        let has_output = has_ended && self.is_report_current && is_plausible;
+        let may_be_provoked = match self.error {
+            Some(ProviderError::Other) => true,
+            Some(ProviderError::Overload) => self.output_seen > 0,
+            None => !has_ended && (self.output_seen > 0 || elapsed >= INPUT_ASSUMED_READ_AFTER),
+        };
+        let charges_max_input = ended_by != EndedBy::Provider || may_be_provoked;
+        let mut usage = match has_input {
+            true => reported,
+            false if charges_max_input => self.max_input(context_window),
+            false => self.held.clone(),
+        };
+        // Hosted tools add to the input after the provider has first reported it.
+        if self.has_hosted_tools && !has_output && charges_max_input {
+            usage.input_tokens = usage.input_tokens.max(context_window);
+        }
+        usage.output_tokens = if has_output {
+            reported_output
+        } else {
+            let estimate = self.estimate_output(has_ended, is_event_stream, elapsed);
+            let margin = match (ended_by, self.error) {
+                (EndedBy::Caller, _) => u64::MAX,
+                (EndedBy::Interruption, _) | (_, Some(ProviderError::Other)) => {
+                    self.output_bytes.saturating_sub(self.output_seen)
+                }
+                (EndedBy::Provider, _) => 0,
+            };
+            let highest = estimate.saturating_add(margin).min(self.held.output_tokens);
+            estimate.max(highest).max(reported_output)
+        };
+        if let Some(unit) = self.media_unit.filter(|_| !has_output) {
+            let reasoning = usage.details.get("output_reasoning_tokens").copied().unwrap_or(0);
+            usage
+                .details
+                .insert(unit.to_owned(), usage.output_tokens.saturating_sub(reasoning));
+        }
+        usage.is_estimated = !(has_input && has_output);
+        usage.stated_cost = self.stated_cost.filter(|_| has_output);
+        if self.has_started_paid_tool || !has_ended {
+            usage.fee = self.fee;
+        }
+        usage.model.clone_from(&self.model);
+        usage.price_context.clone_from(&self.price_context);
+        for (unit, count) in self.hosted_tool_uses.iter().filter(|(_, count)| **count > 0) {
+            usage.details.entry((*unit).to_owned()).or_insert(*count);
+        }
+        usage
+    }
+
+    fn max_input(&self, context_window: u64) -> Usage {
+        let mut usage = self.held.clone();
+        let tokens = self.input_tokens_max.unwrap_or(context_window);
+        // Each of these counts is either zero or the whole input.
+        let counts = [&mut usage.input_tokens, &mut usage.cache_write_tokens];
+        for count in counts
+            .into_iter()
+            .chain(usage.details.values_mut())
+            .filter(|count| **count > 0)
+        {
+            *count = tokens.max(*count);
+        }
+        usage
+    }
+
+    fn estimate_output(&self, has_ended: bool, is_event_stream: bool, elapsed: Duration) -> u64 {
+        // Without a stream, nothing shows how far the provider got, and it does not stop early.
+        if !has_ended && !is_event_stream {
+            return self.held.output_tokens;
+        }
+        // The estimate for text can be up to twice the real count. Beyond that, the server has
+        // ignored the limit. The estimate for audio and images is too rough to show this.
+        if self.media_unit.is_none() && self.output_seen / 2 > self.held.output_tokens {
+            return self.output_seen;
+        }
+        let hidden = if self.may_reason || self.media_unit.is_some() {
+            let millis = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+            let allowance = HIDDEN_OUTPUT_MIN + millis.saturating_mul(HIDDEN_OUTPUT_PER_SECOND) / 1000;
+            allowance.saturating_mul(self.candidates).max(self.output_seen)
+        } else {
+            0
+        };
+        let undelivered = if has_ended { 1 } else { UNDELIVERED_OUTPUT };
+        self.output_seen
+            .saturating_add(hidden)
+            .saturating_add(undelivered)
+            .min(self.held.output_tokens)
+    }
+}

@@ -1,0 +1,279 @@
+use serde_json::{Value, json};
+
+use super::{LIMIT, grant, head, parse_at, run};
+use crate::{Grant, Provider, Request, RequestHead, ResponseFilter, RouteKind};
+
+const OPENAI: &str = "api.openai.com/v1/chat/completions";
+const AZURE: &str = "r.openai.azure.com/openai/deployments/d/chat/completions";
+
+fn kind(request: &str) -> String {
+    let (method, url) = request.split_once(' ').unwrap();
+    let (host, path) = url.split_at(url.find('/').unwrap());
+    match Provider::from_host(host).unwrap().route(method, path).kind {
+        RouteKind::Metered(endpoint) => {
+            format!("{} {}", endpoint.api.name(), endpoint.model.unwrap_or_default())
+        }
+        other => format!("{other:?}"),
+    }
+}
+
+fn chat(extra: Value) -> String {
+    super::body(crate::Api::ChatCompletions, extra)
+}
+
+fn forwarded(head: &RequestHead, body: String, grant: Grant) -> Value {
+    let request = Request::parse(head, &body.clone().into()).unwrap();
+    serde_json::from_slice(&request.upstream_body(body.into(), grant).unwrap()).unwrap()
+}
+
+/// Each provider has the URL that its documentation gives.
+#[test]
+fn every_provider_serves_a_chat_api() {
+    let urls = [
+        OPENAI,
+        AZURE,
+        "api.anthropic.com/v1/messages",
+        "generativelanguage.googleapis.com/v1beta/openai/chat/completions",
+        "us-east5-aiplatform.googleapis.com/v1/projects/p/locations/l/publishers/anthropic/models/m@1:rawPredict",
+        "bedrock-runtime.us-east-1.amazonaws.com/model/m%3A0/converse",
+        "bedrock-mantle.us-east-1.api.aws/anthropic/v1/messages",
+        "chatgpt.com/backend-api/codex/responses",
+        "api.arcee.ai/api/v1/chat/completions",
+        "api.avian.io/v1/chat/completions",
+        "inference.baseten.co/v1/chat/completions",
+        "api.cerebras.ai/v1/chat/completions",
+        "api.cloudflare.com/client/v4/accounts/a/ai/v1/chat/completions",
+        "api.cohere.ai/compatibility/v1/chat/completions",
+        "api.inference.crusoecloud.com/v1/chat/completions",
+        "adb-1.2.azuredatabricks.net/serving-endpoints/chat/completions",
+        "api.deepinfra.com/v1/openai/chat/completions",
+        "api.deepseek.com/chat/completions",
+        "api.doubleword.ai/v1/chat/completions",
+        "api.fireworks.ai/inference/v1/chat/completions",
+        "api.individual.githubcopilot.com/chat/completions",
+        "api.groq.com/openai/v1/chat/completions",
+        "router.huggingface.co/novita/v3/openai/chat/completions",
+        "api.meta.ai/v1/responses",
+        "api.minimax.io/anthropic/v1/messages",
+        "api.mistral.ai/v1/chat/completions",
+        "team--app.modal.run/v1/chat/completions",
+        "api.moonshot.cn/v1/chat/completions",
+        "api.novita.ai/openai/v1/chat/completions",
+        "ollama.com/v1/chat/completions",
+        "openrouter.ai/api/v1/chat/completions",
+        "oai.endpoints.kepler.ai.cloud.ovh.net/v1/chat/completions",
+        "api.perplexity.ai/chat/completions",
+        "api.quicksilverpro.io/v1/chat/completions",
+        "account.snowflakecomputing.com/api/v2/cortex/v1/chat/completions",
+        "api.together.xyz/v1/chat/completions",
+        "api.voyageai.com/v1/embeddings",
+        "api.x.ai/v1/responses",
+        "api.z.ai/api/paas/v4/chat/completions",
+        "open.bigmodel.cn/api/paas/v4/chat/completions",
+    ];
+    let tested = urls.map(|url| &head(url).endpoint.provider.id);
+    for provider in Provider::all() {
+        assert!(tested.contains(&&provider.id), "{} has no case", provider.id);
+    }
+    for host in [
+        "api.openai.com.example.org",
+        "example.org",
+        "a.b.openai.azure.com",
+        "s3.amazonaws.com",
+    ] {
+        assert_eq!(Provider::from_host(host), None, "{host}");
+    }
+}
+
+#[test]
+fn path_is_metered_free_or_outside_only_if_it_is_listed() {
+    let bedrock = "POST bedrock-runtime.us-east-1.amazonaws.com/model";
+    let gemini = "generativelanguage.googleapis.com/v1beta";
+    for (request, expected) in [
+        (format!("{bedrock}/a.b%3A0/converse-stream"), "converse a.b:0"),
+        (
+            format!("{bedrock}/arn%3Aaws%3Ap%2Fid/invoke"),
+            "messages arn:aws:p/id",
+        ),
+        (format!("{bedrock}/m%2Fconverse%3F/count-tokens"), "Unsupported"),
+        (format!("{bedrock}/arn%3A%2F..%2Fm/count-tokens"), "Unsupported"),
+        (format!("POST {gemini}/models/m:countTokens"), "Free"),
+        (
+            format!("POST {gemini}/models/m:generateContent:countTokens"),
+            "Unsupported",
+        ),
+        (format!("GET {gemini}/models/m:generateContent"), "Unsupported"),
+        (format!("POST {gemini}/cachedContents"), "Unsupported"),
+        ("GET api.openai.com/v1/models/ft:gpt-5:a".to_owned(), "Free"),
+        ("POST api.openai.com/v1/files".to_owned(), "Stored"),
+        (
+            "POST api.openai.com/v1/files/../batches".to_owned(),
+            "Unsupported",
+        ),
+        (
+            "POST api.openai.com/v1/files/%2e%2e/batches".to_owned(),
+            "Unsupported",
+        ),
+        ("POST api.openai.com/v1/threads/t/runs".to_owned(), "Unsupported"),
+        ("GET api.openai.com/v1/responses".to_owned(), "Unsupported"),
+        ("POST api.anthropic.com/v1/messages/".to_owned(), "Unsupported"),
+        ("POST api.anthropic.com//v1/messages".to_owned(), "Unsupported"),
+        (
+            "POST api.anthropic.com/v1/messages/batches".to_owned(),
+            "Unsupported",
+        ),
+        ("GET api.anthropic.com/api/oauth/profile".to_owned(), "Outside"),
+        (
+            "POST api.anthropic.com/api/../v1/messages".to_owned(),
+            "Unsupported",
+        ),
+        ("POST r.openai.azure.com/openai/batches".to_owned(), "Unsupported"),
+        ("POST api.cohere.com/v2/chat".to_owned(), "Unsupported"),
+        ("POST api.mistral.ai/v1/conversations".to_owned(), "Unsupported"),
+        ("POST ollama.com/API/chat".to_owned(), "Unsupported"),
+        ("POST ollama.com/api/chat".to_owned(), "Unsupported"),
+    ] {
+        assert_eq!(kind(&request), expected, "{request}");
+    }
+}
+
+#[test]
+fn output_limit_is_written_to_the_field_that_the_provider_reads() {
+    let (old, new) = (json!({"max_tokens": 500}), json!({"max_completion_tokens": 500}));
+    let deepseek = "api.deepseek.com/v1/chat/completions";
+    for (url, own, expected) in [
+        (OPENAI, json!({}), &new),
+        ("api.mistral.ai/v1/chat/completions", json!({}), &old),
+        (deepseek, json!({}), &old),
+        (deepseek, new.clone(), &old),
+        (&format!("{AZURE}?api-version=2024-02-01"), json!({}), &old),
+        (
+            &format!("{AZURE}?api-version=2024-12-01-preview"),
+            json!({}),
+            &new,
+        ),
+        (
+            "chatgpt.com/backend-api/codex/chat/completions",
+            json!({}),
+            &json!({}),
+        ),
+    ] {
+        let expected: Value = serde_json::from_str(&chat(expected.clone())).unwrap();
+        assert_eq!(forwarded(&head(url), chat(own), grant(500)), expected, "{url}");
+    }
+}
+
+#[test]
+fn added_limit_is_lowered_to_the_maximum_that_an_error_states() {
+    let request = parse_at(OPENAI, &chat(json!({}))).unwrap();
+    for (error, expected) in [
+        (
+            "max_tokens is too large: 16384. This model supports at most 4096 completion tokens",
+            Some(4096),
+        ),
+        (
+            "The maximum tokens you requested exceeds the model limit of 10000.",
+            Some(10_000),
+        ),
+        (
+            r#"{"code":400,"message":"maxOutputTokens is out of range"}"#,
+            Some(8192),
+        ),
+        ("temperature must be below 2000", None),
+    ] {
+        assert_eq!(
+            request.limit_after_error(16_384, error.as_bytes()),
+            expected,
+            "{error}"
+        );
+    }
+    let own_limit = parse_at(OPENAI, &chat(json!({"max_tokens": 16_384}))).unwrap();
+    assert_eq!(
+        own_limit.limit_after_error(16_384, b"max_tokens is above 4096"),
+        None
+    );
+}
+
+#[test]
+fn signed_request_is_unchanged_and_holds_its_whole_limit() {
+    let signed = RequestHead {
+        is_read_only: true,
+        ..head(OPENAI)
+    };
+    let body = chat(json!({"stream": true, "max_tokens": 9000}));
+    let request = Request::parse(&signed, &body.clone().into()).unwrap();
+    assert_eq!((request.min_output_tokens, request.context_reads), (9000, 0));
+    assert_eq!(
+        request.upstream_body(body.clone().into(), grant(9000)).unwrap(),
+        body
+    );
+    let unlimited = Request::parse(&signed, &chat(json!({})).into()).unwrap();
+    assert_eq!(unlimited.context_reads, 1, "the hold is an estimate");
+}
+
+#[test]
+fn path_names_the_model_and_a_deployment_is_resolved() {
+    let body = chat(json!({"model": "cheap"}));
+    assert_eq!(parse_at(AZURE, &body).unwrap().model, "d");
+    let mut head = head(AZURE);
+    head.deployments = std::sync::Arc::new([("d".to_owned(), "gpt-5".to_owned())].into());
+    assert_eq!(Request::parse(&head, &body.into()).unwrap().model, "gpt-5");
+}
+
+#[test]
+fn searches_are_limited_to_what_the_hold_covers() {
+    let tools = json!({"max_tokens": 9, "tools": [{"type": "web_search_20250305", "name": "web_search"}]});
+    let head = head("api.anthropic.com/v1/messages");
+    for (input_tokens, expected) in [(None, None), (Some(1), Some(1)), (Some(110_000), Some(3))] {
+        let grant = Grant {
+            input_tokens,
+            ..grant(9)
+        };
+        let body = forwarded(&head, chat(tools.clone()), grant);
+        assert_eq!(body["tools"][0]["max_uses"].as_u64(), expected);
+    }
+}
+
+#[test]
+fn stated_cost_is_read_only_from_providers_that_state_one() {
+    let openrouter = "openrouter.ai/api/v1/chat/completions";
+    let byok = json!({"cost": 0.01, "is_byok": true, "cost_details": {"upstream_inference_cost": 0.2}});
+    for (url, mut usage, nanos) in [
+        (openrouter, json!({"cost": 1.5e-5}), Some(15_000)),
+        (openrouter, json!({"cost": 0}), Some(0)),
+        (openrouter, byok, Some(210_000_000)),
+        (openrouter, json!({"cost": -1}), None),
+        (openrouter, json!({"cost": "free"}), None),
+        (openrouter, json!({"cost": 1e300}), None),
+        (
+            "api.x.ai/v1/chat/completions",
+            json!({"cost_in_usd_ticks": 2000}),
+            Some(200),
+        ),
+        (OPENAI, json!({"cost": 0}), None),
+    ] {
+        (usage["prompt_tokens"], usage["completion_tokens"]) = (5.into(), 5.into());
+        let filter = ResponseFilter::new(&parse_at(url, &chat(json!({}))).unwrap(), LIMIT, false, true);
+        let read = run(filter, &json!({"usage": usage}).to_string(), &[])
+            .unwrap()
+            .usage;
+        assert_eq!(read.stated_cost.map(|cost| cost.nanos()), nanos, "{usage}");
+    }
+}
+
+#[test]
+fn fixed_price_cannot_hide_tool_calls() {
+    let parse = |extra, checks| {
+        Request::with_fixed_price(
+            &head(OPENAI),
+            &chat(extra).into(),
+            "/p",
+            "1".parse().unwrap(),
+            checks,
+        )
+    };
+    let tools = json!({"tools": [{"type": "function"}]});
+    assert!(parse(json!({"requests": [{"params": tools}]}), true).is_err());
+    assert!(parse(tools.clone(), true).is_err() && parse(tools, false).is_ok());
+    assert!(parse(json!({"tools": [{"type": "image_generation"}]}), true).is_ok());
+}
