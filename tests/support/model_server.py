@@ -1,7 +1,8 @@
-"""A scripted model server for tests, demos and benchmarks. It needs only the standard library.
+"""A scripted model server for tests, demos and benchmarks.
 
-It serves OpenAI Chat Completions, Responses and embeddings, Anthropic Messages and Gemini
-`generateContent`, streamed and not. A script is a function from a `ModelRequest` to a `Reply`:
+It serves the APIs in `model_formats.APIS`, streamed and not, at the paths of OpenAI, Anthropic,
+Gemini, Azure, Vertex AI and Amazon Bedrock. A script is a function from a `ModelRequest` to a
+`Reply`:
 
     def script(request):
         if request.tool_results:
@@ -13,6 +14,14 @@ It serves OpenAI Chat Completions, Responses and embeddings, Anthropic Messages 
         ...
         assert server.bill.output_tokens == 42
 
+With `hosts`, it is also an HTTPS proxy that answers for those hosts itself, so a program can keep
+its default URLs. It then treats output limits as those providers do (see `output_limits`):
+
+    with ModelServer(script, hosts=["api.openai.com"]) as server:
+        subprocess.run(command, env=os.environ | server.proxy_variables)
+
+That needs Python 3.11 and the package `cryptography`. All else needs only the standard library.
+
 As a program, it prints its URL as one line of JSON and serves until it is terminated. `GET /_stats`
 returns the bill and the number of open streams, and `GET /_requests` the recorded requests.
 """
@@ -21,184 +30,30 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import base64
 import gzip
 import json
-import re
 import runpy
 import socket
-import struct
+import ssl
+import sys
 import threading
 import traceback
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
-from decimal import Decimal
-from typing import Any, Literal
+from dataclasses import asdict
+from email import message_from_bytes
+from pathlib import Path
+from typing import Any, cast
 
-Json = dict[str, Any]
-Fault = Literal["disconnect", "truncate", "error_event", "malformed", "no_usage", "stall"]
+if __name__ == "__main__":
+    sys.path[0] = str(Path(__file__).resolve().parents[1])
 
-_APIS = {
-    "/chat/completions": "chat",
-    "/responses": "responses",
-    "/embeddings": "embeddings",
-    "/v1/messages": "messages",
-    ":generateContent": "gemini",
-    ":streamGenerateContent": "gemini",
-}
-_CREATED = 1_790_000_000
+from support.model_formats import APIS, Answer, dump, error_body
+from support.model_script import Bill, Fault, Json, ModelRequest, Reply, Script, ToolCall
+from support.output_limits import rejection
 
-
-@dataclass
-class ToolCall:
-    """A tool call in a reply. A string in `arguments` is sent as it is, so it can be malformed."""
-
-    name: str
-    arguments: Mapping[str, Any] | str = field(default_factory=dict)
-    id: str = ""
-    is_custom: bool = False
-    """Whether this calls a custom tool of the Responses API, whose input is free-form text."""
-
-    @property
-    def text(self) -> str:
-        return self.arguments if isinstance(self.arguments, str) else json.dumps(self.arguments)
-
-
-@dataclass
-class Reply:
-    """What the server answers to one request. All times are in seconds."""
-
-    text: str = ""
-    tool_calls: Sequence[ToolCall] = ()
-    input_tokens: int | None = None
-    """All input, including cache reads and writes. The default is a quarter of the body's bytes."""
-    output_tokens: int | None = None
-    """All output of one candidate, including reasoning. The default follows from the content.
-
-    If this exceeds the request's limit, the text is cut and the tool calls are omitted.
-    """
-    cache_read_tokens: int = 0
-    cache_write_tokens: int = 0
-    cache_write_1h_tokens: int = 0
-    """The part of `cache_write_tokens` with the long lifetime."""
-    reasoning_tokens: int = 0
-    extra_usage: Json = field(default_factory=dict)
-    """Further fields of the usage object, in the format of the request's API."""
-    model: str = ""
-    """The model that answers. The default is the one that was requested."""
-    service_tier: str = ""
-    chunks: int = 0
-    """The number of events that carry the text. The default is one for each word."""
-    delay: float = 0.0
-    """The delay before the response starts."""
-    chunk_delay: float = 0.0
-    """The delay before each event of a stream, except the first."""
-    gate: threading.Event | None = None
-    """The response waits for this event: a stream after `fault_after` events, others at once."""
-    status: int = 200
-    """Any other status sends an error with the message `text`, and is not billed."""
-    headers: Mapping[str, str] = field(default_factory=dict)
-    compress: bool = False
-    """Whether to compress a response that is not streamed, if the client accepts gzip."""
-    fault: Fault | None = None
-    """`disconnect` drops the connection, `truncate` ends the body early but properly, and `stall`
-    waits until the client disconnects."""
-    error: str = "scripted error"
-    """The message of the fault `error_event`."""
-    fault_after: int | None = None
-    """The number of events before the fault or the gate. The default is after the first text."""
-
-
-@dataclass
-class Bill:
-    """The tokens that the server has generated. An interrupted stream counts as far as it got."""
-
-    requests: int = 0
-    input_tokens: int = 0
-    output_tokens: int = 0
-    cache_read_tokens: int = 0
-    cache_write_tokens: int = 0
-
-    def cost(self, input_price: str, output_price: str) -> Decimal:
-        """Returns the cost in US dollars at prices per million tokens, without cache prices."""
-        cost = self.input_tokens * Decimal(input_price) + self.output_tokens * Decimal(output_price)
-        return cost / 1_000_000
-
-
-@dataclass
-class ModelRequest:
-    """A request that the server received."""
-
-    api: str
-    """`chat`, `responses`, `embeddings`, `messages` or `gemini`. It is empty for other paths."""
-    method: str
-    path: str
-    """The path, including the query."""
-    headers: dict[str, str]
-    """The headers, with names in lowercase."""
-    body: Json
-    size: int
-    """The length of the body in bytes."""
-    number: int = 0
-    """The position among the requests to the five APIs, starting at 1."""
-    disconnected: bool = False
-    """Whether the client closed the connection before the response was complete."""
-
-    @property
-    def model(self) -> str:
-        in_path = re.search(r"/models/([^:?]+)", self.path)
-        return in_path[1] if in_path else str(self.body.get("model", ""))
-
-    @property
-    def stream(self) -> bool:
-        return ":streamGenerateContent" in self.path or self.body.get("stream") is True
-
-    @property
-    def max_output_tokens(self) -> int | None:
-        names = "max_completion_tokens", "max_tokens", "max_output_tokens", "maxOutputTokens"
-        return next((self._options[name] for name in names if self._options.get(name)), None)
-
-    @property
-    def candidates(self) -> int:
-        return int(self._options.get("n") or self._options.get("candidateCount") or 1)
-
-    @property
-    def tools(self) -> list[str]:
-        """The names of the tools that the request offers."""
-        names = []
-        # Codex lists its tools in an input item, and groups them in namespaces.
-        lists = [owner.get("tools") for owner in (self.body, *_objects(self.body.get("input")))]
-        for tool in (tool for tools in lists for tool in tools or ()):
-            group = tool.get("functionDeclarations") or tool.get("tools")
-            for item in group or [tool.get("function") or tool]:
-                names.append(item.get("name") or item.get("type") or next(iter(item), ""))
-        return names
-
-    @property
-    def tool_results(self) -> list[Any]:
-        """The contents of all tool results in the conversation, oldest first."""
-        turns = self.body.get("messages") or self.body.get("input") or self.body.get("contents")
-        results = []
-        for turn in _objects(turns):
-            if turn.get("role") == "tool":
-                results.append(turn.get("content"))
-            elif str(turn.get("type")).endswith("_call_output"):
-                results.append(turn.get("output"))
-            for part in _objects(turn.get("content") or turn.get("parts")):
-                if part.get("type") == "tool_result":
-                    results.append(part.get("content"))
-                elif "functionResponse" in part:
-                    results.append(part["functionResponse"].get("response"))
-        return results
-
-    @property
-    def _options(self) -> Json:
-        return self.body.get("generationConfig") or self.body
-
-
-Script = Callable[[ModelRequest], Reply | str]
+__all__ = ["Bill", "Fault", "Json", "ModelRequest", "ModelServer", "Reply", "Script", "ToolCall"]
 
 
 class ModelServer:
@@ -213,6 +68,7 @@ class ModelServer:
         script: Script | Reply | str = "Hello from the scripted model.",
         address: tuple[str, int] = ("127.0.0.1", 0),
         max_recorded: int = 10_000,
+        hosts: Sequence[str] = (),
     ) -> None:
         self.script = script
         self.bill = Bill()
@@ -224,10 +80,25 @@ class ModelServer:
         self.url = f"http://{address[0]}:{self._listener.getsockname()[1]}"
         """The base URL for the Anthropic and Gemini SDKs."""
         self.openai_url = f"{self.url}/v1"
+        self.hosts = hosts
+        self.tunnels: list[str] = []
+        """The targets of all CONNECT requests. Those that are not in `hosts` were refused."""
+        if hosts:
+            from support.host_certificates import HostCertificates
+
+            self._certificates = HostCertificates(hosts)
+            self.ca = self._certificates.ca
+            """The path of the CA certificate with which clients can verify `hosts`."""
+
+    @property
+    def proxy_variables(self) -> dict[str, str]:
+        """The environment variables with which common clients reach `hosts` at this server."""
+        trust = "SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "NODE_EXTRA_CA_CERTS", "AWS_CA_BUNDLE"
+        return {"HTTPS_PROXY": self.url, "NODE_USE_ENV_PROXY": "1", **dict.fromkeys(trust, self.ca)}
 
     @property
     def requests(self) -> list[ModelRequest]:
-        """The most recent requests to the five APIs, oldest first."""
+        """The most recent requests to the model APIs, oldest first."""
         return [request for request in list(self._recorded) if request.api]
 
     @property
@@ -251,6 +122,8 @@ class ModelServer:
         self._loop.call_soon_threadsafe(self._task.cancel)
         self._thread.join()
         self._listener.close()
+        if self.hosts:
+            self._certificates.delete()
 
     def __enter__(self) -> ModelServer:  # noqa: PYI034 (`Self` needs Python 3.11)
         self.start()
@@ -295,7 +168,7 @@ class ModelServer:
                     self._notify()
                 if request.headers.get("connection", "").lower() == "close":
                     break
-        except (ConnectionError, EOFError, _Drop, asyncio.CancelledError):
+        except (ConnectionError, EOFError, ssl.SSLError, _Drop, asyncio.CancelledError):
             pass
         except Exception:  # noqa: BLE001 (a script can raise anything)
             traceback.print_exc()
@@ -303,44 +176,55 @@ class ModelServer:
             writer.close()
 
     async def _respond(self, connection: _Connection, request: ModelRequest) -> None:
+        if request.method == "CONNECT":
+            self.tunnels.append(request.path)
+            if request.path.rpartition(":")[0] not in self.hosts:
+                return await connection.send(502, b"")
+            return await connection.start_tls(self._certificates.context)
         if not request.api:
             status, body = self._answer_other_path(request)
-            return await connection.send(status, b"" if request.method == "HEAD" else _dump(body))
+            return await connection.send(status, b"" if request.method == "HEAD" else dump(body))
         self._count += 1
         request.number = self._count
         self._recorded.append(request)
         self._notify()
+        tokens = request.size // 4
+        if refusal := rejection(
+            request.provider, request.model, request.path, request.body, tokens
+        ):
+            return await connection.send(refusal[0], dump(error_body(request, *refusal)))
         reply = self.script(request) if callable(self.script) else self.script
         reply = Reply(reply) if isinstance(reply, str) else reply
         await connection.pause(reply.delay)
         if reply.status != 200:
-            error = _error(request.api, reply.status, reply.text or "scripted error")
-            return await connection.send(reply.status, _dump(error), reply.headers)
-        answer = _Answer(request, reply)
+            error = error_body(request, reply.status, reply.text or "scripted error")
+            return await connection.send(reply.status, dump(error), reply.headers)
+        answer = Answer(request, reply)
         self.bill.requests += 1
         self.bill.input_tokens += answer.input_tokens
         self.bill.cache_read_tokens += reply.cache_read_tokens
         self.bill.cache_write_tokens += reply.cache_write_tokens
+        self.bill.web_searches += answer.web_searches
         if request.stream:
             return await self._stream(connection, answer)
         self.bill.output_tokens += answer.output_tokens
         await connection.wait_for(reply.gate, reply.fault == "stall")
         if reply.fault == "disconnect":
             raise _Drop
-        data, headers = _dump(answer.body()), dict(reply.headers)
+        data, headers = answer.body(), {"content-type": answer.content_type, **reply.headers}
         if reply.fault in ("truncate", "malformed"):
             data = data[: len(data) // 2]
         if reply.compress and "gzip" in request.headers.get("accept-encoding", ""):
             data, headers["content-encoding"] = gzip.compress(data), "gzip"
         await connection.send(200, data, headers)
 
-    async def _stream(self, connection: _Connection, answer: _Answer) -> None:
+    async def _stream(self, connection: _Connection, answer: Answer) -> None:
         reply, events = answer.reply, list(answer.events())
         first_text = next((index for index, (_, is_text) in enumerate(events) if is_text), 0)
         fault_after = first_text + 1 if reply.fault_after is None else reply.fault_after
         fault_after = min(fault_after, len(events) - 1)
         texts, sent, billed = sum(is_text for _, is_text in events), 0, 0
-        headers = {"content-type": "text/event-stream", "transfer-encoding": "chunked"}
+        headers = {"content-type": answer.content_type, "transfer-encoding": "chunked"}
         connection.write_head(200, {**headers, **reply.headers})
         self.open_streams += 1
         self._notify()
@@ -353,7 +237,7 @@ class ModelServer:
                     if reply.fault == "error_event":
                         await connection.send_chunk(answer.error_event())
                     if reply.fault == "malformed":
-                        await connection.send_chunk(b'data: {"broken\n\n')
+                        await connection.send_chunk(answer.malformed_event())
                     if reply.fault in ("truncate", "error_event", "malformed"):
                         break
                 await connection.pause(reply.chunk_delay if index else 0)
@@ -373,15 +257,19 @@ class ModelServer:
             counts = {"received": self._count, "open_streams": self.open_streams}
             return 200, {**asdict(self.bill), **counts}
         if path == "/_requests":
-            return 200, [asdict(recorded) for recorded in self._recorded]
+            return 200, [{**asdict(recorded), "data": None} for recorded in self._recorded]
         self._recorded.append(request)
-        if path.endswith(("/count_tokens", "/input_tokens")):
+        if path.endswith(("/count_tokens", "/input_tokens", "/count-tokens:rawPredict")):
             return 200, {"input_tokens": request.size // 4}
+        if path.endswith("/count-tokens"):
+            return 200, {"inputTokens": request.size // 4}
         if path.endswith(":countTokens"):
             return 200, {"totalTokens": request.size // 4}
         if request.method == "GET" and path.endswith("/models"):
             return 200, {"object": "list", "data": [], "models": [], "has_more": False}
-        return 404, _error("chat", 404, f"the scripted server does not serve {path}")
+        if path.endswith(("/moderations", "/files", "/batches")):
+            return 200, {"id": f"object-{len(self._recorded)}"}
+        return 404, error_body(request, 404, f"the scripted server does not serve {path}")
 
 
 class _Drop(Exception):
@@ -408,14 +296,18 @@ class _Connection:
             data += (await self._reader.readexactly(size + 2))[:-2]
             if not size:
                 break
-        if headers.get("content-encoding") == "gzip":
-            data = gzip.decompress(data)
-        body = {}
-        with suppress(ValueError, TypeError):
-            body = dict(json.loads(data))
-        apis = (api for suffix, api in _APIS.items() if path.partition("?")[0].endswith(suffix))
+        plain = gzip.decompress(data) if headers.get("content-encoding") == "gzip" else data
+        body = _parse_body(headers.get("content-type", ""), plain)
+        apis = (api for suffix, api in APIS.items() if path.partition("?")[0].endswith(suffix))
         api = next(apis, "") if method == "POST" else ""
-        return ModelRequest(api, method, path, headers, body, len(data))
+        return ModelRequest(api, method, path, headers, body, len(plain), data=data)
+
+    async def start_tls(self, context: ssl.SSLContext) -> None:
+        """Accepts a CONNECT request, and continues as the server that it names."""
+        # Otherwise the stream could read the client's first TLS message as plain data.
+        cast(asyncio.Transport, self._writer.transport).pause_reading()
+        self.write_head(200, {})
+        await self._writer.start_tls(context)
 
     def write_head(self, status: int, headers: Mapping[str, object]) -> None:
         lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
@@ -442,305 +334,21 @@ class _Connection:
             await self.pause(0.02)
 
 
-class _Answer:
-    """A reply that has been fitted to a request's output limit, in the format of its API."""
-
-    def __init__(self, request: ModelRequest, reply: Reply) -> None:
-        self.request, self.reply = request, reply
-        self.model = reply.model or request.model
-        self.text = reply.text
-        self.calls = [
-            replace(call, id=call.id or f"call_{request.number}_{index}")
-            for index, call in enumerate(reply.tool_calls)
-        ]
-        cached = reply.cache_read_tokens + reply.cache_write_tokens
-        default = max(request.size // 4, cached)
-        self.input_tokens = default if reply.input_tokens is None else reply.input_tokens
-        length = len(self.text) + sum(len(call.name + call.text) for call in self.calls)
-        default = length // 4 + 1 + reply.reasoning_tokens
-        wanted = default if reply.output_tokens is None else reply.output_tokens
-        tokens = min(wanted, request.max_output_tokens or wanted)
-        self.is_cut = tokens < wanted
-        if self.is_cut:
-            self.text, self.calls = self.text[: len(self.text) * tokens // wanted + 1], []
-        self.output_tokens = 0 if request.api == "embeddings" else tokens * request.candidates
-        self.reasoning_tokens = min(reply.reasoning_tokens, self.output_tokens)
-
-    def body(self) -> Json:
-        build: Callable[[], Json] = getattr(self, f"_{self.request.api}_body")
-        return build()
-
-    def events(self) -> Iterator[tuple[bytes, bool]]:
-        """Yields the events of a stream, each with whether it carries a piece of the text."""
-        api = self.request.api
-        for number, (data, is_text) in enumerate(getattr(self, f"_{api}_events")()):
-            if api == "responses":
-                data["sequence_number"] = number
-            yield self._event(data), is_text
-        if api == "chat":
-            yield b"data: [DONE]\n\n", False
-
-    def error_event(self) -> bytes:
-        if self.request.api != "responses":
-            return self._event(_error(self.request.api, 500, self.reply.error))
-        error = {"code": "server_error", "message": self.reply.error}
-        response: Json = {**self._responses_body(), "status": "failed", "output": [], "usage": None}
-        return self._event({"type": "response.failed", "response": {**response, "error": error}})
-
-    def _event(self, data: Json) -> bytes:
-        name = f"event: {data['type']}\n".encode() if "type" in data else b""
-        end = b"\r\n\r\n" if self.request.api == "gemini" else b"\n\n"
-        return name + b"data: " + _dump(data) + end
-
-    def _pieces(self) -> list[str]:
-        if self.reply.chunks and self.text:
-            return _split(self.text, self.reply.chunks)
-        return re.findall(r"\S+\s*|\s+", self.text)
-
-    def _usage(self, usage: Json, name: str = "usage") -> Json:
-        return {} if self.reply.fault == "no_usage" else {name: usage | self.reply.extra_usage}
-
-    def _openai_head(self, prefix: str, kind: str) -> Json:
-        return {
-            "id": f"{prefix}{self.request.number}",
-            "object": kind,
-            "created_at" if kind == "response" else "created": _CREATED,
-            "model": self.model,
-            "service_tier": self.reply.service_tier or "default",
-        }
-
-    def _openai_usage(self, input: str, output: str) -> Json:
-        details = {"cached_tokens": self.reply.cache_read_tokens}
-        if self.reply.cache_write_tokens:
-            details["cache_write_tokens"] = self.reply.cache_write_tokens
-        return self._usage(
-            {
-                f"{input}_tokens": self.input_tokens,
-                f"{input}_tokens_details": details,
-                f"{output}_tokens": self.output_tokens,
-                f"{output}_tokens_details": {"reasoning_tokens": self.reasoning_tokens},
-                "total_tokens": self.input_tokens + self.output_tokens,
-            }
+def _parse_body(content_type: str, data: bytes) -> Json:
+    if not content_type.startswith("multipart/form-data"):
+        with suppress(ValueError, TypeError):
+            return dict(json.loads(data))
+        return {}
+    form = message_from_bytes(f"content-type: {content_type}\r\n\r\n".encode() + data)
+    fields: Json = {}
+    for part in form.walk():
+        name, value = (
+            part.get_param("name", header="content-disposition"),
+            part.get_payload(decode=True),
         )
-
-    def _chat_finish(self) -> str:
-        return "length" if self.is_cut else "tool_calls" if self.calls else "stop"
-
-    def _chat_body(self) -> Json:
-        message: Json = {"role": "assistant", "content": self.text or None, "refusal": None}
-        if self.calls:
-            message["tool_calls"] = [_chat_call(call, call.text) for call in self.calls]
-        choice = {"message": message, "logprobs": None, "finish_reason": self._chat_finish()}
-        return {
-            **self._openai_head("chatcmpl-", "chat.completion"),
-            "choices": [{"index": index, **choice} for index in range(self.request.candidates)],
-            **self._openai_usage("prompt", "completion"),
-        }
-
-    def _chat_events(self) -> Iterator[tuple[Json, bool]]:
-        head = self._openai_head("chatcmpl-", "chat.completion.chunk")
-        if has_usage := (self.request.body.get("stream_options") or {}).get("include_usage"):
-            head["usage"] = None
-        deltas: list[Json] = [{"role": "assistant", "content": ""}]
-        deltas += [{"content": piece} for piece in self._pieces()]
-        for index, call in enumerate(self.calls):
-            parts = [{"function": {"arguments": part}} for part in _split(call.text, 2)]
-            deltas += [{"tool_calls": [{"index": index, **p}]} for p in (_chat_call(call), *parts)]
-        for delta in (*deltas, {}):
-            for index in range(self.request.candidates):
-                finish = None if delta else self._chat_finish()
-                choice = {"index": index, "delta": delta, "finish_reason": finish}
-                yield {**head, "choices": [choice]}, bool(delta.get("content"))
-        if has_usage and (usage := self._openai_usage("prompt", "completion")):
-            yield {**head, "choices": [], **usage}, False
-
-    def _responses_body(self) -> Json:
-        output: list[Json] = []
-        if self.text:
-            part = {"type": "output_text", "text": self.text, "annotations": [], "logprobs": []}
-            id = f"msg_{self.request.number}"
-            output.append({"type": "message", "id": id, "role": "assistant", "content": [part]})
-        for call in self.calls:
-            names = {"id": f"fc_{call.id}", "call_id": call.id, "name": call.name}
-            if call.is_custom:
-                output.append({"type": "custom_tool_call", **names, "input": call.text})
-            else:
-                output.append({"type": "function_call", **names, "arguments": call.text})
-        status = "incomplete" if self.is_cut else "completed"
-        return {
-            **self._openai_head("resp_", "response"),
-            "status": status,
-            "error": None,
-            "incomplete_details": {"reason": "max_output_tokens"} if self.is_cut else None,
-            "output": [{**item, "status": status} for item in output],
-            "parallel_tool_calls": True,
-            "tool_choice": "auto",
-            "tools": [],
-            **self._openai_usage("input", "output"),
-        }
-
-    def _responses_events(self) -> Iterator[tuple[Json, bool]]:
-        def event(kind: str, **fields: Any) -> tuple[Json, bool]:
-            return {"type": f"response.{kind}", **fields}, kind == "output_text.delta"
-
-        response = self._responses_body()
-        started: Json = {
-            "status": "in_progress",
-            "output": [],
-            "usage": None,
-            "incomplete_details": None,
-        }
-        yield event("created", response=response | started)
-        yield event("in_progress", response=response | started)
-        for index, item in enumerate(response["output"]):
-            key = "input" if item["type"] == "custom_tool_call" else "arguments"
-            empty: Json = {"content": []} if item["type"] == "message" else {key: ""}
-            added = {**item, **empty, "status": "in_progress"}
-            yield event("output_item.added", output_index=index, item=added)
-            at = {"item_id": item["id"], "output_index": index}
-            if item["type"] == "message":
-                at["content_index"], part = 0, item["content"][0]
-                yield event("content_part.added", **at, part={**part, "text": ""})
-                for piece in self._pieces():
-                    yield event("output_text.delta", **at, delta=piece, logprobs=[])
-                yield event("output_text.done", **at, text=self.text, logprobs=[])
-                yield event("content_part.done", **at, part=part)
-            else:
-                for piece in _split(item[key], 2):
-                    yield event(f"{item['type']}_{key}.delta", **at, delta=piece)
-                complete = {"name": item["name"], key: item[key]}
-                yield event(f"{item['type']}_{key}.done", **at, **complete)
-            yield event("output_item.done", output_index=index, item=item)
-        yield event(response["status"], response=response)
-
-    def _embeddings_body(self) -> Json:
-        inputs = self.request.body.get("input")
-        is_batch = isinstance(inputs, list) and inputs and not isinstance(inputs[0], int)
-        vector: Any = [0.25, -0.5, 0.125]
-        if self.request.body.get("encoding_format") == "base64":
-            vector = base64.b64encode(struct.pack("<3f", *vector)).decode()
-        return {
-            "object": "list",
-            "model": self.model,
-            "data": [
-                {"object": "embedding", "index": index, "embedding": vector}
-                for index in range(len(inputs or ()) if is_batch else 1)
-            ],
-            **self._usage({"prompt_tokens": self.input_tokens, "total_tokens": self.input_tokens}),
-        }
-
-    def _messages_body(self) -> Json:
-        reply = self.reply
-        content: list[Json] = [{"type": "text", "text": self.text}] if self.text else []
-        content += [
-            {"type": "tool_use", "id": call.id, "name": call.name, "input": call.arguments}
-            for call in self.calls
-        ]
-        short_writes = reply.cache_write_tokens - reply.cache_write_1h_tokens
-        usage = {
-            "input_tokens": self.input_tokens - reply.cache_read_tokens - reply.cache_write_tokens,
-            "cache_read_input_tokens": reply.cache_read_tokens,
-            "cache_creation_input_tokens": reply.cache_write_tokens,
-            "cache_creation": {
-                "ephemeral_5m_input_tokens": short_writes,
-                "ephemeral_1h_input_tokens": reply.cache_write_1h_tokens,
-            },
-            "output_tokens": self.output_tokens,
-            "service_tier": reply.service_tier or "standard",
-        }
-        reason = "max_tokens" if self.is_cut else "tool_use" if self.calls else "end_turn"
-        return {
-            "id": f"msg_{self.request.number}",
-            "type": "message",
-            "role": "assistant",
-            "model": self.model,
-            "content": content,
-            "stop_reason": reason,
-            "stop_sequence": None,
-            **self._usage(usage),
-        }
-
-    def _messages_events(self) -> Iterator[tuple[Json, bool]]:
-        message = self._messages_body()
-        start: Json = {**message, "content": [], "stop_reason": None}
-        end = {"delta": {"stop_reason": message["stop_reason"], "stop_sequence": None}}
-        if usage := message.get("usage"):
-            start["usage"] = {**usage, "output_tokens": 1}
-            # The counts of the last event are totals, and it has no breakdown of the cache writes.
-            end["usage"] = {k: usage[k] for k in usage.keys() - {"cache_creation", "service_tier"}}
-        yield {"type": "message_start", "message": start}, False
-        yield {"type": "ping"}, False
-        calls = iter(self.calls)
-        for index, block in enumerate(message["content"]):
-            if is_text := block["type"] == "text":
-                empty: Json = {**block, "text": ""}
-                deltas = [{"type": "text_delta", "text": piece} for piece in self._pieces()]
-            else:
-                empty, pieces = {**block, "input": {}}, ["", *_split(next(calls).text, 2)]
-                deltas = [{"type": "input_json_delta", "partial_json": piece} for piece in pieces]
-            yield {"type": "content_block_start", "index": index, "content_block": empty}, False
-            for delta in deltas:
-                yield {"type": "content_block_delta", "index": index, "delta": delta}, is_text
-            yield {"type": "content_block_stop", "index": index}, False
-        yield {"type": "message_delta", **end}, False
-        yield {"type": "message_stop"}, False
-
-    def _gemini_body(self, text: str | None = None, is_last: bool = True) -> Json:
-        text = self.text if text is None else text
-        parts: list[Json] = [{"text": text}] if text or not self.calls else []
-        candidate: Json = {"content": {"role": "model", "parts": parts}}
-        usage = {"promptTokenCount": self.input_tokens, "totalTokenCount": self.input_tokens}
-        if is_last:
-            parts += [{"functionCall": {"name": c.name, "args": c.arguments}} for c in self.calls]
-            candidate["finishReason"] = "MAX_TOKENS" if self.is_cut else "STOP"
-            counts = {
-                "candidatesTokenCount": self.output_tokens - self.reasoning_tokens,
-                "thoughtsTokenCount": self.reasoning_tokens,
-                "cachedContentTokenCount": self.reply.cache_read_tokens,
-                "totalTokenCount": self.input_tokens + self.output_tokens,
-            }
-            usage |= {name: count for name, count in counts.items() if count}
-        tier = {"serviceTier": self.reply.service_tier} if self.reply.service_tier else {}
-        return {
-            "candidates": [{**candidate, "index": i} for i in range(self.request.candidates)],
-            "modelVersion": self.model,
-            "responseId": f"response-{self.request.number}",
-            **self._usage({**usage, **tier}, "usageMetadata"),
-        }
-
-    def _gemini_events(self) -> Iterator[tuple[Json, bool]]:
-        for piece in self._pieces():
-            yield self._gemini_body(piece, is_last=False), True
-        yield self._gemini_body(""), False
-
-
-def _chat_call(call: ToolCall, arguments: str = "") -> Json:
-    function = {"name": call.name, "arguments": arguments}
-    return {"id": call.id, "type": "function", "function": function}
-
-
-def _error(api: str, status: int, message: str) -> Json:
-    if api == "gemini":
-        name = "INTERNAL" if status >= 500 else "INVALID_ARGUMENT"
-        return {"error": {"code": status, "message": message, "status": name}}
-    error = {"type": "api_error" if status >= 500 else "invalid_request_error", "message": message}
-    if api == "messages":
-        return {"type": "error", "error": error}
-    return {"error": {**error, "param": None, "code": None}}
-
-
-def _split(text: str, count: int) -> list[str]:
-    """Splits a text into `count` pieces, or into characters if it is too short for that."""
-    count = min(count, len(text))
-    return [text[len(text) * i // count : len(text) * (i + 1) // count] for i in range(count)]
-
-
-def _objects(value: Any) -> list[Json]:
-    return [item for item in value if isinstance(item, dict)] if isinstance(value, list) else []
-
-
-def _dump(value: Any) -> bytes:
-    return json.dumps(value, separators=(",", ":")).encode()
+        if name and isinstance(value, bytes):
+            fields[str(name)] = len(value) if part.get_filename() else value.decode()
+    return fields
 
 
 def main() -> None:
@@ -758,15 +366,23 @@ def main() -> None:
     parser.add_argument("--delay", type=float, default=0.0, help="seconds before the response")
     parser.add_argument("--chunk-delay", type=float, default=0.0, help="seconds between events")
     parser.add_argument("--max-recorded", type=int, default=1000, help="requests to keep")
+    parser.add_argument(
+        "--host",
+        action="append",
+        default=[],
+        help="act as an HTTPS proxy that answers for this host, and print `proxy_variables`",
+    )
     options = vars(parser.parse_args())
+    hosts = options.pop("host")
     port, path, max_recorded = (options.pop(name) for name in ("port", "script", "max_recorded"))
     # The text is repeated if it is too short for the number of chunks.
     options["text"] *= max(1, -(-options["chunks"] // max(1, len(options["text"]))))
     script = Reply(**options)
     if path:
         script = runpy.run_path(path, {"Reply": Reply, "ToolCall": ToolCall})["script"]
-    server = ModelServer(script, ("127.0.0.1", port), max_recorded)
-    print(json.dumps({"url": server.url, "openai_url": server.openai_url}), flush=True)
+    server = ModelServer(script, ("127.0.0.1", port), max_recorded, hosts)
+    proxy = {"proxy_variables": server.proxy_variables} if hosts else {}
+    print(json.dumps({"url": server.url, "openai_url": server.openai_url, **proxy}), flush=True)
     with suppress(KeyboardInterrupt):
         asyncio.run(server.serve())
 

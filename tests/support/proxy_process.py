@@ -6,13 +6,16 @@ import json
 import os
 import subprocess
 import tempfile
+import uuid
 from contextlib import suppress
+from decimal import Decimal
 from http.client import HTTPConnection, HTTPResponse, IncompleteRead
 from pathlib import Path
 from typing import Any
 
-from support.cluster import ClusterAdmin
+from support.cluster import ClusterAdmin, DevNode
 from support.paths import BINARY
+from support.polling import until
 
 PROVIDER_KEY = "sk-provider-key-that-only-the-proxy-has"
 MODELS = {
@@ -24,7 +27,10 @@ MODELS = {
 
 
 class ProxyProcess:
-    """A proxy with managed credentials, whose three upstreams are all the server at `upstream`."""
+    """A proxy with managed credentials, whose three upstreams are all the server at `upstream`.
+
+    If `upstream` is empty, the proxy has only the upstreams in `settings`.
+    """
 
     def __init__(
         self, urls: str, ca: str | Path, upstream: str, settings: str = "", **variables: str
@@ -32,8 +38,9 @@ class ProxyProcess:
         self._directory = tempfile.TemporaryDirectory(prefix="haltgate-proxy-")
         config, self.log = (Path(self._directory.name, name) for name in ("proxy.toml", "log"))
         for api, path in ("openai", "/v1"), ("anthropic", ""), ("gemini", ""):
-            settings += f'\n[[upstreams]]\nname = "{api}"\napi = "{api}"\n'
-            settings += f'url = "{upstream}{path}"\napi_key_env = "PROVIDER_KEY"\n'
+            if upstream:
+                url = upstream + path
+                settings += upstream_settings(api, api=api, url=url, api_key_env="PROVIDER_KEY")
         config.write_text(f'listen = "127.0.0.1:0"\n{settings}')
         variables |= {"HALTGATE_URL": urls, "HALTGATE_CA": str(ca), "PROVIDER_KEY": PROVIDER_KEY}
         with self.log.open("wb") as log:
@@ -59,12 +66,18 @@ class ProxyProcess:
 
     def open(self, key: str, path: str, body: Any = None, session: str = "") -> HTTPResponse:
         """Sends a request, and returns as soon as the response's headers have arrived."""
-        connection = HTTPConnection(self.url.removeprefix("http://"), timeout=90)
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
+        return self.request("GET" if body is None else "POST", path, data, headers(key, session))
+
+    def request(
+        self, method: str, path: str, data: bytes | None, fields: dict[str, str]
+    ) -> HTTPResponse:
+        """Does the same as `open`, with any method and headers."""
+        connection = HTTPConnection(self.url.removeprefix("http://"), timeout=90)
         connection.connect()
         # The proxy can reject an oversized body and close the connection before the upload ends.
         with suppress(ConnectionError):
-            connection.request("GET" if body is None else "POST", path, data, headers(key, session))
+            connection.request(method, path, data, fields)
         return connection.getresponse()
 
     def send(self, key: str, path: str, body: Any = None, session: str = "") -> tuple[int, str]:
@@ -73,18 +86,59 @@ class ProxyProcess:
         return response.status, read_rest(response)
 
 
+class Agent:
+    """An agent with an account of its own, which sends requests through the proxy."""
+
+    def __init__(self, node: DevNode, proxy: ProxyProcess, budget: str = "unlimited") -> None:
+        name = uuid.uuid4().hex
+        self.node, self.proxy, self.scope = node, proxy, f"org/acme/agent/{name}"
+        self.key = issue_key(node, name, budget)
+
+    def open(self, api: str, stream: bool = False, **options: Any) -> HTTPResponse:
+        return self.proxy.open(self.key, *model_request(api, stream, **options))
+
+    def send(self, api: str, stream: bool = False, **options: Any) -> tuple[int, str]:
+        return self.proxy.send(self.key, *model_request(api, stream, **options))
+
+    def balance(self) -> tuple[Decimal, Decimal]:
+        """Returns the amounts that are spent and held."""
+        account = self.node.cli("budget", "show", self.scope)
+        return Decimal(account["spent"]), Decimal(account["held"])
+
+    def settled_spend(self) -> Decimal:
+        until(lambda: not self.balance()[1])
+        return self.balance()[0]
+
+
+def upstream_settings(name: str, **settings: object) -> str:
+    """Returns the TOML text that configures an upstream."""
+
+    def toml(value: object) -> str:
+        if not isinstance(value, dict):
+            return json.dumps(value)
+        return "{" + ", ".join(f'"{key}" = {toml(item)}' for key, item in value.items()) + "}"
+
+    lines = (f"{key} = {toml(value)}\n" for key, value in {"name": name, **settings}.items())
+    return "\n[[upstreams]]\n" + "".join(lines)
+
+
 def headers(key: str, session: str = "") -> dict[str, str]:
     run = {"x-haltgate-session": session} if session else {}
     return {"authorization": f"Bearer {key}", "content-type": "application/json", **run}
 
 
 def read_rest(response: HTTPResponse) -> str:
+    """Returns the result of `read_bytes` as text."""
+    return read_bytes(response).decode(errors="replace")
+
+
+def read_bytes(response: HTTPResponse) -> bytes:
     """Reads a response to its end, or to the point at which the connection was dropped."""
     data = b""
     with response, suppress(IncompleteRead, ConnectionError):
         while chunk := response.read1():
             data += chunk
-    return data.decode()
+    return data
 
 
 def model_request(
@@ -109,3 +163,12 @@ def issue_key(admin: ClusterAdmin, agent: str, budget: str = "unlimited") -> str
     """Creates an account and an API key for a new agent, so that tests can share a cluster."""
     admin.cli("budget", "set", f"org/acme/agent/{agent}", budget)
     return str(admin.cli("api-key", "issue", f"org/acme/agent/{agent}")["key"])
+
+
+def issue_certificate(node: DevNode, identity: str) -> dict[str, str]:
+    """Returns the variables with which a proxy uses a new certificate."""
+    name = uuid.uuid4().hex
+    command = [BINARY, "pki", "issue", identity, "--dir", str(node.directory), "--name", name]
+    subprocess.run(command, check=True, capture_output=True)
+    path = node.directory / name
+    return {"HALTGATE_PROXY_CERT": f"{path}.crt", "HALTGATE_PROXY_KEY": f"{path}.key"}

@@ -29,6 +29,7 @@ from support.proxy_process import (
     PROVIDER_KEY,
     ProxyProcess,
     headers,
+    issue_certificate,
     model_request,
     read_rest,
 )
@@ -80,15 +81,6 @@ def proxy(dev_node: DevNode, server: ModelServer) -> Iterator[ProxyProcess]:
     dev_node.put_guard(LENIENT_GUARD)
     with ProxyProcess(dev_node.url, dev_node.ca, server.url) as proxy:
         yield proxy
-
-
-def issue_certificate(node: DevNode, identity: str) -> dict[str, str]:
-    """Returns the variables with which a proxy uses a new certificate."""
-    name = uuid.uuid4().hex
-    command = [BINARY, "pki", "issue", identity, "--dir", str(node.directory), "--name", name]
-    subprocess.run(command, check=True, capture_output=True)
-    path = node.directory / name
-    return {"HALTGATE_PROXY_CERT": f"{path}.crt", "HALTGATE_PROXY_KEY": f"{path}.key"}
 
 
 class Holder:

@@ -13,9 +13,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from decimal import Decimal
-from http.client import HTTPResponse
 from pathlib import Path
-from typing import Any
 from urllib.request import Request, urlopen
 
 import pytest
@@ -26,9 +24,9 @@ from support.polling import until
 from support.proxy_process import (
     MODELS,
     PROVIDER_KEY,
+    Agent,
     ProxyProcess,
     headers,
-    issue_key,
     model_request,
     read_rest,
 )
@@ -74,30 +72,6 @@ def proxy(dev_node: DevNode, running: ModelServer) -> Iterator[ProxyProcess]:
         dev_node.url, dev_node.ca, running.url, "max_request_bytes = 100000"
     ) as proxy:
         yield proxy
-
-
-class Agent:
-    """An agent with an account of its own, which sends requests through the proxy."""
-
-    def __init__(self, node: DevNode, proxy: ProxyProcess) -> None:
-        name = uuid.uuid4().hex
-        self.node, self.proxy, self.scope = node, proxy, f"org/acme/agent/{name}"
-        self.key = issue_key(node, name)
-
-    def open(self, api: str, stream: bool = False, **options: Any) -> HTTPResponse:
-        return self.proxy.open(self.key, *model_request(api, stream, **options))
-
-    def send(self, api: str, stream: bool = False, **options: Any) -> tuple[int, str]:
-        return self.proxy.send(self.key, *model_request(api, stream, **options))
-
-    def balance(self) -> tuple[Decimal, Decimal]:
-        """Returns the amounts that are spent and held."""
-        account = self.node.cli("budget", "show", self.scope)
-        return Decimal(account["spent"]), Decimal(account["held"])
-
-    def settled_spend(self) -> Decimal:
-        until(lambda: not self.balance()[1])
-        return self.balance()[0]
 
 
 @pytest.fixture

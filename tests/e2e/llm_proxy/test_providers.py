@@ -1,0 +1,450 @@
+"""Tests that `haltgate proxy` meters or refuses each request, and charges what the provider bills.
+
+The upstreams have the providers' real hosts, which the model server answers as the HTTPS proxy.
+"""
+
+from __future__ import annotations
+
+import gzip
+import io
+import json
+import re
+import threading
+import wave
+import zlib
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+from support.cluster import DevNode
+from support.model_server import Bill, ModelServer, Reply
+from support.polling import until
+from support.proxy_process import (
+    Agent,
+    ProxyProcess,
+    headers,
+    issue_certificate,
+    model_request,
+    read_bytes,
+    read_rest,
+    upstream_settings,
+)
+
+each_mode = pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])
+
+OPENAI = "https://api.openai.com/v1"
+URLS = {
+    "openai": OPENAI,
+    "anthropic": "https://api.anthropic.com",
+    "gemini": "https://generativelanguage.googleapis.com",
+    "azure": "https://example.openai.azure.com",
+    "vertex": "https://aiplatform.googleapis.com",
+    "bedrock": "https://bedrock-runtime.us-east-1.amazonaws.com",
+    "chatgpt": "https://chatgpt.com/backend-api/codex",
+    "deepseek": "https://api.deepseek.com",
+    "mistral": "https://api.mistral.ai/v1",
+    "openrouter": "https://openrouter.ai/api/v1",
+    "fast": "https://api.groq.com/openai/v1",
+}
+VERTEX_MODELS = "/vertex/v1/projects/p/locations/global/publishers/google/models"
+MESSAGES = [{"role": "user", "content": "Hello."}]
+CONTENT = {"parts": [{"text": "Hello."}]}
+REQUEST_BYTES_MAX = 1_000_000
+
+
+def search_request(api: str) -> tuple[str, dict[str, Any]]:
+    if api == "responses":
+        path, body = model_request(api, limit=15_000, model="gpt-4o")
+        return path, {**body, "tools": [{"type": "web_search"}]}
+    path, body = model_request(api, limit=15_000, model="claude-sonnet-4-6")
+    return path, {**body, "tools": [{"type": "web_search_20250305", "name": "web_search"}]}
+
+
+@pytest.mark.parametrize(
+    ("api", "prices"), [("messages", ("3", "15")), ("responses", ("2.50", "10"))]
+)
+def test_parallel_searches_are_limited_to_the_budget(
+    agent: Agent, server: ModelServer, api: str, prices: tuple[str, str]
+) -> None:
+    def open_requests() -> int:
+        metrics = agent.proxy.send("", "/metrics")[1]
+        return int(re.findall(r"(?m)^haltgate_proxy_open_requests (\d+)", metrics)[0])
+
+    agent.node.cli("budget", "set", agent.scope, "1.00")
+    gate = threading.Event()
+    # These are the counts of a recorded response of Claude.
+    counts = {"web_searches": 10, "tokens_per_search": 40_000, "output_tokens": 792}
+    server.script = Reply("Found it.", gate=gate, **counts)
+    with ThreadPoolExecutor() as pool:
+        calls = [pool.submit(agent.proxy.send, agent.key, *search_request(api)) for _ in range(3)]
+        until(lambda: sum(call.done() for call in calls) + open_requests() >= 3)
+        until(lambda: server.bill.requests or all(call.done() for call in calls))
+        gate.set()
+    statuses = {call.result()[0] for call in calls}
+    assert 200 in statuses
+    assert statuses <= {200, 402}
+    assert all(request.max_searches for request in server.requests[-server.bill.requests :])
+    assert agent.settled_spend() == server.bill.cost(*prices) <= 1
+
+
+@pytest.mark.parametrize("api", ["messages", "responses"])
+def test_search_is_not_limited_if_the_budget_is_large(
+    agent: Agent, server: ModelServer, api: str
+) -> None:
+    agent.node.cli("budget", "set", agent.scope, "1000")
+    path, body = search_request(api)
+    with agent.proxy.open(agent.key, path, body) as response:
+        assert (response.status, response.headers["x-haltgate-hold"]) == (200, "estimate")
+    assert server.requests[-1].body == body
+    with agent.open(api) as response:
+        assert (response.status, response.headers["x-haltgate-hold"]) == (200, "bound")
+
+
+@each_mode
+def test_stated_cost_is_charged(agent: Agent, server: ModelServer, stream: bool) -> None:
+    agent.node.cli("budget", "set", agent.scope, "0.02")
+    server.script = Reply("Hello.", input_tokens=100, output_tokens=10, stated_prices=("90", "200"))
+    body = model_request("chat", stream, model="openai/gpt-4o-mini")[1]
+    path = "/openrouter/v1/chat/completions"
+    assert [agent.proxy.send(agent.key, path, body)[0] for _ in range(3)] == [200, 200, 402]
+    assert agent.balance() == (Decimal("0.022"), 0)
+
+
+@pytest.mark.parametrize(
+    ("upstream", "cost"), [("openrouter", -1), ("openrouter", "free"), ("openai", 0)]
+)
+def test_invalid_or_unexpected_stated_cost_is_ignored(
+    agent: Agent, server: ModelServer, upstream: str, cost: object
+) -> None:
+    server.script = Reply("Hello.", extra_usage={"cost": cost})
+    body = model_request("chat", model="openai/gpt-4o-mini")[1]
+    assert agent.proxy.send(agent.key, f"/{upstream}/v1/chat/completions", body)[0] == 200
+    assert agent.balance() == (server.bill.cost("0.15", "0.60"), 0)
+
+
+@each_mode
+@pytest.mark.parametrize(
+    ("path", "model"),
+    [
+        ("/mistral/v1/chat/completions", "mistral-large-latest"),
+        ("/deepseek/chat/completions", "deepseek-chat"),
+        ("/openai/v1/chat/completions", "gpt-4-turbo"),
+        ("/openai/v1/chat/completions", "gpt-4"),
+        ("/azure/openai/deployments/gpt-4o/chat/completions?api-version=2024-02-01", "gpt-4o"),
+    ],
+)
+def test_added_output_limit_is_one_that_the_provider_honors(
+    agent: Agent, server: ModelServer, path: str, model: str, stream: bool
+) -> None:
+    server.script = Reply("Hello.", output_tokens=1_000_000)
+    body = {"model": model, "messages": MESSAGES, "stream": stream}
+    response = agent.proxy.open(agent.key, path, body)
+    assert response.status == 200, read_rest(response)
+    read_rest(response)
+    assert 1000 < server.bill.output_tokens <= int(response.headers["x-haltgate-max-output-tokens"])
+    assert server.bill.requests == 1
+
+
+def test_limit_of_the_client_is_not_retried(agent: Agent, server: ModelServer) -> None:
+    before = len(server.requests)
+    status, text = agent.send("chat", model="gpt-4-turbo", limit=5000)
+    assert (status, "max_tokens is too large: 5000" in text) == (400, True), text
+    assert len(server.requests) == before + 1
+    assert agent.settled_spend() == 0
+
+
+def test_chatgpt_backend_gets_no_output_limit(agent: Agent, server: ModelServer) -> None:
+    body = {"model": "gpt-5", "input": "Hello.", "stream": True}
+    status, text = agent.proxy.send(agent.key, "/chatgpt/responses", body)
+    assert status == 200, text
+    assert server.requests[-1].body == body
+    assert agent.settled_spend() > 0
+
+
+def test_provider_is_recognized_by_its_host_or_the_name_of_the_upstream(
+    agent: Agent, server: ModelServer
+) -> None:
+    def cost(upstream: str) -> Decimal:
+        before = agent.balance()[0]
+        body = model_request("chat", model="openai/gpt-oss-120b")[1]
+        assert agent.proxy.send(agent.key, f"/{upstream}/v1/chat/completions", body)[0] == 200
+        return agent.balance()[0] - before
+
+    server.script = Reply("Hello.", input_tokens=1000, output_tokens=1000)
+    assert cost("fast") == cost("groq") == cost("explicit") != cost("openai")
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "prices"),
+    [
+        ("/openai/v1/completions", {"model": "gpt-3.5-turbo-instruct", "prompt": "Hi."}, "1.5 2"),
+        (
+            "/openai/v1/completions",
+            {"model": "gpt-3.5-turbo-instruct", "prompt": "Hi.", "stream": True},
+            "1.5 2",
+        ),
+        ("/openai/v1/responses/compact", {"model": "gpt-4o", "input": MESSAGES}, "2.50 10"),
+        ("/openai/v1/images/generations", {"model": "gpt-image-1", "prompt": "A cat."}, "5 40"),
+        ("/gemini/v1beta/models/gemini-embedding-001:embedContent", {"content": CONTENT}, "0.15 0"),
+        (
+            "/gemini/v1beta/models/gemini-embedding-001:batchEmbedContents",
+            {"requests": [{"model": "models/gemini-embedding-001", "content": CONTENT}] * 2},
+            "0.15 0",
+        ),
+        (
+            f"{VERTEX_MODELS}/gemini-embedding-001:predict",
+            {"instances": [{"content": "Hello."}] * 2},
+            "0.15 0",
+        ),
+    ],
+)
+def test_other_endpoint_is_charged_what_is_billed(
+    agent: Agent, server: ModelServer, path: str, body: Any, prices: str
+) -> None:
+    status, text = agent.proxy.send(agent.key, path, body)
+    assert status == 200, text
+    assert agent.balance() == (server.bill.cost(*prices.split()), 0)
+    agent.node.cli("budget", "set", agent.scope, f"{agent.balance()[0]:f}")
+    assert agent.proxy.send(agent.key, path, body)[0] == 402
+    assert server.bill.requests == 1
+
+
+def test_image_without_usage_is_charged_at_least_its_list_price(
+    agent: Agent, server: ModelServer
+) -> None:
+    body = {"model": "dall-e-3", "prompt": "A cat.", "quality": "hd", "size": "1792x1024"}
+    assert agent.proxy.send(agent.key, "/openai/v1/images/generations", body)[0] == 200
+    assert Decimal("0.12") <= agent.settled_spend() <= Decimal("0.36")
+
+
+def test_speech_is_charged_by_character(agent: Agent, server: ModelServer) -> None:
+    body = {"model": "tts-1", "input": "é" * 1000, "voice": "alloy"}
+    response = agent.proxy.open(agent.key, "/openai/v1/audio/speech", body)
+    assert read_bytes(response) == b"ID3\xffHello."
+    assert response.headers["content-type"] == "audio/mpeg"
+    assert agent.settled_spend() == Decimal("0.015")
+
+
+@pytest.mark.parametrize(
+    ("model", "cost"), [("whisper-1", "0.003"), ("gpt-4o-transcribe", "0.004")]
+)
+def test_transcription_is_charged_by_second_or_by_token(
+    agent: Agent, server: ModelServer, model: str, cost: str
+) -> None:
+    server.script = Reply("Hello.", input_tokens=500, output_tokens=100)
+    file, seconds, rate = io.BytesIO(), 30, 8000
+    with wave.open(file, "wb") as audio:
+        audio.setparams((1, 1, rate, 0, "NONE", ""))
+        audio.writeframes(bytes(seconds * rate))
+    field = b"--boundary\r\nContent-Disposition: form-data; name=%s\r\n\r\n%s\r\n"
+    form = field % (b'"model"', model.encode())
+    form += field % (b'"file"; filename="a.wav"', file.getvalue()) + b"--boundary--\r\n"
+    fields = {**headers(agent.key), "content-type": "multipart/form-data; boundary=boundary"}
+    response = agent.proxy.request("POST", "/openai/v1/audio/transcriptions", form, fields)
+    assert json.loads(read_rest(response)).get("text") == "Hello."
+    assert server.requests[-1].data == form
+    assert agent.balance() == (Decimal(cost), 0)
+
+
+def test_fixed_price_allows_a_path_within_the_budget(agent: Agent, server: ModelServer) -> None:
+    agent.node.cli("budget", "set", agent.scope, "1.20")
+    before, body = len(server.other_requests), {"input_file_id": "file-1"}
+    statuses = [agent.proxy.send(agent.key, "/fixed/v1/batches", body)[0] for _ in range(3)]
+    assert statuses == [200, 200, 402]
+    assert [request.body for request in server.other_requests[before:]] == [body, body]
+    assert agent.balance() == (1, 0)
+    assert agent.proxy.send(agent.key, "/fixed/v1/fine_tuning/jobs", body)[0] == 404
+
+
+def test_fixed_price_applies_only_to_requests_that_cannot_be_metered(
+    agent: Agent, server: ModelServer
+) -> None:
+    path, body = "/fixed/v1/responses", model_request("responses")[1]
+    assert agent.proxy.send(agent.key, path, body)[0] == 200
+    metered = server.bill.cost("2.50", "10")
+    assert agent.balance() == (metered, 0)
+    assert agent.proxy.send(agent.key, path, {**body, "background": True})[0] == 200
+    assert agent.balance() == (metered + Decimal("0.25"), 0)
+    server.script = Reply("Overloaded.", status=503)
+    assert agent.proxy.send(agent.key, path, {**body, "background": True})[0] == 503
+    assert agent.settled_spend() == metered + Decimal("0.25")
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "/openai/v1/moderations",
+        "/openai/v1/files",
+        "/anthropic/v1/messages/count_tokens",
+        f"{VERTEX_MODELS}/gemini-3.5-flash:countTokens",
+        "/bedrock/model/amazon.nova-pro-v1%3A0/count-tokens",
+    ],
+)
+def test_free_path_needs_no_budget_but_is_refused_during_a_halt(
+    agent: Agent, server: ModelServer, path: str
+) -> None:
+    agent.node.cli("budget", "set", agent.scope, "0.000001")
+    assert agent.send("chat")[0] == 402
+    before, body = len(server.other_requests), b'{ "input": "Hello." }'
+    status, text = agent.proxy.send(agent.key, path, body)
+    assert status == 200, text
+    agent.node.cli("kill", "engage", agent.scope, "--reason", "test")
+    assert agent.proxy.send(agent.key, path, body)[0] == 402
+    (forwarded,) = server.other_requests[before:]
+    assert (forwarded.path, forwarded.data) == ("/" + path.split("/", 2)[2], body)
+    assert agent.balance() == (0, 0)
+
+
+# Each format has its own fields at the top level and within `error`.
+OPENAI_ERROR = {"error"}, {"message", "type", "param", "code"}
+ANTHROPIC_ERROR = {"type", "error"}, {"message", "type"}
+GEMINI_ERROR = {"error"}, {"message", "code", "status"}
+BEDROCK_ERROR = {"message"}, set()
+
+
+@pytest.mark.parametrize(
+    ("path", "fields"),
+    [
+        ("/openai/v1/batches", OPENAI_ERROR),
+        ("/openai/v1/realtime/client_secrets", OPENAI_ERROR),
+        ("/openai/v1/threads/thread_1/runs", OPENAI_ERROR),
+        ("/azure/openai/batches?api-version=2024-10-21", OPENAI_ERROR),
+        ("/anthropic/v1/messages/batches", ANTHROPIC_ERROR),
+        ("/gemini/v1beta/models/gemini-3.5-flash:batchGenerateContent", GEMINI_ERROR),
+        (f"{VERTEX_MODELS}/veo-3.0-generate-001:predictLongRunning", GEMINI_ERROR),
+        ("/bedrock/async-invoke", BEDROCK_ERROR),
+        ("/bedrock/model/amazon.nova-pro-v1%3A0/invoke", BEDROCK_ERROR),
+    ],
+)
+def test_request_that_cannot_be_metered_is_refused_with_a_hint(
+    agent: Agent, server: ModelServer, path: str, fields: tuple[set[str], set[str]]
+) -> None:
+    before = len(server.requests + server.other_requests)
+    status, text = agent.proxy.send(agent.key, path, {"messages": MESSAGES})
+    body = json.loads(text)
+    assert status in (400, 404), text
+    assert fields[0] <= body.keys() and fields[1] <= body.get("error", {}).keys()
+    assert "fixed_prices" in body.get("error", body)["message"]
+    assert len(server.requests + server.other_requests) == before
+    assert agent.balance() == (0, 0)
+
+
+@pytest.mark.parametrize(
+    "path", ["/anthropic/api/oauth/profile", "/openai/v1/organization/admin_api_keys"]
+)
+def test_managed_key_is_not_sent_to_a_path_outside_the_model_api(
+    agent: Agent, server: ModelServer, path: str
+) -> None:
+    before = len(server.other_requests)
+    assert agent.proxy.send(agent.key, path)[0] in (403, 404)
+    assert len(server.other_requests) == before
+
+
+def test_stored_objects_are_closed_under_a_shared_key_until_they_are_allowed(
+    agent: Agent, server: ModelServer
+) -> None:
+    node, own = agent.node, {"provider": "openai", "url": server.openai_url, "api_key_env": "OWN"}
+    shared = {**own, "api_key_env": "PROVIDER_KEY"}
+    settings = 'organizations = ["acme", "globex"]'
+    settings += upstream_settings("closed", **shared)
+    settings += upstream_settings("alias", **shared, organizations=["acme"])
+    settings += upstream_settings("open", **shared, allow_stored_objects=True)
+    settings += upstream_settings("own", **own, organizations=["acme"])
+    certificate = issue_certificate(node, "cluster/proxy/shared")
+    with ProxyProcess(node.url, node.ca, "", settings, OWN="sk-acme-only", **certificate) as proxy:
+        before = len(server.other_requests)
+        for path, body in [
+            ("/closed/v1/files", None),
+            ("/closed/v1/files", {}),
+            ("/closed/v1/responses/resp_1", None),
+            ("/alias/v1/files", None),
+        ]:
+            status, text = proxy.send(agent.key, path, body)
+            assert (status, "allow_stored_objects" in text) == (403, True), text
+        assert len(server.other_requests) == before
+        for path in "/closed/v1/models", "/open/v1/files", "/own/v1/files":
+            status, text = proxy.send(agent.key, path)
+            assert status == 200, f"{path}: {text}"
+
+
+def zstd(data: bytes, runs: int = 0) -> bytes:
+    """Returns a frame with `runs` blocks that each expand to 128 KiB of spaces, and then `data`."""
+    magic_and_window = bytes.fromhex("28b52ffd0038")
+    run = (131_072 << 3 | 0b010).to_bytes(3, "little") + b" "
+    return magic_and_window + run * runs + (len(data) << 3 | 0b001).to_bytes(3, "little") + data
+
+
+COMPRESSORS = {"gzip": gzip.compress, "deflate": zlib.compress, "zstd": zstd}
+
+
+def send_encoded(agent: Agent, encoding: str, data: bytes) -> int:
+    fields = {**headers(agent.key), "content-encoding": encoding}
+    response = agent.proxy.request("POST", "/openai/v1/chat/completions", data, fields)
+    read_rest(response)
+    return response.status
+
+
+@pytest.mark.parametrize("encoding", COMPRESSORS)
+def test_compressed_request_is_metered(agent: Agent, server: ModelServer, encoding: str) -> None:
+    body = model_request("chat", prompt="Hello. " * 1000)[1]
+    assert send_encoded(agent, encoding, COMPRESSORS[encoding](json.dumps(body).encode())) == 200
+    assert server.requests[-1].body == body
+    assert agent.balance() == (server.bill.cost("2.50", "10"), 0)
+
+
+def test_bad_compressed_request_is_refused(agent: Agent, server: ModelServer) -> None:
+    before, data = len(server.requests), json.dumps(model_request("chat")[1]).encode()
+    padded = b" " * (20 * REQUEST_BYTES_MAX) + data
+    assert {
+        "gzip bomb": send_encoded(agent, "gzip", gzip.compress(padded)),
+        "deflate bomb": send_encoded(agent, "deflate", zlib.compress(padded)),
+        "zstd bomb of 25 GiB": send_encoded(agent, "zstd", zstd(data, runs=200_000)),
+        "truncated": send_encoded(agent, "gzip", gzip.compress(data)[:-20]),
+        "not compressed": send_encoded(agent, "zstd", data),
+        "unknown": send_encoded(agent, "compress", data),
+    } == {
+        "gzip bomb": 413,
+        "deflate bomb": 413,
+        "zstd bomb of 25 GiB": 413,
+        "truncated": 400,
+        "not compressed": 400,
+        "unknown": 415,
+    }
+    assert len(server.requests) == before
+    assert agent.balance() == (0, 0)
+
+
+@pytest.fixture
+def agent(dev_node: DevNode, proxy: ProxyProcess) -> Agent:
+    return Agent(dev_node, proxy)
+
+
+@pytest.fixture
+def server(running: ModelServer) -> ModelServer:
+    running.script, running.bill = "Hello.", Bill()
+    return running
+
+
+@pytest.fixture(scope="module")
+def running() -> Iterator[ModelServer]:
+    with ModelServer(hosts=[urlsplit(url).netloc for url in URLS.values()]) as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def proxy(dev_node: DevNode, running: ModelServer) -> Iterator[ProxyProcess]:
+    dev_node.cli("budget", "set", "org/acme", "unlimited")
+    upstreams = {
+        **{name: {"url": url} for name, url in URLS.items()},
+        "fixed": {"url": OPENAI, "fixed_prices": {"/v1/batches": 0.5, "/v1/responses": 0.25}},
+        "groq": {"url": f"{running.url}/openai/v1"},
+        "explicit": {"url": running.openai_url, "provider": "groq"},
+    }
+    settings = f"max_request_bytes = {REQUEST_BYTES_MAX}"
+    for name, options in upstreams.items():
+        settings += upstream_settings(name, **options, ca=running.ca, api_key_env="PROVIDER_KEY")
+    with ProxyProcess(dev_node.url, dev_node.ca, "", settings, HTTPS_PROXY=running.url) as proxy:
+        yield proxy
