@@ -1,12 +1,13 @@
 //! Generates the commands that `Step` does not cover: API keys, revocations, console sessions,
-//! channel cursors, key retirement and bundles.
+//! channel cursors, key retirement, price tables and bundles.
 
-use haltgate_decision::{AgentId, CredentialId, Digest, DurationNs, OrganizationId};
+use haltgate_decision::{AgentId, CredentialId, Digest, DurationNs, OrganizationId, Timestamp};
 use haltgate_state_machine::Command;
 use haltgate_state_machine::command::{
     AdvanceChannelCursor, EndConsole, IssueCredential, OpenConsole, Principal, PutBundle, RetireKey,
-    RevokeCredential, SetRevocation, TouchConsoleSession,
+    RevokeCredential, SetPriceTable, SetRevocation, TouchConsoleSession,
 };
+use haltgate_state_machine::row::price::PriceFile;
 
 use super::sample_values::{GUARDS, guards, request, root, user};
 
@@ -24,7 +25,7 @@ pub fn rare_command(number: u32) -> Command {
         "test".to_owned(),
     );
     let (by, request) = (root(), request(&format!("rare-{number}"), ""));
-    match random(2, 9) {
+    match random(2, 10) {
         0 => Command::IssueCredential(IssueCredential {
             by,
             id,
@@ -78,6 +79,15 @@ pub fn rare_command(number: u32) -> Command {
         7 => Command::RetireKey(RetireKey {
             by,
             key_id: "0".repeat(16),
+            justification: text,
+            request,
+        }),
+        8 => Command::SetPriceTable(SetPriceTable {
+            by,
+            file: (random(3, 3) > 0).then(|| PriceFile {
+                gzip: hash.as_bytes().to_vec(),
+                date: Timestamp::from_nanos(1),
+            }),
             justification: text,
             request,
         }),
