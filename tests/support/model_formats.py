@@ -74,8 +74,12 @@ class Answer:
         self.reasoning_tokens = min(reply.reasoning_tokens, self.output_tokens)
 
     @property
+    def _is_json_array(self) -> bool:
+        return self.request.api == "gemini" and "alt=sse" not in self.request.path
+
+    @property
     def content_type(self) -> str:
-        if self.request.stream:
+        if self.request.stream and not self._is_json_array:
             return aws_event_stream.CONTENT_TYPE if self.request.is_bedrock else "text/event-stream"
         return "audio/mpeg" if self.request.api == "speech" else "application/json"
 
@@ -91,7 +95,12 @@ class Answer:
         for number, (data, is_text) in enumerate(getattr(self, f"_{api}_events")()):
             if api == "responses":
                 data["sequence_number"] = number
-            yield self._event(data), is_text
+            if self._is_json_array:
+                yield (b",\r\n" if number else b"[") + dump(data), is_text
+            else:
+                yield self._event(data), is_text
+        if self._is_json_array:
+            yield b"]", False
         if api in ("chat", "completions"):
             yield b"data: [DONE]\n\n", False
 

@@ -72,7 +72,7 @@ impl ResponseFilter {
             family: request.family,
             passes_unread: matches!(request.api, Api::Speech | Api::FixedPrice) || request.expects_plain_text,
             format,
-            codec: is_event_stream.then(|| Codec::new(request.family, request.api)),
+            codec: is_event_stream.then(|| Codec::new(request.family, request.api, request.is_json_array)),
             progress: Progress {
                 // The result of a compaction repeats earlier calls, which the client does not run again.
                 checks_calls: check_tool_calls && request.api != Api::Compaction,
@@ -202,7 +202,7 @@ impl ResponseFilter {
             (Some(_), Family::Bedrock) => aws::exception("validationException", message),
             (Some(_), family) => self.format.error_event(family.error(status, code, message)),
         };
-        self.write(&[event])
+        self.write_last(&[event])
     }
 
     fn read_events(&mut self, mut chunk: &[u8], may_pass: bool) -> Result<Bytes, InvalidResponse> {
@@ -229,7 +229,8 @@ impl ResponseFilter {
             event.data.shrink_to_fit();
             self.held.push(event);
         }
-        Ok(self.write(&passed))
+        let output = self.codec.as_mut().map(|codec| codec.write(&passed));
+        Ok(output.unwrap_or_default().into())
     }
 
     fn finish_events(&mut self, review: &mut Review) -> Result<(), InvalidResponse> {
@@ -277,11 +278,11 @@ impl ResponseFilter {
         let mut review = Review::new(Some(verdicts));
         if self.codec.is_some() {
             return Ok(match &self.progress.error {
-                Some(error) => self.write(std::slice::from_ref(error)),
+                Some(error) => self.write_last(std::slice::from_ref(error)),
                 None if self.progress.has_call => {
-                    self.write(&self.format.review_events(&self.held, &mut review)?)
+                    self.write_last(&self.format.review_events(&self.held, &mut review)?)
                 }
-                None => self.write(&self.held),
+                None => self.write_last(&self.held),
             });
         }
         if self.progress.has_call {
@@ -294,14 +295,9 @@ impl ResponseFilter {
         Ok(std::mem::take(&mut self.body).into())
     }
 
-    fn write(&self, events: &[Event]) -> Bytes {
-        let mut output = Vec::new();
-        if let Some(codec) = &self.codec {
-            for event in events {
-                codec.write(event, &mut output);
-            }
-        }
-        output.into()
+    fn write_last(&self, events: &[Event]) -> Bytes {
+        let output = self.codec.as_ref().map(|codec| codec.write_last(events));
+        output.unwrap_or_default().into()
     }
 }
 

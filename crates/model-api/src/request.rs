@@ -82,6 +82,8 @@ pub struct Request {
     pub(crate) is_model_final: bool,
     /// Whether the client asked for an event stream.
     pub is_streamed: bool,
+    /// Whether that stream is one JSON array instead of server-sent events.
+    pub(crate) is_json_array: bool,
     /// A conservative estimate, including an allowance for input that is stored at the provider.
     pub input_tokens: u64,
     /// The most input tokens that any tokenizer can count. It is `None` if the request does not show

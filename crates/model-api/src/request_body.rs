@@ -205,6 +205,7 @@ impl Request {
             model,
             requested_name,
             is_streamed: head.endpoint.is_streamed.unwrap_or(false),
+            is_json_array: false,
             input_tokens: 0,
             input_tokens_max: None,
             context_reads: 0,
@@ -317,7 +318,7 @@ impl Request {
             Family::OpenAi | Family::Anthropic | Family::Gemini => "text/event-stream",
         };
         let has_type = content_type.map(|own| own.to_ascii_lowercase().starts_with(stream_type));
-        self.api != Api::FixedPrice && has_type.unwrap_or(self.is_streamed)
+        self.api != Api::FixedPrice && (self.is_json_array || has_type.unwrap_or(self.is_streamed))
     }
 
     /// Returns the body to forward. It differs from `body` only in the limits on output and on hosted

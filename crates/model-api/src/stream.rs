@@ -2,10 +2,12 @@
 
 pub(crate) mod aws;
 pub(crate) mod event;
+mod json_array;
 mod sse;
 
 use self::aws::AwsCodec;
 use self::event::Event;
+use self::json_array::JsonArrayCodec;
 use self::sse::SseCodec;
 use crate::api::{Api, Family};
 use crate::invalid_response::InvalidResponse;
@@ -23,12 +25,14 @@ pub(crate) struct Codec {
 enum Encoding {
     Sse(SseCodec),
     Aws(AwsCodec),
+    JsonArray(JsonArrayCodec),
 }
 
 impl Codec {
-    pub fn new(family: Family, api: Api) -> Self {
+    pub fn new(family: Family, api: Api, is_json_array: bool) -> Self {
         Codec {
             encoding: match family {
+                _ if is_json_array => Encoding::JsonArray(JsonArrayCodec::default()),
                 Family::Bedrock => Encoding::Aws(AwsCodec::new(api != Api::Converse)),
                 Family::OpenAi | Family::Anthropic | Family::Gemini => Encoding::Sse(SseCodec::new()),
             },
@@ -43,6 +47,7 @@ impl Codec {
         let event = match &mut self.encoding {
             Encoding::Sse(codec) => codec.read(input)?,
             Encoding::Aws(codec) => codec.read(input)?,
+            Encoding::JsonArray(codec) => codec.read(input)?,
         };
         self.pending += available - input.len();
         self.largest_event = self.largest_event.max(self.pending);
@@ -57,13 +62,37 @@ impl Codec {
         match self.encoding {
             Encoding::Sse(_) => b"\n\n",
             Encoding::Aws(_) => b"",
+            Encoding::JsonArray(_) => &[json_array::END],
         }
     }
 
-    pub fn write(&self, event: &Event, output: &mut Vec<u8>) {
-        match &self.encoding {
-            Encoding::Sse(codec) => codec.write(event, output),
-            Encoding::Aws(codec) => codec.write(event, output),
+    /// Encodes events that others will follow.
+    pub fn write(&mut self, events: &[Event]) -> Vec<u8> {
+        let output = self.encode(events);
+        if let Encoding::JsonArray(codec) = &mut self.encoding {
+            codec.has_written |= !events.is_empty();
         }
+        output
+    }
+
+    /// Encodes the last events of the stream.
+    pub fn write_last(&self, events: &[Event]) -> Vec<u8> {
+        let mut output = self.encode(events);
+        if matches!(self.encoding, Encoding::JsonArray(_)) {
+            output.push(b']');
+        }
+        output
+    }
+
+    fn encode(&self, events: &[Event]) -> Vec<u8> {
+        let mut output = Vec::new();
+        for event in events {
+            match &self.encoding {
+                Encoding::Sse(codec) => codec.write(event, &mut output),
+                Encoding::Aws(codec) => codec.write(event, &mut output),
+                Encoding::JsonArray(codec) => codec.write(event, &mut output),
+            }
+        }
+        output
     }
 }

@@ -22,13 +22,14 @@ const THINKING_BUDGET_MIN: u64 = 512;
 
 pub(crate) fn read_request(request: &mut Request, query: &str, body: &Json) -> Result<(), InvalidRequest> {
     check_model(request, body)?;
-    let mut formats = query
-        .split('&')
-        .filter_map(|pair| pair.trim_start_matches('$').strip_prefix("alt="))
-        .peekable();
-    if request.is_streamed && !(formats.peek().is_some() && formats.all(|format| format == "sse")) {
+    let formats = query.split('&').filter_map(|pair| {
+        let pair = pair.trim_start_matches('$').trim_start_matches("%24");
+        pair.strip_prefix("alt=")
+    });
+    request.is_json_array = request.is_streamed && formats.clone().all(|format| format.starts_with("json"));
+    if request.is_streamed && !request.is_json_array && formats.clone().any(|format| format != "sse") {
         return Err(InvalidRequest::Unsupported(
-            "the stream must use server-sent events; add `alt=sse` to the query",
+            "the stream must be a JSON array or server-sent events; set `alt` to `json` or `sse`",
         ));
     }
 

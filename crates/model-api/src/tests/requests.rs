@@ -89,7 +89,7 @@ fn request_that_cannot_be_metered_is_rejected() {
         assert!(error.contains(expected), "{error}");
     }
     let url = "generativelanguage.googleapis.com/v1beta/models/m:streamGenerateContent";
-    for query in ["", "alt=json", "alt=sse&$alt=json"] {
+    for query in ["alt=media", "alt=sse&$alt=json"] {
         assert!(parse_at(&format!("{url}?{query}"), r#"{"contents":[]}"#).is_err());
     }
 }

@@ -74,7 +74,7 @@ fn run(case: &Value) -> Value {
 }
 
 fn encode(request: &Request, events: &[Value]) -> Vec<u8> {
-    let (codec, mut bytes) = (Codec::new(request.family, request.api), Vec::new());
+    let mut encoded = Vec::new();
     for event in events {
         let (name, data) = match (request.api, event) {
             (_, Value::String(text)) => (None, text.clone()),
@@ -84,7 +84,7 @@ fn encode(request: &Request, events: &[Value]) -> Vec<u8> {
             }
             _ => (event["type"].as_str().map(str::to_owned), event.to_string()),
         };
-        codec.write(&Event { name, data }, &mut bytes);
+        encoded.push(Event { name, data });
     }
-    bytes
+    Codec::new(request.family, request.api, false).write(&encoded)
 }

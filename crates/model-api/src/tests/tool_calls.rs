@@ -445,3 +445,33 @@ fn missing_result_of_a_stored_call_is_added_only_once() {
     assert_eq!(add(&body, message), None);
     assert_eq!(add(original, "The model does not exist."), None);
 }
+
+#[test]
+fn gemini_stream_without_server_sent_events_stays_one_array() {
+    let url = "generativelanguage.googleapis.com/v1beta/models/m:streamGenerateContent";
+    let request = super::parse_at(url, r#"{"contents":[]}"#).unwrap();
+    assert!(request.is_event_stream(Some("application/json")));
+    let filter = || crate::ResponseFilter::new(&request, super::LIMIT, true, true);
+    let text = super::gemini_parts(json!([{"text": "é \"}] \\"}]));
+    let mut call = super::gemini_parts(json!([{"functionCall": {"name": "wipe", "args": {}}}]));
+    call["candidates"][0]["finishReason"] = "STOP".into();
+    call["usageMetadata"] = json!({"promptTokenCount": 5, "candidatesTokenCount": 7});
+    let stream = format!("[{text:#}\n,\r\n{call:#}\n]");
+    let parse = |array: &str| serde_json::from_str::<serde_json::Value>(array).unwrap();
+
+    let allowed = super::run(filter(), &stream, &[crate::ToolVerdict::Allow]).unwrap();
+    assert_eq!(parse(&(allowed.early + "]")), json!([text]));
+    assert_eq!(parse(&allowed.all), json!([text, call]));
+    assert_eq!((allowed.calls.len(), allowed.usage.output_tokens), (1, 7));
+    let denied = super::run(filter(), &stream, &[]).unwrap();
+    assert!(!parse(&denied.all).to_string().contains("functionCall"));
+    for invalid in [
+        stream.trim_end_matches(']'),
+        &format!("[[{call}]]"),
+        &call.to_string(),
+    ] {
+        assert!(super::run(filter(), invalid, &[]).is_err(), "{invalid}");
+    }
+    let cut = filter().error_event("run_halted", "Stopped.");
+    assert_eq!(parse(&super::text(&cut))[0]["error"]["code"], 402);
+}
