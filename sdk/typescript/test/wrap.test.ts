@@ -264,6 +264,18 @@ describe("a wrapped client", () => {
     await assert.rejects(async () => REQUESTS.chat!(fixture.wrapped(session)), RunStopped);
   });
 
+  test("does not charge an intercepted request twice in one cluster", async (t) => {
+    const previous = process.env;
+    t.after(() => void (process.env = previous));
+    for (const cluster of ["", "https://cluster"]) {
+      const session = await fixture.session().open();
+      process.env = { ...previous, HALTGATE_PROXY_URL: "http://run", HALTGATE_URL: cluster };
+      const reply = { ...USAGE, headers: { "x-haltgate-hold": "bound" } };
+      await REQUESTS.chat!(fixture.wrapped(session, reply));
+      assert.equal(await used(session), cluster ? 0n : costOf("chat"));
+    }
+  });
+
   test("does not count a request that an adapter meters for the same session", async () => {
     const [session, other] = [fixture.session(), fixture.session()];
     const send = () => REQUESTS.chat!(fixture.wrapped(session, USAGE));

@@ -249,8 +249,11 @@ class _Exchange:
         return response.is_success and self._request.is_streamed and not is_json
 
     def read_status(self, response: Any) -> None:
-        """Makes the call free if the provider rejected the request."""
-        if not response.is_success:
+        """Makes the call free if the provider rejected the request, or a proxy has charged it."""
+        # Only the response shows that `haltgate run` has intercepted a request. If the run uses a
+        # cluster, it charges the same agent and organization as this session.
+        shares_cluster = os.environ.get("HALTGATE_PROXY_URL") and os.environ.get("HALTGATE_URL")
+        if not response.is_success or (shares_cluster and "x-haltgate-hold" in response.headers):
             self.call.not_started()
 
     def read_body(self, response: Any, content: bytes) -> None:

@@ -457,6 +457,23 @@ def test_request_through_the_proxy_is_not_counted_twice(
     assert (len(server.requests), len(node.calls)) == (1, calls)
 
 
+@pytest.mark.parametrize("form", ["openai chat", "openai chat stream"])
+@pytest.mark.parametrize("cluster", ["", "https://cluster"])
+def test_intercepted_request_is_not_charged_twice_in_one_cluster(
+    node: FakeNode,
+    session: Session,
+    server: ModelServer,
+    monkeypatch: pytest.MonkeyPatch,
+    cluster: str,
+    form: str,
+) -> None:
+    monkeypatch.setenv("HALTGATE_PROXY_URL", "http://127.0.0.1:1/secret")
+    monkeypatch.setenv("HALTGATE_URL", cluster)
+    server.script = Reply("Hello.", headers={"x-haltgate-hold": "bound"})
+    run(form, session.wrap(new_client("openai", server.url)), False)
+    assert (node.outcomes == [{"execution": "not_started"}]) == bool(cluster)
+
+
 def test_other_objects_cannot_be_wrapped(session: Session) -> None:
     with pytest.raises(TypeError, match="cannot wrap an object of type module"):
         session.wrap(openai)

@@ -117,6 +117,15 @@ export function isProxied(url: string): boolean {
 }
 
 /**
+ * Returns whether `haltgate run` has intercepted a request, which only the response shows, and has
+ * charged it in the same cluster, and therefore to the same agent and organization.
+ */
+function isChargedByRun(response: Response): boolean {
+  const { HALTGATE_PROXY_URL, HALTGATE_URL } = process.env;
+  return Boolean(HALTGATE_PROXY_URL && HALTGATE_URL) && response.headers.has("x-haltgate-hold");
+}
+
+/**
  * Returns a response whose body fails with the denial.
  *
  * If `fetch` itself failed, an SDK would retry the request and then report a connection error.
@@ -173,7 +182,7 @@ async function exchange(call: ModelCall, request: ModelRequest, http: HttpReques
     const body = request.content(call.maxOutputTokens);
     isSent = true;
     const response = await http.send({ body, signal });
-    if (!response.ok) {
+    if (!response.ok || isChargedByRun(response)) {
       await call.notStarted();
       return response;
     }
