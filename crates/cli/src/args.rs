@@ -127,14 +127,16 @@ pub enum Command {
     Setup(Setup),
     /// Run a command with a budget for its LLM calls.
     ///
-    /// The requests of the command and its child processes to OpenAI, Anthropic and Gemini pass
-    /// through a proxy on this machine, which enforces the budget, the guard and the kill switch.
+    /// The requests of the command and its child processes to model providers pass through a
+    /// proxy on this machine, which enforces the budget, the guard and the kill switch. It is also
+    /// the command's HTTPS proxy, and decrypts only the connections to the providers' hosts.
     /// A base URL variable that is already set, such as `OPENAI_BASE_URL`, names the upstream.
     /// If the command is a coding agent, it also gets Haltgate's hooks for this run.
     ///
     /// This uses the cluster in `HALTGATE_URL` or `HALTGATE_ENDPOINTS` if one is set, and otherwise
     /// a local node. It prints a summary to standard error, and exits with the command's status.
-    /// The status is 127 if the command was not found, and 126 if it could not be executed.
+    /// The status is 8 if a budget stopped the command's work, 127 if the command was not found,
+    /// and 126 if it could not be executed.
     #[command(after_help = examples![
         "haltgate run --budget 5 -- python agent.py",
         "haltgate run --budget 5 --guard guard.toml -- claude",

@@ -71,6 +71,7 @@ impl CliError {
             ExitStatus::NotAuthenticated => 5,
             ExitStatus::ScopeNotFound => 6,
             ExitStatus::Degraded => 7,
+            ExitStatus::BudgetReached => 8,
         })
     }
 }

@@ -2,29 +2,28 @@
 //!
 //! The value that a variable had becomes the upstream of its requests. A variable that was not set
 //! shares the upstream of another variable of the same provider, or else gets the provider's own.
+//! The catalog of providers lists the variables.
 
-use haltgate_model_api::Family;
+use std::path::{Path, PathBuf};
+
+use haltgate_local_node::agent_connection::variable;
+use haltgate_model_api::{Family, Provider};
 use haltgate_proxy::{Proxy, Upstream};
+use haltgate_terminal::output;
+
+/// The variable with the URL under which all base URLs of a run are.
+pub const PROXY_URL_VARIABLE: &str = "HALTGATE_PROXY_URL";
 
 /// Returns the value of an environment variable, or `None` if it is unset or empty.
 pub type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Each variable, its provider, and the path that its readers expect after the SDK's base URL. The
-/// official SDK's variable comes first. LiteLLM and LangChain read the others.
-const VARIABLES: [(&str, Family, &str); 7] = [
-    ("OPENAI_BASE_URL", Family::OpenAi, ""),
-    ("OPENAI_API_BASE", Family::OpenAi, ""),
-    ("ANTHROPIC_BASE_URL", Family::Anthropic, ""),
-    ("ANTHROPIC_API_BASE", Family::Anthropic, ""),
-    ("ANTHROPIC_API_URL", Family::Anthropic, ""),
-    ("GOOGLE_GEMINI_BASE_URL", Family::Gemini, ""),
-    ("GEMINI_API_BASE", Family::Gemini, "/v1beta"),
-];
-const LOOPBACK_HOSTS: [&str; 2] = ["127.0.0.1", "localhost"];
-
 /// The upstreams of the proxy, without duplicates.
-#[derive(Debug, Default)]
-pub struct Upstreams(Vec<Upstream>);
+#[derive(Debug)]
+pub struct Upstreams {
+    list: Vec<Upstream>,
+    /// Whether the proxy also meters the requests that go to the providers' own hosts.
+    pub intercepts: bool,
+}
 
 /// The way to an upstream through the proxy, whose address is not known yet.
 #[derive(Debug)]
@@ -39,26 +38,61 @@ pub struct Route {
 pub struct BaseUrlVariable(pub &'static str, pub Route);
 
 impl Upstreams {
+    pub const fn new(intercepts: bool) -> Self {
+        Self {
+            list: Vec::new(),
+            intercepts,
+        }
+    }
+
     /// Adds the upstream for a client whose base URL is `url`.
-    pub fn add(&mut self, provider: Family, url: &str) -> Route {
-        let (base, suffix) = split(provider, url);
-        let is_same = |other: &&Upstream| other.family == provider && other.url == base;
-        if let Some(existing) = self.0.iter().find(is_same) {
+    pub fn add(&mut self, family: Family, url: &str) -> Route {
+        self.add_with_provider(Provider::from_family(family), family, url)
+    }
+
+    /// Does the same as [`Self::add`]. An unknown server is assumed to behave like `assumed`.
+    fn add_with_provider(&mut self, assumed: &'static Provider, family: Family, url: &str) -> Route {
+        let (base, suffix) = split(family, url);
+        let host = base.parse::<hyper::Uri>().ok();
+        let known = host.and_then(|uri| Provider::from_host(uri.host()?));
+        let provider = known
+            .or_else(|| provider_behind_outer_run(base))
+            .unwrap_or(assumed);
+        let same = Vec::from_iter(self.list.iter().filter(|other| other.provider.id == provider.id));
+        if let Some(existing) = same
+            .iter()
+            .find(|other| other.family == family && other.url == base)
+        {
             let upstream = existing.name.clone();
             return Route { upstream, suffix };
         }
-        let family = provider.name();
-        let upstream = match self.0.iter().filter(|other| other.family == provider).count() {
-            0 => family.to_owned(),
-            count => format!("{family}-{}", count + 1),
+        let name = match same.len() {
+            0 => provider.id.clone(),
+            count => format!("{}_{}", provider.id, count + 1),
         };
-        self.0.push(Upstream::new(&upstream, provider, base));
-        Route { upstream, suffix }
+        let mut upstream = Upstream::new(&name, family, base);
+        upstream.provider = provider;
+        self.list.push(upstream);
+        Route {
+            upstream: name,
+            suffix,
+        }
+    }
+
+    /// Returns whether the requests to a URL are metered although they are not redirected.
+    pub fn is_intercepted(&self, url: &str) -> bool {
+        self.intercepts && haltgate_proxy::is_intercepted(url)
     }
 
     pub fn into_list(self) -> Vec<Upstream> {
-        self.0
+        self.list
     }
+}
+
+/// Returns the provider if a URL belongs to an enclosing run, which names each upstream after its provider.
+fn provider_behind_outer_run(url: &str) -> Option<&'static Provider> {
+    let path = url.strip_prefix(&variable(PROXY_URL_VARIABLE)?)?;
+    Provider::from_id(path.split(['/', '_']).nth(1)?)
 }
 
 impl Route {
@@ -73,30 +107,85 @@ impl BaseUrlVariable {
     }
 }
 
-/// Adds the upstream of each base URL variable.
-pub fn redirects(upstreams: &mut Upstreams, variable: Variables<'_>) -> Vec<BaseUrlVariable> {
-    let redirect = |(name, provider, suffix): (&'static str, Family, &str)| {
-        let url = variable(name).unwrap_or_else(|| base_url(provider, variable) + suffix);
-        BaseUrlVariable(name, upstreams.add(provider, &url))
-    };
-    VARIABLES.map(redirect).into()
+/// Adds the upstream of each base URL variable that a command in `dir` needs.
+pub fn redirects(upstreams: &mut Upstreams, dir: &Path) -> Vec<BaseUrlVariable> {
+    let mut redirects = Vec::new();
+    for provider in Provider::all() {
+        let has_default = provider.cloud.is_none() && !is_configured_in_file(provider, upstreams, dir);
+        for own in &provider.base_url_variables {
+            let url = match variable(&own.name) {
+                // A cloud's client can derive its region or its way to sign in from the host.
+                Some(url) if provider.cloud.is_some() && upstreams.is_intercepted(&url) => continue,
+                Some(url) => url,
+                None if has_default => base_url(provider.family, &variable) + &own.suffix,
+                None => continue,
+            };
+            let route = upstreams.add_with_provider(provider, own.family.unwrap_or(provider.family), &url);
+            redirects.push(BaseUrlVariable(&own.name, route));
+        }
+    }
+    redirects
 }
 
-/// Returns the base URL that the user has chosen for a provider, in the form of its official SDK.
-pub fn base_url(provider: Family, variable: Variables<'_>) -> String {
-    let mut names = VARIABLES.iter().filter(|(_, owner, _)| *owner == provider);
-    let url = names.find_map(|(name, ..)| variable(name));
-    split(
-        provider,
-        url.as_deref().unwrap_or(Upstream::default_url(provider)),
-    )
-    .0
-    .to_owned()
+/// Returns whether only a `.env` file has a base URL for a provider, and warns if it is not metered.
+///
+/// A variable would override that URL, and send the key for one server to another. The URL cannot
+/// become the upstream either, because a program that does not read the file would then send its
+/// key to a server that an untrusted project has chosen.
+fn is_configured_in_file(provider: &Provider, upstreams: &Upstreams, dir: &Path) -> bool {
+    let names = || provider.base_url_variables.iter().map(|own| own.name.as_str());
+    if names().any(|name| variable(name).is_some()) {
+        return false;
+    }
+    let Some((name, (file, url))) = names().find_map(|name| Some((name, find_in_env_file(name, dir)?)))
+    else {
+        return false;
+    };
+    // The proxy's own default leads to the same server, and also reaches clients that ignore proxies.
+    if split(provider.family, &url).0 == Upstream::default_url(provider.family) {
+        return false;
+    }
+    if !upstreams.is_intercepted(&url) {
+        output::warning(&format!(
+            "{} sets {name}, and model calls to that server are not counted",
+            file.display()
+        ));
+        output::hint(&format!(
+            "to count them, export {name} before you start `haltgate run`"
+        ));
+    }
+    true
+}
+
+/// Returns the closest `.env` file that gives a variable a value, and that value.
+fn find_in_env_file(name: &str, dir: &Path) -> Option<(PathBuf, String)> {
+    // Some secret managers provide the file as a named pipe, which must be left to the command.
+    let mut files = dir
+        .ancestors()
+        .map(|dir| dir.join(".env"))
+        .filter(|file| file.is_file());
+    files.find_map(|file| {
+        let text = std::fs::read_to_string(&file).ok()?;
+        let value = text.lines().rev().find_map(|line| {
+            let (key, value) = line.split_once('=')?;
+            (key.trim().trim_start_matches("export ") == name).then_some(value)
+        });
+        let value = value?.split_whitespace().next()?.trim_matches(['"', '\'']);
+        (!value.is_empty()).then(|| (file, value.to_owned()))
+    })
+}
+
+/// Returns the base URL that the user has chosen for a family, in the form of its official SDK.
+pub fn base_url(family: Family, variable: Variables<'_>) -> String {
+    let mut names = Provider::from_family(family).base_url_variables.iter();
+    let url = names.find_map(|own| variable(&own.name));
+    let url = url.as_deref().unwrap_or(Upstream::default_url(family));
+    split(family, url).0.to_owned()
 }
 
 /// Splits a URL into the official SDK's base URL and the start of the path that this SDK appends.
-fn split(provider: Family, url: &str) -> (&str, &'static str) {
-    let suffixes: &[&str] = match provider {
+fn split(family: Family, url: &str) -> (&str, &'static str) {
+    let suffixes: &[&str] = match family {
         Family::OpenAi | Family::Bedrock => &[],
         Family::Anthropic => &["/v1/messages", "/v1"],
         Family::Gemini => &["/v1beta", "/v1alpha", "/v1"],
@@ -106,18 +195,4 @@ fn split(provider: Family, url: &str) -> (&str, &'static str) {
         .iter()
         .find_map(|suffix| Some((url.strip_suffix(suffix)?, *suffix)));
     split.unwrap_or((url, ""))
-}
-
-/// Adds loopback to both spellings of `NO_PROXY`, because an outbound HTTP proxy cannot reach it.
-pub fn no_proxy(variable: Variables<'_>) -> [(&'static str, String); 2] {
-    [("NO_PROXY", "no_proxy"), ("no_proxy", "NO_PROXY")].map(|(name, other)| {
-        let existing = variable(name).or_else(|| variable(other)).unwrap_or_default();
-        let mut hosts = Vec::from_iter(existing.split(',').map(str::trim).filter(|host| !host.is_empty()));
-        // Many clients recognize the wildcard only if it is the whole value.
-        if hosts != ["*"] {
-            let missing = Vec::from_iter(LOOPBACK_HOSTS.into_iter().filter(|host| !hosts.contains(host)));
-            hosts.extend(missing);
-        }
-        (name, hosts.join(","))
-    })
 }

@@ -1,41 +1,54 @@
 //! `haltgate run`: runs a command whose model requests pass through a proxy in this process.
 //!
 //! The proxy puts every request into one run, which carries the budget and the rules as limits that
-//! were supplied at registration. The command receives the proxy's URLs in its environment, and
-//! keeps its own provider credentials. It owns the terminal and standard output, so while it runs,
-//! this module prints only warnings about charges that differ from the bill.
+//! were supplied at registration. The command receives the proxy's URLs in its environment, both as
+//! base URLs and as its HTTPS proxy, and keeps its own provider credentials. It owns the terminal and
+//! standard output, so while it runs, this module prints only warnings about what is not counted
+//! correctly.
 //!
 //! A coding agent also gets Haltgate's hooks for the run. Hooks and MCP proxies find the run
 //! through its record, and use its session.
 
+mod budget_stop;
 mod child;
 mod error;
 mod hooks;
 mod launch_plan;
+mod network;
 mod single_evaluation;
 mod summary;
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt;
+use std::fs::Permissions;
 use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use haltgate_client::remote::{
     APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, PROXY_CERT_VARIABLE, PROXY_KEY_VARIABLE,
 };
 use haltgate_client::{Client, Credentials, attempt_token};
-use haltgate_local_node::agent_connection::{AgentConnection, EnclosingRun, RunRecord, is_agent, variable};
-use haltgate_proxy::{Proxy, SingleRun};
+use haltgate_decision::NanoUsd;
+use haltgate_local_node::agent_connection::{
+    AgentConnection, Announcement, EnclosingRun, RunRecord, is_agent, variable,
+};
+use haltgate_proxy::{Proxy, SingleRun, Totals, TotalsHandle};
 use haltgate_terminal::output;
 use haltgate_wire::proto::shackle::v1 as sp;
+use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
+use self::budget_stop::RetryDetector;
 use self::child::Signals;
 pub use self::error::RunError;
 use self::launch_plan::LaunchPlan;
+use self::summary::Warnings;
 use crate::agents;
 use crate::base_urls::{self, Upstreams};
 
@@ -46,15 +59,23 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 const REPORT_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// The length at which the program's name is truncated in the session's metadata.
 const PROGRAM_CHARS_MAX: usize = 64;
+/// The length at which the program and the directory are truncated in the default name of a run.
+const NAME_PART_CHARS_MAX: usize = 40;
+/// How often the totals are checked while the command runs.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The options of [`run`].
 pub struct Options {
     /// The budget and the rules of the run.
     pub limits: sp::GuardConfig,
-    /// The name of the run. The default is a random name.
+    /// The name of the run. The default is a new name that starts with the command and the directory.
     pub name: Option<String>,
     /// Whether to only meter model calls, without adding hooks or checking tool calls.
     pub no_tool_checks: bool,
+    /// Whether to act as the command's HTTPS proxy, and meter its requests to the providers' hosts.
+    pub intercepts: bool,
+    /// The price of a request that cannot be metered, by a pattern for its path at the provider.
+    pub fixed_prices: BTreeMap<String, NanoUsd>,
     /// The output limit that is added to a request that has none.
     pub default_max_output_tokens: u64,
     /// The command and its arguments.
@@ -71,7 +92,8 @@ impl fmt::Debug for Options {
     }
 }
 
-/// Runs the command. Returns only if it could not be started, and otherwise exits as it did.
+/// Runs the command. Returns only if it could not be started or a budget has stopped its work, and
+/// otherwise exits as it did.
 pub async fn run(options: Options) -> Result<(), RunError> {
     let limits = options.limits;
     let budget = limits
@@ -80,11 +102,12 @@ pub async fn run(options: Options) -> Result<(), RunError> {
     let budget = budget.transpose().map_err(RunError::Budget)?;
     let mut connection = AgentConnection::open_for_run().await?;
     let (client, is_local) = (connection.client.clone(), connection.is_local());
+    let dir = std::env::current_dir().unwrap_or_default();
     let registration = sp::RegisterRequest {
         session_key: options
             .name
             .clone()
-            .unwrap_or_else(|| format!("run-{}", attempt_token())),
+            .unwrap_or_else(|| default_name(&options.command, &dir)),
         framework: "haltgate-run".to_owned(),
         // The arguments are not recorded, because they can contain a prompt or a key.
         metadata: [("program".to_owned(), program_name(&options.command))].into(),
@@ -92,10 +115,9 @@ pub async fn run(options: Options) -> Result<(), RunError> {
         ..sp::RegisterRequest::default()
     };
 
-    let mut upstreams = Upstreams::default();
-    let mut redirects = base_urls::redirects(&mut upstreams, &variable);
+    let mut upstreams = Upstreams::new(options.intercepts);
+    let mut redirects = base_urls::redirects(&mut upstreams, &dir);
     redirects.extend(agents::all().filter_map(|agent| agent.base_url_variable(&mut upstreams)));
-    let dir = std::env::current_dir().unwrap_or_default();
     let LaunchPlan { mut agent, others } = LaunchPlan::prepare(&options.command, &mut upstreams)?;
     // A run on a cluster also works without a writable home directory. It then has no record, and
     // hooks cannot find it.
@@ -125,17 +147,25 @@ pub async fn run(options: Options) -> Result<(), RunError> {
         delegation: record
             .as_ref()
             .map(|record| single_evaluation::delegation(record, dir)),
+        intercepts: options.intercepts,
+        fixed_prices: options.fixed_prices,
     };
     let proxy = Proxy::bind(config, client.clone(), Some(single_run)).await;
     let proxy = proxy.map_err(RunError::Proxy)?;
 
     let mut words = options.command;
     let mut variables = Vec::from_iter(redirects.iter().map(|redirect| redirect.resolve(&proxy)));
-    variables.extend(base_urls::no_proxy(&variable));
-    variables.push(("HALTGATE_PROXY_URL", format!("{}/{path_secret}", proxy.origin())));
+    let files = private_directory().map_err(RunError::TemporaryFiles)?;
+    let network = network::variables(proxy.https_proxy().as_ref(), files.path(), &variable);
+    variables.extend(network.map_err(RunError::TemporaryFiles)?);
+    variables.push((
+        base_urls::PROXY_URL_VARIABLE,
+        format!("{}/{path_secret}", proxy.origin()),
+    ));
     variables.extend(record.as_ref().map(RunRecord::variable));
-    let settings_dir = agent.map(|agent| agent.configure(&proxy, &mut words, &mut variables));
-    let settings_dir = settings_dir.transpose()?;
+    if let Some(agent) = agent {
+        agent.configure(&proxy, files.path(), &mut words, &mut variables)?;
+    }
     variables.extend(others.into_iter().map(|resolve| resolve(&proxy)));
     let mut command = command(&words, variables);
 
@@ -146,14 +176,11 @@ pub async fn run(options: Options) -> Result<(), RunError> {
     let (totals, (stop, stopped)) = (proxy.totals(), oneshot::channel::<()>());
     let serving = tokio::spawn(proxy.serve(async { drop(stopped.await) }));
     let mut signals = Signals::listen().map_err(RunError::Signals)?;
-    let result = tokio::select! {
-        result = child::run(&mut command, &mut signals) => result,
-        never = summary::warn_about_wrong_charges(&totals, is_local) => match never {},
-    };
-    let announcements = record
-        .as_ref()
-        .and_then(|record| EnclosingRun::read(record.path()));
-    drop((stop, settings_dir, record));
+    let mut warnings = Warnings::default();
+    let retries = watch(&totals, record.as_ref(), &mut warnings, is_local);
+    let result = child::run(&mut command, &mut signals, retries).await;
+    let announcements = read_record(record.as_ref());
+    drop((stop, files, record));
     let finish = async {
         let _ = serving.await;
         end_session(&client, registration).await;
@@ -168,10 +195,16 @@ pub async fn run(options: Options) -> Result<(), RunError> {
     }
     match result {
         Ok(status) => {
-            let mut totals = totals.get();
-            summary::add_hook_denials(&mut totals, announcements);
+            let totals = with_hook_denials(totals.get(), announcements);
+            warnings.about_connections(&totals);
             summary::print(&totals, budget, &session.session_id, is_local);
-            child::exit_like(status)
+            match status {
+                None => Err(RunError::EndedAtBudget),
+                Some(status) if status.signal().is_none() && budget_stop::has_stopped_work(&totals) => {
+                    Err(RunError::BudgetReached)
+                }
+                Some(status) => child::exit_like(status),
+            }
         }
         Err(error) => {
             let (program, kind) = (command.as_std().get_program(), error.kind());
@@ -179,6 +212,47 @@ pub async fn run(options: Options) -> Result<(), RunError> {
             child::exit_not_started(kind)
         }
     }
+}
+
+/// Prints warnings as their causes occur. Returns if a command that no person attends to keeps
+/// retrying after it has reached a budget.
+async fn watch(totals: &TotalsHandle, record: Option<&RunRecord>, warnings: &mut Warnings, is_local: bool) {
+    let (mut detector, may_end) = (RetryDetector::default(), !output::is_interactive());
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let totals = totals.get();
+        warnings.about_charges(&totals, is_local);
+        warnings.about_connections(&totals);
+        if may_end
+            && detector.is_retrying(totals.refusals_in_a_row, Instant::now())
+            && budget_stop::has_stopped_work(&with_hook_denials(totals, read_record(record)))
+        {
+            return;
+        }
+    }
+}
+
+fn read_record(record: Option<&RunRecord>) -> Option<EnclosingRun> {
+    EnclosingRun::read(record?.path())
+}
+
+/// Adds the denials that the run's hooks have announced to those of the model proxy.
+fn with_hook_denials(mut totals: Totals, run: Option<EnclosingRun>) -> Totals {
+    for announcement in run.into_iter().flat_map(|run| run.announcements) {
+        if let Announcement::Denial { tool, reason } = announcement {
+            *totals.denials.entry((tool, reason)).or_default() += 1;
+        }
+    }
+    totals
+}
+
+/// Creates the directory for the run's files. The settings of a coding agent can contain a key.
+fn private_directory() -> std::io::Result<TempDir> {
+    let private = Permissions::from_mode(0o700);
+    tempfile::Builder::new()
+        .prefix("haltgate-run-")
+        .permissions(private)
+        .tempdir()
 }
 
 fn registration_error(status: Status, is_local: bool) -> RunError {
@@ -216,6 +290,21 @@ fn command(words: &[OsString], variables: Vec<(&str, String)>) -> Command {
         }
     }
     command
+}
+
+/// Returns a name such as `aider-shop-3f9a2c1e77b0`. Runs with the same name share a budget, so it
+/// ends with a random part.
+fn default_name(words: &[OsString], dir: &Path) -> String {
+    let (program, token) = (program_name(words), attempt_token());
+    let dir = dir.file_name().unwrap_or_default().to_string_lossy();
+    let random = token.rsplit('-').next().unwrap_or_default();
+    let parts = [program.as_str(), &dir, random].map(|part| {
+        let plain = part
+            .chars()
+            .filter(|c| c.is_ascii_alphanumeric() || "-_.".contains(*c));
+        String::from_iter(plain.take(NAME_PART_CHARS_MAX))
+    });
+    Vec::from_iter(parts.into_iter().filter(|part| !part.is_empty())).join("-")
 }
 
 fn program_name(words: &[OsString]) -> String {

@@ -44,6 +44,21 @@ pub fn response_headers(received: &HeaderMap) -> HeaderMap {
     forwarded_headers(received, &REMOVED_RESPONSE_HEADERS)
 }
 
+/// Copies the headers of a request or a response that is relayed without being read. Unlike the
+/// other functions, this keeps cookies, redirects, the length and an upgrade to another protocol.
+pub fn relayed_headers(received: &HeaderMap) -> HeaderMap {
+    let mut headers = received.clone();
+    for name in CONNECTION_HEADERS {
+        if !["content-length", "upgrade"].contains(&name) {
+            headers.remove(name);
+        }
+    }
+    if headers.contains_key(header::UPGRADE) {
+        headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    }
+    headers
+}
+
 /// Copies the headers that may pass through the proxy, other than those in `removed`.
 fn forwarded_headers(headers: &HeaderMap, removed: &[&str]) -> HeaderMap {
     let options = headers.get_all(header::CONNECTION).into_iter();

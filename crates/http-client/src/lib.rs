@@ -5,6 +5,7 @@
 //! - [`trusted_client`] is for the upstreams of the proxies, the clouds' token services and the
 //!   Kubernetes API.
 //! - [`direct_client`] and [`probe`] are for servers on this machine.
+//! - [`TunnelClient`] opens the connections that `haltgate run` relays for its command.
 //!
 //! TLS, proxies, limits and the rules for [`forwarding`] headers belong here. The content of a
 //! request and its retries belong to the caller. The gRPC client is in `haltgate-client`, and the
@@ -16,8 +17,10 @@ mod builder;
 pub mod forwarding;
 mod proxy;
 mod response;
+mod roots;
 mod ssrf;
 mod trusted;
+mod tunnel;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -30,8 +33,10 @@ use crate::builder::{client_builder, load_roots};
 pub use crate::proxy::{HttpProxy, InvalidProxyError};
 pub use crate::response::{HttpError, describe_error, read_up_to};
 use crate::response::{REQUEST_TIMEOUT, RESPONSE_BYTES_MAX};
+pub use crate::roots::{roots_at, system_roots};
 use crate::ssrf::{PublicResolver, is_private_host};
 pub use crate::trusted::{direct_client, is_loopback, probe, trusted_client};
+pub use crate::tunnel::{TunnelClient, UnsupportedProxyError};
 
 /// An HTTP/1.1 client with SSRF protection, which opens a new connection for each request.
 ///

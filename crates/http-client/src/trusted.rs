@@ -12,7 +12,7 @@ use rustls::RootCertStore;
 use crate::builder::{BuildError, client_builder, load_roots};
 use crate::response::{HttpError, read_up_to};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time without data from an upstream. A response that is not streamed has no data
 /// until it is complete.
 const READ_TIMEOUT: Duration = Duration::from_secs(30 * 60);

@@ -23,6 +23,7 @@ use tonic::Code;
 pub use self::error::ConnectionError;
 pub use self::remote_caller::RemoteCaller;
 pub use self::run_record::{Announcement, EnclosingRun, RunRecord, enclosing_run};
+pub use crate::files::process_tree;
 use crate::files::{ProcessFile, ancestors, open_if_locked};
 use crate::local_node::{self, AGENT_SCOPE, LocalNode};
 

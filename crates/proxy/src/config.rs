@@ -90,6 +90,8 @@ pub struct Upstream {
     pub fixed_prices: BTreeMap<String, NanoUsd>,
     /// The CA certificates for verifying the server, instead of the system's.
     pub ca: Option<PathBuf>,
+    /// Whether the upstream belongs to a single run, which has options instead of a configuration file.
+    is_in_run: bool,
 }
 
 /// A credential. `Debug` does not show it.
@@ -110,6 +112,9 @@ pub enum StartError {
     /// The proxy cannot listen on its address.
     #[error("cannot listen on {0}: {1}")]
     Listen(SocketAddr, std::io::Error),
+    /// A single run cannot relay connections through the user's own proxy.
+    #[error(transparent)]
+    UnsupportedProxy(#[from] haltgate_http_client::UnsupportedProxyError),
 }
 
 impl StartError {
@@ -316,7 +321,14 @@ impl Upstream {
             models: Arc::default(),
             fixed_prices: BTreeMap::new(),
             ca: None,
+            is_in_run: false,
         }
+    }
+
+    /// Applies the settings of a single run.
+    pub(crate) fn join_run(&mut self, fixed_prices: &BTreeMap<String, NanoUsd>) {
+        self.fixed_prices.extend(fixed_prices.clone());
+        self.is_in_run = true;
     }
 
     /// Returns whether the proxy replaces the client's credential with its own.
@@ -345,6 +357,9 @@ impl Upstream {
 
     /// Says how to allow the requests to a path that cannot be metered.
     pub(crate) fn fixed_price_hint(&self, path: &str) -> String {
+        if self.is_in_run {
+            return format!("you can allow such requests with `haltgate run --fixed-price {path}=USD`");
+        }
         format!(
             "the operator can allow such requests by adding `fixed_prices = {{ \"{path}\" = USD }}` to the upstream `{}`",
             self.name

@@ -28,15 +28,20 @@ use crate::telemetry::metrics::Labels;
 /// How long `/readyz` waits for a node. Kubernetes gives a probe one second by default.
 const READY_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// Responds to a request.
-pub async fn handle(state: Arc<State>, request: Request<Incoming>, mut reply: Reply) {
+/// Responds to a request. `intercepted` is the host that it was sent to, unless that is the proxy.
+pub async fn handle(
+    state: Arc<State>,
+    intercepted: Option<&Forwarder>,
+    request: Request<Incoming>,
+    mut reply: Reply,
+) {
     let (head, body) = request.into_parts();
     if state.path_secret.is_none() && serve_probe(&state, &head, &mut reply).await {
         return;
     }
     let (started, mut labels, mut body) = (Instant::now(), Labels::default(), Some(body));
     state.metrics.open_requests.inc();
-    let result = forward(&state, head, &mut body, &mut reply, &mut labels).await;
+    let result = forward(&state, intercepted, head, &mut body, &mut reply, &mut labels).await;
     state.metrics.open_requests.dec();
     if let Err(failure) = &result {
         let (status, code) = (failure.status.as_u16(), &failure.code);
@@ -81,12 +86,25 @@ async fn serve_probe(state: &State, head: &Parts, reply: &mut Reply) -> bool {
 /// Forwards a request. If it fails before it has read the body, it leaves the rest in `incoming`.
 async fn forward<'a>(
     state: &'a Arc<State>,
+    intercepted: Option<&'a Forwarder>,
     head: Parts,
     incoming: &mut Option<Incoming>,
     reply: &mut Reply,
     labels: &mut Labels<'a>,
 ) -> Result<(), Failure> {
-    let (forwarder, target, caller) = route(state, &head, reply)?;
+    let (forwarder, target, path_key) = match intercepted {
+        Some(forwarder) => {
+            reply.family = forwarder.upstream.family;
+            (forwarder, Target::intercepted(&forwarder.upstream, &head)?, None)
+        }
+        None => route(state, &head, reply)?,
+    };
+    reply.family = target.family;
+    state.totals.record_request();
+    let mut caller = Caller::read(path_key, &head)?;
+    if state.path_secret.is_some() && caller.subagent.is_empty() {
+        caller.subagent = caller.run.clone().unwrap_or_default();
+    }
     let compression = Compression::from_headers(&head.headers)?;
     labels.upstream = &forwarder.upstream.name;
     labels.api = target
@@ -167,15 +185,24 @@ async fn forward<'a>(
         client_delay: Duration::ZERO,
         conversation: Conversation::default(),
     };
-    Box::pin(call.run(endpoint.clone(), session, (head, body))).await
+    state
+        .totals
+        .record_metered_host(forwarder.base_url.host_str().unwrap_or_default());
+    let result = Box::pin(call.run(endpoint.clone(), session, (head, body))).await;
+    match &result {
+        Ok(()) => state.totals.record_served(),
+        Err(failure) if failure.status == StatusCode::PAYMENT_REQUIRED => state.totals.record_refusal(),
+        Err(_) => {}
+    }
+    result
 }
 
-/// Reads the upstream, the target and the caller of a request, and selects the error format of `reply`.
-fn route<'a>(
+/// Reads the upstream, the target and the key in a request's path, and selects the error format of `reply`.
+fn route<'a, 'h>(
     state: &'a State,
-    head: &Parts,
+    head: &'h Parts,
     reply: &mut Reply,
-) -> Result<(&'a Forwarder, Target, Caller), Failure> {
+) -> Result<(&'a Forwarder, Target, Option<&'h str>), Failure> {
     let (prefix, rest) = target::split_segment(head.uri.path());
     let path_key = Some(prefix).filter(|prefix| prefix.starts_with("hg_"));
     let has_prefix = state.path_secret.is_some() || path_key.is_some();
@@ -198,13 +225,7 @@ fn route<'a>(
         head,
         isolates_objects,
     )?;
-    reply.family = target.family;
-    state.totals.record_request();
-    let mut caller = Caller::read(path_key, head)?;
-    if state.path_secret.is_some() && caller.subagent.is_empty() {
-        caller.subagent = caller.run.clone().unwrap_or_default();
-    }
-    Ok((forwarder, target, caller))
+    Ok((forwarder, target, path_key))
 }
 
 /// Fails if the session is halted. This also checks the key again, because the session may come from

@@ -15,8 +15,10 @@ mod capacity;
 mod cluster;
 mod config;
 mod failure;
+mod forward_proxy;
 mod handler;
 mod http;
+mod interception;
 mod model_call;
 mod server;
 mod state;
@@ -24,5 +26,6 @@ mod telemetry;
 
 pub use cluster::sessions::{Delegation, SingleRun};
 pub use config::{Config, Secret, StartError, TlsFiles, Traces, Upstream};
-pub use server::Proxy;
+pub use interception::is_intercepted;
+pub use server::{HttpsProxy, Proxy};
 pub use telemetry::totals::{ModelTotals, Totals, TotalsHandle};

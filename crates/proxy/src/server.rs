@@ -13,17 +13,18 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::sessions::SingleRun;
 use crate::config::{Config, Secret, StartError, TlsFiles};
-use crate::handler;
+use crate::forward_proxy::{self, Peer, Upgrade, UpgradeSlot};
 use crate::http::reply::Reply;
+use crate::interception::{InterceptedHost, PROXY_USER};
 use crate::state::State;
 use crate::telemetry::totals::TotalsHandle;
 
@@ -49,6 +50,20 @@ pub struct Proxy {
     tls: Option<TlsAcceptor>,
     path_secret: Option<Secret>,
     state: Arc<State>,
+}
+
+/// What a command needs in order to use the proxy of a single run as its HTTPS proxy.
+pub struct HttpsProxy {
+    /// The URL, which contains the credentials of the run.
+    pub url: String,
+    /// The certificate of the CA for the intercepted hosts, in PEM format.
+    pub ca_certificate: String,
+}
+
+impl fmt::Debug for HttpsProxy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HttpsProxy").finish_non_exhaustive()
+    }
 }
 
 impl fmt::Debug for Proxy {
@@ -97,9 +112,21 @@ impl Proxy {
             .map(|secret| format!("/{}", secret.expose()))
             .unwrap_or_default();
         let mut upstreams = self.state.config.upstreams.iter();
-        let is_openai = upstreams.any(|other| other.name == upstream && other.family == Family::OpenAi);
-        let version = if is_openai { "/v1" } else { "" };
+        // The clients of a cloud add a path that starts differently.
+        let has_version = upstreams.any(|other| {
+            other.name == upstream && other.family == Family::OpenAi && other.provider.cloud.is_none()
+        });
+        let version = if has_version { "/v1" } else { "" };
         format!("{}{prefix}/{upstream}{version}", self.origin())
+    }
+
+    /// Returns the settings for using this proxy as an HTTPS proxy, if it [intercepts](SingleRun::intercepts).
+    pub fn https_proxy(&self) -> Option<HttpsProxy> {
+        let (interceptor, secret) = (self.state.interceptor.as_ref()?, self.path_secret.as_ref()?);
+        Some(HttpsProxy {
+            url: format!("http://{PROXY_USER}:{}@{}", secret.expose(), self.address),
+            ca_certificate: interceptor.authority.certificate.clone(),
+        })
     }
 
     /// Returns a handle to the totals of all requests.
@@ -169,38 +196,82 @@ fn listen(address: SocketAddr) -> std::io::Result<(SocketAddr, TcpListener)> {
 async fn accept(state: Arc<State>, stream: TcpStream, tls: Option<TlsAcceptor>, closing: CancellationToken) {
     // Without this, the kernel would delay the small chunks of a stream.
     let _ = stream.set_nodelay(true);
-    let Some(tls) = tls else {
-        return Box::pin(serve_connection(state, stream, closing)).await;
+    let mut upgrade = match tls {
+        None => Box::pin(serve_connection(&state, None, stream, &closing)).await,
+        Some(tls) => match timeout(HANDSHAKE_TIMEOUT, Box::pin(tls.accept(stream))).await {
+            Ok(Ok(stream)) => Box::pin(serve_connection(&state, None, stream, &closing)).await,
+            Ok(Err(_)) | Err(_) => None,
+        },
     };
-    if let Ok(Ok(stream)) = timeout(HANDSHAKE_TIMEOUT, Box::pin(tls.accept(stream))).await {
-        Box::pin(serve_connection(state, stream, closing)).await;
+    // An intercepted connection can be upgraded a second time, to a WebSocket.
+    while let Some(next) = upgrade {
+        upgrade = Box::pin(serve_upgrade(&state, next, &closing)).await;
     }
 }
 
-/// Serves a connection until it ends. After `closing`, it completes only the current request.
+/// Serves a connection until it ends or is upgraded. After `closing`, it completes only the current
+/// request. `tunnel` is the host that the connection was meant for, if it is intercepted.
 async fn serve_connection(
-    state: Arc<State>,
+    state: &Arc<State>,
+    tunnel: Option<Arc<InterceptedHost>>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    closing: CancellationToken,
-) {
-    let service = service_fn(move |request| {
+    closing: &CancellationToken,
+) -> Option<Upgrade> {
+    let slot = UpgradeSlot::default();
+    let service = service_fn(|request| {
         let (reply, response) = Reply::new();
-        state
-            .tasks
-            .spawn(handler::handle(Arc::clone(&state), request, reply));
+        let task = forward_proxy::handle(
+            Arc::clone(state),
+            tunnel.clone(),
+            request,
+            reply,
+            Arc::clone(&slot),
+        );
+        state.tasks.spawn(task);
         response
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
         .max_buf_size(BUFFER_BYTES_MAX)
-        .serve_connection(TokioIo::new(stream), service);
+        .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades();
     let mut connection = pin!(connection);
     // A client that disconnects or sends malformed HTTP is not an error of the proxy.
     if closing.run_until_cancelled(connection.as_mut()).await.is_none() {
         connection.as_mut().graceful_shutdown();
         let _ = connection.await;
     }
+    slot.lock().take()
+}
+
+/// Relays an upgraded connection, or serves it in the name of an intercepted host.
+async fn serve_upgrade(state: &Arc<State>, upgrade: Upgrade, closing: &CancellationToken) -> Option<Upgrade> {
+    let mut client = TokioIo::new(upgrade.client.await.ok()?);
+    let host = match upgrade.peer {
+        Peer::Intercepted(host) => host,
+        Peer::Server(mut server) => {
+            closing
+                .run_until_cancelled(copy_bidirectional(&mut client, &mut server))
+                .await;
+            return None;
+        }
+    };
+    let handshake = async {
+        // A client that leaves before its first message has not seen the certificate.
+        let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), client)
+            .await
+            .ok()?;
+        let stream = hello.into_stream(Arc::clone(&host.tls)).await;
+        if stream.is_err() {
+            state
+                .totals
+                .record_failed_handshake(&host.forwarder.upstream.name);
+        }
+        stream.ok()
+    };
+    let stream = timeout(IDLE_TIMEOUT, Box::pin(handshake)).await.ok()??;
+    Box::pin(serve_connection(state, Some(host), stream, closing)).await
 }
 
 fn tls_acceptor(files: &TlsFiles) -> Result<TlsAcceptor, StartError> {

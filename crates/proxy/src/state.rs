@@ -13,6 +13,7 @@ use crate::cluster::tool_calls::DeliveredCalls;
 use crate::config::{Config, StartError};
 use crate::http::forwarder::Forwarder;
 use crate::http::inbound::BODY_MEMORY_BYTES;
+use crate::interception::Interceptor;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::spans::Spans;
 use crate::telemetry::totals::TotalsHandle;
@@ -32,6 +33,7 @@ pub struct State {
     /// The project directory of a single run, or empty.
     pub project_dir: String,
     pub delegation: Option<Delegation>,
+    pub interceptor: Option<Interceptor>,
     pub sessions: Sessions,
     pub halt_watch: HaltWatch,
     pub reporter: Reporter,
@@ -49,10 +51,19 @@ pub struct State {
 
 impl State {
     pub async fn new(
-        config: Config,
+        mut config: Config,
         client: Client,
         single_run: Option<SingleRun>,
     ) -> Result<Self, StartError> {
+        let mut interceptor = None;
+        if let Some(run) = &single_run {
+            for upstream in &mut config.upstreams {
+                upstream.join_run(&run.fixed_prices);
+            }
+            if run.intercepts {
+                interceptor = Some(Interceptor::new(&run.path_secret, run.fixed_prices.clone())?);
+            }
+        }
         config.validate()?;
         let client = client.multiplexed();
         let metrics = Metrics::new().map_err(|error| StartError::invalid("metrics", error))?;
@@ -63,6 +74,7 @@ impl State {
         }
         Ok(Self {
             forwarders,
+            interceptor,
             path_secret: single_run
                 .as_ref()
                 .map(|run| Digest::sha256(run.path_secret.as_bytes())),

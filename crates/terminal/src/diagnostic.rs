@@ -38,6 +38,8 @@ pub enum ExitStatus {
     ScopeNotFound,
     /// 7: a member of the cluster is unreachable or not ready, or there is no leader.
     Degraded,
+    /// 8: a budget stopped the work of the command under `haltgate run`.
+    BudgetReached,
 }
 
 /// A file cannot be read or written, or its contents are invalid.

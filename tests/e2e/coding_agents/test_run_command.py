@@ -65,7 +65,7 @@ sys.exit(7)
     assert statuses == ["200"] * allowed + ["402"] * (12 - allowed), result.stderr
     spent = user.server.bill.cost("2.50", "10")
     assert 0.04 < spent <= 0.06
-    assert result.returncode == 7
+    assert result.returncode == 8
     shown = re.search(r"spent \$(0\.\d{2,4}) of \$0\.06", result.stderr)
     assert shown, result.stderr
     assert float(shown[1]) == pytest.approx(float(spent), abs=0.000051)
@@ -295,16 +295,56 @@ def test_base_url_in_the_settings_of_claude_code_becomes_the_upstream(user: User
     assert upstreams == ["user", "project", "project", "user", "option"]
 
 
-def test_claude_code_does_not_start_with_a_cloud_provider(user: User) -> None:
+def test_claude_code_starts_with_a_cloud_provider_only_if_it_is_metered(user: User) -> None:
     claude = user.install("claude", "print('started')")
-    settings = json.dumps({"env": {"CLAUDE_CODE_USE_VERTEX": "1"}})
-    result = user.haltgate("run", "--", claude, "--settings", settings)
-    assert (result.returncode, result.stdout) == (2, "")
-    user.env["CLAUDE_CODE_USE_BEDROCK"] = "0"
-    assert user.haltgate("run", "--", claude).stdout == "started\n"
-    user.env["CLAUDE_CODE_USE_BEDROCK"] = "1"
-    assert "error: CLAUDE_CODE_USE_BEDROCK is set" in user.haltgate("run", "--", claude).stderr
-    assert "warning: CLAUDE_CODE_USE_BEDROCK is set" in user.run("pass").stderr
+    bedrock, gateway = {"CLAUDE_CODE_USE_BEDROCK": "1"}, "https://gateway.example"
+    vertex = {"CLAUDE_CODE_USE_VERTEX": "1", "ANTHROPIC_VERTEX_BASE_URL": gateway}
+    own = dict(user.env)
+    cases: list[tuple[dict[str, str], dict[str, str], list[str], str]] = [
+        (bedrock, {}, [], ""),
+        ({}, bedrock, [], ""),
+        (vertex, {}, ["--no-intercept"], ""),
+        ({"CLAUDE_CODE_USE_BEDROCK": "0"}, {}, ["--no-intercept"], ""),
+        (bedrock, {}, ["--no-intercept"], "interception is off"),
+        (bedrock, {"HTTPS_PROXY": gateway}, [], "the settings have HTTPS_PROXY"),
+        ({**bedrock, "ANTHROPIC_BEDROCK_BASE_URL": gateway}, {}, [], "names an unknown host"),
+        ({}, vertex, [], "ANTHROPIC_VERTEX_BASE_URL names an unknown host"),
+        ({"CLAUDE_CODE_USE_ANTHROPIC_AWS": "1"}, {}, [], "would bypass the proxy"),
+    ]
+    for variables, settings, options, error in cases:
+        user.env = own | variables
+        result = user.haltgate(
+            "run", *options, "--", claude, "--settings", json.dumps({"env": settings})
+        )
+        assert (result.returncode, result.stdout) == ((2, "") if error else (0, "started\n"))
+        assert error in result.stderr
+    assert "warning: CLAUDE_CODE_USE_ANTHROPIC_AWS is set" in user.run("pass").stderr
+
+
+def test_exit_status_shows_that_the_budget_stopped_the_work(user: User) -> None:
+    assert user.run("ask(); sys.exit(7)", "--budget", "1").returncode == 7
+    result = user.run("while ask()[0] == 200: pass", "--budget", "0.03")
+    assert result.returncode == 8
+    assert "error: the budget did not cover all of the command's work" in result.stderr
+
+
+def test_command_that_keeps_retrying_is_ended_with_its_children(user: User) -> None:
+    retry = python("import time\nwhile True: ask(); time.sleep(0.2)")
+    # The output ends only when the shell's child has closed it too.
+    result = user.haltgate(
+        "run", "--budget", "0.03", "--", "sh", "-c", f"{shlex.join(retry)}; echo next"
+    )
+    assert (result.returncode, result.stdout) == (8, "")
+    assert "it kept retrying" in result.stderr
+
+
+def test_runs_are_named_after_their_command_and_directory(user: User) -> None:
+    agent, names = user.install("my agent", "ask()"), set()
+    for _ in range(2):
+        session = user.haltgate("run", "--", agent).stderr.split()[-1]
+        shown = user.haltgate("local", "session", "show", session, "--output=json")
+        names.add(json.loads(shown.stdout)["session_key"])
+    assert [name.rpartition("-")[0] for name in names] == [f"myagent-{user.home.name}"] * 2
 
 
 def test_exit_status_is_that_of_the_command(user: User) -> None:
@@ -317,7 +357,16 @@ def test_exit_status_is_that_of_the_command(user: User) -> None:
         assert "this run spent" in result.stderr
 
 
-@pytest.mark.parametrize("option", [["--budget", "0"], ["--budget", "$5"], ["--guard", "missing"]])
+@pytest.mark.parametrize(
+    "option",
+    [
+        ["--budget", "0"],
+        ["--budget", "$5"],
+        ["--guard", "missing"],
+        ["--fixed-price", "batches=1"],
+        ["--fixed-price", "/v1/batches=-1"],
+    ],
+)
 def test_invalid_option_starts_nothing(user: User, option: list[str]) -> None:
     result = user.run("print('started')", *option)
     assert (result.returncode, result.stdout) == (2, "")

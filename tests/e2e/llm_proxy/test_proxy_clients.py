@@ -108,7 +108,7 @@ def test_client_stops_and_shows_the_message_at_its_budget(client: str, runner: R
 
     run = runner.run(client, script, budget="1")
 
-    assert run.status != 0
+    assert run.status == 8
     assert run.files
     assert "Haltgate refused this request (budget_" in run.output
     assert Decimal("0.50") < run.spent <= 1

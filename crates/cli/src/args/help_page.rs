@@ -78,7 +78,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
 ];
 
 /// The meaning of each exit status, starting at 0. See [`haltgate_terminal::ExitStatus`].
-pub(super) const EXIT_STATUSES: [&str; 8] = [
+pub(super) const EXIT_STATUSES: [&str; 9] = [
     "The command succeeded, or the call was allowed",
     "The command failed or was rejected, or the call was denied",
     "The command line or an input file is invalid",
@@ -87,6 +87,7 @@ pub(super) const EXIT_STATUSES: [&str; 8] = [
     "The audit log is consistent, but no trusted key, checkpoint or witness covers all of it",
     "The kill switch was engaged, but the scope matches nothing (check its spelling)",
     "The cluster is degraded: a member is unreachable or not ready, or there is no leader",
+    "A budget stopped the work of the command under `run`",
 ];
 
 /// Returns the definition of the command line, including the grouped help page.

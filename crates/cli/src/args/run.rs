@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use haltgate_decision::NanoUsd;
 
 use super::parse_duration;
 
@@ -14,7 +15,8 @@ pub struct Run {
     #[arg(long, value_name = "USD", allow_negative_numbers = true)]
     pub budget: Option<String>,
     /// Name under which the console and searches show this run. A later command with the same
-    /// name continues the run, with the rest of its budget. The default is a random name.
+    /// name continues the run, with the rest of its budget. The default consists of the command,
+    /// the directory and a random part.
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub name: Option<String>,
     /// Guard file with further limits and policy rules for this run.
@@ -24,6 +26,14 @@ pub struct Run {
     /// `haltgate mcp` and any hooks that `haltgate setup` has installed still check their calls.
     #[arg(long)]
     pub no_tool_checks: bool,
+    /// Do not act as the command's HTTPS proxy. Only requests that follow the base URL variables
+    /// are then counted.
+    #[arg(long)]
+    pub no_intercept: bool,
+    /// Allow the requests to a provider's path that cannot be metered, and charge this many US
+    /// dollars for each. In the path, `*` matches one segment. This option can be repeated.
+    #[arg(long, value_name = "PATH=USD", value_parser = parse_fixed_price)]
+    pub fixed_price: Vec<(String, NanoUsd)>,
     /// Output limit that is added to a request that has none. Lower it if a model rejects it.
     #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u64).range(1..))]
     #[arg(default_value_t = haltgate_proxy::Config::default().default_max_output_tokens)]
@@ -46,4 +56,13 @@ pub struct Local {
     /// A `haltgate` command and its arguments, or `stop`.
     #[arg(required_unless_present = "serve", trailing_var_arg = true)]
     pub command: Vec<OsString>,
+}
+
+fn parse_fixed_price(text: &str) -> Result<(String, NanoUsd), &'static str> {
+    let parsed = text
+        .rsplit_once('=')
+        .and_then(|(path, usd)| Some((path.to_owned(), usd.parse::<NanoUsd>().ok()?)));
+    parsed
+        .filter(|(path, price)| path.starts_with('/') && !price.is_negative())
+        .ok_or("give a path and an amount of 0 or more, such as /v1/batches=0.50")
 }

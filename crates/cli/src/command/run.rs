@@ -14,6 +14,8 @@ pub async fn run(args: Run) -> Result<(), CliError> {
         limits: limits(&args)?,
         name: args.name,
         no_tool_checks: args.no_tool_checks,
+        intercepts: !args.no_intercept,
+        fixed_prices: args.fixed_price.into_iter().collect(),
         default_max_output_tokens: args.default_max_output_tokens,
         command: args.command,
     };

@@ -23,7 +23,7 @@ pub struct Launch<'a> {
     pub arguments: &'a [OsString],
     /// The hook to add, if any.
     pub hook: Option<&'a HookCommand>,
-    /// An empty, private directory that exists while the agent runs.
+    /// A private directory that exists while the agent runs.
     pub dir: &'a Path,
 }
 

@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use haltgate_http_api::hook::{CLAUDE_CODE_EVENTS, Event, permission_decision};
 use haltgate_local_node::agent_connection::variable;
-use haltgate_model_api::Family;
+use haltgate_model_api::{Family, Provider};
 use haltgate_proxy::Proxy;
 use haltgate_terminal::output;
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ use crate::agent::{
     Additions, BLOCK_STATUS, CodingAgent, HookCommand, HookProblem, Launch, McpNames, PendingVariable,
     Profile, RedirectError, RequestMatcher, SafePrompt, SettingsWriter,
 };
-use crate::base_urls::{Route, Upstreams, Variables, base_url};
+use crate::base_urls::{Route, Upstreams, base_url};
 use crate::settings::handlers::{Handler, handlers, has_on_failure_block};
 use crate::settings::json::{Syntax, merge, parse};
 use crate::settings::options::{has_flag, option_values};
@@ -31,15 +31,21 @@ const MANAGED_DIR: &str = if cfg!(target_os = "macos") {
     "/etc/claude-code"
 };
 const BASE_URL: &str = "ANTHROPIC_BASE_URL";
-/// The variables that select a cloud provider, for which Claude Code does not use the base URL.
-const CLOUD_VARIABLES: [&str; 6] = [
-    "CLAUDE_CODE_USE_BEDROCK",
-    "CLAUDE_CODE_USE_VERTEX",
-    "CLAUDE_CODE_USE_FOUNDRY",
-    "CLAUDE_CODE_USE_MANTLE",
-    "CLAUDE_CODE_USE_ANTHROPIC_AWS",
-    "CLAUDE_CODE_USE_ANTHROPIC_GOOGLE_CLOUD",
+/// The variables that select a cloud provider, for which Claude Code does not use [`BASE_URL`]. If the
+/// proxy knows the provider's hosts, the entry also has the variable that selects another host.
+const CLOUD_VARIABLES: [(&str, Option<&str>); 6] = [
+    ("CLAUDE_CODE_USE_BEDROCK", Some("ANTHROPIC_BEDROCK_BASE_URL")),
+    ("CLAUDE_CODE_USE_VERTEX", Some("ANTHROPIC_VERTEX_BASE_URL")),
+    ("CLAUDE_CODE_USE_FOUNDRY", Some("ANTHROPIC_FOUNDRY_BASE_URL")),
+    (
+        "CLAUDE_CODE_USE_MANTLE",
+        Some("ANTHROPIC_BEDROCK_MANTLE_BASE_URL"),
+    ),
+    ("CLAUDE_CODE_USE_ANTHROPIC_AWS", None),
+    ("CLAUDE_CODE_USE_ANTHROPIC_GOOGLE_CLOUD", None),
 ];
+/// The variables with which Claude Code's settings can take its connections away from the proxy.
+const PROXY_VARIABLES: [&str; 4] = ["HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"];
 
 const PROFILE: Profile = Profile {
     name: "claude-code",
@@ -154,9 +160,11 @@ impl CodingAgent for ClaudeCode {
 
     fn prepare_indirect_run(
         &self,
-        _upstreams: &mut Upstreams,
+        upstreams: &mut Upstreams,
     ) -> Result<Option<PendingVariable>, RedirectError> {
-        warn_about_cloud_provider();
+        if let Err(error) = check_cloud_provider(&Layers(Vec::new()), upstreams) {
+            output::warning(&error.to_string());
+        }
         Ok(None)
     }
 
@@ -230,10 +238,7 @@ impl RunSettings {
             )
         })?;
         let layers = Layers::read(arguments, settings.clone());
-        if let Some(name) = cloud_variable(&|name| layers.variable(name)) {
-            let hint = format!("remove {name} from the environment and from Claude Code's settings");
-            return Err(RedirectError::new(bypass_message(name)).with_hint(hint));
-        }
+        check_cloud_provider(&layers, upstreams)?;
         match layers.find(BASE_URL) {
             Some((Level::Managed, _)) => {
                 let message = format!(
@@ -275,22 +280,55 @@ impl RunSettings {
     }
 }
 
-/// Warns if a Claude Code process that the command starts would use a cloud provider.
-fn warn_about_cloud_provider() {
-    if let Some(name) = cloud_variable(&variable) {
-        output::warning(&bypass_message(name));
-    }
-}
-
-fn cloud_variable(variable: Variables<'_>) -> Option<&'static str> {
+/// Fails if Claude Code would use a cloud provider in a way that the proxy does not see.
+fn check_cloud_provider(layers: &Layers, upstreams: &Upstreams) -> Result<(), RedirectError> {
     let is_true = |value: String| ["1", "true", "yes", "on"].contains(&value.trim().to_lowercase().as_str());
-    CLOUD_VARIABLES
-        .into_iter()
-        .find(|name| variable(name).is_some_and(is_true))
-}
-
-fn bypass_message(name: &str) -> String {
-    format!("{name} is set, so Claude Code would bypass the proxy, and no limit would apply to it")
+    let is_redirected = |name: &str| {
+        let mut known = Provider::all()
+            .iter()
+            .flat_map(|provider| &provider.base_url_variables);
+        layers.find(name).is_none() && known.any(|known| known.name == name)
+    };
+    let bypass = |cause: String, hint: String| {
+        let message =
+            format!("{cause}, so Claude Code would bypass the proxy, and no limit would apply to it");
+        Err(RedirectError::new(message).with_hint(hint))
+    };
+    let removal = |name: &str| format!("remove {name} from the environment and from Claude Code's settings");
+    for (name, url_variable) in CLOUD_VARIABLES {
+        if !layers.variable(name).is_some_and(is_true) {
+            continue;
+        }
+        let Some(url_variable) = url_variable else {
+            return bypass(format!("{name} is set"), removal(name));
+        };
+        let url = layers.variable(url_variable).filter(|url| !url.trim().is_empty());
+        if url.is_some_and(|url| !upstreams.is_intercepted(&url)) {
+            if is_redirected(url_variable) {
+                continue;
+            }
+            if upstreams.intercepts {
+                return bypass(
+                    format!("{url_variable} names an unknown host"),
+                    removal(url_variable),
+                );
+            }
+        }
+        if !upstreams.intercepts {
+            return bypass(
+                format!("{name} is set and interception is off"),
+                "remove --no-intercept".to_owned(),
+            );
+        }
+        if let Some(setting) = PROXY_VARIABLES
+            .into_iter()
+            .find(|name| layers.find(name).is_some())
+        {
+            let hint = format!("remove {setting} from Claude Code's settings, and export it instead");
+            return bypass(format!("{name} is set and the settings have {setting}"), hint);
+        }
+    }
+    Ok(())
 }
 
 /// Claude Code's settings, in increasing order of precedence.

@@ -8,19 +8,24 @@ use std::fs::File;
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::pin::pin;
 use std::process::{ExitStatus, Stdio};
 use std::task::Poll;
+use std::time::Duration;
 
+use haltgate_local_node::agent_connection::process_tree;
 use haltgate_terminal::output;
 use rustix::process::{
-    Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, getpgrp, kill_current_process_group, kill_process,
-    setrlimit, waitid,
+    Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, getpgrp, getsid, kill_current_process_group,
+    kill_process, setrlimit, waitid,
 };
 use rustix::termios::tcgetpgrp;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
 
 const SHELL: &str = "/bin/sh";
+/// The time that a command has to exit after it was asked to.
+const TERMINATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The signals that a terminal sends to the whole process group when the user presses a key.
 const KEYBOARD_SIGNALS: [Signal; 2] = [Signal::INT, Signal::QUIT];
 const OTHER_SIGNALS: [Signal; 4] = [Signal::TERM, Signal::HUP, Signal::USR1, Signal::USR2];
@@ -75,7 +80,13 @@ fn without_ignored(signals: Vec<Signal>) -> Vec<Signal> {
 }
 
 /// Runs the command until it exits, and forwards the signals that it has not received itself.
-pub async fn run(command: &mut Command, signals: &mut Signals) -> io::Result<ExitStatus> {
+/// If `must_end` completes first, this ends the command and its descendants, and returns `None`.
+pub async fn run(
+    command: &mut Command,
+    signals: &mut Signals,
+    must_end: impl Future<Output = ()>,
+) -> io::Result<Option<ExitStatus>> {
+    let mut must_end = pin!(must_end);
     let mut state_changes = unix::signal(SignalKind::child())?;
     let mut detector = GroupSignalDetector::start();
     let mut child = command.spawn()?;
@@ -89,10 +100,36 @@ pub async fn run(command: &mut Command, signals: &mut Signals) -> io::Result<Exi
                     let _ = kill_process(pid, signal);
                 }
             }
-            status = child.wait() => return status,
+            status = child.wait() => return status.map(Some),
+            () = &mut must_end => return end(child).await.map(|()| None),
             _ = state_changes.recv() => suspend_if_stopped(pid),
         }
     }
+}
+
+/// Ends a process and its descendants. The process group cannot be signaled, because it can also
+/// contain the script that started this process.
+async fn end(mut child: Child) -> io::Result<()> {
+    let signal_tree = |child: &Child, signal| {
+        let ids = child.id().into_iter().flat_map(process_tree);
+        for (index, pid) in ids
+            .filter_map(|id| Pid::from_raw(id.try_into().ok()?))
+            .enumerate()
+        {
+            // A daemon, such as a local node that other runs share, has its own session.
+            if index == 0 || getsid(Some(pid)) == getsid(None) {
+                let _ = kill_process(pid, signal);
+            }
+        }
+    };
+    signal_tree(&child, Signal::TERM);
+    if tokio::time::timeout(TERMINATION_TIMEOUT, child.wait())
+        .await
+        .is_err()
+    {
+        signal_tree(&child, Signal::KILL);
+    }
+    child.wait().await.map(drop)
 }
 
 /// Detects whether a signal was sent to the whole process group or only to this process, which the

@@ -1,4 +1,4 @@
-//! The failures that keep a run from starting.
+//! The failures that keep a run from starting or from finishing its work.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use haltgate_wire::ValidationError;
 use crate::agent::RedirectError;
 use crate::settings::SettingsError;
 
-/// The reason why the command was not started.
+/// The reason why the command was not started, or could not finish its work.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// Neither a cluster nor the local node can be used.
@@ -48,6 +48,15 @@ pub enum RunError {
     /// This program cannot be executed.
     #[error("cannot run {0}: {1}")]
     NotStarted(PathBuf, io::Error),
+    /// The temporary directory, or the CA certificates in it, cannot be written.
+    #[error("cannot write the temporary files of the run: {0}")]
+    TemporaryFiles(io::Error),
+    /// A budget has denied a call or cut a response short.
+    #[error("the budget did not cover all of the command's work")]
+    BudgetReached,
+    /// The command was ended because it kept sending requests that the budget did not cover.
+    #[error("the command was ended, because it kept retrying after it had reached the budget")]
+    EndedAtBudget,
 }
 
 impl Diagnostic for RunError {
@@ -59,7 +68,10 @@ impl Diagnostic for RunError {
             Self::PricesInLimits(error) => error.exit_status(),
             Self::Rejected(error) => error.exit_status(),
             Self::Registration(error) => error.exit_status(),
-            Self::Signals(_) | Self::WriteSettings(..) | Self::NotStarted(..) => ExitStatus::Failure,
+            Self::Signals(_) | Self::WriteSettings(..) | Self::NotStarted(..) | Self::TemporaryFiles(_) => {
+                ExitStatus::Failure
+            }
+            Self::BudgetReached | Self::EndedAtBudget => ExitStatus::BudgetReached,
             Self::Budget(_) | Self::Proxy(_) => ExitStatus::Usage,
         }
     }
@@ -70,6 +82,10 @@ impl Diagnostic for RunError {
             Self::Settings(error) => error.hint(),
             Self::Redirect(error) => error.hint(),
             Self::Rejected(error) => error.hint(),
+            Self::TemporaryFiles(_) => Some("set TMPDIR to a writable directory".to_owned()),
+            Self::Proxy(StartError::UnsupportedProxy(_)) => {
+                Some("set HTTPS_PROXY to an http:// URL, or pass --no-intercept".to_owned())
+            }
             Self::Proxy(_) => Some("check the base URL variables, such as OPENAI_BASE_URL".to_owned()),
             Self::PricesInLimits(_) => Some(
                 "move the prices to their own file, and set them for all runs with \

@@ -2,13 +2,9 @@
 //! to them. The user's own files are read, but never changed.
 
 use std::ffi::OsString;
-use std::fs::Permissions;
-use std::io;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use haltgate_proxy::Proxy;
-use tempfile::TempDir;
 
 use super::error::RunError;
 use super::hooks;
@@ -76,32 +72,25 @@ impl StartedAgent {
         Ok(())
     }
 
-    /// Adds arguments and variables to the command. Returns a private directory that must exist
-    /// while the command runs.
+    /// Adds arguments and variables to the command. `dir` is a private directory that exists while
+    /// the command runs.
     pub fn configure(
         self,
         proxy: &Proxy,
+        dir: &Path,
         words: &mut Vec<OsString>,
         variables: &mut Vec<(&'static str, String)>,
-    ) -> Result<TempDir, RunError> {
-        let title = self.kind.title();
-        let configure = || -> io::Result<TempDir> {
-            let private = Permissions::from_mode(0o700);
-            let dir = tempfile::Builder::new()
-                .prefix("haltgate-run-")
-                .permissions(private)
-                .tempdir()?;
-            let added = (self.write_settings)(&Launch {
-                proxy,
-                arguments: words.get(self.start..).unwrap_or_default(),
-                hook: self.hook.as_ref(),
-                dir: dir.path(),
-            })?;
-            variables.extend(added.variables);
-            let position = self.start + added.position;
-            words.splice(position..position, added.arguments);
-            Ok(dir)
-        };
-        configure().map_err(|error| RunError::WriteSettings(title, error))
+    ) -> Result<(), RunError> {
+        let added = (self.write_settings)(&Launch {
+            proxy,
+            arguments: words.get(self.start..).unwrap_or_default(),
+            hook: self.hook.as_ref(),
+            dir,
+        });
+        let added = added.map_err(|error| RunError::WriteSettings(self.kind.title(), error))?;
+        variables.extend(added.variables);
+        let position = self.start + added.position;
+        words.splice(position..position, added.arguments);
+        Ok(())
     }
 }

@@ -1,19 +1,14 @@
 //! The summary that `haltgate run` prints to standard error after the command has ended, and
-//! the warnings that it prints earlier about charges that differ from the bill.
+//! the warnings that it prints earlier about charges that differ from the bill and about connections.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
-use std::time::Duration;
 
 use haltgate_decision::NanoUsd;
-use haltgate_local_node::agent_connection::{Announcement, EnclosingRun};
-use haltgate_proxy::{Totals, TotalsHandle};
+use haltgate_proxy::Totals;
 use haltgate_terminal::output::{self, one_line};
 
 /// Costs are shown with at most four decimal places.
 const ROUNDING_NANOS: i64 = 100_000;
-/// How often the totals are checked for charges that differ from the bill.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_local: bool) {
     let costs = totals.models.values().map(|model| model.cost);
@@ -55,6 +50,10 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
         let responses = count(totals.shortened, "response");
         lines.push(format!("  Shortened {responses} to fit the remaining budget"));
     }
+    if !totals.metered_hosts.is_empty() {
+        let hosts = Vec::from_iter(totals.metered_hosts.iter().map(|host| one_line(host)));
+        lines.push(format!("  Metered hosts: {}", hosts.join(", ")));
+    }
     let haltgate = if is_local { "haltgate local" } else { "haltgate" };
     let condition = if is_local {
         ""
@@ -87,40 +86,58 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
     if totals.undercharged > 0 {
         warn_about_undercharged_calls(totals.undercharged);
     }
-    if totals.requests == 0 {
+    if totals.requests == 0 && totals.failed_handshakes.is_empty() {
         output::warning("no model request came through the proxy, so nothing was counted or limited");
         output::hint(
-            "if the command did call a model, it ignores variables such as OPENAI_BASE_URL and ANTHROPIC_BASE_URL; \
+            "if the command did call a model, it uses an unknown host, or it ignores both HTTPS_PROXY and \
+             variables such as OPENAI_BASE_URL; \
              see docs/how-to/cap-llm-spend.md",
         );
     }
 }
 
-/// Adds the denials that the run's hooks have announced to those of the model proxy.
-pub fn add_hook_denials(totals: &mut Totals, run: Option<EnclosingRun>) {
-    for announcement in run.into_iter().flat_map(|run| run.announcements) {
-        if let Announcement::Denial { tool, reason } = announcement {
-            *totals.denials.entry((tool, reason)).or_default() += 1;
-        }
-    }
+/// The warnings that have been printed while the command runs, so that the user can stop it early.
+#[derive(Default)]
+pub struct Warnings {
+    unpriced_models: BTreeSet<String>,
+    undercharged: u64,
+    shared_hosts: BTreeSet<String>,
+    failed_handshakes: BTreeSet<String>,
 }
 
-/// Warns after the first call of each model that has no price, so that the user can stop the run
-/// before the fallback price has used up the budget. Also warns after a call that was undercharged.
-pub async fn warn_about_wrong_charges(totals: &TotalsHandle, is_local: bool) -> Infallible {
-    let (mut reported, mut undercharged) = (BTreeSet::new(), 0);
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let current = totals.get();
-        if current.undercharged > undercharged {
-            undercharged = current.undercharged;
-            warn_about_undercharged_calls(undercharged);
+impl Warnings {
+    /// Warns after the first call of each model that has no price, and after a call that was undercharged.
+    pub fn about_charges(&mut self, totals: &Totals, is_local: bool) {
+        if totals.undercharged > self.undercharged {
+            self.undercharged = totals.undercharged;
+            warn_about_undercharged_calls(totals.undercharged);
         }
-        for (name, model) in current.models {
-            if model.has_fallback_price && reported.insert(name.clone()) {
-                warn_about_fallback_price(&name, is_local);
+        for (name, model) in &totals.models {
+            if model.has_fallback_price && self.unpriced_models.insert(name.clone()) {
+                warn_about_fallback_price(name, is_local);
             }
         }
+    }
+
+    /// Warns once about each provider's host whose connections were not metered.
+    pub fn about_connections(&mut self, totals: &Totals) {
+        for host in totals.shared_hosts.difference(&self.shared_hosts) {
+            output::warning(&format!(
+                "model calls to {host} are not counted, because that host also serves other purposes"
+            ));
+            output::hint("to count them, give the command its URL in OPENAI_BASE_URL or ANTHROPIC_BASE_URL");
+        }
+        for host in totals.failed_handshakes.difference(&self.failed_handshakes) {
+            output::warning(&format!(
+                "a connection to {host} failed, because its client rejected the certificate of `haltgate run` or needs HTTP/2"
+            ));
+            output::hint(
+                "make the client trust the file in SSL_CERT_FILE and use REST instead of gRPC, or pass \
+                 --no-intercept to let such calls through uncounted",
+            );
+        }
+        self.shared_hosts.clone_from(&totals.shared_hosts);
+        self.failed_handshakes.clone_from(&totals.failed_handshakes);
     }
 }
 

@@ -62,6 +62,36 @@ pub fn ancestors() -> impl Iterator<Item = u32> {
         .take(ANCESTORS_MAX)
 }
 
+/// Returns the ID of a process and those of its descendants, each after its parent.
+pub fn process_tree(root: u32) -> Vec<u32> {
+    let processes: Vec<(u32, u32)> = if cfg!(target_os = "linux") {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        ids.filter_map(|pid| Some((pid, parent_of(pid)?))).collect()
+    } else {
+        let mut ps = std::process::Command::new("/bin/ps");
+        let output = ps.args(["-A", "-o", "pid=", "-o", "ppid="]).output();
+        let table = output.map(|output| output.stdout).unwrap_or_default();
+        let parse = |line: &str| {
+            let (pid, parent) = line.trim().split_once(' ')?;
+            Some((pid.parse().ok()?, parent.trim().parse().ok()?))
+        };
+        String::from_utf8_lossy(&table)
+            .lines()
+            .filter_map(parse)
+            .collect()
+    };
+    let (mut tree, mut next) = (vec![root], 0);
+    while let Some(current) = tree.get(next).copied() {
+        let children = processes
+            .iter()
+            .filter(|(pid, parent)| *parent == current && *pid != root);
+        tree.extend(children.map(|(pid, _)| pid));
+        next += 1;
+    }
+    tree
+}
+
 /// Returns the ID of a process's parent. Systems other than Linux have no `/proc`, and need `ps`.
 fn parent_of(pid: u32) -> Option<u32> {
     let parent = if cfg!(target_os = "linux") {

@@ -4,13 +4,14 @@
 //! saves a registration per request. It grants nothing, because the cluster checks the API key
 //! again for each verdict.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use haltgate_client::{Client, OpenError};
-use haltgate_decision::Digest;
+use haltgate_decision::{Digest, NanoUsd};
 use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use parking_lot::Mutex;
@@ -50,6 +51,10 @@ pub struct SingleRun {
     /// Selects the tool calls that need no verdict from the proxy. By default, all of them need
     /// one.
     pub delegation: Option<Delegation>,
+    /// Whether the proxy is also an HTTPS proxy that meters the requests to the providers' hosts.
+    pub intercepts: bool,
+    /// The [fixed prices](crate::Upstream::fixed_prices) for every upstream and intercepted host.
+    pub fixed_prices: BTreeMap<String, NanoUsd>,
 }
 
 /// Returns whether another integration, such as a hook, evaluates a tool call before it runs. The

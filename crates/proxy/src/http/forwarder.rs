@@ -98,7 +98,7 @@ pub struct Forwarder {
     /// Whether the client's Haltgate key is meant for the upstream. The proxy of a single run takes
     /// no keys, and its upstream can be another Haltgate proxy.
     forwards_api_key: bool,
-    client: reqwest::Client,
+    pub client: reqwest::Client,
 }
 
 /// A request body that the HTTP client takes once it has a connection. A request whose body is

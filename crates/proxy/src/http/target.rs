@@ -108,16 +108,6 @@ impl Target {
         request: &Parts,
         isolates_objects: bool,
     ) -> Result<Self, Failure> {
-        let upgrade = request.headers.get(UPGRADE);
-        if upgrade.is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket")) {
-            // On this status, Codex falls back to HTTP at once.
-            let message = "The Haltgate proxy cannot meter WebSocket connections. Use HTTP.";
-            return Err(Failure::new(
-                StatusCode::UPGRADE_REQUIRED,
-                "websocket_not_supported",
-                message,
-            ));
-        }
         let (method, base) = (request.method.as_str(), base_url.path().trim_end_matches('/'));
         // Some clients have the version in their base URL, and others add it to each path.
         let versioned = match upstream.family {
@@ -130,11 +120,38 @@ impl Target {
             _ => format!("{base}{versioned}"),
         };
         let is_own_host = base_url.host_str().and_then(Provider::from_host) == Some(upstream.provider);
-        let Route { family, mut kind } = route(upstream, method, [&path, rest, &versioned]);
+        let mut route = route(upstream, method, [&path, rest, &versioned]);
         // At a gateway, any path could lead to the model API.
-        if kind == RouteKind::Outside && !is_own_host {
-            kind = RouteKind::Unsupported;
+        if route.kind == RouteKind::Outside && !is_own_host {
+            route.kind = RouteKind::Unsupported;
         }
+        Self::new(upstream, (path, route), request, isolates_objects)
+    }
+
+    /// Classifies a request that was sent to the provider's own host. Its path stays as it is.
+    pub fn intercepted(upstream: &Upstream, request: &Parts) -> Result<Self, Failure> {
+        let path = request.uri.path();
+        let route = upstream.provider.route(request.method.as_str(), path);
+        Self::new(upstream, (path.to_owned(), route), request, false)
+    }
+
+    fn new(
+        upstream: &Upstream,
+        (path, Route { family, kind }): (String, Route),
+        request: &Parts,
+        isolates_objects: bool,
+    ) -> Result<Self, Failure> {
+        let upgrade = request.headers.get(UPGRADE);
+        if upgrade.is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket")) {
+            // On this status, Codex falls back to HTTP at once.
+            let message = "The Haltgate proxy cannot meter WebSocket connections. Use HTTP.";
+            return Err(Failure::new(
+                StatusCode::UPGRADE_REQUIRED,
+                "websocket_not_supported",
+                message,
+            ));
+        }
+        let method = request.method.as_str();
         let mut target = Self {
             fixed_price: upstream.fixed_price(method, &path),
             counts_tokens: kind == RouteKind::Free && method == "POST",

@@ -1,6 +1,6 @@
 //! The totals of all requests, for the summary that `haltgate run` prints.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use haltgate_decision::NanoUsd;
@@ -28,6 +28,14 @@ pub struct Totals {
     pub shortened: u64,
     /// The number of calls whose charge the overdraft cap has reduced.
     pub undercharged: u64,
+    /// The number of model calls that were refused with status 402 since one was last served.
+    pub refusals_in_a_row: u64,
+    /// The hosts that model calls were meant for.
+    pub metered_hosts: BTreeSet<String>,
+    /// The providers' hosts whose connections were relayed unread, because they serve more than models.
+    pub shared_hosts: BTreeSet<String>,
+    /// The intercepted hosts for which a client did not complete the TLS handshake.
+    pub failed_handshakes: BTreeSet<String>,
 }
 
 /// The usage of one model.
@@ -75,6 +83,26 @@ impl TotalsHandle {
         model.has_fallback_price |= has_fallback_price;
     }
 
+    pub(crate) fn record_refusal(&self) {
+        self.0.lock().refusals_in_a_row += 1;
+    }
+
+    pub(crate) fn record_served(&self) {
+        self.0.lock().refusals_in_a_row = 0;
+    }
+
+    pub(crate) fn record_metered_host(&self, host: &str) {
+        insert(&mut self.0.lock().metered_hosts, host);
+    }
+
+    pub(crate) fn record_shared_host(&self, host: &str) {
+        insert(&mut self.0.lock().shared_hosts, host);
+    }
+
+    pub(crate) fn record_failed_handshake(&self, host: &str) {
+        insert(&mut self.0.lock().failed_handshakes, host);
+    }
+
     pub(crate) fn record_shortened(&self) {
         self.0.lock().shortened += 1;
     }
@@ -92,6 +120,12 @@ impl TotalsHandle {
         *row(&mut self.0.lock().denials, key, || {
             (OTHER.to_owned(), OTHER.to_owned())
         }) += 1;
+    }
+}
+
+fn insert(names: &mut BTreeSet<String>, name: &str) {
+    if !names.contains(name) {
+        names.insert(truncate(if names.len() < ROWS_MAX { name } else { OTHER }));
     }
 }
 
