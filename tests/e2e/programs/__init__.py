@@ -1,0 +1,1 @@
+"""Runs real programs for which Haltgate has no adapter."""
