@@ -180,12 +180,22 @@ def test_local_stop_ends_only_an_unused_node(user: User) -> None:
     assert not user.is_node_running()
 
 
-def test_local_node_loads_the_price_table_in_its_directory(user: User) -> None:
+def test_local_node_keeps_a_loaded_price_table_until_it_is_reset(user: User) -> None:
     model = {"id": "mine", "match": {"equals": "mine"}, "prices": {"input_mtok": 1.23}}
     provider = {"id": "openai", "name": "OpenAI", "api_pattern": "none", "models": [model]}
-    user.state.mkdir(parents=True)
-    (user.state / "prices.json").write_text(json.dumps([provider]))
+    table = user.home / "data.json"
+    table.write_text(json.dumps([provider]))
+    assert user.haltgate("local", "prices", "load", str(table), "--date=2020-01-01").returncode == 0
+    warning = user.haltgate("local", "status").stderr
+    assert "price table" in warning and "`haltgate local prices " in warning
+
+    table.write_text("[]")
+    assert "lists no models" in user.haltgate("local", "prices", "load", str(table)).stderr
+    user.haltgate("local", "stop")
     assert "1.23" in user.haltgate("local", "prices", "show", "mine").stdout
+
+    assert "genai-prices-" in user.haltgate("local", "prices", "reset").stdout
+    assert "1.23" not in user.haltgate("local", "prices", "show", "mine").stdout
 
 
 def test_guard_file_denies_a_tool_unless_tool_checks_are_off(user: User) -> None:

@@ -1,14 +1,21 @@
-"""Compares what the proxy charges with the Python package `genai-prices`, on random usages."""
+"""Compares charges with the Python package `genai-prices`, from which the price table is generated.
+
+One test reports usage for every model in the package. The other sends random usages through the
+proxy, to compare how responses are read.
+"""
 
 from __future__ import annotations
 
 import json
 import random
+from collections.abc import Iterator
 from decimal import Decimal
+from typing import Any
 from urllib.request import Request, urlopen
 
 import genai_prices
 import pytest
+from genai_prices.data import providers
 from support.cluster import DevNode
 from support.model_server import ModelServer, Reply
 from support.proxy_process import MODELS, ProxyProcess, issue_key, model_request
@@ -17,9 +24,15 @@ pytestmark = pytest.mark.suite("proxy")
 
 USAGES_PER_API = 250
 OPENAI_MODELS = ["gpt-4o", "gpt-4o-mini", "gpt-5", "gpt-5.4", "o3"]
+# The units by which models without token prices are billed.
+UNITS = {
+    "audio_seconds": 60,
+    "input_audio_seconds": 60,
+    "input_characters": 500,
+    "input_document_pages": 4,
+    "input_text_messages": 3,
+}
 # The provider, the name of the response format in the package, and the models to try.
-# The package and the crate are released separately, so their tables can differ for a model whose
-# price has changed recently. Both have the same prices for these models.
 APIS = {
     "chat": ("openai", "chat", OPENAI_MODELS),
     "responses": ("openai", "responses", OPENAI_MODELS),
@@ -30,6 +43,69 @@ APIS = {
     ),
     "gemini": ("google", "default", ["gemini-3.1-pro-preview", "gemini-3.5-flash"]),
 }
+
+
+@pytest.fixture(scope="module")
+def shared_node() -> Iterator[DevNode]:
+    with DevNode() as node:
+        node.cli("budget", "set", "org/acme", "unlimited")
+        node.put_guard("budget_usd = 1000000\nmax_overdraft_usd = 1000")
+        yield node
+
+
+def example_names(clause: Any) -> list[str]:
+    """Returns names that could satisfy a model's `match` clause."""
+    if hasattr(clause, "or_"):
+        return [name for part in clause.or_ for name in example_names(part)]
+    if hasattr(clause, "and_"):
+        return ["-".join(example_names(part)[0] for part in clause.and_)]
+    return [value.strip("^$").replace("\\", "") for value in vars(clause).values()]
+
+
+def find_name(provider: Any, model: Any) -> str:
+    """Returns a name for which the package finds the model, or else one that it can price."""
+    names = [
+        name for name in [model.id, *example_names(model.match)] if model.is_match(name.lower())
+    ]
+    assert names, f"no name matches {provider.id}/{model.id}"
+    return max(names, key=lambda name: provider.find_model(name.lower()) is model)
+
+
+@pytest.mark.parametrize("provider", providers, ids=lambda provider: provider.id)
+def test_every_model_costs_what_the_package_computes(shared_node: DevNode, provider: Any) -> None:
+    rng, mismatches = random.Random(provider.id), []
+    for number, model in enumerate(provider.models):
+        name, call = find_name(provider, model), f"{provider.id}-{number}"
+        tokens_in = rng.choice([10_000, 300_000])
+        tokens = {"tokens_in": tokens_in, "tokens_out": 900, "tokens_cached": 800}
+        context = {"service_tier": rng.choice(["default", "flex", "priority"])}
+        usage = genai_prices.Usage(
+            input_tokens=tokens_in,
+            output_tokens=900,
+            cache_read_tokens=800,
+            cache_write_tokens=700,
+            **UNITS,
+        )
+
+        def expected(usage: Any = usage, name: str = name, context: Any = context) -> Decimal:
+            price = genai_prices.calc_price(
+                usage, name, provider_id=provider.id, price_context=context
+            )
+            return price.total_price
+
+        body = {"session_key": provider.id, "model": name}
+        verdict = shared_node.request(
+            "/v1/calls", {**body, "model_call": {"provider": provider.id}}, idempotency_key=call
+        ).body
+        assert verdict["verdict"] == "ALLOW", verdict
+        report = {**body, **tokens, "call": call, "ok": True, "provider": provider.id}
+        report |= {"tokens_cache_write": 700, "usage_details": UNITS, "price_context": context}
+        # A price can change with the hour while the report is on its way.
+        before = expected()
+        charged = Decimal(shared_node.request("/v1/calls/outcome", report).body["charged"])
+        if all(abs(charged - price) > Decimal("2e-9") for price in (before, expected())):
+            mismatches.append((name, charged, before))
+    assert not mismatches, f"{len(mismatches)} costs differ, for example {mismatches[:3]}"
 
 
 def random_reply(rng: random.Random, api: str) -> Reply:
