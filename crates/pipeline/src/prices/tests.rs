@@ -156,17 +156,17 @@ fn usage_has_its_list_price() {
         ("perplexity/sonar-pro", plain, unit("web_searches", 1), 18_500_000),
         ("gpt-5.4", plain, unit("input_tokens", 1), 4_000_000),
         (
-            "gemini-2.5-flash",
+            "gemini-3-flash-preview",
             plain,
             unit("input_audio_tokens", 500),
-            900_000,
+            1_050_000,
         ),
         // It is unknown how many of the audio tokens were cached, so all of them cost extra.
         (
-            "gemini-2.5-flash",
+            "gemini-3-flash-preview",
             [1_000, 500, 0, 0, 0],
             unit("input_audio_tokens", 500),
-            515_000,
+            525_000,
         ),
         // One token costs 37.5 nano-USD.
         ("command-r7b", [1, 0, 0, 0, 0], none(), 38),
@@ -220,7 +220,7 @@ fn model_is_found_under_the_names_that_clients_use() {
             "aws/regional.anthropic.claude-opus-4-20250514-v1:0",
         ),
         ("openai.gpt-oss-120b", "aws", "aws/openai.gpt-oss-120b-1:0"),
-        ("anthropic.claude-v2", "aws", "/"),
+        ("meta.llama3", "aws", "/"),
         (
             "openai/gpt-oss-120b:groq",
             "huggingface",
