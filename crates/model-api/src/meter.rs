@@ -86,8 +86,8 @@ pub(crate) struct Meter {
     /// The digests of the IDs of the objects that the provider may have stored for this response.
     pub stored_objects: BTreeSet<Digest>,
     model: String,
-    /// See [`Request::is_model_final`].
-    is_model_final: bool,
+    /// See [`Request::ignores_response_model`].
+    ignores_response_model: bool,
     /// See [`Request::unreported_usage`].
     unreported_usage: Option<Usage>,
     stated_cost: Option<NanoUsd>,
@@ -137,7 +137,7 @@ impl Meter {
         }
         Meter {
             provider: request.provider,
-            is_model_final: request.is_model_final,
+            ignores_response_model: request.ignores_response_model,
             unreported_usage: request.unreported_usage.clone(),
             stated_cost: None,
             fee: request.fee,
@@ -168,7 +168,7 @@ impl Meter {
 
     pub fn record_model(&mut self, model: &Json) {
         if let Some(model) = model.as_str().filter(|model| {
-            !self.is_model_final && *model != self.model && request::is_valid_name(model, MODEL_MAX)
+            !self.ignores_response_model && *model != self.model && request::is_valid_name(model, MODEL_MAX)
         }) {
             self.model = model.into_owned();
         }

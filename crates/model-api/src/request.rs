@@ -79,7 +79,7 @@ pub struct Request {
     pub(crate) requested_name: String,
     /// Whether `model` is more specific than the name in the response. The ID of a model at Amazon
     /// Bedrock includes the region, which affects the price.
-    pub(crate) is_model_final: bool,
+    pub(crate) ignores_response_model: bool,
     /// Whether the client asked for an event stream.
     pub is_streamed: bool,
     /// Whether that stream is one JSON array instead of server-sent events.
@@ -133,13 +133,13 @@ pub struct Request {
 }
 
 impl Request {
-    /// Returns whether the proxy can add or lower the output limit.
-    pub fn can_limit_output(&self) -> bool {
+    /// Returns whether the proxy can change the body, for example to lower the output limit.
+    pub fn can_edit_body(&self) -> bool {
         self.limit_field != OutputLimit::None
     }
 
     /// Makes the hold an estimate, because the model may read its context window this many times.
-    pub(crate) fn may_read_context(&mut self, times: u64) {
+    pub(crate) fn raise_context_reads(&mut self, times: u64) {
         self.context_reads = self.context_reads.max(u32::try_from(times).unwrap_or(u32::MAX));
     }
 
@@ -149,7 +149,7 @@ impl Request {
         self.max_output_tokens = Some(usage.output_tokens);
         self.usage_details.extend(usage.details.clone());
         self.limit_field = OutputLimit::None;
-        self.may_read_context(usage.is_estimated.into());
+        self.raise_context_reads(usage.is_estimated.into());
         self.unreported_usage = Some(usage);
     }
 
@@ -223,7 +223,7 @@ impl Request {
         let rounds = uses
             .unwrap_or(TOOL_ROUNDS_MAX)
             .saturating_add(self.context_reads.max(1).into());
-        self.may_read_context(rounds.min(TOOL_ROUNDS_MAX + 1));
+        self.raise_context_reads(rounds.min(TOOL_ROUNDS_MAX + 1));
         if self.hosted_tools.iter().any(|known| known == name) {
             return Ok(());
         }

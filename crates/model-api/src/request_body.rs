@@ -57,7 +57,7 @@ pub struct RequestHead {
     /// The model of each deployment or inference profile whose name does not show it.
     pub deployments: Arc<BTreeMap<String, String>>,
     /// Whether the body must be forwarded unchanged, because a signature covers it.
-    pub is_read_only: bool,
+    pub is_signed: bool,
 }
 
 /// What the hold of a request pays for.
@@ -194,12 +194,12 @@ impl Request {
             .into_iter()
             .find_map(|name| head.deployments.get(name));
         let model = resolved.map_or(id, String::as_str).to_owned();
-        let has_limit_field = !head.is_read_only && api != Api::Compaction && !api.is_embedding();
+        let has_limit_field = !head.is_signed && api != Api::Compaction && !api.is_embedding();
         Request {
             api,
             provider,
             family,
-            is_model_final: family == Family::Bedrock
+            ignores_response_model: family == Family::Bedrock
                 && model.contains('.')
                 && !requested_name.contains("prompt-router"),
             model,
@@ -270,7 +270,7 @@ impl Request {
                 .any(|key| body.has(key));
         let has_hidden_input = adds_input || !self.stored_objects.is_empty() || !self.hosted_tools.is_empty();
         if has_hidden_input || attachments.has_unbounded || self.provider.is_router {
-            self.may_read_context(1);
+            self.raise_context_reads(1);
         }
         if !has_hidden_input && !estimate::has_media(body) {
             // The provider adds the allowances above to the text, and no token is shorter than a byte.
@@ -302,12 +302,12 @@ impl Request {
         if self.api == Api::Compaction {
             self.max_output_tokens = None;
         }
-        self.adds_usage_chunk &= self.can_limit_output();
-        match (self.max_output_tokens, self.can_limit_output()) {
+        self.adds_usage_chunk &= self.can_edit_body();
+        match (self.max_output_tokens, self.can_edit_body()) {
             (Some(own), true) => self.min_output_tokens = self.min_output_tokens.min(own),
             (Some(own), false) => self.min_output_tokens = own,
             (None, true) => {}
-            (None, false) => self.may_read_context(1),
+            (None, false) => self.raise_context_reads(1),
         }
     }
 
@@ -333,7 +333,7 @@ impl Request {
         let keeps_limit = self.max_output_tokens == Some(limit) && !self.must_write_limit;
         let tool_uses = grant.input_tokens.filter(|_| !self.hosted_tools.is_empty());
         let tool_uses = tool_uses.map(|tokens| self.affordable_tool_uses(tokens));
-        if !self.can_limit_output() || (keeps_limit && !self.adds_usage_chunk && tool_uses.is_none()) {
+        if !self.can_edit_body() || (keeps_limit && !self.adds_usage_chunk && tool_uses.is_none()) {
             return Ok(body);
         }
         let mut json = Json::parse_levels(&body, EDITED_LEVELS)?;
@@ -370,7 +370,7 @@ impl Request {
     /// proxy has added that limit. Models differ in their maximum, which most errors state.
     pub fn limit_after_error(&self, sent: u64, error: &[u8]) -> Option<u64> {
         let error = String::from_utf8_lossy(error).to_lowercase().replace('_', "");
-        let is_added = self.max_output_tokens.is_none() && self.can_limit_output();
+        let is_added = self.max_output_tokens.is_none() && self.can_edit_body();
         if !is_added || !LIMIT_ERRORS.iter().any(|part| error.contains(part)) {
             return None;
         }

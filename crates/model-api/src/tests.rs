@@ -38,7 +38,7 @@ fn head(url: &str) -> RequestHead {
         query: query.to_owned(),
         content_type: "application/json".to_owned(),
         deployments: Default::default(),
-        is_read_only: false,
+        is_signed: false,
     }
 }
 

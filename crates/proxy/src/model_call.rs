@@ -191,7 +191,7 @@ impl<'a> ModelCall<'a> {
             )
             .join(", "),
             deployments: Arc::clone(&upstream.models),
-            is_read_only: self.signature == Signature::Kept,
+            is_signed: self.signature == Signature::Kept,
         };
         let (price, checks_tool_calls) = (self.target.fixed_price, self.state.config.check_tool_calls);
         let parse = move |bytes: Bytes| {
@@ -270,7 +270,7 @@ impl<'a> ModelCall<'a> {
         loop {
             let may_add_result = may_lack_results && added_results < ADDED_RESULTS_MAX;
             let may_lower_limit = request.max_output_tokens.is_none() && lowered_limits < LOWERED_LIMITS_MAX;
-            let may_resend = request.can_limit_output() && (may_add_result || may_lower_limit);
+            let may_resend = request.can_edit_body() && (may_add_result || may_lower_limit);
             let copy = may_resend.then(|| (head.clone(), body.clone()));
             let pending = PendingBody::new(body);
             let is_wanted = self.interrupts.check();

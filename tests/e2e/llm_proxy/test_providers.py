@@ -439,7 +439,11 @@ def proxy(dev_node: DevNode, running: ModelServer) -> Iterator[ProxyProcess]:
     dev_node.cli("budget", "set", "org/acme", "unlimited")
     upstreams = {
         **{name: {"url": url} for name, url in URLS.items()},
-        "fixed": {"url": OPENAI, "fixed_prices": {"/v1/batches": 0.5, "/v1/responses": 0.25}},
+        "fixed": {
+            "url": OPENAI,
+            "fixed_prices": {"/v1/batches": 0.5, "/v1/responses": 0.25},
+            "allow_stored_objects": True,
+        },
         "groq": {"url": f"{running.url}/openai/v1"},
         "explicit": {"url": running.openai_url, "provider": "groq"},
     }

@@ -65,7 +65,7 @@ fn read_options(request: &mut Request, body: &Json) -> Result<(), InvalidRequest
 
 pub(crate) fn read_completion_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
     request::check_spelling(body, &["prompt"])?;
-    if request.can_limit_output() {
+    if request.can_edit_body() {
         request.limit_field = OutputLimit::MaxTokens;
     }
     read_options(request, body)?;

@@ -96,7 +96,7 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
             .iter()
             .any(|edit| edit["type"].text().starts_with("compact"))
     {
-        request.may_read_context(2);
+        request.raise_context_reads(2);
     }
     read_tools(request, body)?;
 

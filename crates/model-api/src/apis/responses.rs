@@ -114,7 +114,7 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
 
     // A compaction reads the input again, and the pro mode reads it once for each of its attempts.
     if body.has("context_management") || !matches!(&*body["reasoning"]["mode"].text(), "" | "standard") {
-        request.may_read_context(2);
+        request.raise_context_reads(2);
     }
     request.continues_stored_conversation = body.has("previous_response_id") || body.has("conversation");
 

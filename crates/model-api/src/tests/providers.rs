@@ -197,7 +197,7 @@ fn added_limit_is_lowered_to_the_maximum_that_an_error_states() {
 #[test]
 fn signed_request_is_unchanged_and_holds_its_whole_limit() {
     let signed = RequestHead {
-        is_read_only: true,
+        is_signed: true,
         ..head(OPENAI)
     };
     let body = chat(json!({"stream": true, "max_tokens": 9000}));
@@ -235,7 +235,7 @@ fn searches_are_limited_to_what_the_hold_covers() {
 }
 
 #[test]
-fn stated_cost_is_read_only_from_providers_that_state_one() {
+fn stated_cost_is_signed_from_providers_that_state_one() {
     let openrouter = "openrouter.ai/api/v1/chat/completions";
     let byok = json!({"cost": 0.01, "is_byok": true, "cost_details": {"upstream_inference_cost": 0.2}});
     for (url, mut usage, nanos) in [

@@ -49,7 +49,7 @@ pub fn model_call(request: &haltgate_model_api::Request, default_limit: u64) -> 
     let default_limit = default_limit.max(request.min_output_tokens);
     let (min_output_tokens, max_output_tokens) = match request.max_output_tokens {
         Some(own) => (request.min_output_tokens, own),
-        None if request.can_limit_output() => (request.min_output_tokens, default_limit),
+        None if request.can_edit_body() => (request.min_output_tokens, default_limit),
         None => (default_limit, MODEL_OUTPUT_TOKENS_MAX.max(default_limit)),
     };
     let cache_write = match request.cache_write {

@@ -52,7 +52,7 @@ pub enum Signature {
     /// The proxy forwards it, so it must not change the request.
     Kept,
     /// The proxy has the same credentials as the client, and signs the changed request with them.
-    Renewed { region: String },
+    Replaced { region: String },
 }
 
 impl Credential {
@@ -106,7 +106,7 @@ impl Credential {
             && credentials.access_key_id().await.as_deref() == Some(key_id)
         {
             let region = region.to_owned();
-            return Signature::Renewed { region };
+            return Signature::Replaced { region };
         }
         Signature::Kept
     }
@@ -126,7 +126,7 @@ impl Credential {
                 return Ok(());
             }
             (Self::Cloud { credentials, region }, _) => (credentials, region),
-            (Self::PassThrough { local_aws }, Signature::Renewed { region }) => {
+            (Self::PassThrough { local_aws }, Signature::Replaced { region }) => {
                 let credentials = local_aws
                     .as_ref()
                     .and_then(OnceCell::get)
