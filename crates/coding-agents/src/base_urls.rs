@@ -89,7 +89,8 @@ impl Upstreams {
     }
 }
 
-/// Returns the provider if a URL belongs to an enclosing run, which names each upstream after its provider.
+/// Returns the provider if a URL belongs to an enclosing run, which names each upstream after its
+/// provider.
 fn provider_behind_outer_run(url: &str) -> Option<&'static Provider> {
     let path = url.strip_prefix(&variable(PROXY_URL_VARIABLE)?)?;
     Provider::from_id(path.split(['/', '_']).nth(1)?)
@@ -127,7 +128,8 @@ pub fn redirects(upstreams: &mut Upstreams, dir: &Path) -> Vec<BaseUrlVariable> 
     redirects
 }
 
-/// Returns whether only a `.env` file has a base URL for a provider, and warns if it is not metered.
+/// Returns whether only a `.env` file has a base URL for a provider, and warns if it is not
+/// metered.
 ///
 /// A variable would override that URL, and send the key for one server to another. The URL cannot
 /// become the upstream either, because a program that does not read the file would then send its
@@ -141,7 +143,8 @@ fn is_configured_in_file(provider: &Provider, upstreams: &Upstreams, dir: &Path)
     else {
         return false;
     };
-    // The proxy's own default leads to the same server, and also reaches clients that ignore proxies.
+    // The proxy's own default leads to the same server, and also reaches clients that ignore
+    // proxies.
     if split(provider.family, &url).0 == Upstream::default_url(provider.family) {
         return false;
     }

@@ -2,9 +2,9 @@
 //!
 //! The proxy puts every request into one run, which carries the budget and the rules as limits that
 //! were supplied at registration. The command receives the proxy's URLs in its environment, both as
-//! base URLs and as its HTTPS proxy, and keeps its own provider credentials. It owns the terminal and
-//! standard output, so while it runs, this module prints only warnings about what is not counted
-//! correctly.
+//! base URLs and as its HTTPS proxy, and keeps its own provider credentials. It owns the terminal
+//! and standard output, so while it runs, this module prints only warnings about what is not
+//! counted correctly.
 //!
 //! A coding agent also gets Haltgate's hooks for the run. Hooks and MCP proxies find the run
 //! through its record, and use its session.
@@ -68,7 +68,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub struct Options {
     /// The budget and the rules of the run.
     pub limits: sp::GuardConfig,
-    /// The name of the run. The default is a new name that starts with the command and the directory.
+    /// The name of the run. The default is a new name that starts with the command and the
+    /// directory.
     pub name: Option<String>,
     /// Whether to only meter model calls, without adding hooks or checking tool calls.
     pub no_tool_checks: bool,

@@ -34,7 +34,8 @@ impl TunnelClient {
     /// # Errors
     /// Fails if the proxy's URL does not start with `http://`.
     pub fn from_env() -> Result<Self, UnsupportedProxyError> {
-        // The matcher applies the wildcard only to names, but other clients also apply it to addresses.
+        // The matcher applies the wildcard only to names, but other clients also apply it to
+        // addresses.
         let no_proxy = std::env::var("NO_PROXY").or_else(|_| std::env::var("no_proxy"));
         if no_proxy.is_ok_and(|hosts| hosts.trim() == "*") {
             return Ok(Self(Matcher::builder().build()));

@@ -90,7 +90,8 @@ pub struct Upstream {
     pub fixed_prices: BTreeMap<String, NanoUsd>,
     /// The CA certificates for verifying the server, instead of the system's.
     pub ca: Option<PathBuf>,
-    /// Whether the upstream belongs to a single run, which has options instead of a configuration file.
+    /// Whether the upstream belongs to a single run, which has options instead of a configuration
+    /// file.
     is_in_run: bool,
 }
 

@@ -1,4 +1,5 @@
-//! The HTTPS proxy of a single run, which decides what happens to each of the command's connections.
+//! The HTTPS proxy of a single run, which decides what happens to each of the command's
+//! connections.
 //!
 //! A connection to a provider's host is decrypted, and its requests go to `handler` unless they are
 //! outside the model API. All other connections are relayed unread.

@@ -197,7 +197,8 @@ async fn forward<'a>(
     result
 }
 
-/// Reads the upstream, the target and the key in a request's path, and selects the error format of `reply`.
+/// Reads the upstream, the target and the key in a request's path, and selects the error format of
+/// `reply`.
 fn route<'a, 'h>(
     state: &'a State,
     head: &'h Parts,

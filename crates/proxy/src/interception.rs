@@ -22,7 +22,6 @@ use self::authority::Authority;
 use crate::config::{StartError, Upstream};
 use crate::failure::Failure;
 use crate::http::forwarder::Forwarder;
-use crate::http::inbound::header;
 
 /// The user name in the proxy's URL. The password is the secret of the run.
 pub const PROXY_USER: &str = "haltgate";
@@ -65,7 +64,9 @@ impl Interceptor {
 
     /// Returns whether a request to the forward proxy has the credentials of the run.
     pub fn is_authorized(&self, headers: &HeaderMap) -> bool {
-        let parts = header(headers, PROXY_AUTHORIZATION.as_str()).and_then(|value| value.split_once(' '));
+        let parts = headers
+            .get(PROXY_AUTHORIZATION)
+            .and_then(|value| value.to_str().ok()?.split_once(' '));
         parts.is_some_and(|(scheme, credentials)| {
             scheme.eq_ignore_ascii_case("basic") && Digest::sha256(credentials.as_bytes()) == self.credentials
         })

@@ -120,7 +120,8 @@ impl Proxy {
         format!("{}{prefix}/{upstream}{version}", self.origin())
     }
 
-    /// Returns the settings for using this proxy as an HTTPS proxy, if it [intercepts](SingleRun::intercepts).
+    /// Returns the settings for using this proxy as an HTTPS proxy, if it
+    /// [intercepts](SingleRun::intercepts).
     pub fn https_proxy(&self) -> Option<HttpsProxy> {
         let (interceptor, secret) = (self.state.interceptor.as_ref()?, self.path_secret.as_ref()?);
         Some(HttpsProxy {

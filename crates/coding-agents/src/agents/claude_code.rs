@@ -31,8 +31,8 @@ const MANAGED_DIR: &str = if cfg!(target_os = "macos") {
     "/etc/claude-code"
 };
 const BASE_URL: &str = "ANTHROPIC_BASE_URL";
-/// The variables that select a cloud provider, for which Claude Code does not use [`BASE_URL`]. If the
-/// proxy knows the provider's hosts, the entry also has the variable that selects another host.
+/// The variables that select a cloud provider, for which Claude Code does not use [`BASE_URL`]. If
+/// the proxy knows the provider's hosts, the entry also has the variable that selects another host.
 const CLOUD_VARIABLES: [(&str, Option<&str>); 6] = [
     ("CLAUDE_CODE_USE_BEDROCK", Some("ANTHROPIC_BEDROCK_BASE_URL")),
     ("CLAUDE_CODE_USE_VERTEX", Some("ANTHROPIC_VERTEX_BASE_URL")),

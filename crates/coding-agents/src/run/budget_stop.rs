@@ -32,7 +32,8 @@ pub struct RetryDetector {
 }
 
 impl RetryDetector {
-    /// Takes the current number of refusals in a row, and returns whether the command keeps retrying.
+    /// Takes the current number of refusals in a row, and returns whether the command keeps
+    /// retrying.
     pub fn is_retrying(&mut self, refusals: u64, now: Instant) -> bool {
         let previous = std::mem::replace(&mut self.refusals, refusals);
         if refusals == 0 || refusals < previous {

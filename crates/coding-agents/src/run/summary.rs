@@ -1,5 +1,6 @@
 //! The summary that `haltgate run` prints to standard error after the command has ended, and
-//! the warnings that it prints earlier about charges that differ from the bill and about connections.
+//! the warnings that it prints earlier about charges that differ from the bill and about
+//! connections.
 
 use std::collections::BTreeSet;
 
@@ -106,7 +107,8 @@ pub struct Warnings {
 }
 
 impl Warnings {
-    /// Warns after the first call of each model that has no price, and after a call that was undercharged.
+    /// Warns after the first call of each model that has no price, and after a call that was
+    /// undercharged.
     pub fn about_charges(&mut self, totals: &Totals, is_local: bool) {
         if totals.undercharged > self.undercharged {
             self.undercharged = totals.undercharged;
@@ -129,7 +131,8 @@ impl Warnings {
         }
         for host in totals.failed_handshakes.difference(&self.failed_handshakes) {
             output::warning(&format!(
-                "a connection to {host} failed, because its client rejected the certificate of `haltgate run` or needs HTTP/2"
+                "a connection to {host} failed, because its client rejected the certificate of \
+                 `haltgate run` or needs HTTP/2"
             ));
             output::hint(
                 "make the client trust the file in SSL_CERT_FILE and use REST instead of gRPC, or pass \

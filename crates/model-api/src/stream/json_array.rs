@@ -1,4 +1,5 @@
-//! Reads and writes a stream that is one JSON array, which Google sends unless the query has `alt=sse`.
+//! Reads and writes a stream that is one JSON array, which Google sends unless the query has
+//! `alt=sse`.
 //!
 //! This only finds the end of each element. The filter parses the element like any other event.
 
@@ -59,7 +60,8 @@ impl JsonArrayCodec {
         }
     }
 
-    /// Appends an element to `output`, which has only the elements that the client has yet to receive.
+    /// Appends an element to `output`, which has only the elements that the client has yet to
+    /// receive.
     pub fn write(&self, event: &Event, output: &mut Vec<u8>) {
         let is_first = output.is_empty() && !self.has_written;
         output.extend_from_slice(if is_first { b"[" } else { b",\r\n" });

@@ -77,7 +77,8 @@ fn params(name: &str) -> CertificateParams {
     params
 }
 
-/// Returns the labels after the last wildcard of a pattern, because a name constraint has no wildcards.
+/// Returns the labels after the last wildcard of a pattern, because a name constraint has no
+/// wildcards.
 fn domain(pattern: &str) -> &str {
     let after_wildcard = pattern
         .rsplit_once('*')

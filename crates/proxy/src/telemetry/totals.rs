@@ -32,7 +32,8 @@ pub struct Totals {
     pub refusals_in_a_row: u64,
     /// The hosts that model calls were meant for.
     pub metered_hosts: BTreeSet<String>,
-    /// The providers' hosts whose connections were relayed unread, because they serve more than models.
+    /// The providers' hosts whose connections were relayed unread, because they serve more than
+    /// models.
     pub shared_hosts: BTreeSet<String>,
     /// The intercepted hosts for which a client did not complete the TLS handshake.
     pub failed_handshakes: BTreeSet<String>,
