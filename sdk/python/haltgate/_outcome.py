@@ -70,6 +70,12 @@ def report_cost(cost: object) -> str | None:
         return None
 
 
+def nanos(cost: object) -> int | None:
+    """Converts a cost to billionths of a US dollar, or returns `None` if it is not known."""
+    amount = report_cost(cost)
+    return None if amount is None else token_count(amount.replace(".", ""))
+
+
 def token_count(count: Any) -> int:
     """Converts any kind of number to a token count. An unusable value counts as zero."""
     try:

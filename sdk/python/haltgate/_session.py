@@ -28,7 +28,14 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 from haltgate._abort import Aborts
 from haltgate._edits import apply_edit
 from haltgate._models.call import DEFAULT_OUTPUT_TOKENS, HoldRenewer, ModelCall, OpenStreams
-from haltgate._outcome import CANCELED, build_outcome, describe_error, report_cost, token_count
+from haltgate._outcome import (
+    CANCELED,
+    build_outcome,
+    describe_error,
+    nanos,
+    report_cost,
+    token_count,
+)
 from haltgate._params import EncodedParams, dump_json, encode_params, has_path
 from haltgate._proposal import Proposal, proposal_fields
 from haltgate._trace import Span
@@ -244,7 +251,7 @@ class BaseSession(Generic[CallType]):
         """Returns a session of the same kind that is not open yet."""
         return type(self)(self._transport, None, {})
 
-    def wrap(self, client: T, *, subagent: str | None = None) -> T:
+    def wrap(self, client: T, *, subagent: str | None = None, provider: str | None = None) -> T:
         """Returns a copy of a provider's client whose requests count against this session.
 
         The copy makes a `model_call` for each request, and raises the same exceptions. It lowers
@@ -257,14 +264,16 @@ class BaseSession(Generic[CallType]):
             client: A synchronous or async client of the `openai`, `anthropic` or `google-genai`
                 package.
             subagent: The name of the subagent that uses the client.
+            provider: The ID of the provider, such as `groq`, if the client's host does not show it.
 
         Raises:
             TypeError: `client` is not supported.
+            ValueError: `provider` is unknown.
         """
         # Most agents never need this module, so it does not add to the time of their import.
         from haltgate._models.wrap import wrap_client
 
-        wrapped: T = wrap_client(client, self, subagent)
+        wrapped: T = wrap_client(client, self, subagent, provider)
         return wrapped
 
     def model_call(
@@ -281,6 +290,8 @@ class BaseSession(Generic[CallType]):
         price_context: Mapping[str, str] | None = None,
         hosted_tools: Collection[str] = (),
         usage_details: Mapping[str, int] | None = None,
+        context_reads: int = 0,
+        fee: Money | None = None,
         tags: Mapping[str, str] | None = None,
         wait: Wait | None = None,
     ) -> ModelCall:
@@ -309,6 +320,9 @@ class BaseSession(Generic[CallType]):
             hosted_tools: The tools that the provider may run, such as `web_search`. The guard's
                 `allowed_tools` must allow each one.
             usage_details: Upper estimates of other billed units, such as `web_searches`.
+            context_reads: If `input_tokens` is not an upper bound, because the provider adds input
+                such as search results, how often the model may read its whole context window.
+            fee: A further cost in US dollars that the price table lacks.
             tags: Up to 32 key-value pairs that policy rules can match.
             wait: How long to wait for an approver if the call needs approval.
 
@@ -330,6 +344,8 @@ class BaseSession(Generic[CallType]):
             "price_context": dict(price_context or {}),
             "hosted_tools": list(hosted_tools),
             "usage_details": dict(usage_details or {}),
+            "context_reads": token_count(context_reads),
+            "fee_nanos": fee and nanos(format_dollars(fee)),
         }
         request = {
             "input_tokens": token_count(input_tokens),

@@ -46,7 +46,7 @@ from haltgate._adapters.authorizer import (
 from haltgate._adapters.interception import assigned
 from haltgate._adapters.langgraph import ToolStep
 from haltgate._adapters.metering import Meter, attribute, count
-from haltgate._local import auto_metering
+from haltgate._http import hooks
 from haltgate._models.usage import Usage
 from haltgate._transport.client_logic import Wait
 from haltgate.verdict import ApprovalPending, Denied, RunStopped
@@ -173,11 +173,12 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
         return dataclasses.replace(request, tool=guard(request.tool), runtime=runtime)
 
 
-# The package with which each of these LangChain providers sends its requests.
-_PROVIDER_PACKAGES = {
-    **dict.fromkeys(("openai", "azure", "deepseek", "xai"), "openai"),
-    "anthropic": "anthropic",
-    "google_genai": "google.genai",
+# The HTTP layer sees the requests of these models. It could not take over the call of an async
+# callback, which runs in another context, so they would count twice.
+_HTTP_PROVIDERS = {
+    *("openai", "azure", "deepseek", "xai", "anthropic", "google_genai", "amazon_bedrock"),
+    *("anthropic-bedrock", "groq", "mistral", "fireworks", "together", "openrouter", "perplexity"),
+    *("cerebras", "litellm"),
 }
 
 
@@ -199,9 +200,8 @@ class _ModelCallback(BaseCallbackHandler):
         self.on_llm_start(serialized, [*map(_contents, messages)], run_id=run_id, **kwargs)
 
     def on_llm_start(self, serialized: Any, prompts: Any, *, run_id: UUID, **kwargs: Any) -> None:
-        # A provider's client cannot take over the call of a callback, so it would count again.
-        package = _PROVIDER_PACKAGES.get(attribute(kwargs, "metadata.ls_provider"))
-        if package and auto_metering.covers(package, self._authorizer.session):
+        provider = attribute(kwargs, "metadata.ls_provider")
+        if provider in _HTTP_PROVIDERS and hooks.covers(self._authorizer.session):
             return
         if not _is_metered.get():
             self._meters[run_id] = Meter(
@@ -210,8 +210,9 @@ class _ModelCallback(BaseCallbackHandler):
                 [prompts, attribute(kwargs, "invocation_params.tools")],
                 limit=attribute(kwargs, "metadata.ls_max_tokens"),
                 can_limit=False,
-                provider=attribute(kwargs, "metadata.ls_provider"),
+                provider=provider,
             ).__enter__()
+            self._meters[run_id].announce()
 
     def on_llm_new_token(self, token: Any, *, run_id: UUID, **kwargs: Any) -> None:
         if meter := self._meters.get(run_id):

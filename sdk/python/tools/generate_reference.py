@@ -67,8 +67,8 @@ INTERNAL = {
     "Approver",
     "HoldRenewer",
     "OpenStreams",
+    "announced_call",
     "stopped_error",
-    "estimate_text_tokens",
     "options_from_env",
     "stops_run",
 }

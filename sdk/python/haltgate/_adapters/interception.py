@@ -47,6 +47,10 @@ def intercept(cls: type, name: str, wrapper: Callable[..., Any]) -> None:
     setattr(owner, name, replacement)
 
 
+def is_intercepted(method: object) -> bool:
+    return hasattr(method, _ORIGINAL)
+
+
 @contextmanager
 def assigned(variable: ContextVar[Any], value: Any) -> Iterator[None]:
     """Sets a context variable for the duration of a block."""

@@ -5,15 +5,14 @@ enters the meter, writes `Meter.limit` into the request, sends the request, and 
 `Meter.done`. If the model rejects the default output limit, the meter lowers `Meter.limit` and
 sends the request again, so an adapter must read the limit for each attempt.
 
-A request can also pass through `haltgate proxy` or a client from `Session.wrap`, and must still be
-counted only once. A request to the proxy is only checked with a dry run. A wrapped client takes
+A request can also pass through the proxy of `haltgate run` or the HTTP layer, and must still be
+counted only once. A request to the proxy is only checked with a dry run. The HTTP layer takes
 over the meter's call (see `ModelCall._take_over`).
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from time import monotonic
@@ -29,7 +28,9 @@ from haltgate._models.call import (
     ModelCall,
     enclosing_call,
 )
-from haltgate._models.usage import Usage, estimate_input_tokens, estimate_text_tokens
+from haltgate._models.estimate import UNDELIVERED_OUTPUT, text_tokens
+from haltgate._models.run_proxy import https_proxy, is_proxied, proxy_url, shares_budgets
+from haltgate._models.usage import Usage, estimate_input_tokens
 from haltgate._transport.client_logic import Steps, encode_json, new_attempt_token, new_id
 from haltgate._transport.requests import CallRequest
 from haltgate.verdict import Denied, RunStopped, Unavailable, stops_run
@@ -189,7 +190,7 @@ class Meter:
     def received(self, output: object) -> None:
         """Records a response or a part of one. Its size is charged if no usage arrives."""
         if not output or isinstance(output, str):
-            tokens = estimate_text_tokens(str(output or ""))
+            tokens = text_tokens(str(output or ""))
         else:
             tokens = estimate_input_tokens(output) - estimate_input_tokens(None)
         self._output_tokens = (self._output_tokens or 0) + tokens
@@ -204,6 +205,11 @@ class Meter:
                 and self.limit < self._options["max_output_tokens"]
                 and usage.output_tokens >= self.limit
             )
+
+    def announce(self) -> None:
+        """Lets the HTTP layer find the call, for a callback that does not send the request."""
+        if self._call:
+            self._call._announce()
 
     def not_started(self) -> None:
         """Records that the request was not sent."""
@@ -224,15 +230,16 @@ class Meter:
                 self._call.raise_if_stopped()
 
     def _sending(self) -> AbstractContextManager[None]:
-        """Returns the context in which to send the request, so that a wrapped client finds it."""
+        """Returns the context in which to send the request, so that the HTTP layer finds it."""
         return assigned(enclosing_call, self._call)
 
     def _authorize(self) -> Steps[None]:
-        if self._is_proxied:
+        if self._is_proxied and shares_budgets(self._session):
             return (yield from check_run(self._authorizer, self._model))
         deadline = monotonic() + _MAX_RATE_LIMIT_WAIT
         while True:
             call = self._session.model_call(self._model, **self._options)
+            call._claim()
             try:
                 yield from call._authorize()
                 break
@@ -269,7 +276,9 @@ class Meter:
         if self._has_usage:
             return
         if self._output_tokens is not None:
-            call.done(Usage(self._input_tokens, self._output_tokens, estimated=True))
+            # A provider generates a little more before it notices that a stream has closed.
+            tokens = min(self._output_tokens + UNDELIVERED_OUTPUT, call.max_output_tokens)
+            call.done(Usage(self._input_tokens, max(tokens, self._output_tokens), estimated=True))
         elif error is not None and _is_rejection(error):
             call.not_started()
 
@@ -337,11 +346,12 @@ def _is_proxied(client: object) -> bool:
 
     A model whose URL cannot be found is assumed to follow the variables that `haltgate run` sets.
     """
-    if not (proxy := os.environ.get("HALTGATE_PROXY_URL")):
+    if not (proxy := proxy_url()):
         return False
     urls = (attribute(client, f"{owner}.{url}") for owner in _CLIENT_PATHS for url in _URL_PATHS)
     url = client if isinstance(client, str) else next(filter(None, urls), None)
-    return not url or urlsplit(str(url)).netloc == urlsplit(proxy).netloc
+    has_own_url = not url or urlsplit(str(url)).netloc == urlsplit(proxy).netloc
+    return has_own_url or is_proxied(str(url), https_proxy())
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:

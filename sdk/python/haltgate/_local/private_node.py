@@ -110,6 +110,7 @@ class LocalClient(Haltgate):
 
     # Starting a thread for each report would be a large part of the time of a local call.
     _worker_idle_time = 1.0
+    _is_private = True
 
     def __init__(self, node: NodeAddress) -> None:
         super().__init__(node.url, api_key=node.api_key, timeout=_REQUEST_TIMEOUT)

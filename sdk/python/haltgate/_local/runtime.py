@@ -16,7 +16,7 @@ from typing import Any, Literal, TypeVar, cast, overload
 
 from haltgate import _context
 from haltgate._guard import guard_decorator
-from haltgate._local import auto_metering
+from haltgate._http import hooks
 from haltgate._local.approvals import ApprovalCallback, Approver
 from haltgate._local.guards import delete_guards, numeric_limits, store_guards
 from haltgate._local.limits import (
@@ -67,6 +67,7 @@ def init(
     data_dir: StrPath | None = None,
     key: str | None = None,
     meter_models: bool = True,
+    providers: Mapping[str, str | None] | None = None,
 ) -> None:
     """Starts Haltgate for this program, and sets the limits of the calls outside any `run`.
 
@@ -101,8 +102,11 @@ def init(
         key: A name for the default session. Using the same key again continues with the same
             limits and spending. The default is `"default"` for a private node with `data_dir`, and
             otherwise a new key.
-        meter_models: Whether the requests of all `openai`, `anthropic` and `google-genai` clients
-            in the process count against the current session, as with `Session.wrap`.
+        meter_models: Whether the model requests that the process sends with `httpx`, `requests`,
+            `aiohttp` or botocore count against the current session, as with `Session.wrap`.
+        providers: The provider at each base URL whose host does not show it, as in
+            `{"https://llm.example.com/v1": "groq"}`. With `None` as the provider, the requests to
+            that URL are neither metered nor refused.
 
     Raises:
         TypeError: An option is unknown or has the wrong type.
@@ -119,6 +123,7 @@ def init(
     for option, value in ("default_rules", default_rules), ("meter_models", meter_models):
         if not isinstance(value, bool):
             raise TypeError(f"{option} must be True or False, not {value!r}")
+    hooks.check_providers(providers := {} if providers is None else providers)
     if getattr(multiprocessing.current_process(), "_inheriting", False):
         # A spawned worker is importing the main module again. It joins its parent in
         # `_join_parent`, because a node of its own would give it a second budget.
@@ -158,7 +163,7 @@ def init(
     except BaseException:
         _stop()
         raise
-    _activate(session, meter_models)
+    _activate(session, providers if meter_models else None)
     _init_limits = requested
     _may_warn_about_prices = not any(map(has_prices, guards))
     warn_about_unused_rules(limits, allowed_tools)
@@ -277,7 +282,7 @@ def shutdown() -> None:
     leaves the parent's session and node running.
     """
     _stop()
-    auto_metering.disable()
+    hooks.disable()
 
 
 def _current(warns: bool) -> Run:
@@ -290,7 +295,7 @@ def _session_for_tool() -> Run:
     session = current_session()
     if session._may_have_unused_budget:
         session._may_have_unused_budget = False
-        if _may_warn_about_prices and not (_has_priced_tool or auto_metering.has_clients()):
+        if _may_warn_about_prices and not (_has_priced_tool or hooks.has_clients()):
             _may_warn_about_prices = False
             warnings.warn(
                 "haltgate: a budget is set, but nothing has a price, so the budget cannot stop "
@@ -334,12 +339,13 @@ def _cluster_client() -> Haltgate | None:
     return None
 
 
-def _activate(session: Run, meter_models: bool) -> None:
+def _activate(session: Run, providers: Mapping[str, str | None] | None) -> None:
+    """Makes `session` the default one. Model requests are metered unless `providers` is `None`."""
     _context.set_default(session)
-    if meter_models:
-        auto_metering.enable()
+    if providers is not None:
+        hooks.enable(providers)
     else:
-        auto_metering.disable()
+        hooks.disable()
     # multiprocessing copies this dictionary to every process that it starts.
     vars(multiprocessing.current_process())["_config"]["haltgate"] = _Inheritance()
 
@@ -375,8 +381,8 @@ class _Inheritance:
         session = _current(warns=False)
         approver = session._approver
         local = approver and (approver.node, approver.mode, approver.terminal)
-        meter_models = auto_metering.is_enabled()
-        return _join_parent, (session._key, session._limits, _init_limits, local, meter_models)
+        providers = hooks.named_providers()
+        return _join_parent, (session._key, session._limits, _init_limits, local, providers)
 
 
 def _join_parent(
@@ -384,7 +390,7 @@ def _join_parent(
     sets: list[Limits],
     init_limits: object,
     local: tuple[NodeAddress, str, str | None] | None,
-    meter_models: bool,
+    providers: Mapping[str, str | None] | None,
 ) -> _Inheritance:
     """Makes the parent's session the default session of a spawned worker."""
     global _init_limits
@@ -400,5 +406,5 @@ def _join_parent(
     # Only the parent may end the session.
     session._owner_pid = -1
     session._may_have_unused_budget = False
-    _activate(session, meter_models)
+    _activate(session, providers)
     return _Inheritance()

@@ -19,7 +19,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Protocol
 
 from haltgate._models.usage import Usage
-from haltgate._outcome import build_outcome, token_count
+from haltgate._outcome import build_outcome, nanos, token_count
 from haltgate._transport.blocking import Transport
 from haltgate._transport.client_logic import Steps, encode_json, new_attempt_token, new_id
 from haltgate._transport.http import Request, log
@@ -52,16 +52,25 @@ _MAX_DETAILS = 32
 _MAX_PRICE_CONTEXT = 8
 _MAX_NAME_BYTES = 64
 # These options can raise the cost of a request, and an adapter's hold does not include them.
-_COSTLY_OPTIONS = ("candidates", "hosted_tools", "price_context", "usage_details")
+_COSTLY_OPTIONS = ("candidates", "hosted_tools", "price_context", "usage_details", "context_reads")
 
 enclosing_call: ContextVar[ModelCall | None] = ContextVar("haltgate_model_call", default=None)
 """The call that a framework adapter has opened for the request that this context is sending."""
+# The last call that this context has entered. A weak reference lets a dropped call be reported.
+_announced: ContextVar[Callable[[], ModelCall | None]] = ContextVar("haltgate_announced_call")
+
+
+def announced_call() -> ModelCall | None:
+    """Returns the open call that this context has entered. It may be for another request."""
+    call = _announced.get(lambda: None)()
+    return call if call and call._allowed else None
 
 
 class _Session(Protocol):
     _transport: Transport
     _renewer: HoldRenewer
     _pending_ids: set[str]
+    _open_streams: OpenStreams
 
     @property
     def halted(self) -> str | None: ...
@@ -91,7 +100,7 @@ class ModelCall:
         """The cluster's verdict, or `None` until one has been received."""
         self._session, self._fields, self._request, self._wait = session, fields, request, wait
         self._outcome: dict[str, Any] | None = None
-        # A wrapped client sets this to a function that returns the usage of the response so far.
+        # The HTTP layer sets this to a function that returns the usage of the response so far.
         self._current_usage: Callable[[], Usage] | None = None
         self._pid = os.getpid()
         self._ignore_halts_until = 0.0
@@ -123,6 +132,7 @@ class ModelCall:
     def __enter__(self) -> Self:
         self._claim()
         self._session._transport._run(self._authorize())
+        self._announce()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -131,6 +141,7 @@ class ModelCall:
     async def __aenter__(self) -> Self:
         self._claim()
         await self._session._run_async(self._authorize())
+        self._announce()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -146,13 +157,16 @@ class ModelCall:
         if report := self._take_report(error):
             self._session._transport._outbox.put(report)
 
+    def _announce(self) -> None:
+        _announced.set(weakref.ref(self))
+
     def _claim(self) -> None:
         if not self._entered.acquire(blocking=False):
             raise RuntimeError("a ModelCall can be entered only once; call model_call again")
 
     def _authorize(self) -> Steps[None]:
         """Returns if the request may be sent, and raises `Denied` otherwise."""
-        if (outer := enclosing_call.get()) and (yield from self._take_over(outer)):
+        if (outer := self._call_for_same_request()) and (yield from self._take_over(outer)):
             return
         start, backoff = monotonic(), _MIN_BACKOFF
         request = None
@@ -182,6 +196,16 @@ class ModelCall:
         if verdict.hold_ttl_ms:
             self._session._renewer.add(self, request.session_id, verdict.hold_ttl_ms / 1000)
 
+    def _call_for_same_request(self) -> ModelCall | None:
+        if outer := enclosing_call.get():
+            return outer
+        # Only the HTTP layer calls `_authorize` without `_claim`.
+        outer = None if self._entered.locked() else announced_call()
+        if not outer or outer._session is not self._session:
+            return None
+        names = {call._fields["model"].rpartition("/")[2] for call in (self, outer)}
+        return outer if len(names) == 1 else None
+
     def _take_over(self, outer: ModelCall) -> Steps[bool]:
         """Replaces an adapter's call for the same request, so that the request counts only once.
 
@@ -192,6 +216,7 @@ class ModelCall:
         is_covered = (
             outer._session is self._session
             and outer._fields["model"] == self._fields["model"]
+            and outer._request.get("provider") in (None, self._request.get("provider"))
             and outer.max_output_tokens >= self.max_output_tokens
             and self._request.keys().isdisjoint(_COSTLY_OPTIONS)
         )
@@ -258,6 +283,8 @@ class ModelCall:
             "usage_details": _bounded(details, _MAX_DETAILS),
             "provider": self._request.get("provider"),
             "price_context": _bounded(context, _MAX_PRICE_CONTEXT),
+            "stated_cost_nanos": nanos(usage.cost),
+            "fee_nanos": nanos(usage.fee) or None,
             "usage_estimated": bool(usage.estimated) or None,
         }
 
@@ -330,7 +357,7 @@ class HoldRenewer:
 
 
 class OpenStreams:
-    """The streamed responses of a session's wrapped clients, which a halt must cut."""
+    """The streamed responses of a session, which a halt must cut."""
 
     def __init__(self) -> None:
         # Unlike a `WeakSet`, a dictionary can be copied while other threads change it.

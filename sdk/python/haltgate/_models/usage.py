@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from decimal import Decimal
 from typing import Any
 
-# English text has about four bytes per token, and code has about three. Digits, punctuation and
-# long runs without spaces, such as hashes, can need a token for each character.
+from haltgate._models.estimate import text_tokens
+
 _BYTES_PER_TOKEN = 3
-_DENSE_TEXT = re.compile(r"(?<![A-Za-z0-9+/])[A-Za-z0-9+/]{32,}|[^A-Za-z ]")
 # Providers add tokens for the role and the boundaries of each message.
 _TOKENS_PER_OBJECT = 3
 _TOKENS_PER_REQUEST = 16
@@ -65,6 +64,10 @@ class Usage:
     """Properties of the response that select a price, such as `service_tier`."""
     estimated: bool = False
     """Whether the counts are an estimate and were not reported by the provider."""
+    cost: Decimal | None = None
+    """The cost in US dollars that the provider stated. It replaces the list price."""
+    fee: Decimal | None = None
+    """A further cost in US dollars that the price table lacks, such as that of a hosted tool."""
 
 
 def estimate_input_tokens(value: object) -> int:
@@ -80,21 +83,12 @@ def estimate_input_tokens(value: object) -> int:
     return _TOKENS_PER_REQUEST + _count(value, (), is_content=True)
 
 
-def estimate_text_tokens(text: str) -> int:
-    """Returns a high estimate of the number of tokens in a text."""
-    ascii_text = text.encode("ascii", "ignore").decode()
-    ordinary = len(_DENSE_TEXT.sub("", ascii_text))
-    # Any other character counts one token for each of its bytes after the first.
-    other = len(text.encode(errors="surrogatepass")) - len(text)
-    return -(-ordinary // _BYTES_PER_TOKEN) + len(ascii_text) - ordinary + other
-
-
 def _count(value: Any, parents: tuple[int, ...], is_content: bool = False) -> int:
     """Estimates the tokens of a value. It can contain images and files only if `is_content`."""
     if value is None or id(value) in parents or len(parents) > _MAX_DEPTH:
         return 0
     if isinstance(value, str):
-        return estimate_text_tokens(value)
+        return text_tokens(value)
     if isinstance(value, (bytes, bytearray)):
         return _file_tokens(value)
     if isinstance(value, (int, float)):
@@ -107,7 +101,7 @@ def _count(value: Any, parents: tuple[int, ...], is_content: bool = False) -> in
         return _count(schema() if schema else value.__name__, parents)
     fields = _fields(value)
     if fields is None:
-        return estimate_text_tokens(str(value))
+        return text_tokens(str(value))
     if is_content and (media := _media_part_tokens(fields)) is not None:
         return media + _count(_without_payload(fields), parents)
     tokens = _TOKENS_PER_OBJECT

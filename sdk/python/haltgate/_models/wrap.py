@@ -9,37 +9,40 @@ import copy
 import functools
 import inspect
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
 from typing import Any, NoReturn
 
-from haltgate._models.apis import not_metered
-from haltgate._models.metered_http import MeteringSession, WrappedDenial, metered_client
+from haltgate._http.exchange import Metering
+from haltgate._http.for_httpx import metered_client, unwrapping_denials
+from haltgate._models.providers import provider_with_id
+from haltgate._models.request import not_metered
 
 # WebSocket connections do not use the HTTP client. No library can connect to this URL.
 _WEBSOCKET_URL = "haltgate-cannot-meter-websockets://invalid"
 
 
-def wrap_client(client: Any, session: MeteringSession, subagent: str | None) -> Any:
+def wrap_client(client: Any, session: object, subagent: str | None, provider: str | None) -> Any:
     """Returns a metered copy of `client`, or raises `TypeError` if it is not supported."""
+    providers = {} if provider is None else {"": provider_with_id(provider)}
+    metering = Metering(session, subagent, providers, is_model_client=True)
     for base in type(client).__mro__:
         package = base.__module__.partition(".")[0]
         if package in ("openai", "anthropic") and base.__name__ == "BaseClient":
-            return _meter_copy(type(client).copy(client), session, subagent)
+            return _meter_copy(type(client).copy(client), metering)
         if base.__module__ == "google.genai.client" and base.__name__.endswith("Client"):
-            return _wrap_google(client, base, session, subagent)
+            return _wrap_google(client, base, metering)
     raise TypeError(
         f"cannot wrap an object of type {type(client).__name__}; pass a client of the openai, "
         "anthropic or google-genai package, such as openai.OpenAI(), or use session.model_call"
     )
 
 
-def _meter_copy(client: Any, session: MeteringSession, subagent: str | None) -> Any:
+def _meter_copy(client: Any, metering: Metering) -> Any:
     """Adds metering to a copy of an OpenAI or Anthropic client, and to its future copies."""
-    client._client = metered_client(client._client, session, subagent, wraps_denials=True)
+    client._client = metered_client(client._client, metering, wraps_denials=True)
     client.request = _raising_denials(client.request)
 
     def copy_client(**options: Any) -> Any:
-        return _meter_copy(type(client).copy(client, **options), session, subagent)
+        return _meter_copy(type(client).copy(client, **options), metering)
 
     client.copy = client.with_options = copy_client
     if hasattr(client, "websocket_base_url"):
@@ -68,16 +71,7 @@ def _raising_denials(request: Callable[..., Any]) -> Callable[..., Any]:
     return async_request if inspect.iscoroutinefunction(request) else sync_request
 
 
-@contextmanager
-def unwrapping_denials() -> Iterator[None]:
-    """Raises the denial inside a `WrappedDenial` from the block."""
-    try:
-        yield
-    except WrappedDenial as wrapped:
-        raise wrapped.denial from wrapped.denial.__cause__
-
-
-def _wrap_google(client: Any, base: Any, session: MeteringSession, subagent: str | None) -> Any:
+def _wrap_google(client: Any, base: Any, metering: Metering) -> Any:
     """Returns a metered copy of a `genai.Client`, or of its `aio` attribute."""
     original = client._api_client
     has_mtls = (
@@ -92,7 +86,7 @@ def _wrap_google(client: Any, base: Any, session: MeteringSession, subagent: str
     # This reference keeps the original alive, because its finalizer closes the shared connections.
     api._original_client = client
     api._httpx_client, api._async_httpx_client = (
-        metered_client(inner, session, subagent, wraps_denials=False)
+        metered_client(inner, metering, wraps_denials=False)
         for inner in (original._httpx_client, original._async_httpx_client)
     )
     # With these options, the SDK uses neither aiohttp nor requests, and closes nothing.

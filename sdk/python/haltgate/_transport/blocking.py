@@ -44,6 +44,8 @@ class Transport:
 
     # The number of seconds for which the last worker of the outbox waits for another report.
     _worker_idle_time = 0.0
+    # Whether the client is that of a private node, which only this program uses.
+    _is_private = False
 
     def __init__(self, cluster: Cluster, credentials: Credentials, journal: StrPath | None) -> None:
         self._cluster = cluster

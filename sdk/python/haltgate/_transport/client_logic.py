@@ -333,6 +333,7 @@ def parse_verdict(body: Any, request_id: str) -> Verdict:
         audit_sequence=body["audit_sequence"],
         replayed=bool(body["replayed"]),
         max_output_tokens=int(body.get("max_output_tokens") or 0),
+        covered_input_tokens=int(body.get("covered_input_tokens") or 0),
         hold_ttl_ms=int(body.get("hold_ttl_ms") or 0),
         await_report=body.get("await_report") is True,
     )

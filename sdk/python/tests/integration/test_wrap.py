@@ -19,7 +19,7 @@ from support.model_server import ModelServer, Reply
 from support.paths import ROOT
 from support.polling import until
 
-from haltgate import AsyncHaltgate, Denied, Haltgate, RunStopped, client
+from haltgate import AsyncHaltgate, Denied, Haltgate, RunStopped, client, shutdown
 from haltgate._transport.client_logic import Cluster
 
 pytestmark = pytest.mark.suite("python", environment="providers")
@@ -66,11 +66,11 @@ def test_each_api_is_charged_its_list_price(
         for send in (
             lambda: list(gpt.chat.completions.create(**chat)),
             lambda: gpt.responses.create(model="gpt-5", input="x"),
-            lambda: list(
-                gemini.models.generate_content_stream(model="gemini-2.5-pro", contents="x")
-            ),
         ):
             assert cost_of(send) == Decimal("0.018")
+        # The same tokens at 0.10, 0.025 and 0.40 USD.
+        chunks = gemini.models.generate_content_stream(model="gemini-2.0-flash", contents="x")
+        assert cost_of(lambda: list(chunks)) == Decimal("0.0011")
         server.script = Reply(input_tokens=10_000)
         embed = gpt.embeddings.create
         assert cost_of(lambda: embed(model="text-embedding-3-small", input="x")) == Decimal(
@@ -182,7 +182,13 @@ def test_examples_of_the_guide_run(
         monkeypatch.setenv(name, value)
     # The default timeout of one second is too short for slow CI machines.
     monkeypatch.setattr(client, "Cluster", lambda endpoints, timeout: Cluster(endpoints, 20))
+    bills = []
     for code in re.findall(r"^```python\n(.*?)^```", GUIDE.read_text(), re.DOTALL | re.MULTILINE):
-        exec(compile(code, GUIDE, "exec"), {"__name__": "__main__"})  # noqa: S102
+        before = server.bill.cost("1.25", "10")
+        try:
+            exec(compile(code, GUIDE, "exec"), {"__name__": "__main__"})  # noqa: S102
+        finally:
+            shutdown()
+        bills.append(server.bill.cost("1.25", "10") - before)
     assert "stopped: budget" in capsys.readouterr().out
-    assert Decimal("0.48") < server.bill.cost("1.25", "10") <= Decimal("0.50")
+    assert Decimal("0.48") < max(bills) <= Decimal("0.50")

@@ -25,6 +25,7 @@ TEXT = '{"answer": "one two three four five six"}'
 CHAT: Any = {"model": "m", "messages": [{"role": "user", "content": "A marked prompt."}]}
 MESSAGE: Any = {**CHAT, "max_tokens": 8000}
 RESPONSE: Any = {"model": "m", "input": "A marked prompt."}
+NO_THINKING: Any = {"thinking_config": {"thinking_budget": 0}}
 GEMINI: Any = {"model": "m", "contents": "A marked prompt."}
 OTHER = {"model": "other"}
 ADVISOR = {"type": "advisor_20260301", "name": "advisor", **OTHER}
@@ -54,9 +55,9 @@ FORMS: dict[str, Callable[[Any], Any]] = {
     "anthropic stream": lambda c: c.messages.create(**MESSAGE, stream=True),
     "anthropic helper stream": lambda c: c.messages.stream(**MESSAGE),
     "anthropic beta helper stream": lambda c: c.beta.messages.stream(**MESSAGE),
-    "google": lambda c: c.models.generate_content(**GEMINI),
+    "google": lambda c: c.models.generate_content(**GEMINI, config=NO_THINKING),
     "google chat": lambda c: c.chats.create(model="m").send_message("A marked prompt."),
-    "google stream": lambda c: c.models.generate_content_stream(**GEMINI),
+    "google stream": lambda c: c.models.generate_content_stream(**GEMINI, config=NO_THINKING),
 }
 PLAIN = ["openai chat", "openai responses", "anthropic", "google"]
 STREAMS = [f"{form} stream" for form in PLAIN]
@@ -259,7 +260,7 @@ def test_default_limit_is_lowered_for_a_model_that_rejects_it(
     create(**CHAT)
     with pytest.raises(openai.BadRequestError):
         create(**CHAT, max_tokens=5000)
-    assert [request.max_output_tokens for request in server.requests] == [16_384, 4096, 5000]
+    assert [request.max_output_tokens for request in server.requests] == [16_384, 8192, 4096, 5000]
 
 
 def test_anthropic_options_select_the_hold_and_the_price(
@@ -382,8 +383,7 @@ def test_automatic_function_calling_meters_each_turn(
 @pytest.mark.parametrize(
     ("sdk", "send"),
     [
-        ("openai", lambda c: c.images.generate(prompt="x")),
-        ("openai", lambda c: c.audio.transcriptions.create(model="m", file=b"x")),
+        ("openai", lambda c: c.post("/videos", cast_to=object, body={"prompt": "x"})),
         ("openai", lambda c: c.responses.create(**RESPONSE, background=True)),
         ("openai", lambda c: c.responses.connect().enter()),
         ("openai", lambda c: c.with_options(timeout=5).realtime.connect(model="m").enter()),
@@ -396,9 +396,7 @@ def test_automatic_function_calling_meters_each_turn(
         ("openai", lambda c: c.chat.completions.create(**CHAT, extra_body={"models": ["m", "x"]})),
         ("anthropic", lambda c: c.messages.create(**MESSAGE, extra_body={"fallbacks": [OTHER]})),
         ("anthropic", lambda c: c.messages.create(**MESSAGE, tools=[ADVISOR])),
-        ("google", lambda c: post(c, "", {"generation_config": {"candidate_count": 8}})),
         ("anthropic", lambda c: c.messages.batches.create(requests=[])),
-        ("google", lambda c: c.models.embed_content(**GEMINI)),
         ("google", lambda c: c.interactions.create(model="m", input="x")),
         ("google", lambda c: c.aio.live.connect(model="m")),
     ],
@@ -455,23 +453,6 @@ def test_request_through_the_proxy_is_not_counted_twice(
     monkeypatch.setenv("HALTGATE_PROXY_URL", f"{server.url}/secret")
     run("openai chat", session.wrap(new_client("openai", server.url + prefix)), False)
     assert (len(server.requests), len(node.calls)) == (1, calls)
-
-
-@pytest.mark.parametrize("form", ["openai chat", "openai chat stream"])
-@pytest.mark.parametrize("cluster", ["", "https://cluster"])
-def test_intercepted_request_is_not_charged_twice_in_one_cluster(
-    node: FakeNode,
-    session: Session,
-    server: ModelServer,
-    monkeypatch: pytest.MonkeyPatch,
-    cluster: str,
-    form: str,
-) -> None:
-    monkeypatch.setenv("HALTGATE_PROXY_URL", "http://127.0.0.1:1/secret")
-    monkeypatch.setenv("HALTGATE_URL", cluster)
-    server.script = Reply("Hello.", headers={"x-haltgate-hold": "bound"})
-    run(form, session.wrap(new_client("openai", server.url)), False)
-    assert (node.outcomes == [{"execution": "not_started"}]) == bool(cluster)
 
 
 def test_other_objects_cannot_be_wrapped(session: Session) -> None:

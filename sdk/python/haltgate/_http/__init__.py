@@ -1,0 +1,1 @@
+"""The HTTP layer, which meters the model requests that pass through the common HTTP libraries."""

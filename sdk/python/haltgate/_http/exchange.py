@@ -1,0 +1,365 @@
+"""Sends one HTTP request as a model call, whichever library the application uses.
+
+The module of each library describes its request as an `Outgoing`, and passes it to `send` or
+`send_async`. These decide whether it is a model request, obtain the hold, and report the usage.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+from urllib.parse import unquote, urlsplit
+
+from haltgate._adapters.interception import assigned
+from haltgate._models import providers
+from haltgate._models.call import ModelCall, stopped_error
+from haltgate._models.json_values import parse, text
+from haltgate._models.providers import Provider, Route
+from haltgate._models.request import ModelRequest, not_metered
+from haltgate._models.response import ResponseMeter
+from haltgate._models.run_proxy import is_proxied, provider_behind_proxy, shares_budgets
+from haltgate.verdict import Denied
+
+FIELD_MASK = "x-goog-fieldmask"
+"""A header that is removed, because it could hide the usage of a response."""
+# After these errors of the libraries, the provider has not received the request or has rejected it.
+_FREE_ERRORS = {
+    *("ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError", "UnsupportedProtocol"),
+    *("LocalProtocolError", "HTTPStatusError", "ConnectTimeoutError", "EndpointConnectionError"),
+    *("ProxyConnectionError", "ClientConnectorError", "ConnectionTimeoutError"),
+    "ClientHttpProxyError",
+}
+# The number of lower output limits to try if a model rejects the default one.
+_MAX_LIMIT_RETRIES = 3
+# The host and path of the request that this context is metering. One library can send through
+# another, and a wrapped client sends through the original one.
+_sending: ContextVar[object] = ContextVar("haltgate_sending", default=None)
+
+
+class Incoming(Protocol):
+    """A response whose body has not been read. An async library has coroutines as methods."""
+
+    status: int
+    content_type: str
+    original: Any
+    """The library's own response."""
+
+    def chunks(self) -> Any:
+        """Returns an iterator over the decompressed body."""
+
+    def close(self) -> Any: ...
+
+    def socket(self) -> Any:
+        """Returns the socket, if it is still open and carries only this response."""
+
+    def with_body(self, body: bytes | Stream) -> Any:
+        """Returns a response of the library that has this body."""
+
+
+class Outgoing(Protocol):
+    """A request that has not been sent. An async library has coroutines as `read` and `send`."""
+
+    method: str
+    url: str
+    headers: Mapping[str, Any]
+    can_sign: bool
+    """Whether `send` signs a changed body again."""
+
+    def proxy(self) -> str | None:
+        """Returns the URL of the HTTP proxy through which the request will pass."""
+
+    def read(self) -> Any:
+        """Returns the body, which can still be sent afterward."""
+
+    def forward(self) -> Any:
+        """Sends the request unchanged, and returns the library's response."""
+
+    def send(self, body: bytes) -> Any:
+        """Sends the request with another body, and returns an `Incoming`."""
+
+
+@dataclass(frozen=True)
+class Metering:
+    """How the requests of a client are metered."""
+
+    session: Any
+    subagent: str | None = None
+    providers: Mapping[str, Provider | None] = field(default_factory=dict)
+    """The provider at each URL prefix that the application has named. `None` means no provider."""
+    is_model_client: bool = False
+    """Whether every host that the client contacts serves models."""
+    counts_unknown_paths: bool = False
+    """Whether an open model call already covers a request whose path is not supported."""
+    counts_unknown_options: bool = False
+    """The same for a request with an option that is not supported."""
+
+
+def send(request: Outgoing, metering: Metering) -> Any:
+    """Returns the library's response, or raises `Denied`."""
+    target = Target(request, metering)
+    if not (target.is_metered() and (parsed := target.parse(request.read()))):
+        return request.forward()
+    exchange = _Exchange(target, parsed)
+    metering.session._transport._run(exchange.call._authorize())
+    while True:
+        with exchange.sending() as body:
+            response: Incoming = request.send(body)
+            try:
+                if exchange.is_stream(response):
+                    return response.with_body(exchange.stream(response, SyncStream))
+                content = None if exchange.is_unread else b"".join(response.chunks())
+            except BaseException:
+                response.close()
+                raise
+            exchange.read(response, content)
+        if not exchange.lower_rejected_limit(response, content):
+            exchange.call.__exit__(None, None, None)
+            return response.original if content is None else response.with_body(content)
+
+
+async def send_async(request: Outgoing, metering: Metering) -> Any:
+    """Returns the library's response, or raises `Denied`."""
+    target = Target(request, metering)
+    if not (target.is_metered() and (parsed := target.parse(await request.read()))):
+        return await request.forward()
+    exchange = _Exchange(target, parsed)
+    await metering.session._run_async(exchange.call._authorize())
+    while True:
+        with exchange.sending() as body:
+            response: Incoming = await request.send(body)
+            try:
+                if exchange.is_stream(response):
+                    return response.with_body(exchange.stream(response, AsyncStream))
+                content = None
+                if not exchange.is_unread:
+                    content = b"".join([chunk async for chunk in response.chunks()])
+            except BaseException:
+                await response.close()
+                raise
+            exchange.read(response, content)
+        if not exchange.lower_rejected_limit(response, content):
+            await exchange.call.__aexit__(None, None, None)
+            return response.original if content is None else response.with_body(content)
+
+
+class Target:
+    """Decides whether a request is metered, refused or left alone."""
+
+    def __init__(self, request: Outgoing, metering: Metering) -> None:
+        self._request, self.metering, self._url = request, metering, urlsplit(request.url)
+        self.address = self._url.hostname, unquote(self._url.path)
+        # Whether only the path suggests that the server has models.
+        self._is_guess = False
+        self._route: Route | None = None
+
+    def is_metered(self) -> bool:
+        """Returns whether the URL is that of a model API, or raises `Denied`."""
+        request, session = self._request, self.metering.session
+        is_websocket = "upgrade" in request.headers
+        is_free = request.method in ("GET", "HEAD", "DELETE", "OPTIONS") and not is_websocket
+        # Google's SDK sends the contents of a file to a URL that the provider chooses.
+        if is_free or "x-goog-upload-command" in request.headers or _sending.get() == self.address:
+            return False
+        self._route, must_be_known = self._find_route()
+        if not (self._route.api if self._route else must_be_known):
+            return False
+        if is_proxied(request.url, request.proxy()) and (
+            not self._route or shares_budgets(session)
+        ):
+            # The proxy meters or refuses this request, but it does not know this session.
+            if reason := session.halted:
+                raise stopped_error(reason)
+            return False
+        if not (self._route or self.metering.counts_unknown_paths):
+            raise not_metered(f"the request {request.method} {self._url.hostname}{self._url.path}")
+        return bool(self._route)
+
+    def parse(self, content: bytes) -> ModelRequest | None:
+        """Reads the body of a request for which `is_metered` is true, or raises `Denied`."""
+        assert self._route
+        if self._is_guess and not (
+            self._route.model or text(parse(content), "model") or b'; name="model"' in content
+        ):
+            return None
+        is_signed = self._header("authorization").startswith("AWS4-") and not self._request.can_sign
+        content_type = self._header("content-type")
+        try:
+            return ModelRequest(self._route, content, self._url.query, content_type, is_signed)
+        except Denied:
+            # Any service can have a path such as `/model/NAME/invoke`.
+            is_other_service = self._is_guess and self._route.family == "bedrock"
+            if is_other_service or self.metering.counts_unknown_options:
+                return None
+            raise
+
+    def _find_route(self) -> tuple[Route | None, bool]:
+        """Returns the route, and whether a request without one could be billed by a provider."""
+        method, url, path = self._request.method, self._request.url, self._url.path
+        named = self.metering.providers
+        prefixes = [each for each in named if not each or f"{url}/".startswith(f"{each}/")]
+        if prefixes:
+            if not (provider := named[max(prefixes, key=len)]):
+                return None, False
+        elif provider := providers.provider_at(self._url.hostname or ""):
+            route = providers.route(provider, method, path)
+            if route or not provider.get("has_shared_hosts"):
+                return route, True
+        provider = provider or provider_behind_proxy(url)
+        route = providers.route_end(provider, method, path)
+        if prefixes or self.metering.is_model_client:
+            return route, not path.endswith("/oauth/token")
+        # Other services also have paths such as `/messages`.
+        self._is_guess = not provider
+        is_likely = provider or re.search(r"/v\d|/chat/|/model/|/deployments/", path)
+        return route if is_likely else None, False
+
+    def _header(self, name: str) -> str:
+        value = self._request.headers.get(name, "")
+        return value.decode("latin-1") if isinstance(value, bytes) else str(value)
+
+
+class _Exchange:
+    """The attempts to send a request, which share one model call. The methods perform no I/O."""
+
+    def __init__(self, target: Target, request: ModelRequest) -> None:
+        self._target, self._request, self._retries = target, request, 0
+        self.is_unread = False
+        """Whether the response is audio, which has no usage and is played while it arrives."""
+        self.call: ModelCall = target.metering.session.model_call(
+            request.model, subagent=target.metering.subagent, **request.model_call_options()
+        )
+
+    @contextmanager
+    def sending(self) -> Iterator[bytes]:
+        """Provides the body to send, and reports the call if the block fails."""
+        call = self.call
+        self._meter = ResponseMeter(self._request, call.max_output_tokens)
+        call._current_usage, call._outcome = self._meter.usage, None
+        covered_tokens = 0 if call.verdict is None else call.verdict.covered_input_tokens
+        try:
+            with assigned(_sending, self._target.address):
+                yield self._request.content(call.max_output_tokens, covered_tokens)
+        except BaseException as error:
+            # requests wraps the errors of urllib3.
+            causes = error, *(getattr(each, "reason", None) for each in error.args[:1])
+            if any(kind.__name__ in _FREE_ERRORS for each in causes for kind in type(each).__mro__):
+                call.not_started()
+            call._abandon(error)
+            raise
+
+    def is_stream(self, response: Incoming) -> bool:
+        """Reads the head of a response, and returns whether events follow it."""
+        if not 200 <= response.status < 300:
+            self.call.not_started()
+            return False
+        kind = response.content_type.lower()
+        has_events = "event-stream" in kind or "eventstream" in kind
+        self.is_unread = self._request.api == "speech" and not has_events
+        self._meter.is_stream = has_events or (self._request.is_streamed and "/json" not in kind)
+        return self._meter.is_stream and not self.is_unread
+
+    def stream(self, response: Incoming, kind: type[Stream]) -> Stream:
+        stream = kind(response, self.call, self._meter)
+        self.call._session._open_streams.add(stream)
+        self.call.raise_if_stopped()
+        return stream
+
+    def read(self, response: Incoming, content: bytes | None) -> None:
+        if response.status < 300:
+            self._meter.read_body(content or b"")
+
+    def lower_rejected_limit(self, response: Incoming, content: bytes | None) -> bool:
+        """Prepares another attempt if the provider rejected the limit that the SDK added."""
+        if response.status not in (400, 422) or self._retries >= _MAX_LIMIT_RETRIES:
+            return False
+        if limit := self._request.limit_after_error(self.call.max_output_tokens, content or b""):
+            self.call.max_output_tokens, self._retries = limit, self._retries + 1
+        return bool(limit)
+
+
+class Stream:
+    """The body of a streamed response. Its call is reported before its last event is passed on."""
+
+    def __init__(self, response: Incoming, call: ModelCall, meter: ResponseMeter) -> None:
+        self._response, self._call, self._meter = response, call, meter
+        self._cut_reason: str | None = None
+
+    def cut(self, reason: str) -> None:
+        """Stops the stream from any thread, even while the application waits for an event."""
+        if self._meter.is_complete or self._call._pid != os.getpid():
+            return
+        self._cut_reason = reason
+        # A custom transport may have no socket.
+        with suppress(Exception):
+            tcp = self._response.socket()
+            # The method of a TLS socket would also discard state that the reader is using.
+            kind = socket.socket if isinstance(tcp, socket.socket) else type(tcp)
+            kind.shutdown(tcp, socket.SHUT_RDWR)
+        self.abandon()
+
+    def abandon(self) -> None:
+        """Reports the call without waiting, because garbage collection can close a response."""
+        self._call._abandon()
+
+    def _unless_cut(self, events: Iterable[bytes]) -> Iterator[bytes]:
+        for event in events:
+            self._raise_if_cut()
+            yield event
+
+    def _raise_if_cut(self) -> None:
+        if self._cut_reason:
+            raise stopped_error(self._cut_reason) from None
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Reports a stream that ends early, and replaces the error that a cut causes."""
+        try:
+            yield
+        except BaseException as error:
+            self._call._abandon(error)
+            if isinstance(error, Exception):
+                self._raise_if_cut()
+            raise
+
+
+class SyncStream(Stream):
+    def __iter__(self) -> Iterator[bytes]:
+        with self._reading():
+            for chunk in self._response.chunks():
+                for event in self._unless_cut(self._meter.read_chunk(chunk)):
+                    if self._meter.is_complete:
+                        self._call.__exit__(None, None, None)
+                    yield event
+            self._raise_if_cut()
+            rest = self._meter.read_end()
+            self._call.__exit__(None, None, None)
+            yield from rest
+
+
+class AsyncStream(Stream):
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        with self._reading():
+            async for chunk in self._response.chunks():
+                for event in self._unless_cut(self._meter.read_chunk(chunk)):
+                    if self._meter.is_complete:
+                        await self._call.__aexit__(None, None, None)
+                    yield event
+            self._raise_if_cut()
+            rest = self._meter.read_end()
+            await self._call.__aexit__(None, None, None)
+            for event in rest:
+                yield event
+
+
+def without_length(headers: Any, *others: str) -> Any:
+    """Removes the headers that describe a body that is replaced, and returns `headers`."""
+    for name in "content-length", "content-encoding", *others:
+        if name in headers:
+            del headers[name]
+    return headers

@@ -1,0 +1,121 @@
+"""Meters the requests of aiohttp, as the innermost middleware of each request."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import aiohttp
+
+from haltgate._http import exchange
+from haltgate._http.exchange import FIELD_MASK, Metering, Stream, Target
+from haltgate._models.request import not_metered
+
+
+async def request(
+    metering: Metering,
+    original: Callable[..., Any],
+    session: Any,
+    method: str,
+    str_or_url: Any,
+    **options: Any,
+) -> Any:
+    """Replaces `ClientSession._request`, which is `original`."""
+
+    async def meter(request: Any, handler: Callable[[Any], Any]) -> Any:
+        return await exchange.send_async(_Request(request, handler), metering)
+
+    if hasattr(session, "_middlewares"):
+        own = options.get("middlewares")
+        options["middlewares"] = (*((session._middlewares if own is None else own) or ()), meter)
+    else:
+        url, proxy = session._build_url(str_or_url), options.get("proxy")
+        head = SimpleNamespace(method=method.upper(), url=url, headers={}, proxy=proxy)
+        if Target(_Request(head, original), metering).is_metered():
+            raise not_metered("a request with a version of aiohttp before 3.12")
+    return await original(session, method, str_or_url, **options)
+
+
+class _Request:
+    can_sign = False
+
+    def __init__(self, request: Any, handler: Callable[[Any], Any]) -> None:
+        self._request, self._handler = request, handler
+        self.method, self.url, self.headers = request.method, str(request.url), request.headers
+
+    def proxy(self) -> str | None:
+        return str(self._request.proxy or "")
+
+    async def read(self) -> Any:
+        return await self._request.body.as_bytes() if self._request.body else b""
+
+    def forward(self) -> Any:
+        return self._handler(self._request)
+
+    async def send(self, body: bytes) -> _Response:
+        self._request.headers.popall(FIELD_MASK, None)
+        await self._request.update_body(body)
+        return _Response(await self.forward())
+
+
+class _Response:
+    def __init__(self, response: Any) -> None:
+        self.original, self._content, self.status = response, response.content, response.status
+        self.content_type = response.headers.get("content-type", "")
+
+    def chunks(self) -> Any:
+        return self._content.iter_any()
+
+    async def close(self) -> None:
+        self.original.close()
+
+    def socket(self) -> Any:
+        return self.original.connection.transport.get_extra_info("socket")
+
+    def with_body(self, body: bytes | Stream) -> Any:
+        self.original.content = _Body(self._content, body)
+        return self.original
+
+
+class _NoFlowControl:
+    """Stands for the connection of a `_Body`, which is only read on demand."""
+
+    _reading_paused = False
+
+    def pause_reading(self, **_: object) -> None:
+        pass
+
+    resume_reading = pause_reading
+
+
+class _Body(aiohttp.StreamReader):
+    def __init__(self, content: Any, body: Any) -> None:
+        protocol: Any = _NoFlowControl()
+        limit = content.get_read_buffer_limits()[0] if hasattr(content, "_low_water") else 1 << 16
+        super().__init__(protocol, limit, loop=asyncio.get_running_loop())
+        self._content, self._body = content, body
+        if isinstance(body, bytes):
+            self.feed_data(body)
+            self.feed_eof()
+        else:
+            self._events = aiter(body)
+
+    async def _wait(self, func_name: str) -> None:
+        try:
+            self.feed_data(await anext(self._events))
+        except StopAsyncIteration:
+            self.feed_eof()
+        except BaseException as error:
+            # The events cannot be resumed, so a further read must not look like their end.
+            is_error = isinstance(error, Exception)
+            self.set_exception(error if is_error else aiohttp.ClientPayloadError("read canceled"))
+            raise
+
+    def set_exception(self, error: BaseException, *args: Any) -> None:
+        """Ends the stream. Closing or releasing the response also calls this method."""
+        super().set_exception(error, *args)
+        if isinstance(self._body, Stream):
+            self._body.abandon()
+            self._content.set_exception(error, *args)

@@ -1,0 +1,252 @@
+"""Meters the requests of `httpx` and of its successor `httpx2`.
+
+The providers' SDKs check the types of what they are given. This package depends on neither library,
+so the classes here are combined at run time with those of the library that a client uses.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from time import monotonic
+from typing import Any, cast
+
+from haltgate._http import exchange
+from haltgate._http.exchange import (
+    FIELD_MASK,
+    AsyncStream,
+    Metering,
+    Stream,
+    SyncStream,
+    without_length,
+)
+from haltgate._models.run_proxy import https_proxy
+from haltgate.verdict import Denied
+
+
+class WrappedDenial(BaseException):
+    """Carries a denial through an SDK that would retry it or report it as a connection error."""
+
+    def __init__(self, denial: Denied) -> None:
+        self.denial = denial
+
+
+@contextmanager
+def wrapping_denials(is_needed: bool) -> Iterator[None]:
+    try:
+        yield
+    except Denied as denial:
+        if is_needed:
+            raise WrappedDenial(denial) from None
+        raise
+
+
+@contextmanager
+def unwrapping_denials() -> Iterator[None]:
+    """Raises the denial inside a `WrappedDenial` from the block."""
+    try:
+        yield
+    except WrappedDenial as wrapped:
+        raise wrapped.denial from wrapped.denial.__cause__
+
+
+def send(
+    metering: Metering, original: Callable[..., Any], client: Any, request: Any, **options: Any
+) -> Any:
+    """Replaces `Client.send`, which is `original`."""
+    response = exchange.send(_Request(original, client, request, options), metering)
+    if not options.get("stream"):
+        response.read()
+    return response
+
+
+async def send_async(
+    metering: Metering, original: Callable[..., Any], client: Any, request: Any, **options: Any
+) -> Any:
+    """Replaces `AsyncClient.send`, which is `original`."""
+    response = await exchange.send_async(
+        _AsyncRequest(original, client, request, options), metering
+    )
+    if not options.get("stream"):
+        await response.aread()
+    return response
+
+
+def metered_client(inner: Any, metering: Metering, wraps_denials: bool) -> Any:
+    """Returns a client that meters its requests, and sends them through `inner`.
+
+    If `wraps_denials` is set, it raises `WrappedDenial` instead of `Denied`.
+    """
+    inner = inner._inner if isinstance(inner, _Client) else inner
+    base = _base_class(inner)
+    mixin = _SyncClient if base.__name__ == "Client" else _AsyncClient
+    return _combine(mixin, base)(inner, metering, wraps_denials)
+
+
+def _base_class(client: object) -> type:
+    for base in type(client).__mro__:
+        library = base.__module__.partition(".")[0]
+        if library in ("httpx", "httpx2") and base.__name__ in ("Client", "AsyncClient"):
+            return base
+    raise TypeError(f"cannot meter a client that sends its requests with {type(client).__name__}")
+
+
+@functools.cache
+def _combine(mixin: type, base: type) -> Any:
+    return type(f"Metered{base.__name__}", (mixin, base), {})
+
+
+class _Client:
+    """A client whose settings and connections are those of `_inner`."""
+
+    def __init__(self, inner: Any, metering: Metering, wraps_denials: bool) -> None:
+        self._inner, self._metering, self._wraps_denials = inner, metering, wraps_denials
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_inner"), name)
+
+    def build_request(self, *args: Any, **kwargs: Any) -> Any:
+        return self._inner.build_request(*args, **kwargs)
+
+    def _send_inner(self, inner: Any, request: Any, **options: Any) -> Any:
+        return inner.send(request, **options)
+
+
+class _SyncClient(_Client):
+    def send(self, request: Any, **options: Any) -> Any:
+        with wrapping_denials(self._wraps_denials):
+            return send(self._metering, self._send_inner, self._inner, request, **options)
+
+    def close(self) -> None:
+        """Leaves the connections open, because they belong to the original client."""
+
+
+class _AsyncClient(_Client):
+    async def send(self, request: Any, **options: Any) -> Any:
+        with wrapping_denials(self._wraps_denials):
+            return await send_async(
+                self._metering, self._send_inner, self._inner, request, **options
+            )
+
+    async def aclose(self) -> None:
+        """Leaves the connections open, because they belong to the original client."""
+
+
+class _Request:
+    can_sign = False
+
+    def __init__(
+        self, original: Callable[..., Any], client: Any, request: Any, options: dict[str, Any]
+    ) -> None:
+        self._send = functools.partial(original, client, **options)
+        self._client, self._request = client, request
+        self.method, self.url, self.headers = request.method, str(request.url), request.headers
+
+    def proxy(self) -> str | None:
+        transport = self._client._transport_for_url(self._request.url)
+        if not hasattr(transport, "_pool"):
+            return https_proxy()
+        url = getattr(transport._pool, "_proxy_url", None)
+        return url and f"http://{url.host.decode()}:{url.port}"
+
+    def read(self) -> Any:
+        return self._request.read()
+
+    def forward(self) -> Any:
+        return self._send(self._request)
+
+    def send(self, body: bytes) -> Any:
+        start = monotonic()
+        return _Response(self._httpx, self._send(self._with_body(body), stream=True), start)
+
+    @property
+    def _httpx(self) -> Any:
+        return sys.modules[_base_class(self._client).__module__.partition(".")[0]]
+
+    def _with_body(self, body: bytes) -> Any:
+        headers = without_length(self._request.headers.copy(), "transfer-encoding", FIELD_MASK)
+        copy = self._httpx.Request(self.method, self._request.url, headers=headers, content=body)
+        # An SDK can still change the timeouts in this dictionary after the response has started.
+        copy.extensions = self._request.extensions
+        return copy
+
+
+class _AsyncRequest(_Request):
+    def read(self) -> Any:
+        return self._request.aread()
+
+    async def send(self, body: bytes) -> Any:
+        start = monotonic()
+        response = await self._send(self._with_body(body), stream=True)
+        return _AsyncResponse(self._httpx, response, start)
+
+
+class _Response:
+    def __init__(self, httpx: Any, response: Any, start: float) -> None:
+        self._httpx, self.original, self._start = httpx, response, start
+        self.status = response.status_code
+        self.content_type = response.headers.get("content-type", "")
+
+    def chunks(self) -> Any:
+        return self.original.iter_bytes()
+
+    def close(self) -> Any:
+        return self.original.close()
+
+    def socket(self) -> Any:
+        # An HTTP/2 connection also carries other requests, and a closed response has given its
+        # connection back to the pool.
+        if not self.original.is_closed and self.original.http_version == "HTTP/1.1":
+            return self.original.extensions["network_stream"].get_extra_info("socket")
+
+    def with_body(self, body: bytes | Stream) -> Any:
+        original = self.original
+        if isinstance(body, bytes):
+            original._content = body
+            return original
+        response = self._httpx.Response(
+            original.status_code,
+            headers=without_length(original.headers.copy()),
+            stream=self._stream(body),
+            request=original.request,
+            extensions=original.extensions,
+            history=original.history,
+        )
+        response.elapsed = timedelta(seconds=monotonic() - self._start)
+        return response
+
+    def _stream(self, events: Stream) -> Any:
+        return _combine(_Body, self._httpx.SyncByteStream)(events, self)
+
+
+class _AsyncResponse(_Response):
+    def chunks(self) -> Any:
+        return self.original.aiter_bytes()
+
+    def close(self) -> Any:
+        return self.original.aclose()
+
+    def _stream(self, events: Stream) -> Any:
+        return _combine(_Body, self._httpx.AsyncByteStream)(events, self)
+
+
+class _Body:
+    def __init__(self, events: Stream, response: _Response) -> None:
+        self._events, self._response = events, response
+
+    def __iter__(self) -> Iterator[bytes]:
+        return cast(SyncStream, self._events).__iter__()
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return cast(AsyncStream, self._events).__aiter__()
+
+    def close(self) -> None:
+        self._events.abandon()
+        self._response.close()
+
+    async def aclose(self) -> None:
+        self._events.abandon()
+        await self._response.close()

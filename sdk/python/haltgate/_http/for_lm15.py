@@ -1,0 +1,98 @@
+"""Meters the requests of lm15, which has its own HTTP client. DSPy contains a copy of it."""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+from haltgate._http import exchange
+from haltgate._http.exchange import FIELD_MASK, Metering, Stream, without_length
+
+
+def send(metering: Metering, original: Callable[..., Any], transport: Any, request: Any) -> Any:
+    """Replaces `StdlibTransport.stream`, which is `original`."""
+    return exchange.send(_Request(original, transport, request), metering)
+
+
+def send_async(
+    metering: Metering, original: Callable[..., Any], transport: Any, request: Any
+) -> Any:
+    """Replaces `StdlibAsyncTransport._do_stream`, which is `original`."""
+    return exchange.send_async(_AsyncRequest(original, transport, request), metering)
+
+
+class _Request:
+    can_sign = False
+
+    def __init__(self, original: Callable[..., Any], transport: Any, request: Any) -> None:
+        self._original, self._transport, self._request = original, transport, request
+        self.method, self.url = request.method, request.url
+        self.headers: Any = {name.lower(): value for name, value in request.headers}
+
+    def proxy(self) -> str | None:
+        transport, module = self._transport, sys.modules[self._original.__module__]
+        route = module.proxy_route_for(
+            module.parse_url(self.url), proxy=transport._proxy, trust_env=transport._trust_env
+        )
+        return route and f"http://{route.host}:{route.port}"
+
+    def read(self) -> Any:
+        return self._request.body
+
+    def forward(self) -> Any:
+        return self._original(self._transport, self._request)
+
+    def send(self, body: bytes) -> Any:
+        return _Response(self._send(body))
+
+    def _send(self, body: bytes) -> Any:
+        headers = list(without_length(dict(self.headers), FIELD_MASK).items())
+        request = dataclasses.replace(self._request, body=body, headers=headers)
+        return self._original(self._transport, request)
+
+
+class _AsyncRequest(_Request):
+    async def read(self) -> Any:
+        return self._request.body
+
+    async def send(self, body: bytes) -> Any:
+        return _AsyncResponse(await self._send(body))
+
+
+class _Response:
+    def __init__(self, response: Any) -> None:
+        self.original, self.status = response, response.status
+        self.content_type = response.header("content-type") or ""
+
+    def chunks(self) -> Any:
+        return self.original
+
+    def close(self) -> Any:
+        return self.original.close()
+
+    def socket(self) -> None:
+        """lm15 does not expose its sockets."""
+
+    def with_body(self, body: bytes | Stream) -> Any:
+        def release(is_consumed: bool) -> Any:
+            if isinstance(body, Stream):
+                body.abandon()
+            return self.close()
+
+        names = "status", "reason", "headers", "http_version"
+        head = {name: getattr(self.original, name) for name in names}
+        chunks = self._once(body) if isinstance(body, bytes) else body
+        return type(self.original)(**head, chunks=chunks, release=release)
+
+    def _once(self, body: bytes) -> Any:
+        return iter([body])
+
+
+class _AsyncResponse(_Response):
+    def close(self) -> Any:
+        return self.original.aclose()
+
+    async def _once(self, body: bytes) -> AsyncIterator[bytes]:
+        yield body

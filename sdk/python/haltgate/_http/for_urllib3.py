@@ -1,0 +1,167 @@
+"""Meters the requests of `requests` and botocore, whose responses are those of urllib3."""
+
+from __future__ import annotations
+
+import functools
+import io
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from haltgate._http import exchange
+from haltgate._http.exchange import FIELD_MASK, Metering, Stream, without_length
+
+_CHUNK_BYTES = 64 << 10
+
+
+def send_requests(
+    metering: Metering, original: Callable[..., Any], adapter: Any, request: Any, /, **options: Any
+) -> Any:
+    """Replaces `HTTPAdapter.send`, which is `original`."""
+
+    def with_body(body: bytes) -> Any:
+        copy = request.copy()
+        copy.body = body
+        without_length(copy.headers, "transfer-encoding", FIELD_MASK)["Content-Length"] = str(
+            len(body)
+        )
+        return copy
+
+    def proxy() -> Any:
+        return sys.modules["requests.utils"].select_proxy(request.url, options.get("proxies"))
+
+    send = functools.partial(original, adapter, **options)
+    return exchange.send(_Request(request, send, with_body, proxy, can_sign=False), metering)
+
+
+def create_botocore_request(
+    original: Callable[..., Any], endpoint: Any, params: Any, *args: Any, **kwargs: Any
+) -> Any:
+    """Replaces `Endpoint.create_request`, which signs a request, so that it can be repeated."""
+    request = original(endpoint, params, *args, **kwargs)
+    request._haltgate_sign = lambda body: original(
+        endpoint, {**params, "body": body}, *args, **kwargs
+    )
+    return request
+
+
+def send_botocore(
+    metering: Metering, original: Callable[..., Any], endpoint: Any, request: Any
+) -> Any:
+    """Replaces `Endpoint._send`, which is `original`."""
+
+    def with_body(body: bytes) -> Any:
+        # The request may have been created before `init`.
+        if body == request.body or not can_sign:
+            return request
+        signed = request._haltgate_sign(body)
+        # Handlers of the event `before-send` can have added headers.
+        for name in request.headers.keys() - signed.headers.keys():
+            signed.headers[name] = request.headers[name]
+        return signed
+
+    def proxy() -> Any:
+        return endpoint.http_session._proxy_config.proxy_url_for(request.url)
+
+    can_sign = hasattr(request, "_haltgate_sign")
+    send = functools.partial(original, endpoint)
+    return exchange.send(_Request(request, send, with_body, proxy, can_sign), metering)
+
+
+class _Request:
+    def __init__(
+        self,
+        request: Any,
+        send: Callable[[Any], Any],
+        with_body: Callable[[bytes], Any],
+        proxy: Callable[[], str | None],
+        can_sign: bool,
+    ) -> None:
+        self._request, self._send, self._with_body, self._proxy = request, send, with_body, proxy
+        self.method, self.url, self.headers = request.method, request.url, request.headers
+        self.can_sign = can_sign
+
+    def proxy(self) -> str | None:
+        return self._proxy()
+
+    def read(self) -> bytes:
+        body = self._request.body or b""
+        body = body.read() if hasattr(body, "read") else body
+        parts = [body] if isinstance(body, (str, bytes, bytearray)) else body
+        content = b"".join(part.encode() if isinstance(part, str) else part for part in parts)
+        self._request.body = content
+        return content
+
+    def forward(self) -> Any:
+        return self._send(self._request)
+
+    def send(self, body: bytes) -> _Response:
+        return _Response(self._send(self._with_body(body)))
+
+
+class _Response:
+    def __init__(self, response: Any) -> None:
+        self.original, self._raw, self.status = response, response.raw, response.status_code
+        self.content_type = response.headers.get("content-type", "")
+
+    def chunks(self) -> Iterator[bytes]:
+        # botocore has already read a response that is not a stream.
+        if isinstance(self.original._content, bytes):
+            yield self.original._content
+        elif hasattr(self.original, "iter_content"):
+            # This copy reads from the connection, and raises the errors of `requests`.
+            reader = type(self.original)()
+            reader.raw = self._raw
+            yield from reader.iter_content(_CHUNK_BYTES)
+        else:
+            yield from self._raw.stream(_CHUNK_BYTES, decode_content=True)
+
+    def close(self) -> None:
+        self._raw.close()
+
+    def socket(self) -> Any:
+        return self._raw.connection.sock
+
+    def with_body(self, body: bytes | Stream) -> Any:
+        if "content-encoding" in self.original.headers or not isinstance(body, bytes):
+            without_length(self.original.headers)
+        self.original.raw = _Body(self._raw, body)
+        return self.original
+
+
+class _Body(io.RawIOBase):
+    """Takes the place of urllib3's response, to which it forwards everything but reading."""
+
+    def __init__(self, raw: Any, body: Any) -> None:
+        self._raw, self._body, self._rest = raw, body, b""
+        self._chunks: Iterator[bytes] = iter([body] if isinstance(body, bytes) else body)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._raw, name)
+
+    def readable(self) -> bool:
+        return True
+
+    def stream(self, amt: int | None = None, decode_content: object = None) -> Iterator[bytes]:
+        while chunk := self.read(amt or _CHUNK_BYTES):
+            yield chunk
+
+    def read(self, amt: int | None = None, *_: object, **__: object) -> bytes:
+        if amt is None or amt < 0:
+            return b"".join(self.stream())
+        self._rest = self._rest or next(self._chunks, b"")
+        chunk, self._rest = self._rest[:amt], self._rest[amt:]
+        return chunk
+
+    read1 = read
+
+    def readinto(self, buffer: Any) -> int:
+        chunk = self.read(len(buffer))
+        buffer[: len(chunk)] = chunk
+        return len(chunk)
+
+    def close(self) -> None:
+        if isinstance(self._body, Stream):
+            self._body.abandon()
+        self._raw.close()
+        super().close()

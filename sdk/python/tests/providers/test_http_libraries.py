@@ -1,0 +1,289 @@
+"""Tests that `init` meters each HTTP library at the providers' real hosts, on a private node."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any
+
+import aiohttp
+import boto3
+import httpx
+import httpx2
+import openai
+import pytest
+import requests
+from botocore.auth import SigV4Auth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
+from support.model_server import ModelServer, Reply
+from support.polling import until
+
+import haltgate
+from haltgate._local.private_node import LocalClient
+
+pytestmark = pytest.mark.suite("python", environment="providers")
+
+BEDROCK = "bedrock-runtime.us-east-1.amazonaws.com"
+HOSTS = "api.groq.com", "api.openai.com", "openrouter.ai", "llm.example.com", BEDROCK
+GROQ = "https://api.groq.com/openai/v1/chat/completions"
+LLAMA, LLAMA_PRICES = "llama-3.3-70b-versatile", ("0.59", "0.79")
+CLAUDE, CLAUDE_PRICES = "global.anthropic.claude-sonnet-4-6", ("3", "15")
+PROMPT = "Please tell me what the weather will be like in the morning. " * 20
+CHAT: Any = {"model": LLAMA, "messages": [{"role": "user", "content": PROMPT}]}
+TEXT = "sun and rain " * 200
+Each = Callable[[Any], object]
+
+
+def post_httpx(library: Any) -> Callable[[str, Any, Each], None]:
+    def post(url: str, body: Any, each: Each) -> None:
+        with library.stream("POST", url, json=body) as response:
+            all(each(line) is not False for line in response.iter_lines())
+
+    return post
+
+
+def post_requests(url: str, body: Any, each: Each) -> None:
+    with requests.post(url, json=body, stream=True) as response:
+        all(each(line) is not False for line in response.iter_lines())
+
+
+def post_aiohttp(url: str, body: Any, each: Each) -> None:
+    async def post() -> None:
+        # aiohttp reads the variable for the CA only when it is imported.
+        context = httpx.create_ssl_context()
+        async with (
+            aiohttp.ClientSession(trust_env=True) as session,
+            session.post(url, json=body, ssl=context) as response,
+        ):
+            async for line in response.content:
+                if each(line) is False:
+                    break
+
+    asyncio.run(post())
+
+
+def post_botocore(url: str, body: Any, each: Each) -> None:
+    request = {"modelId": CLAUDE, "messages": [{"role": "user", "content": [{"text": PROMPT}]}]}
+    if body.get("stream"):
+        events = bedrock().converse_stream(**request)["stream"]
+        all(each(event) is not False for event in events)
+        events.close()
+    else:
+        each(bedrock().converse(**request))
+
+
+def bedrock() -> Any:
+    keys = {"aws_access_key_id": "AKID", "aws_secret_access_key": "secret"}
+    return boto3.client("bedrock-runtime", "us-east-1", **keys)
+
+
+POSTS = {
+    "httpx": post_httpx(httpx),
+    "httpx2": post_httpx(httpx2),
+    "requests": post_requests,
+    "aiohttp": post_aiohttp,
+    "botocore": post_botocore,
+}
+every_library = pytest.mark.parametrize("library", POSTS)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _private_node() -> Iterator[None]:
+    haltgate.init(
+        providers={"https://llm.example.com/groq": "groq", "https://api.groq.com/a": None}
+    )
+    yield
+    haltgate.shutdown()
+
+
+@pytest.fixture
+def server(monkeypatch: pytest.MonkeyPatch, _trust_only_one_ca: None) -> Iterator[ModelServer]:
+    with ModelServer(Reply(TEXT, output_tokens=600, compress=True), hosts=HOSTS) as server:
+        for name, value in server.proxy_variables.items():
+            monkeypatch.setenv(name, value)
+        for name in "https_proxy", "no_proxy", "NO_PROXY":
+            monkeypatch.delenv(name, raising=False)
+        yield server
+
+
+def spent(run: haltgate.Run, budget: str = "1") -> Decimal:
+    """Returns what a run has spent or still holds."""
+    return Decimal(budget) - Decimal(run.state().budget_remaining or "NaN")
+
+
+def bill(server: ModelServer, library: str = "") -> Decimal:
+    return server.bill.cost(*(CLAUDE_PRICES if library == "botocore" else LLAMA_PRICES))
+
+
+@every_library
+@pytest.mark.parametrize("stream", [False, True])
+def test_charge_equals_the_bill_up_to_the_budget(
+    server: ModelServer, library: str, stream: bool
+) -> None:
+    budget, received = "0.03" if library == "botocore" else "0.0018", list[Any]()
+    with haltgate.run(budget_usd=budget) as run, pytest.raises(haltgate.RunStopped):
+        for _ in range(10):
+            POSTS[library](GROQ, {**CHAT, "stream": stream}, received.append)
+    assert Decimal(budget) * Decimal("0.7") < spent(run, budget) == bill(server, library)
+    assert bill(server, library) <= Decimal(budget)
+    assert "rain" in str(received)
+
+
+@every_library
+@pytest.mark.parametrize("fault", ["stall", "disconnect"])
+def test_interrupted_stream_costs_one_to_three_times_the_bill(
+    server: ModelServer, library: str, fault: Any
+) -> None:
+    server.script = Reply(TEXT, fault=fault, fault_after=200)
+    received: list[str] = []
+
+    def read(event: object) -> bool:
+        received.append(str(event))
+        return fault == "disconnect" or sum("rain" in each for each in received) < 60
+
+    with haltgate.run(budget_usd=1) as run:
+        with suppress(Exception):
+            POSTS[library](GROQ, {**CHAT, "stream": True}, read)
+        until(lambda: spent(run) <= 3 * bill(server, library))
+        assert 0 < bill(server, library) <= spent(run)
+
+
+@every_library
+def test_ending_the_run_cuts_a_stalled_stream(server: ModelServer, library: str) -> None:
+    server.script = Reply(TEXT, fault="stall", fault_after=20)
+    with haltgate.run() as run, pytest.raises(haltgate.RunStopped):
+        POSTS[library](GROQ, {**CHAT, "stream": True}, lambda _: run.end())
+    server.wait_until(lambda: server.requests[0].disconnected)
+
+
+@pytest.mark.parametrize("library", ["httpx", "requests", "aiohttp"])
+def test_rejected_or_unsent_request_is_free(server: ModelServer, library: str) -> None:
+    server.script, received = Reply("no credit", status=402), list[Any]()
+    with haltgate.run(budget_usd=1) as run:
+        POSTS[library](GROQ, CHAT, received.append)
+        with pytest.raises((OSError, httpx.ConnectError)):
+            POSTS[library]("http://127.0.0.1:1/v1/chat/completions", CHAT, id)
+    assert "no credit" in str(received)
+    assert spent(run) == 0
+
+
+@pytest.mark.parametrize("library", ["httpx", "requests", "aiohttp"])
+def test_only_billable_requests_to_providers_are_refused(server: ModelServer, library: str) -> None:
+    batches = "https://api.openai.com/v1/batches"
+    with haltgate.run() as run:
+        with pytest.raises(haltgate.Denied, match="POST api.openai.com/v1/batches.*model_call"):
+            POSTS[library](batches, {}, id)
+        assert not server.other_requests
+        POSTS[library]("https://api.openai.com/v1/moderations", {}, id)
+        POSTS[library]("https://llm.example.com/v1/messages", {"to": "me"}, id)
+        POSTS[library]("https://api.groq.com/a/chat/completions", CHAT, id)
+        assert run.state().calls == 0
+        with run.model_call(LLAMA, input_tokens=10):
+            POSTS[library](batches, {}, id)
+    assert len(server.other_requests + server.requests) == 4
+
+
+@every_library
+@pytest.mark.parametrize(("is_same_proxy", "calls"), [(True, 0), (False, 1)])
+def test_cluster_does_not_count_what_the_https_proxy_of_a_run_meters(
+    server: ModelServer,
+    monkeypatch: pytest.MonkeyPatch,
+    library: str,
+    is_same_proxy: bool,
+    calls: int,
+) -> None:
+    monkeypatch.setattr(LocalClient, "_is_private", False)
+    origin = server.url if is_same_proxy else "http://127.0.0.1:1"
+    monkeypatch.setenv("HALTGATE_PROXY_URL", f"{origin}/secret")
+    with haltgate.run() as run:
+        POSTS[library](GROQ, CHAT, id)
+    assert (len(server.requests), run.state().calls) == (1, calls)
+
+
+def test_stream_of_gemini_as_an_array_is_charged_its_usage() -> None:
+    usage = {"promptTokenCount": 10_000, "candidatesTokenCount": 1000}
+    chunks = [
+        {"candidates": []},
+        {"candidates": [{"finishReason": "STOP"}], "usageMetadata": usage},
+    ]
+    client = httpx.Client(transport=httpx.MockTransport(lambda _: httpx.Response(200, json=chunks)))
+    models = "https://generativelanguage.googleapis.com/v1beta/models"
+    with haltgate.run(budget_usd=1) as run:
+        response = client.post(f"{models}/gemini-2.0-flash:streamGenerateContent", json={})
+    assert (response.json(), spent(run)) == (chunks, Decimal("0.0014"))
+
+
+def test_request_inside_a_model_call_counts_once(server: ModelServer) -> None:
+    with (
+        haltgate.run(budget_usd=1) as run,
+        run.model_call(LLAMA, provider="groq", input_tokens=900),
+    ):
+        httpx.post(GROQ, json=CHAT)
+    assert spent(run) == bill(server)
+
+
+def test_provider_can_be_named_for_another_url(server: ModelServer) -> None:
+    client = openai.OpenAI(api_key="k", base_url="https://llm.example.com/other")
+    with haltgate.run(budget_usd=1) as run:
+        requests.post("https://llm.example.com/groq/chat/completions", json=CHAT)
+        run.wrap(client, provider="groq").chat.completions.create(**CHAT)
+    assert spent(run) == bill(server)
+    with pytest.raises(ValueError, match="unknown provider 'grok'"):
+        haltgate.init(providers={"https://llm.example.com": "grok"})
+
+
+def test_stated_cost_is_charged(server: ModelServer) -> None:
+    server.script = Reply(TEXT, stated_prices=("2", "8"))
+    with haltgate.run(budget_usd=1) as run:
+        url = "https://openrouter.ai/api/v1/chat/completions"
+        httpx.post(url, json={**CHAT, "model": "openai/gpt-4o"})
+    assert spent(run) == server.bill.cost("2", "8")
+
+
+@pytest.mark.parametrize("method", ["invoke_model", "invoke_model_with_response_stream"])
+def test_botocore_signs_the_lowered_limit(server: ModelServer, method: str) -> None:
+    body = {"anthropic_version": "bedrock-2023-05-31", "messages": CHAT["messages"]}
+    with haltgate.run(budget_usd="0.05") as run:
+        invoke = getattr(bedrock(), method)
+        response = invoke(modelId=CLAUDE, body=json.dumps({**body, "max_tokens": 60_000}))["body"]
+        assert "rain" in str(response.read() if method == "invoke_model" else list(response))
+    assert spent(run, "0.05") == bill(server, "botocore")
+    (sent,) = server.requests
+    assert sent.body["max_tokens"] < 4000
+    names = sent.headers["authorization"].split("SignedHeaders=")[1].split(",")[0].split(";")
+    request = AWSRequest(
+        "POST", f"https://{BEDROCK}{sent.path}", {n: sent.headers[n] for n in names}, sent.data
+    )
+    request.context["timestamp"] = sent.headers["x-amz-date"]
+    auth = SigV4Auth(Credentials("AKID", "secret"), "bedrock", "us-east-1")
+    signature = auth.signature(
+        auth.string_to_sign(request, auth.canonical_request(request)), request
+    )
+    assert sent.headers["authorization"].endswith(f"Signature={signature}")
+
+
+def test_request_that_is_already_signed_is_not_changed(server: ModelServer) -> None:
+    url, headers = f"https://{BEDROCK}/model/{CLAUDE}/converse", {"authorization": "AWS4-HMAC"}
+    body = {"messages": [], "inferenceConfig": {"maxTokens": 60_000}}
+    with haltgate.run(budget_usd="0.05"), pytest.raises(haltgate.RunStopped):
+        httpx.post(url, json=body, headers=headers)
+    with haltgate.run():
+        httpx.post(url, content=b'{"messages":  []}', headers=headers)
+    assert [request.data for request in server.requests] == [b'{"messages":  []}']
+
+
+def test_images_and_audio_are_metered(server: ModelServer) -> None:
+    client = openai.OpenAI(api_key="k")
+    sends: list[Callable[[], object]] = [
+        lambda: client.images.generate(model="gpt-image-1", prompt="A cat."),
+        lambda: client.audio.speech.create(model="tts-1", voice="ash", input="Hello.").read(),
+        lambda: client.audio.transcriptions.create(model="whisper-1", file=bytes(9000)),
+    ]
+    for send in sends:
+        with haltgate.run(budget_usd=1) as run:
+            assert send()
+        assert 0 < spent(run) < Decimal("0.3")
