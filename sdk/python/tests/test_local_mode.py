@@ -216,8 +216,8 @@ def test_missing_binary_gives_the_install_command(monkeypatch: pytest.MonkeyPatc
 
 
 def test_runs_start_fresh_and_can_only_tighten() -> None:
-    haltgate.init(budget_usd=3, allowed_tools=["buy"])
-    with haltgate.run(budget_usd=10, allowed_tools=["buy", "pay"]):
+    haltgate.init(max_calls=3, allowed_tools=["buy"])
+    with haltgate.run(max_calls=10, allowed_tools=["buy", "pay"]):
         assert outcome(pay, 1) == "escalation:tool_not_allowed"
         assert purchases() == 3
     with haltgate.run(budget_usd=2), haltgate.run() as inner:
@@ -239,7 +239,7 @@ def test_concurrent_tasks_have_their_own_runs() -> None:
 
 
 def test_threads_and_pools_stay_in_their_run() -> None:
-    haltgate.init(budget_usd=5)
+    haltgate.init(budget_usd=11)
     counts = []
     with haltgate.run(budget_usd=1):
         thread = threading.Thread(target=lambda: counts.append(purchases()))

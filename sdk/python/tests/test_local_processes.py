@@ -37,7 +37,7 @@ def command(directory: Path, code: str) -> list[str]:
 @pytest.mark.parametrize("indent", ["", "if __name__ == '__main__': "], ids=["module", "main"])
 def test_workers_share_the_budget(tmp_path: Path, method: str, indent: str) -> None:
     code = f"""
-{indent}haltgate.init(budget_usd=5)
+{indent}haltgate.init(budget_usd=7)
 
 def spend():
     with multiprocessing.get_context({method!r}).Pool(2) as pool:

@@ -32,6 +32,7 @@ from haltgate._local.limits import (
 )
 from haltgate._local.private_node import LocalClient, NodeAddress, PrivateNode
 from haltgate._local.run import Run
+from haltgate._local.totals import lowest_budget, set_agent_budget, tighten_enclosing_run
 from haltgate._proposal import Proposal
 from haltgate._transport.client_logic import Money, Wait, parse_wait
 from haltgate._transport.http import StrPath, log
@@ -69,7 +70,7 @@ def init(
     meter_models: bool = True,
     providers: Mapping[str, str | None] | None = None,
 ) -> None:
-    """Starts Haltgate for this program, and sets the limits of the calls outside any `run`.
+    """Starts Haltgate for this program, and sets the limits of its calls.
 
     If `HALTGATE_URL` is set, the program uses that cluster, where the limits can only tighten the
     operator's guards. While the cluster is unreachable, every call is denied. Otherwise this
@@ -80,7 +81,8 @@ def init(
 
     Args:
         budget_usd: The most that the calls may spend in total, in US dollars, such as `"5.00"`.
-            The first call of a tool warns in local mode if nothing has a price.
+            This includes the calls of every `run`. The first call of a tool warns in local mode if
+            nothing has a price.
         allowed_tools: The names or patterns of the tools that may be called. The default is all.
         allowed_models: The names or patterns of the models that may be called. The default is all.
         max_repeats: The number of consecutive identical calls that may run. The default is 4. On a
@@ -160,6 +162,12 @@ def init(
         sets = [*filter(None, sets), *([DEFAULT_RULES] if default_rules else [])]
         session = Run(client, key, sets, approver)
         session._start()
+        budget = lowest_budget(sets)
+        if _node:
+            set_agent_budget(_node.address, budget, data_dir, key)
+            session._total = None
+        else:
+            tighten_enclosing_run(client, budget if meter_models else None)
     except BaseException:
         _stop()
         raise
@@ -167,6 +175,12 @@ def init(
     _init_limits = requested
     _may_warn_about_prices = not any(map(has_prices, guards))
     warn_about_unused_rules(limits, allowed_tools)
+    if _node and budget and multiprocessing.parent_process():
+        log.warning(
+            "this worker process has its own Haltgate budget of %s USD; to share one budget between "
+            "the workers of a server, start a node and set HALTGATE_URL",
+            f"{budget.normalize():f}",
+        )
 
 
 def run(
@@ -184,8 +198,8 @@ def run(
     """Returns a context manager whose block has its own session, for `with` or `async with`.
 
     The run inherits the limits of `init` and of an enclosing run, and its arguments can only
-    tighten them. It starts with no spending and no history, and what it spends does not count
-    against the budget of `init` or of an enclosing run.
+    tighten them. It starts with no spending and no history. What it spends also counts against the
+    budgets of `init` and of the enclosing runs.
 
     The run covers the asyncio tasks, threads and processes that its block starts, and the work that
     the block submits to a `ThreadPoolExecutor`. The arguments are those of `init`. Concurrent runs

@@ -37,6 +37,8 @@ LIMIT_ERROR = re.compile(
     r"max(imum )?_?(completion_|output_?)?tokens|context.length", re.IGNORECASE
 )
 """Matches the messages with which providers reject an output limit."""
+ENCLOSING_BUDGET = "enclosing run"
+"""The `blocked_by` of a denial by a total that the SDK checks. See `haltgate._local.totals`."""
 # While other calls hold the budget, a call waits for this output limit for `_PREFER_SECONDS`. It
 # then accepts any useful limit, and it gives up after `_GIVE_UP_SECONDS`.
 _PREFERRED_OUTPUT_TOKENS = 32_000
@@ -58,6 +60,8 @@ enclosing_call: ContextVar[ModelCall | None] = ContextVar("haltgate_model_call",
 """The call that a framework adapter has opened for the request that this context is sending."""
 # The last call that this context has entered. A weak reference lets a dropped call be reported.
 _announced: ContextVar[Callable[[], ModelCall | None]] = ContextVar("haltgate_announced_call")
+# The model calls of this process that hold money, in any session.
+_open_call_ids: set[str] = set()
 
 
 def announced_call() -> ModelCall | None:
@@ -177,7 +181,15 @@ class ModelCall:
             was_halted = self._session.halted
             try:
                 self.verdict = verdict = yield from self._session._ask(request, self._wait)
-                break
+                if verdict.blocked_by != ENCLOSING_BUDGET:
+                    break
+                # The cluster does not know this budget, so it can neither wait nor lower the limit.
+                elapsed = monotonic() - start
+                may_wait = _open_call_ids and elapsed < _GIVE_UP_SECONDS
+                if not (may_wait and elapsed < _PREFER_SECONDS) and self._halve_limit(verdict):
+                    continue
+                if not may_wait:
+                    break
             except Unavailable as error:
                 if error.reason != "BUDGET_HELD" or monotonic() - start >= _GIVE_UP_SECONDS:
                     raise
@@ -229,6 +241,15 @@ class ModelCall:
             self._allowed, outer._allowed = outer._allowed, None
             return True
         return False
+
+    def _halve_limit(self, verdict: Verdict) -> bool:
+        """Asks for half of the output that a verdict granted, unless that is too little."""
+        granted = verdict.max_output_tokens
+        lowest = self._request.get("min_output_tokens", granted)
+        if granted > lowest:
+            self.max_output_tokens = max(lowest, granted // 2)
+            self._request = {**self._request, "max_output_tokens": self.max_output_tokens}
+        return bool(granted > lowest)
 
     def _new_request(self, accepts_less: bool) -> CallRequest:
         preferred = 0 if accepts_less else min(self.max_output_tokens, _PREFERRED_OUTPUT_TOKENS)
@@ -315,6 +336,7 @@ class HoldRenewer:
             self._reset()
         with self._condition:
             self._calls[call.id] = session_id
+            _open_call_ids.add(call.id)
             # Two renewals in a row can fail before the hold expires.
             self._interval = min(self._interval, ttl / 4)
             self._due = min(self._due, monotonic() + self._interval)
@@ -327,6 +349,7 @@ class HoldRenewer:
                     log.warning("cannot start a thread to renew holds: %s", error)
 
     def discard(self, call: ModelCall) -> None:
+        _open_call_ids.discard(call.id)
         if self._pid == os.getpid():
             with self._condition:
                 self._calls.pop(call.id, None)

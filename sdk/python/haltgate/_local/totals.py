@@ -1,0 +1,121 @@
+"""Makes the budget of `init` or of a run a total that includes the runs inside it.
+
+Each run has its own session, and the cluster knows no relation between them. Delegation would
+provide one, but its children are few and short-lived, and cannot have their own rules. Charging a
+call to several sessions would count it several times for the agent and the organization.
+
+On a private node, the budget of `init` is therefore also that of the agent, which the node enforces
+for all sessions. Every other enclosing budget is a `Total`, which this process checks.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+from decimal import Decimal
+from pathlib import Path
+from typing import NamedTuple
+
+from haltgate._local.limits import Limits, dollars
+from haltgate._local.private_node import NodeAddress
+from haltgate._models.run_proxy import proxy_url
+from haltgate._transport.blocking import Transport
+from haltgate._transport.client_logic import encode_json
+from haltgate._transport.http import Request, StrPath, log
+from haltgate.verdict import Unavailable
+
+_AGENT_SCOPE = "org/local/agent/app"
+# The file in a data directory that has the agent's spending at the first use of each key.
+_STARTS_FILE = "budget-starts.json"
+
+
+class Balance(NamedTuple):
+    """What a session has neither spent nor reserved. The most recent balance is the greatest."""
+
+    number: int
+    """The position of the request that read it, because responses can overtake each other."""
+    amount: Decimal
+
+
+class Total:
+    """The balances of a session, which is its owner, and of the sessions inside it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._latest: dict[str, Balance] = {}
+        # The first balance of each inner session that is open.
+        self._first: dict[str, Decimal] = {}
+        self._owner = ""
+        self._spent_by_ended = Decimal(0)
+
+    @property
+    def is_exceeded(self) -> bool:
+        with self._lock:
+            used = sum(first - self._latest[id].amount for id, first in self._first.items())
+            return self._spent_by_ended + used > self._latest[self._owner].amount
+
+    @property
+    def session_ids(self) -> list[str]:
+        with self._lock:
+            return list(self._latest)
+
+    def add(self, id: str, balance: Balance, is_owner: bool = False) -> None:
+        with self._lock:
+            self._latest[id] = max(balance, self._latest.get(id, balance))
+            if is_owner:
+                self._owner = id
+            elif id != self._owner:
+                self._first.setdefault(id, balance.amount)
+
+    def update(self, id: str, balance: Balance) -> None:
+        with self._lock:
+            if id in self._latest:
+                self._latest[id] = max(balance, self._latest[id])
+
+    def remove(self, id: str) -> None:
+        with self._lock:
+            if id in self._first:
+                self._spent_by_ended += self._first.pop(id) - self._latest.pop(id).amount
+
+
+def lowest_budget(sets: list[Limits]) -> Decimal | None:
+    budgets = [each["budget_usd"] for each in sets if each.get("budget_usd")]
+    return min((Decimal(dollars("budget_usd", each)) for each in budgets), default=None)
+
+
+def set_agent_budget(
+    node: NodeAddress, budget: Decimal | None, data_dir: StrPath | None, key: str | None
+) -> None:
+    """Limits the total of all sessions on a private node. A new key starts a new total."""
+    if data_dir is not None:
+        file = Path(data_dir).expanduser() / _STARTS_FILE
+        starts = json.loads(file.read_text()) if file.exists() else {}
+        account = node.command("budget", "set", _AGENT_SCOPE, "unlimited")
+        if key not in starts:
+            starts[key] = account["spent"]
+            file.with_suffix(".new").write_text(json.dumps(starts))
+            file.with_suffix(".new").replace(file)
+        budget = budget and budget + Decimal(starts[key])
+    if budget:
+        node.command("budget", "set", _AGENT_SCOPE, f"{budget:f}")
+
+
+def tighten_enclosing_run(client: Transport, budget: Decimal | None) -> None:
+    """Gives a budget to an enclosing `haltgate run` on a cluster, whose proxy counts the calls."""
+    if not (budget and proxy_url()):
+        return
+    try:
+        with open(os.environ["HALTGATE_RUN"], encoding="utf-8") as record:
+            run = json.loads(record.readline())
+        if run["cluster"] is None:
+            raise ValueError("it uses the local node, and this program uses a cluster")
+        body = {"session_key": run["session_key"], "limits": {"budget_usd": float(budget)}}
+        request = Request("POST", "/v1/sessions", body=encode_json(body))
+        client._run(client._cluster.send(request, dict))
+    except (OSError, KeyError, ValueError, Unavailable) as error:
+        log.warning(
+            "the budget of init() does not apply to model requests, because Haltgate cannot add "
+            "it to the enclosing `haltgate run` (%s); set the option --budget of that command",
+            error,
+        )
