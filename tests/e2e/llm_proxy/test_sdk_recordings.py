@@ -1,0 +1,137 @@
+"""Replays recorded provider traffic through the Python SDK, and compares it with the proxy.
+
+The SDK's requests have their real URLs, and a transport of httpx answers them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+import httpx
+import pytest
+from support.cluster import DevNode
+from support.proxy_process import ProxyProcess, headers, issue_key, read_bytes
+from support.recordings import checks
+from support.recordings.cases import Recording, Response, load
+from support.recordings.checks import Charge
+from support.recordings.server import Replay, ReplayServer
+
+import haltgate
+
+from .test_recordings import REQUIRED_SHARE, SELECTION, share, upstream, upstream_name
+
+pytestmark = pytest.mark.suite("recordings")
+
+
+@dataclass
+class Result:
+    replay: Replay
+    response: Response | None
+    """The response that the program received, or `None` if the SDK refused the request."""
+    charges: list[Charge]
+    proxy_charges: list[Charge]
+
+
+def test_model_calls_in_scope_are_correct(results: list[Result]) -> None:
+    calls = [result for result in results if result.replay.recording.is_model_call]
+    in_scope = [result for result in calls if not result.replay.recording.reason_to_refuse]
+    causes: Counter[str] = Counter()
+    for result in in_scope:
+        replay, recording = result.replay, result.replay.recording
+        if not result.response:
+            causes[f"refused: {recording.provider} {recording.endpoint}"] += 1
+        elif mismatches := [
+            *checks.check_request(replay),
+            *checks.check_response(recording, result.response),
+            *checks.check_charge(recording, result.charges),
+        ]:
+            print(recording.id, recording.provider, mismatches[0].cause, mismatches[0].detail[:160])
+            causes[mismatches[0].cause] += 1
+    correct = len(in_scope) - causes.total()
+    print(f"\nThe SDK's correct model calls in scope: {share(correct, len(in_scope))}")
+    print(f"The SDK's correct model calls of all:   {share(correct, len(calls))}\n{causes}")
+    assert correct >= REQUIRED_SHARE * len(in_scope)
+
+
+def test_holds_and_charges_are_those_of_the_proxy(results: list[Result]) -> None:
+    differences = {}
+    for result in results:
+        own, proxy = (
+            # An estimate of hidden reasoning grows with the time that the response took.
+            [(each.held, each.facts.get("usage_estimated") or each.charged) for each in charges]
+            for charges in (result.charges, result.proxy_charges)
+        )
+        if own != proxy:
+            differences[result.replay.recording.id] = own, proxy
+    print(*differences.items(), sep="\n")
+    assert not differences
+
+
+def test_other_requests_are_refused_or_pass_through(results: list[Result]) -> None:
+    for result in results:
+        recording = result.replay.recording
+        if recording.is_model_call and recording.reason_to_refuse:
+            assert not result.replay.received, recording.id
+        elif not (recording.is_model_call or recording.reason_to_refuse):
+            assert result.replay.received, recording.id
+
+
+@pytest.fixture(scope="module")
+def results() -> list[Result]:
+    replays = [Replay(recording, f"{recording.id}-sdk") for recording in load(SELECTION)]
+    with pytest.MonkeyPatch.context() as patch:
+        # Each request has its own session, by which its entries in the audit log are found.
+        patch.setenv("HALTGATE_LIMITS_REGISTERS_PER_SECOND_PER_ADDRESS", "0")
+        patch.setenv("HALTGATE_GUARD_MAX_SESSIONS_PER_AGENT", "100000")
+        with DevNode() as node:
+            node.cli("budget", "set", "org/acme", "unlimited")
+            node.cli("guard", "delete", "org/acme")
+            key = issue_key(node, "replay")
+            for name, value in ("URL", node.url), ("CA", node.ca), ("API_KEY", key):
+                patch.setenv(f"HALTGATE_{name}", str(value))
+            haltgate.init(default_rules=False)
+            try:
+                responses = [send(replay) for replay in replays]
+            finally:
+                haltgate.shutdown()
+            send_through_proxy(node, key, [replay.recording for replay in replays])
+            charges = checks.read_charges(node)
+    return [
+        Result(replay, response, charges[replay.name], charges[f"{replay.recording.id}-proxy"])
+        for replay, response in zip(replays, responses, strict=True)
+    ]
+
+
+def send(replay: Replay) -> Response | None:
+    def answer(request: httpx.Request) -> httpx.Response:
+        path = request.url.raw_path.decode()
+        status, names, body = replay.answer(request.method, path, request.content)
+        return httpx.Response(status, headers=names, stream=httpx.ByteStream(body))
+
+    recording = replay.recording
+    url = f"https://{recording.base}{recording.path}"
+    with haltgate.run(key=replay.name), httpx.Client(transport=httpx.MockTransport(answer)) as http:
+        try:
+            response = http.request(recording.method, url, content=recording.request)
+        except haltgate.Denied as denied:
+            assert denied.reason == "not_metered", denied
+            return None
+    return Response(response.status_code, dict(response.headers), response.content)
+
+
+def send_through_proxy(node: DevNode, key: str, recordings: list[Recording]) -> None:
+    def send(recording: Recording) -> None:
+        name = server.add(recording, "proxy").name
+        path = f"/{upstream_name(recording)}{recording.path}"
+        fields = {**headers(key, name), "user-agent": name}
+        read_bytes(proxy.request(recording.method, path, recording.request, fields))
+
+    with ReplayServer() as server:
+        settings = "".join(sorted({upstream(recording, server) for recording in recordings}))
+        with ProxyProcess(node.url, node.ca, "", settings) as proxy, ThreadPoolExecutor(4) as pool:
+            list(pool.map(send, recordings))
+            # The proxy exits when it has reported all usage.
+            proxy.process.terminate()
+            proxy.process.wait(120)
