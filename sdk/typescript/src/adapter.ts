@@ -19,6 +19,7 @@ import { anySignal } from "./models/fetch.js";
 import type { Outcome } from "./outcome.js";
 import { encodeParams } from "./params.js";
 import type { Session } from "./session.js";
+import { shared } from "./shared.js";
 
 export { type Arguments, type Values, applySchema, paramsOf } from "./adapter-arguments.js";
 
@@ -69,9 +70,12 @@ interface Remembered {
 }
 
 // Applications often create a new adapter to resume a run, so this state belongs to the session.
-const remembered = new WeakMap<Session, Remembered[]>();
+const remembered = shared("rememberedCalls", () => new WeakMap<Session, Remembered[]>());
 // The execution whose tool is running in this context.
-const running = new AsyncLocalStorage<{ session: Session; path: string; id: string }>();
+const running = shared(
+  "runningExecution",
+  () => new AsyncLocalStorage<{ session: Session; path: string; id: string }>(),
+);
 
 /**
  * Authorizes each execution of a tool under a new call ID.

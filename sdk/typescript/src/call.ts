@@ -8,6 +8,7 @@ import { buildOutcome, hashResult, type Outcome, reportCost, tokenCount } from "
 import type { ReportFields } from "./outcome.js";
 import { applyEdit, encodeParams, hasPath } from "./params.js";
 import { type Proposal, proposalFields } from "./proposal.js";
+import { shared } from "./shared.js";
 import { formatDollars, type Money, parseWait, type Wait } from "./units.js";
 import type { Verdict } from "./verdict.js";
 
@@ -65,7 +66,7 @@ export interface Edit {
   readonly note: string;
 }
 
-const runningCall = new AsyncLocalStorage<Call<object>>();
+const runningCall = shared("runningCall", () => new AsyncLocalStorage<Call<object>>());
 
 /** Returns the call whose tool is running, for example to get its `signal`. */
 export function currentCall(): Call<object> | undefined {

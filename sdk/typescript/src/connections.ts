@@ -9,6 +9,8 @@
  * use up the time that a node has to respond.
  */
 
+import "./bundled-require.js";
+
 import { readFileSync } from "node:fs";
 import type { Socket } from "node:net";
 import { resolve } from "node:path";

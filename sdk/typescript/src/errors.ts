@@ -1,5 +1,6 @@
 /** The errors that are thrown when a tool must not run. */
 
+import { shareClass } from "./shared.js";
 import type { Verdict } from "./verdict.js";
 
 /** The properties of a new `Denied`. */
@@ -62,6 +63,10 @@ export class ApprovalPending extends Denied {
  */
 export class Unavailable extends Denied {
   override name = "Unavailable";
+}
+
+for (const [name, type] of Object.entries({ Denied, RunStopped, ApprovalPending, Unavailable })) {
+  shareClass(name, type);
 }
 
 /**

@@ -5,6 +5,7 @@ import { checkOptions, warn } from "./errors.js";
 import { isRecord } from "./json.js";
 import { encodeParams, unrepresentable, unusableEdit } from "./params.js";
 import type { Proposal } from "./proposal.js";
+import { shared } from "./shared.js";
 import { formatDollars, type Money, parseWait } from "./units.js";
 
 const OPTIONS = [
@@ -15,16 +16,12 @@ const OPTIONS = [
 const SPREAD = "...";
 const FURTHER_ARGUMENTS = "__args__";
 
-const globals = globalThis as Record<symbol, unknown>;
-
 /**
- * Whether a tool has been wrapped with `guard` or `guardTools`, in any copy of this module.
+ * Whether a tool has been wrapped with `guard` or `guardTools`.
  *
  * @internal
  */
-export const guardedTools = (globals[Symbol.for("haltgate.guardedTools")] ??= {}) as {
-  exist?: boolean;
-};
+export const guardedTools = shared<{ exist?: boolean }>("guardedTools", () => ({}));
 
 /** The options of a guarded function with the arguments `A`. */
 export interface GuardOptions<A extends unknown[] = never[]> extends Omit<

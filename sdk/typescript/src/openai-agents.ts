@@ -12,6 +12,7 @@ import { type AdapterOptions, Authorizer } from "./adapter.js";
 import { interceptRuns, meteredModel, setActiveAgent } from "./openai-agents/runs.js";
 import { type Sdk, cloneWith, sdkOf } from "./openai-agents/sdk.js";
 import { ToolGuard } from "./openai-agents/tools.js";
+import { shared } from "./shared.js";
 
 type AnyAgent = Agent<any, any>;
 
@@ -46,9 +47,12 @@ export function guard<T extends AnyAgent>(agent: T, options: GuardOptions = {}):
 }
 
 // The option `session` of each guarded agent and handoff.
-const sessions = new WeakMap<AnyAgent | Handoff<any, any>, GuardOptions["session"]>();
+const sessions = shared(
+  "openAiAgents.sessions",
+  () => new WeakMap<AnyAgent | Handoff<any, any>, GuardOptions["session"]>(),
+);
 // Marks a tool that runs a guarded agent. Unlike a `WeakSet`, it also marks the copies of the tool.
-const RUNS_GUARDED_AGENT = Symbol("haltgate.runsGuardedAgent");
+const RUNS_GUARDED_AGENT = Symbol.for("haltgate.runsGuardedAgent");
 
 /** Creates guarded copies of agents and handoffs. */
 class AgentGuard {

@@ -25,6 +25,7 @@ import { Denied, RunStopped, warn } from "./errors.js";
 import { isRecord } from "./json.js";
 import { object } from "./models/json.js";
 import type { Usage } from "./models/usage.js";
+import { shared } from "./shared.js";
 
 type Model = ReturnType<typeof wrapLanguageModel>;
 type ModelParams = Parameters<Model["doGenerate"]>[0];
@@ -50,7 +51,7 @@ export interface GuardToolsOptions extends AdapterOptions, GuardModelOptions {
 
 const OTHER_OPTIONS = ["subagent", "mcpServer", "namespace"];
 // The options of each guarded `execute` function.
-const guarded = new WeakMap<Execute, GuardToolsOptions>();
+const guarded = shared("vercelAi.guardedTools", () => new WeakMap<Execute, GuardToolsOptions>());
 
 /**
  * Returns copies of `tools` that request a verdict before each execution.

@@ -9,6 +9,7 @@
 import type { McpServerConfig } from "@anthropic-ai/claude-agent-sdk";
 
 import type { Arguments, Execution, Values } from "../adapter.js";
+import { shared } from "../shared.js";
 
 /** The private members of `McpServer` that the adapter uses. */
 interface Server {
@@ -23,7 +24,7 @@ interface Extra {
 }
 
 // The guarded queries that use each server. An application can use a server for several queries.
-const users = new WeakMap<Server, Set<InProcessTools>>();
+const users = shared("claudeAgent.users", () => new WeakMap<Server, Set<InProcessTools>>());
 
 /** The in-process tools of one query. */
 export class InProcessTools {

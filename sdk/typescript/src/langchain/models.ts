@@ -13,6 +13,7 @@ import { Meter, checkRun } from "../adapter-metering.js";
 import { type Authorizer } from "../adapter.js";
 import { meteredSession } from "../local/metering.js";
 import type { Usage } from "../models/usage.js";
+import { shared } from "../shared.js";
 
 // Chat models have no common interface for their settings.
 type Model = Record<string, any>;
@@ -21,7 +22,7 @@ type Model = Record<string, any>;
 const FETCH_PROVIDERS = ["openai", "anthropic"];
 
 // Whether the middleware is metering the model call that runs in this context.
-const isMetered = new AsyncLocalStorage<true>();
+const isMetered = shared("langchain.isMetered", () => new AsyncLocalStorage<true>());
 
 /** Authorizes a request of an agent, sends it with `handler`, and reports its usage. */
 export async function meterModelCall<Request extends ModelRequest<any, any>, Response>(

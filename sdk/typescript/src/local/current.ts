@@ -1,14 +1,10 @@
-/**
- * The session that `guard`, the adapters and metered model requests use if they are given none.
- *
- * The state is stored on `globalThis`, because a bundler, a test runner or a development server can
- * load this module more than once. A second copy must not start a second budget.
- */
+/** The session that `guard`, the adapters and metered model requests use if they are given none. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
 import { unavailable } from "../errors.js";
 import type { Session } from "../session.js";
+import { shared } from "../shared.js";
 import type { Run } from "./run.js";
 
 interface Current {
@@ -22,12 +18,8 @@ interface Current {
   hasPrices?: boolean;
 }
 
-const globals = globalThis as Record<symbol, unknown>;
-
 /** @internal */
-export const current = (globals[Symbol.for("haltgate.current")] ??= {
-  run: new AsyncLocalStorage(),
-}) as Current;
+export const current = shared<Current>("current", () => ({ run: new AsyncLocalStorage() }));
 
 /**
  * Returns the session of the innermost `run`, or the default session of `init` outside any run.

@@ -20,6 +20,7 @@ import {
   SDK_HEADERS,
 } from "../models/fetch.js";
 import { findApi } from "../models/request.js";
+import { shared } from "../shared.js";
 
 const MARKER = Symbol.for("haltgate.fetch");
 // The Vercel AI SDK identifies itself in the header `user-agent`.
@@ -29,8 +30,7 @@ interface RequestEvent {
   request: { method: string; origin: unknown; path: string; headers: unknown };
 }
 
-let isWatching = false;
-let hasWarned = false;
+const state = shared("watchedRequests", () => ({ isWatching: false, hasWarned: false }));
 
 /** Replaces the global `fetch`, unless a copy of this package has already done so. */
 export function interceptFetch(): void {
@@ -44,8 +44,9 @@ export function interceptFetch(): void {
 
 /** Starts to look for requests to models that bypass the metering. */
 export function watchRequests(): void {
-  if (!isWatching) subscribe("undici:request:create", (event) => onRequest(event as RequestEvent));
-  isWatching = true;
+  if (!state.isWatching)
+    subscribe("undici:request:create", (event) => onRequest(event as RequestEvent));
+  state.isWatching = true;
 }
 
 /** Returns the session to which the global `fetch` charges model requests, if any. */
@@ -59,8 +60,8 @@ function onRequest({ request }: RequestEvent): void {
   if (!findApi(request.method, url)) return;
   if (isBeingMetered() || isProxied(url)) {
     current.hasPrices = true;
-  } else if (!hasWarned && meteredSession() && MODEL_CLIENT.test(String(request.headers))) {
-    hasWarned = true;
+  } else if (!state.hasWarned && meteredSession() && MODEL_CLIENT.test(String(request.headers))) {
+    state.hasWarned = true;
     warn(
       `a request to ${url} was NOT metered, so the budget and the kill switch do not apply to ` +
         "it. Its client has its own fetch function, or was created before haltgate was imported. " +

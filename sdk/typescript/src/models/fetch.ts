@@ -8,6 +8,7 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 
 import { Denied, stoppedError } from "../errors.js";
+import { shared } from "../shared.js";
 import {
   DEFAULT_OUTPUT_TOKENS,
   FALLBACK_OUTPUT_TOKENS,
@@ -47,11 +48,15 @@ const UNSENT_SYSCALLS = ["connect", "getaddrinfo"];
 const UNSENT_CODES = /^(UND_ERR_CONNECT_TIMEOUT|UND_ERR_INVALID_ARG|UNABLE_TO_.*|.*CERT.*)$/;
 
 /** Marks the requests that an adapter or an outer `meteredFetch` has a model call for. */
-const enclosing = new AsyncLocalStorage<{
-  session: MeteringSession | undefined;
-  isActive: boolean;
-}>();
-const denials = new WeakMap<object, Denied>();
+const enclosing = shared(
+  "enclosingModelCall",
+  () =>
+    new AsyncLocalStorage<{
+      session: MeteringSession | undefined;
+      isActive: boolean;
+    }>(),
+);
+const denials = shared("deniedResponses", () => new WeakMap<object, Denied>());
 
 /**
  * Returns a `fetch` function that meters model requests and sends them through `inner`.

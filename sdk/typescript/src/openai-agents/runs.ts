@@ -15,6 +15,7 @@ import { type Authorizer } from "../adapter.js";
 import { RunStopped } from "../errors.js";
 import { object } from "../models/json.js";
 import type { Usage } from "../models/usage.js";
+import { shared } from "../shared.js";
 import { type Sdk, withMethods } from "./sdk.js";
 
 /** The state of the run or the tool that is executing in this context. */
@@ -28,9 +29,9 @@ interface Scope {
 // The names under which `providerData` can contain an output limit.
 const LIMIT_FIELDS = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
 
-const scopes = new AsyncLocalStorage<Scope>();
+const scopes = shared("openAiAgents.scopes", () => new AsyncLocalStorage<Scope>());
 // Maps each runner class, provider and model to its wrapper, and each wrapper to itself.
-const wrappers = new WeakMap<object, object>();
+const wrappers = shared("openAiAgents.wrappers", () => new WeakMap<object, object>());
 
 /** Prepares a build of the SDK for guarded agents. Later calls do nothing. */
 export function interceptRuns({ Runner, StreamedRunResult }: Sdk): void {
