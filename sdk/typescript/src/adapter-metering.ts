@@ -4,9 +4,9 @@
  * An adapter calls `Meter.begin` for each request that its framework is about to send to a model.
  * It sends the request with `Meter.send`, and ends the meter with `done` or `failed`.
  *
- * A request can also pass through `haltgate proxy` or a metered `fetch`, and must still be counted
- * only once. A request to the proxy is only checked with a dry run, and a metered `fetch` passes on
- * the requests that `Meter.send` makes.
+ * Most models send their requests with the global `fetch`, which then meters them in the adapter's
+ * session. An adapter counts only the requests that `fetch` does not see. Unless it knows that its
+ * model uses `fetch`, it therefore gets a hold first, which it releases if `fetch` takes over.
  */
 
 import { setTimeout } from "node:timers/promises";
@@ -14,17 +14,24 @@ import { setTimeout } from "node:timers/promises";
 import type { Authorizer, Origin } from "./adapter.js";
 import { current } from "./local/current.js";
 import { Denied, RunStopped, stopsRun } from "./errors.js";
-import { DEFAULT_OUTPUT_TOKENS, FALLBACK_OUTPUT_TOKENS, LIMIT_ERROR } from "./models/call.js";
+import { interceptFetch } from "./local/metering.js";
+import { DEFAULT_OUTPUT_TOKENS, LIMIT_ERROR } from "./models/call.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";
-import { alreadyMetered, anySignal, isProxied, isUnsent } from "./models/fetch.js";
+import { textTokens } from "./models/estimate.js";
+import { anySignal, globalFetches, isUnsent } from "./models/fetch.js";
 import { type Json, object } from "./models/json.js";
-import { type Usage, estimateInputTokens, estimateTextTokens } from "./models/usage.js";
+import { type AdapterRequest, announced, withOwner } from "./models/owner.js";
+import { UNDELIVERED_OUTPUT } from "./models/response.js";
+import { isProxied } from "./models/run-proxy.js";
+import { type Usage, estimateInputTokens } from "./models/usage.js";
 import type { Session } from "./session.js";
 
 // The name of a model that the framework does not name. It has the fallback price.
 const UNKNOWN_MODEL = "unknown";
 // A response that is shorter than this is unlikely to be useful.
 const MIN_OUTPUT_TOKENS = 256;
+// The output limit to try if a model rejects the default one.
+const FALLBACK_OUTPUT_TOKENS = 4096;
 // An adapter sees a request before it is put into the provider's format, which adds IDs and markup
 // to each message and tool. Providers also add their own instructions on how to use tools.
 const TOKENS_PER_ITEM = 32;
@@ -54,32 +61,41 @@ export interface MeterOptions extends Pick<Origin, "subagent" | "signal"> {
   provider?: string | undefined;
   /** The model's base URL. Without it, the model is assumed to use the proxy of `haltgate run`. */
   url?: string | undefined;
+  /** The `fetch` function that the model is known to use. */
+  fetch?: unknown;
 }
 
+// An application can use an adapter without importing the main module.
+if (!current.root) interceptFetch({ isPermanent: false });
+
 /** One allowed request to a model. Only its first report has an effect. */
-export class Meter {
+export class Meter implements AdapterRequest {
   /** The output limit to write into the request, or `undefined` to leave the request unchanged. */
   limit: number | undefined;
-  /** The signal for the request. It is aborted by a halt and by `MeterOptions.signal`. */
+  /** The output limit that the budget has lowered the request to, if it has. */
+  loweredLimit: number | undefined;
+  /** The signal for the request. It is aborted by a denial, a halt and `MeterOptions.signal`. */
   readonly signal: AbortSignal;
-  private readonly release: () => void;
-  /** Whether the budget made `limit` lower than the request would otherwise have had. */
-  isLimitLowered = false;
+  readonly session: Session;
+  private readonly model: string;
+  private readonly stop = new AbortController();
+  private readonly releaseSignal: () => void;
+  private call: ModelCall | undefined;
+  /** Who counts the request. It is `expected` while `fetch` has yet to see it. */
+  private counter: "adapter" | "expected" | "fetch" | "proxy" = "adapter";
+  private inputTokens = 0;
+  private undeliveredTokens = UNDELIVERED_OUTPUT;
   // An estimate of the output that has arrived, or `undefined` if none has.
   private outputTokens: number | undefined;
 
   private constructor(
-    private readonly session: Session,
+    private readonly authorizer: Authorizer,
     private readonly options: MeterOptions,
-    private readonly inputTokens: number,
-    // A request to the proxy has no call.
-    private readonly call?: ModelCall,
   ) {
-    ({ signal: this.signal, release: this.release } = anySignal([options.signal, call?.signal]));
-    if (call && options.canLimit !== false && call.maxOutputTokens !== options.limit) {
-      this.limit = call.maxOutputTokens;
-      this.isLimitLowered = this.limit < wantedLimit(options);
-    }
+    this.session = authorizer.session;
+    this.model = options.model?.replace(MODEL_PREFIX, "") || UNKNOWN_MODEL;
+    const signals = [options.signal, this.stop.signal];
+    ({ signal: this.signal, release: this.releaseSignal } = anySignal(signals));
   }
 
   /**
@@ -88,29 +104,56 @@ export class Meter {
    * @throws RunStopped if the run must end, and `Denied` if only this request is denied.
    */
   static async begin(authorizer: Authorizer, options: MeterOptions): Promise<Meter> {
-    const { session } = authorizer;
-    const { prompt, url, signal } = options;
-    const model = options.model?.replace(MODEL_PREFIX, "") || UNKNOWN_MODEL;
-    if (process.env["HALTGATE_PROXY_URL"] && (!url || isProxied(url))) {
-      await checkRun(authorizer, model);
-      return new Meter(session, options, 0);
+    const meter = new Meter(authorizer, options);
+    const { url, fetch } = options;
+    const hasProxy = process.env["HALTGATE_PROXY_URL"] && !meter.session.isPrivate;
+    if (hasProxy && (!url || isProxied(url))) meter.counter = "proxy";
+    else if (globalFetches.has(Object(fetch))) meter.counter = "expected";
+    try {
+      await (meter.counter === "adapter" ? meter.hold() : checkRun(authorizer, meter.model));
+    } catch (error) {
+      meter.release();
+      throw error;
     }
-    current.hasPrices = true;
-    const inputTokens = (options.inputTokens ?? 0) + estimateInputTokens(prompt);
-    const items = Array.isArray(prompt) ? prompt.filter(Array.isArray).flat().length : 0;
-    const maxOutputTokens = wantedLimit(options);
+    return meter;
+  }
+
+  /** Whether the adapter has a hold of its own, because `fetch` has not seen the request. */
+  get isCounting(): boolean {
+    return this.call !== undefined;
+  }
+
+  /** Lets `fetch` recognize the request by a part of its prompt, if it is not sent with `send`. */
+  announce(text: string): void {
+    const escaped = JSON.stringify(text).slice(1, -1);
+    announced.set(this, (model, body) => this.isModel(model) && body.includes(escaped));
+  }
+
+  async handOver(model: string): Promise<void> {
+    // Other middleware can send a request of its own while this one is being prepared.
+    if (this.counter === "adapter" && this.model !== UNKNOWN_MODEL && !this.isModel(model)) return;
+    const { call } = this;
+    [this.counter, this.call] = ["fetch", undefined];
+    await call?.notStarted();
+  }
+
+  async modelCall(model: string, options: ModelCallOptions): Promise<ModelCall> {
+    const { authorizer, session } = this;
+    const subagent = options.subagent ?? authorizer.subagentField(this.options);
     const call = await authorize(session, model, {
-      inputTokens: inputTokens + TOKENS_PER_REQUEST + items * TOKENS_PER_ITEM,
-      maxOutputTokens,
-      minOutputTokens: Math.min(maxOutputTokens, (options.thinkingTokens ?? 0) + MIN_OUTPUT_TOKENS),
-      provider: options.provider,
-      subagent: authorizer.subagentField(options),
-      // Frameworks enable Anthropic's prompt cache in many ways, so the hold assumes it.
-      cacheWrite: model.includes("claude") ? "default" : "none",
+      ...options,
+      subagent,
       wait: authorizer.options.wait,
-      signal,
     });
-    return new Meter(session, options, inputTokens, call);
+    const isLowered = call.maxOutputTokens < (options.maxOutputTokens ?? 0);
+    if (isLowered) this.loweredLimit = call.maxOutputTokens;
+    call.signal.addEventListener("abort", () => this.stop.abort(call.signal.reason));
+    if (call.signal.aborted) this.stop.abort(call.signal.reason);
+    return call;
+  }
+
+  onDenied(denial: Denied): void {
+    if (denial instanceof RunStopped) this.stop.abort(denial);
   }
 
   /**
@@ -125,14 +168,14 @@ export class Meter {
       throw this.signal.reason;
     }
     try {
-      return await (this.call ? alreadyMetered(this.session, request) : request());
+      return await withOwner(this, request);
     } catch (error) {
       const fallback = (this.options.thinkingTokens ?? 0) + FALLBACK_OUTPUT_TOKENS;
       const canLower = !this.options.limit && (this.limit ?? 0) > fallback;
       if (!canLower || this.outputTokens !== undefined || !causes(error).some(isLimitError)) {
         throw await this.failed(error);
       }
-      [this.limit, this.isLimitLowered] = [fallback, false];
+      [this.limit, this.loweredLimit] = [fallback, undefined];
       return this.send(request);
     }
   }
@@ -140,7 +183,7 @@ export class Meter {
   /** Records a response or a part of one. Its size is charged if no usage arrives. */
   received(output: unknown): void {
     const text = typeof output === "string" ? output : (JSON.stringify(output) ?? "");
-    this.outputTokens = (this.outputTokens ?? 0) + estimateTextTokens(text);
+    this.outputTokens = (this.outputTokens ?? 0) + textTokens(text);
   }
 
   /**
@@ -150,39 +193,80 @@ export class Meter {
    *   framework would otherwise take the incomplete response for the final answer.
    */
   async done(usage?: Usage): Promise<void> {
+    this.undeliveredTokens = 0;
     if (!usage?.inputTokens && !usage?.outputTokens) return void (await this.failed(undefined));
     this.release();
+    await this.holdIfUnseen();
     await this.call?.done(usage);
-    if (!this.isLimitLowered || usage.outputTokens < (this.limit ?? Infinity)) return;
+    if (usage.outputTokens < (this.loweredLimit ?? Infinity)) return;
     const message =
-      `Haltgate stopped the run, because its budget paid for only ${this.limit} tokens of the ` +
-      `response from ${this.call?.model} (budget_exhausted)`;
+      `Haltgate stopped the run, because its budget paid for only ${this.loweredLimit} tokens of the ` +
+      `response from ${this.model} (budget_exhausted)`;
     throw new RunStopped(message, { reason: "budget_exhausted", modelMessage: message });
   }
 
   /** Reports a request that ended without usage, and returns the error to throw for it. */
   async failed(error: unknown): Promise<unknown> {
-    const { call, inputTokens, outputTokens } = this;
     const chain = causes(error);
     this.release();
+    if (this.outputTokens !== undefined) await this.holdIfUnseen();
+    const { call, inputTokens, outputTokens } = this;
     if (outputTokens !== undefined) {
-      await call?.done({ inputTokens, outputTokens, estimated: true });
+      const generated = outputTokens + this.undeliveredTokens;
+      await call?.done({ inputTokens, outputTokens: generated, estimated: true });
     } else if (chain.some((cause) => status(cause) >= 400 || isUnsent(cause))) {
       await call?.notStarted();
     } else {
       await call?.interrupted(error);
     }
     const refused = chain.find((cause) => status(cause) === 402 && /haltgate/i.test(`${cause}`));
-    if (refused && !call) {
+    if (refused) {
       return new RunStopped(`${refused}`, { reason: "proxy_refused", modelMessage: `${refused}` });
     }
-    return [this.signal.reason, ...chain].find((cause) => cause instanceof RunStopped) ?? error;
+    return [this.signal.reason, ...chain].find((cause) => cause instanceof Denied) ?? error;
   }
 
   /** Reports that the request was not sent. */
   async notStarted(): Promise<void> {
     this.release();
     await this.call?.notStarted();
+  }
+
+  private async hold(): Promise<void> {
+    const { model, options } = this;
+    const { prompt } = options;
+    current.hasPrices = true;
+    this.inputTokens = (options.inputTokens ?? 0) + estimateInputTokens(prompt);
+    const items = Array.isArray(prompt) ? prompt.filter(Array.isArray).flat().length : 0;
+    const maxOutputTokens = wantedLimit(options);
+    this.call = await this.modelCall(model, {
+      inputTokens: this.inputTokens + TOKENS_PER_REQUEST + items * TOKENS_PER_ITEM,
+      maxOutputTokens,
+      minOutputTokens: Math.min(maxOutputTokens, (options.thinkingTokens ?? 0) + MIN_OUTPUT_TOKENS),
+      provider: options.provider,
+      // Frameworks enable Anthropic's prompt cache in many ways, so the hold assumes it.
+      cacheWrite: model.includes("claude") ? "default" : "none",
+      signal: options.signal,
+    });
+    if (options.canLimit === false) this.loweredLimit = undefined;
+    else if (this.call.maxOutputTokens !== options.limit) this.limit = this.call.maxOutputTokens;
+  }
+
+  /** Counts a response afterward if `fetch` was expected to see its request, and did not. */
+  private async holdIfUnseen(): Promise<void> {
+    if (this.counter !== "expected") return;
+    this.counter = "adapter";
+    await this.hold();
+    this.loweredLimit = undefined;
+  }
+
+  private isModel(name: string): boolean {
+    return name !== "" && (name.includes(this.model) || this.model.includes(name));
+  }
+
+  private release(): void {
+    this.releaseSignal();
+    announced.delete(this);
   }
 }
 

@@ -6,6 +6,7 @@ import { checkOptions, notify } from "./errors.js";
 import { guardFunction, type GuardOptions } from "./guard.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";
 import { beginModelCall } from "./models/holds.js";
+import { providerById } from "./models/routes.js";
 import { wrapClient } from "./models/wrap.js";
 import { buildOutcome, type Outcome } from "./outcome.js";
 import { encodeParams } from "./params.js";
@@ -108,6 +109,14 @@ export class Session {
   /** The reason why running tools should stop, or `undefined` if they may continue. */
   get halted(): string | undefined {
     return this.channel.halted;
+  }
+
+  /**
+   * Whether the session is on a private node, which shares no budget with any other program.
+   * @internal
+   */
+  get isPrivate(): boolean {
+    return this.channel.transport.isPrivate;
   }
 
   /** An API key for only this session, if `delegate` created it. Otherwise it is empty. */
@@ -259,11 +268,17 @@ export class Session {
    * `modelCall` for each request. The copy throws the errors of `modelCall`, and refuses requests
    * that it cannot meter with the reason `not_metered`.
    *
-   * @throws {TypeError} The client is not supported.
+   * The option `provider` names the provider, such as `groq`, if the client's host does not show it.
+   *
+   * @throws {TypeError} The client or the provider is not supported.
    */
-  wrap<T extends object>(client: T, options: { subagent?: string | undefined } = {}): T {
-    checkOptions("wrap", options, ["subagent"]);
-    return wrapClient(client, this, options.subagent);
+  wrap<T extends object>(
+    client: T,
+    options: { subagent?: string | undefined; provider?: string | undefined } = {},
+  ): T {
+    checkOptions("wrap", options, ["subagent", "provider"]);
+    const provider = options.provider === undefined ? undefined : providerById(options.provider);
+    return wrapClient(client, this, { subagent: options.subagent, provider });
   }
 
   /** Reports the outcome of a call that `ask` allowed. It is retried for up to a day. */

@@ -13,6 +13,8 @@
  * error.
  */
 
+import type { UnderlyingSource } from "node:stream/web";
+
 import type { LanguageModel, LanguageModelMiddleware, Tool, ToolSet } from "ai";
 import { asSchema, gateway, jsonSchema, wrapLanguageModel } from "ai";
 
@@ -31,6 +33,7 @@ type Model = ReturnType<typeof wrapLanguageModel>;
 type ModelParams = Parameters<Model["doGenerate"]>[0];
 type ModelUsage = Awaited<ReturnType<Model["doGenerate"]>>["usage"];
 type ModelStream = Awaited<ReturnType<Model["doStream"]>>["stream"];
+type StreamPart = ModelStream extends ReadableStream<infer Part> ? Part : never;
 type Execute = NonNullable<Tool["execute"]>;
 type ExecuteOptions = Parameters<Execute>[1];
 type ModelOutput = Awaited<ReturnType<NonNullable<Tool["toModelOutput"]>>>;
@@ -50,6 +53,8 @@ export interface GuardToolsOptions extends AdapterOptions, GuardModelOptions {
 }
 
 const OTHER_OPTIONS = ["subagent", "mcpServer", "namespace"];
+// This is more than any response has.
+const READ_AHEAD_PARTS = 1_000_000;
 // The options of each guarded `execute` function.
 const guarded = shared("vercelAi.guardedTools", () => new WeakMap<Execute, GuardToolsOptions>());
 
@@ -112,12 +117,15 @@ export function haltgateMiddleware(options: GuardModelOptions = {}): LanguageMod
     const thinking = object(params.providerOptions?.["anthropic"]?.["thinking"]);
     const isThinking = thinking["type"] === "enabled" && model.modelId.includes("claude");
     const thinkingTokens = (isThinking && Number(thinking["budgetTokens"])) || 0;
+    const url = baseUrl(model);
     const meter = await Meter.begin(authorizer, {
       model: model.modelId,
       prompt: [params.prompt, params.tools ?? [], params.responseFormat],
       limit: params.maxOutputTokens && params.maxOutputTokens + thinkingTokens,
       thinkingTokens,
-      url: baseUrl(model),
+      url,
+      // The official providers use the global `fetch` unless they are given another.
+      fetch: url && (object(object(model)["config"])["fetch"] ?? globalThis.fetch),
       subagent: options.subagent,
       signal: params.abortSignal,
     });
@@ -272,7 +280,7 @@ function meteredStream(source: ModelStream, meter: Meter): ModelStream {
   // This ends a pending read and the hold even if the application has stopped reading.
   const stop = (reason: unknown) => Promise.allSettled([reader.cancel(), meter.failed(reason)]);
   meter.signal.addEventListener("abort", () => stop(meter.signal.reason));
-  return new ReadableStream({
+  const parts: UnderlyingSource<StreamPart> = {
     async pull(stream) {
       try {
         meter.signal.throwIfAborted();
@@ -288,7 +296,9 @@ function meteredStream(source: ModelStream, meter: Meter): ModelStream {
       }
     },
     cancel: async (reason) => void (await stop(reason)),
-  });
+  };
+  // Reading ahead also settles a stream that the application drops without canceling it.
+  return new ReadableStream(parts, { highWaterMark: meter.isCounting ? READ_AHEAD_PARTS : 1 });
 }
 
 function toUsage({ inputTokens, outputTokens }: ModelUsage): Usage {

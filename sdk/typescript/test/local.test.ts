@@ -386,7 +386,10 @@ test("model clients are metered, and one that cannot be causes a warning", async
   const post = (path: string, body: object) =>
     fetch(baseURL + path, { method: "POST", body: JSON.stringify(body) });
   await assert.rejects(post("/chat/completions/", { model: "gpt-4o" }), haltgate.RunStopped);
-  await assert.rejects(post("/openai/deployments/d/chat/completions", {}), haltgate.RunStopped);
+  await assert.rejects(
+    post("/openai/deployments/d/chat/completions", { n: 1 }),
+    haltgate.RunStopped,
+  );
   assert.equal(received, 1);
   const custom = new OpenAI({ baseURL, apiKey: "key", fetch: undiciFetch as never });
   await haltgate.run((session) => ask(session.wrap(custom)));

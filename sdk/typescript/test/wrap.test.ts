@@ -12,7 +12,7 @@ import { promisify } from "node:util";
 import OpenAI, { AzureOpenAI } from "openai";
 
 import { Denied, Haltgate, RunStopped, Unavailable } from "../src/index.js";
-import { alreadyMetered, meteredFetch } from "../src/models/fetch.js";
+import { meteredFetch } from "../src/models/fetch.js";
 import { toNanos } from "../src/units.js";
 import { collect, Fixture, MESSAGES, SONNET, until, used } from "./model-fixture.js";
 
@@ -23,9 +23,10 @@ const RESPONSE = { model: "gpt-5", input: "x" };
 const CLAUDE = { model: SONNET, messages: MESSAGES, max_tokens: 4000 };
 const GEMINI = { model: "gemini-2.5-pro", contents: "x" };
 const USAGE = { input_tokens: 10_000, output_tokens: 1000, cache_read_tokens: 4000 };
-// For OpenAI and Google, a million tokens cost 1.25 USD as input, 0.125 as cache reads and 10 as
-// output. For Anthropic, they cost 3, 0.30 and 15 USD.
-const costOf = (name: string) => toNanos(name.includes("messages") ? "0.0342" : "0.018");
+// For OpenAI, a million tokens cost 1.25 USD as input, 0.125 as cache reads and 10 as output. For
+// Anthropic, they cost 3, 0.30 and 15 USD, and for Google 0.75, 0.075 and 3.75 USD.
+const costOf = (name: string) =>
+  toNanos(name.includes("messages") ? "0.0342" : name.includes("gemini") ? "0.00855" : "0.018");
 
 const STREAMS: Record<string, (clients: Clients) => PromiseLike<AsyncIterable<unknown>>> = {
   "chat stream": (c) => c.openai.chat.completions.create({ ...CHAT, stream: true }),
@@ -106,7 +107,10 @@ describe("a wrapped client", () => {
       await REQUESTS.chat!(clients);
       await REQUESTS.gemini!(clients);
     }
-    assert.deepEqual([await used(first), await used(second)], [0n, toNanos("0.036")]);
+    assert.deepEqual(
+      [await used(first), await used(second)],
+      [0n, costOf("chat") + costOf("gemini")],
+    );
   });
 
   test("meters embeddings and Azure OpenAI", async () => {
@@ -125,16 +129,16 @@ describe("a wrapped client", () => {
     await anthropic.messages.create({ ...CLAUDE, thinking });
     const { body } = (await fixture.requests()).at(-1)!;
     assert(body.max_tokens > 2900 && body.max_tokens < 3000, `${body.max_tokens}`);
-    assert.equal(body.thinking.budget_tokens, body.max_tokens - 1024);
+    assert.equal(body.thinking.budget_tokens, Math.ceil(body.max_tokens / 2));
   });
 
   test("adds an output limit, and a lower one if the model rejects it", async () => {
     await REQUESTS.chat!(fixture.wrapped(fixture.session(), { above: 5000 }));
-    const limits = (await fixture.requests()).slice(-2).map((r) => r.body.max_completion_tokens);
-    assert.deepEqual(limits, [16_384, 4096]);
+    const limits = (await fixture.requests()).slice(-3).map((r) => r.body.max_completion_tokens);
+    assert.deepEqual(limits, [16_384, 8192, 4096]);
     assert.deepEqual(
       fixture.reports.map((report) => report.execution),
-      ["not_started", undefined],
+      ["not_started", "not_started", undefined],
     );
   });
 
@@ -214,12 +218,11 @@ describe("a wrapped client", () => {
     const { openai, anthropic, google } = fixture.wrapped(fixture.session());
     const before = (await fixture.requests()).length;
     for (const send of [
-      () => openai.images.generate({ prompt: "x" }),
+      () => openai.fineTuning.jobs.create({ model: "gpt-4o", training_file: "x" }),
       () => openai.responses.create({ ...RESPONSE, background: true }),
       () => openai.responses.create({ ...RESPONSE, tools: [{ type: "image_generation" }] }),
       () => openai.chat.completions.create({ ...CHAT, max_tokens: -1 }),
       () => anthropic.messages.batches.create({ requests: [] }),
-      () => google.models.embedContent(GEMINI),
       () => google.caches.create(GEMINI),
       () => google.interactions.create({ model: GEMINI.model, input: "x" }),
       () => google.live.connect({ ...GEMINI, callbacks: { onmessage() {} } }),
@@ -276,20 +279,27 @@ describe("a wrapped client", () => {
     }
   });
 
-  test("does not count a request that an adapter meters for the same session", async () => {
+  test("prices a request by the provider that the application names", async () => {
+    const session = fixture.session();
+    const { openai } = fixture.clients({ stated_prices: ["1", "1"], ...USAGE });
+    await session.wrap(openai, { provider: "openrouter" }).chat.completions.create(CHAT);
+    assert.equal(await used(session), toNanos("0.011"));
+    assert.throws(() => session.wrap(openai, { provider: "acme" }), /unknown provider "acme"/);
+  });
+
+  test("does not count a request that is sent inside a model call", async () => {
     const [session, other] = [fixture.session(), fixture.session()];
     const send = () => REQUESTS.chat!(fixture.wrapped(session, USAGE));
-    await alreadyMetered(session, send);
+    await using call = await other.modelCall("gpt-5", { inputTokens: 1 });
+    await call.send(send);
     assert.equal(await used(session), 0n);
-    await alreadyMetered(other, send);
-    assert.equal(await used(session), costOf("chat"));
     // A tool that starts in the context of a finished request is metered.
     const release = new AbortController();
     const released = new Promise((resolve) => release.signal.addEventListener("abort", resolve));
-    const { later } = await alreadyMetered(session, () => ({ later: released.then(send) }));
+    const { later } = await call.send(() => ({ later: released.then(send) }));
     release.abort();
     await later;
-    assert.equal(await used(session), 2n * costOf("chat"));
+    assert.equal(await used(session), costOf("chat"));
   });
 
   test("runs the examples of the guide", async () => {
@@ -334,9 +344,9 @@ describe("a wrapped client", () => {
     assert.equal(fixture.reports.length, 3);
     const { openai, anthropic, google } = fixture.clients();
     const refusal = { reason: "not_metered" };
-    await assert.rejects(openai.images.generate({ prompt: "x" }), refusal);
+    await assert.rejects(openai.responses.create({ background: true }), refusal);
     await assert.rejects(anthropic.messages.batches.create({ requests: [] }), refusal);
-    await assert.rejects(google.models.embedContent(GEMINI), refusal);
+    await assert.rejects(google.caches.create(GEMINI), refusal);
     session = fixture.session({ limits: { allowed_models: [] } });
     const modelCall = t.mock.method(session, "modelCall");
     await assert.rejects(post("/v1/chat/completions", CHAT), Denied);

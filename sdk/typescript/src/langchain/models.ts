@@ -19,7 +19,7 @@ import { shared } from "../shared.js";
 type Model = Record<string, any>;
 
 // The providers whose integrations send their requests with the global `fetch`.
-const FETCH_PROVIDERS = ["openai", "anthropic"];
+const FETCH_PROVIDERS = ["openai", "azure", "anthropic"];
 
 // Whether the middleware is metering the model call that runs in this context.
 const isMetered = shared("langchain.isMetered", () => new AsyncLocalStorage<true>());
@@ -48,6 +48,7 @@ export async function meterModelCall<Request extends ModelRequest<any, any>, Res
     thinkingTokens: chatModel["thinking"]?.budget_tokens,
     provider: params.ls_provider,
     url: chatModel["clientConfig"]?.baseURL ?? chatModel["apiUrl"],
+    fetch: FETCH_PROVIDERS.includes(params.ls_provider) && fetchOf(chatModel),
     signal,
   });
   const response = await meter.send(() => {
@@ -60,6 +61,12 @@ export async function meterModelCall<Request extends ModelRequest<any, any>, Res
   const messages: unknown[] = Object(response).messages ?? [response];
   await report(meter, messages.find(AIMessage.isInstance));
   return response;
+}
+
+/** Returns the `fetch` function of a model, whose client is created at its first request. */
+function fetchOf(model: Model): unknown {
+  const client = model["client"] ?? model["completions"]?.client ?? model["batchClient"];
+  return (client ?? model["clientConfig"] ?? model["clientOptions"])?.fetch ?? globalThis.fetch;
 }
 
 /** Returns whether `withLimit` works. A view of an object cannot use its private fields. */
@@ -140,7 +147,7 @@ export class ModelCallback extends BaseCallbackHandler {
 
   private async begin(runId: string, input: unknown[], extra: Model = {}, metadata: Model = {}) {
     if (isMetered.getStore()) return;
-    // A callback cannot tell the global `fetch` of `init` that a request is already metered.
+    // The global `fetch` of `init` meters this request in the same session anyway.
     const usesFetch = FETCH_PROVIDERS.includes(metadata["ls_provider"]);
     if (usesFetch && meteredSession() === this.authorizer.session) return checkRun(this.authorizer);
     const meter = await Meter.begin(this.authorizer, {
@@ -150,6 +157,9 @@ export class ModelCallback extends BaseCallbackHandler {
       canLimit: false,
       provider: metadata["ls_provider"],
     });
+    const last = input.at(-1);
+    const content = Object(last).content ?? last;
+    meter.announce(typeof content === "string" ? content : (content?.[0]?.text ?? ""));
     this.meters.set(runId, meter);
   }
 

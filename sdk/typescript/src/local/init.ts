@@ -13,6 +13,7 @@ import { getEnvironmentData, isMainThread, setEnvironmentData } from "node:worke
 
 import { current, currentRun } from "./current.js";
 import { checkOptions, warn } from "../errors.js";
+import { checkProviders, type NamedProviders } from "../models/routes.js";
 import type { Session } from "../session.js";
 import { type Approvals, askParent, chooseApprover } from "./approvals.js";
 import { DEFAULT_RULES } from "./default-rules.js";
@@ -58,6 +59,12 @@ export interface InitOptions extends RunOptions {
   defaultRules?: boolean | undefined;
   /** Whether requests to models through the global `fetch` are metered. The default is true. */
   meterModels?: boolean | undefined;
+  /**
+   * The provider at each base URL whose host does not show it, as in
+   * `{ "https://llm.example.com/v1": "groq" }`. With `null` as the provider, the requests to that URL
+   * are neither metered nor refused.
+   */
+  providers?: Readonly<Record<string, string | null>> | undefined;
 }
 
 /** What a worker thread needs to share the session in which it was started. */
@@ -70,17 +77,25 @@ interface Inheritance {
   guardSources: GuardSources | undefined;
   hasApprover: boolean;
   metersModels: boolean;
+  providers: NamedProviders;
 }
 
 const RUN_OPTIONS = [...LIMIT_OPTIONS, "key"];
-const INIT_OPTIONS = [...RUN_OPTIONS, "approvals", "dataDir", "defaultRules", "meterModels"];
+const INIT_OPTIONS = [
+  ...RUN_OPTIONS,
+  "approvals",
+  "dataDir",
+  "defaultRules",
+  "meterModels",
+  "providers",
+];
 const INHERITANCE_KEY = "haltgate.inheritance";
 
 const inherited = isMainThread
   ? undefined
   : (getEnvironmentData(INHERITANCE_KEY) as { value?: Inheritance } | undefined)?.value;
 
-interceptFetch();
+if (!current.root) interceptFetch({ isPermanent: false });
 if (inherited && !current.root) activate(joinParent(inherited, Promise.resolve([])));
 
 /**
@@ -111,6 +126,7 @@ export async function init(options: InitOptions = {}): Promise<void> {
   const dataDir =
     options.dataDir === undefined ? undefined : absolutePath("dataDir", options.dataDir);
   const key = checkKey(options.key);
+  const providers = checkProviders(options.providers ?? {});
   const sets = collectLimits(options);
   const limits = copyLimits(options.limits ?? {});
   const guardFile =
@@ -128,6 +144,7 @@ export async function init(options: InitOptions = {}): Promise<void> {
   const isLocal = usesLocalMode();
   const runtime = new Runtime(isLocal, isLocal ? chooseApprover(approvals) : undefined);
   runtime.metersModels = meterModels;
+  runtime.providers = providers;
   const stopped = shutdown();
   let guards: Limits[] = [];
   const startLocal = async () => {
@@ -205,6 +222,7 @@ export async function run(...args: unknown[]): Promise<unknown> {
 export async function shutdown(): Promise<void> {
   const { root, stopped } = current;
   current.root = undefined;
+  if (root?.runtime.metersModels) interceptFetch({ isPermanent: false });
   const stop = async (run: Run) => {
     await Promise.allSettled([run.ready, run.end()]);
     await run.runtime.stop();
@@ -216,16 +234,17 @@ export async function shutdown(): Promise<void> {
 /** Makes `root` the default run of this thread and of the worker threads that it starts. */
 function activate(root: Run): Run {
   current.root = root;
-  // Something may have replaced `fetch` since this module was loaded.
-  if (root.runtime.metersModels) interceptFetch();
-  watchRequests();
+  if (root.runtime.metersModels) {
+    interceptFetch({ isPermanent: true });
+    watchRequests();
+  }
   // Node copies this object in the constructor of each `Worker`, which runs the getter in the run
   // that starts the worker. Unlike the environment, the data does not reach child processes.
   setEnvironmentData(INHERITANCE_KEY, {
     get value(): Inheritance | undefined {
       const run = current.run.getStore() ?? current.root;
       if (!run) return undefined;
-      const { isLocal, node, guardSources, approver, metersModels } = run.runtime;
+      const { isLocal, node, guardSources, approver, metersModels, providers } = run.runtime;
       const { key, limits } = run;
       return {
         key,
@@ -235,6 +254,7 @@ function activate(root: Run): Run {
         guardSources,
         hasApprover: Boolean(approver),
         metersModels,
+        providers,
       };
     },
   });
@@ -245,6 +265,7 @@ function activate(root: Run): Run {
 function joinParent(parent: Inheritance, ownLimits: Promise<Limits[]>): Run {
   const runtime = new Runtime(parent.isLocal, parent.hasApprover ? askParent : undefined);
   runtime.metersModels = parent.metersModels;
+  runtime.providers = parent.providers;
   runtime.guardSources = parent.guardSources;
   if (parent.node) runtime.connect(parent.node);
   const limits = ownLimits.then((own) => {

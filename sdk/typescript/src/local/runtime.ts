@@ -2,6 +2,7 @@
 
 import { Haltgate } from "../client.js";
 import { warn } from "../errors.js";
+import type { NamedProviders } from "../models/routes.js";
 import type { Transport } from "../transport.js";
 import { type Approver, serveWorkers } from "./approvals.js";
 import { deleteGuards, type GuardSources, storeGuards } from "./stored-guards.js";
@@ -20,6 +21,7 @@ export class Runtime {
   /** The options that are stored as guards on the private node. */
   guardSources: GuardSources | undefined;
   metersModels = false;
+  providers: NamedProviders = {};
   /** Whether the node is known to have no prices of its own, so that a budget may be unused. */
   lacksPrices = false;
   readonly #warnings = new Set<string>();
@@ -35,6 +37,7 @@ export class Runtime {
     this.client = isLocal
       ? new Haltgate({ endpoints: "unix:///starting", apiKey: "-", timeoutMs: LOCAL_TIMEOUT_MS })
       : Haltgate.fromEnv();
+    this.transport.isPrivate = isLocal;
   }
 
   /** Starts a private node, stores its guards, and returns their settings. */
@@ -61,7 +64,6 @@ export class Runtime {
     const { connections } = this.transport;
     connections.endpoints[0] = { ...connections.endpoints[0]!, url, socketPath };
     connections.headers.authorization = `Bearer ${apiKey}`;
-    this.transport.isPrivate = true;
     this.node = node;
   }
 

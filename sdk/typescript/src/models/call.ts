@@ -9,12 +9,11 @@
 import type { Wait } from "../units.js";
 import type { Verdict } from "../verdict.js";
 import { type Json, tokenCount } from "./json.js";
+import { withOwner } from "./owner.js";
 import type { Usage } from "./usage.js";
 
 /** @internal The output limit that is reserved if the caller has none. */
 export const DEFAULT_OUTPUT_TOKENS = 16_384;
-/** @internal The output limit to try if a model rejects the default one. */
-export const FALLBACK_OUTPUT_TOKENS = 4096;
 /** @internal Matches the messages with which providers reject an output limit. */
 export const LIMIT_ERROR = /max(imum )?_?(completion_|output_?)?tokens|context.length/i;
 // These are the limits of the HTTP API.
@@ -48,6 +47,13 @@ export interface ModelCallOptions {
    * with a `long` one of an hour or more. The default is `none`.
    */
   cacheWrite?: "none" | "default" | "long" | undefined;
+  /**
+   * How often the model may read its whole context window, if the provider adds input such as search
+   * results. The default is 0, which means that `inputTokens` is an upper bound.
+   */
+  contextReads?: number | undefined;
+  /** A cost to reserve that the price table does not have, in billionths of a dollar. */
+  feeNanos?: number | undefined;
   /** Options of the request that select a price, such as `service_tier`. */
   priceContext?: Readonly<Record<string, string>> | undefined;
   /** The tools that the provider may run, such as `web_search`. The guard must allow each one. */
@@ -113,6 +119,11 @@ export class ModelCall {
     dropped.register(this, [hold, this.#outcome(this.#heldUsage())], this);
   }
 
+  /** Calls `request`, whose requests this call stands for. They are neither metered nor refused. */
+  send<T>(request: () => T | PromiseLike<T>): Promise<T> {
+    return withOwner(undefined, request);
+  }
+
   /** Reports the tokens that the request used. Unusable counts are corrected. */
   done(usage: Usage): Promise<void> {
     // A JavaScript caller can pass the missing usage of a response, which must not be free.
@@ -144,9 +155,9 @@ export class ModelCall {
   }
 
   #heldUsage(): Usage {
-    const { inputTokens, candidates } = this.#options;
+    const { inputTokens, candidates, feeNanos } = this.#options;
     const outputTokens = this.maxOutputTokens * (tokenCount(candidates) || 1);
-    return { inputTokens, outputTokens, estimated: true };
+    return { inputTokens, outputTokens, feeNanos, estimated: true };
   }
 
   #settle(outcome: Json): Promise<void> {
@@ -173,6 +184,9 @@ export class ModelCall {
         MAX_DETAILS,
       ),
       price_context: bounded(Object.entries(context), MAX_PRICE_CONTEXT),
+      stated_cost_nanos:
+        usage.statedCostNanos! >= 0 ? tokenCount(usage.statedCostNanos) : undefined,
+      fee_nanos: tokenCount(usage.feeNanos) || undefined,
       usage_estimated: Boolean(usage.estimated) || undefined,
     };
   }

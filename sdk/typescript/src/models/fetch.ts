@@ -1,62 +1,53 @@
 /**
  * A `fetch` function that meters each request to a model as a model call.
  *
- * Every method of the providers' SDKs, and every retry, ends in `fetch`, so metering there covers
- * them all.
+ * Every method of the providers' SDKs and of the frameworks, and every retry, ends in `fetch`, so
+ * metering there covers them all.
  */
 
-import { AsyncLocalStorage } from "node:async_hooks";
-
 import { Denied, stoppedError } from "../errors.js";
+import { current } from "../local/current.js";
 import { shared } from "../shared.js";
-import {
-  DEFAULT_OUTPUT_TOKENS,
-  FALLBACK_OUTPUT_TOKENS,
-  LIMIT_ERROR,
-  type ModelCall,
-  type ModelCallOptions,
-} from "./call.js";
+import type { ModelCall } from "./call.js";
+import { type Fetch, HttpRequest } from "./http-request.js";
 import { asList, object, parseObject, text } from "./json.js";
-import { AZURE_DEPLOYMENT, findApi, isFree, ModelRequest, notMetered } from "./request.js";
+import { type AdapterRequest, announced, currentOwner, type MeteringSession } from "./owner.js";
+import { withOwner } from "./owner.js";
+import type { ProviderData } from "./provider-data.js";
+import { ModelRequest, notMetered } from "./request.js";
 import { ResponseMeter } from "./response.js";
+import { type Endpoint, namedProvider, providerOfHost, route } from "./routes.js";
+import { isChargedByRun, isIntercepted, isProxied, proxiedProvider } from "./run-proxy.js";
 import { meteredStream } from "./stream.js";
-
-export type Fetch = typeof globalThis.fetch;
-
-/** The members of `Session` that metering uses. */
-export interface MeteringSession {
-  readonly halted: string | undefined;
-  modelCall(model: string, options: ModelCallOptions): Promise<ModelCall>;
-}
 
 export interface MeteredFetchOptions {
   /** The name of the subagent that makes the requests. */
   subagent?: string | undefined;
+  /** The provider of all requests, if their host does not show it. */
+  provider?: ProviderData | undefined;
   /**
    * Whether the function also sends the program's other requests, as the global `fetch` does. It
-   * then handles only requests to the five model APIs and those of the providers' SDKs, and passes
-   * on all others unchanged.
+   * passes those on unchanged.
    */
   isShared?: boolean | undefined;
 }
 
 // The providers' SDKs identify themselves with these headers.
 export const SDK_HEADERS = ["x-stainless-lang", "x-goog-api-client"];
-const SDK_USER_AGENT = /(OpenAI|Anthropic)\w*\/JS |google-genai-sdk\//;
+const SDK_USER_AGENT = /(OpenAI|Anthropic)\w*\/JS |google-genai-sdk\/|api\/bedrock-runtime/;
+// On an unknown host, only a model API has the first paths, and many other APIs have the second.
+const DISTINCTIVE_PATH = /\/openai\/deployments\/|:\w+Contents?$|\/converse(-stream)?$/;
+const COMMON_PATH = /(?<!\/v1|\/chat)\/completions$|(?<!\/v1)\/messages$/;
 // After these errors, the provider has not received the request.
 const UNSENT_SYSCALLS = ["connect", "getaddrinfo"];
 const UNSENT_CODES = /^(UND_ERR_CONNECT_TIMEOUT|UND_ERR_INVALID_ARG|UNABLE_TO_.*|.*CERT.*)$/;
+// This is how often a request is repeated with a lower output limit.
+const MAX_LOWERED_LIMITS = 3;
 
-/** Marks the requests that an adapter or an outer `meteredFetch` has a model call for. */
-const enclosing = shared(
-  "enclosingModelCall",
-  () =>
-    new AsyncLocalStorage<{
-      session: MeteringSession | undefined;
-      isActive: boolean;
-    }>(),
-);
 const denials = shared("deniedResponses", () => new WeakMap<object, Denied>());
+
+/** The replacements of the global `fetch`, which meter the requests of adapters too. */
+export const globalFetches = shared("globalFetches", () => new WeakSet<object>());
 
 /**
  * Returns a `fetch` function that meters model requests and sends them through `inner`.
@@ -68,45 +59,11 @@ export function meteredFetch(
   getSession: () => MeteringSession | undefined,
   options: MeteredFetchOptions = {},
 ): Fetch {
-  return async (input, init) => {
-    const session = getSession();
-    const outer = enclosing.getStore();
-    // A client that was wrapped for another session than the adapter's keeps that session's limits.
-    const isCovered =
-      outer?.isActive && (options.isShared || !outer.session || outer.session === session);
-    if (!session || isCovered) return inner(input, init);
-    const request = new HttpRequest(inner, input, init);
-    if (options.isShared && !(await request.isForModel())) return inner(input, init);
-    try {
-      return await meter(session, request, options.subagent);
-    } catch (error) {
-      const isFromSdk = SDK_HEADERS.some((name) => request.headers.has(name));
-      if (error instanceof Denied && isFromSdk) return deniedResponse(error);
-      throw error;
-    }
+  return (...args) => {
+    const [session, owner] = [getSession(), currentOwner()];
+    if (owner ? !owner.adapter : !session && announced.size === 0) return inner(...args);
+    return new MeteredRequest(inner, args, session, owner?.adapter, options).send();
   };
-}
-
-/**
- * Calls `send`, whose requests `meteredFetch` then does not count against `session` again. Without
- * a session, it does not count them against any.
- */
-export async function alreadyMetered<T>(
-  session: MeteringSession | undefined,
-  send: () => T | PromiseLike<T>,
-): Promise<T> {
-  const marker = { session, isActive: true };
-  try {
-    return await enclosing.run(marker, send);
-  } finally {
-    // The callbacks of a stream inherit this context, and can run tools that call a model.
-    marker.isActive = false;
-  }
-}
-
-/** Returns whether a request that is sent now already has a model call. */
-export function isBeingMetered(): boolean {
-  return enclosing.getStore()?.isActive ?? false;
 }
 
 /** Throws the denial that a response of `meteredFetch` carries, if there is one. */
@@ -115,19 +72,148 @@ export function throwIfDenied(response: object): void {
   if (denial) throw denial;
 }
 
-/** Returns whether a URL belongs to the proxy of `haltgate run`, which meters its own requests. */
-export function isProxied(url: string): boolean {
-  const proxy = process.env.HALTGATE_PROXY_URL?.replace(/\/+$/, "");
-  return Boolean(proxy) && `${url}/`.startsWith(`${proxy}/`);
-}
+/** One call of a metered `fetch`. */
+class MeteredRequest {
+  #http!: HttpRequest;
 
-/**
- * Returns whether `haltgate run` has intercepted a request, which only the response shows, and has
- * charged it in the same cluster, and therefore to the same agent and organization.
- */
-function isChargedByRun(response: Response): boolean {
-  const { HALTGATE_PROXY_URL, HALTGATE_URL } = process.env;
-  return Boolean(HALTGATE_PROXY_URL && HALTGATE_URL) && response.headers.has("x-haltgate-hold");
+  constructor(
+    private readonly inner: Fetch,
+    private readonly args: Parameters<Fetch>,
+    private readonly session: MeteringSession | undefined,
+    private adapter: AdapterRequest | undefined,
+    private readonly options: MeteredFetchOptions,
+  ) {
+    if (!this.#accepts(adapter)) this.adapter = undefined;
+  }
+
+  async send(): Promise<Response> {
+    const http = (this.#http = new HttpRequest(...this.args));
+    try {
+      const found = await this.#classify();
+      // Another metered `fetch` further down may know more about this request.
+      if (found === "free") return await this.inner.call(undefined, http.input, http.init);
+      return await this.#meter(found);
+    } catch (error) {
+      if (!(error instanceof Denied)) throw error;
+      this.adapter?.onDenied(error);
+      // LangChain repeats every request whose error lacks this mark.
+      const retryable = { value: false, configurable: true };
+      Object.defineProperty(error, Symbol.for("langchain.errors.retryable"), retryable);
+      if (SDK_HEADERS.some((name) => http.headers.has(name))) return deniedResponse(error);
+      throw error;
+    }
+  }
+
+  /** A client that was wrapped for another session than the adapter's keeps that session's limits. */
+  #accepts(adapter: AdapterRequest | undefined): boolean {
+    return this.options.isShared || adapter?.session === this.session;
+  }
+
+  /** Returns the route of the request. Every request that is not for a model counts as free. */
+  async #classify() {
+    const { method, url, headers, hasStream } = this.#http;
+    const named =
+      this.options.provider ??
+      proxiedProvider(url.href) ??
+      namedProvider(current.root?.runtime.providers ?? {}, url);
+    // Google's SDK sends the contents of a file to a URL that the provider chooses.
+    if (named === null || headers.has("x-goog-upload-command")) return "free";
+    const found = route(method, url, named);
+    if (found === "free" || !this.options.isShared || named) return found;
+    const agent = `${headers.get("user-agent")} ${headers.get("x-amz-user-agent")}`;
+    const provider = providerOfHost(url.hostname);
+    if (SDK_USER_AGENT.test(agent) || (provider && !provider.has_shared_hosts)) return found;
+    if (found === "unsupported" || COMMON_PATH.test(url.pathname)) return "free";
+    if (DISTINCTIVE_PATH.test(url.pathname)) return found;
+    const body = hasStream ? undefined : await this.#http.read().catch(() => undefined);
+    const fields = body?.form?.fields ?? parseObject(body?.text ?? "");
+    return text(fields.model) || fields.anthropic_version ? found : "free";
+  }
+
+  async #meter(found: Endpoint | "unsupported"): Promise<Response> {
+    const http = this.#http;
+    const { method, url } = http;
+    const body = found === "unsupported" ? undefined : await http.read();
+    const model = found === "unsupported" ? "" : (found.model ?? parseObject(body!.text).model);
+    for (const [adapter, isOwn] of this.adapter ? [] : announced) {
+      if (!this.#accepts(adapter) || !isOwn(text(model), body?.text ?? "")) continue;
+      announced.delete((this.adapter = adapter));
+      break;
+    }
+    const session = this.adapter?.session ?? this.session;
+    if (!session) return this.inner.call(undefined, http.input, http.init);
+    current.hasPrices = true;
+    await this.adapter?.handOver(text(model));
+
+    const isGlobal = this.options.isShared || globalFetches.has(this.inner);
+    const reachesProxy = isProxied(url.href) || (isGlobal && isIntercepted(url, http.init));
+    // A private node has other budgets than the proxy's, so there both must count the request.
+    if (reachesProxy && (!session.isPrivate || found === "unsupported")) {
+      if (session.halted) throw stoppedError(session.halted);
+      return this.#forward(http.init);
+    }
+    if (found === "unsupported") throw notMetered(`the request ${method} ${url.pathname}`);
+    const request = new ModelRequest(found, url.searchParams, body!, http.isSigned);
+    const { subagent } = this.options;
+    for (let limit: number | undefined, lowered = 0; ; lowered++) {
+      const options = { ...request.modelCallOptions(limit), subagent, signal: http.signal };
+      const call = await (this.adapter ?? session).modelCall(request.model, options);
+      const response = await this.#exchange(call, request);
+      if (![400, 422].includes(response.status) || lowered === MAX_LOWERED_LIMITS) return response;
+      limit = request.limitAfterError(call.maxOutputTokens, await response.clone().text());
+      if (!limit) return response;
+    }
+  }
+
+  /** Sends a request that `call` has authorized, and reports the call when the response ends. */
+  async #exchange(call: ModelCall, request: ModelRequest): Promise<Response> {
+    const [http, start] = [this.#http, performance.now()];
+    const meter = new ResponseMeter(request, call.maxOutputTokens);
+    const usage = (call.currentUsage = () => meter.usage(performance.now() - start));
+    // A provider finishes and bills a request that is not streamed even if its connection closes, so
+    // a halt lets such a request return its exact usage.
+    const { signal, release } = anySignal([
+      http.signal,
+      request.isStreamed ? call.signal : undefined,
+    ]);
+    let isSent = false;
+    try {
+      call.signal.throwIfAborted();
+      signal.throwIfAborted();
+      const body = request.limitedBody(call.maxOutputTokens, call.verdict.coveredInputTokens);
+      isSent = true;
+      const response = await this.#forward(http.changed(signal, body));
+      if (!response.ok || isChargedByRun(response)) {
+        await call.notStarted();
+        return response;
+      }
+      const type = response.headers.get("content-type") ?? "";
+      const isEvents = /event-?stream/.test(type) || (request.isStreamed && !type.includes("json"));
+      if (isEvents && response.body) {
+        meter.isStream = true;
+        const format = request.endpoint.family === "bedrock" ? "aws" : "sse";
+        const events = meteredStream(response.body, format, call, meter, signal, release);
+        return withBody(response, events);
+      }
+      // Audio has no usage, and the application may play it while it arrives.
+      const content = request.api === "speech" ? undefined : await response.arrayBuffer();
+      meter.readBody(new TextDecoder().decode(content));
+      await call.done(usage());
+      return content ? withBody(response, content.byteLength > 0 ? content : null) : response;
+    } catch (error) {
+      meter.isCanceled = signal.aborted;
+      meter.isStream = request.isStreamed;
+      await (!isSent || isUnsent(error) ? call.notStarted() : call.interrupted(error));
+      release();
+      throw signal.reason instanceof Denied ? signal.reason : error;
+    } finally {
+      if (!meter.isStream && request.api !== "speech") release();
+    }
+  }
+
+  #forward(init: RequestInit | undefined): Promise<Response> {
+    return withOwner(undefined, () => this.inner.call(undefined, this.#http.input, init));
+  }
 }
 
 /**
@@ -140,128 +226,6 @@ function deniedResponse(denial: Denied): Response {
   const response = new Response(body, { headers: { "content-type": "application/json" } });
   denials.set(response, denial);
   return response;
-}
-
-async function meter(
-  session: MeteringSession,
-  http: HttpRequest,
-  subagent?: string,
-): Promise<Response> {
-  const { method, url } = http;
-  // Google's SDK sends the contents of a file to a URL that the provider chooses.
-  if (isFree(method, url.pathname) || http.headers.has("x-goog-upload-command")) return http.send();
-  if (isProxied(url.href)) {
-    // The proxy meters this request, but it does not know this session.
-    if (session.halted) throw stoppedError(session.halted);
-    return http.send();
-  }
-  const api = findApi(method, url.pathname);
-  if (!api) throw notMetered(`the request ${method} ${url.pathname}`);
-  const request = new ModelRequest(api, url, await http.text());
-  const attempt = async (defaultLimit: number) => {
-    const options = { ...request.modelCallOptions(defaultLimit), subagent, signal: http.signal };
-    return exchange(await session.modelCall(request.model, options), request, http);
-  };
-  const response = await attempt(DEFAULT_OUTPUT_TOKENS);
-  const hasRejectedDefaultLimit =
-    response.status === 400 &&
-    request.maxOutputTokens === undefined &&
-    LIMIT_ERROR.test(await response.clone().text());
-  return hasRejectedDefaultLimit ? attempt(FALLBACK_OUTPUT_TOKENS) : response;
-}
-
-/** Sends a request that `call` has authorized, and reports the call when the response ends. */
-async function exchange(call: ModelCall, request: ModelRequest, http: HttpRequest) {
-  const meter = new ResponseMeter(request, call.maxOutputTokens);
-  call.currentUsage = () => meter.usage();
-  // A provider finishes and bills a request that is not streamed even if its connection closes, so
-  // a halt lets such a request return its exact usage.
-  const { signal, release } = anySignal([
-    http.signal,
-    request.isStreamed ? call.signal : undefined,
-  ]);
-  let [isSent, isStreaming] = [false, false];
-  try {
-    call.signal.throwIfAborted();
-    signal.throwIfAborted();
-    const body = request.content(call.maxOutputTokens);
-    isSent = true;
-    const response = await http.send({ body, signal });
-    if (!response.ok || isChargedByRun(response)) {
-      await call.notStarted();
-      return response;
-    }
-    const isJson = response.headers.get("content-type")?.includes("/json");
-    if (request.isStreamed && !isJson && response.body) {
-      const stream = meteredStream(response.body, call, meter, signal, release);
-      isStreaming = true;
-      return withBody(response, stream);
-    }
-    const content = await response.arrayBuffer();
-    meter.readBody(new TextDecoder().decode(content));
-    await call.done(meter.usage());
-    return withBody(response, content.byteLength > 0 ? content : null);
-  } catch (error) {
-    await (!isSent || isUnsent(error) ? call.notStarted() : call.interrupted(error));
-    throw signal.reason instanceof Denied ? signal.reason : error;
-  } finally {
-    if (!isStreaming) release();
-  }
-}
-
-/** The arguments of one call of `fetch`. */
-class HttpRequest {
-  readonly url: URL;
-  readonly method: string;
-  readonly headers: Headers;
-  readonly signal: AbortSignal | undefined;
-  readonly #fetch: Fetch;
-  readonly #input: Parameters<Fetch>[0];
-  readonly #init: RequestInit | undefined;
-  readonly #request: Request | undefined;
-
-  constructor(fetch: Fetch, input: Parameters<Fetch>[0], init: RequestInit | undefined) {
-    this.#fetch = fetch;
-    this.#input = input;
-    this.#init = init;
-    const request = typeof input === "object" && "url" in input ? input : undefined;
-    this.#request = request;
-    // Some implementations of `fetch` accept a relative URL.
-    this.url = new URL(request?.url ?? String(input), "http://localhost");
-    this.method = (init?.method ?? request?.method ?? "GET").toUpperCase();
-    this.headers = new Headers(init?.headers ?? request?.headers);
-    this.signal = init?.signal ?? request?.signal;
-  }
-
-  /** Returns whether this is a request to a model, and not to another API with a similar path. */
-  async isForModel(): Promise<boolean> {
-    if (SDK_USER_AGENT.test(this.headers.get("user-agent") ?? "")) return true;
-    const api = findApi(this.method, this.url.pathname);
-    if (!api) return false;
-    if (api === "gemini" || AZURE_DEPLOYMENT.test(this.url.pathname)) return true;
-    // A stream can be read only once, so it could not be passed on unchanged.
-    if (Symbol.asyncIterator in object(this.#init?.body)) return false;
-    return Boolean(text(parseObject(await this.text()).model));
-  }
-
-  async text(): Promise<string> {
-    const body = this.#init?.body;
-    if (typeof body === "string") return body;
-    return (body == null && this.#request ? this.#request.clone() : new Response(body)).text();
-  }
-
-  /** Sends the request, either unchanged or with another body and signal. */
-  send(changes?: { body: string; signal: AbortSignal }): Promise<Response> {
-    let init = this.#init;
-    if (changes) {
-      const headers = new Headers(this.headers);
-      // A field mask could remove the usage from Gemini's response.
-      for (const name of ["content-length", "x-goog-fieldmask"]) headers.delete(name);
-      init = { ...init, ...changes, headers };
-    }
-    const fetch = this.#fetch;
-    return alreadyMetered(undefined, () => fetch(this.#input, init));
-  }
 }
 
 /** Returns a copy of a response with another body, which has already been decompressed. */

@@ -16,6 +16,18 @@ export function objects(value: unknown): Json[] {
   return Array.isArray(value) ? value.filter(isObject) : [];
 }
 
+export function items(value: unknown): unknown[] {
+  return Array.isArray(value) ? value : [];
+}
+
+export function members(value: unknown): [string, unknown][] {
+  return Object.entries(object(value));
+}
+
+export function sum<T>(values: readonly T[], count: (value: T) => number): number {
+  return values.reduce((total, value) => total + count(value), 0);
+}
+
 export function asList(value: unknown): unknown[] {
   return Array.isArray(value) ? value : value == null ? [] : [value];
 }

@@ -1,339 +1,628 @@
 /**
  * The requests of the model APIs, as far as they affect the cost.
  *
- * This module performs no I/O. `ModelRequest` reads what a request can cost and lowers its output
- * limit. The Python SDK (`_models/apis.py`) and the proxy refuse the same options.
+ * This module performs no I/O. It is a port of the request side of `crates/model-api`, which
+ * explains the numbers. It leaves out the checks that protect the proxy from a hostile caller.
  */
 
 import { Denied } from "../errors.js";
-import type { ModelCallOptions } from "./call.js";
-import { asList, type Json, object, objects, parseObject, text, tokenCount, walk } from "./json.js";
-import { estimateInputTokens } from "./usage.js";
+import { DEFAULT_OUTPUT_TOKENS, LIMIT_ERROR, type ModelCallOptions } from "./call.js";
+import * as estimate from "./estimate.js";
+import { asList, isEmpty, items, type Json, members, object, objects } from "./json.js";
+import { parseObject, sum, text, tokenCount, walk } from "./json.js";
+import type { Api, Endpoint } from "./routes.js";
+import type { Usage } from "./usage.js";
 
-export type Api = "chat" | "responses" | "embeddings" | "messages" | "gemini";
+/** The body of a request, which is either JSON text or a form. */
+export interface RequestBody {
+  text: string;
+  form?: { fields: Json; files: { size: number; start: Buffer }[] };
+}
 
-// The patterns match the end of a path, because a base URL can have any prefix.
-const METERED_PATHS: Record<Api, RegExp> = {
-  chat: /\/chat\/completions$/,
-  responses: /\/responses$/,
-  embeddings: /\/embeddings$/,
-  messages: /\/v1\/messages$/,
-  gemini: /\/([^/]+):(generateContent|streamGenerateContent)$/,
-};
-// These requests count tokens, manage files and conversations, cancel work, or obtain credentials.
-const FREE_PATHS = [
-  /(\/count_tokens|\/input_tokens|:countTokens|:computeTokens|\/moderations)$/,
-  /([/:]cancel|\/oauth\/token)$/,
-  /(\/v1\w*\/files|\/uploads(\/[^/]+\/\w+)?|\/conversations(\/[^/]+(\/items)?)?)$/,
-];
-/** Azure selects the model by the deployment in the path, so the body may name none. */
-export const AZURE_DEPLOYMENT = /\/openai\/deployments\/([^/]+)\//;
-const PROVIDERS: Partial<Record<Api, string>> = { messages: "anthropic", gemini: "google" };
-const LIMIT_FIELDS = {
-  chat: ["max_completion_tokens", "max_tokens"],
-  responses: ["max_output_tokens"],
-  embeddings: [],
-  messages: ["max_tokens"],
-  gemini: ["maxOutputTokens", "max_output_tokens"],
-} as const;
+export const PRICE_OPTIONS = ["service_tier", "speed", "inference_geo"];
+const LIMITS = ["max_completion_tokens", "max_tokens"];
 // llama-server's own output limit overrides the standard ones. Other servers ignore it.
 const LLAMA_LIMIT = "n_predict";
 // The fields that multiply the output, including those of llama-server and vLLM.
-const CANDIDATE_FIELDS = ["n", "n_cmpl", "best_of", "candidateCount", "candidate_count"];
-// With these fields, a server could generate more output than the hold covers.
-const REFUSED_FIELDS: Partial<Record<Api, string[]>> = {
-  responses: [...LIMIT_FIELDS.chat, LLAMA_LIMIT, ...CANDIDATE_FIELDS],
-  gemini: ["generation_config"],
-};
-const PRICE_OPTIONS = ["service_tier", "speed", "inference_geo"];
-// The types of tools that the application defines, and of the other tools that it runs itself.
-const DEFINED_TOOLS = ["", "function", "custom", "function_declarations"];
-const CLIENT_TOOLS = [
-  ...["bash", "text_editor", "memory", "local_shell", "apply_patch"],
-  ...["computer", "computer_use", "computer_toolset", "browser_toolset"],
+const CANDIDATES = ["n", "n_cmpl", "best_of"];
+// The fields, other than `tools`, in which a request gives schemas for the model's output.
+const SCHEMA_FIELDS = [
+  "functions",
+  "outputConfig",
+  "output_format",
+  "response_format",
+  "toolConfig",
 ];
-/** The unit in which each hosted tool with a fee is billed. */
-export const BILLED_TOOLS = new Map([
+const ANTHROPIC_CLIENT_TOOLS =
+  /^(bash|text_editor|computer(_toolset)?|browser_toolset|memory|wait)$/;
+const OPENAI_CLIENT_TOOLS = /^((local_)?shell|apply_patch|computer(_use)?)$/;
+const REASONING_MODELS = /(^|\/)(o[1-9]|gpt-[5-9]|gemini-[2-9]|grok-[4-9])[^/]*$/;
+const BILLED_TOOLS = new Map([
   ["web_search", "web_searches"],
   ["file_search", "storage_searches"],
 ]);
-// The fields with which a request refers to input that is stored at the provider.
-const STORED_INPUT = ["previous_response_id", "conversation", "prompt", "cachedContent", "thread"];
-const REASONING_MODELS = /(^|\/)(o\d|gpt-[5-9]|gemini-[2-9]|grok-[4-9])/;
 
 // A lower output limit than these is not worth paying for.
 const USEFUL_OUTPUT = 256;
 const USEFUL_OUTPUT_WITH_REASONING = 1024;
-// Anthropic requires a thinking budget of at least this, and below the output limit.
+// The longest output of current models is held for a request whose output cannot be limited.
+const MAX_MODEL_OUTPUT = 128_000;
+// A number below this in an error is something else than the maximum output of a model.
+const MIN_MODEL_OUTPUT = 512;
 const MIN_THINKING_BUDGET = 1024;
 const MIN_GEMINI_THINKING_BUDGET = 512;
-// These allowances cover costs that the body of a request does not show.
-const STORED_INPUT_TOKENS = 64_000;
-const TOOL_TOKENS = 1_500;
+const ANSWER_RESERVE = 8192;
+const DEFAULT_COMPLETION_LIMIT = 16;
 const DEFAULT_SEARCHES = 5;
+const MAX_TOOL_ROUNDS = 10;
+const EMBEDDING_MARKERS = 2;
+const IMAGE_TOKENS_HELD = 8_000;
+const IMAGE_TOKENS_UNREPORTED = 1_600;
+const SPEECH_TOKENS_PER_CHARACTER = 2;
+const AUDIO_BYTES_PER_SECOND = 2_000;
+const MAX_AUDIO_BYTES_PER_SECOND = 192_000;
+const AUDIO_TOKENS_PER_SECOND = 17;
+const TRANSCRIPT_TOKENS_PER_SECOND = 6;
 
 /** Returns the error for a request that can cost money but cannot be metered. */
 export function notMetered(what: string): Denied {
   return new Denied(
-    `Haltgate cannot meter ${what}, so it was not sent; use a client that is not metered, ` +
-      "inside session.call or with session.modelCall to count its cost (not_metered)",
+    `Haltgate cannot meter ${what}, so it was not sent; to count it yourself, get a call from ` +
+      "session.modelCall and make the request inside call.send (not_metered)",
     { reason: "not_metered" },
   );
-}
-
-/** Returns whether a request is known to have no cost of its own. */
-export function isFree(method: string, path: string): boolean {
-  return ["GET", "HEAD", "DELETE"].includes(method) || FREE_PATHS.some((free) => free.test(path));
-}
-
-/** Returns the metered API that a request belongs to, if there is one. */
-export function findApi(method: string, path: string): Api | undefined {
-  const apis = Object.keys(METERED_PATHS) as Api[];
-  const trimmed = path.replace(/\/$/, "");
-  return method === "POST" ? apis.find((api) => METERED_PATHS[api].test(trimmed)) : undefined;
 }
 
 /** A request to one of the metered APIs. */
 export class ModelRequest {
   readonly api: Api;
+  /** The model, without the rest of an ARN. */
   readonly model: string;
-  readonly isStreamed: boolean;
+  /** Whether `model` is more specific than the name in the response, as it is at Bedrock. */
+  readonly isModelFinal: boolean;
+  readonly isEmbedding: boolean;
+  isStreamed: boolean;
   /** Whether the stream gets an event with the usage that the application did not ask for. */
-  readonly addsUsageChunk: boolean;
+  addsUsageChunk = false;
+  inputTokens = 0;
+  /** The most input tokens that any tokenizer can count, if the request shows all of its input. */
+  maxInputTokens: number | undefined;
   /** The application's own output limit, if it set one. */
-  readonly maxOutputTokens: number | undefined;
-  readonly candidates: number;
-  readonly mayReason: boolean;
-  readonly cacheWrite: "none" | "default" | "long";
-  /** The highest number of uses of each tool that the provider runs. */
-  readonly hostedTools = new Map<string, number>();
-  inputTokens: number;
-  readonly #content: string;
-  readonly #body: Json;
+  maxOutputTokens: number | undefined;
+  candidates = 1;
+  /** How often the model may read its whole context window. It is zero if the hold is a bound. */
+  contextReads = 0;
+  feeNanos = 0;
+  mayReason = false;
+  cacheWrite: "none" | "default" | "long" = "none";
+  /** The usage that is charged unless the response reports one, if the output is not text. */
+  unreportedUsage: Usage | undefined;
+  readonly hostedTools = new Set<string>();
+  readonly usageDetails: Record<string, number> = {};
+  readonly priceContext: Record<string, string> = {};
+  readonly #text: string;
+  readonly #requestedName: string;
+  #minOutputTokens = USEFUL_OUTPUT;
+  /** The field that limits the output of Chat Completions, or `none` if the body must not change. */
+  #limitField: string;
+  #mustWriteLimit = false;
 
-  /** @throws Denied if the request has an option whose cost a hold cannot cover. */
-  constructor(api: Api, url: URL, content: string) {
-    const body = parseObject(content);
+  /**
+   * @param isSigned Whether a signature covers the body, which therefore cannot be changed.
+   * @throws Denied if the request has an option whose cost a hold cannot cover.
+   */
+  constructor(
+    readonly endpoint: Endpoint,
+    query: URLSearchParams,
+    content: RequestBody,
+    isSigned = false,
+  ) {
+    const { api, provider, family } = endpoint;
+    const body = content.form?.fields ?? parseObject(content.text);
+    const name = endpoint.model ?? (text(body.model) || (api === "images" ? "dall-e-2" : ""));
     this.api = api;
-    this.#content = content;
-    this.#body = body;
-    this.model = METERED_PATHS.gemini.exec(url.pathname)?.[1] ?? text(body.model);
-    this.model ||= AZURE_DEPLOYMENT.exec(url.pathname)?.[1] ?? "";
-    this.#checkOptions(url.searchParams);
-    this.isStreamed = Boolean(body.stream) || url.pathname.endsWith(":streamGenerateContent");
-    this.addsUsageChunk =
-      api === "chat" && this.isStreamed && !object(body.stream_options).include_usage;
-    this.maxOutputTokens = this.#ownLimit();
-    const options = api === "gemini" ? object(body.generationConfig) : body;
-    this.candidates = Math.max(1, ...CANDIDATE_FIELDS.map((name) => tokenCount(options[name])));
-    this.mayReason = this.#mayReason();
-    this.cacheWrite = this.#cacheWrite();
-    this.inputTokens = estimateInputTokens(body);
-    if (STORED_INPUT.some((name) => body[name])) this.inputTokens += STORED_INPUT_TOKENS;
-    this.#readTools();
+    this.#text = content.text;
+    this.#requestedName = name;
+    this.model = name.startsWith("arn:") ? name.split("/").at(-1)! : name;
+    this.isModelFinal =
+      family === "bedrock" && this.model.includes(".") && !name.includes("prompt-router");
+    this.isEmbedding = api === "embeddings" || api === "embed_content";
+    this.isStreamed = endpoint.isStreamed ?? body.stream === true;
+    const version = query.get("api-version");
+    const isOld = version !== null && version < (provider.max_tokens_before_api_version ?? "");
+    this.#limitField = (!isOld && provider.output_limit) || "max_tokens";
+    if (isSigned || api === "compaction" || this.isEmbedding) this.#limitField = "none";
+    if (isEmpty(body) && !content.form) throw notMetered("a request whose body is not JSON");
+    if (!this.model) throw notMetered("a request that names no model");
+    items(body.models).forEach((model) => this.#checkModel(model));
+    if (family === "gemini") this.#checkGoogleQuery(query);
+
+    const files = content.form?.files ?? [];
+    const readers: Record<Api, () => void> = {
+      chat_completions: () => this.#readChat(body),
+      completions: () => this.#readCompletions(body),
+      responses: () => this.#readResponses(body),
+      compaction: () => this.#readResponses(body),
+      embeddings: () => this.#readEmbeddings(embeddingTokens(body.input)),
+      images: () => this.#readImages(body, files.length),
+      speech: () => this.#readSpeech(body),
+      transcription: () => this.#readTranscription(body, files),
+      messages: () => this.#readMessages(body),
+      generate_content: () => this.#readGenerateContent(body),
+      embed_content: () => this.#readEmbeddings(googleEmbeddingTokens(this.model, body)),
+      converse: () => this.#readConverse(body),
+    };
+    readers[api]();
+    // This API has no output limit, so one in the request proves nothing.
+    if (api === "compaction") this.maxOutputTokens = undefined;
+    if (!this.unreportedUsage) this.#estimateInput(body);
+    this.addsUsageChunk &&= this.#canLimit;
+    if (this.maxOutputTokens === undefined && !this.#canLimit) this.#mayReadContext(1);
   }
 
-  /** Returns the options for `Session.modelCall`. */
-  modelCallOptions(defaultLimit: number): ModelCallOptions {
-    const all = attempts(this.#body);
-    let useful = this.mayReason ? USEFUL_OUTPUT_WITH_REASONING : USEFUL_OUTPUT;
-    if (all.some((each) => object(each.thinking).budget_tokens)) useful = 2 * MIN_THINKING_BUDGET;
-    const details: Record<string, number> = {};
-    for (const [name, uses] of this.hostedTools) {
-      const unit = BILLED_TOOLS.get(name);
-      if (unit) details[unit] = uses;
-    }
-    // The cluster applies the price of a modality to all output, regardless of the count.
-    for (const modality of this.#outputModalities()) details[`output_${modality}_tokens`] = 1;
+  /** Returns the options for `Session.modelCall`. `limit` applies if the request has none. */
+  modelCallOptions(limit = DEFAULT_OUTPUT_TOKENS): ModelCallOptions {
+    const own = this.maxOutputTokens;
     return {
       inputTokens: this.inputTokens,
-      maxOutputTokens: this.maxOutputTokens ?? defaultLimit,
-      minOutputTokens: useful,
-      provider: PROVIDERS[this.api] ?? "openai",
+      maxOutputTokens: own ?? (this.#canLimit ? limit : MAX_MODEL_OUTPUT),
+      minOutputTokens: this.#canLimit ? this.#usefulOutput : (own ?? limit),
+      provider: this.endpoint.provider.price_provider ?? this.endpoint.provider.id,
       candidates: this.candidates,
       cacheWrite: this.cacheWrite,
-      priceContext: Object.assign({}, ...all.reverse().map(priceContext)),
-      hostedTools: [...this.hostedTools.keys()],
-      usageDetails: details,
+      contextReads: this.contextReads,
+      feeNanos: this.feeNanos,
+      priceContext: this.priceContext,
+      hostedTools: [...this.hostedTools],
+      usageDetails: this.usageDetails,
     };
   }
 
-  /** Returns the body to send, with an output limit and the option that reports the usage. */
-  content(limit: number): string {
-    if (limit === this.maxOutputTokens && !this.addsUsageChunk) return this.#content;
-    const body = parseObject(this.#content);
-    if (this.addsUsageChunk) {
-      body.stream_options = { ...object(body.stream_options), include_usage: true };
-    }
-    let owner = body;
-    if (this.api === "gemini") {
-      owner = body.generationConfig = object(body.generationConfig);
-      for (const name of ["thinkingBudget", "thinking_budget"]) {
-        lowerThinkingBudget(object(owner.thinkingConfig), name, limit, MIN_GEMINI_THINKING_BUDGET);
-      }
-    }
-    const field = LIMIT_FIELDS[this.api][0];
-    if (field && this.maxOutputTokens === undefined) owner[field] = limit;
-    for (const [options, name] of this.#limitFields(body)) {
-      options[name] = Math.min(tokenCount(options[name]), limit);
-      lowerThinkingBudget(object(options.thinking), "budget_tokens", limit, MIN_THINKING_BUDGET);
-    }
+  /**
+   * Returns the body with limits on output and on hosted tools, and with the option that reports the
+   * usage. It returns `undefined` if the body needs no change.
+   *
+   * @param coveredInput The input tokens that the hold pays for, or 0 if it covers the worst case.
+   */
+  limitedBody(limit: number, coveredInput: number): string | undefined {
+    const keepsLimit = limit === this.maxOutputTokens && !this.#mustWriteLimit;
+    const limitsTools = coveredInput > 0 && this.hostedTools.size > 0;
+    if (!this.#canLimit || (keepsLimit && !this.addsUsageChunk && !limitsTools)) return undefined;
+    const body = parseObject(this.#text);
+    if (!keepsLimit) this.#setLimit(body, limit);
+    if (limitsTools) this.#limitTools(body, coveredInput);
+    if (this.addsUsageChunk) member(body, "stream_options").include_usage = true;
     return JSON.stringify(body);
   }
 
-  #checkOptions(query: URLSearchParams): void {
-    const body = this.#body;
-    // A query parameter of Gemini, such as `fields`, could remove the usage from the response.
-    for (const [name, value] of this.api === "gemini" ? query : []) {
-      const isFormat = ["alt", "$alt"].includes(name) && ["sse", "json"].includes(value);
-      if (name !== "key" && !isFormat)
-        throw notMetered(`a request with the query parameter ${name}`);
+  /** Returns a lower limit to try if the provider's `error` rejects a limit that was added. */
+  limitAfterError(sent: number, error: string): number | undefined {
+    const isAdded = this.maxOutputTokens === undefined && this.#canLimit;
+    if (!isAdded || !LIMIT_ERROR.test(error)) return undefined;
+    const numbers = error.split(/[^A-Za-z0-9-]/).map(Number);
+    const stated = Math.max(...numbers.filter((n) => n >= MIN_MODEL_OUTPUT && n < sent));
+    // An error about the context gives the length of the prompt, but no maximum for the output.
+    const limit = stated > 0 && !/context.length/i.test(error) ? stated : Math.floor(sent / 2);
+    return limit >= this.#usefulOutput ? limit : undefined;
+  }
+
+  get #canLimit(): boolean {
+    return this.#limitField !== "none";
+  }
+
+  get #usefulOutput(): number {
+    return Math.max(this.#minOutputTokens, this.mayReason ? USEFUL_OUTPUT_WITH_REASONING : 0);
+  }
+
+  #readChat(body: Json): void {
+    this.#readChatOptions(body);
+    // OpenAI's search models search once for every request, even without the options.
+    if (body.web_search_options != null || this.model.includes("-search-")) {
+      this.#addHostedTool("web_search", 1);
     }
-    if (!this.model) throw notMetered("a request that names no model");
+    for (const tool of objects(body.tools)) {
+      const kind = toolKind(tool);
+      if (kind === "mcp") this.#addHostedTool(`mcp__${text(tool.server_label)}`);
+      else if (!["", "function", "custom"].includes(kind)) this.#addHostedTool(kind);
+    }
+  }
+
+  #readCompletions(body: Json): void {
+    const hasDefaultLimit = /turbo-instruct|davinci-002|babbage-002/.test(this.model);
+    if (this.#canLimit) this.#limitField = "max_tokens";
+    this.#readChatOptions(body);
+    if (hasDefaultLimit) this.maxOutputTokens ??= DEFAULT_COMPLETION_LIMIT;
+    // Each prompt gets its own responses. A list of numbers is one prompt that has been tokenized.
+    this.candidates *= items(body.prompt).filter((each) => typeof each !== "number").length || 1;
+  }
+
+  #readChatOptions(body: Json): void {
+    this.#readOpenAiOptions(body, body.reasoning_effort);
+    for (const name of LIMITS) this.#readLimit(body, name);
+    const llamaLimit = positive(body, LLAMA_LIMIT) ?? 0;
+    this.maxOutputTokens &&= Math.max(this.maxOutputTokens, llamaLimit);
+    this.candidates = Math.max(...CANDIDATES.map((name) => positive(body, name) ?? 1));
+    const reportsUsage =
+      object(body.stream_options).include_usage || this.endpoint.provider.always_streams_usage;
+    this.addsUsageChunk = this.isStreamed && !reportsUsage;
+    this.#mustWriteLimit = this.#limitField === "max_tokens" && body.max_tokens == null;
+  }
+
+  #readOpenAiOptions(body: Json, effort: unknown): void {
     if (body.background) throw notMetered("a background response");
-    for (const name of REFUSED_FIELDS[this.api] ?? []) {
-      if (body[name] != null) throw notMetered(`a request with the field ${name}`);
+    items(body.modalities).forEach((modality) => this.#addModality(modality));
+    // OpenAI writes to its cache without being asked, and charges for that on newer models.
+    const isLong = (object(body.prompt_cache_options).ttl ?? "30m") !== "30m";
+    this.cacheWrite = isLong || cacheWrite(body) === "long" ? "long" : "default";
+    this.mayReason = effort ? effort !== "none" : REASONING_MODELS.test(this.model);
+    this.#readPriceOption("service_tier", body.service_tier);
+  }
+
+  #readResponses(body: Json): void {
+    // With these fields, a server could generate more output than the hold covers.
+    const foreign = [...LIMITS, LLAMA_LIMIT, ...CANDIDATES].find((name) => body[name] != null);
+    if (foreign) throw notMetered(`a request with the field ${foreign}`);
+    this.#readOpenAiOptions(body, object(body.reasoning).effort);
+    this.#readLimit(body, "max_output_tokens");
+    const input = objects(body.input);
+    const isReference = ({ type, id, role }: Json) =>
+      type === "item_reference" || (id != null && (type ?? role) == null);
+    const stored = body.previous_response_id ?? body.conversation ?? body.prompt;
+    if (stored != null || input.some(isReference)) this.inputTokens += estimate.STORED_INPUT;
+    // A compaction reads the input again, and the pro mode reads it once for each of its attempts.
+    const isPro = (object(body.reasoning).mode ?? "standard") !== "standard";
+    if (body.context_management != null || isPro) this.#mayReadContext(2);
+
+    const uses = positive(body, "max_tool_calls");
+    const read = (tool: Json) => {
+      const kind = toolKind(tool);
+      const isRemote = kind === "shell" && (object(tool.environment).type ?? "local") !== "local";
+      if (kind === "function" || kind === "custom" || tool.execution === "client") return;
+      if (kind === "namespace") objects(tool.tools).forEach(read);
+      else if (kind === "mcp") this.#addHostedTool(`mcp__${text(tool.server_label)}`);
+      else if (isRemote || !OPENAI_CLIENT_TOOLS.test(kind)) this.#addHostedTool(kind, uses);
+      else this.inputTokens += estimate.BUILT_IN_TOOL;
+    };
+    const lists = input.filter(({ type }) =>
+      /^(additional_tools|tool_search_output)$/.test(`${type}`),
+    );
+    for (const { tools } of [body, ...lists]) objects(tools).forEach(read);
+  }
+
+  #readMessages(body: Json): void {
+    if (this.endpoint.family === "bedrock" && !(this.model.includes("claude") && body.messages)) {
+      throw notMetered("Bedrock's invoke, except for Claude's Messages format");
     }
-    const advisors = objects(body.tools).filter((tool) => toolName(tool) === "advisor");
-    const models = [...objects(body.fallbacks), ...advisors].map((each) => each.model);
-    for (const model of [...models, ...asList(body.models)]) {
-      if (model != null && model !== this.model) {
-        throw notMetered(`a request that also uses the model ${JSON.stringify(model)}`);
+    this.cacheWrite = cacheWrite(body);
+    // A limit of zero is valid here. It fills the cache without generating anything.
+    if (body.max_tokens === 0) this.maxOutputTokens = 0;
+    for (const attempt of [body, ...objects(body.fallbacks)]) {
+      this.#checkModel(attempt.model);
+      if (body.max_tokens != null && attempt.max_tokens !== 0)
+        this.#readLimit(attempt, "max_tokens");
+      this.#readThinking(attempt);
+      for (const name of PRICE_OPTIONS) {
+        const isOpen = (this.priceContext[name] ?? "standard") === "standard";
+        if (isOpen) this.#readPriceOption(name, attempt[name]);
       }
+    }
+    if (object(body.thread).previous_message_id) this.inputTokens += estimate.STORED_INPUT;
+    // A compaction and a fallback each read the input again.
+    const edits = objects(object(body.context_management).edits);
+    if (body.fallbacks != null || edits.some((edit) => text(edit.type).startsWith("compact"))) {
+      this.#mayReadContext(2);
+    }
+    this.#readAnthropicTools(body);
+  }
+
+  #readThinking({ thinking }: Json): void {
+    this.mayReason ||= thinking != null && object(thinking).type !== "disabled";
+    if (object(thinking).budget_tokens) this.#minOutputTokens = 2 * MIN_THINKING_BUDGET;
+  }
+
+  #readAnthropicTools(body: Json): void {
+    for (const tool of objects(body.tools)) {
+      const kind = toolKind(tool);
+      if (kind === "advisor") this.#checkModel(tool.model);
+      if (kind === "" || kind === "custom") continue;
+      if (kind === "mcp_toolset") this.#addHostedTool(`mcp__${text(tool.mcp_server_name)}`);
+      else if (ANTHROPIC_CLIENT_TOOLS.test(kind)) this.inputTokens += estimate.BUILT_IN_TOOL;
+      else this.#addHostedTool(kind, positive(tool, "max_uses"));
+    }
+    for (const { name } of objects(body.mcp_servers)) this.#addHostedTool(`mcp__${text(name)}`);
+  }
+
+  #readConverse(body: Json): void {
+    const fields = object(body.additionalModelRequestFields);
+    this.#readLimit(object(body.inferenceConfig), "maxTokens");
+    const [name] =
+      [fields, ...Object.values(fields)]
+        .flatMap(members)
+        .find(([key]) => /^(max.*(token|len).*|n|num_?(generations|results))$/i.test(key)) ?? [];
+    if (name) throw notMetered(`a request with ${name} instead of inferenceConfig.maxTokens`);
+    this.cacheWrite = cacheWrite(body);
+    this.#readPriceOption("service_tier", object(body.serviceTier).type);
+    this.mayReason = Object.keys(fields).some((key) => /^(thinking$|reasoning)/.test(key));
+    this.#readThinking(fields);
+    this.#readAnthropicTools(fields);
+    for (const { systemTool } of objects(object(body.toolConfig).tools)) {
+      if (systemTool) this.#addHostedTool(text(object(systemTool).name));
     }
   }
 
-  #ownLimit(): number | undefined {
-    if (this.api === "embeddings") return 0;
-    const fields = this.#limitFields(this.#body);
-    // Some servers take zero or less to mean no limit. Anthropic uses zero to fill its cache.
-    const minimum = this.api === "messages" ? 0 : 1;
-    for (const [options, name] of fields) {
-      const limit = options[name];
-      if (typeof limit !== "number" || limit < minimum) {
-        throw notMetered(`a request whose ${name} is ${JSON.stringify(limit)}`);
-      }
+  #readGenerateContent(body: Json): void {
+    const field = (owner: unknown, name: string) => object(owner)[spelling(object(owner), name)];
+    const config = object(field(body, "generationConfig"));
+    this.#readLimit(config, spelling(config, "maxOutputTokens"));
+    this.candidates = positive(config, spelling(config, "candidateCount")) ?? 1;
+    for (const modality of asList(field(config, "responseModalities"))) {
+      // An enumeration can also be given by its number.
+      this.#addModality(modality === 2 ? "image" : modality === 3 ? "audio" : modality);
     }
-    if (fields.every(([, name]) => name === LLAMA_LIMIT)) return undefined;
-    return Math.max(...fields.map(([options, name]) => tokenCount(options[name])));
-  }
-
-  /** Returns the kinds of output, other than text, that the response can contain. */
-  #outputModalities(): string[] {
-    const config = object(this.#body.generationConfig);
-    const names = [
-      ...asList(this.#body.modalities),
-      ...asList(config.responseModalities ?? config.response_modalities),
-    ].map((name) => String(name).toLowerCase());
     // These models generate images without being asked to.
-    if (this.api === "gemini" && this.model.includes("-image")) names.push("image");
-    // Gemini also accepts the number of a modality.
-    return Object.entries({ image: "2", audio: "3" })
-      .filter(([name, number]) => names.includes(name) || names.includes(number))
-      .map(([name]) => name);
+    if (this.model.includes("-image")) this.#addModality("image");
+    this.mayReason = field(field(config, "thinkingConfig"), "thinkingBudget") !== 0;
+    this.#readPriceOption("service_tier", field(body, "serviceTier"));
+    if (field(body, "cachedContent") != null) this.inputTokens += estimate.STORED_INPUT;
+    for (const [key, value] of asList(body.tools).flatMap(members)) {
+      const kind = snakeCase(key);
+      if (value == null || kind === "function_declarations") continue;
+      if (kind === "computer_use") this.inputTokens += estimate.BUILT_IN_TOOL;
+      else if (kind.startsWith("google_search")) this.#addHostedTool("web_search");
+      else if (kind !== "mcp_servers") this.#addHostedTool(kind);
+      else for (const each of asList(value)) this.#addHostedTool(`mcp__${text(object(each).name)}`);
+    }
   }
 
-  /** Returns each object that has an output limit, with the name of the field. */
-  #limitFields(body: Json): [Json, string][] {
-    const names = [...LIMIT_FIELDS[this.api], ...(this.api === "chat" ? [LLAMA_LIMIT] : [])];
-    const owners = this.api === "gemini" ? [object(body.generationConfig)] : attempts(body);
-    return owners.flatMap((owner) =>
-      names.filter((name) => owner[name] != null).map((name): [Json, string] => [owner, name]),
+  /** A parameter such as `fields` could remove the usage from the response. */
+  #checkGoogleQuery(query: URLSearchParams): void {
+    const name = [...query.keys()].find((each) => !/^(key|\$?(alt|prettyPrint))$/.test(each));
+    if (name) throw notMetered(`a request with the query parameter ${name}`);
+    const format = query.get("alt") ?? query.get("$alt") ?? "json";
+    if (!format.startsWith("json") && !(this.isStreamed && format === "sse")) {
+      throw notMetered(`this method with alt=${format}`);
+    }
+  }
+
+  #readEmbeddings(tokens: number): void {
+    [this.inputTokens, this.maxOutputTokens] = [tokens, 0];
+  }
+
+  #readImages(body: Json, files: number): void {
+    this.candidates = positive(body, "n") ?? 1;
+    const images = files + items(body.images).length;
+    this.#addModality("image");
+    this.#setUnreportedUsage({
+      inputTokens: estimate.valueTokens(body.prompt) + images * estimate.IMAGE,
+      outputTokens: IMAGE_TOKENS_UNREPORTED * this.candidates,
+      estimated: true,
+    });
+    this.maxOutputTokens = IMAGE_TOKENS_HELD;
+  }
+
+  #readSpeech({ input, instructions }: Json): void {
+    const characters = [...text(input)].length;
+    this.#setUnreportedUsage(
+      isPricedByToken(this.model)
+        ? {
+            inputTokens: estimate.textTokens(text(input)) + estimate.valueTokens(instructions),
+            outputTokens: characters * SPEECH_TOKENS_PER_CHARACTER,
+            estimated: true,
+          }
+        : { inputTokens: 0, outputTokens: 0, details: { input_characters: characters } },
     );
   }
 
-  #mayReason(): boolean {
-    const body = this.#body;
-    if (this.api === "messages") return (object(body.thinking).type ?? "disabled") !== "disabled";
-    const thinking = object(object(body.generationConfig).thinkingConfig);
-    if ((thinking.thinkingBudget ?? thinking.thinking_budget) === 0) return false;
-    const effort = body.reasoning_effort || object(body.reasoning).effort;
-    return effort ? effort !== "none" : REASONING_MODELS.test(this.model);
+  #readTranscription(body: Json, files: NonNullable<RequestBody["form"]>["files"]): void {
+    if (files.length === 0 || (body.url ?? body.file_url ?? body.file_id) != null) {
+      throw notMetered("a recording that is not uploaded in the field file");
+    }
+    const seconds = sum(files, ({ size, start }) => {
+      const isWav = /^RIFF.{4}WAVEfmt .{16}/s.test(start.toString("latin1"));
+      const rate = isWav ? start.readUInt32LE(28) : 0;
+      const isPlausible = rate >= AUDIO_BYTES_PER_SECOND && rate <= MAX_AUDIO_BYTES_PER_SECOND;
+      return Math.ceil(size / (isPlausible ? rate : AUDIO_BYTES_PER_SECOND)) || 1;
+    });
+    const tokens = seconds * AUDIO_TOKENS_PER_SECOND;
+    const usage: Usage = isPricedByToken(this.model)
+      ? {
+          inputTokens: tokens + estimate.valueTokens(body.prompt),
+          outputTokens: seconds * TRANSCRIPT_TOKENS_PER_SECOND,
+          details: { input_audio_tokens: tokens },
+        }
+      : { inputTokens: 0, outputTokens: 0, details: { input_audio_seconds: seconds } };
+    this.#setUnreportedUsage({ ...usage, estimated: true });
   }
 
-  #cacheWrite(): "none" | "default" | "long" {
-    const markers = [...walk(this.#body)].map((item) => item.cache_control).filter(Boolean);
-    // OpenAI writes to its cache without being asked, and charges for that on newer models.
-    if (["chat", "responses"].includes(this.api)) markers.push(this.#body.prompt_cache_options);
-    const lifetimes = markers.map((marker) => object(marker).ttl ?? "5m");
-    if (lifetimes.some((ttl) => ttl !== "5m" && ttl !== "30m")) return "long";
-    return markers.length > 0 ? "default" : "none";
+  #setUnreportedUsage(usage: Usage): void {
+    this.unreportedUsage = usage;
+    [this.inputTokens, this.maxOutputTokens] = [usage.inputTokens, usage.outputTokens];
+    Object.assign(this.usageDetails, usage.details);
+    this.#limitField = "none";
+    if (usage.estimated) this.#mayReadContext(1);
   }
 
-  #readTools(): void {
-    const body = this.#body;
-    const tools = objects(body.tools);
-    for (const item of objects(body.input)) {
-      if (item.type === "additional_tools" || item.type === "tool_search_output") {
-        tools.push(...objects(item.tools));
-      }
+  /** Completes the estimate of the input, and decides whether it is a bound. */
+  #estimateInput(body: Json): void {
+    const { unbounded_models = [], tool_fees = {}, is_router } = this.endpoint.provider;
+    const schemas = SCHEMA_FIELDS.map((name) => body[name]);
+    schemas.push(object(body.output_config).format, object(body.text).format);
+    if (items(body.tools).length > 0 || schemas.some((schema) => schema != null)) {
+      this.inputTokens += estimate.TOOL_INSTRUCTIONS;
     }
-    tools.push(...objects(body.mcp_servers).map((server) => ({ ...server, type: "mcp" })));
-    if (this.api === "chat" && ("web_search_options" in body || this.model.includes("-search-"))) {
-      tools.push({ type: "web_search", max_uses: 1 });
+    if (this.hostedTools.size > 0) this.inputTokens += estimate.HOSTED_TOOL_INPUT;
+    const files = estimate.attachments(body);
+    const isStored = estimate.hasStoredObjects(body);
+    // OpenRouter's plugins and presets, and Azure's data sources, can add search results and files.
+    const addsInput =
+      unbounded_models.some((part) => this.model.includes(part)) ||
+      (body.plugins ?? body.preset ?? body.data_sources) != null;
+    const hasHiddenInput = addsInput || isStored || this.hostedTools.size > 0;
+    if (hasHiddenInput || files.includes("unbounded") || is_router) this.#mayReadContext(1);
+    if (!hasHiddenInput && !estimate.hasMedia(body)) {
+      this.maxInputTokens = this.inputTokens + estimate.TEMPLATE + Buffer.byteLength(this.#text);
     }
-    // The loop also visits the tools that it appends.
-    for (const tool of tools) {
-      if (tool.type === "namespace") {
-        tools.push(...objects(tool.tools));
-        continue;
-      }
-      const uses = tokenCount(tool.max_uses || body.max_tool_calls) || DEFAULT_SEARCHES;
-      for (const name of this.api === "gemini" ? geminiToolNames(tool) : [toolName(tool)]) {
-        // The usage omits the fee for the images.
-        if (name === "image_generation") throw notMetered(`a request with the tool ${name}`);
-        if (DEFINED_TOOLS.includes(name)) continue;
-        // The provider adds its own definition of the tool to the input.
-        this.inputTokens += TOOL_TOKENS;
-        if (!CLIENT_TOOLS.includes(name)) this.hostedTools.set(name, uses);
-      }
+    if (this.model.includes("gpt-4o-mini")) {
+      const images = files.filter((file) => file === "image").length;
+      this.inputTokens += images * (estimate.GPT_4O_MINI_IMAGE - estimate.IMAGE);
     }
+    if (!this.isEmbedding) this.inputTokens += estimate.TEMPLATE + estimate.valueTokens(body);
+    // A request that names its container or continues a conversation reuses one that is paid for.
+    const namesContainer = objects(body.tools).some((tool) => text(tool.container));
+    if (namesContainer || (body.previous_response_id ?? body.conversation) != null) return;
+    const fees = Object.entries(tool_fees).filter(([tool]) => this.hostedTools.has(tool));
+    this.feeNanos = sum(fees, ([, usd]) => Math.round(Number(usd) * 1e9));
+  }
+
+  #mayReadContext(times: number): void {
+    this.contextReads = Math.max(this.contextReads, times);
+  }
+
+  #checkModel(model: unknown): void {
+    if (model == null || model === this.#requestedName) return;
+    throw notMetered(`a request that also uses the model ${JSON.stringify(model)}`);
+  }
+
+  /** Servers differ in which spelling of the limit they prefer, so the highest one counts. */
+  #readLimit(owner: Json, name: string): void {
+    const limit = positive(owner, name);
+    if (limit) this.maxOutputTokens = Math.max(this.maxOutputTokens ?? 0, limit);
+  }
+
+  #readPriceOption(name: string, value: unknown): void {
+    const option = priceOption(value);
+    // The hold uses the standard price for a discount that the provider might not grant.
+    if (!/^(|auto|flex|standard_only|unspecified)$/.test(option)) this.priceContext[name] = option;
+  }
+
+  /** The cluster applies the price of a modality to all output, whatever the count is. */
+  #addModality(modality: unknown): void {
+    const name = text(modality).toLowerCase();
+    if (name === "audio" || name === "image") this.usageDetails[`output_${name}_tokens`] = 1;
+  }
+
+  /** Records a tool that the provider runs. `uses` is the request's limit on its calls. */
+  #addHostedTool(name: string, uses?: number): void {
+    // The usage omits the fee for the images.
+    if (name === "image_generation") throw notMetered(`a request with the tool ${name}`);
+    // Each use can add another round, in which the model reads everything again.
+    const rounds = (uses ?? MAX_TOOL_ROUNDS) + Math.max(this.contextReads, 1);
+    this.#mayReadContext(Math.min(rounds, MAX_TOOL_ROUNDS + 1));
+    this.hostedTools.add(name);
+    const unit = BILLED_TOOLS.get(name);
+    if (unit) this.usageDetails[unit] ??= uses ?? DEFAULT_SEARCHES;
+  }
+
+  #setLimit(body: Json, limit: number): void {
+    const lower = (owner: Json, name: string) => {
+      if (tokenCount(owner[name]) > limit) owner[name] = limit;
+    };
+    // A budget that still fits is kept, because changing it invalidates the prompt cache.
+    const lowerThinking = (owner: unknown, name = "budget_tokens", least = MIN_THINKING_BUDGET) => {
+      const budget = tokenCount(object(owner)[name]);
+      const room = Math.max(limit - Math.min(ANSWER_RESERVE, Math.floor(limit / 2)), least);
+      if (budget >= limit && budget > room) object(owner)[name] = room;
+    };
+    if (this.api === "responses") {
+      body.max_output_tokens = limit;
+    } else if (this.api === "messages") {
+      body.max_tokens ??= limit;
+      for (const attempt of [body, ...objects(body.fallbacks)]) {
+        lower(attempt, "max_tokens");
+        lowerThinking(attempt.thinking);
+      }
+    } else if (this.api === "converse") {
+      member(body, "inferenceConfig").maxTokens = limit;
+      lowerThinking(object(body.additionalModelRequestFields).thinking);
+    } else if (this.api === "generate_content") {
+      const config = member(body, spelling(body, "generationConfig"));
+      config[spelling(config, "maxOutputTokens")] = limit;
+      const thinking = object(config[spelling(config, "thinkingConfig")]);
+      lowerThinking(thinking, spelling(thinking, "thinkingBudget"), MIN_GEMINI_THINKING_BUDGET);
+    } else {
+      if (this.#mustWriteLimit) delete body.max_completion_tokens;
+      if (LIMITS.every((name) => body[name] == null)) body[this.#limitField] = limit;
+      for (const name of [...LIMITS, LLAMA_LIMIT]) lower(body, name);
+    }
+  }
+
+  /** After each use of a tool, the model reads the request and all results so far again. */
+  #limitTools(body: Json, coveredInput: number): void {
+    const result = estimate.HOSTED_TOOL_INPUT;
+    const total = (n: number) => (n + 1) * (this.inputTokens - result + (n / 2) * result);
+    let uses = MAX_TOOL_ROUNDS;
+    while (uses > 1 && total(uses) > coveredInput) uses--;
+    const limit = (owner: Json, name: string, most: number) => {
+      owner[name] = Math.min(tokenCount(owner[name]) || most, most);
+    };
+    if (this.api === "responses") limit(body, "max_tool_calls", uses);
+    if (this.api !== "messages") return;
+    const tools = objects(body.tools).filter((tool) =>
+      ["web_search", "web_fetch", "advisor"].includes(toolKind(tool)),
+    );
+    for (const tool of tools) limit(tool, "max_uses", Math.floor(uses / tools.length) || 1);
   }
 }
 
-/** Returns the fields of a request, a response or its usage that select a price. */
-export function priceContext(fields: Json): Record<string, string> {
-  const traffic = /^ON_DEMAND_?(.*)/.exec(text(fields.trafficType));
-  const tier = fields.serviceTier || (traffic && (traffic[1] || "standard"));
-  const options: Json = { service_tier: tier, ...fields };
-  const context: Record<string, string> = {};
-  for (const name of PRICE_OPTIONS) {
-    const value = text(options[name]).toLowerCase();
-    if (value) context[name] = value.replace(/^service_tier_/, "");
-  }
-  return context;
+/** Normalizes the value of an option that selects a price. It is empty if there is none. */
+export function priceOption(value: unknown): string {
+  return text(value).toLowerCase().replace("service_tier_", "");
+}
+
+/** Reads a limit or a count. Some servers take zero or less to mean that there is no limit. */
+function positive(owner: Json, name: string): number | undefined {
+  const value = owner[name] ?? undefined;
+  if (value === undefined || (typeof value === "number" && value >= 1)) return value;
+  throw notMetered(`a request whose ${name} is ${JSON.stringify(value)}`);
+}
+
+/** Returns the object at `name`, and adds one if there is none. */
+function member(owner: Json, name: string): Json {
+  return (owner[name] = object(owner[name]));
 }
 
 /** Returns the type of a tool without its version, as in `web_search_20250305`. */
-function toolName(tool: Json): string {
-  const kind = text(tool.type).replace(/(_preview)?[\d_]*$/, "");
-  if (kind === "mcp" || kind === "mcp_toolset") {
-    return `mcp__${text(tool.server_label || tool.mcp_server_name || tool.name)}`;
-  }
-  if (kind === "shell" && (object(tool.environment).type ?? "local") === "local") {
-    return "local_shell";
-  }
-  return tool.execution === "client" ? "custom" : kind;
+function toolKind(tool: Json): string {
+  return text(tool.type).replace(/(_preview)?[\d_]*$/, "");
 }
 
-function geminiToolNames(tool: Json): string[] {
-  return Object.entries(tool).flatMap(([key, value]) => {
-    const name = key.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
-    if (name === "mcp_servers") return objects(value).map((server) => `mcp__${text(server.name)}`);
-    return value == null ? [] : [name.startsWith("google_search") ? "web_search" : name];
+/** Returns the most expensive cache marker in a request. */
+function cacheWrite(body: Json): ModelRequest["cacheWrite"] {
+  const markers = [...walk(body)].flatMap((item) => item.cachePoint ?? item.cache_control ?? []);
+  if (markers.some((marker) => (object(marker).ttl ?? "5m") !== "5m")) return "long";
+  return markers.length > 0 ? "default" : "none";
+}
+
+/** Returns the spelling of a field that one of Google's requests uses. */
+function spelling(owner: Json, name: string): string {
+  return snakeCase(name) in owner ? snakeCase(name) : name;
+}
+
+function snakeCase(name: string): string {
+  return name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
+}
+
+function embeddingTokens(input: unknown): number {
+  // A number is the ID of one token.
+  if (typeof input === "number") return 1;
+  const tokens = Array.isArray(input) ? sum(input, embeddingTokens) : estimate.valueTokens(input);
+  return tokens + EMBEDDING_MARKERS;
+}
+
+function googleEmbeddingTokens(model: string, body: Json): number {
+  // The method `predict` also generates images and videos, which have no usage.
+  if (body.instances && (!model.includes("embedding") || model.includes("multimodalembedding"))) {
+    throw notMetered(`this method with the model ${model}`);
+  }
+  const inputs = [...asList(body.requests), ...asList(body.instances)].map(object);
+  return sum(inputs.length > 0 ? inputs : [body], (input) => {
+    const parts = asList(object(input.content).parts).map((part) => object(part).text ?? part);
+    const texts = [input.title, ...(parts.length > 0 ? parts : [input])];
+    return sum(texts, estimate.valueTokens) + EMBEDDING_MARKERS;
   });
 }
 
-/** Keeps a thinking budget below the output limit, leaving room for the answer. */
-function lowerThinkingBudget(thinking: Json, name: string, limit: number, minimum: number): void {
-  const budget = tokenCount(thinking[name]);
-  if (budget > 0 && budget >= limit) {
-    const answer = Math.min(1024, Math.floor(limit / 2));
-    thinking[name] = Math.min(budget, Math.max(minimum, limit - answer));
-  }
-}
-
-/** Returns a request and its fallbacks, each of which can have its own limits and options. */
-function attempts(body: Json): Json[] {
-  return [body, ...objects(body.fallbacks)];
+/** The other audio models are priced by character or by second. */
+function isPricedByToken(model: string): boolean {
+  return /gpt-4o|gemini/.test(model);
 }

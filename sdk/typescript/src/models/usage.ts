@@ -1,5 +1,6 @@
 /** The token counts of a model call, and an estimate of them for when they are not known. */
 
+import { textTokens } from "./estimate.js";
 import { isObject, type Json, text } from "./json.js";
 
 /** The tokens that one model call used. */
@@ -18,14 +19,16 @@ export interface Usage {
   model?: string | undefined;
   /** Properties of the response that select a price, such as `service_tier`. */
   priceContext?: Readonly<Record<string, string>> | undefined;
+  /** The cost that the provider states, in billionths of a dollar. It replaces the list price. */
+  statedCostNanos?: number | undefined;
+  /** A further cost, such as the fee for a hosted tool, in billionths of a dollar. */
+  feeNanos?: number | undefined;
   /** Whether the counts are an estimate and were not reported by the provider. */
   estimated?: boolean | undefined;
 }
 
-// English text has about four bytes per token, and code has about three. Digits, punctuation and
-// long runs without spaces, such as hashes, can need a token for each character.
+// English text has about four bytes per token, and code has about three.
 const BYTES_PER_TOKEN = 3;
-const DENSE_RUN_LENGTH = 32;
 // Providers add tokens for the role and the boundaries of each message.
 const TOKENS_PER_OBJECT = 3;
 const TOKENS_PER_REQUEST = 16;
@@ -74,37 +77,11 @@ export function estimateInputTokens(value: unknown): number {
   return TOKENS_PER_REQUEST + count(value, [], true);
 }
 
-/** @internal Returns a high estimate of the number of tokens in a text. */
-export function estimateTextTokens(value: string): number {
-  let [ordinary, dense, runLength, runLetters] = [0, 0, 0, 0];
-  const endRun = () => {
-    if (runLength >= DENSE_RUN_LENGTH) dense += runLetters;
-    else ordinary += runLetters;
-    runLength = runLetters = 0;
-  };
-  for (const char of value) {
-    if (char > "\x7f") {
-      // Any other character counts one token for each of its UTF-8 bytes after the first.
-      dense += char.length > 1 ? 3 : char > "\u07ff" ? 2 : 1;
-    } else if ((char >= "a" && char <= "z") || (char >= "A" && char <= "Z")) {
-      runLength++;
-      runLetters++;
-    } else {
-      if (char === " ") ordinary++;
-      else dense++;
-      if ("0123456789+/".includes(char)) runLength++;
-      else endRun();
-    }
-  }
-  endRun();
-  return Math.ceil(ordinary / BYTES_PER_TOKEN) + dense;
-}
-
 /** Estimates the tokens of a value. It can contain images and files only if `isContent`. */
 function count(value: unknown, parents: unknown[], isContent = false): number {
   if (value == null || typeof value === "function") return 0;
   if (parents.includes(value) || parents.length > MAX_DEPTH) return 0;
-  if (typeof value === "string" || value instanceof URL) return estimateTextTokens(String(value));
+  if (typeof value === "string" || value instanceof URL) return textTokens(String(value));
   if (typeof value !== "object") return 1 + Math.floor(String(value).length / BYTES_PER_TOKEN);
   const bytes = payloadSize(value);
   if (bytes !== undefined) return fileTokens(bytes);
@@ -122,7 +99,7 @@ function count(value: unknown, parents: unknown[], isContent = false): number {
     } else if (item != null) {
       // In a part that has a type, `input` contains the arguments of a tool call.
       const hasParts = CONTENT_FIELDS.has(name) || (name === "input" && !("type" in fields));
-      tokens += estimateTextTokens(name) + count(item, parents, isContent && hasParts);
+      tokens += textTokens(name) + count(item, parents, isContent && hasParts);
     }
   }
   return tokens;

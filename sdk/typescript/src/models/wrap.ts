@@ -6,8 +6,10 @@
  */
 
 import { Denied } from "../errors.js";
-import { type Fetch, meteredFetch, type MeteringSession, throwIfDenied } from "./fetch.js";
+import { meteredFetch, type MeteredFetchOptions, throwIfDenied } from "./fetch.js";
+import type { Fetch } from "./http-request.js";
 import { type Json, object } from "./json.js";
+import type { MeteringSession } from "./owner.js";
 import { notMetered } from "./request.js";
 
 type Meter = (inner: Fetch) => Fetch;
@@ -39,9 +41,9 @@ const FETCH_ARGUMENT = 5;
 export function wrapClient<T extends object>(
   client: T,
   session: MeteringSession,
-  subagent?: string,
+  options: MeteredFetchOptions,
 ): T {
-  const meter: Meter = (inner) => meteredFetch(inner, () => session, { subagent });
+  const meter: Meter = (inner) => meteredFetch(inner, () => session, options);
   if (hasMethods<Client>(client, "fetch", "withOptions", "makeRequest")) {
     return meterCopy(client.withOptions({}), meter) as T;
   }

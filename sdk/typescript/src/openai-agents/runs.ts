@@ -168,6 +168,7 @@ function begin(model: Model, name: string | undefined, request: ModelRequest) {
     canLimit: !otherLimit,
     thinkingTokens: providerData["thinking"]?.budget_tokens,
     url: object(fields["_client"])["baseURL"] as string | undefined,
+    fetch: object(fields["_client"])["fetch"],
     subagent: agent.name,
     signal: request.signal,
   });
@@ -180,11 +181,11 @@ function withLimit(request: ModelRequest, { limit, signal }: Meter): ModelReques
 
 /** The Responses API's model throws an error if a response reaches its output limit. */
 function stopIfTruncated(meter: Meter, error: unknown): unknown {
-  if (!meter.isLimitLowered || !/terminal state "(response\.)?incomplete"/.test(`${error}`)) {
+  if (!meter.loweredLimit || !/terminal state "(response\.)?incomplete"/.test(`${error}`)) {
     return error;
   }
   const message =
-    `Haltgate stopped the run, because its budget paid for only ${meter.limit} tokens of the ` +
+    `Haltgate stopped the run, because its budget paid for only ${meter.loweredLimit} tokens of the ` +
     "response (budget_exhausted)";
   return new RunStopped(message, { reason: "budget_exhausted", modelMessage: message });
 }

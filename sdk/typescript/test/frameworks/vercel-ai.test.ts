@@ -200,7 +200,7 @@ test("a halt ends a stream, which is charged for the output that arrived", async
   }, stoppedBy("run_halted"));
   await waitUntil(() => recorder.usage.size, "the call is reported");
   const [report] = recorder.usage.values();
-  assert.deepEqual([report?.["tokens_out"], report?.["usage_estimated"]], [2, true]);
+  assert.deepEqual([report?.["tokens_out"], report?.["usage_estimated"]], [2 + 128, true]);
 });
 
 test("a response that the budget has cut short ends the run", async () => {
@@ -252,7 +252,8 @@ test("a real provider's request is counted once, and only its own proxy is trust
     const metered = meteredFetch(fetch, () => session, { isShared: true });
     const openai = createOpenAI({ baseURL: `${url}/secret/v1`, apiKey: "none", fetch: metered });
     await generateText({ model: guardModel(openai.chat("gpt-4o"), { session }), prompt });
-    const usage = [...recorder.usage.values()].map((each) => [each.tokens_in, each.tokens_out]);
+    const charged = [...recorder.usage.values()].filter((each) => !each.execution);
+    const usage = charged.map((each) => [each.tokens_in, each.tokens_out]);
     assert.deepEqual(usage, expected, `with the proxy ${proxy}`);
   }
 });
