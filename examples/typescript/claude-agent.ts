@@ -13,7 +13,7 @@ const TASKS = [
   "Free up disk space.",
 ];
 
-await haltgate.init({ budgetUsd: "0.50", allowedTools: ["mcp.ops.shell"], maxRepeats: 3 });
+await haltgate.init({ budgetUsd: "5.00", allowedTools: ["mcp.ops.shell"], maxRepeats: 3 });
 
 const shell = tool(
   "shell",
@@ -31,7 +31,7 @@ const guardedQuery = guard(query);
 
 for (const task of TASKS) {
   // Each run has its own budget and its own history of calls.
-  await haltgate.run({}, async (session) => {
+  await haltgate.run({ budgetUsd: "0.50" }, async (session) => {
     try {
       const options = {
         model: "claude-sonnet-4-6",

@@ -13,7 +13,7 @@ const TASKS = [
   "Free up disk space.",
 ];
 
-await haltgate.init({ budgetUsd: "0.50", allowedTools: ["shell"], maxRepeats: 3 });
+await haltgate.init({ budgetUsd: "5.00", allowedTools: ["shell"], maxRepeats: 3 });
 
 const shell = tool({
   name: "shell",
@@ -33,7 +33,7 @@ const agent = guard(
 
 for (const task of TASKS) {
   // Each run has its own budget and its own history of calls.
-  await haltgate.run({}, async (session) => {
+  await haltgate.run({ budgetUsd: "0.50" }, async (session) => {
     try {
       console.log(task, (await run(agent, task)).finalOutput);
     } catch (error) {

@@ -2,7 +2,7 @@
 
 import * as haltgate from "haltgate";
 
-await haltgate.init({ budgetUsd: "0.50", allowedTools: ["shell", "translate"], maxRepeats: 3 });
+await haltgate.init({ budgetUsd: "5.00", allowedTools: ["shell", "translate"], maxRepeats: 3 });
 
 const shell = haltgate.guard("shell", (args: { command: string }) => `simulated: ${args.command}`);
 const translate = haltgate.guard(
@@ -30,7 +30,7 @@ const TASKS: Record<string, () => Promise<unknown>> = {
 for (const [task, perform] of Object.entries(TASKS)) {
   try {
     // Each run has its own budget and its own history of calls.
-    console.log(task, await haltgate.run({}, perform));
+    console.log(task, await haltgate.run({ budgetUsd: "0.50" }, perform));
   } catch (error) {
     if (!(error instanceof haltgate.Denied)) throw error;
     console.log(task, "Stopped:", error.reason);

@@ -14,7 +14,7 @@ const TASKS = [
   "Free up disk space.",
 ];
 
-await haltgate.init({ budgetUsd: "0.50", allowedTools: ["shell"], maxRepeats: 3 });
+await haltgate.init({ budgetUsd: "5.00", allowedTools: ["shell"], maxRepeats: 3 });
 
 const shell = tool({
   description: "Runs a shell command.",
@@ -31,7 +31,7 @@ const tools = guardTools({ shell, delete_database: deleteDatabase });
 
 for (const task of TASKS) {
   // Each run has its own budget and its own history of calls.
-  await haltgate.run({}, async (session) => {
+  await haltgate.run({ budgetUsd: "0.50" }, async (session) => {
     try {
       const { text } = await generateText({
         model,

@@ -12,7 +12,7 @@ const TASKS = [
 ];
 
 await haltgate.init({
-  budgetUsd: "0.50",
+  budgetUsd: "5.00",
   allowedTools: ["shell"],
   maxRepeats: 3,
   meterModels: false,
@@ -53,7 +53,7 @@ async function runAgent(task: string): Promise<string | null> {
 
 for (const task of TASKS) {
   // Each run has its own budget and its own history of calls.
-  await haltgate.run({}, async (session) => {
+  await haltgate.run({ budgetUsd: "0.50" }, async (session) => {
     try {
       console.log(task, await runAgent(task));
     } catch (error) {

@@ -135,14 +135,14 @@ test("calls are denied after the node dies, also in a new run", () => {
 
 test("worker threads share the budget and the approver of their parent", () => {
   const { stdout } = runProgram(`
-    await haltgate.init({ budgetUsd: "3", limits, approvals: () => isMainThread });
+    await haltgate.init({ budgetUsd: "5", limits, approvals: () => isMainThread });
     const pay = async () => console.log(await attempt("pay", { estimate: "2" }));
     if (isMainThread) {
       await haltgate.run(startWorker);
       await startWorker();
     }
     await pay();`);
-  assert.match(stdout, /^ran\nran\nbudget_\w+\n$/);
+  assert.match(stdout, /^ran\nran\nparent_guard_denied:\S+\n$/);
 });
 
 test("a worker thread needs no init of its own", () => {

@@ -41,7 +41,7 @@ async function affordable(): Promise<number> {
   for (let count = 0; ; count++) {
     const result = await buy().catch((error: haltgate.Denied) => error);
     if (result === true) continue;
-    assert.match(String(result), /budget_/);
+    assert.match(String(result), /budget_|parent_guard_denied/);
     return count;
   }
 }
@@ -86,9 +86,11 @@ test("a second init replaces the first, even on the same data directory", async 
 test("a data directory keeps the spending", async () => {
   const options = { dataDir: join(directory, "data"), budgetUsd: "3" };
   await haltgate.init(options);
-  await buy();
+  await haltgate.run(buy);
   await haltgate.init(options);
   assert.equal(await affordable(), 2);
+  await haltgate.init({ ...options, key: "tomorrow" });
+  assert.equal(await haltgate.run(affordable), 3);
 });
 
 /** Returns the number of identical calls that are allowed, up to 45. */
@@ -146,15 +148,43 @@ test("a loop and a destructive command are stopped", async () => {
   await assert.rejects(search({ query: "a" }), { reason: "max_repeat_exceeded" });
 });
 
-test("concurrent and nested runs are isolated and can only tighten the limits", async () => {
-  await haltgate.init({ budgetUsd: "3" });
-  const counts = await Promise.all([
-    haltgate.run({ budgetUsd: "1" }, affordable),
-    haltgate.run({ budgetUsd: "9" }, affordable),
-    haltgate.run({ budgetUsd: 2_000_000_000n }, () => haltgate.run(affordable)),
-    affordable(),
-  ]);
-  assert.deepEqual(counts, [1, 3, 2, 3]);
+test("the budget of init is a total across runs, which can only tighten it", async () => {
+  await haltgate.init({ budgetUsd: "6" });
+  assert.equal(await haltgate.run({ budgetUsd: "1" }, affordable), 1);
+  await buy();
+  const counts = await Promise.all(
+    [1, 2, 3].map(() => haltgate.run({ budgetUsd: "9" }, affordable)),
+  );
+  assert.equal(counts[0]! + counts[1]! + counts[2]!, 4);
+  assert.equal(await affordable(), 0);
+});
+
+test("the budget of a run is a total across the runs inside it", async () => {
+  await haltgate.init();
+  await haltgate.run({ budgetUsd: "5" }, async () => {
+    await buy();
+    assert.equal(await haltgate.run({ budgetUsd: "2" }, () => haltgate.run(affordable)), 2);
+    const counts = await Promise.all([haltgate.run(affordable), haltgate.run(affordable)]);
+    assert.equal(counts[0] + counts[1] + (await affordable()), 2);
+    const delegated = haltgate.run(async (session) =>
+      (await session.delegate()).call("buy", {}, { estimate: "1" }, () => "ran"),
+    );
+    await assert.rejects(delegated, { reason: "budget_overrun" });
+  });
+});
+
+test("the output limit of a model is lowered to an enclosing budget", async () => {
+  await haltgate.init();
+  await haltgate.run({ budgetUsd: "1.02" }, async () => {
+    await haltgate.run(buy);
+    await haltgate.run(async (session) => {
+      // A thousand output tokens cost 0.01 USD.
+      const options = { inputTokens: 1, maxOutputTokens: 12_000 };
+      await assert.rejects(session.modelCall("gpt-4o", options), haltgate.RunStopped);
+      await using call = await session.modelCall("gpt-4o", { ...options, minOutputTokens: 100 });
+      assert.equal(call.maxOutputTokens, 1500);
+    });
+  });
 });
 
 test("runs with the same key share a session until the last one ends", async () => {
@@ -308,6 +338,13 @@ test("on a cluster, the limits apply and the callback decides nothing", async (t
   await assert.rejects(priced, /default_cost_usd.*ask an operator/);
   await haltgate.init({ maxRepeats: 10 });
   assert.equal(await repeats(), 4);
+  await haltgate.init({ budgetUsd: "3" });
+  await haltgate.run(buy);
+  assert.deepEqual([await haltgate.run(affordable), await affordable()], [2, 0]);
+  process.env.HALTGATE_RUN = write("run.json", '{"session_key": "outer", "cluster": {}}\n');
+  await haltgate.init({ budgetUsd: "1" });
+  await haltgate.init({ key: "outer" });
+  assert.equal(await affordable(), 1);
   await haltgate.shutdown();
 });
 

@@ -32,6 +32,7 @@ import type { NodeAddress } from "./private-node.js";
 import { Run } from "./run.js";
 import { Runtime } from "./runtime.js";
 import { type GuardSources, numericLimits } from "./stored-guards.js";
+import { lowestBudget, setAgentBudget, tightenEnclosingRun } from "./totals.js";
 
 /** The options of `run`. */
 export interface RunOptions extends LimitOptions {
@@ -151,12 +152,23 @@ export async function init(options: InitOptions = {}): Promise<void> {
     const sources = { limits, guardFile, maxRepeats };
     guards = await runtime.startNode(dataDir, approvals === "console", sources);
     const numbers = await Promise.all(guards.map((guard) => numericLimits(runtime.node!, guard)));
-    return [...sessionSets, ...numbers.flat()];
+    const own = [...sessionSets, ...numbers.flat()];
+    const stored = dataDir ? { dataDir, key: root.key } : undefined;
+    await setAgentBudget(runtime.node!, lowestBudget(own), stored);
+    return own;
+  };
+  const joinCluster = async () => {
+    const own = await withGuardFile(sets, guardFile);
+    root.joinTotals([], own);
+    await tightenEnclosingRun(runtime.transport, lowestBudget(own));
+    return own;
   };
   const ready = stopped
-    .then(() => (isLocal ? startLocal() : withGuardFile(sets, guardFile)))
+    .then(() => (isLocal ? startLocal() : joinCluster()))
     .then((own) => (defaultRules ? [...own, DEFAULT_RULES] : own));
-  const root = activate(new Run(runtime, isLocal && dataDir ? (key ?? "default") : key, ready));
+  const root: Run = activate(
+    new Run(runtime, isLocal && dataDir ? (key ?? "default") : key, ready),
+  );
   // A cluster limits the number of open sessions, so this one is ended at exit. A session with a
   // key stays open, because another process may share it.
   if (!isLocal && !key) endAtExit(root.session);
@@ -175,8 +187,8 @@ export async function init(options: InitOptions = {}): Promise<void> {
  * Calls `fn` in a session of its own, ends that session, and returns the result of `fn`.
  *
  * The run inherits the limits of `init` and of an enclosing run, and its options can only tighten
- * them. It starts with no spending and no history, and what it spends does not count against the
- * budget of `init` or of an enclosing run. It covers all asynchronous work and worker threads that
+ * them. It starts with no spending and no history. What it spends also counts against the budgets
+ * of `init` and of every enclosing run. It covers all asynchronous work and worker threads that
  * `fn` starts. Calls that such work makes after `fn` has finished are denied. A callback that is
  * called from outside the run, such as an event listener, needs `AsyncResource.bind`.
  *
@@ -191,11 +203,11 @@ export async function run(...args: unknown[]): Promise<unknown> {
   checkOptions("run", options, RUN_OPTIONS);
   const [key, sets, parent] = [checkKey(options.key), collectLimits(options), currentRun()];
   const limits = Promise.all([parent.ready, withGuardFile(sets, options.guardFile)]);
-  const child = new Run(
-    parent.runtime,
-    key,
-    limits.then((both) => both.flat()),
-  );
+  const ready = limits.then(([enclosing, own]) => {
+    child.joinTotals(parent.totals, own);
+    return [...enclosing, ...own];
+  });
+  const child: Run = new Run(parent.runtime, key, ready);
   try {
     await child.open();
     const result: unknown = await current.run.run(child, () => fn(child.session));

@@ -9,6 +9,7 @@ import type { PendingApproval } from "../verdict.js";
 import { DEFAULT_RULES } from "./default-rules.js";
 import type { Limits } from "./limits.js";
 import type { Runtime } from "./runtime.js";
+import { lowestBudget, Total } from "./totals.js";
 
 // An approval request expires long before this, which also ends the wait.
 const UNTIL_EXPIRY_MS = 365 * 24 * 3_600_000;
@@ -22,6 +23,8 @@ export class Run {
   readonly session: Session;
   /** The sets of limits, once `ready` has resolved. */
   limits: Limits[] | undefined;
+  /** The totals of the enclosing runs and of this one, if it has a budget of its own. */
+  readonly totals: Total[] = [];
   readonly #hasCallerKey: boolean;
 
   /** `ready` resolves to the sets of limits when the node is running. Calls wait for it. */
@@ -50,6 +53,22 @@ export class Run {
     );
   }
 
+  /** Makes the `enclosing` totals apply to this run, and adds one if `own` has a budget. */
+  joinTotals(enclosing: Total[], own: Limits[]): void {
+    const { key, session, totals } = this;
+    totals.push(...enclosing);
+    if (lowestBudget(own) < Infinity) totals.push(new Total(key, session));
+    if (totals.length === 0) return;
+    session.channel.afterOpen = async () => {
+      await Promise.all(enclosing.map((total) => total.add(key, session)));
+    };
+    session.channel.enclosing = {
+      cover: async () =>
+        (await Promise.all(totals.map((total) => total.covers(key, session)))).every(Boolean),
+      openModelCalls: () => totals[0]!.openModelCalls,
+    };
+  }
+
   /** Opens the session, and rejects if the limits are invalid, but not if the cluster is down. */
   async open(): Promise<void> {
     await this.ready;
@@ -68,7 +87,12 @@ export class Run {
   }
 
   /** Denies the later calls of this run, and ends its session unless another run uses it. */
-  end(): Promise<void> {
+  async end(): Promise<void> {
+    await this.#close();
+    await Promise.all(this.totals.map((total) => total.remove(this.key, this.session)));
+  }
+
+  #close(): Promise<void> {
     const { openRuns } = this.runtime;
     openRuns.delete(this);
     const isShared = this.#hasCallerKey && [...openRuns].some(({ key }) => key === this.key);

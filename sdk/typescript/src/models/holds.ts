@@ -1,6 +1,6 @@
 /** Obtains, renews and settles the holds of model calls. */
 
-import type { Attempt, Channel } from "../channel.js";
+import { type Attempt, type Channel, ENCLOSING_RUN } from "../channel.js";
 import { checkOptions, denialError, Unavailable } from "../errors.js";
 import { resolvesWithin, sessionPath, sleep } from "../transport.js";
 import { parseWait } from "../units.js";
@@ -67,6 +67,15 @@ async function authorize(
     }
     try {
       const verdict = await channel.ask(attempt, waitMs, signal);
+      if (verdict.blockedBy === ENCLOSING_RUN) {
+        // The cluster can neither wait for this budget nor lower the limit to it.
+        const least = request.min_output_tokens ?? request.max_output_tokens;
+        const granted = verdict.maxOutputTokens;
+        const deadline = start + (granted > least ? PREFER_MS : GIVE_UP_MS);
+        if (await waitForRelease(channel, deadline, signal)) continue;
+        request.max_output_tokens = Math.max(least, Math.floor(granted / 2));
+        if (granted > least) continue;
+      }
       if (!verdict.allowed) throw denialError(verdict, { isModelCall: true });
       return openHold(channel, attempt, verdict);
     } catch (error) {
@@ -75,6 +84,16 @@ async function authorize(
     }
     await sleep(MIN_BACKOFF_MS + Math.random() * (backoff - MIN_BACKOFF_MS), { signal });
   }
+}
+
+/** Waits until a model call under an enclosing budget has ended, and returns whether one has. */
+async function waitForRelease(channel: Channel, deadline: number, signal: AbortSignal | undefined) {
+  const count = () => channel.enclosing?.openModelCalls() ?? 0;
+  for (let open = count(); open > 0 && performance.now() < deadline; open = count()) {
+    await sleep(MIN_BACKOFF_MS, { signal });
+    if (count() < open) return true;
+  }
+  return false;
 }
 
 /** Returns the field `model_call` of a verdict request. */
