@@ -5,7 +5,8 @@ import { AsyncResource } from "node:async_hooks";
 import { execFileSync } from "node:child_process";
 import { EventEmitter, once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
-import { createServer } from "node:http";
+import http, { createServer } from "node:http";
+import http2 from "node:http2";
 import type { AddressInfo } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -205,6 +206,30 @@ test("a run cannot return work that would happen outside it", async () => {
   await haltgate.init();
   for (const fn of [async function* () {}, function* () {}, () => new ReadableStream()]) {
     await assert.rejects(haltgate.run<unknown>(fn), /read it to its end inside the function/);
+  }
+});
+
+test("a run that returns a response lasts until the body ends or is canceled", async () => {
+  await haltgate.init();
+  for (const isCanceled of [false, true]) {
+    const gate = new EventEmitter();
+    const opened = once(gate, "open");
+    let session!: haltgate.Session;
+    const response = await haltgate.run({ budgetUsd: "2" }, (own) => {
+      session = own;
+      const body = new ReadableStream({
+        async pull(controller) {
+          await opened;
+          controller.enqueue(Buffer.from(`${await affordable()}`));
+          controller.close();
+        },
+      });
+      return new Response(body, { status: 201, headers: { a: "b" } });
+    });
+    assert.deepEqual([response.status, response.headers.get("a")], [201, "b"]);
+    if (isCanceled) await response.body!.cancel();
+    else if (gate.emit("open")) assert.equal(await response.text(), "2");
+    await assert.rejects(session.open(), { reason: "session_terminated" });
   }
 });
 
@@ -428,6 +453,12 @@ test("model clients are metered, and one that cannot be causes a warning", async
     haltgate.RunStopped,
   );
   assert.equal(received, 1);
+  // A development server restores the function that it saw at its start.
+  const metered = globalThis.fetch;
+  globalThis.fetch = undiciFetch as never;
+  await assert.rejects(post("/chat/completions", { model: "gpt-4o" }), haltgate.RunStopped);
+  globalThis.fetch = metered;
+  await haltgate.init({ budgetUsd: "9" });
   const custom = new OpenAI({ baseURL, apiKey: "key", fetch: undiciFetch as never });
   await haltgate.run((session) => ask(session.wrap(custom)));
   assert.equal(logged(), "");
@@ -436,6 +467,33 @@ test("model clients are metered, and one that cannot be causes a warning", async
 
   await haltgate.init({ allowedModels: [], meterModels: false });
   await ask(early);
+});
+
+test("a request with Node's HTTP modules causes a warning, unless it is exempt", async (t) => {
+  const logged = warnings(t);
+  for (const [server, send] of [
+    [createServer((_, response) => response.end()), http.request],
+    [
+      http2.createServer((_, response) => void response.end()),
+      (url: string, { method }: { method: string }) => {
+        const connection = http2.connect(new URL(url).origin);
+        const stream = connection.request({ ":method": method, ":path": new URL(url).pathname });
+        return stream.resume().on("close", () => connection.close());
+      },
+    ],
+  ] as const) {
+    await once(server.listen(0, "127.0.0.1"), "listening");
+    t.after(() => void server.close());
+    const origin = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+    await haltgate.init({ providers: { [origin]: "bedrock", [`${origin}/model/own`]: null } });
+    const post = (model: string) =>
+      once(send(`${origin}/model/${model}/converse`, { method: "POST" }).end(), "response");
+    await post("own");
+    assert(!logged().includes(origin));
+    await post("other");
+    assert(logged().includes(`${origin} was NOT metered`));
+    if ("closeAllConnections" in server) t.after(() => server.closeAllConnections());
+  }
 });
 
 test("check detects the kind of its input and explains the verdict", async () => {

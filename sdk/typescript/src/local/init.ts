@@ -8,6 +8,7 @@
  * child processes do not inherit.
  */
 
+import type { UnderlyingSource } from "node:stream/web";
 import { isDeepStrictEqual, types } from "node:util";
 import { getEnvironmentData, isMainThread, setEnvironmentData } from "node:worker_threads";
 
@@ -90,6 +91,8 @@ const INIT_OPTIONS = [
   "meterModels",
   "providers",
 ];
+// Reading this far ahead ends the run of an ordinary response even if nobody reads or cancels it.
+const READ_AHEAD_CHUNKS = 4096;
 const INHERITANCE_KEY = "haltgate.inheritance";
 
 const inherited = isMainThread
@@ -192,6 +195,8 @@ export async function init(options: InitOptions = {}): Promise<void> {
  * `fn` starts. Calls that such work makes after `fn` has finished are denied. A callback that is
  * called from outside the run, such as an event listener, needs `AsyncResource.bind`.
  *
+ * If `fn` returns a `Response`, the run lasts until its body has ended or is canceled.
+ *
  * The promise rejects without calling `fn` if an option is invalid or `init` has not been called.
  * It also rejects if `fn` returns a generator or a stream, which would be read outside the run.
  */
@@ -208,9 +213,15 @@ export async function run(...args: unknown[]): Promise<unknown> {
     return [...enclosing, ...own];
   });
   const child: Run = new Run(parent.runtime, key, ready);
+  let isStreaming = false;
   try {
     await child.open();
     const result: unknown = await current.run.run(child, () => fn(child.session));
+    if (result instanceof Response && result.body) {
+      const response = untilSent(result, child);
+      isStreaming = true;
+      return response;
+    }
     // The code of a generator or a stream runs in the context of its reader, without these limits.
     if (types.isGeneratorObject(result) || Symbol.asyncIterator in Object(result)) {
       throw new TypeError(
@@ -220,7 +231,7 @@ export async function run(...args: unknown[]): Promise<unknown> {
     }
     return result;
   } finally {
-    await child.end();
+    if (!isStreaming) await child.end();
   }
 }
 
@@ -241,6 +252,32 @@ export async function shutdown(): Promise<void> {
   };
   current.stopped = Promise.all([stopped, root && stop(root)]).then(() => {});
   await current.stopped;
+}
+
+/** Returns a copy of a response whose body is produced inside `run`, and ends `run` when it ends. */
+function untilSent(response: Response, run: Run): Response {
+  const reader = response.body!.getReader();
+  let isCanceled = false;
+  const source: UnderlyingSource<Uint8Array> = {
+    async pull(controller) {
+      const part = await current.run
+        .run(run, () => reader.read())
+        .catch((error: unknown) => run.end().then(() => Promise.reject(error)));
+      if (isCanceled) return;
+      if (!part.done) return controller.enqueue(part.value);
+      // A serverless platform may freeze the process as soon as the response has ended.
+      await run.end();
+      if (!isCanceled) controller.close();
+    },
+    cancel(reason) {
+      isCanceled = true;
+      // Canceling one branch of a split stream does not finish until the other is canceled too.
+      reader.cancel(reason).catch(() => {});
+      return run.end();
+    },
+  };
+  const body = new ReadableStream(source, { highWaterMark: READ_AHEAD_CHUNKS });
+  return Reflect.construct(response.constructor, [body, response]);
 }
 
 /** Makes `root` the default run of this thread and of the worker threads that it starts. */
