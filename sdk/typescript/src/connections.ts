@@ -95,6 +95,21 @@ export class Connections {
 
   /** Sends a request once. `onSend` is called when a connection is ready for it. */
   fetch(endpoint: Endpoint, request: HttpRequest, signal: AbortSignal, onSend = () => {}) {
+    const headers = request.id ? { ...this.headers, "idempotency-key": request.id } : this.headers;
+    const { method, body } = request;
+    // A redirect is never followed. Cloudflare Workers do not support the value `error`.
+    const init = { method, body, headers: { ...headers }, signal, redirect: "manual" };
+    const send = (options: object) =>
+      this.#fetch.call(undefined, endpoint.origin + request.path, {
+        ...init,
+        ...options,
+      } as object);
+    this.#reload();
+    if (process.versions.bun) {
+      // Bun replaces `undici` with its own `fetch`, which has options instead of a dispatcher.
+      onSend();
+      return send({ unix: endpoint.socketPath, tls: this.#tlsOptions() });
+    }
     let dispatcher = this.#pool(endpoint, request.isLong ?? false);
     if (this.hasCustomFetch) {
       onSend();
@@ -108,10 +123,7 @@ export class Connections {
         return dispatch(options, handler);
       });
     }
-    const headers = request.id ? { ...this.headers, "idempotency-key": request.id } : this.headers;
-    const { method, body } = request;
-    const init = { method, body, headers: { ...headers }, signal, redirect: "error", dispatcher };
-    return this.#fetch.call(undefined, endpoint.origin + request.path, init as object);
+    return send({ dispatcher });
   }
 
   /** Closes each connection as soon as it is idle. Later requests open new ones. */
@@ -121,18 +133,10 @@ export class Connections {
   }
 
   #pool({ url, socketPath }: Endpoint, isLong: boolean): Dispatcher {
-    this.#reload();
     const name = `${isLong} ${url}`;
     let pool = this.#pools.get(name);
     if (!pool) {
-      const secure = {
-        ...this.pem,
-        minVersion: "TLSv1.3",
-        rejectUnauthorized: true,
-        checkServerIdentity,
-        // Node does not check the identity of a resumed TLS session.
-        maxCachedSessions: 0,
-      } as const;
+      const secure = this.#tlsOptions();
       const factory = (origin: string | URL, options: Pool.Options) =>
         new Pool(origin, {
           connections: isLong ? null : MAX_CONNECTIONS,
@@ -148,6 +152,17 @@ export class Connections {
       this.#pools.set(name, pool);
     }
     return pool;
+  }
+
+  #tlsOptions() {
+    return {
+      ...this.pem,
+      minVersion: "TLSv1.3",
+      rejectUnauthorized: true,
+      checkServerIdentity,
+      // Node does not check the identity of a resumed TLS session.
+      maxCachedSessions: 0,
+    } as const;
   }
 
   /** Switches to renewed certificates. */
