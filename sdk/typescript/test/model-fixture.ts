@@ -26,7 +26,7 @@ const SERVER = fileURLToPath(new URL("../../../tests/support/model_server.py", i
 const SCRIPT = `
 import json
 def script(request):
-    reply = json.loads(request.headers.get("x-reply", "{}"))
+    reply = json.loads(request.headers.get("x-reply", DEFAULT))
     if (request.max_output_tokens or 0) > reply.pop("above", 10**9):
         return Reply("max_tokens is too large", status=400)
     return Reply(**{"text": "A good name.", **reply})
@@ -48,7 +48,8 @@ export class Fixture {
   directory = "";
   #sessions: Session[] = [];
 
-  constructor() {
+  /** @param reply The reply to a request that states none. */
+  constructor(private readonly reply: object = {}) {
     before(() => this.#start());
     afterEach(async () => {
       await Promise.all(this.#sessions.splice(0).map((session) => session.end()));
@@ -125,7 +126,7 @@ export class Fixture {
   async #start(): Promise<void> {
     this.directory = await mkdtemp(join(tmpdir(), "haltgate-models-"));
     const script = join(this.directory, "script.py");
-    await writeFile(script, SCRIPT);
+    await writeFile(script, `DEFAULT = '${JSON.stringify(this.reply)}'${SCRIPT}`);
     // The option -I keeps the tests' directory, which has modules of its own, off the import path.
     this.#server = spawn("python3", ["-I", SERVER, "--script", script], {
       stdio: ["ignore", "pipe", "inherit"],
