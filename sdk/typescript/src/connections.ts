@@ -9,7 +9,7 @@
  * use up the time that a node has to respond.
  */
 
-import "./bundled-require.js";
+import "./before-undici.js";
 
 import { readFileSync } from "node:fs";
 import type { Socket } from "node:net";

@@ -18,6 +18,7 @@ const ENTRY = fileURLToPath(new URL("../src/index.ts", import.meta.url));
 const PROGRAM = `
 const [first, second] = [await import(process.argv[2]), await import(process.argv[3])]
   .map((module) => module.default ?? module);
+await fetch(process.env.OPENAI_BASE_URL, { method: "POST", body: "{}", headers: { "content-length": "2" } });
 await first.init({ budgetUsd: "0.60" });
 const { default: OpenAI } = await import(${JSON.stringify(import.meta.resolve("openai"))});
 const defaultHeaders = { "x-reply": '{"input_tokens": 99996, "output_tokens": 1}' };

@@ -1,0 +1,15 @@
+/** What must happen before the package `undici` is loaded. */
+
+import { createRequire } from "node:module";
+
+// The first copy of `undici` supplies the dispatcher of the global `fetch`. This loads Node's own
+// copy, because with a newer one, the `fetch` of Node 20 fails if it is given a `Content-Length`.
+Reflect.get(globalThis, "Response");
+
+// `undici` is a CommonJS package. In a bundle in the ES module format, esbuild replaces its `require`
+// with a function that throws unless there is a global one.
+try {
+  if (typeof require === "function") require("node:os");
+} catch {
+  Object.assign(globalThis, { require: createRequire(import.meta.url) });
+}
