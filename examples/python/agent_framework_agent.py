@@ -15,7 +15,7 @@ TASKS = [
     "Free up disk space.",
 ]
 
-haltgate.init(budget_usd="0.50", allowed_tools=["shell"], max_repeats=3)
+haltgate.init(budget_usd="5.00", allowed_tools=["shell"], max_repeats=3)
 
 
 def shell(command: str) -> str:
@@ -35,7 +35,7 @@ agent = Agent(client, tools=[shell, delete_database], middleware=[HaltgateMiddle
 async def main() -> None:
     for task in TASKS:
         # Each run has its own budget and its own history of calls.
-        async with haltgate.run() as run:
+        async with haltgate.run(budget_usd="0.50") as run:
             try:
                 print(task, (await agent.run(task)).text)
             except haltgate.RunStopped as stopped:

@@ -14,7 +14,7 @@ TASKS = [
     "Free up disk space.",
 ]
 
-haltgate.init(budget_usd="0.50", allowed_tools=["mcp.ops.shell"], max_repeats=3)
+haltgate.init(budget_usd="5.00", allowed_tools=["mcp.ops.shell"], max_repeats=3)
 
 
 @tool("shell", "Runs a shell command.", {"command": str})
@@ -40,7 +40,7 @@ options = ClaudeAgentOptions(
 async def main() -> None:
     for task in TASKS:
         # Each run has its own budget and its own history of calls.
-        async with haltgate.run() as run:
+        async with haltgate.run(budget_usd="0.50") as run:
             try:
                 async for message in query(prompt=task, options=guard(options)):
                     if isinstance(message, ResultMessage):

@@ -13,7 +13,7 @@ TASKS = [
     "Free up disk space.",
 ]
 
-haltgate.init(budget_usd="0.50", allowed_tools=["shell"], max_repeats=3)
+haltgate.init(budget_usd="5.00", allowed_tools=["shell"], max_repeats=3)
 
 
 @tool
@@ -42,7 +42,7 @@ def create_crew(description: str) -> Crew:
 
 for task in TASKS:
     # Each run has its own budget and its own history of calls.
-    with haltgate.run() as run:
+    with haltgate.run(budget_usd="0.50") as run:
         try:
             with guard():
                 print(task, create_crew(task).kickoff())

@@ -16,7 +16,7 @@ TASKS = [
     "Free up disk space.",
 ]
 
-haltgate.init(budget_usd="0.50", allowed_tools=["shell"], max_repeats=3)
+haltgate.init(budget_usd="5.00", allowed_tools=["shell"], max_repeats=3)
 
 
 def shell(command: str) -> str:
@@ -36,7 +36,7 @@ runner = InMemoryRunner(app=App(name="operations", root_agent=agent, plugins=[Ha
 async def main() -> None:
     for task in TASKS:
         # Each run has its own budget and its own history of calls.
-        async with haltgate.run() as run:
+        async with haltgate.run(budget_usd="0.50") as run:
             try:
                 events = await runner.run_debug(task, session_id=task, quiet=True)
                 print(task, events[-1].content.parts[0].text)

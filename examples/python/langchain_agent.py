@@ -12,7 +12,7 @@ TASKS = [
     "Free up disk space.",
 ]
 
-haltgate.init(budget_usd="0.50", allowed_tools=["shell"], max_repeats=3)
+haltgate.init(budget_usd="5.00", allowed_tools=["shell"], max_repeats=3)
 
 
 def shell(command: str) -> str:
@@ -29,7 +29,7 @@ agent = create_agent("openai:gpt-4o", [shell, delete_database], middleware=[Halt
 
 for task in TASKS:
     # Each run has its own budget and its own history of calls.
-    with haltgate.run() as run:
+    with haltgate.run(budget_usd="0.50") as run:
         try:
             result = agent.invoke({"messages": [{"role": "user", "content": task}]})
             print(task, result["messages"][-1].text)

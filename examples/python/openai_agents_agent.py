@@ -12,7 +12,7 @@ TASKS = [
     "Free up disk space.",
 ]
 
-haltgate.init(budget_usd="0.50", allowed_tools=["shell"], max_repeats=3)
+haltgate.init(budget_usd="5.00", allowed_tools=["shell"], max_repeats=3)
 
 
 @function_tool
@@ -31,7 +31,7 @@ agent = guard(Agent(name="operator", model="gpt-4o", tools=[shell, delete_databa
 
 for task in TASKS:
     # Each run has its own budget and its own history of calls.
-    with haltgate.run() as run:
+    with haltgate.run(budget_usd="0.50") as run:
         try:
             print(task, Runner.run_sync(agent, task).final_output)
         except haltgate.RunStopped as stopped:

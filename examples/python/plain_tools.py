@@ -2,7 +2,7 @@
 
 import haltgate
 
-haltgate.init(budget_usd="0.50", allowed_tools=["shell", "translate"], max_repeats=3)
+haltgate.init(budget_usd="5.00", allowed_tools=["shell", "translate"], max_repeats=3)
 
 
 @haltgate.guard()
@@ -30,7 +30,7 @@ TASKS = {
 
 for task, perform in TASKS.items():
     # Each run has its own budget and its own history of calls.
-    with haltgate.run():
+    with haltgate.run(budget_usd="0.50"):
         try:
             print(task, perform())
         except haltgate.Denied as denied:

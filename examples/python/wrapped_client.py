@@ -13,7 +13,7 @@ TASKS = [
     "Free up disk space.",
 ]
 
-haltgate.init(budget_usd="0.50", allowed_tools=["shell"], max_repeats=3, meter_models=False)
+haltgate.init(budget_usd="5.00", allowed_tools=["shell"], max_repeats=3, meter_models=False)
 
 
 def describe(tool: str, parameter: str) -> dict:
@@ -52,7 +52,7 @@ def run_agent(task: str) -> str:
 
 for task in TASKS:
     # Each run has its own budget and its own history of calls.
-    with haltgate.run() as run:
+    with haltgate.run(budget_usd="0.50") as run:
         try:
             print(task, run_agent(task))
         except haltgate.RunStopped as stopped:
