@@ -10,7 +10,7 @@ use http::HeaderValue;
 use reqsign_core::time::Timestamp;
 use reqsign_core::{BoxedFuture, Context};
 
-use crate::{Cloud, Error, aws, azure, google};
+use crate::{Cloud, Error};
 
 /// The timeout for a source that is configured, which can need several requests or run a program.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -57,7 +57,7 @@ pub struct Chain {
 
 /// Returns the secret of the first source that has one.
 pub async fn fetch(cloud: Cloud, context: &Context, metadata_timeout: Duration) -> Result<Secret, Error> {
-    let chain = chain(cloud);
+    let chain = cloud.chain();
     for &(origin, source) in chain.configured {
         match ask(source(context), SOURCE_TIMEOUT).await {
             Ok(Some(secret)) => return Ok(secret),
@@ -80,18 +80,6 @@ pub async fn fetch(cloud: Cloud, context: &Context, metadata_timeout: Duration) 
     let names: Vec<_> = chain.configured.iter().map(|&(name, _)| name).collect();
     let tried = format!("{} and {last} ({reason})", names.join(", "));
     Err(Error::NotFound { cloud, tried })
-}
-
-pub fn hint(cloud: Cloud) -> &'static str {
-    chain(cloud).hint
-}
-
-fn chain(cloud: Cloud) -> &'static Chain {
-    match cloud {
-        Cloud::Aws => &aws::CHAIN,
-        Cloud::Google => &google::CHAIN,
-        Cloud::Azure => &azure::CHAIN,
-    }
 }
 
 async fn ask(source: BoxedFuture<'_, Fetched>, timeout: Duration) -> Result<Option<Secret>, String> {

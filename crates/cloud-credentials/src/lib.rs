@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use reqsign_core::Context;
 use reqsign_core::time::Timestamp;
 
-use crate::chain::Secret;
+use crate::chain::{Chain, Secret};
 
 /// How long before their expiry credentials are refreshed. Metadata servers return the old
 /// credentials until about four minutes are left.
@@ -44,6 +44,16 @@ pub enum Cloud {
     Google,
     /// Microsoft Azure.
     Azure,
+}
+
+impl Cloud {
+    fn chain(self) -> &'static Chain {
+        match self {
+            Self::Aws => &aws::CHAIN,
+            Self::Google => &google::CHAIN,
+            Self::Azure => &azure::CHAIN,
+        }
+    }
 }
 
 impl fmt::Display for Cloud {
@@ -69,7 +79,7 @@ pub struct SigningScope<'a> {
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     /// No source is configured, and no metadata server has credentials.
-    #[error("found no {cloud} credentials; tried {tried}; {}", chain::hint(*.cloud))]
+    #[error("found no {cloud} credentials; tried {tried}; {}", .cloud.chain().hint)]
     NotFound {
         /// The cloud whose sources were tried.
         cloud: Cloud,

@@ -21,9 +21,9 @@ from typing import Any
 
 import pytest
 from support.cluster import DisposableNode
+from support.local_user import REPLY, TIMEOUT, User, new_user, python, wait_for_exit
 from support.model_server import ModelServer, Reply, ToolCall
 from support.paths import BINARY
-from support.run_user import REPLY, TIMEOUT, User, new_user, python, wait_for_exit
 
 pytestmark = pytest.mark.starts_first
 

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 from support.host_certificates import HostCertificates
+from support.local_user import REPLY, TIMEOUT, User, new_user, python
 from support.model_server import ModelServer
 from support.paths import BINARY
-from support.run_user import REPLY, TIMEOUT, User, new_user, python
 
 HOSTS = [
     "api.openai.com",

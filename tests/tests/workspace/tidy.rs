@@ -196,6 +196,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "proxy",
             "model-api",
             "http-api",
+            "http-client",
             "client",
             "wire",
             "decision",
@@ -373,8 +374,9 @@ fn required_crates(name: &str) -> io::Result<BTreeSet<String>> {
 #[test]
 fn cli_prints_only_through_output_module() {
     /// Expressions that redirect or read the output of a child process.
-    const CHILD_OUTPUT: [&str; 3] = [
+    const CHILD_OUTPUT: [&str; 4] = [
         "?.stdout",
+        "output.stdout",
         "process.stdout",
         ".stdout(Stdio::piped()).stderr(log)",
     ];

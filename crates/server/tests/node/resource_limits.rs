@@ -159,7 +159,7 @@ async fn tenant_admin_commands_are_rate_limited() {
     node.stop().await;
 }
 
-/// A tenant's user may engage a burst of 100 halts, and 100 per second after that.
+/// A tenant's user may engage a burst of 20 halts, and 20 per second after that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tenant_halt_commands_are_paced() {
     let node = TestNode::start("").await.unwrap();
@@ -176,11 +176,11 @@ async fn tenant_halt_commands_are_paced() {
     });
     let responses = futures::future::join_all(calls).await;
     let (accepted, rejected): (Vec<_>, Vec<_>) = responses.into_iter().partition(Result::is_ok);
-    // Allow the burst of 100, one more for every 10 ms, and a margin of two.
-    let max = 102 + usize::try_from(start.elapsed().as_millis() / 10).unwrap();
+    // Allow the burst of 20, one more for every 50 ms, and a margin of two.
+    let max = 22 + usize::try_from(start.elapsed().as_millis() / 50).unwrap();
     assert!(
-        (100..=max).contains(&accepted.len()),
-        "{} halts were accepted, but expected 100 to {max}",
+        (20..=max).contains(&accepted.len()),
+        "{} halts were accepted, but expected 20 to {max}",
         accepted.len()
     );
     assert!(
