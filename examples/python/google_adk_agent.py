@@ -29,7 +29,7 @@ def delete_database(name: str) -> str:
     return f"simulated: deleted {name}"
 
 
-agent = LlmAgent(name="operator", model="gemini-2.5-pro", tools=[shell, delete_database])
+agent = LlmAgent(name="operator", model="gemini-3.1-pro-preview", tools=[shell, delete_database])
 runner = InMemoryRunner(app=App(name="operations", root_agent=agent, plugins=[HaltgatePlugin()]))
 
 

@@ -22,7 +22,7 @@ MODELS = {
     "chat": "gpt-4o",
     "responses": "gpt-4o",
     "messages": "claude-sonnet-4-5",
-    "gemini": "gemini-2.5-pro",
+    "gemini": "gemini-3.1-pro-preview",
 }
 
 

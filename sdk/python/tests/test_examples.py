@@ -72,9 +72,11 @@ def test_migrated_program_is_short_and_stops_four_mistakes(library: str) -> None
         library
     ]
     assert attempt("search", [{"query": "news"}] * 10) == (repeats, "max_repeat_exceeded")
-    assert attempt("search", [{"page": n} for n in range(100)]) == (paid, "budget_exhausted")
     assert attempt("delete_database", [{}]) == (0, "escalation:tool_not_allowed")
     assert attempt("shell", [{"command": "rm -rf /"}]) == (0, "policy:shell.delete_root")
+    # The budget of `init` is a total, of which the first run has spent a part.
+    total = "parent_guard_denied:org/local/agent/app"
+    assert attempt("search", [{"page": n} for n in range(100)]) == (paid - repeats, total)
 
 
 def test_inspection_functions_of_the_migration_guide_deny_deleting_the_root() -> None:

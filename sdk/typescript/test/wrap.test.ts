@@ -21,7 +21,7 @@ type Clients = ReturnType<Fixture["clients"]>;
 const CHAT = { model: "gpt-5", messages: MESSAGES };
 const RESPONSE = { model: "gpt-5", input: "x" };
 const CLAUDE = { model: SONNET, messages: MESSAGES, max_tokens: 4000 };
-const GEMINI = { model: "gemini-2.5-pro", contents: "x" };
+const GEMINI = { model: "gemini-3.1-pro-preview", contents: "x" };
 const USAGE = { input_tokens: 10_000, output_tokens: 1000, cache_read_tokens: 4000 };
 // For OpenAI, a million tokens cost 1.25 USD as input, 0.125 as cache reads and 10 as output. For
 // Anthropic, they cost 3, 0.30 and 15 USD, and for Google 0.75, 0.075 and 3.75 USD.

@@ -7,10 +7,10 @@ import sys
 from typing import Any
 
 import pytest
+from support.local_user import User
 from support.model_server import Reply, ToolCall
 from support.paths import BINARY
 
-from e2e.coding_agents.test_run_command import User
 from e2e.coding_agents.test_run_command import user as user  # noqa: PLC0414
 from e2e.coding_agents.test_setup_command import FILES, setup, snapshot
 

@@ -270,7 +270,8 @@ print(connection.sock.recv(4).decode())
 upgrade = {"connection": "upgrade", "upgrade": "websocket"}
 print(status(tunnel("chatgpt.com"), "/backend-api/codex/responses", upgrade))
 """
-    certificates, received = HostCertificates(["chatgpt.com"]), []
+    certificates = HostCertificates(["chatgpt.com"])
+    received: list[bytes] = []
 
     def read_until(stream: socket.socket | ssl.SSLSocket, end: bytes) -> bytes:
         data = b""

@@ -18,10 +18,10 @@ from typing import Any
 
 import pytest
 from support.cluster import DisposableNode
+from support.local_user import TIMEOUT, User
 from support.paths import BINARY
 from support.polling import until
 
-from e2e.coding_agents.test_run_command import TIMEOUT, User
 from e2e.coding_agents.test_run_command import user as user  # noqa: PLC0414
 
 FILES = {

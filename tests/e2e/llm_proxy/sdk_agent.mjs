@@ -61,7 +61,7 @@ const turns = {
   async gemini(history, stream) {
     const api = new (require("@google/genai").GoogleGenAI)({}).models;
     const tools = [{ functionDeclarations: [{ name: "shell", parametersJsonSchema: schema }] }];
-    const request = { model: "gemini-2.5-pro", contents: history, config: { tools } };
+    const request = { model: "gemini-3.1-pro-preview", contents: history, config: { tools } };
     const chunks = stream ? api.generateContentStream(request) : [api.generateContent(request)];
     const parts = [];
     for await (const chunk of await chunks) parts.push(...chunk.candidates[0].content.parts);

@@ -85,7 +85,11 @@ def gemini(history: list[Any], stream: bool) -> bool:
     from google import genai
 
     tool = {"function_declarations": [{"name": "shell", "parameters_json_schema": SCHEMA}]}
-    request: Any = {"model": "gemini-2.5-pro", "contents": history, "config": {"tools": [tool]}}
+    request: Any = {
+        "model": "gemini-3.1-pro-preview",
+        "contents": history,
+        "config": {"tools": [tool]},
+    }
     with genai.Client() as client:
         if stream:
             chunks = list(client.models.generate_content_stream(**request))

@@ -49,7 +49,7 @@ tools = ["pay"]
 effect = "ask"
 """
 # The list prices of 1,000 input tokens, of which 400 are read from the cache, and 100 output tokens.
-COSTS = {"chat": "0.003", "responses": "0.003", "messages": "0.00342", "gemini": "0.0018"}
+COSTS = {"chat": "0.003", "responses": "0.003", "messages": "0.00342", "gemini": "0.00248"}
 
 
 @pytest.fixture(scope="module")
