@@ -427,7 +427,7 @@ impl Rates<'_> {
             .collect();
         let mut request = PriceRequest::new(&self.entry.name, &usage)
             .with_provider_id(&self.entry.provider)
-            .with_timestamp(self.time);
+            .with_timestamp(self.entry.priced_at.unwrap_or(self.time));
         request.price_context = self.context.iter().map(|(key, value)| (*key, *value)).collect();
         self.entry.calculator.calculate(&request).ok()
     }

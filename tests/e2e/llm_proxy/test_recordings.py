@@ -27,13 +27,9 @@ pytestmark = pytest.mark.suite("recordings")
 SELECTION = os.environ.get("RECORDINGS", "")
 REQUIRED_SHARE = 0.97
 DENY_ALL_TOOLS = '[[rules]]\nid = "no-tools"\ntools = ["*"]\neffect = "deny"\n'
-# These recordings cannot show whether a bound holds. They still count as incorrect in the shares.
-WRONG_EXPECTED_COSTS = {
-    # The recorder replaced a prompt of 18,131 tokens with five words.
-    "6a41368253",
-    # The expected costs are from genai-prices 0.4.1, and 0.4.2 has lower prices for DeepSeek.
-    *("740f1ada53", "399b9cbdbe", "0b9d0f4bea", "a42c576e0b", "76b891eaf4"),
-}
+# The recorder replaced this case's prompt of 18,131 tokens with five words, so no bound can hold.
+# The case still counts as incorrect in the shares.
+WRONG_EXPECTED_COSTS = {"6a41368253"}
 
 
 @dataclass

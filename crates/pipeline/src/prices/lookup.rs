@@ -1,6 +1,7 @@
 //! Finds a model in the price table under the names that clouds, gateways and frameworks use.
 
 use std::borrow::Cow;
+use std::time::{Duration, SystemTime};
 
 use genai_prices::{Calculator, ModelInfo, PriceRequest, ProviderInfo, Usage};
 use haltgate_decision::ModelAliases;
@@ -17,6 +18,11 @@ const HUGGING_FACE: &str = "huggingface";
 /// The providers that are tried last, because the names of some of their models do not identify
 /// them. Examples are `text-embedding-3-small` and `us.anthropic.claude-sonnet-4-6`.
 const LAST_PROVIDERS: [&str; 2] = ["openai", BEDROCK];
+/// The ID of Vertex AI, for which the table has only the prices of the Gemini API.
+const VERTEX: &str = "vertex";
+/// 2026-11-30 as a Unix time. On the next day, the Gemini API began to answer requests for Gemini 2.5
+/// with newer models at their prices. According to the table's comments, Vertex AI did not.
+const BEFORE_GEMINI_REROUTING: Duration = Duration::from_secs(1_795_996_800);
 
 /// A model that the table lists.
 pub(super) struct Entry<'t> {
@@ -25,11 +31,19 @@ pub(super) struct Entry<'t> {
     pub name: Cow<'t, str>,
     pub provider: String,
     pub id: String,
+    /// The time whose prices apply instead of the current ones.
+    pub priced_at: Option<SystemTime>,
 }
 
 impl<'t> Entry<'t> {
     /// Finds a model. `provider` may be empty, or an ID that the table lacks.
     pub fn find(calculator: &'t Calculator, model: &'t str, provider: &str) -> Option<Self> {
+        if provider == VERTEX {
+            let mut entry = Self::find(calculator, model, "google")?;
+            let is_rerouted = entry.id.starts_with("gemini-2.5");
+            entry.priced_at = is_rerouted.then(|| SystemTime::UNIX_EPOCH + BEFORE_GEMINI_REROUTING);
+            return Some(entry);
+        }
         Self::find_prefixed(calculator, model, provider).or_else(|| {
             // Vertex AI appends a version, as in `claude-sonnet-4-5@20250929`.
             let (name, _) = model.rsplit_once('@')?;
@@ -126,6 +140,7 @@ impl<'t> Entry<'t> {
             name,
             provider: found.provider_id,
             id: found.model_id,
+            priced_at: None,
         })
     }
 

@@ -68,6 +68,21 @@ fn cost(model: &str, counts: [u64; 5], details: &PriceDetails) -> Option<i64> {
 }
 
 #[test]
+fn vertex_keeps_its_price_for_a_model_that_the_gemini_api_has_rerouted() {
+    let output_cost = |provider: &str| {
+        let details = PriceDetails {
+            provider: provider.to_owned(),
+            ..PriceDetails::default()
+        };
+        cost("gemini-2.5-pro", [0, 0, 0, 0, 1_000], &details)
+    };
+    assert_eq!(
+        [output_cost("google"), output_cost("vertex")],
+        [Some(3_750_000), Some(10_000_000)]
+    );
+}
+
+#[test]
 fn built_in_table_is_valid_and_has_only_known_units() {
     let table = table();
     let calculator = table.calculator().unwrap();
