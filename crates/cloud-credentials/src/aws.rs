@@ -64,7 +64,7 @@ pub async fn local_keys(context: &Context) -> Option<Credential> {
 async fn profile(context: &Context) -> Fetched {
     // The provider would skip a file that it cannot parse.
     SharedConfig::new().load(context).await?;
-    // This leaves roles, access keys and single sign-on.
+    // Only the profile's roles, access keys and single sign-on remain enabled.
     let provider = DefaultCredentialProvider::builder()
         .no_env()
         .no_web_identity()

@@ -2,7 +2,7 @@
 //!
 //! The value that a variable had becomes the upstream of its requests. A variable that was not set
 //! shares the upstream of another variable of the same provider, or else gets the provider's own.
-//! The catalog of providers lists the variables.
+//! [`Provider::base_url_variables`] lists the variables.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use haltgate_model_api::{Family, Provider};
 use haltgate_proxy::{Proxy, Upstream};
 use haltgate_terminal::output;
 
-/// The variable with the URL under which all base URLs of a run are.
+/// The variable with the common prefix of a run's base URLs.
 pub const PROXY_URL_VARIABLE: &str = "HALTGATE_PROXY_URL";
 
 /// Returns the value of an environment variable, or `None` if it is unset or empty.

@@ -3,8 +3,8 @@
 //! The proxy puts every request into one run, which carries the budget and the rules as limits that
 //! were supplied at registration. The command receives the proxy's URLs in its environment, both as
 //! base URLs and as its HTTPS proxy, and keeps its own provider credentials. It owns the terminal
-//! and standard output, so while it runs, this module prints only warnings about what is not
-//! counted correctly.
+//! and standard output, so while it runs, this module prints only warnings about missing or inexact
+//! charges.
 //!
 //! A coding agent also gets Haltgate's hooks for the run. Hooks and MCP proxies find the run
 //! through its record, and use its session.
@@ -215,7 +215,7 @@ pub async fn run(options: Options) -> Result<(), RunError> {
     }
 }
 
-/// Prints warnings as their causes occur. Returns if a command that no person attends to keeps
+/// Prints warnings as their causes occur. Returns if a non-interactive command keeps
 /// retrying after it has reached a budget.
 async fn watch(totals: &TotalsHandle, record: Option<&RunRecord>, warnings: &mut Warnings, is_local: bool) {
     let (mut detector, may_end) = (RetryDetector::default(), !output::is_interactive());

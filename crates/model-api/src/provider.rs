@@ -1,8 +1,8 @@
 //! The providers that Haltgate knows, which `data/providers.toml` describes.
 //!
-//! A provider has hosts, and under each of its *bases*, such as `/v1`, it serves one or more sets of
-//! paths. [`Provider::route`] uses them to decide what happens to a request. A path that the file does
-//! not list is unsupported, so a new endpoint cannot spend money unnoticed.
+//! A provider has hosts, and under each of its *bases*, such as `/v1`, it serves one or more sets
+//! of paths. [`Provider::route`] uses them to decide what happens to a request. A path that the
+//! file does not list is unsupported, so a new endpoint cannot spend money unnoticed.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -40,20 +40,20 @@ pub struct Provider {
     pub url: Option<String>,
     /// The patterns for its host names.
     pub hosts: Vec<String>,
-    /// Whether the hosts mainly serve other things than models, so that an unknown path is no reason
-    /// to refuse a request.
+    /// Whether the hosts mainly serve things other than models. `haltgate run` does not intercept
+    /// such hosts.
     pub has_shared_hosts: bool,
     /// The names of the path sets under each base.
     bases: BTreeMap<String, Vec<String>>,
-    /// The paths outside the model API, such as those for signing in. A path under a base is outside
-    /// only if its pattern also starts with that base. A base without path sets therefore makes its
-    /// paths unsupported.
+    /// The paths outside the model API, such as those for signing in. A pattern matches a path
+    /// under a base only if it starts with that base, so `/**` does not cover `/v1/batches`.
     outside: Vec<String>,
     /// The environment variables in which its SDK looks for a key.
     pub key_variables: Vec<String>,
     /// The header for the key, if it is not that of the family.
     pub key_header: Option<String>,
-    /// The environment variables in which clients look for the base URL, starting with the official one.
+    /// The environment variables in which clients look for the base URL, starting with the official
+    /// one.
     pub base_url_variables: Vec<BaseUrlVariable>,
     /// The cloud whose credentials it accepts.
     pub cloud: Option<Cloud>,
@@ -71,7 +71,8 @@ pub struct Provider {
     pub(crate) is_router: bool,
     /// Where the `usage` of a response states its cost.
     stated_cost: Option<StatedCost>,
-    /// The fees for hosted tools that the price table lacks, in USD for each request that starts one.
+    /// The fees for hosted tools that the price table lacks, in USD for each request that starts
+    /// one.
     tool_fees: BTreeMap<String, String>,
 }
 
@@ -120,7 +121,7 @@ struct StatedCost {
     /// The keys that lead to an amount that is added if the usage has `is_byok`.
     #[serde(default)]
     byok_field: Vec<String>,
-    /// The default is 1.
+    /// The amount that equals one US dollar. The default is 1.
     units_per_usd: Option<f64>,
 }
 
@@ -156,7 +157,8 @@ pub struct Route {
 pub enum RouteKind {
     /// The request needs a verdict and a hold.
     Metered(Endpoint),
-    /// The provider does not charge for the request, which lists models or counts tokens, for example.
+    /// The provider does not charge for the request, which lists models or counts tokens, for
+    /// example.
     Free,
     /// The request is free, and reaches objects that the provider stores, such as files.
     Stored,
@@ -166,7 +168,7 @@ pub enum RouteKind {
     Unsupported,
 }
 
-/// What the path of a metered request shows.
+/// The provider, API and model that the path of a metered request selects.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Endpoint {
     /// The provider that serves the path.

@@ -34,7 +34,8 @@ const SCHEMA_FIELDS: [&str; 5] = [
     "response_format",
     "toolConfig",
 ];
-/// Parts of the errors with which providers reject an output limit, in lowercase without underscores.
+/// Parts of the errors with which providers reject an output limit, in lowercase without
+/// underscores.
 const LIMIT_ERRORS: [&str; 5] = [
     "maxtokens",
     "maxcompletiontokens",
@@ -42,13 +43,14 @@ const LIMIT_ERRORS: [&str; 5] = [
     "maximum tokens",
     "context length",
 ];
-/// The lowest maximum output of a model. A lower number in an error is something else, like a status.
+/// The lowest maximum output of a model. A lower number in an error is something else, like a
+/// status.
 const MODEL_OUTPUT_MIN: u64 = 512;
 
-/// What is known about a metered request before its body is read.
+/// The properties of a metered request that do not depend on its body.
 #[derive(Debug, Clone)]
 pub struct RequestHead {
-    /// What the path shows.
+    /// The endpoint that the path selects.
     pub endpoint: Endpoint,
     /// The query, without the question mark.
     pub query: String,
@@ -60,7 +62,7 @@ pub struct RequestHead {
     pub is_signed: bool,
 }
 
-/// What the hold of a request pays for.
+/// The token limits that the hold of a request covers.
 #[derive(Debug, Clone, Copy)]
 pub struct Grant {
     /// The output limit.
@@ -136,7 +138,8 @@ impl Request {
     /// the request names none.
     ///
     /// # Errors
-    /// Fails if `checks_tool_calls` is set and the response could have tool calls, because it is not read.
+    /// Fails if `checks_tool_calls` is set and the response could have tool calls, because it is
+    /// not read.
     pub fn with_fixed_price(
         head: &RequestHead,
         bytes: &Bytes,
@@ -263,7 +266,8 @@ impl Request {
             .unbounded_models
             .iter()
             .any(|part| self.model.contains(part));
-        // OpenRouter's plugins and presets, and Azure's data sources, can add search results and files.
+        // OpenRouter's plugins and presets, and Azure's data sources, can add search results and
+        // files.
         let adds_input = is_unbounded_model
             || ["plugins", "preset", "data_sources"]
                 .iter()
@@ -282,7 +286,8 @@ impl Request {
         if !self.api.is_embedding() {
             self.input_tokens += estimate::TEMPLATE + estimate::value(body);
         }
-        // A request that names its container or continues a conversation reuses one that is paid for.
+        // A request that names its container or continues a conversation reuses one that is paid
+        // for.
         let names_container = body["tools"]
             .items()
             .iter()
@@ -298,7 +303,7 @@ impl Request {
         if self.may_reason {
             self.min_output_tokens = self.min_output_tokens.max(USEFUL_OUTPUT_WITH_REASONING);
         }
-        // This API has no output limit, so one in the request proves nothing.
+        // This API has no output limit, so a limit in the request does not bound the cost.
         if self.api == Api::Compaction {
             self.max_output_tokens = None;
         }
@@ -321,8 +326,8 @@ impl Request {
         self.api != Api::FixedPrice && (self.is_json_array || has_type.unwrap_or(self.is_streamed))
     }
 
-    /// Returns the body to forward. It differs from `body` only in the limits on output and on hosted
-    /// tools, and in the options needed to get usage.
+    /// Returns the body to forward. It differs from `body` only in the limits on output and on
+    /// hosted tools, and in the options needed to get usage.
     ///
     /// # Errors
     /// Fails if `body` is not the body that was parsed.
@@ -356,8 +361,8 @@ impl Request {
         Ok(json.to_string().into())
     }
 
-    /// Returns how many uses of hosted tools `input_tokens` pay for, but at least one. After each use,
-    /// the model reads the request and all results so far again.
+    /// Returns how many uses of hosted tools `input_tokens` pay for, but at least one. After each
+    /// use, the model reads the request and all results so far again.
     fn affordable_tool_uses(&self, input_tokens: u64) -> u64 {
         let request = self.input_tokens.saturating_sub(estimate::HOSTED_TOOL_INPUT);
         let total = |uses: u64| (uses + 1) * request + uses * (uses + 1) / 2 * estimate::HOSTED_TOOL_INPUT;
@@ -366,8 +371,8 @@ impl Request {
             .unwrap_or(1)
     }
 
-    /// Returns a lower output limit to try if the provider's `error` rejects the limit `sent`, and the
-    /// proxy has added that limit. Models differ in their maximum, which most errors state.
+    /// Returns a lower output limit to try if the provider's `error` rejects the limit `sent`, and
+    /// the proxy has added that limit. Models differ in their maximum, which most errors state.
     pub fn limit_after_error(&self, sent: u64, error: &[u8]) -> Option<u64> {
         let error = String::from_utf8_lossy(error).to_lowercase().replace('_', "");
         let is_added = self.max_output_tokens.is_none() && self.can_edit_body();

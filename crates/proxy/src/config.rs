@@ -242,8 +242,9 @@ impl Config {
         })
     }
 
-    /// Returns whether the proxy must keep each organization from the stored objects of the others,
-    /// because they share the credentials of this upstream, also through other upstreams.
+    /// Returns whether organizations must be kept from each other's stored objects. This is needed
+    /// if several of them can use this upstream's credentials, through it or through another
+    /// upstream.
     pub(crate) fn isolates_objects(&self, upstream: &Upstream) -> bool {
         let has_same_credentials =
             |other: &&Upstream| other.api_key == upstream.api_key && other.cloud() == upstream.cloud();
@@ -305,8 +306,9 @@ impl Config {
 }
 
 impl Upstream {
-    /// Creates an upstream that receives the client's own credential. The host of `url` identifies the
-    /// provider. An unknown server is assumed to behave like the provider that defines `family`.
+    /// Creates an upstream that receives the client's own credential. The host of `url` identifies
+    /// the provider. An unknown server is assumed to behave like the provider that defines
+    /// `family`.
     pub fn new(name: &str, family: Family, url: &str) -> Self {
         Self {
             name: name.to_owned(),

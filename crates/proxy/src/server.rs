@@ -79,7 +79,8 @@ impl Proxy {
     /// `client`, unless there is a `single_run`. The client's timeout should cover a leader election.
     ///
     /// # Errors
-    /// Fails if a setting is invalid, cloud credentials are missing, or the address is not available.
+    /// Fails if a setting is invalid, cloud credentials are missing, or the address is not
+    /// available.
     pub async fn bind(
         config: Config,
         client: Client,
@@ -112,7 +113,7 @@ impl Proxy {
             .map(|secret| format!("/{}", secret.expose()))
             .unwrap_or_default();
         let mut upstreams = self.state.config.upstreams.iter();
-        // The clients of a cloud add a path that starts differently.
+        // Azure's clients append `/openai/...` to the base URL, so a cloud's URL has no `/v1`.
         let has_version = upstreams.any(|other| {
             other.name == upstream && other.family == Family::OpenAi && other.provider.cloud.is_none()
         });

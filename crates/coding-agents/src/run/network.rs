@@ -11,8 +11,8 @@ use haltgate_proxy::HttpsProxy;
 use crate::base_urls::Variables;
 
 const LOOPBACK_HOSTS: [&str; 2] = ["127.0.0.1", "localhost"];
-/// The variables that replace a client's CAs. Each has the variables that its readers use instead
-/// if it is not set, before they use the system's CAs.
+/// The variables that replace a client's CAs. Each is paired with the variables that clients fall
+/// back to if it is not set.
 const CA_VARIABLES: [(&str, &[&str]); 4] = [
     ("SSL_CERT_FILE", &[]),
     ("CURL_CA_BUNDLE", &[]),

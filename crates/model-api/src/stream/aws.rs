@@ -53,7 +53,8 @@ impl AwsCodec {
         Ok(None)
     }
 
-    /// Moves bytes from `input` until the buffer has `length`, and returns whether it has.
+    /// Moves bytes from `input` until the buffer has `length` bytes. Returns `false` if `input`
+    /// ends first.
     fn fill(&mut self, length: usize, input: &mut &[u8]) -> bool {
         let missing = length.saturating_sub(self.buffer.len());
         let (taken, rest) = input.split_at(missing.min(input.len()));
@@ -129,7 +130,8 @@ pub(crate) fn keep_alive() -> Bytes {
     output.into()
 }
 
-/// Writes a message. `kind` is `event` or `exception`, and `name` is the type of that.
+/// Writes a message. `kind` is `event` or `exception`, and `name` is the type of the event or
+/// exception.
 fn write_message(kind: &str, name: &str, payload: String, output: &mut Vec<u8>) {
     let header = |name: String, value: &str| Header::new(name, HeaderValue::String(value.to_owned().into()));
     let headers = vec![

@@ -10,8 +10,8 @@ use reqwest::Url;
 use crate::config::Upstream;
 use crate::failure::Failure;
 
-/// The query parameters that Google's APIs may receive in addition to `alt`. Its servers have others
-/// that change the method, or that remove the usage from the response.
+/// The query parameters that Google's APIs may receive in addition to `alt`. Its servers have
+/// others that change the method, or that remove the usage from the response.
 const GOOGLE_PARAMETERS: [&str; 10] = [
     "beta",
     "force",
@@ -200,8 +200,9 @@ impl Target {
     }
 }
 
-/// Classifies a request by its whole `path` at the upstream. For gateways, it then tries the `rest`
-/// after the base URL against the provider, and `versioned` against the family's own provider.
+/// Classifies a request by its whole `path` at the upstream. A gateway adds its own prefix, so
+/// there are two further attempts: `rest`, which is the path without the base URL, and then
+/// `versioned`, which is `rest` as the provider that defines the family would receive it.
 fn route(upstream: &Upstream, method: &str, [path, rest, versioned]: [&str; 3]) -> Route {
     let is_known = |route: &Route| !matches!(route.kind, RouteKind::Outside | RouteKind::Unsupported);
     let (provider, standard) = (upstream.provider, Provider::from_family(upstream.family));
