@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from support.cluster import DevNode
-from support.model_server import ModelServer
+from support.model_server import ModelServer, Reply
 from support.polling import until
 from support.proxy_process import Agent, ProxyProcess, model_request, upstream_settings
 
@@ -123,6 +123,7 @@ def test_workload_identity_is_exchanged_once_and_used_for_the_upstream(
             for _ in range(2):
                 status, text = proxy.send(agent.key, f"/cloud{path}", body)
                 assert status == 200, text
+                assert "[masked]" in text
             assert ACCESS_TOKEN not in proxy.log.read_text()
 
     (exchange,) = exchanges
@@ -210,5 +211,6 @@ def token_service(response: str) -> Iterator[tuple[str, list[str]]]:
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[ModelServer]:
-    with ModelServer(hosts=[host for host, _, _ in CLOUDS.values()]) as server:
+    # AWS quotes the token if it rejects a signature, and some gateways quote all headers.
+    with ModelServer(Reply(ACCESS_TOKEN), hosts=[host for host, _, _ in CLOUDS.values()]) as server:
         yield server

@@ -31,8 +31,13 @@ pub enum Credential {
         credentials: Credentials,
         /// The region for an AWS signature. It is empty for the other clouds.
         region: String,
+        tokens: RecentTokens,
     },
 }
+
+/// The current and the previous token of cloud credentials, which a response may quote.
+#[derive(Default)]
+pub struct RecentTokens(Mutex<Vec<Secret>>);
 
 /// A provider key, which may change in its file.
 pub struct Key {
@@ -89,7 +94,11 @@ impl Credential {
         let credentials = Credentials::load(cloud)
             .await
             .map_err(|error| error.to_string())?;
-        Ok(Self::Cloud { credentials, region })
+        Ok(Self::Cloud {
+            credentials,
+            region,
+            tokens: RecentTokens::default(),
+        })
     }
 
     /// Decides what to do with the AWS signature of a request, if it has one.
@@ -125,7 +134,12 @@ impl Credential {
                 request.headers.insert(name, value);
                 return Ok(());
             }
-            (Self::Cloud { credentials, region }, _) => (credentials, region),
+            (
+                Self::Cloud {
+                    credentials, region, ..
+                },
+                _,
+            ) => (credentials, region),
             (Self::PassThrough { local_aws }, Signature::Replaced { region }) => {
                 let credentials = local_aws
                     .as_ref()
@@ -140,16 +154,37 @@ impl Credential {
             region,
         };
         let authorized = Box::pin(credentials.authorize(request, body, scope)).await;
-        authorized.map_err(|error| error.to_string())
+        authorized.map_err(|error| error.to_string())?;
+        if let Self::Cloud { tokens, .. } = self {
+            tokens.record(&request.headers);
+        }
+        Ok(())
     }
 
-    /// Returns the provider keys that a response could quote.
+    /// Returns the provider keys or cloud tokens that a response could quote.
     pub fn keys(&self) -> Vec<Secret> {
-        let Self::Key(key) = self else {
-            return Vec::new();
-        };
-        let key = key.lock();
-        key.previous.iter().chain([&key.current]).cloned().collect()
+        match self {
+            Self::PassThrough { .. } => Vec::new(),
+            Self::Key(key) => {
+                let key = key.lock();
+                key.previous.iter().chain([&key.current]).cloned().collect()
+            }
+            Self::Cloud { tokens, .. } => tokens.0.lock().clone(),
+        }
+    }
+}
+
+impl RecentTokens {
+    /// Records the token in the headers of an authorized request.
+    fn record(&self, headers: &HeaderMap) {
+        let header = |name: &str| headers.get(name)?.to_str().ok();
+        let bearer = header("authorization").and_then(|value| value.strip_prefix("Bearer "));
+        let token = bearer.or(header("x-amz-security-token")).map(Secret::new);
+        let mut tokens = self.0.lock();
+        if let Some(token) = token.filter(|token| !tokens.contains(token)) {
+            tokens.insert(0, token);
+            tokens.truncate(2);
+        }
     }
 }
 
