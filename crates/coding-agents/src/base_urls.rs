@@ -112,7 +112,7 @@ impl BaseUrlVariable {
 pub fn redirects(upstreams: &mut Upstreams, dir: &Path) -> Vec<BaseUrlVariable> {
     let mut redirects = Vec::new();
     for provider in Provider::all() {
-        let has_default = provider.cloud.is_none() && !is_configured_in_file(provider, upstreams, dir);
+        let has_default = !is_configured_in_file(provider, upstreams, dir) && provider.cloud.is_none();
         for own in &provider.base_url_variables {
             let url = match variable(&own.name) {
                 // A cloud's client can derive its region or its way to sign in from the host.

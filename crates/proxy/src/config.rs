@@ -293,16 +293,21 @@ impl Config {
             let count = self.upstreams.iter().filter(|other| other.name == *name).count();
             require(count == 1, &setting, "two upstreams have this name")?;
             require(
-                upstream
-                    .fixed_prices
-                    .keys()
-                    .all(|path| path.rsplit(' ').next().is_some_and(|path| path.starts_with('/'))),
+                upstream.fixed_prices.keys().all(|path| is_request_pattern(path)),
                 &setting,
                 "each key of `fixed_prices` must be a path, such as \"/v1/batches\" or \"POST /v1/batches\"",
             )?;
         }
         Ok(())
     }
+}
+
+/// Returns whether a text can be a key of [`Upstream::fixed_prices`]: a path, which may follow a
+/// method.
+pub fn is_request_pattern(text: &str) -> bool {
+    text.split_once(' ')
+        .map_or(text, |(_, path)| path)
+        .starts_with('/')
 }
 
 impl Upstream {

@@ -339,12 +339,20 @@ def test_exit_status_shows_that_the_budget_stopped_the_work(user: User) -> None:
 
 
 def test_command_that_keeps_retrying_is_ended_with_its_children(user: User) -> None:
-    retry = python("import time\nwhile True: ask(); time.sleep(0.2)")
+    retry = python("""
+import contextlib, signal, time
+signal.signal(signal.SIGTERM, lambda *_: print("ignored", flush=True))
+for _ in range(300):
+    with contextlib.suppress(Exception):
+        ask()
+    time.sleep(0.2)
+print("survived")
+""")
     # The output ends only when the shell's child has closed it too.
     result = user.haltgate(
         "run", "--budget", "0.03", "--", "sh", "-c", f"{shlex.join(retry)}; echo next"
     )
-    assert (result.returncode, result.stdout) == (8, "")
+    assert (result.returncode, result.stdout) == (8, "ignored\n")
     assert "it kept retrying" in result.stderr
 
 

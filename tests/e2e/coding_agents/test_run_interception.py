@@ -251,6 +251,8 @@ def test_base_url_in_an_env_file_is_not_overridden(user: User) -> None:
         result = user.run(code)
         assert result.stdout == expected
         assert (".env sets OPENAI_API_BASE" not in result.stderr) == is_counted
+    (user.home / ".env").write_text("AZURE_API_BASE=https://example.com/azure\n")
+    assert ".env sets AZURE_API_BASE" in user.run("pass").stderr
 
 
 def test_login_keeps_its_cookies_redirects_and_websockets(user: User) -> None:

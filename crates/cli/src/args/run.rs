@@ -34,7 +34,7 @@ pub struct Run {
     /// dollars for each. In the path, `*` matches one segment. This option can be repeated.
     #[arg(long, value_name = "PATH=USD", value_parser = parse_fixed_price)]
     pub fixed_price: Vec<(String, NanoUsd)>,
-    /// Output limit that is added to a request that has none. Lower it if a model rejects it.
+    /// Output limit that is added to a request that has none.
     #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u64).range(1..))]
     #[arg(default_value_t = haltgate_proxy::Config::default().default_max_output_tokens)]
     pub default_max_output_tokens: u64,
@@ -63,6 +63,6 @@ fn parse_fixed_price(text: &str) -> Result<(String, NanoUsd), &'static str> {
         .rsplit_once('=')
         .and_then(|(path, usd)| Some((path.to_owned(), usd.parse::<NanoUsd>().ok()?)));
     parsed
-        .filter(|(path, price)| path.starts_with('/') && !price.is_negative())
+        .filter(|(path, price)| haltgate_proxy::is_request_pattern(path) && !price.is_negative())
         .ok_or("give a path and an amount of 0 or more, such as /v1/batches=0.50")
 }

@@ -4,6 +4,7 @@
 //! directly. This process must survive those signals, because the command may make further requests
 //! while it handles them.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
@@ -26,6 +27,7 @@ use tokio::signal::unix::{self, SignalKind};
 const SHELL: &str = "/bin/sh";
 /// The time that a command has to exit after it was asked to.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(10);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The signals that a terminal sends to the whole process group when the user presses a key.
 const KEYBOARD_SIGNALS: [Signal; 2] = [Signal::INT, Signal::QUIT];
 const OTHER_SIGNALS: [Signal; 4] = [Signal::TERM, Signal::HUP, Signal::USR1, Signal::USR2];
@@ -110,24 +112,27 @@ pub async fn run(
 /// Ends a process and its descendants. The process group cannot be signaled, because it can also
 /// contain the script that started this process.
 async fn end(mut child: Child) -> io::Result<()> {
-    let signal_tree = |child: &Child, signal| {
-        let ids = child.id().into_iter().flat_map(process_tree);
-        for (index, pid) in ids
-            .filter_map(|id| Pid::from_raw(id.try_into().ok()?))
-            .enumerate()
-        {
-            // A daemon, such as a local node that other runs share, has its own session.
-            if index == 0 || getsid(Some(pid)) == getsid(None) {
-                let _ = kill_process(pid, signal);
-            }
+    // The list is kept, because a process leaves the tree when its parent exits.
+    let processes = Vec::from_iter(child.id().into_iter().flat_map(process_tree));
+    let to_pid = |id: u32| Pid::from_raw(id.try_into().ok()?);
+    // A daemon, such as a local node that other runs share, has its own session.
+    let is_in_session = |id: &u32| to_pid(*id).is_some_and(|pid| getsid(Some(pid)) == getsid(None));
+    let signal_all = |child: &Child, signal| {
+        let descendants = processes.iter().copied().flat_map(process_tree);
+        let ids = BTreeSet::from_iter(descendants.filter(is_in_session).chain(child.id()));
+        for pid in ids.into_iter().filter_map(to_pid) {
+            let _ = kill_process(pid, signal);
         }
     };
-    signal_tree(&child, Signal::TERM);
-    if tokio::time::timeout(TERMINATION_TIMEOUT, child.wait())
-        .await
-        .is_err()
-    {
-        signal_tree(&child, Signal::KILL);
+    signal_all(&child, Signal::TERM);
+    let exited = async {
+        let _ = child.wait().await;
+        while processes.iter().any(is_in_session) {
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+        }
+    };
+    if tokio::time::timeout(TERMINATION_TIMEOUT, exited).await.is_err() {
+        signal_all(&child, Signal::KILL);
     }
     child.wait().await.map(drop)
 }
