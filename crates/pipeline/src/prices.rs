@@ -150,8 +150,19 @@ impl PriceTable {
         }
     }
 
+    /// Finds a model, unless its entry could wrongly make its tokens free.
     fn find<'t>(&'t self, model: &'t str, provider: &str) -> Option<Entry<'t>> {
-        Entry::find(self.calculator()?, model, provider)
+        Entry::find(self.calculator()?, model, provider).filter(|entry| {
+            let (context, time) = (&Context::new(), SystemTime::now());
+            let rates = Rates { entry, context, time };
+            let lacks_token_price = || {
+                let price = rates.calculate([("input_tokens", 1), ("output_tokens", 1)]);
+                price.is_none_or(|price| price.input_price.min(price.output_price) <= 0.0)
+            };
+            let is_incomplete = entry.has_unknown_unit && lacks_token_price();
+            let is_free_elsewhere = entry.is_substitute(provider) && rates.is_free();
+            !is_incomplete && !is_free_elsewhere
+        })
     }
 }
 
@@ -415,9 +426,8 @@ impl Rates<'_> {
             "input_document_pages",
             "input_text_messages",
         ];
-        // A warning means that a newer table has a price for a unit that this release does not know.
         let price = self.calculate(units.map(|unit| (unit, MILLION)));
-        price.is_some_and(|price| price.total_price <= 0.0 && price.warnings.is_empty())
+        price.is_some_and(|price| price.total_price <= 0.0)
     }
 
     fn calculate<'k>(&self, counts: impl IntoIterator<Item = (&'k str, u64)>) -> Option<PriceCalculation> {

@@ -33,6 +33,8 @@ pub(super) struct Entry<'t> {
     pub id: String,
     /// The time whose prices apply instead of the current ones.
     pub priced_at: Option<SystemTime>,
+    /// Whether it has a price for a unit that is misspelled, or is newer than this release.
+    pub has_unknown_unit: bool,
 }
 
 impl<'t> Entry<'t> {
@@ -141,7 +143,20 @@ impl<'t> Entry<'t> {
             provider: found.provider_id,
             id: found.model_id,
             priced_at: None,
+            has_unknown_unit: !found.warnings.is_empty(),
         })
+    }
+
+    /// Returns whether the entry may describe another offer than the model at `provider`.
+    pub fn is_substitute(&self, provider: &str) -> bool {
+        // This entry matches every name that contains its ID, including those that customers choose.
+        if self.id == "moderation" {
+            let name = self.name.trim_start_matches("omni-").trim_start_matches("text-");
+            return provider != "openai" || !name.starts_with("moderation");
+        }
+        let is_same = |found: ProviderInfo<'_>| found.id() == self.provider;
+        let found = || self.calculator.find_provider(Some(provider), None).ok().flatten();
+        !self.provider.starts_with(provider) && (provider == VERTEX || !found().is_some_and(is_same))
     }
 
     /// Returns the context window in tokens, if the table lists it.

@@ -446,13 +446,30 @@ fn charge_uses_the_current_hour_and_hold_the_most_expensive_one() {
 }
 
 #[test]
-fn model_with_only_unknown_units_is_not_free() {
-    assert_eq!(
-        table_with(r#"{"holograms_kcount": 5}"#)
-            .describe("new", "", None)
-            .source,
-        "fallback"
-    );
+fn unknown_unit_does_not_make_tokens_free() {
+    for prices in [
+        r#"{"holograms_kcount": 5}"#,
+        r#"{"input_mtok": 1, "ouput_mtok": 5}"#,
+    ] {
+        assert_eq!(table_with(prices).describe("new", "", None).source, "fallback");
+    }
+}
+
+#[test]
+fn model_is_free_only_at_the_provider_that_lists_it_as_free() {
+    for (provider, model, expected) in [
+        ("google", "gemma-4-31b-it", Some(0)),
+        ("together", "google/gemma-4-31B-it", None),
+        ("openai", "omni-moderation-latest", Some(0)),
+        ("openai", "ft:gpt-4.1-2025-04-14:acme:moderation:abc", None),
+        ("azure", "moderation", None),
+    ] {
+        let details = PriceDetails {
+            provider: provider.to_owned(),
+            ..PriceDetails::default()
+        };
+        assert_eq!(cost(model, [10, 0, 0, 0, 10], &details), expected, "{model}");
+    }
 }
 
 #[test]
