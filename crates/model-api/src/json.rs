@@ -80,6 +80,10 @@ impl<'a> Json<'a> {
 
     /// Returns an upper estimate of the memory that parsing `bytes` takes, without allocating any.
     pub fn parsed_size(bytes: &[u8]) -> usize {
+        // An uploaded file or form never becomes a tree, however many commas it has.
+        if !matches!(bytes.trim_ascii_start().first(), Some(b'{' | b'[')) {
+            return bytes.len();
+        }
         // The tree copies the keys, and its users copy the strings.
         let (mut size, mut in_string, mut bytes) = (bytes.len(), false, bytes.iter());
         while let Some(byte) = bytes.next() {

@@ -40,8 +40,8 @@ pub struct Provider {
     pub url: Option<String>,
     /// The patterns for its host names.
     pub hosts: Vec<String>,
-    /// Whether the hosts mainly serve things other than models. `haltgate run` does not intercept
-    /// such hosts.
+    /// Whether the hosts mainly serve APIs that Haltgate does not know. `haltgate run` does not
+    /// intercept such hosts.
     pub has_shared_hosts: bool,
     /// The names of the path sets under each base.
     bases: BTreeMap<String, Vec<String>>,
@@ -67,6 +67,9 @@ pub struct Provider {
     pub(crate) always_streams_usage: bool,
     /// Parts of the names of the models that search or that select another model by themselves.
     pub(crate) unbounded_models: Vec<String>,
+    /// Parts of the names of the models whose hold is an estimate although they do not search, for
+    /// example because their output limit excludes reasoning. An empty part matches every model.
+    pub(crate) estimated_models: Vec<String>,
     /// Whether it passes each request to one of several providers, whose prices differ.
     pub(crate) is_router: bool,
     /// Where the `usage` of a response states its cost.

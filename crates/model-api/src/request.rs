@@ -48,6 +48,12 @@ pub enum InvalidRequest {
     /// A field has a spelling that servers interpret differently.
     #[error("the field `{0}` is repeated or misspelled; send it once, with the API's spelling")]
     Spelling(&'static str),
+    /// The request has a fixed price, and its response could have tool calls.
+    #[error(
+        "tool calls cannot be checked at a fixed price; remove the tools and any stored assistant or prompt, \
+         or turn the checks off with `--no-tool-checks` or `check_tool_calls`"
+    )]
+    UncheckedTools,
     /// The request uses a feature whose cost the proxy cannot measure.
     #[error("Haltgate cannot meter this request: {0}")]
     Unsupported(&'static str),
@@ -214,6 +220,17 @@ impl Request {
 
     /// Records a tool that the provider runs. `uses` is the request's limit on its calls, if any.
     pub(crate) fn add_hosted_tool(&mut self, name: &str, uses: Option<u64>) -> Result<(), InvalidRequest> {
+        self.add_hosted_tool_with_fee(name, uses, self.provider.tool_fee(name))
+    }
+
+    /// Does the same as [`Self::add_hosted_tool`], for a tool whose options determine its fee.
+    pub(crate) fn add_hosted_tool_with_fee(
+        &mut self,
+        name: &str,
+        uses: Option<u64>,
+        fee: NanoUsd,
+    ) -> Result<(), InvalidRequest> {
+        self.fee = self.fee.saturating_add(fee);
         if name == "image_generation" {
             return Err(InvalidRequest::Unsupported(
                 "the usage omits the fee for generated images; remove the tool `image_generation`",
@@ -239,8 +256,10 @@ impl Request {
             "file_search" => "storage_searches",
             _ => return Ok(()),
         };
-        self.usage_details
-            .insert(unit.to_owned(), uses.unwrap_or(SEARCHES_DEFAULT));
+        self.usage_details.insert(
+            unit.to_owned(),
+            uses.unwrap_or(SEARCHES_DEFAULT).min(TOOL_ROUNDS_MAX),
+        );
         Ok(())
     }
 

@@ -34,6 +34,8 @@ const SCHEMA_FIELDS: [&str; 5] = [
     "response_format",
     "toolConfig",
 ];
+/// The fields with which OpenRouter and Azure add search results and files to the input.
+const ADDED_INPUT_FIELDS: [&str; 3] = ["plugins", "preset", "data_sources"];
 /// Parts of the errors with which providers reject an output limit, in lowercase without
 /// underscores.
 const LIMIT_ERRORS: [&str; 5] = [
@@ -117,15 +119,7 @@ impl Request {
         if !is_valid_name(&request.model, MODEL_MAX) {
             return Err(invalid("model", "the name of a model, of at most 256 bytes"));
         }
-        check_spelling(&body, &["models"])?;
-        if list(&body["models"], "models")?
-            .iter()
-            .any(|model| request.is_other_model(model))
-        {
-            return Err(InvalidRequest::Unsupported(
-                "the hold covers only one model; remove `models`",
-            ));
-        }
+        request.read_router_options(&body)?;
         if request.unreported_usage.is_none() {
             request.estimate_input(&body, u64::try_from(bytes.len()).unwrap_or(u64::MAX));
         }
@@ -154,10 +148,7 @@ impl Request {
         };
         check_spelling(&body, &["model", "tools"])?;
         if checks_tool_calls && offers_tools(&body) {
-            return Err(InvalidRequest::Field {
-                field: "tools",
-                expected: "absent, because Haltgate cannot check tool calls at a fixed price",
-            });
+            return Err(InvalidRequest::UncheckedTools);
         }
         let mut request = Self::new(head, &body);
         if head.endpoint.model.is_none() && media::model_name(&body).is_none() {
@@ -261,19 +252,12 @@ impl Request {
         }
         let mut attachments = Attachments::default();
         attachments.add(body);
-        let is_unbounded_model = self
-            .provider
-            .unbounded_models
-            .iter()
-            .any(|part| self.model.contains(part));
-        // OpenRouter's plugins and presets, and Azure's data sources, can add search results and
-        // files.
-        let adds_input = is_unbounded_model
-            || ["plugins", "preset", "data_sources"]
-                .iter()
-                .any(|key| body.has(key));
+        let is_listed = |parts: &[String]| parts.iter().any(|part| self.model.contains(part));
+        let is_estimated = self.provider.is_router || is_listed(&self.provider.estimated_models);
+        let adds_input = is_listed(&self.provider.unbounded_models)
+            || ADDED_INPUT_FIELDS.iter().any(|field| body.has(field));
         let has_hidden_input = adds_input || !self.stored_objects.is_empty() || !self.hosted_tools.is_empty();
-        if has_hidden_input || attachments.has_unbounded || self.provider.is_router {
+        if has_hidden_input || attachments.has_unbounded || is_estimated {
             self.raise_context_reads(1);
         }
         if !has_hidden_input && !estimate::has_media(body) {
@@ -286,16 +270,30 @@ impl Request {
         if !self.api.is_embedding() {
             self.input_tokens += estimate::TEMPLATE + estimate::value(body);
         }
-        // A request that names its container or continues a conversation reuses one that is paid
-        // for.
-        let names_container = body["tools"]
-            .items()
-            .iter()
-            .any(|tool| tool["container"].as_str().is_some());
-        if !names_container && !self.continues_stored_conversation {
-            let fees = self.hosted_tools.iter().map(|tool| self.provider.tool_fee(tool));
-            self.fee = fees.fold(NanoUsd::ZERO, NanoUsd::saturating_add);
+    }
+
+    /// Reads the options with which a router searches the web or asks further models.
+    fn read_router_options(&mut self, body: &Json) -> Result<(), InvalidRequest> {
+        check_spelling(body, &["models"])?;
+        let tools = body["tools"].items().iter();
+        let tool_models = tools
+            .filter(|tool| tool["type"].text().starts_with("openrouter:"))
+            .map(|tool| &tool["parameters"]["model"]);
+        let mut models = list(&body["models"], "models")?.iter().chain(tool_models);
+        if models.any(|model| self.is_other_model(model)) {
+            return Err(InvalidRequest::Unsupported(
+                "the hold covers only one model; remove the other models from `models` and `tools`",
+            ));
         }
+        let is_search =
+            |plugin: &Json| plugin["id"].text() == "web" && plugin["enabled"].as_bool() != Some(false);
+        let searches = self.model.contains(":online") || body["plugins"].items().iter().any(is_search);
+        if searches && !self.usage_details.contains_key("web_searches") {
+            self.add_hosted_tool("web_search", Some(1))?;
+            // The response states the cost of these searches, and not their number.
+            self.usage_details.remove("web_searches");
+        }
+        Ok(())
     }
 
     /// Sets the lowest output limit that the cluster may grant.
@@ -397,6 +395,9 @@ fn offers_tools(json: &Json) -> bool {
         "tools" | "functions" | "mcpservers" => !value
             .as_list()
             .is_some_and(|tools| tools.iter().all(generates_images)),
+        // An assistant, an agent or a prompt that the provider stores can have its own tools.
+        "assistantid" | "agentid" | "agentreference" | "preset" | "tooloutputs" => true,
+        "prompt" if value.has("id") => true,
         _ => offers_tools(value),
     };
     json.members().any(is_offer) || json.items().iter().any(offers_tools)

@@ -28,6 +28,12 @@ const REFERENCE_KEYS: [&str; 17] = [
 ];
 /// The members whose value is an object with the `id` of a stored object.
 const KEYS_WITH_ID: [&str; 6] = ["audio", "container", "conversation", "prompt", "thread", "voice"];
+/// The members whose value is an object, each with the key in it that names a stored object.
+const NESTED_REFERENCES: [(&str, &str); 3] = [
+    ("agentreference", "name"),
+    ("s3location", "uri"),
+    ("vertexaisearch", "engine"),
+];
 /// The members that contain the caller's own data, in which any key can occur.
 const DATA_KEYS: [&str; 14] = [
     "args",
@@ -86,6 +92,8 @@ fn is_fine_tuned(model: &str) -> bool {
         ":custom-model",
         ":imported-model",
         ":provisioned-model",
+        // Amazon Bedrock accepts a stored prompt in place of a model.
+        ":prompt/",
     ]
     .into_iter()
     .any(|marker| name.contains(marker))
@@ -123,9 +131,9 @@ fn collect(json: &Json, ids: &mut Vec<Digest>) {
         if REFERENCE_KEYS.contains(&key.as_str()) {
             ids.extend(value.items().iter().chain([value]).filter_map(digest));
         }
-        if key == "s3location" {
-            let uris = value.members().filter(|(key, _)| fold(key) == "uri");
-            ids.extend(uris.filter_map(|(_, uri)| digest(uri)));
+        if let Some((_, inner)) = NESTED_REFERENCES.iter().find(|(outer, _)| *outer == key) {
+            let names = value.members().filter(|(key, _)| fold(key) == *inner);
+            ids.extend(names.filter_map(|(_, name)| digest(name)));
         }
         if KEYS_WITH_ID.contains(&key.as_str()) {
             ids.extend(own_ids(value));

@@ -57,7 +57,8 @@ impl Usage {
             cache_read_tokens: reads
                 .map(count)
                 .try_fold(0, |most, count| Some(count?.max(most)))?,
-            cache_write_tokens: count(&input_details["cache_write_tokens"])?,
+            cache_write_tokens: count(&input_details["cache_write_tokens"])?
+                .max(count(&input_details["cache_creation_input_tokens"])?),
             output_tokens: count(output_tokens)?,
             ..Usage::default()
         };

@@ -365,11 +365,14 @@ impl Upstream {
 
     /// Says how to allow the requests to a path that cannot be metered.
     pub(crate) fn fixed_price_hint(&self, path: &str) -> String {
+        let advice = ". Only that price is charged, so it must be the most that one request can cost";
         if self.is_in_run {
-            return format!("you can allow such requests with `haltgate run --fixed-price {path}=USD`");
+            return format!(
+                "you can allow such requests with `haltgate run --fixed-price {path}=USD`{advice}"
+            );
         }
         format!(
-            "the operator can allow such requests by adding `fixed_prices = {{ \"{path}\" = USD }}` to the upstream `{}`",
+            "the operator can allow such requests by adding `fixed_prices = {{ \"{path}\" = USD }}` to the upstream `{}`{advice}",
             self.name
         )
     }
@@ -468,7 +471,16 @@ impl UpstreamSection {
     ) -> Result<Upstream, StartError> {
         let invalid = |reason: &str| StartError::invalid(format!("upstream `{}`", self.name), reason);
         let provider = self.provider().map_err(|reason| invalid(&reason))?;
-        let family = self.api.unwrap_or(provider.family);
+        // Several providers serve Anthropic's API under this path.
+        let is_anthropic = self
+            .url
+            .as_ref()
+            .is_some_and(|url| url.trim_end_matches('/').ends_with("/anthropic"));
+        let family = self.api.unwrap_or(if is_anthropic {
+            Family::Anthropic
+        } else {
+            provider.family
+        });
         let default_url = provider.url.as_ref().filter(|_| family == provider.family);
         let url = self.url.as_ref().or(default_url);
         let url = url

@@ -356,6 +356,11 @@ print("survived")
     assert "it kept retrying" in result.stderr
 
 
+def test_exceeded_budget_causes_a_warning(user: User) -> None:
+    user.server.script = Reply("Hello.", input_tokens=100_000)
+    assert "warning: this run exceeded its budget" in user.run("ask()", "--budget", "0.10").stderr
+
+
 def test_runs_are_named_after_their_command_and_directory(user: User) -> None:
     agent, names = user.install("my agent", "ask()"), set()
     for _ in range(2):

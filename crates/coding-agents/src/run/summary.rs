@@ -14,6 +14,7 @@ const ROUNDING_NANOS: i64 = 100_000;
 pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_local: bool) {
     let costs = totals.models.values().map(|model| model.cost);
     let spent = round(costs.fold(NanoUsd::ZERO, NanoUsd::saturating_add));
+    let is_overspent = budget.is_some_and(|budget| spent > round(budget));
     let of_budget = match budget {
         Some(budget) => format!(" of ${budget}"),
         None => " and had no limit. Use --budget to set one".to_owned(),
@@ -67,6 +68,9 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
     ));
     output::report(&lines.join("\n"));
 
+    if is_overspent {
+        output::warning("this run exceeded its budget, because a call cost more than Haltgate had estimated");
+    }
     if !totals.failures.is_empty() && totals.models.values().any(|model| model.estimated_calls > 0) {
         output::note("calls that were interrupted are charged by estimate");
     }
@@ -125,9 +129,11 @@ impl Warnings {
     pub fn about_connections(&mut self, totals: &Totals) {
         for host in totals.shared_hosts.difference(&self.shared_hosts) {
             output::warning(&format!(
-                "model calls to {host} are not counted, because that host also serves other purposes"
+                "model calls to {host} are not counted, because that host mainly serves APIs that Haltgate does not know"
             ));
-            output::hint("to count them, give the command its URL in OPENAI_BASE_URL or ANTHROPIC_BASE_URL");
+            output::hint(
+                "if the host has a compatible API, give the command its URL in OPENAI_BASE_URL or ANTHROPIC_BASE_URL",
+            );
         }
         for host in totals.failed_handshakes.difference(&self.failed_handshakes) {
             output::warning(&format!(

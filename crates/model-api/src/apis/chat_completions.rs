@@ -84,6 +84,11 @@ pub(crate) fn read_completion_request(request: &mut Request, body: &Json) -> Res
 
 pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
     read_options(request, body)?;
+    // OpenAI does not support an output limit together with a predicted output.
+    let needs_only_limit = request.max_output_tokens.is_none() && !request.adds_usage_chunk;
+    if body.has("prediction") && request.model.starts_with("gpt-4") && needs_only_limit {
+        request.limit_field = OutputLimit::None;
+    }
     // OpenAI's search models search once for every request, even without the options.
     if body.has("web_search_options") || request.model.contains("-search-") {
         request.add_hosted_tool("web_search", Some(1))?;

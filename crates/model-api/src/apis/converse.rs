@@ -49,7 +49,9 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
     request.cache_write = request::cache_control(body);
     request.read_price_option(&body["serviceTier"]["type"], "service_tier")?;
     request.may_reason = REASONING_FIELDS.iter().any(|field| fields.has(field));
-    messages::read_thinking(request, &fields["thinking"])?;
+    for field in messages::THINKING_FIELDS {
+        messages::read_thinking(request, &fields[field])?;
+    }
     messages::read_tools(request, fields)?;
     for tool in request::list(&body["toolConfig"]["tools"], "tools")? {
         if tool.has("systemTool") {

@@ -189,7 +189,12 @@ impl Format for Reader {
         let mut searches = 0;
         for candidate in body["candidates"].items() {
             meter.record_output(&candidate["content"]);
-            searches += candidate["groundingMetadata"]["webSearchQueries"].items().len();
+            let grounding = &candidate["groundingMetadata"];
+            searches += grounding["webSearchQueries"].items().len();
+            meter.has_started_paid_tool |= grounding["groundingChunks"]
+                .items()
+                .iter()
+                .any(|chunk| chunk.has("maps"));
         }
         if searches > 0 {
             // Before Gemini 3, a request is billed once, however many searches it makes.

@@ -58,6 +58,10 @@ impl Form {
         {
             return Err(InvalidRequest::Form);
         }
+        // Text before the first boundary could be JSON, which some servers would read instead.
+        if !body.trim_ascii_start().starts_with(b"--") {
+            return Err(InvalidRequest::Form);
+        }
         let chunks = futures::stream::iter([Ok::<_, Infallible>(body.clone())]);
         let mut parts = multer::Multipart::new(chunks, boundary);
         let read = async {
@@ -66,6 +70,9 @@ impl Form {
                 let Some(part) = parts.next_field().await.ok()? else {
                     return Some(form);
                 };
+                if count_names(&part) != 1 {
+                    return None;
+                }
                 let (name, has_file_name) = (part.name()?.to_owned(), part.file_name().is_some());
                 let bytes = part.bytes().await.ok()?;
                 let is_file = FILE_FIELDS.iter().any(|start| name.starts_with(start))
@@ -93,6 +100,15 @@ impl Form {
             .map(Some)
             .ok_or(InvalidRequest::Form)
     }
+}
+
+/// Counts the parameters that a server could take for the name of a part, including `name*`.
+fn count_names(part: &multer::Field<'_>) -> usize {
+    let headers = part.headers().get_all("content-disposition").iter();
+    headers
+        .flat_map(|header| header.as_bytes().split(|byte| *byte == b';'))
+        .filter(|parameter| parameter.trim_ascii().to_ascii_lowercase().starts_with(b"name"))
+        .count()
 }
 
 pub(crate) fn read_images(request: &mut Request, body: &Json, files: &[Bytes]) -> Result<(), InvalidRequest> {

@@ -44,6 +44,8 @@ const CLIENT_TOOLS: [&str; 7] = [
 ];
 /// The lowest thinking budget that the API accepts. The output limit must be above the budget.
 const THINKING_BUDGET_MIN: u64 = 1024;
+/// The fields with a thinking budget for Claude. Only Amazon Bedrock has the second one.
+pub(crate) const THINKING_FIELDS: [&str; 2] = ["thinking", "reasoning_config"];
 /// The most content blocks in a stream, which bounds the set of their indexes.
 const BLOCKS_MAX: u64 = 65_536;
 
@@ -150,10 +152,12 @@ pub(crate) fn read_tools(request: &mut Request, body: &Json) -> Result<(), Inval
     Ok(())
 }
 
-/// Lowers the budget in the member `thinking` of `parent`, so that it fits the output limit.
+/// Lowers the budget for thinking in `parent`, so that it fits the output limit.
 pub(crate) fn lower_thinking(parent: &mut Json, limit: u64) {
-    if let Some(thinking) = parent.get_mut("thinking") {
-        request::lower_thinking_budget(thinking, "budget_tokens", limit, THINKING_BUDGET_MIN);
+    for field in THINKING_FIELDS {
+        if let Some(thinking) = parent.get_mut(field) {
+            request::lower_thinking_budget(thinking, "budget_tokens", limit, THINKING_BUDGET_MIN);
+        }
     }
 }
 

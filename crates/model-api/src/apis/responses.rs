@@ -5,6 +5,7 @@
 //! evaluates one complete copy and writes all the others from it.
 
 use bytes::Bytes;
+use haltgate_decision::NanoUsd;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
@@ -42,7 +43,7 @@ const FOREIGN_LIMITS: [&str; 6] = [
 const STORED_INPUT_FIELDS: [&str; 3] = ["previous_response_id", "conversation", "prompt"];
 /// The types of the items that a client never runs. The proxy treats every other type as a call,
 /// unless it is the output of a call.
-const PASSIVE_ITEMS: [&str; 16] = [
+const PASSIVE_ITEMS: [&str; 18] = [
     "message",
     "reasoning",
     "compaction",
@@ -59,6 +60,8 @@ const PASSIVE_ITEMS: [&str; 16] = [
     "reasoning_deadline",
     "current_time_reminder",
     "configuration_update",
+    "search_results",
+    "fetch_url_results",
 ];
 /// The prefixes of the events that belong to those items, after `response.`.
 const PASSIVE_EVENTS: [&str; 13] = [
@@ -154,7 +157,12 @@ fn read_tools(request: &mut Request, tools: &Json, uses: Option<u64>) -> Result<
             "namespace" => read_tools(request, &tool["tools"], uses)?,
             "mcp" => request.add_mcp_server(&tool["server_label"])?,
             "shell" if !matches!(&*tool["environment"]["type"].text(), "" | "local") => {
-                request.add_hosted_tool("shell", uses)?;
+                let fee = container_fee(request, "shell", &tool["environment"]);
+                request.add_hosted_tool_with_fee("shell", uses, fee)?;
+            }
+            name @ "code_interpreter" => {
+                let fee = container_fee(request, name, &tool["container"]);
+                request.add_hosted_tool_with_fee(name, uses, fee)?;
             }
             "shell" | "local_shell" | "apply_patch" | "computer" | "computer_use" => {
                 request.input_tokens += estimate::BUILT_IN_TOOL;
@@ -164,6 +172,20 @@ fn read_tools(request: &mut Request, tools: &Json, uses: Option<u64>) -> Result<
         }
     }
     Ok(())
+}
+
+/// Returns the fee for a tool's container, which is charged for each gigabyte of memory. A container
+/// that is given by its ID has been paid for.
+fn container_fee(request: &Request, tool: &str, container: &Json) -> NanoUsd {
+    if container.as_str().is_some() || container["type"].text() == "container_reference" {
+        return NanoUsd::ZERO;
+    }
+    let gigabytes = container["memory_limit"]
+        .text()
+        .trim_end_matches('g')
+        .parse::<u8>();
+    let fee = request.provider.tool_fee(tool).nanos();
+    NanoUsd::new(fee.saturating_mul(gigabytes.unwrap_or(1).max(1).into()))
 }
 
 pub(crate) fn set_limit(body: &mut Json, limit: u64) {
@@ -427,7 +449,7 @@ impl Reader {
 fn read_item(item: &Json, meter: &mut Meter) {
     match &*item["type"].text() {
         "reasoning" => meter.may_reason = true,
-        "code_interpreter_call" => meter.has_started_paid_tool = true,
+        "code_interpreter_call" | "shell_call_output" => meter.has_started_paid_tool = true,
         "file_search_call" => meter.record_hosted_tool_use("storage_searches"),
         // Opening a page and searching in it are free.
         "web_search_call" if matches!(&*item["action"]["type"].text(), "" | "search") => {

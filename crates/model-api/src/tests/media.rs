@@ -102,9 +102,20 @@ fn predict_is_metered_only_for_embeddings() {
 fn form_cannot_hide_its_fields_or_its_length() {
     let (model, file) = (("model", "whisper-1"), ("file", "x"));
     assert!(transcription(&[model, file, ("n; filename=\"\"", "10")]).is_err());
+    for name in ["user; name=model", "user; NAME*=UTF-8''model"] {
+        assert!(transcription(&[model, file, (name, "other")]).is_err());
+    }
+    let mut form = head("api.openai.com/v1/images/generations");
+    form.content_type = "multipart/form-data; boundary=b".to_owned();
+    assert!(Request::parse(&form, &r#"{"n": 10, "prompt": "x --b-- "}"#.into()).is_err());
     let mut two_boundaries = head("api.openai.com/v1/images/edits");
     two_boundaries.content_type = "multipart/form-data; boundary=b; boundary=c".to_owned();
     assert!(Request::parse(&two_boundaries, &"--b--\r\n".into()).is_err());
     let plain = transcription(&[model, file, ("response_format", "text")]).unwrap();
     assert!(usage(&plain, r#"{"usage":{"input_tokens":1}}"#).is_estimated);
+}
+
+#[test]
+fn commas_in_an_uploaded_file_do_not_count_as_json_values() {
+    assert_eq!(crate::Json::parsed_size(b"1,2,3"), 5);
 }

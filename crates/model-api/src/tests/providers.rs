@@ -38,6 +38,17 @@ fn every_provider_serves_a_chat_api() {
         "bedrock-runtime.us-east-1.amazonaws.com/model/m%3A0/converse",
         "bedrock-mantle.us-east-1.api.aws/anthropic/v1/messages",
         "chatgpt.com/backend-api/codex/responses",
+        "dashscope-intl.aliyuncs.com/compatible-mode/v1/chat/completions",
+        "aws-external-anthropic.us-west-2.api.aws/v1/messages",
+        "claude.googleapis.com/v1alpha/projects/p/locations/l/workspaces/w/invoke/v1/messages",
+        "name.eastus2.models.ai.azure.com/chat/completions",
+        "gateway.ai.cloudflare.com/v1/account/gateway/compat/chat/completions",
+        "us.inference.heroku.com/v1/chat/completions",
+        "api.tokenfactory.nebius.com/v1/chat/completions",
+        "integrate.api.nvidia.com/v1/chat/completions",
+        "api.sambanova.ai/v1/chat/completions",
+        "ai-gateway.vercel.sh/v1/chat/completions",
+        "vpce-1.bedrock-runtime.us-east-1.vpce.amazonaws.com/model/m/converse",
         "api.arcee.ai/api/v1/chat/completions",
         "api.avian.io/v1/chat/completions",
         "inference.baseten.co/v1/chat/completions",
@@ -72,7 +83,10 @@ fn every_provider_serves_a_chat_api() {
         "open.bigmodel.cn/api/paas/v4/chat/completions",
     ];
     let tested = urls.map(|url| &head(url).endpoint.provider.id);
-    for provider in Provider::all() {
+    for provider in Provider::all()
+        .iter()
+        .filter(|provider| provider.id != "unmetered")
+    {
         assert!(tested.contains(&&provider.id), "{} has no case", provider.id);
     }
     for host in [
@@ -235,7 +249,7 @@ fn searches_are_limited_to_what_the_hold_covers() {
 }
 
 #[test]
-fn stated_cost_is_signed_from_providers_that_state_one() {
+fn stated_cost_is_read_from_providers_that_state_one() {
     let openrouter = "openrouter.ai/api/v1/chat/completions";
     let byok = json!({"cost": 0.01, "is_byok": true, "cost_details": {"upstream_inference_cost": 0.2}});
     for (url, mut usage, nanos) in [
@@ -276,4 +290,42 @@ fn fixed_price_cannot_hide_tool_calls() {
     assert!(parse(json!({"requests": [{"params": tools}]}), true).is_err());
     assert!(parse(tools.clone(), true).is_err() && parse(tools, false).is_ok());
     assert!(parse(json!({"tools": [{"type": "image_generation"}]}), true).is_ok());
+    for stored in [json!({"assistant_id": "a"}), json!({"prompt": {"id": "p"}})] {
+        assert!(parse(stored, true).is_err());
+    }
+}
+
+#[test]
+fn hosted_tool_of_a_router_cannot_ask_another_model() {
+    for (model, is_accepted) in [("m", true), ("other", false)] {
+        let body = chat(json!({"tools": [{"type": "openrouter:advisor", "parameters": {"model": model}}]}));
+        assert_eq!(
+            parse_at("openrouter.ai/api/v1/chat/completions", &body).is_ok(),
+            is_accepted
+        );
+    }
+}
+
+#[test]
+fn search_engines_agents_and_prompts_are_stored_objects() {
+    for extra in [
+        json!({"retrieval": {"vertexAiSearch": {"engine": "e"}}}),
+        json!({"agent_reference": {"name": "a"}}),
+        json!({"model": "arn:aws:bedrock:us-east-1:1:prompt/P"}),
+    ] {
+        assert_eq!(parse_at(OPENAI, &chat(extra)).unwrap().stored_objects.len(), 1);
+    }
+}
+
+#[test]
+fn both_thinking_budgets_of_bedrock_are_lowered_with_the_limit() {
+    let head = head("bedrock-runtime.us-east-1.amazonaws.com/model/m/converse");
+    for field in ["thinking", "reasoning_config"] {
+        let body = chat(json!({"additionalModelRequestFields": {field: {"budget_tokens": 16_000}}}));
+        let body = forwarded(&head, body, grant(6_000));
+        assert_eq!(
+            body["additionalModelRequestFields"][field]["budget_tokens"],
+            3_000
+        );
+    }
 }

@@ -79,12 +79,12 @@ impl Credential {
                 return Ok(Self::PassThrough { local_aws });
             }
             Some(Cloud::Aws) => {
-                // Each of the provider's own hosts has the region as its second label.
+                // In the provider's own hosts, the region is the last label with a hyphen.
                 let host = url.host_str().filter(|host| Provider::from_host(host).is_some());
                 let region = upstream
                     .region
                     .as_deref()
-                    .or(host.and_then(|host| host.split('.').nth(1)));
+                    .or(host.and_then(|host| host.rsplit('.').find(|label| label.contains('-'))));
                 let region = region.ok_or("its URL does not show the AWS region; set `region`")?;
                 (haltgate_cloud_credentials::Cloud::Aws, region.to_owned())
             }

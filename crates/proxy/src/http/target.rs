@@ -115,8 +115,17 @@ impl Target {
             _ => rest.to_owned(),
         };
         let has_version = upstream.family == Family::OpenAi || base.ends_with("/v1");
+        // Perplexity and GitHub Copilot serve some paths only without a version, and others only with it.
+        let is_metered =
+            |path: &str| matches!(upstream.provider.route(method, path).kind, RouteKind::Metered(_));
+        let needs_version = |tail: &str| {
+            base.is_empty()
+                && is_metered("/chat/completions")
+                && is_metered(&versioned)
+                && !is_metered(&format!("/{tail}"))
+        };
         let path = match versioned.strip_prefix("/v1/") {
-            Some(tail) if has_version => format!("{base}/{tail}"),
+            Some(tail) if has_version && !needs_version(tail) => format!("{base}/{tail}"),
             _ => format!("{base}{versioned}"),
         };
         let is_own_host = base_url.host_str().and_then(Provider::from_host) == Some(upstream.provider);
@@ -301,6 +310,20 @@ mod tests {
             find(&upstreams, "GET /v1/responses", &[("upgrade", "WebSocket")]),
             "426"
         );
+    }
+
+    #[test]
+    fn version_is_kept_only_for_the_paths_that_need_it() {
+        let upstreams = [Upstream::new("a", Family::OpenAi, "https://api.perplexity.ai")];
+        for (request, expected) in [
+            (
+                "POST /a/v1/chat/completions",
+                "0 /chat/completions chat_completions",
+            ),
+            ("POST /a/v1/agent", "0 /v1/agent responses"),
+        ] {
+            assert_eq!(find(&upstreams, request, &[]), expected);
+        }
     }
 
     #[test]
