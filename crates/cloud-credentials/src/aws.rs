@@ -21,9 +21,7 @@ use crate::system::Ring;
 
 pub static CHAIN: Chain = Chain {
     configured: &[
-        ("AWS_ACCESS_KEY_ID", |context| {
-            Box::pin(ask(EnvCredentialProvider::new(), context))
-        }),
+        ("AWS_ACCESS_KEY_ID", |context| Box::pin(variables(context))),
         ("the AWS profile", |context| Box::pin(profile(context))),
         ("AWS_WEB_IDENTITY_TOKEN_FILE", |context| {
             Box::pin(ask(AssumeRoleWithWebIdentityCredentialProvider::new(), context))
@@ -61,6 +59,19 @@ pub async fn local_keys(context: &Context) -> Option<Credential> {
     }
 }
 
+async fn variables(context: &Context) -> Fetched {
+    match ask(EnvCredentialProvider::new(), context).await? {
+        None if is_set(context, "AWS_ACCESS_KEY_ID") => {
+            Err(Error::config_invalid("AWS_SECRET_ACCESS_KEY is not set"))
+        }
+        secret => Ok(secret),
+    }
+}
+
+fn is_set(context: &Context, variable: &str) -> bool {
+    context.env_var(variable).is_some_and(|value| !value.is_empty())
+}
+
 async fn profile(context: &Context) -> Fetched {
     // The provider would skip a file that it cannot parse.
     SharedConfig::new().load(context).await?;
@@ -71,9 +82,14 @@ async fn profile(context: &Context) -> Fetched {
         .no_process()
         .no_ecs()
         .no_imds();
-    match ask(provider.build(), context).await? {
-        Some(secret) => Ok(Some(secret)),
-        None => ask(ProcessCredentialProvider::new(), context).await,
+    if let Some(secret) = ask(provider.build(), context).await? {
+        return Ok(Some(secret));
+    }
+    match ask(ProcessCredentialProvider::new(), context).await? {
+        None if is_set(context, "AWS_PROFILE") => Err(Error::config_invalid(
+            "AWS_PROFILE names no profile with credentials; correct it, or unset it to use the workload's role",
+        )),
+        secret => Ok(secret),
     }
 }
 

@@ -106,7 +106,7 @@ async fn aws_container_endpoint_receives_the_pod_token() {
 }
 
 #[tokio::test]
-async fn aws_instance_role_is_not_used_if_web_identity_is_rejected() {
+async fn aws_instance_role_is_not_used_if_a_configured_source_fails() {
     let mut machine = Machine::new().await;
     machine.answer("/latest/api/token", 200, "token");
     machine.answer("/latest/meta-data/iam/security-credentials/", 200, "node");
@@ -121,6 +121,14 @@ async fn aws_instance_role_is_not_used_if_web_identity_is_rejected() {
         error.starts_with("cannot get AWS credentials from AWS_WEB_IDENTITY_TOKEN_FILE"),
         "{error}"
     );
+    for (variable, expected) in [
+        ("AWS_PROFILE", "names no profile"),
+        ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY is not set"),
+    ] {
+        machine.set(variable, "mistake");
+        let error = machine.error(Cloud::Aws).await;
+        assert!(error.contains(expected), "{error}");
+    }
 }
 
 #[tokio::test]
