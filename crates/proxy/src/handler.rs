@@ -92,13 +92,19 @@ async fn forward<'a>(
     reply: &mut Reply,
     labels: &mut Labels<'a>,
 ) -> Result<(), Failure> {
-    let (forwarder, target, path_key) = match intercepted {
+    let routed = match intercepted {
         Some(forwarder) => {
             reply.family = forwarder.upstream.family;
-            (forwarder, Target::intercepted(&forwarder.upstream, &head)?, None)
+            Target::intercepted(&forwarder.upstream, &head).map(|target| (forwarder, target, None))
         }
-        None => route(state, &head, reply)?,
+        None => route(state, &head, reply),
     };
+    let (forwarder, target, path_key) = routed.inspect_err(|failure| {
+        // With other methods, clients only probe what the server supports.
+        if head.method == Method::POST && failure.status == StatusCode::NOT_FOUND {
+            state.totals.record_failure(&failure.code);
+        }
+    })?;
     reply.family = target.family;
     state.totals.record_request();
     let mut caller = Caller::read(path_key, &head)?;

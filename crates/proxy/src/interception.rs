@@ -101,7 +101,8 @@ impl Interceptor {
             .with_no_client_auth()
             .with_single_cert(vec![certificate], key)
             .ok()?;
-        config.alpn_protocols = vec![b"http/1.1".into()];
+        // HTTP/1.1 is preferred, because a connection can then be upgraded to a WebSocket.
+        config.alpn_protocols = vec![b"http/1.1".into(), b"h2".into()];
         Some(config)
     }
 }

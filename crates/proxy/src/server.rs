@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use haltgate_client::Client;
 use haltgate_model_api::Family;
-use hyper::server::conn::http1;
+use hyper::body::Incoming;
+use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
@@ -23,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::sessions::SingleRun;
 use crate::config::{Config, Secret, StartError, TlsFiles};
 use crate::forward_proxy::{self, Peer, Upgrade, UpgradeSlot};
-use crate::http::reply::Reply;
+use crate::http::reply::{Body, Cut, Reply};
 use crate::interception::{InterceptedHost, PROXY_USER};
 use crate::state::State;
 use crate::telemetry::totals::TotalsHandle;
@@ -220,18 +222,7 @@ async fn serve_connection(
     closing: &CancellationToken,
 ) -> Option<Upgrade> {
     let slot = UpgradeSlot::default();
-    let service = service_fn(|request| {
-        let (reply, response) = Reply::new();
-        let task = forward_proxy::handle(
-            Arc::clone(state),
-            tunnel.clone(),
-            request,
-            reply,
-            Arc::clone(&slot),
-        );
-        state.tasks.spawn(task);
-        response
-    });
+    let service = service_fn(|request| respond(state, tunnel.clone(), request, Arc::clone(&slot)));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
@@ -245,6 +236,42 @@ async fn serve_connection(
         let _ = connection.await;
     }
     slot.lock().take()
+}
+
+/// Does the same as [`serve_connection`] for an intercepted client that offers only HTTP/2, such as
+/// the AWS SDK for JavaScript.
+async fn serve_http2(
+    state: &Arc<State>,
+    host: Arc<InterceptedHost>,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    closing: &CancellationToken,
+) {
+    let service =
+        service_fn(|request| respond(state, Some(Arc::clone(&host)), request, UpgradeSlot::default()));
+    let builder = http2::Builder::new(TokioExecutor::new());
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    if closing.run_until_cancelled(connection.as_mut()).await.is_none() {
+        connection.as_mut().graceful_shutdown();
+        let _ = connection.await;
+    }
+}
+
+/// Handles a request in its own task, which continues if the client disconnects.
+fn respond(
+    state: &Arc<State>,
+    tunnel: Option<Arc<InterceptedHost>>,
+    request: Request<Incoming>,
+    slot: UpgradeSlot,
+) -> impl Future<Output = Result<Response<Body>, Cut>> + use<> {
+    let (reply, response) = Reply::new();
+    state.tasks.spawn(forward_proxy::handle(
+        Arc::clone(state),
+        tunnel,
+        request,
+        reply,
+        slot,
+    ));
+    response
 }
 
 /// Relays an upgraded connection, or serves it in the name of an intercepted host.
@@ -273,6 +300,10 @@ async fn serve_upgrade(state: &Arc<State>, upgrade: Upgrade, closing: &Cancellat
         stream.ok()
     };
     let stream = timeout(IDLE_TIMEOUT, Box::pin(handshake)).await.ok()??;
+    if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
+        Box::pin(serve_http2(state, host, stream, closing)).await;
+        return None;
+    }
     Box::pin(serve_connection(state, Some(host), stream, closing)).await
 }
 

@@ -97,6 +97,25 @@ def test_curl_is_metered_and_its_path_is_unchanged(user: User) -> None:
     assert "proxy-authorization" not in request.headers
 
 
+@pytest.mark.parametrize(
+    "send",
+    [
+        "fetch(url, { method: 'POST', body }).then((response) => response.text()).then(console.log)",
+        "https.request(url, { method: 'POST', agent: new https.Agent({ keepAlive: true }) })"
+        ".on('response', (response) => response.pipe(process.stdout)).end(body)",
+        "const session = http2.connect(url); session.request({ ':method': 'POST', ':path': url.pathname })"
+        ".on('end', () => session.close()).end(body).pipe(process.stdout)",
+    ],
+    ids=["fetch", "own-agent", "http2"],
+)
+def test_node_program_that_ignores_proxies_is_metered(user: User, send: str) -> None:
+    body = json.dumps({"model": "gpt-4o", "messages": []})
+    code = f"const url = new URL('{OPENAI}'), body = '{body}'; {send}"
+    result = user.haltgate("run", "--", "node", "--eval", code)
+    assert "Hello." in result.stdout, result.stderr
+    assert "this run spent $0.0125" in result.stderr
+
+
 def test_provider_is_recognized_by_its_host_in_each_of_two_nested_runs(user: User) -> None:
     user.env["OPENAI_BASE_URL"] = GROQ
     code = f"""
@@ -214,7 +233,10 @@ def test_path_that_cannot_be_metered_needs_a_fixed_price(user: User) -> None:
 for base in "https://api.openai.com/v1", os.environ["OPENAI_BASE_URL"]:
     print(*post(base + "/batches", {}))
 """
-    refused = user.run(code).stdout
+    result = user.run(code)
+    assert "2 calls did not complete: unsupported_path" in result.stderr
+    assert "warning" not in result.stderr
+    refused = result.stdout
     assert len(re.findall(r"^404 .*--fixed-price /v1/batches=USD", refused, re.MULTILINE)) == 2
     assert not user.server.other_requests
     allowed = user.run(code, "--fixed-price", "/v1/batches=0.25")

@@ -155,6 +155,11 @@ async fn fetch(args: &ShowPrices) -> Result<admin::PriceList, CliError> {
             let hint = "set HALTGATE_ENDPOINTS, HALTGATE_CA, HALTGATE_CERT and HALTGATE_KEY";
             return Err(CliError::usage("--agent requires a cluster").with_hint(hint));
         }
+        if args.table.is_none() && !args.built_in && local_node::LocalNode::exists() {
+            output::note(
+                "this is the built-in price; `haltgate local prices show` gives the one for your runs",
+            );
+        }
         let table = offline_table(args)?;
         return Ok(table.describe(&args.model, &provider, None));
     };

@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use haltgate_http_client::{roots_at, system_roots};
+use haltgate_local_node::local_node;
 use haltgate_model_api::Provider;
 use haltgate_proxy::HttpsProxy;
 
@@ -53,6 +54,7 @@ pub fn variables(
         variables.extend(["HTTP_PROXY", "http_proxy"].map(|name| (name, proxy.url.clone())));
     }
     variables.push(("NODE_USE_ENV_PROXY", "1".to_owned()));
+    variables.extend(node_script_variables(dir, variable)?);
 
     let system = std::cell::LazyCell::new(system_roots);
     let own_roots = |name: &str| variable(name).map(|path| roots_at(Path::new(&path)));
@@ -67,6 +69,34 @@ pub fn variables(
         variables.push((name, path.display().to_string()));
     }
     Ok(variables)
+}
+
+/// Returns the variables with which Node.js loads `node-proxy.cjs`, after writing that script.
+fn node_script_variables(dir: &Path, variable: Variables<'_>) -> io::Result<[(&'static str, String); 2]> {
+    // Node.js does not start without the script, and a process can outlive the run's directory.
+    let lasting = local_node::state_dir()
+        .ok()
+        .and_then(|state| write_node_script(&state).ok());
+    let script = lasting.map_or_else(|| write_node_script(dir), Ok)?;
+    let quoted = serde_json::Value::from(script.to_string_lossy());
+    let options = format!(
+        "{} --require {quoted}",
+        variable("NODE_OPTIONS").unwrap_or_default()
+    );
+    let providers = Provider::all().iter();
+    let hosts = Vec::from_iter(providers.map(|provider| provider.hosts.join(",")));
+    Ok([
+        ("NODE_OPTIONS", options.trim().to_owned()),
+        ("HALTGATE_MODEL_HOSTS", hosts.join(",")),
+    ])
+}
+
+/// Replaces the script atomically, because another run's command may be reading it.
+fn write_node_script(dir: &Path) -> io::Result<PathBuf> {
+    let (file, path) = (tempfile::NamedTempFile::new_in(dir)?, dir.join("node-proxy.cjs"));
+    fs::write(&file, include_str!("node-proxy.cjs"))?;
+    file.persist(&path)?;
+    Ok(path)
 }
 
 /// Returns whether an entry of `NO_PROXY` could apply to a provider's host. Clients read entries in

@@ -71,8 +71,8 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
     if is_overspent {
         output::warning("this run exceeded its budget, because a call cost more than Haltgate had estimated");
     }
-    if !totals.failures.is_empty() && totals.models.values().any(|model| model.estimated_calls > 0) {
-        output::note("calls that were interrupted are charged by estimate");
+    if totals.models.values().any(|model| model.estimated_calls > 0) {
+        output::note("calls that were interrupted or reported no usage are charged by estimate");
     }
     let denial_reasons = totals.denials.keys().map(|(_, reason)| reason);
     if denial_reasons
@@ -91,7 +91,7 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
     if totals.undercharged > 0 {
         warn_about_undercharged_calls(totals.undercharged);
     }
-    if totals.requests == 0 && totals.failed_handshakes.is_empty() {
+    if totals.requests == 0 && totals.failures.is_empty() && totals.failed_handshakes.is_empty() {
         output::warning("no model request came through the proxy, so nothing was counted or limited");
         output::hint(
             "if the command did call a model, it uses an unknown host, or it ignores both HTTPS_PROXY and \
@@ -138,7 +138,7 @@ impl Warnings {
         for host in totals.failed_handshakes.difference(&self.failed_handshakes) {
             output::warning(&format!(
                 "a connection to {host} failed, because its client rejected the certificate of \
-                 `haltgate run` or needs HTTP/2"
+                 `haltgate run`"
             ));
             output::hint(
                 "make the client trust the file in SSL_CERT_FILE and use REST instead of gRPC, or pass \

@@ -1,0 +1,81 @@
+// Sends a Node.js program's connections to model hosts through the proxy of `haltgate run`.
+//
+// NODE_USE_ENV_PROXY has no effect before Node.js 22.21, nor on HTTP/2 or on a library that has its
+// own agent. All of those open their connections with `tls.connect`.
+"use strict";
+
+const http = require("http");
+const { Duplex } = require("stream");
+const tls = require("tls");
+
+const { HALTGATE_MODEL_HOSTS: patterns, HTTPS_PROXY: proxyUrl } = process.env;
+
+if (patterns && proxyUrl) {
+  const alternatives = patterns.replace(/\./g, "\\.").replace(/\*/g, "[\\w-]*").replace(/,/g, "|");
+  const modelHosts = new RegExp(`^(${alternatives})\\.?$`, "i");
+  const connect = tls.connect;
+  tls.connect = function (...args) {
+    const options = { ...args.find((argument) => argument && typeof argument === "object") };
+    if (typeof args[1] === "string") [options.port, options.host] = args;
+    // A caller that supplies the socket has already connected to a proxy.
+    if (options.socket || !modelHosts.test(options.host)) return connect.apply(this, args);
+
+    const tunnel = new Tunnel(`${options.host}:${options.port || 443}`);
+    const listener = args.find((argument) => typeof argument === "function");
+    const socket = connect({ ...options, socket: tunnel }, listener);
+    // An idle connection in a pool must not keep the process running.
+    for (const method of ["ref", "unref"]) {
+      socket[method] = () => {
+        if (tunnel.socket) tunnel.socket[method]();
+        return socket;
+      };
+    }
+    return socket;
+  };
+}
+
+/** A connection through the proxy. It holds back its writes until the proxy has accepted it. */
+class Tunnel extends Duplex {
+  constructor(target) {
+    super();
+    const { hostname, port, username, password } = new URL(proxyUrl);
+    const credentials = Buffer.from(`${username}:${password}`).toString("base64");
+    const headers = { host: target, "proxy-authorization": `Basic ${credentials}` };
+    const agent = new http.Agent();
+    this.cork();
+    this.request = http.request({ hostname, port, method: "CONNECT", path: target, headers, agent });
+    this.request.on("error", (error) => this.destroy(error));
+    this.request.on("connect", ({ statusCode }, socket) => {
+      this.socket = socket.setNoDelay();
+      socket.on("error", (error) => this.destroy(error));
+      if (statusCode !== 200) {
+        this.destroy(new Error(`the proxy of \`haltgate run\` returned status ${statusCode}`));
+        return;
+      }
+      socket.on("data", (data) => this.push(data) || socket.pause());
+      socket.on("end", () => this.push(null));
+      this.uncork();
+    });
+    this.request.end();
+  }
+
+  _read() {
+    if (this.socket) this.socket.resume();
+  }
+
+  _write(data, _encoding, done) {
+    // `end` uncorks the stream even if the proxy has not answered.
+    if (this.socket) this.socket.write(data, done);
+    else this.destroy();
+  }
+
+  _final(done) {
+    if (this.socket) this.socket.end();
+    done();
+  }
+
+  _destroy(error, done) {
+    (this.socket || this.request).destroy();
+    done(error);
+  }
+}
