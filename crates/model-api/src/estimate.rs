@@ -4,89 +4,16 @@
 //! far above it. A fixed number of bytes per token cannot do both: English has more than four, and
 //! digits can have one. The estimate therefore charges by the class of each character.
 
+use crate::constants;
 use crate::json::Json;
-
-/// The allowance for a conversation, prompt or cache that is stored at the provider.
-pub(crate) const STORED_INPUT: u64 = 64_000;
-/// The allowance for the results that hosted tools add to the input.
-pub(crate) const HOSTED_TOOL_INPUT: u64 = 16_000;
-/// The allowance for the instructions that a provider adds to a request with tools or an output
-/// schema. The longest in the recordings have about 800 tokens.
-pub(crate) const TOOL_INSTRUCTIONS: u64 = 1_000;
-/// The allowance for the definition of a tool that the provider supplies, such as a text editor.
-pub(crate) const BUILT_IN_TOOL: u64 = 1_500;
-/// The allowance for a chat template, which can include a default system prompt.
-pub(crate) const TEMPLATE: u64 = 96;
-
-/// The allowance for an image at the highest resolution that the providers accept by default.
-pub(crate) const IMAGE: u64 = 4_800;
-/// The tokens that GPT-4o mini counts for such an image, so that it costs as much as with GPT-4o.
-pub(crate) const GPT_4O_MINI_IMAGE: u64 = 48_169;
-/// The allowance for a recording, which covers about five minutes.
-const AUDIO: u64 = 10_000;
-/// The allowance for a file, which covers about ten pages of a PDF file.
-const FILE: u64 = 30_000;
-/// The allowance for a video, which covers about three minutes.
-const VIDEO: u64 = 60_000;
-/// One second of streamed audio has 64,000 bytes in base64, and is billed as about 32 tokens.
-const AUDIO_BYTES_PER_TOKEN: u64 = 2_000;
-/// Encrypted reasoning is billed as the text that it contains, which base64 has made longer.
-const ENCRYPTED_BYTES_PER_TOKEN: u64 = 5;
-
-/// The members that lead to the parts of a message. Elsewhere, such as in a schema or in the
-/// arguments of a call, the model reads an object as text even if it looks like an image.
-const CONTENT_KEYS: [&str; 19] = [
-    "messages",
-    "contents",
-    "content",
-    "parts",
-    "output",
-    "source",
-    "system",
-    "systemInstruction",
-    "system_instruction",
-    "functionResponse",
-    "function_response",
-    "citations",
-    "reasoning_details",
-    "thinking_blocks",
-    "tool_calls",
-    "extra_content",
-    "google",
-    "toolResult",
-    "reasoningContent",
-];
-/// The types of the parts of a message that contain only text or further parts.
-const TEXT_PARTS: [&str; 9] = [
-    "input_text",
-    "output_text",
-    "reasoning_text",
-    "redacted_thinking",
-    "refusal",
-    "text",
-    "thinking",
-    "tool_result",
-    "tool_use",
-];
-/// The same for the Converse API, in which the only member of a part is its type.
-const CONVERSE_TEXT_PARTS: [&str; 6] = [
-    "cachePoint",
-    "json",
-    "reasoningContent",
-    "text",
-    "toolResult",
-    "toolUse",
-];
-/// The members that have the data, the URL or the ID of an image, a recording or a file.
-const PAYLOAD_KEYS: [&str; 6] = ["data", "url", "file_id", "file_data", "fileUri", "file_uri"];
 
 /// Estimates the tokens of a request, or of a part of its messages.
 pub(crate) fn value(json: &Json) -> u64 {
     let member = |(key, member): (&str, &Json)| match member.escaped() {
-        Some(data) if is_encrypted(json, key) => length(data).div_ceil(ENCRYPTED_BYTES_PER_TOKEN),
+        Some(data) if is_encrypted(json, key) => length(data).div_ceil(constants::ENCRYPTED_BYTES_PER_TOKEN),
         // In a block with a type, `input` has the arguments of a call.
         None if key == "input" && !json.has("type") => text(key) + value(member) + 1,
-        _ => media(json, key).unwrap_or_else(|| match CONTENT_KEYS.contains(&key) {
+        _ => media(json, key).unwrap_or_else(|| match constants::CONTENT_KEYS.contains(&key) {
             true => text(key) + value(member) + 1,
             false => literal_member((key, member)),
         }),
@@ -129,7 +56,7 @@ pub(crate) fn output(json: &Json) -> u64 {
                 "input" | "args" if member.is_object() => literal(member),
                 "audio" if member.has("data") => {
                     let data = member["data"].escaped().unwrap_or_default();
-                    length(data).div_ceil(AUDIO_BYTES_PER_TOKEN) + output(&member["transcript"])
+                    length(data).div_ceil(constants::AUDIO_BYTES_PER_TOKEN) + output(&member["transcript"])
                 }
                 _ if is_encrypted(json, key) => 0,
                 _ => media(json, key).unwrap_or_else(|| output(member)),
@@ -155,8 +82,10 @@ fn is_encrypted(object: &Json, key: &str) -> bool {
 /// Returns whether a request has a part that is not known to be text, such as an image or a file.
 pub(crate) fn has_media(json: &Json) -> bool {
     let is_unknown = |part: &Json| {
-        !TEXT_PARTS.contains(&&*part["type"].text())
-            && part.members().any(|(key, _)| !CONVERSE_TEXT_PARTS.contains(&key))
+        !constants::TEXT_PARTS.contains(&&*part["type"].text())
+            && part
+                .members()
+                .any(|(key, _)| !constants::CONVERSE_TEXT_PARTS.contains(&key))
     };
     json["content"].items().iter().any(is_unknown)
         || json.items().iter().any(has_media)
@@ -180,7 +109,7 @@ impl Attachments {
         for (key, member) in json.members() {
             match allowance(json, key) {
                 // An image in its original resolution is not scaled down.
-                Some(IMAGE)
+                Some(constants::IMAGE)
                     if [json, member]
                         .iter()
                         .all(|part| part["detail"].text() != "original") =>
@@ -199,7 +128,7 @@ impl Attachments {
 fn media(part: &Json, key: &str) -> Option<u64> {
     let allowance = allowance(part, key)?;
     let is_payload = |(key, value): &(&str, &Json)| {
-        (PAYLOAD_KEYS.contains(key) && value.escaped().is_some())
+        (constants::PAYLOAD_KEYS.contains(key) && value.escaped().is_some())
             || (*key == "source" && is_converse_file(value))
     };
     let text = part[key].members().filter(|member| !is_payload(member));
@@ -218,18 +147,20 @@ fn allowance(part: &Json, key: &str) -> Option<u64> {
     }
     let is_converse = is_converse_file(&member["source"]);
     Some(match (&*part["type"].text(), key) {
-        ("", "image") if is_converse => IMAGE,
-        ("", "audio") if is_converse => AUDIO,
-        ("", "document") if is_converse => FILE,
-        ("", "video") if is_converse => VIDEO,
-        ("document_url", "document_url") => FILE,
+        ("", "image") if is_converse => constants::IMAGE,
+        ("", "audio") if is_converse => constants::AUDIO,
+        ("", "document") if is_converse => constants::FILE,
+        ("", "video") if is_converse => constants::VIDEO,
+        ("document_url", "document_url") => constants::FILE,
         ("image", "source")
         | ("image_url" | "input_image" | "computer_screenshot", "image_url" | "file_id")
-        | ("image_generation_call", "result") => IMAGE,
-        ("document", "source") if matches!(&*member["type"].text(), "base64" | "url" | "file") => FILE,
-        ("input_audio" | "audio_url", "input_audio" | "audio_url") => AUDIO,
-        ("input_video" | "video_url", "input_video" | "video_url") => VIDEO,
-        ("input_file", "file_data" | "file_url" | "file_id") | ("file", "file") => FILE,
+        | ("image_generation_call", "result") => constants::IMAGE,
+        ("document", "source") if matches!(&*member["type"].text(), "base64" | "url" | "file") => {
+            constants::FILE
+        }
+        ("input_audio" | "audio_url", "input_audio" | "audio_url") => constants::AUDIO,
+        ("input_video" | "video_url", "input_video" | "video_url") => constants::VIDEO,
+        ("input_file", "file_data" | "file_url" | "file_id") | ("file", "file") => constants::FILE,
         (_, "inlineData" | "inline_data" | "fileData" | "file_data") if member.is_object() => {
             blob_allowance(member)
         }
@@ -243,12 +174,12 @@ fn blob_allowance(blob: &Json) -> u64 {
         .as_str()
         .unwrap_or_else(|| blob["mime_type"].text());
     match (mime_type.split('/').next(), blob["data"].escaped()) {
-        (Some("image"), _) => IMAGE,
-        (Some("audio"), _) => AUDIO,
-        (Some("video"), _) => VIDEO,
+        (Some("image"), _) => constants::IMAGE,
+        (Some("audio"), _) => constants::AUDIO,
+        (Some("video"), _) => constants::VIDEO,
         // The model reads the decoded text, so here the length does matter.
         (Some("text"), Some(data)) => length(data).div_ceil(3),
-        _ => FILE,
+        _ => constants::FILE,
     }
 }
 

@@ -16,6 +16,7 @@
 
 mod api;
 mod apis;
+mod constants;
 mod estimate;
 mod filter;
 mod format;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use haltgate_decision::{Digest, NanoUsd};
 
 use crate::api::Api;
+use crate::constants;
 use crate::json::Json;
 use crate::provider::Provider;
 use crate::request::{self, CacheWrite, MODEL_MAX, Request};
@@ -13,29 +14,8 @@ use crate::summary::Answer;
 use crate::usage::Usage;
 use crate::{estimate, stored_objects};
 
-/// The fixed allowance for each candidate's hidden output. A provider may continue to generate it
-/// after the stream has closed, because it has nothing to write that would fail.
-const HIDDEN_OUTPUT_MIN: u64 = 8192;
-/// The rate at which that allowance grows, which is chosen to exceed the speed of hosted models
-/// that hide their reasoning.
-const HIDDEN_OUTPUT_PER_SECOND: u64 = 500;
-/// The estimated number of tokens that a provider generates before it detects a closed stream.
-const UNDELIVERED_OUTPUT: u64 = 128;
 /// The time after which a provider that fails without any output is assumed to have read the input.
 const INPUT_ASSUMED_READ_AFTER: Duration = Duration::from_secs(10);
-/// Parts of the error codes with which providers reject a request because they lack capacity.
-const OVERLOAD_CODES: [&str; 10] = [
-    "429",
-    "503",
-    "529",
-    "overloaded",
-    "rate_limit",
-    "resource_exhausted",
-    "slow_down",
-    "throttling",
-    "too_many_requests",
-    "unavailable",
-];
 
 /// Who ended a response. This determines what is charged if its usage has not arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -207,7 +187,7 @@ impl Meter {
         let is_overload = [data, &data["error"], &data["response"]["error"]]
             .into_iter()
             .flat_map(|error| ["type", "code", "status"].map(|key| error[key].to_string().to_lowercase()))
-            .any(|code| OVERLOAD_CODES.iter().any(|part| code.contains(*part)));
+            .any(|code| constants::OVERLOAD_CODES.iter().any(|part| code.contains(*part)));
         self.error = Some(match is_overload {
             true => ProviderError::Overload,
             false => ProviderError::Other,
@@ -341,12 +321,17 @@ impl Meter {
         }
         let hidden = if self.may_reason || self.media_unit.is_some() {
             let millis = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-            let allowance = HIDDEN_OUTPUT_MIN + millis.saturating_mul(HIDDEN_OUTPUT_PER_SECOND) / 1000;
+            let allowance = constants::HIDDEN_OUTPUT_MIN
+                + millis.saturating_mul(constants::HIDDEN_OUTPUT_PER_SECOND) / 1000;
             allowance.saturating_mul(self.candidates).max(self.output_seen)
         } else {
             0
         };
-        let undelivered = if has_ended { 1 } else { UNDELIVERED_OUTPUT };
+        let undelivered = if has_ended {
+            1
+        } else {
+            constants::UNDELIVERED_OUTPUT
+        };
         self.output_seen
             .saturating_add(hidden)
             .saturating_add(undelivered)

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use haltgate_decision::{Digest, NanoUsd};
 
 use crate::api::{Api, Family};
+use crate::constants;
 use crate::history::History;
 use crate::json::{InvalidJson, Json};
 use crate::provider::{OutputLimit, Provider};
@@ -19,12 +20,6 @@ pub(crate) const NAME_MAX: usize = 64;
 const HOSTED_TOOLS_MAX: usize = 64;
 /// The most candidates that any provider generates for one request.
 pub(crate) const CANDIDATES_MAX: u32 = 128;
-/// The most tokens that are kept for the answer when a thinking budget is lowered.
-const ANSWER_RESERVE: u64 = 8192;
-/// The number of searches that a hold covers if the request does not limit them.
-const SEARCHES_DEFAULT: u64 = 5;
-/// The rounds of hosted tools after which a provider pauses a response, or usually has finished it.
-pub(crate) const TOOL_ROUNDS_MAX: u64 = 10;
 const AUDIO_OUTPUT: &str = "output_audio_tokens";
 const IMAGE_OUTPUT: &str = "output_image_tokens";
 
@@ -238,9 +233,9 @@ impl Request {
         }
         // Each use can add another round, in which the model reads everything again.
         let rounds = uses
-            .unwrap_or(TOOL_ROUNDS_MAX)
+            .unwrap_or(constants::TOOL_ROUNDS_MAX)
             .saturating_add(self.context_reads.max(1).into());
-        self.raise_context_reads(rounds.min(TOOL_ROUNDS_MAX + 1));
+        self.raise_context_reads(rounds.min(constants::TOOL_ROUNDS_MAX + 1));
         if self.hosted_tools.iter().any(|known| known == name) {
             return Ok(());
         }
@@ -258,7 +253,8 @@ impl Request {
         };
         self.usage_details.insert(
             unit.to_owned(),
-            uses.unwrap_or(SEARCHES_DEFAULT).min(TOOL_ROUNDS_MAX),
+            uses.unwrap_or(constants::SEARCHES_DEFAULT)
+                .min(constants::TOOL_ROUNDS_MAX),
         );
         Ok(())
     }
@@ -418,7 +414,7 @@ pub(crate) fn lower_thinking_budget(thinking: &mut Json, key: &str, limit: u64, 
         lower_limit(
             thinking,
             key,
-            (limit - ANSWER_RESERVE.min(limit / 2)).max(budget_min),
+            (limit - constants::ANSWER_RESERVE.min(limit / 2)).max(budget_min),
         );
     }
 }

@@ -9,45 +9,19 @@ use haltgate_decision::{Digest, NanoUsd};
 use crate::api::{Api, Family};
 use crate::apis::media::{self, Form};
 use crate::apis::{chat_completions, converse, embeddings, generate_content, messages, responses};
+use crate::constants;
 use crate::estimate::{self, Attachments};
 use crate::history::History;
 use crate::json::Json;
 use crate::provider::{Cloud, Endpoint, OutputLimit};
 use crate::request::{
-    self, CacheWrite, InvalidRequest, MODEL_MAX, Request, TOOL_ROUNDS_MAX, check_spelling, invalid,
-    is_valid_name, list,
+    self, CacheWrite, InvalidRequest, MODEL_MAX, Request, check_spelling, invalid, is_valid_name, list,
 };
 use crate::stored_objects;
 use crate::usage::Usage;
 
-/// The lowest output limit that leaves room for a short answer or a tool call.
-const USEFUL_OUTPUT: u64 = 256;
-/// The lowest output limit that leaves room for some reasoning before the answer.
-const USEFUL_OUTPUT_WITH_REASONING: u64 = 1024;
 /// The levels of a request that contain output limits. The deepest is `fallbacks[].thinking`.
 const EDITED_LEVELS: usize = 4;
-/// The fields, other than `tools`, in which a request gives schemas for the model's output.
-const SCHEMA_FIELDS: [&str; 5] = [
-    "functions",
-    "outputConfig",
-    "output_format",
-    "response_format",
-    "toolConfig",
-];
-/// The fields with which OpenRouter and Azure add search results and files to the input.
-const ADDED_INPUT_FIELDS: [&str; 3] = ["plugins", "preset", "data_sources"];
-/// Parts of the errors with which providers reject an output limit, in lowercase without
-/// underscores.
-const LIMIT_ERRORS: [&str; 5] = [
-    "maxtokens",
-    "maxcompletiontokens",
-    "maxoutputtokens",
-    "maximum tokens",
-    "context length",
-];
-/// The lowest maximum output of a model. A lower number in an error is something else, like a
-/// status.
-const MODEL_OUTPUT_MIN: u64 = 512;
 
 /// The properties of a metered request that do not depend on its body.
 #[derive(Debug, Clone)]
@@ -207,7 +181,7 @@ impl Request {
             unreported_usage: None,
             stored_objects: stored_objects::referenced(body),
             max_output_tokens: None,
-            min_output_tokens: USEFUL_OUTPUT,
+            min_output_tokens: constants::USEFUL_OUTPUT,
             limit_field: match has_limit_field {
                 true => provider.output_limit(&head.query),
                 false => OutputLimit::None,
@@ -240,35 +214,35 @@ impl Request {
 
     /// Completes the estimate of the input, and decides whether it is a bound.
     fn estimate_input(&mut self, body: &Json, body_bytes: u64) {
-        let has_schema = SCHEMA_FIELDS.iter().any(|field| body.has(field))
+        let has_schema = constants::SCHEMA_FIELDS.iter().any(|field| body.has(field))
             || ["output_config", "text"]
                 .iter()
                 .any(|field| body[field].has("format"));
         if !body["tools"].items().is_empty() || has_schema {
-            self.input_tokens += estimate::TOOL_INSTRUCTIONS;
+            self.input_tokens += constants::TOOL_INSTRUCTIONS;
         }
         if !self.hosted_tools.is_empty() {
-            self.input_tokens += estimate::HOSTED_TOOL_INPUT;
+            self.input_tokens += constants::HOSTED_TOOL_INPUT;
         }
         let mut attachments = Attachments::default();
         attachments.add(body);
         let is_listed = |parts: &[String]| parts.iter().any(|part| self.model.contains(part));
         let is_estimated = self.provider.is_router || is_listed(&self.provider.estimated_models);
         let adds_input = is_listed(&self.provider.unbounded_models)
-            || ADDED_INPUT_FIELDS.iter().any(|field| body.has(field));
+            || constants::ADDED_INPUT_FIELDS.iter().any(|field| body.has(field));
         let has_hidden_input = adds_input || !self.stored_objects.is_empty() || !self.hosted_tools.is_empty();
         if has_hidden_input || attachments.has_unbounded || is_estimated {
             self.raise_context_reads(1);
         }
         if !has_hidden_input && !estimate::has_media(body) {
             // The provider adds the allowances above to the text, and no token is shorter than a byte.
-            self.input_tokens_max = Some(self.input_tokens + estimate::TEMPLATE + body_bytes);
+            self.input_tokens_max = Some(self.input_tokens + constants::TEMPLATE + body_bytes);
         }
         if self.model.contains("gpt-4o-mini") {
-            self.input_tokens += attachments.images * (estimate::GPT_4O_MINI_IMAGE - estimate::IMAGE);
+            self.input_tokens += attachments.images * (constants::GPT_4O_MINI_IMAGE - constants::IMAGE);
         }
         if !self.api.is_embedding() {
-            self.input_tokens += estimate::TEMPLATE + estimate::value(body);
+            self.input_tokens += constants::TEMPLATE + estimate::value(body);
         }
     }
 
@@ -299,7 +273,9 @@ impl Request {
     /// Sets the lowest output limit that the cluster may grant.
     fn choose_output_range(&mut self) {
         if self.may_reason {
-            self.min_output_tokens = self.min_output_tokens.max(USEFUL_OUTPUT_WITH_REASONING);
+            self.min_output_tokens = self
+                .min_output_tokens
+                .max(constants::USEFUL_OUTPUT_WITH_REASONING);
         }
         // This API has no output limit, so a limit in the request does not bound the cost.
         if self.api == Api::Compaction {
@@ -362,9 +338,9 @@ impl Request {
     /// Returns how many uses of hosted tools `input_tokens` pay for, but at least one. After each
     /// use, the model reads the request and all results so far again.
     fn affordable_tool_uses(&self, input_tokens: u64) -> u64 {
-        let request = self.input_tokens.saturating_sub(estimate::HOSTED_TOOL_INPUT);
-        let total = |uses: u64| (uses + 1) * request + uses * (uses + 1) / 2 * estimate::HOSTED_TOOL_INPUT;
-        (1..=TOOL_ROUNDS_MAX)
+        let request = self.input_tokens.saturating_sub(constants::HOSTED_TOOL_INPUT);
+        let total = |uses: u64| (uses + 1) * request + uses * (uses + 1) / 2 * constants::HOSTED_TOOL_INPUT;
+        (1..=constants::TOOL_ROUNDS_MAX)
             .rfind(|uses| total(*uses) <= input_tokens)
             .unwrap_or(1)
     }
@@ -374,14 +350,14 @@ impl Request {
     pub fn limit_after_error(&self, sent: u64, error: &[u8]) -> Option<u64> {
         let error = String::from_utf8_lossy(error).to_lowercase().replace('_', "");
         let is_added = self.max_output_tokens.is_none() && self.can_edit_body();
-        if !is_added || !LIMIT_ERRORS.iter().any(|part| error.contains(part)) {
+        if !is_added || !constants::LIMIT_ERRORS.iter().any(|part| error.contains(part)) {
             return None;
         }
         let numbers = error
             .split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
             .filter_map(|word| word.parse().ok());
         let stated = numbers
-            .filter(|number| (MODEL_OUTPUT_MIN..sent).contains(number))
+            .filter(|number| (constants::MODEL_OUTPUT_MIN..sent).contains(number))
             .max();
         // An error about the context gives the length of the prompt, but no maximum for the output.
         let stated = stated.filter(|_| !error.contains("context length"));

@@ -4,53 +4,8 @@
 
 use haltgate_decision::Digest;
 
+use crate::constants;
 use crate::json::Json;
-
-/// The members that name a stored object. Here and below, keys are in the form that [`fold`] returns.
-const REFERENCE_KEYS: [&str; 17] = [
-    "cachedcontent",
-    "container",
-    "containerid",
-    "conversation",
-    "datastore",
-    "fileid",
-    "fileids",
-    "filesearchstorenames",
-    "fileuri",
-    "indexname",
-    "previousmessageid",
-    "previousresponseid",
-    "ragcorpora",
-    "ragcorpus",
-    "skillid",
-    "threadid",
-    "vectorstoreids",
-];
-/// The members whose value is an object with the `id` of a stored object.
-const KEYS_WITH_ID: [&str; 6] = ["audio", "container", "conversation", "prompt", "thread", "voice"];
-/// The members whose value is an object, each with the key in it that names a stored object.
-const NESTED_REFERENCES: [(&str, &str); 3] = [
-    ("agentreference", "name"),
-    ("s3location", "uri"),
-    ("vertexaisearch", "engine"),
-];
-/// The members that contain the caller's own data, in which any key can occur.
-const DATA_KEYS: [&str; 14] = [
-    "args",
-    "clientmetadata",
-    "inputexamples",
-    "inputschema",
-    "json",
-    "metadata",
-    "outputschema",
-    "parameters",
-    "parametersjsonschema",
-    "response",
-    "responsejsonschema",
-    "responseschema",
-    "schema",
-    "tooluse",
-];
 
 /// Returns the digests of the IDs of the stored objects that a request refers to.
 pub(crate) fn referenced(body: &Json) -> Vec<Digest> {
@@ -113,7 +68,7 @@ fn collect(json: &Json, ids: &mut Vec<Digest>) {
     for (key, value) in json.members() {
         let key = fold(key);
         let is_tool_input = key == "input" && value.is_object() && json["type"].text().ends_with("tool_use");
-        if is_tool_input || DATA_KEYS.contains(&key.as_str()) {
+        if is_tool_input || constants::DATA_KEYS.contains(&key.as_str()) {
             continue;
         }
         // The caller names the variables of a prompt, so their names have no meaning.
@@ -128,14 +83,17 @@ fn collect(json: &Json, ids: &mut Vec<Digest>) {
                 .iter()
                 .for_each(|source| collect(&source["parameters"], ids));
         }
-        if REFERENCE_KEYS.contains(&key.as_str()) {
+        if constants::REFERENCE_KEYS.contains(&key.as_str()) {
             ids.extend(value.items().iter().chain([value]).filter_map(digest));
         }
-        if let Some((_, inner)) = NESTED_REFERENCES.iter().find(|(outer, _)| *outer == key) {
+        if let Some((_, inner)) = constants::NESTED_REFERENCES
+            .iter()
+            .find(|(outer, _)| *outer == key)
+        {
             let names = value.members().filter(|(key, _)| fold(key) == *inner);
             ids.extend(names.filter_map(|(_, name)| digest(name)));
         }
-        if KEYS_WITH_ID.contains(&key.as_str()) {
+        if constants::KEYS_WITH_ID.contains(&key.as_str()) {
             ids.extend(own_ids(value));
         }
         // A provider loads a URL such as `gs://bucket/file` with the permissions of its key.

@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 
 use haltgate_decision::NanoUsd;
 
+use crate::constants;
 use crate::json::Json;
-
-/// The highest count that is plausible. It also keeps sums of counts from overflowing.
-const COUNT_MAX: u64 = 1_000_000_000;
 
 /// The billed units of a response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -99,6 +97,6 @@ pub(crate) fn count(value: &Json) -> Option<u64> {
     if value.is_null() {
         Some(0)
     } else {
-        value.as_u64().filter(|count| *count <= COUNT_MAX)
+        value.as_u64().filter(|count| *count <= constants::COUNT_MAX)
     }
 }

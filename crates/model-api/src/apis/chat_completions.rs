@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 
+use crate::constants;
 use crate::format::{self, Format, Progress, Stage};
 use crate::invalid_response::InvalidResponse;
 use crate::json::Json;
@@ -15,12 +16,8 @@ use crate::stream::event::Event;
 use crate::tool::{CALLS_MAX, Encoding, Review, ToolResult};
 use crate::usage::Usage;
 
-/// The spellings of the output limit. OpenAI's reasoning models accept only the first.
-const LIMITS: [&str; 2] = ["max_completion_tokens", "max_tokens"];
 /// llama-server's own output limit, which overrides the standard ones.
 const LLAMA_LIMIT: &str = "n_predict";
-/// The fields that multiply the output, including those of llama-server and vLLM.
-const CANDIDATES: [&str; 3] = ["n", "n_cmpl", "best_of"];
 const OTHER_FIELDS: [&str; 9] = [
     "model",
     "messages",
@@ -32,18 +29,22 @@ const OTHER_FIELDS: [&str; 9] = [
     "background",
     LLAMA_LIMIT,
 ];
-/// Parts of the names of OpenAI's models for legacy completions.
-const COMPLETION_MODELS: [&str; 3] = ["turbo-instruct", "davinci-002", "babbage-002"];
-/// The output limit of those models for a request that has none.
-const COMPLETION_LIMIT_DEFAULT: u64 = 16;
 /// The field of the deprecated form of a call. A message has at most one, and it has no ID.
 const LEGACY_CALL: &str = "function_call";
 
 /// Reads the options that both APIs have.
 fn read_options(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
-    request::check_spelling(body, &[&LIMITS[..], &CANDIDATES, &OTHER_FIELDS].concat())?;
+    request::check_spelling(
+        body,
+        &[
+            &constants::CHAT_LIMIT_FIELDS[..],
+            &constants::CANDIDATE_FIELDS,
+            &OTHER_FIELDS,
+        ]
+        .concat(),
+    )?;
     request.read_openai_options(body, &body["reasoning_effort"])?;
-    for field in LIMITS {
+    for field in constants::CHAT_LIMIT_FIELDS {
         request.read_limit(&body[field], field)?;
     }
     // Other servers ignore this field, so it does not count as a limit on its own.
@@ -51,7 +52,7 @@ fn read_options(request: &mut Request, body: &Json) -> Result<(), InvalidRequest
     request.max_output_tokens = request
         .max_output_tokens
         .map(|limit| limit.max(llama_limit.unwrap_or(0)));
-    for field in CANDIDATES {
+    for field in constants::CANDIDATE_FIELDS {
         request.read_candidates(&body[field], field)?;
     }
     let options = &body["stream_options"];
@@ -69,8 +70,13 @@ pub(crate) fn read_completion_request(request: &mut Request, body: &Json) -> Res
         request.limit_field = OutputLimit::MaxTokens;
     }
     read_options(request, body)?;
-    if COMPLETION_MODELS.iter().any(|name| request.model.contains(name)) {
-        request.max_output_tokens.get_or_insert(COMPLETION_LIMIT_DEFAULT);
+    if constants::COMPLETION_MODELS
+        .iter()
+        .any(|name| request.model.contains(name))
+    {
+        request
+            .max_output_tokens
+            .get_or_insert(constants::COMPLETION_LIMIT_DEFAULT);
     }
     // Each prompt gets its own responses. A list of numbers is one prompt that has been tokenized.
     let prompts = body["prompt"]
@@ -120,10 +126,10 @@ pub(crate) fn set_limit(body: &mut Json, limit: u64, field: OutputLimit) {
     if field == OutputLimit::MaxTokens && !body.has("max_tokens") {
         body.remove("max_completion_tokens");
         body.set("max_tokens", limit);
-    } else if !LIMITS.iter().any(|field| body.has(field)) {
+    } else if !constants::CHAT_LIMIT_FIELDS.iter().any(|field| body.has(field)) {
         body.set("max_completion_tokens", limit);
     }
-    for field in LIMITS.into_iter().chain([LLAMA_LIMIT]) {
+    for field in constants::CHAT_LIMIT_FIELDS.into_iter().chain([LLAMA_LIMIT]) {
         request::lower_limit(body, field, limit);
     }
 }

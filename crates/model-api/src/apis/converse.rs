@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::messages;
+use crate::constants;
 use crate::format::{self, Format, Progress, Stage};
 use crate::invalid_response::InvalidResponse;
 use crate::json::Json;
@@ -49,7 +50,7 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
     request.cache_write = request::cache_control(body);
     request.read_price_option(&body["serviceTier"]["type"], "service_tier")?;
     request.may_reason = REASONING_FIELDS.iter().any(|field| fields.has(field));
-    for field in messages::THINKING_FIELDS {
+    for field in constants::THINKING_FIELDS {
         messages::read_thinking(request, &fields[field])?;
     }
     messages::read_tools(request, fields)?;

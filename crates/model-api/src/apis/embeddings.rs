@@ -1,6 +1,7 @@
 //! The embeddings APIs of OpenAI and Google, which have input but no output tokens.
 
 use super::generate_content;
+use crate::constants;
 use crate::estimate;
 use crate::format::{Format, Progress};
 use crate::invalid_response::InvalidResponse;
@@ -13,8 +14,6 @@ use crate::usage::{Usage, count};
 
 /// The levels of a response that contain the usage. The vectors below them are not parsed.
 pub(crate) const LEVELS: usize = 2;
-/// The tokens that mark the start and the end of each input.
-const MARKERS: u64 = 2;
 
 pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
     check_spelling(body, &["model", "input"])?;
@@ -46,7 +45,7 @@ pub(crate) fn read_google_request(request: &mut Request, body: &Json) -> Result<
         let texts = texts
             .chain([&input["title"]])
             .chain(parts.is_empty().then_some(input));
-        request.input_tokens += texts.map(estimate::value).sum::<u64>() + MARKERS;
+        request.input_tokens += texts.map(estimate::value).sum::<u64>() + constants::EMBEDDING_MARKERS;
     }
     request.max_output_tokens = Some(0);
     Ok(())
@@ -54,10 +53,10 @@ pub(crate) fn read_google_request(request: &mut Request, body: &Json) -> Result<
 
 fn input_tokens(input: &Json) -> u64 {
     match input {
-        Json::Array(items) => items.iter().map(input_tokens).sum::<u64>() + MARKERS,
+        Json::Array(items) => items.iter().map(input_tokens).sum::<u64>() + constants::EMBEDDING_MARKERS,
         // The client has tokenized the text, and this is the ID of one token.
         _ if input.as_u64().is_some() => 1,
-        _ => estimate::value(input) + MARKERS,
+        _ => estimate::value(input) + constants::EMBEDDING_MARKERS,
     }
 }
 

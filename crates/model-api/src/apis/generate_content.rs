@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::estimate;
+use crate::constants;
 use crate::format::{self, Format, Progress, Stage};
 use crate::invalid_response::InvalidResponse;
 use crate::json::Json;
@@ -16,9 +16,6 @@ use crate::request::{self, InvalidRequest, Request};
 use crate::stream::event::Event;
 use crate::tool::{self, CALLS_MAX, Encoding, Review, ToolResult};
 use crate::usage::{Usage, count};
-
-/// The lowest thinking budget that every model accepts.
-const THINKING_BUDGET_MIN: u64 = 512;
 
 pub(crate) fn read_request(request: &mut Request, query: &str, body: &Json) -> Result<(), InvalidRequest> {
     check_model(request, body)?;
@@ -54,14 +51,14 @@ pub(crate) fn read_request(request: &mut Request, query: &str, body: &Json) -> R
     request.may_reason = field(field(config, "thinkingConfig")?, "thinkingBudget")?.as_u64() != Some(0);
     request.read_price_option(field(body, "serviceTier")?, "service_tier")?;
     if !field(body, "cachedContent")?.is_null() {
-        request.input_tokens += estimate::STORED_INPUT;
+        request.input_tokens += constants::STORED_INPUT;
     }
 
     for tool in repeated(field(body, "tools")?) {
         for (key, value) in tool.members().filter(|(_, value)| !value.is_null()) {
             match snake_case(key).as_str() {
                 "function_declarations" => {}
-                "computer_use" => request.input_tokens += estimate::BUILT_IN_TOOL,
+                "computer_use" => request.input_tokens += constants::BUILT_IN_TOOL,
                 "google_search" | "google_search_retrieval" => request.add_hosted_tool("web_search", None)?,
                 "mcp_servers" => repeated(value)
                     .iter()
@@ -114,7 +111,12 @@ pub(crate) fn set_limit(body: &mut Json, limit: u64) {
     let thinking_key = key(&config, "thinkingConfig").to_owned();
     if let Some(thinking) = config.get_mut(&thinking_key) {
         let budget_key = key(thinking, "thinkingBudget").to_owned();
-        request::lower_thinking_budget(thinking, &budget_key, limit, THINKING_BUDGET_MIN);
+        request::lower_thinking_budget(
+            thinking,
+            &budget_key,
+            limit,
+            constants::GEMINI_THINKING_BUDGET_MIN,
+        );
     }
     body.set(&config_key, config);
 }

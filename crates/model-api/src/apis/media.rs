@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use futures::FutureExt as _;
 
+use crate::constants;
 use crate::estimate;
 use crate::format::{Format, Progress, Stage};
 use crate::invalid_response::InvalidResponse;
@@ -26,17 +27,6 @@ const PARTS_MAX: usize = 256;
 const FIELD_BYTES_MAX: usize = 256 << 10;
 /// The starts of the names of the fields that can be files.
 const FILE_FIELDS: [&str; 4] = ["file", "image", "input_reference", "mask"];
-/// The tokens that are held for an image. One of high quality has up to 6,240 at the usual sizes.
-const IMAGE_TOKENS_HELD: u64 = 8_000;
-/// The tokens that are charged for an image without usage. At the fallback price, they cost as much
-/// as the most expensive image of DALL·E.
-const IMAGE_TOKENS_UNREPORTED: u64 = 1_600;
-/// The audio tokens for one character of speech. Ordinary English has about 1.4.
-const SPEECH_TOKENS_PER_CHARACTER: u64 = 2;
-/// The bytes per second that are assumed for compressed audio, which is 16 kbit/s.
-const AUDIO_BYTES_PER_SECOND: u64 = 2_000;
-const AUDIO_TOKENS_PER_SECOND: u64 = 17;
-const TRANSCRIPT_TOKENS_PER_SECOND: u64 = 6;
 
 /// A request body in the format `multipart/form-data`.
 #[derive(Default)]
@@ -115,15 +105,15 @@ pub(crate) fn read_images(request: &mut Request, body: &Json, files: &[Bytes]) -
     request::check_spelling(body, &["model", "n"])?;
     request.read_candidates(&body["n"], "n")?;
     let images = u64::try_from(files.len() + body["images"].items().len()).unwrap_or(u64::MAX);
-    let input_tokens = estimate::value(&body["prompt"]) + images.saturating_mul(estimate::IMAGE);
+    let input_tokens = estimate::value(&body["prompt"]) + images.saturating_mul(constants::IMAGE);
     request.add_output_modality("image");
     request.set_unreported_usage(Usage {
         input_tokens,
-        output_tokens: IMAGE_TOKENS_UNREPORTED * u64::from(request.candidates),
+        output_tokens: constants::IMAGE_TOKENS_UNREPORTED * u64::from(request.candidates),
         is_estimated: true,
         ..Usage::default()
     });
-    request.max_output_tokens = Some(IMAGE_TOKENS_HELD);
+    request.max_output_tokens = Some(constants::IMAGE_TOKENS_HELD);
     Ok(())
 }
 
@@ -136,7 +126,8 @@ pub(crate) fn read_speech(request: &mut Request, body: &Json) -> Result<(), Inva
     request.set_unreported_usage(match is_priced_by_token(&request.model) {
         true => Usage {
             input_tokens: estimate::text(&text) + estimate::value(&body["instructions"]),
-            output_tokens: characters.saturating_mul(SPEECH_TOKENS_PER_CHARACTER * slowdown(&body["speed"])),
+            output_tokens: characters
+                .saturating_mul(constants::SPEECH_TOKENS_PER_CHARACTER * slowdown(&body["speed"])),
             is_estimated: true,
             ..Usage::default()
         },
@@ -161,11 +152,11 @@ pub(crate) fn read_transcription(
         ));
     }
     let seconds: u64 = files.iter().map(|file| duration(file)).sum();
-    let (audio_tokens, is_estimated) = (seconds * AUDIO_TOKENS_PER_SECOND, true);
+    let (audio_tokens, is_estimated) = (seconds * constants::AUDIO_TOKENS_PER_SECOND, true);
     request.set_unreported_usage(match is_priced_by_token(&request.model) {
         true => Usage {
             input_tokens: audio_tokens + estimate::value(&body["prompt"]),
-            output_tokens: seconds * TRANSCRIPT_TOKENS_PER_SECOND,
+            output_tokens: seconds * constants::TRANSCRIPT_TOKENS_PER_SECOND,
             details: [("input_audio_tokens".to_owned(), audio_tokens)].into(),
             is_estimated,
             ..Usage::default()
@@ -201,7 +192,9 @@ fn slowdown(speed: &Json) -> u64 {
 
 /// Estimates the length of a recording in seconds.
 fn duration(file: &[u8]) -> u64 {
-    let rate = wav_byte_rate(file).unwrap_or(0).max(AUDIO_BYTES_PER_SECOND);
+    let rate = wav_byte_rate(file)
+        .unwrap_or(0)
+        .max(constants::AUDIO_BYTES_PER_SECOND);
     u64::try_from(file.len())
         .unwrap_or(u64::MAX)
         .div_ceil(rate)

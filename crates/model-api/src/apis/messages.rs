@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde_json::json;
 
 use crate::api::Family;
-use crate::estimate;
+use crate::constants;
 use crate::format::{self, Format, Progress, Stage};
 use crate::history::id_digest;
 use crate::invalid_response::InvalidResponse;
@@ -31,21 +31,6 @@ const FIELDS: [&str; 12] = [
     "fallbacks",
     "thread",
 ];
-const PRICE_OPTIONS: [&str; 3] = ["service_tier", "speed", "inference_geo"];
-/// The tools that Anthropic defines and the client runs. Every other type is a hosted tool.
-const CLIENT_TOOLS: [&str; 7] = [
-    "bash",
-    "text_editor",
-    "computer",
-    "computer_toolset",
-    "browser_toolset",
-    "memory",
-    "wait",
-];
-/// The lowest thinking budget that the API accepts. The output limit must be above the budget.
-const THINKING_BUDGET_MIN: u64 = 1024;
-/// The fields with a thinking budget for Claude. Only Amazon Bedrock has the second one.
-pub(crate) const THINKING_FIELDS: [&str; 2] = ["thinking", "reasoning_config"];
 /// The most content blocks in a stream, which bounds the set of their indexes.
 const BLOCKS_MAX: u64 = 65_536;
 
@@ -77,7 +62,7 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
             request.read_limit(&attempt["max_tokens"], "max_tokens")?;
         }
         read_thinking(request, &attempt["thinking"])?;
-        for option in PRICE_OPTIONS {
+        for option in constants::PRICE_OPTIONS {
             if request
                 .price_context
                 .get(option)
@@ -88,7 +73,7 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
         }
     }
     if body["thread"].has("previous_message_id") {
-        request.input_tokens += estimate::STORED_INPUT;
+        request.input_tokens += constants::STORED_INPUT;
     }
 
     // A compaction and a fallback each read the input again, and have their own output.
@@ -125,7 +110,7 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
 pub(crate) fn read_thinking(request: &mut Request, thinking: &Json) -> Result<(), InvalidRequest> {
     request.may_reason |= !thinking.is_null() && thinking["type"].text() != "disabled";
     if request::positive_integer(&thinking["budget_tokens"], "budget_tokens")?.is_some() {
-        request.min_output_tokens = 2 * THINKING_BUDGET_MIN;
+        request.min_output_tokens = 2 * constants::CLAUDE_THINKING_BUDGET_MIN;
     }
     Ok(())
 }
@@ -140,7 +125,9 @@ pub(crate) fn read_tools(request: &mut Request, body: &Json) -> Result<(), Inval
                 ));
             }
             "mcp_toolset" => request.add_mcp_server(&tool["mcp_server_name"])?,
-            kind if CLIENT_TOOLS.contains(&kind) => request.input_tokens += estimate::BUILT_IN_TOOL,
+            kind if constants::ANTHROPIC_CLIENT_TOOLS.contains(&kind) => {
+                request.input_tokens += constants::BUILT_IN_TOOL
+            }
             hosted => {
                 request.add_hosted_tool(hosted, request::positive_integer(&tool["max_uses"], "max_uses")?)?
             }
@@ -154,9 +141,14 @@ pub(crate) fn read_tools(request: &mut Request, body: &Json) -> Result<(), Inval
 
 /// Lowers the budget for thinking in `parent`, so that it fits the output limit.
 pub(crate) fn lower_thinking(parent: &mut Json, limit: u64) {
-    for field in THINKING_FIELDS {
+    for field in constants::THINKING_FIELDS {
         if let Some(thinking) = parent.get_mut(field) {
-            request::lower_thinking_budget(thinking, "budget_tokens", limit, THINKING_BUDGET_MIN);
+            request::lower_thinking_budget(
+                thinking,
+                "budget_tokens",
+                limit,
+                constants::CLAUDE_THINKING_BUDGET_MIN,
+            );
         }
     }
 }
@@ -217,7 +209,7 @@ impl Reader {
         for key in counters.into_iter().filter(|key| usage.has(key)) {
             self.usage.set(key, usage[key].to_static());
         }
-        for option in PRICE_OPTIONS {
+        for option in constants::PRICE_OPTIONS {
             meter.record_price_option(option, &usage[option]);
         }
         for iteration in usage["iterations"].items() {

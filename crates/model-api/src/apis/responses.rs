@@ -9,7 +9,7 @@ use haltgate_decision::NanoUsd;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
-use crate::estimate;
+use crate::constants;
 use crate::format::{self, Format, Progress, Stage};
 use crate::history::id_digest;
 use crate::invalid_response::InvalidResponse;
@@ -112,7 +112,7 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
         item["type"].text() == "item_reference" || (item.has("id") && !item.has("type") && !item.has("role"))
     };
     if STORED_INPUT_FIELDS.iter().any(|field| body.has(field)) || input.iter().any(is_reference) {
-        request.input_tokens += estimate::STORED_INPUT;
+        request.input_tokens += constants::STORED_INPUT;
     }
 
     // A compaction reads the input again, and the pro mode reads it once for each of its attempts.
@@ -165,7 +165,7 @@ fn read_tools(request: &mut Request, tools: &Json, uses: Option<u64>) -> Result<
                 request.add_hosted_tool_with_fee(name, uses, fee)?;
             }
             "shell" | "local_shell" | "apply_patch" | "computer" | "computer_use" => {
-                request.input_tokens += estimate::BUILT_IN_TOOL;
+                request.input_tokens += constants::BUILT_IN_TOOL;
             }
             "tool_search" | "video_read" if tool["execution"].text() == "client" => {}
             hosted => request.add_hosted_tool(hosted, uses)?,

@@ -2,6 +2,7 @@ use serde_json::{Value, json};
 
 use super::{GENERATIVE_APIS, body, grant, parse, parse_at, request, text};
 use crate::Api::{ChatCompletions, GenerateContent, Messages, Responses};
+use crate::constants;
 use crate::{Api, CacheWrite, estimate};
 
 /// Returns the body that the upstream receives if the cluster grants `limit`.
@@ -298,7 +299,7 @@ fn input_that_is_stored_at_the_provider_gets_an_allowance() {
         (GenerateContent, json!({"cached_content": "c"})),
     ] {
         assert!(request(api, json!({})).input_tokens < 200);
-        assert!(request(api, extra).input_tokens > estimate::STORED_INPUT);
+        assert!(request(api, extra).input_tokens > constants::STORED_INPUT);
     }
 }
 
