@@ -147,7 +147,7 @@ pub async fn run(options: Options) -> Result<(), RunError> {
         project_dir: dir.to_str().unwrap_or_default().to_owned(),
         delegation: record
             .as_ref()
-            .map(|record| single_evaluation::delegation(record, dir)),
+            .map(|record| single_evaluation::delegation(record, dir.clone())),
         intercepts: options.intercepts,
         fixed_prices: options.fixed_prices,
     };
@@ -156,6 +156,9 @@ pub async fn run(options: Options) -> Result<(), RunError> {
 
     let mut words = options.command;
     let mut variables = Vec::from_iter(redirects.iter().map(|redirect| redirect.resolve(&proxy)));
+    if options.intercepts {
+        network::warn_about_replaced_node_options(&program_name(&words), &dir);
+    }
     let files = private_directory().map_err(RunError::TemporaryFiles)?;
     let network = network::variables(proxy.https_proxy().as_ref(), files.path(), &variable);
     variables.extend(network.map_err(RunError::TemporaryFiles)?);

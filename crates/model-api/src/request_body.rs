@@ -121,7 +121,8 @@ impl Request {
             None => Json::parse(bytes)?,
         };
         check_spelling(&body, &["model", "tools"])?;
-        if checks_tool_calls && offers_tools(&body) {
+        // At Mistral, a stored conversation keeps its tools.
+        if checks_tool_calls && (offers_tools(&body) || name.contains("/conversations/")) {
             return Err(InvalidRequest::UncheckedTools);
         }
         let mut request = Self::new(head, &body);
@@ -226,7 +227,8 @@ impl Request {
         }
         let mut attachments = Attachments::default();
         attachments.add(body);
-        let is_listed = |parts: &[String]| parts.iter().any(|part| self.model.contains(part));
+        let model = self.model.to_lowercase();
+        let is_listed = |parts: &[String]| parts.iter().any(|part| model.contains(part));
         let is_estimated = self.provider.is_router || is_listed(&self.provider.estimated_models);
         let adds_input = is_listed(&self.provider.unbounded_models)
             || constants::ADDED_INPUT_FIELDS.iter().any(|field| body.has(field));
@@ -238,7 +240,7 @@ impl Request {
             // The provider adds the allowances above to the text, and no token is shorter than a byte.
             self.input_tokens_max = Some(self.input_tokens + constants::TEMPLATE + body_bytes);
         }
-        if self.model.contains("gpt-4o-mini") {
+        if model.contains("gpt-4o-mini") {
             self.input_tokens += attachments.images * (constants::GPT_4O_MINI_IMAGE - constants::IMAGE);
         }
         if !self.api.is_embedding() {
@@ -249,23 +251,35 @@ impl Request {
     /// Reads the options with which a router searches the web or asks further models.
     fn read_router_options(&mut self, body: &Json) -> Result<(), InvalidRequest> {
         check_spelling(body, &["models"])?;
-        let tools = body["tools"].items().iter();
-        let tool_models = tools
-            .filter(|tool| tool["type"].text().starts_with("openrouter:"))
-            .map(|tool| &tool["parameters"]["model"]);
-        let mut models = list(&body["models"], "models")?.iter().chain(tool_models);
-        if models.any(|model| self.is_other_model(model)) {
+        let (tools, plugins) = (body["tools"].items(), body["plugins"].items());
+        let asks_other_model = |tool: &Json| match tool["type"].text().strip_prefix("openrouter:") {
+            None => false,
+            Some("fusion") => true,
+            // Without a model, the router chooses one.
+            Some("advisor" | "subagent" | "image_generation") if !tool["parameters"].has("model") => true,
+            Some(_) => self.is_other_model(&tool["parameters"]["model"]),
+        };
+        if list(&body["models"], "models")?
+            .iter()
+            .any(|model| self.is_other_model(model))
+            || tools.iter().any(asks_other_model)
+            || plugins.iter().any(|plugin| plugin["id"].text() == "fusion")
+        {
             return Err(InvalidRequest::Unsupported(
-                "the hold covers only one model; remove the other models from `models` and `tools`",
+                "the hold covers only one model; remove the other models from `models`, `tools` and `plugins`",
             ));
         }
         let is_search =
             |plugin: &Json| plugin["id"].text() == "web" && plugin["enabled"].as_bool() != Some(false);
-        let searches = self.model.contains(":online") || body["plugins"].items().iter().any(is_search);
+        let searches = self.model.to_lowercase().contains(":online") || plugins.iter().any(is_search);
         if searches && !self.usage_details.contains_key("web_searches") {
             self.add_hosted_tool("web_search", Some(1))?;
             // The response states the cost of these searches, and not their number.
             self.usage_details.remove("web_searches");
+        }
+        // Without a fee, the calls of a free model would hold nothing.
+        if !plugins.is_empty() || !self.hosted_tools.is_empty() {
+            self.fee = self.fee.max(self.provider.tool_fee("any"));
         }
         Ok(())
     }

@@ -102,7 +102,13 @@ async fn forward<'a>(
     let (forwarder, target, path_key) = routed.inspect_err(|failure| {
         // With other methods, clients only probe what the server supports.
         if head.method == Method::POST && failure.status == StatusCode::NOT_FOUND {
-            state.totals.record_failure(&failure.code);
+            let content_type = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
+            state.totals.record_failure(
+                match content_type.is_some_and(|own| own.starts_with(b"application/grpc")) {
+                    true => "gRPC cannot be metered; select the client's REST transport",
+                    false => &failure.code,
+                },
+            );
         }
     })?;
     reply.family = target.family;

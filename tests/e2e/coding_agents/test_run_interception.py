@@ -116,6 +116,14 @@ def test_node_program_that_ignores_proxies_is_metered(user: User, send: str) -> 
     assert "this run spent $0.0125" in result.stderr
 
 
+def test_package_script_that_replaces_node_options_causes_a_warning(user: User) -> None:
+    npm = user.install("npm", "pass")
+    for value, is_replaced in [("--inspect", True), ('"$NODE_OPTIONS --inspect"', False)]:
+        scripts = {"start": f"NODE_OPTIONS={value} node agent.js"}
+        (user.home / "package.json").write_text(json.dumps({"scripts": scripts}))
+        assert ("replaces NODE_OPTIONS" in user.haltgate("run", "--", npm).stderr) == is_replaced
+
+
 def test_provider_is_recognized_by_its_host_in_each_of_two_nested_runs(user: User) -> None:
     user.env["OPENAI_BASE_URL"] = GROQ
     code = f"""

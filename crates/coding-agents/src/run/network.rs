@@ -8,6 +8,7 @@ use haltgate_http_client::{roots_at, system_roots};
 use haltgate_local_node::local_node;
 use haltgate_model_api::Provider;
 use haltgate_proxy::HttpsProxy;
+use haltgate_terminal::output;
 
 use crate::base_urls::Variables;
 
@@ -78,17 +79,36 @@ fn node_script_variables(dir: &Path, variable: Variables<'_>) -> io::Result<[(&'
         .ok()
         .and_then(|state| write_node_script(&state).ok());
     let script = lasting.map_or_else(|| write_node_script(dir), Ok)?;
-    let quoted = serde_json::Value::from(script.to_string_lossy());
-    let options = format!(
-        "{} --require {quoted}",
-        variable("NODE_OPTIONS").unwrap_or_default()
-    );
+    let option = format!("--require {}", serde_json::Value::from(script.to_string_lossy()));
+    // An enclosing run has already added the option.
+    let others = variable("NODE_OPTIONS").unwrap_or_default().replace(&option, "");
+    let options = format!("{others} {option}");
     let providers = Provider::all().iter();
     let hosts = Vec::from_iter(providers.map(|provider| provider.hosts.join(",")));
     Ok([
         ("NODE_OPTIONS", options.trim().to_owned()),
         ("HALTGATE_MODEL_HOSTS", hosts.join(",")),
     ])
+}
+
+/// Warns if `program` is a package manager whose settings in `dir` would remove the script.
+pub fn warn_about_replaced_node_options(program: &str, dir: &Path) {
+    if !["npm", "pnpm", "yarn"].contains(&program) {
+        return;
+    }
+    for (file, setting) in [("package.json", "NODE_OPTIONS="), (".npmrc", "node-options")] {
+        let text = fs::read_to_string(dir.join(file)).unwrap_or_default();
+        let keeps_value = |line: &str| line.contains("$NODE_OPTIONS") || line.contains("${NODE_OPTIONS");
+        if text
+            .lines()
+            .any(|line| line.contains(setting) && !keeps_value(line))
+        {
+            output::warning(&format!(
+                "{file} replaces NODE_OPTIONS, so some model calls may not be counted"
+            ));
+            output::hint("to count them, start the new value with ${NODE_OPTIONS}");
+        }
+    }
 }
 
 /// Replaces the script atomically, because another run's command may be reading it.

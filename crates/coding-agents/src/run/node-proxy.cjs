@@ -4,7 +4,9 @@
 // own agent. All of those open their connections with `tls.connect`.
 "use strict";
 
-const http = require("http");
+// Libraries such as nock later replace these exports with versions that fail on CONNECT.
+const { Agent, request } = require("http");
+const { isIP } = require("net");
 const { Duplex } = require("stream");
 const tls = require("tls");
 
@@ -16,22 +18,30 @@ if (patterns && proxyUrl) {
   const connect = tls.connect;
   tls.connect = function (...args) {
     const options = { ...args.find((argument) => argument && typeof argument === "object") };
-    if (typeof args[1] === "string") [options.port, options.host] = args;
+    if (typeof args[0] !== "object") options.port = options.port || args[0];
+    if (typeof args[1] === "string") options.host = options.host || args[1];
+    // A library with its own DNS cache connects to an address, and names the host only for TLS.
+    const host = isIP(options.host) ? options.servername : options.host;
     // A caller that supplies the socket has already connected to a proxy.
-    if (options.socket || !modelHosts.test(options.host)) return connect.apply(this, args);
+    if (options.socket || !modelHosts.test(host)) return connect.apply(this, args);
 
-    const tunnel = new Tunnel(`${options.host}:${options.port || 443}`);
+    const tunnel = new Tunnel(`${host}:${options.port || 443}`);
     const listener = args.find((argument) => typeof argument === "function");
     const socket = connect({ ...options, socket: tunnel }, listener);
+    // `connect` ignores this option if it is given a socket.
+    if (options.timeout) socket.setTimeout(options.timeout);
     // An idle connection in a pool must not keep the process running.
     for (const method of ["ref", "unref"]) {
       socket[method] = () => {
         if (tunnel.socket) tunnel.socket[method]();
+        else tunnel.request.once("connect", () => tunnel.socket[method]());
         return socket;
       };
     }
     return socket;
   };
+  // An earlier preloaded script may have imported `connect` by name.
+  require("module").syncBuiltinESMExports();
 }
 
 /** A connection through the proxy. It holds back its writes until the proxy has accepted it. */
@@ -41,9 +51,9 @@ class Tunnel extends Duplex {
     const { hostname, port, username, password } = new URL(proxyUrl);
     const credentials = Buffer.from(`${username}:${password}`).toString("base64");
     const headers = { host: target, "proxy-authorization": `Basic ${credentials}` };
-    const agent = new http.Agent();
+    const agent = new Agent();
     this.cork();
-    this.request = http.request({ hostname, port, method: "CONNECT", path: target, headers, agent });
+    this.request = request({ hostname, port, method: "CONNECT", path: target, headers, agent });
     this.request.on("error", (error) => this.destroy(error));
     this.request.on("connect", ({ statusCode }, socket) => {
       this.socket = socket.setNoDelay();

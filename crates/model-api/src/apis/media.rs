@@ -97,7 +97,8 @@ fn count_names(part: &multer::Field<'_>) -> usize {
     let headers = part.headers().get_all("content-disposition").iter();
     headers
         .flat_map(|header| header.as_bytes().split(|byte| *byte == b';'))
-        .filter(|parameter| parameter.trim_ascii().to_ascii_lowercase().starts_with(b"name"))
+        .filter_map(|parameter| parameter.split(|byte| b"=*".contains(byte)).next())
+        .filter(|key| key.trim_ascii().eq_ignore_ascii_case(b"name"))
         .count()
 }
 

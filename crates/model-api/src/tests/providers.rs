@@ -293,12 +293,21 @@ fn fixed_price_cannot_hide_tool_calls() {
     for stored in [json!({"assistant_id": "a"}), json!({"prompt": {"id": "p"}})] {
         assert!(parse(stored, true).is_err());
     }
+    let (path, price) = ("/v1/conversations/c", "1".parse().unwrap());
+    assert!(Request::with_fixed_price(&head(OPENAI), &"{}".into(), path, price, true).is_err());
 }
 
 #[test]
 fn hosted_tool_of_a_router_cannot_ask_another_model() {
-    for (model, is_accepted) in [("m", true), ("other", false)] {
-        let body = chat(json!({"tools": [{"type": "openrouter:advisor", "parameters": {"model": model}}]}));
+    let advisor = |model: Option<&str>| json!({"tools": [{"type": "openrouter:advisor", "parameters": {"model": model}}]});
+    for (extra, is_accepted) in [
+        (advisor(Some("m")), true),
+        (advisor(Some("other")), false),
+        (advisor(None), false),
+        (json!({"tools": [{"type": "openrouter:fusion"}]}), false),
+        (json!({"plugins": [{"id": "fusion"}]}), false),
+    ] {
+        let body = chat(extra);
         assert_eq!(
             parse_at("openrouter.ai/api/v1/chat/completions", &body).is_ok(),
             is_accepted
