@@ -120,6 +120,7 @@ fn path_is_metered_free_or_outside_only_if_it_is_listed() {
         (format!("POST {gemini}/cachedContents"), "Unsupported"),
         ("GET api.openai.com/v1/models/ft:gpt-5:a".to_owned(), "Free"),
         ("POST api.openai.com/v1/files".to_owned(), "Stored"),
+        ("POST api.openai.com/v1/traces/ingest".to_owned(), "Outside"),
         (
             "POST api.openai.com/v1/files/../batches".to_owned(),
             "Unsupported",
