@@ -15,9 +15,12 @@ import type { Options, Query, SDKMessage, query } from "@anthropic-ai/claude-age
 import { type AdapterOptions, Authorizer } from "./adapter.js";
 import { Hooks } from "./claude-agent/hooks.js";
 import { Turn } from "./claude-agent/turn.js";
+import { resolvesWithin } from "./transport.js";
 
 // This variable turns on bare mode, in which Claude Code runs no hooks.
 const NO_BARE_MODE = { CLAUDE_CODE_SIMPLE: "0" };
+// A query is closed after this time even if Claude Code has not confirmed an interrupt.
+const INTERRUPT_TIMEOUT_MS = 2000;
 
 /**
  * Returns a version of the SDK's `query` function that authorizes each built-in and MCP tool call.
@@ -116,6 +119,15 @@ function observed(running: Query, turn: Turn, hooks: Hooks, options: Options): Q
     .finally(() => emitter.emit("end"));
 
   async function close(): Promise<void> {
+    // A closed process gets some time to exit, in which the model would continue unobserved.
+    if (turn.isResponding)
+      await resolvesWithin(
+        running.interrupt().then(
+          () => {},
+          () => {},
+        ),
+        INTERRUPT_TIMEOUT_MS,
+      );
     running.close();
     await reading;
   }
@@ -136,6 +148,10 @@ function observed(running: Query, turn: Turn, hooks: Hooks, options: Options): Q
     next: () => iterator.next(),
     return: () => close().then(() => iterator.return()),
     throw: (error: unknown) => close().then(() => iterator.throw(error)),
+    close() {
+      emitter.emit("end");
+      void close();
+    },
     [Symbol.asyncIterator]: () => iterator,
     [Symbol.asyncDispose]: close,
   };

@@ -16,7 +16,10 @@ import type { SDKPartialAssistantMessage } from "@anthropic-ai/claude-agent-sdk"
 
 import { Meter, checkRun } from "../adapter-metering.js";
 import { type Authorizer } from "../adapter.js";
-import { Denied } from "../errors.js";
+import { Denied, RunStopped } from "../errors.js";
+import type { ModelCall } from "../models/call.js";
+import { textTokens } from "../models/estimate.js";
+import { UNDELIVERED_OUTPUT } from "../models/response.js";
 import { type Usage, estimateInputTokens } from "../models/usage.js";
 
 /** The `usage` of a response of Anthropic's Messages API. */
@@ -29,12 +32,13 @@ const DEFAULT_URL = "https://api.anthropic.com";
 export class Turn {
   /** The reason why the turn must end, if any. */
   denial: Denied | undefined;
-  private meter: Meter | undefined;
+  private meter: Meter | ModelCall | undefined;
   // The model and the usage of the main agent's latest response.
   private model: string | undefined;
   private counts: Counts = {};
   // How far the response to the open request has progressed.
   private progress: "none" | "started" | "counted" = "none";
+  private receivedTokens = 0;
   // The ID of the latest response, by the tool call that started its subagent.
   private readonly responseIds = new Map<string | null, string>();
   private observing: Promise<void> = Promise.resolve();
@@ -44,6 +48,11 @@ export class Turn {
     private readonly url: string | undefined,
     private readonly interrupt: () => void,
   ) {}
+
+  /** Whether the model is sending a response to the main agent. */
+  get isResponding(): boolean {
+    return this.progress === "started";
+  }
 
   /** Interrupts the turn if the session is halted. Returns a function that stops watching. */
   watchHalts(): () => void {
@@ -80,8 +89,12 @@ export class Turn {
   async settle(): Promise<void> {
     const { meter, progress } = this;
     [this.meter, this.progress] = [undefined, "none"];
-    if (progress === "none") await meter?.notStarted();
-    else await meter?.done(progress === "counted" ? usageOf(this.counts, this.model) : undefined);
+    if (progress === "none") return meter?.notStarted();
+    const usage = usageOf(this.counts, this.model);
+    if (progress === "counted") return meter?.done(usage);
+    // The first event has the exact input, most of which is usually read from the cache.
+    const outputTokens = this.receivedTokens + UNDELIVERED_OUTPUT;
+    await meter?.done({ ...usage, outputTokens, estimated: true });
   }
 
   private stop(error: unknown): void {
@@ -108,15 +121,16 @@ export class Turn {
       const { id, model, usage } = event.message;
       [this.model, this.counts, this.progress] = [model, { ...usage }, "started"];
       this.responseIds.set(null, id);
-      this.meter ??= await this.begin(model, undefined, usageOf(usage, model).inputTokens);
-      this.meter.received("");
+      this.receivedTokens = 0;
+      this.meter ??= await this.beginSent(model, usageOf(usage, model).inputTokens);
     } else if (event.type === "content_block_delta") {
       const { type: _, ...content } = event.delta;
-      this.meter?.received(Object.values(content).join(""));
+      this.receivedTokens += textTokens(Object.values(content).join(""));
     } else if (event.type === "message_delta") {
       // The counts are totals, and a count that is absent has not changed.
       for (const [name, count] of Object.entries(event.usage)) if (count) this.counts[name] = count;
-      this.progress = "counted";
+      // After an interrupt, Claude Code adds this event itself, without the output count.
+      if (event.delta.stop_reason) this.progress = "counted";
     } else if (event.type === "message_stop") {
       await this.settle();
     }
@@ -124,16 +138,34 @@ export class Turn {
 
   /** Reports a response that had no stream events, and whose output count can be partial. */
   private async meterUnstreamed({ message, parent_tool_use_id: parent }: SDKAssistantMessage) {
-    if (this.responseIds.get(parent) === message.id) return;
+    // Claude Code repeats the received part of a broken stream under a longer ID.
+    const latest = this.responseIds.get(parent);
+    if (latest && message.id.endsWith(latest)) return;
     this.responseIds.set(parent, message.id);
     const usage = usageOf(message.usage ?? {}, message.model);
     // Claude Code's own error messages have no usage.
     if (!usage.inputTokens) return;
-    let meter: Meter | undefined;
+    let meter: Meter | ModelCall | undefined;
     if (!parent && this.progress === "none") [meter, this.meter] = [this.meter, undefined];
-    meter ??= await this.begin(message.model, undefined, usage.inputTokens);
+    meter ??= await this.beginSent(message.model, usage.inputTokens);
     const outputTokens = Math.max(usage.outputTokens, estimateInputTokens(message.content));
     await meter.done({ ...usage, outputTokens, estimated: true });
+  }
+
+  /** Authorizes a request that has been sent. It is charged even if the budget does not cover it. */
+  private async beginSent(model: string, inputTokens: number): Promise<Meter | ModelCall> {
+    try {
+      return await this.begin(model, undefined, inputTokens);
+    } catch (error) {
+      this.stop(error);
+      // Otherwise the budget would never run out, and each new query would send another request.
+      if (!(error instanceof RunStopped)) throw error;
+      return this.authorizer.session.modelCall(model, {
+        inputTokens: 1,
+        maxOutputTokens: 0,
+        wait: 0,
+      });
+    }
   }
 
   private begin(model: string, prompt: unknown, inputTokens: number): Promise<Meter> {

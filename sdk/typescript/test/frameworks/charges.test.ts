@@ -4,17 +4,19 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
 import { createOpenAI } from "@ai-sdk/openai";
+import { query } from "@anthropic-ai/claude-agent-sdk";
 import { ChatOpenAI } from "@langchain/openai";
 import { Agent, OpenAIChatCompletionsModel, Runner } from "@openai/agents";
 import { streamText } from "ai";
 import { createAgent } from "langchain";
 import { fetch as undiciFetch } from "undici";
 
+import { guard as guardQuery } from "../../src/claude-agent.js";
 import { RunStopped, type Session } from "../../src/index.js";
 import { haltgateCallback, haltgateMiddleware } from "../../src/langchain.js";
 import { guard } from "../../src/openai-agents.js";
 import { guardModel } from "../../src/vercel-ai.js";
-import { Fixture, until, used } from "../model-fixture.js";
+import { Fixture, SONNET, until, used } from "../model-fixture.js";
 
 type Open = (
   session: Session,
@@ -33,7 +35,14 @@ const ENDINGS = {
   fails: { fault: "disconnect", fault_after: READ },
   "is aborted": { fault: "stall", fault_after: READ + 20 },
   "is abandoned": {},
+  // Some frameworks read on, so this response ends, but soon enough for an estimate to cover it.
+  "is canceled": { text: "word ".repeat(READ + 100), output_tokens: READ + 100 },
 };
+
+function checkRatio(ratio: number, ending: string): void {
+  const hasUsage = ["completes", "is abandoned"].includes(ending);
+  assert(ratio >= 1 && ratio <= (hasUsage ? 1 : 3), `the charge is ${ratio} times the bill`);
+}
 
 describe("the charge of an adapter", () => {
   const fixture = new Fixture();
@@ -85,6 +94,7 @@ describe("the charge of an adapter", () => {
           const parts = stream[Symbol.asyncIterator]();
           for (let count = 1; !(await parts.next()).done; count++) {
             if (count === READ && ending === "is aborted") controller.abort();
+            if (count === READ && ending === "is canceled") return void parts.return!();
             if (count === READ && ending === "is abandoned") return;
           }
         };
@@ -95,7 +105,7 @@ describe("the charge of an adapter", () => {
         assert.equal(await fixture.held(), 0n);
         assert.equal(charged().length, 1);
         const ratio = Number(await used(session)) / ((await bill()) - before);
-        assert("fault" in fault ? ratio >= 1 && ratio <= 3 : ratio === 1, `the ratio is ${ratio}`);
+        checkRatio(ratio, ending);
       });
     }
 
@@ -108,4 +118,67 @@ describe("the charge of an adapter", () => {
       assert.equal((await fixture.stats()).received, before);
     });
   }
+});
+
+describe("the charge of the adapter for the Claude Agent SDK", () => {
+  const fixture = new Fixture();
+  const start = (session: Session, reply: object) => {
+    const env = {
+      PATH: process.env.PATH,
+      HOME: fixture.directory,
+      ANTHROPIC_BASE_URL: fixture.url,
+      ANTHROPIC_API_KEY: "key",
+      ANTHROPIC_CUSTOM_HEADERS: `x-reply: ${JSON.stringify({ ...REPLY, ...reply })}`,
+      CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC: "1",
+      CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK: "1",
+      CLAUDE_CODE_MAX_RETRIES: "0",
+    };
+    const isolated = { cwd: fixture.directory, env, settingSources: [], persistSession: false };
+    const options = { ...isolated, model: SONNET, tools: [], includePartialMessages: true };
+    return guardQuery(query, { session })({ prompt: PROMPT, options });
+  };
+  /** Returns the server's bill in nano-USD. */
+  const bill = async () => {
+    const { input_tokens, cache_read_tokens, output_tokens } = (await fixture.stats()) as any;
+    return (
+      (input_tokens - cache_read_tokens) * 3000 + cache_read_tokens * 300 + output_tokens * 15_000
+    );
+  };
+
+  for (const [ending, fault] of Object.entries(ENDINGS)) {
+    test(`follows the bill if the response ${ending}`, async () => {
+      const [session, before] = [fixture.session(), await bill()];
+      const turn = start(session, { input_tokens: 50_100, cache_read_tokens: 50_000, ...fault });
+      const read = async () => {
+        for (let count = 1; !(await turn.next()).done; count++) {
+          if (count !== READ) continue;
+          if (ending === "is aborted") await turn.interrupt();
+          if (ending === "is canceled") await turn.return();
+          if (ending === "is abandoned") return;
+        }
+      };
+      await read().catch((error) => assert("fault" in fault, error));
+      await until(async () => fixture.reports.length > 0 && (await fixture.held()) === 0n);
+      await turn.return();
+      const ratio = Number(await used(session)) / ((await bill()) - before);
+      checkRatio(ratio, ending);
+    });
+  }
+
+  test("interrupts the response before it closes the process", async (t) => {
+    const turn = start(fixture.session(), ENDINGS["is aborted"]);
+    const { mock } = t.mock.method(Object.getPrototypeOf(turn), "interrupt");
+    for await (const message of turn) if (message.type === "stream_event") break;
+    assert.equal(mock.callCount(), 1);
+  });
+
+  test("includes a first request that exceeds the budget, so that no other follows", async () => {
+    const [session, before] = [fixture.session({ budget: "0.05" }), await fixture.stats()];
+    for (let count = 0; count < 2; count++) {
+      await assert.rejects(async () => {
+        for await (const _ of start(session, { input_tokens: 50_000 }));
+      }, RunStopped);
+    }
+    assert.equal((await fixture.stats()).received - before.received, 1);
+  });
 });
