@@ -51,13 +51,19 @@ export class HttpRequest {
     // A field mask could remove the usage from Gemini's response.
     headers.delete("x-goog-fieldmask");
     if (body !== undefined) headers.delete("content-length");
-    return { ...this.init, signal, headers, ...(body !== undefined && { body }) };
+    return { ...this.#options, signal, headers, ...(body !== undefined && { body }) };
+  }
+
+  /** A copy of `init`. That can be a `Request`, whose members a spread leaves out. */
+  get #options(): RequestInit {
+    const { init, method, headers, signal } = this;
+    return { ...init, method, headers, signal, redirect: init?.redirect };
   }
 
   async #read(): Promise<RequestBody> {
     if (this.hasStream) {
       const body = new Uint8Array(await new Response(this.init?.body).arrayBuffer());
-      this.init = { ...this.init, body };
+      this.init = { ...this.#options, body };
     }
     const body = this.init?.body;
     if (typeof body === "string") return { text: body };
