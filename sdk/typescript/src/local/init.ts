@@ -59,7 +59,7 @@ export interface InitOptions extends RunOptions {
   dataDir?: string | URL | undefined;
   /** Whether the default rules apply in addition to your own. The default is true. */
   defaultRules?: boolean | undefined;
-  /** Whether requests to models through the global `fetch` are metered. The default is true. */
+  /** Whether requests to models are metered. The default is true. */
   meterModels?: boolean | undefined;
   /**
    * The provider at each base URL whose host does not show it, as in
@@ -216,7 +216,8 @@ export async function run(...args: unknown[]): Promise<unknown> {
   let isStreaming = false;
   try {
     await child.open();
-    const result: unknown = await current.run.run(child, () => fn(child.session));
+    // Some clients, such as superagent, start a request only when their result is awaited.
+    const result: unknown = await current.run.run(child, async () => await fn(child.session));
     if (result instanceof Response && result.body) {
       const response = untilSent(result, child);
       isStreaming = true;

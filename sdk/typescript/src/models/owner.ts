@@ -50,7 +50,7 @@ export async function withOwner<T>(
 ): Promise<T> {
   const owner = { adapter, isActive: true };
   try {
-    return await owners.run(owner, send);
+    return await owners.run(owner, async () => await send());
   } finally {
     // The callbacks of a stream inherit this context, and can run tools that call a model.
     owner.isActive = false;
