@@ -5,8 +5,7 @@ import { AsyncResource } from "node:async_hooks";
 import { execFileSync } from "node:child_process";
 import { EventEmitter, once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
-import http, { createServer } from "node:http";
-import http2 from "node:http2";
+import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -467,33 +466,6 @@ test("model clients are metered, and one that cannot be causes a warning", async
 
   await haltgate.init({ allowedModels: [], meterModels: false });
   await ask(early);
-});
-
-test("a request with Node's HTTP modules causes a warning, unless it is exempt", async (t) => {
-  const logged = warnings(t);
-  for (const [server, send] of [
-    [createServer((_, response) => response.end()), http.request],
-    [
-      http2.createServer((_, response) => void response.end()),
-      (url: string, { method }: { method: string }) => {
-        const connection = http2.connect(new URL(url).origin);
-        const stream = connection.request({ ":method": method, ":path": new URL(url).pathname });
-        return stream.resume().on("close", () => connection.close());
-      },
-    ],
-  ] as const) {
-    await once(server.listen(0, "127.0.0.1"), "listening");
-    t.after(() => void server.close());
-    const origin = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
-    await haltgate.init({ providers: { [origin]: "bedrock", [`${origin}/model/own`]: null } });
-    const post = (model: string) =>
-      once(send(`${origin}/model/${model}/converse`, { method: "POST" }).end(), "response");
-    await post("own");
-    assert(!logged().includes(origin));
-    await post("other");
-    assert(logged().includes(`${origin} was NOT metered`));
-    if ("closeAllConnections" in server) t.after(() => server.closeAllConnections());
-  }
 });
 
 test("check detects the kind of its input and explains the verdict", async () => {

@@ -1,27 +1,28 @@
 /**
- * Meters the model requests of the whole program by replacing the global `fetch`.
+ * Meters the model requests of the whole program, in the global `fetch` and Node's HTTP modules.
  *
  * The clients of OpenAI and Anthropic store the `fetch` function when they are created, which is
  * often before `init`. The replacement is therefore installed when this package is loaded, and
- * passes every request on unchanged until `init` is called. A client that was created before that,
- * has its own `fetch` or uses Node's HTTP modules cannot be metered. This module warns about it.
+ * passes every request on unchanged until `init` is called. A client that was created before that
+ * or uses the package `undici` cannot be metered. This module warns about it.
  */
 
 import { subscribe } from "node:diagnostics_channel";
 import type { ClientRequest } from "node:http";
-import http2 from "node:http2";
-import { syncBuiltinESMExports } from "node:module";
 
 import { current } from "./current.js";
 import { globalFetches, meteredFetch, SDK_HEADERS } from "../models/fetch.js";
 import type { Fetch } from "../models/http-request.js";
 import { announced, currentOwner } from "../models/owner.js";
 import { namedProvider, providerOfHost, route } from "../models/routes.js";
-import { isProxied } from "../models/run-proxy.js";
+import { isProxied, proxiedProvider } from "../models/run-proxy.js";
 import { shared } from "../shared.js";
+import { diverted, divertHttp1, divertHttp2, urlOf } from "./node-http.js";
 
 // The Vercel AI SDK and the AWS SDK identify themselves in the header `user-agent`.
 const MODEL_CLIENT = new RegExp([...SDK_HEADERS, "ai-sdk/", "bedrock-runtime"].join("|"), "i");
+// The Vercel AI SDK uses this gateway for a model that is given as a string.
+const GATEWAY_HEADER = "ai-gateway-protocol-version";
 
 interface UndiciEvent {
   request: { method: string; origin: unknown; path: string; headers: unknown; upgrade: unknown };
@@ -48,7 +49,7 @@ export function meteredSession() {
   return run?.runtime.metersModels ? run.session : undefined;
 }
 
-/** Starts to look for requests to models that bypass the metering. */
+/** Starts to meter Node's HTTP modules, and to look for requests that bypass the metering. */
 export function watchRequests(): void {
   shared("isWatchingRequests", () => {
     subscribe("undici:request:create", (event) => {
@@ -57,13 +58,12 @@ export function watchRequests(): void {
     });
     subscribe("http.client.request.start", (event) => {
       const { request } = event as { request: ClientRequest };
+      if (diverted.has(request)) return;
       const method = request.hasHeader("upgrade") ? "POST" : request.method;
-      const url = `${request.protocol}//${request.getHeader("host")}${request.path}`;
-      onRequest(method, url, JSON.stringify(request.getHeaders()));
+      onRequest(method, urlOf(request), JSON.stringify(request.getHeaders()));
     });
-    // The AWS SDK uses HTTP/2 for Bedrock, for which Node 20 has no diagnostics channel.
-    http2.connect = new Proxy(http2.connect, { apply: (...args) => watchHttp2(...args) });
-    syncBuiltinESMExports();
+    divertHttp1(selectMeter);
+    divertHttp2(selectMeter);
     return true;
   });
 }
@@ -79,34 +79,46 @@ function metered(original: Fetch): Fetch {
   return fetch;
 }
 
-function watchHttp2(connect: Function, owner: unknown, args: unknown[]): http2.ClientHttp2Session {
-  const session: http2.ClientHttp2Session = Reflect.apply(connect, owner, args);
-  const { request } = session;
-  session.request = (headers, ...rest) => {
-    const { ":method": method = "GET", ":path": path = "" } = { ...headers };
-    const origin = String(args[0]).replace(/\/$/, "");
-    onRequest(String(method), origin + path, JSON.stringify({ ...headers }));
-    return request.call(session, headers, ...rest);
-  };
-  return session;
+function selectMeter(method: string, address: string, headers: string) {
+  const owner = currentOwner();
+  if (owner && !owner.adapter) return undefined;
+  if (!meteredSession() || !isModelRequest(method, address, headers)) return undefined;
+  // Other runtimes implement these modules differently.
+  if (process.versions.bun || process.versions.deno)
+    return void onRequest(method, address, headers);
+  return (inner: Fetch) =>
+    meteredFetch(inner, meteredSession, { isShared: true, isDiverted: true });
 }
 
 function onRequest(method: string, address: string, headers: string): void {
   const runtime = current.root?.runtime;
-  if (!runtime?.metersModels || currentOwner() || announced.size > 0) return;
-  if (!URL.canParse(address) || (isProxied(address) && !runtime.isLocal)) return;
-  const url = new URL(address);
-  const [named, own] = [namedProvider(runtime.providers, url), providerOfHost(url.hostname)];
-  const isKnown = named || (own && !own.has_shared_hosts);
-  if (named === null || !(isKnown || MODEL_CLIENT.test(headers))) return;
-  const found = route(method, url, named);
-  if (found === "free" || (found === "unsupported" && !isKnown)) return;
-  const advice = headers.includes("aws-sdk-js")
-    ? "Give the client the option requestHandler: new FetchHttpHandler()."
-    : "Its client does not use the global fetch, or was created before haltgate was imported. " +
-      "Import haltgate first, or use haltgate.currentSession().wrap(client).";
+  if (!runtime?.metersModels || currentOwner() || !isModelRequest(method, address, headers)) return;
+  const advice = headers.includes(GATEWAY_HEADER)
+    ? "Pass gateway(name) to guardModel from haltgate/vercel-ai, and use the result as the model."
+    : headers.includes("aws-sdk-js")
+      ? "Give the client the option requestHandler: new FetchHttpHandler()."
+      : "Its client has its own fetch or proxy agent, or was created before haltgate was imported. " +
+        "Import haltgate first, or use haltgate.currentSession().wrap(client).";
+  // Without its body, this request cannot be told from one that a callback has announced.
+  const exception = announced.size > 0 ? " Ignore this if its model has haltgateCallback." : "";
   runtime.warnOnce(
-    `a request to ${url.origin} was NOT metered, so the budget and the kill switch do not apply ` +
-      `to it. ${advice}`,
+    `a request to ${new URL(address).origin} was NOT metered, so the budget and the kill switch ` +
+      `do not apply to it. ${advice}${exception}`,
   );
+}
+
+/** Returns whether a request can cost money that `init` must count, without reading its body. */
+function isModelRequest(method: string, address: string, headers: string): boolean {
+  const runtime = current.root?.runtime;
+  if (!runtime || method === "CONNECT" || !URL.canParse(address)) return false;
+  if (isProxied(address) && !runtime.isLocal) return false;
+  const url = new URL(address);
+  const named = proxiedProvider(address) ?? namedProvider(runtime.providers, url);
+  if (named === null) return false;
+  const own = providerOfHost(url.hostname);
+  const isKnown =
+    Boolean(named || (own && !own.has_shared_hosts)) || headers.includes(GATEWAY_HEADER);
+  if (!isKnown && !own && !MODEL_CLIENT.test(headers)) return false;
+  const found = route(method, url, named);
+  return found === "unsupported" ? isKnown : found !== "free";
 }

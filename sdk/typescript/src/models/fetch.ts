@@ -30,6 +30,8 @@ export interface MeteredFetchOptions {
    * passes those on unchanged.
    */
   isShared?: boolean | undefined;
+  /** Whether the requests come from Node's HTTP modules. See `local/node-http.ts`. */
+  isDiverted?: boolean | undefined;
 }
 
 // The providers' SDKs identify themselves with these headers.
@@ -40,7 +42,8 @@ const DISTINCTIVE_PATH = /\/openai\/deployments\/|:\w+Contents?$|\/converse(-str
 const COMMON_PATH = /(?<!\/v1|\/chat)\/completions$|(?<!\/v1)\/messages$/;
 // After these errors, the provider has not received the request.
 const UNSENT_SYSCALLS = ["connect", "getaddrinfo"];
-const UNSENT_CODES = /^(UND_ERR_CONNECT_TIMEOUT|UND_ERR_INVALID_ARG|UNABLE_TO_.*|.*CERT.*)$/;
+const UNSENT_CODES =
+  /^(UND_ERR_CONNECT_TIMEOUT|UND_ERR_INVALID_ARG|ERR_HTTP2_(INVALID|GOAWAY)_SESSION|UNABLE_TO_.*|.*CERT.*)$/;
 // This is how often a request is repeated with a lower output limit.
 const MAX_LOWERED_LIMITS = 3;
 
@@ -125,7 +128,9 @@ class MeteredRequest {
     if (SDK_USER_AGENT.test(agent) || (provider && !provider.has_shared_hosts)) return found;
     if (found === "unsupported" || COMMON_PATH.test(url.pathname)) return "free";
     if (DISTINCTIVE_PATH.test(url.pathname)) return found;
-    const body = hasStream ? undefined : await this.#http.read().catch(() => undefined);
+    // On an unknown host, a stream may be an upload that never ends.
+    if (hasStream && !provider && !this.options.isDiverted) return "free";
+    const body = await this.#http.read().catch(() => undefined);
     const fields = body?.form?.fields ?? parseObject(body?.text ?? "");
     return text(fields.model) || fields.anthropic_version ? found : "free";
   }
@@ -145,7 +150,8 @@ class MeteredRequest {
     current.hasPrices = true;
     await this.adapter?.handOver(text(model));
 
-    const isGlobal = this.options.isShared || globalFetches.has(this.inner);
+    const { isShared, isDiverted, subagent } = this.options;
+    const isGlobal = (isShared && !isDiverted) || globalFetches.has(this.inner);
     const reachesProxy = isProxied(url.href) || (isGlobal && isIntercepted(url, http.init));
     // A private node has other budgets than the proxy's, so there both must count the request.
     if (reachesProxy && (!session.isPrivate || found === "unsupported")) {
@@ -154,7 +160,6 @@ class MeteredRequest {
     }
     if (found === "unsupported") throw notMetered(`the request ${method} ${url.pathname}`);
     const request = new ModelRequest(found, url.searchParams, body!, http.isSigned);
-    const { subagent } = this.options;
     for (let limit: number | undefined, lowered = 0; ; lowered++) {
       const options = { ...request.modelCallOptions(limit), subagent, signal: http.signal };
       const call = await (this.adapter ?? session).modelCall(request.model, options);

@@ -68,7 +68,8 @@ const TRANSCRIPT_TOKENS_PER_SECOND = 6;
 export function notMetered(what: string): Denied {
   return new Denied(
     `Haltgate cannot meter ${what}, so it was not sent; to count it yourself, get a call from ` +
-      "session.modelCall and make the request inside call.send (not_metered)",
+      "session.modelCall and make the request inside call.send, or exempt its URL with the " +
+      "option providers of init (not_metered)",
     { reason: "not_metered" },
   );
 }

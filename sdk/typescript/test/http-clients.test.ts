@@ -1,0 +1,168 @@
+/** Tests that `init` meters, refuses or warns about a request, however the program sends it. */
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import http from "node:http";
+import http2 from "node:http2";
+import type { AddressInfo } from "node:net";
+import type { Readable } from "node:stream";
+import { json, text } from "node:stream/consumers";
+import { afterEach, test, type TestContext } from "node:test";
+import { gzipSync } from "node:zlib";
+
+import { createGateway, generateText } from "ai";
+import { fetch as undiciFetch } from "undici";
+
+import * as haltgate from "../src/index.js";
+import { announced } from "../src/models/owner.js";
+import { until } from "./model-fixture.js";
+
+const PATH = "/v1/chat/completions";
+const CHAT = { model: "gpt-4o", messages: [] };
+// This answer costs 0.25 USD.
+const ANSWER = { choices: [], usage: { prompt_tokens: 99_996, completion_tokens: 1 } };
+
+const CLIENTS = {
+  async http(url: string, body: object, options: http.RequestOptions = {}): Promise<Readable> {
+    const headers = { "accept-encoding": "gzip" };
+    const request = http.request(url, { method: "POST", headers, ...options });
+    request.on("error", () => {}).end(JSON.stringify(body));
+    return (await once(request, "response"))[0];
+  },
+  async http2(url: string, body: object): Promise<Readable> {
+    const { origin, pathname } = new URL(url);
+    const session = http2.connect(origin).on("error", () => {});
+    const request = session.request({ ":method": "POST", ":path": pathname });
+    request.on("close", () => session.close()).end(JSON.stringify(body));
+    await once(request, "response");
+    return request;
+  },
+};
+
+afterEach(() => haltgate.shutdown());
+
+/** Starts a provider whose streams never end, and calls `init` with a budget of 0.60 USD. */
+async function start(t: TestContext, module = "http") {
+  const seen = { bodies: [] as any[], openStreams: 0, warnings: "" };
+  t.mock.method(console, "warn", (message: string) => (seen.warnings += message));
+  const server = (module === "http" ? http.createServer() : http2.createServer()) as http.Server;
+  server.on("connection", (socket) => t.after(() => void socket.destroy()));
+  server.on("request", async (request, response) => {
+    const body: any = await json(request);
+    if (request.url === `/moved${PATH}`) return response.writeHead(307, { location: PATH }).end();
+    seen.bodies.push(body);
+    if (body.stream) {
+      seen.openStreams++;
+      return response.on("close", () => seen.openStreams--).write("data: {}\n\n");
+    }
+    const answer = JSON.stringify(ANSWER);
+    if (!request.headers["accept-encoding"]?.includes("gzip")) return response.end(answer);
+    return response.setHeader("content-encoding", "gzip").end(gzipSync(answer));
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => void server.close());
+  const origin = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+  const providers = { [`${origin}/v1`]: "openai", [`${origin}/v1/exempt`]: null };
+  await haltgate.init({ budgetUsd: "0.60", providers });
+  return { server, origin, url: origin + PATH, seen };
+}
+
+async function remaining(): Promise<number> {
+  return Number((await haltgate.currentSession().state()).budgetRemaining);
+}
+
+for (const [module, post] of Object.entries(CLIENTS)) {
+  test(`${module}: a request is metered or refused, unless it is exempt`, async (t) => {
+    const { origin, url, seen } = await start(t, module);
+    assert.deepEqual(await json(await post(url, CHAT)), ANSWER);
+    assert.equal(seen.bodies[0].max_completion_tokens, 16_384);
+    await text(await post(`${origin}/v1/exempt/chat/completions`, CHAT));
+    assert.equal(await remaining(), 0.35);
+    await assert.rejects(post(`${origin}/v1/batches`, {}), { reason: "not_metered" });
+    const unaffordable = haltgate.run({ budgetUsd: "0.001" }, () => post(url, CHAT));
+    await assert.rejects(unaffordable, haltgate.RunStopped);
+    assert.deepEqual([seen.bodies.length, seen.warnings], [2, ""]);
+  });
+
+  test(`${module}: a stream is closed if it is destroyed or its run ends`, async (t) => {
+    const { url, seen } = await start(t, module);
+    const open = () => post(url, { ...CHAT, stream: true });
+    (await open()).destroy();
+    await until(async () => seen.openStreams === 0 && (await remaining()) > 0.59);
+    const { cut } = await haltgate.run(async () => {
+      return { cut: assert.rejects(text(await open()), haltgate.RunStopped) };
+    });
+    await cut;
+    await until(() => seen.openStreams === 0);
+  });
+
+  test(`${module}: a request that cannot connect keeps its error and is free`, async (t) => {
+    const { server, url } = await start(t, module);
+    await new Promise((resolve) => server.close(resolve));
+    await assert.rejects(post(url, CHAT), /ECONNREFUSED/);
+    assert.equal(await remaining(), 0.6);
+  });
+}
+
+test("http: a request keeps its proxy and its timeout", async (t) => {
+  const { origin, url } = await start(t);
+  await text(await CLIENTS.http(origin, CHAT, { path: `https://api.openai.com${PATH}` }));
+  assert.equal(await remaining(), 0.35);
+  const request = http.request(url, { method: "POST" }).on("error", () => {});
+  await once(request.setTimeout(1).end(JSON.stringify({ ...CHAT, stream: true })), "timeout");
+  request.destroy();
+});
+
+test("a fetch that is built on Node's HTTP module counts once", async (t) => {
+  const { url } = await start(t);
+  const original = fetch;
+  t.after(() => void (globalThis.fetch = original));
+  globalThis.fetch = async () => new Response(await CLIENTS.http(url, CHAT, { headers: {} }));
+  await fetch(url, { method: "POST", body: JSON.stringify(CHAT) });
+  assert.equal(await remaining(), 0.35);
+});
+
+const POST = { method: "POST", body: JSON.stringify(CHAT) };
+const FETCH_FORMS: Record<string, (url: string) => Promise<Response>> = {
+  "a Request": (url) => fetch(new Request(url, POST)),
+  "a Request as its options": (url) => fetch(url, new Request("http://localhost", POST)),
+  "a stream": (url) =>
+    fetch(url, { ...POST, body: new Blob([POST.body]).stream(), duplex: "half" }),
+  "a redirect": (url) => fetch(url.replace(PATH, `/moved${PATH}`), POST),
+};
+
+for (const [form, send] of Object.entries(FETCH_FORMS)) {
+  test(`fetch with ${form} counts once`, async (t) => {
+    const { url, seen } = await start(t);
+    assert.deepEqual(await (await send(url)).json(), ANSWER);
+    assert.deepEqual([await remaining(), seen.warnings], [0.35, ""]);
+  });
+}
+
+test("a request that starts when it is awaited belongs to its run or its model call", async (t) => {
+  const { url } = await start(t);
+  const lazy: PromiseLike<Response> = { then: (...handlers) => fetch(url, POST).then(...handlers) };
+  await assert.rejects(
+    haltgate.run({ budgetUsd: "0.001" }, () => lazy),
+    haltgate.RunStopped,
+  );
+  const call = await haltgate.currentSession().modelCall("gpt-4o", { inputTokens: 1 });
+  await call.send(() => lazy);
+  await call.notStarted();
+  assert.equal(await remaining(), 0.6);
+});
+
+test("the gateway of the Vercel AI SDK causes a warning", async (t) => {
+  const { origin, seen } = await start(t);
+  const model = createGateway({ baseURL: `${origin}/v3/ai`, apiKey: "key" })("openai/gpt-4o");
+  await generateText({ model, prompt: "Hello.", maxRetries: 0 }).catch(() => {});
+  assert.match(seen.warnings, /NOT metered.*guardModel/);
+});
+
+test("the open request of a callback does not hide the warning about another", async (t) => {
+  const { url, seen } = await start(t);
+  announced.set({} as never, () => false);
+  t.after(() => announced.clear());
+  await undiciFetch(url, POST);
+  assert.match(seen.warnings, /NOT metered/);
+});
