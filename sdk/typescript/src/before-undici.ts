@@ -11,5 +11,6 @@ Reflect.get(globalThis, "Response");
 try {
   if (typeof require === "function") require("node:os");
 } catch {
-  Object.assign(globalThis, { require: createRequire(import.meta.url) });
+  // A module in a Cloudflare Worker has no URL.
+  Object.assign(globalThis, { require: createRequire(import.meta.url ?? "/") });
 }

@@ -1,14 +1,18 @@
 /** Uses the built package in `HALTGATE_WEB_TOOLS` as a client of a cluster on other runtimes. */
 
 import assert from "node:assert/strict";
-import { execFile } from "node:child_process";
+import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
-import { readFile, rm, writeFile } from "node:fs/promises";
+import { readFileSync } from "node:fs";
+import { copyFile, readFile, rm, writeFile } from "node:fs/promises";
 import { createServer } from "node:https";
 import type { AddressInfo } from "node:net";
 import { join } from "node:path";
+import type { Readable } from "node:stream";
 import { describe, test } from "node:test";
 import { promisify } from "node:util";
+
+import { build } from "esbuild";
 
 import { Fixture } from "../model-fixture.js";
 
@@ -31,16 +35,81 @@ if (results[0] === "found") {
 console.log(JSON.stringify(results));
 process.exit(0);
 `;
+const WORKER = `
+import { Haltgate } from "haltgate";
+
+export default {
+  async fetch(request) {
+    const client = new Haltgate({ ...(await request.json()), fetch, timeoutMs: 30_000 });
+    const session = client.session({ budget: "1", limits: { allowed_tools: ["search"] } });
+    const results = [
+      await session.call("search", {}, { estimate: "0.25" }, () => "found"),
+      await session.call("pay", {}, () => "paid").catch((error) => error.reason),
+      (await session.state()).budgetRemaining,
+    ];
+    await session.end();
+    return Response.json(results);
+  },
+};
+`;
+const WORKERD_CONFIG = `
+using Workerd = import "/workerd/workerd.capnp";
+const config :Workerd.Config = (
+  services = [
+    (name = "main", worker = (
+      modules = [(name = "worker.js", esModule = embed "worker.js")],
+      compatibilityDate = "2026-06-01",
+      compatibilityFlags = ["nodejs_compat"],
+    )),
+    (name = "internet", network = (allow = ["local"], tlsOptions = (trustedCertificates = [embed "ca.crt"]))),
+  ],
+  sockets = [(name = "http", address = "127.0.0.1:0", service = "main")],
+);
+`;
 
 describe("a client of a cluster", () => {
   const fixture = new Fixture();
+  const setting = (name: string) => {
+    const script = readFileSync(join(fixture.cluster["directory"], "agent-env"), "utf8");
+    return new RegExp(`${name}='?([^'\\n]*)`).exec(script)![1]!;
+  };
+
+  test("workerd: gets verdicts over TLS in each request", async (t) => {
+    const cwd = fixture.directory;
+    const stdin = { contents: WORKER, resolveDir: TOOLS };
+    await build({
+      stdin,
+      bundle: true,
+      format: "esm",
+      platform: "node",
+      outfile: join(cwd, "worker.js"),
+    });
+    await copyFile(setting("HALTGATE_CA"), join(cwd, "ca.crt"));
+    await writeFile(join(cwd, "config.capnp"), WORKERD_CONFIG);
+    const args = ["serve", "config.capnp", "--control-fd=3"];
+    const server = spawn(join(TOOLS, "node_modules/.bin/workerd"), args, {
+      cwd,
+      stdio: ["ignore", "ignore", "inherit", "pipe"],
+    });
+    t.after(() => void server.kill("SIGKILL"));
+    const { value } = await (server.stdio[3] as Readable)[Symbol.asyncIterator]().next();
+    const body = JSON.stringify({
+      endpoints: setting("HALTGATE_URL"),
+      apiKey: fixture.cluster.apiKey,
+    });
+    for (let count = 0; count < 2; count++) {
+      const response = await fetch(`http://127.0.0.1:${JSON.parse(value).port}`, {
+        method: "POST",
+        body,
+      });
+      assert.deepEqual(await response.json(), ["found", "escalation:tool_not_allowed", "0.75"]);
+    }
+  });
 
   for (const [runtime, ...args] of [["bun"], ["deno", "run", "--allow-all"]]) {
     test(`${runtime}: gets verdicts over TLS, and only from a node that it trusts`, async (t) => {
       const file = join(TOOLS, `${runtime}.mjs`);
       t.after(() => rm(file));
-      const script = await readFile(join(fixture.cluster["directory"], "agent-env"), "utf8");
-      const setting = (name: string) => new RegExp(`${name}='?([^'\\n]*)`).exec(script)![1];
       const run = async (program: string, ca?: string, url = setting("HALTGATE_URL")) => {
         await writeFile(file, program);
         const env = {

@@ -1,0 +1,105 @@
+/** Runs libraries that have no adapter, with their default hosts, up to the budget of `init`. */
+
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { join } from "node:path";
+import { describe, test } from "node:test";
+import { promisify } from "node:util";
+
+import { toNanos } from "../../src/units.js";
+import { Fixture } from "../model-fixture.js";
+
+const TOOLS = process.env.HALTGATE_WEB_TOOLS!;
+// Mastra needs a newer Node.js than the other tests use.
+const NODE = join(TOOLS, "node_modules/.bin/node");
+const BUDGET = "0.60";
+// The prices of an input and an output token, in nano-USD.
+const GPT = [2500, 10_000] as const;
+const SONNET = [3000, 15_000] as const;
+
+const mastra = (model: string) => `
+import { Agent } from "@mastra/core/agent";
+import undici from "undici";
+const toServer = (dispatch) => (options, handler) => dispatch({ ...options, origin: server.origin }, handler);
+undici.setGlobalDispatcher(new undici.Agent().compose(toServer));
+const agent = new Agent({ id: "tutor", name: "Tutor", instructions: "Be brief.", model: "${model}" });
+const ask = async () => (await agent.generate("Suggest a name.")).text;
+`;
+const AXIOS = `
+import https from "node:https";
+import axios from "axios";
+const httpsAgent = new https.Agent();
+httpsAgent.createConnection = () => connect(server.port, server.hostname);
+const [url, body] = ["https://api.openai.com/v1/chat/completions", { model: "gpt-4o", messages: [] }];
+const ask = async () => (await axios.post(url, body, { httpsAgent })).data.choices[0].message.content;
+`;
+// The AWS SDK uses HTTP/2, which a relay translates for the model server. The first request is
+// throttled, and the SDK repeats it.
+const AWS = `
+import http2 from "node:http2";
+import { BedrockRuntime } from "@aws-sdk/client-bedrock-runtime";
+import undici from "undici";
+let received = 0;
+const relay = http2.createServer(async (request, response) => {
+  if (received++ === 0) return request.resume().on("end", () => response.writeHead(429).end("{}"));
+  const { headers, body } = await undici.request(server.origin + request.url, { method: "POST", body: request });
+  body.pipe(response.writeHead(200, { "content-type": headers["content-type"] }));
+});
+await new Promise((resolve) => relay.listen(0, "127.0.0.1", resolve).unref());
+const createConnection = () => connect(relay.address().port, "127.0.0.1");
+const client = new BedrockRuntime({
+  region: "us-east-1",
+  credentials: { accessKeyId: "id", secretAccessKey: "key" },
+  requestHandler: { disableConcurrentStreams: true, nodeHttp2ConnectOptions: { createConnection } },
+});
+const input = { modelId: "global.anthropic.claude-sonnet-4-6", messages: [], inferenceConfig: { maxTokens: 2000 } };
+async function ask(count) {
+  if (count % 2) return (await client.converse(input)).output.message.content[0].text;
+  const events = await Array.fromAsync((await client.converseStream(input)).stream);
+  return events.map((event) => event.contentBlockDelta?.delta.text).join("");
+}
+`;
+const program = (library: string) => `
+import { connect } from "node:net";
+const server = new URL(process.argv[1]);
+${library}
+import * as haltgate from "haltgate";
+await haltgate.init({ budgetUsd: "${BUDGET}" });
+const answers = [];
+try {
+  while (answers.length < 50) answers.push(await ask(answers.length));
+} catch (error) {
+  if (![error, error.cause].some((each) => each instanceof haltgate.RunStopped)) throw error;
+}
+console.log(JSON.stringify([answers, (await haltgate.currentSession().state()).budgetRemaining]));
+`;
+
+describe("a library under init", () => {
+  const fixture = new Fixture({ output_tokens: 2000 });
+
+  for (const [name, library, [inputPrice, outputPrice]] of [
+    ["Mastra on Anthropic", mastra("anthropic/claude-sonnet-4-6"), SONNET],
+    ["Mastra on OpenAI", mastra("openai/gpt-4o"), GPT],
+    ["axios on OpenAI", AXIOS, GPT],
+    ["the AWS SDK on Bedrock", AWS, SONNET],
+  ] as const) {
+    test(`${name}: the bill is close to the budget and equals the charge`, async (t) => {
+      const total = async () => {
+        const { input_tokens, output_tokens } = (await fixture.stats()) as any;
+        return input_tokens * inputPrice + output_tokens * outputPrice;
+      };
+      const before = await total();
+      const { PATH, HALTGATE_BIN } = process.env;
+      const env = { PATH, HALTGATE_BIN, OPENAI_API_KEY: "key", ANTHROPIC_API_KEY: "key" };
+      const args = ["--input-type=module", "--eval", program(library), fixture.url];
+      const { stdout, stderr } = await promisify(execFile)(NODE, args, { cwd: TOOLS, env });
+      const [answers, remaining] = JSON.parse(stdout.trim().split("\n").at(-1)!);
+      const [bill, budget] = [(await total()) - before, Number(toNanos(BUDGET))];
+      t.diagnostic(`The bill is ${((100 * bill) / budget).toFixed(1)} % of the budget.`);
+      assert.deepEqual(answers.slice(0, 2), ["A good name.", "A good name."]);
+      assert(bill >= 0.9 * budget && bill <= budget);
+      assert.equal(Number(toNanos(remaining)), budget - bill);
+      assert.doesNotMatch(stderr, /NOT metered/);
+    });
+  }
+});
