@@ -24,9 +24,9 @@ const CLAUDE = { model: SONNET, messages: MESSAGES, max_tokens: 4000 };
 const GEMINI = { model: "gemini-3.1-pro-preview", contents: "x" };
 const USAGE = { input_tokens: 10_000, output_tokens: 1000, cache_read_tokens: 4000 };
 // For OpenAI, a million tokens cost 1.25 USD as input, 0.125 as cache reads and 10 as output. For
-// Anthropic, they cost 3, 0.30 and 15 USD, and for Google 0.75, 0.075 and 3.75 USD.
+// Anthropic, they cost 3, 0.30 and 15 USD, and for Google 2, 0.20 and 12 USD.
 const costOf = (name: string) =>
-  toNanos(name.includes("messages") ? "0.0342" : name.includes("gemini") ? "0.00855" : "0.018");
+  toNanos(name.includes("messages") ? "0.0342" : name.includes("gemini") ? "0.0248" : "0.018");
 
 const STREAMS: Record<string, (clients: Clients) => PromiseLike<AsyncIterable<unknown>>> = {
   "chat stream": (c) => c.openai.chat.completions.create({ ...CHAT, stream: true }),
