@@ -39,7 +39,7 @@ fn request_that_cannot_be_metered_is_rejected() {
         (
             ChatCompletions,
             json!({"models": ["m", "other"]}),
-            "remove `models`",
+            "from `models`",
         ),
         (
             Messages,
