@@ -17,19 +17,17 @@ import { Denied, RunStopped, stopsRun } from "./errors.js";
 import { interceptFetch } from "./local/metering.js";
 import { DEFAULT_OUTPUT_TOKENS, LIMIT_ERROR } from "./models/call.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";
+import { UNDELIVERED_OUTPUT, USEFUL_OUTPUT } from "./models/constants.js";
 import { textTokens } from "./models/estimate.js";
 import { anySignal, globalFetches, isUnsent } from "./models/fetch.js";
 import { type Json, object } from "./models/json.js";
 import { type AdapterRequest, announced, withOwner } from "./models/owner.js";
-import { UNDELIVERED_OUTPUT } from "./models/response.js";
 import { isProxied } from "./models/run-proxy.js";
 import { type Usage, estimateInputTokens } from "./models/usage.js";
 import type { Session } from "./session.js";
 
 // The name of a model that the framework does not name. It has the fallback price.
 const UNKNOWN_MODEL = "unknown";
-// A response that is shorter than this is unlikely to be useful.
-const MIN_OUTPUT_TOKENS = 256;
 // The output limit to try if a model rejects the default one.
 const FALLBACK_OUTPUT_TOKENS = 4096;
 // An adapter sees a request before it is put into the provider's format, which adds IDs and markup
@@ -242,7 +240,7 @@ export class Meter implements AdapterRequest {
     this.call = await this.modelCall(model, {
       inputTokens: this.inputTokens + TOKENS_PER_REQUEST + items * TOKENS_PER_ITEM,
       maxOutputTokens,
-      minOutputTokens: Math.min(maxOutputTokens, (options.thinkingTokens ?? 0) + MIN_OUTPUT_TOKENS),
+      minOutputTokens: Math.min(maxOutputTokens, (options.thinkingTokens ?? 0) + USEFUL_OUTPUT),
       provider: options.provider,
       // Frameworks enable Anthropic's prompt cache in many ways, so the hold assumes it.
       cacheWrite: model.includes("claude") ? "default" : "none",

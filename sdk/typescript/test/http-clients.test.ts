@@ -1,6 +1,7 @@
 /** Tests that `init` meters, refuses or warns about a request, however the program sends it. */
 
 import assert from "node:assert/strict";
+import dns from "node:dns";
 import { once } from "node:events";
 import http from "node:http";
 import http2 from "node:http2";
@@ -14,6 +15,7 @@ import { createGateway, generateText } from "ai";
 import { fetch as undiciFetch } from "undici";
 
 import * as haltgate from "../src/index.js";
+import { guardModel } from "../src/vercel-ai.js";
 import { announced } from "../src/models/owner.js";
 import { until } from "./model-fixture.js";
 
@@ -152,11 +154,25 @@ test("a request that starts when it is awaited belongs to its run or its model c
   assert.equal(await remaining(), 0.6);
 });
 
-test("the gateway of the Vercel AI SDK causes a warning", async (t) => {
+test("an unknown path on a shared host passes with one warning, unless it is counted", async (t) => {
   const { origin, seen } = await start(t);
-  const model = createGateway({ baseURL: `${origin}/v3/ai`, apiKey: "key" })("openai/gpt-4o");
-  await generateText({ model, prompt: "Hello.", maxRetries: 0 }).catch(() => {});
-  assert.match(seen.warnings, /NOT metered.*guardModel/);
+  const { lookup } = dns;
+  t.mock.method(dns, "lookup", (_: string, ...rest: [any]) => lookup("127.0.0.1", ...rest));
+  const at = (host: string) => origin.replace("127.0.0.1", host);
+  const baseURL = `${at("ai-gateway.vercel.sh")}/v3/ai`;
+  const model = createGateway({ baseURL, apiKey: "key" })("openai/gpt-4o");
+  const options = { prompt: "Hi", maxRetries: 0, maxOutputTokens: 300 };
+  await generateText({ ...options, model: guardModel(model) }).catch(() => {});
+  assert.doesNotMatch(seen.warnings, /NOT metered/);
+  for (let round = 0; round < 2; round++) {
+    await generateText({ ...options, model }).catch(() => {});
+    await text(
+      await CLIENTS.http(`${at("x.cloud.databricks.com")}/serving-endpoints/x/invocations`, CHAT),
+    );
+  }
+  assert.equal(seen.bodies.length, 5);
+  const hosts = seen.warnings.match(/[\w.-]+(?=:\d+ was NOT metered)/g);
+  assert.deepEqual(hosts, ["ai-gateway.vercel.sh", "x.cloud.databricks.com"]);
 });
 
 test("the open request of a callback does not hide the warning about another", async (t) => {

@@ -154,6 +154,38 @@ test("a transcription is held by the size of its file, and charged by its durati
   assert.deepEqual(report?.usage_details, { input_audio_seconds: 3 });
 });
 
+test("the duration of a WAV file follows from its samples, and not from its stated rate", async () => {
+  const file = Buffer.alloc(1_152_000);
+  file.write("RIFF....WAVEfmt ");
+  // The file has uncompressed stereo sound, with 24 bits at 96 kHz.
+  file.writeUInt16LE(1, 20);
+  file.writeUInt16LE(2, 22);
+  file.writeUInt32LE(96_000, 24);
+  file.writeUInt16LE(24, 34);
+  const form = new FormData();
+  form.set("model", "whisper-1");
+  form.set("file", new Blob([file]));
+  const { hold } = await send("api.openai.com/v1/audio/transcriptions", form);
+  assert.deepEqual(hold?.usageDetails, { input_audio_seconds: 2 });
+});
+
+test("slow speech holds more output", async () => {
+  const request = { model: "gpt-4o-mini-tts", input: "Hello", speed: 0.25 };
+  const { hold } = await send("api.openai.com/v1/audio/speech", request);
+  assert.equal(hold?.maxOutputTokens, 40);
+});
+
+test("a router must not ask other models", async () => {
+  for (const options of [
+    { plugins: [{ id: "fusion" }] },
+    { tools: [{ type: "openrouter:advisor" }] },
+    { tools: [{ type: "openrouter:subagent", parameters: { model: "other" } }] },
+  ]) {
+    const sent = send("openrouter.ai/api/v1/chat/completions", { ...CHAT, ...options });
+    await assert.rejects(sent, { reason: "not_metered" });
+  }
+});
+
 test("a Gemini stream in the form of an array is charged its usage", async () => {
   const url = "generativelanguage.googleapis.com/v1beta/models/m:streamGenerateContent";
   const usageMetadata = { promptTokenCount: 7, candidatesTokenCount: 3 };
@@ -171,6 +203,8 @@ test("a request is metered, passed on or refused", async () => {
     "API.GROQ.COM./openai/v1/chat/completions/": "groq",
     "llm.example.com/assistants/v1/chat/completions": "openai",
     "llm.example.com/claude/v1/messages": "anthropic",
+    "gateway.ai.cloudflare.com/v1/a/b/groq/chat/completions": "cloudflare-gateway",
+    "api.openai.com/v1/traces/ingest": "free",
     "api.openai.com/v1/files": "free",
     "api.anthropic.com/v1/oauth/token": "free",
     "api.cloudflare.com/client/v4/zones": "free",

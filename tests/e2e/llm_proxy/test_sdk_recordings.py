@@ -1,10 +1,13 @@
-"""Replays recorded provider traffic through the Python SDK, and compares it with the proxy.
+"""Replays recorded provider traffic through both SDKs, and compares them with the proxy.
 
-The SDK's requests have their real URLs, and a transport of httpx answers them.
+The SDKs see the real URLs, because the requests are diverted below their metering.
 """
 
 from __future__ import annotations
 
+import base64
+import json
+import subprocess
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -12,6 +15,7 @@ from dataclasses import dataclass
 import httpx
 import pytest
 from support.cluster import DevNode
+from support.paths import ROOT
 from support.proxy_process import ProxyProcess, headers, issue_key, read_bytes
 from support.recordings import checks
 from support.recordings.cases import Recording, Response, load
@@ -34,7 +38,7 @@ class Result:
     proxy_charges: list[Charge]
 
 
-def test_model_calls_in_scope_are_correct(results: list[Result]) -> None:
+def test_model_calls_in_scope_are_correct(sdk: str, results: list[Result]) -> None:
     calls = [result for result in results if result.replay.recording.is_model_call]
     in_scope = [result for result in calls if not result.replay.recording.reason_to_refuse]
     causes: Counter[str] = Counter()
@@ -50,8 +54,8 @@ def test_model_calls_in_scope_are_correct(results: list[Result]) -> None:
             print(recording.id, recording.provider, mismatches[0].cause, mismatches[0].detail[:160])
             causes[mismatches[0].cause] += 1
     correct = len(in_scope) - causes.total()
-    print(f"\nThe SDK's correct model calls in scope: {share(correct, len(in_scope))}")
-    print(f"The SDK's correct model calls of all:   {share(correct, len(calls))}\n{causes}")
+    print(f"\nThe {sdk} SDK's correct model calls in scope: {share(correct, len(in_scope))}")
+    print(f"The {sdk} SDK's correct model calls of all:   {share(correct, len(calls))}\n{causes}")
     assert correct >= REQUIRED_SHARE * len(in_scope)
 
 
@@ -78,9 +82,19 @@ def test_other_requests_are_refused_or_pass_through(results: list[Result]) -> No
             assert result.replay.received, recording.id
 
 
+@pytest.fixture(params=["Python", "TypeScript"])
+def sdk(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture
+def results(sdk: str, results_by_sdk: dict[str, list[Result]]) -> list[Result]:
+    return results_by_sdk[sdk]
+
+
 @pytest.fixture(scope="module")
-def results() -> list[Result]:
-    replays = [Replay(recording, f"{recording.id}-sdk") for recording in load(SELECTION)]
+def results_by_sdk() -> dict[str, list[Result]]:
+    recordings = load(SELECTION)
     with pytest.MonkeyPatch.context() as patch:
         # Each request has its own session, by which its entries in the audit log are found.
         patch.setenv("HALTGATE_LIMITS_REGISTERS_PER_SECOND_PER_ADDRESS", "0")
@@ -91,17 +105,28 @@ def results() -> list[Result]:
             key = issue_key(node, "replay")
             for name, value in ("URL", node.url), ("CA", node.ca), ("API_KEY", key):
                 patch.setenv(f"HALTGATE_{name}", str(value))
-            haltgate.init(default_rules=False)
-            try:
-                responses = [send(replay) for replay in replays]
-            finally:
-                haltgate.shutdown()
-            send_through_proxy(node, key, [replay.recording for replay in replays])
+            exchanges = {
+                "Python": send_through_python(recordings),
+                "TypeScript": send_through_typescript(recordings),
+            }
+            send_through_proxy(node, key, recordings)
             charges = checks.read_charges(node)
-    return [
-        Result(replay, response, charges[replay.name], charges[f"{replay.recording.id}-proxy"])
-        for replay, response in zip(replays, responses, strict=True)
-    ]
+    return {
+        sdk: [
+            Result(replay, response, charges[replay.name], charges[f"{replay.recording.id}-proxy"])
+            for replay, response in own
+        ]
+        for sdk, own in exchanges.items()
+    }
+
+
+def send_through_python(recordings: list[Recording]) -> list[tuple[Replay, Response | None]]:
+    replays = [Replay(recording, f"{recording.id}-python") for recording in recordings]
+    haltgate.init(default_rules=False)
+    try:
+        return [(replay, send(replay)) for replay in replays]
+    finally:
+        haltgate.shutdown()
 
 
 def send(replay: Replay) -> Response | None:
@@ -119,6 +144,28 @@ def send(replay: Replay) -> Response | None:
             assert denied.reason == "not_metered", denied
             return None
     return Response(response.status_code, dict(response.headers), response.content)
+
+
+def send_through_typescript(recordings: list[Recording]) -> list[tuple[Replay, Response | None]]:
+    with ReplayServer() as server:
+        requests = [
+            {
+                "name": server.add(recording, "typescript").name,
+                "method": recording.method,
+                "url": f"https://{recording.base}{recording.path}",
+                "body": recording.request.decode(),
+            }
+            for recording in recordings
+        ]
+        output = subprocess.check_output(
+            [ROOT / "scripts/test/typescript", "replay"],
+            input=json.dumps({"server": server.url, "requests": requests}).encode(),
+        )
+    responses = [
+        fields and Response(*fields[:2], base64.b64decode(fields[2]))
+        for fields in map(json.loads, output.splitlines())
+    ]
+    return list(zip(server.replays.values(), responses, strict=True))
 
 
 def send_through_proxy(node: DevNode, key: str, recordings: list[Recording]) -> None:

@@ -28,7 +28,8 @@ from haltgate._models.call import (
     ModelCall,
     enclosing_call,
 )
-from haltgate._models.estimate import UNDELIVERED_OUTPUT, text_tokens
+from haltgate._models.constants import UNDELIVERED_OUTPUT, USEFUL_OUTPUT
+from haltgate._models.estimate import text_tokens
 from haltgate._models.run_proxy import https_proxy, is_proxied, proxy_url, shares_budgets
 from haltgate._models.usage import Usage, estimate_input_tokens
 from haltgate._transport.client_logic import Steps, encode_json, new_attempt_token, new_id
@@ -42,8 +43,6 @@ T = TypeVar("T")
 
 UNKNOWN_MODEL = "unknown"
 """The name of a model that the framework does not name. It has the fallback price."""
-# A response that is shorter than this is unlikely to be useful.
-_MIN_OUTPUT_TOKENS = 256
 # An adapter sees a request before it is put into the provider's format, which adds IDs and markup
 # to each message and tool. Providers also add their own instructions on how to use tools.
 _TOKENS_PER_ITEM = 32
@@ -98,7 +97,7 @@ class Meter:
         self._options: dict[str, Any] = {
             "input_tokens": self._input_tokens + overhead,
             "max_output_tokens": self._own_limit or budget + DEFAULT_OUTPUT_TOKENS,
-            "min_output_tokens": budget + _MIN_OUTPUT_TOKENS,
+            "min_output_tokens": budget + USEFUL_OUTPUT,
             "provider": provider,
             "subagent": authorizer.subagent_field(subagent),
             # Frameworks enable Anthropic's prompt cache in many ways, so the hold assumes it.

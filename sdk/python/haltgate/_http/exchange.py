@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any, Protocol
 from urllib.parse import unquote, urlsplit
 
@@ -24,6 +25,7 @@ from haltgate._models.providers import Provider, Route
 from haltgate._models.request import ModelRequest, not_metered
 from haltgate._models.response import ResponseMeter
 from haltgate._models.run_proxy import is_proxied, provider_behind_proxy, shares_budgets
+from haltgate._transport.http import log
 from haltgate.verdict import Denied
 
 FIELD_MASK = "x-goog-fieldmask"
@@ -210,6 +212,11 @@ class Target:
             route = providers.route(provider, method, path)
             if route or not provider.get("has_shared_hosts"):
                 return route, True
+            if not (self.metering.is_model_client or providers.route_end(provider, method, path)):
+                may_be_billed = method == "POST" and not path.endswith("/token")
+                if may_be_billed and not self.metering.counts_unknown_paths:
+                    _warn_about_unknown_api(self._url.hostname)
+                return None, False
         provider = provider or provider_behind_proxy(url)
         route = providers.route_end(provider, method, path)
         if prefixes or self.metering.is_model_client:
@@ -222,6 +229,16 @@ class Target:
     def _header(self, name: str) -> str:
         value = self._request.headers.get(name, "")
         return value.decode("latin-1") if isinstance(value, bytes) else str(value)
+
+
+@cache
+def _warn_about_unknown_api(host: str) -> None:
+    log.warning(
+        "a request to %s was NOT metered, because Haltgate does not know its API; if it calls a "
+        "model, use an adapter or session.model_call; otherwise, pass providers={URL: None} to "
+        "haltgate.init",
+        host,
+    )
 
 
 class _Exchange:

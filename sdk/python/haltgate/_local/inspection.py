@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NoReturn
 
 from haltgate import _context
+from haltgate._local.default_rules import DEFAULT_RULES
 from haltgate._local.limits import (
-    DEFAULT_RULES,
     collect_limits,
     dollars,
     rules_of,

@@ -21,58 +21,6 @@ from haltgate._transport.http import StrPath, log
 Limits = dict[str, Any]
 
 _MAX_COUNT = 2**32 - 1
-# No legitimate task needs these actions. The `content` preset has the same rules.
-_DENIED_SIGNALS = (
-    "shell.delete_root",
-    "shell.delete_system",
-    "shell.disk_write",
-    "shell.fork_bomb",
-    "shell.reverse_shell",
-    "sql.drop_database",
-    "sql.drop_table",
-    "sql.truncate",
-    "sql.delete_all",
-    "sql.update_all",
-    "sql.delete_tautology",
-    "sql.update_tautology",
-)
-_SHELL_PARAMETERS = ("command", "cmd", "commands")
-# The shell inspector gives up on a NUL character and on a list with items other than strings. For
-# those values every alternative is false or fails, which denies the call with `policy:error`.
-_IS_MALFORMED = (
-    "!(VALUE == null || !VALUE.contains('\0') || VALUE.all(item, !item.contains('\0'))"
-    # These accept a number, an object and a list of objects, which are not shell commands.
-    " || VALUE * 0 == 0 || !has(VALUE._) || VALUE.all(item, !has(item._)))"
-)
-DEFAULT_RULES: Limits = {
-    "tools": [
-        {
-            "tool": "*",
-            "inspect": [
-                # A command that another guard has allowlisted must remain `shell.listed`.
-                *(
-                    {"path": [name], "as": "shell", "optional": True, "allowlist": ["*"]}
-                    for name in _SHELL_PARAMETERS
-                ),
-                {"path": ["sql"], "as": "sql", "optional": True},
-            ],
-        }
-    ],
-    "rules": [
-        {"id": signal, "effect": "deny", "ignore_unresolved": True, "signals": [signal]}
-        for signal in _DENIED_SIGNALS
-    ]
-    + [
-        {
-            "id": f"shell.malformed_{name}",
-            "effect": "deny",
-            "signals": ["shell.unresolved"],
-            "when": [{"path": [name], "op": "exists"}],
-            "expr": _IS_MALFORMED.replace("VALUE", f"args.{name}"),
-        }
-        for name in _SHELL_PARAMETERS
-    ],
-}
 
 
 def collect_limits(

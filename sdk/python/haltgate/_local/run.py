@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, TypeVar
 from haltgate import _context
 from haltgate._adapters.interception import assigned
 from haltgate._local.approvals import Approver
-from haltgate._local.limits import DEFAULT_RULES, Limits, has_prices, read_guard_file
+from haltgate._local.default_rules import DEFAULT_RULES
+from haltgate._local.limits import Limits, has_prices, read_guard_file
 from haltgate._local.totals import Balance, Total, lowest_budget
 from haltgate._models.call import ENCLOSING_BUDGET
 from haltgate._transport.blocking import Transport

@@ -18,9 +18,9 @@ from haltgate import _context
 from haltgate._guard import guard_decorator
 from haltgate._http import hooks
 from haltgate._local.approvals import ApprovalCallback, Approver
+from haltgate._local.default_rules import DEFAULT_RULES
 from haltgate._local.guards import delete_guards, numeric_limits, store_guards
 from haltgate._local.limits import (
-    DEFAULT_RULES,
     Limits,
     collect_limits,
     copy_limits,

@@ -18,6 +18,7 @@ from contextvars import ContextVar
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Protocol
 
+from haltgate._models.constants import LIMIT_ERRORS
 from haltgate._models.usage import Usage
 from haltgate._outcome import build_outcome, nanos, token_count
 from haltgate._transport.blocking import Transport
@@ -33,9 +34,8 @@ DEFAULT_OUTPUT_TOKENS = 16_384
 """The output limit that is reserved if the caller has none."""
 FALLBACK_OUTPUT_TOKENS = 4096
 """The output limit to try if a model rejects the default one."""
-LIMIT_ERROR = re.compile(
-    r"max(imum )?_?(completion_|output_?)?tokens|context.length", re.IGNORECASE
-)
+# An underscore can separate any two words.
+LIMIT_ERROR = re.compile("|".join(map("_?".join, LIMIT_ERRORS)), re.IGNORECASE)
 """Matches the messages with which providers reject an output limit."""
 ENCLOSING_BUDGET = "enclosing run"
 """The `blocked_by` of a denial by a total that the SDK checks. See `haltgate._local.totals`."""

@@ -1,6 +1,6 @@
 """Estimates the tokens of requests and responses.
 
-`crates/model-api/src/estimate.rs` is the reference, and explains the allowances.
+`crates/model-api/src/estimate.rs` is the reference.
 """
 
 from __future__ import annotations
@@ -9,52 +9,27 @@ import functools
 import re
 from typing import Any
 
+from haltgate._models import constants
 from haltgate._models.json_values import Json, at, has, items, members, objects, text
 
-STORED_INPUT = 64_000
-HOSTED_TOOL_INPUT = 16_000
-TOOL_INSTRUCTIONS = 1_000
-BUILT_IN_TOOL = 1_500
-TEMPLATE = 96
-IMAGE = 4_800
-GPT_4O_MINI_IMAGE = 48_169
-UNDELIVERED_OUTPUT = 128
-_AUDIO = 10_000
-_FILE = 30_000
-_VIDEO = 60_000
-_AUDIO_BYTES_PER_TOKEN = 2_000
-_ENCRYPTED_BYTES_PER_TOKEN = 5
-
-_CONTENT_KEYS = {
-    *("messages", "contents", "content", "parts", "output", "source", "system", "citations"),
-    *("systemInstruction", "system_instruction", "functionResponse", "function_response"),
-    *("reasoning_details", "thinking_blocks", "tool_calls", "extra_content", "google"),
-    *("toolResult", "reasoningContent"),
-}
-_TEXT_PARTS = {
-    *("input_text", "output_text", "reasoning_text", "redacted_thinking", "refusal", "text"),
-    *("thinking", "tool_result", "tool_use"),
-}
-_CONVERSE_TEXT_PARTS = {"cachePoint", "json", "reasoningContent", "text", "toolResult", "toolUse"}
-_PAYLOAD_KEYS = {"data", "url", "file_id", "file_data", "fileUri", "file_uri"}
 _ENCRYPTED_KEYS = {
     *("encrypted_content", "encrypted_index", "thoughtSignature", "thought_signature"),
     "redactedContent",
 }
 _NOT_GENERATED_KEYS = {"type", "role", "id", "call_id", "index", "status", "logprobs"}
-_BY_KIND = {"image": IMAGE, "audio": _AUDIO, "video": _VIDEO}
+_BY_KIND = {"image": constants.IMAGE, "audio": constants.AUDIO, "video": constants.VIDEO}
 # The allowance for each type of a part, and each key that has the part's payload.
 _ALLOWANCES = {
     (kind, key): allowance
     for kinds, keys, allowance in (
-        ("image", "source", IMAGE),
-        ("image_url input_image computer_screenshot", "image_url file_id", IMAGE),
-        ("image_generation_call", "result", IMAGE),
-        ("input_audio audio_url", "input_audio audio_url", _AUDIO),
-        ("input_video video_url", "input_video video_url", _VIDEO),
-        ("input_file", "file_data file_url file_id", _FILE),
-        ("document_url", "document_url", _FILE),
-        ("file", "file", _FILE),
+        ("image", "source", constants.IMAGE),
+        ("image_url input_image computer_screenshot", "image_url file_id", constants.IMAGE),
+        ("image_generation_call", "result", constants.IMAGE),
+        ("input_audio audio_url", "input_audio audio_url", constants.AUDIO),
+        ("input_video video_url", "input_video video_url", constants.VIDEO),
+        ("input_file", "file_data file_url file_id", constants.FILE),
+        ("document_url", "document_url", constants.FILE),
+        ("file", "file", constants.FILE),
     )
     for kind in kinds.split()
     for key in keys.split()
@@ -75,11 +50,11 @@ def input_tokens(value: Any) -> int:
     tokens = 0
     for key, member in value.items():
         if isinstance(member, str) and _is_encrypted(value, key):
-            tokens += -(-len(member) // _ENCRYPTED_BYTES_PER_TOKEN)
+            tokens += -(-len(member) // constants.ENCRYPTED_BYTES_PER_TOKEN)
         elif (media := _media(value, key)) is not None:
             tokens += media
         # In a block with a type, `input` has the arguments of a call.
-        elif key in _CONTENT_KEYS or (key == "input" and not has(value, "type")):
+        elif key in constants.CONTENT_KEYS or (key == "input" and not has(value, "type")):
             tokens += text_tokens(key) + input_tokens(member) + 1
         else:
             tokens += _literal({key: member})
@@ -103,7 +78,7 @@ def output_tokens(value: Any) -> int:
         if key in ("input", "args") and isinstance(member, dict):
             tokens += _literal(member)
         elif key == "audio" and has(member, "data"):
-            tokens += -(-len(text(member, "data")) // _AUDIO_BYTES_PER_TOKEN)
+            tokens += -(-len(text(member, "data")) // constants.AUDIO_BYTES_PER_TOKEN)
             tokens += output_tokens(member.get("transcript"))
         else:
             tokens += _media(value, key) or output_tokens(member)
@@ -115,7 +90,8 @@ def has_media(body: Json) -> bool:
     return any(
         any(_allowance(each, key) is not None for key in each)
         or any(
-            text(part, "type") not in _TEXT_PARTS and members(part).keys() - _CONVERSE_TEXT_PARTS
+            text(part, "type") not in constants.TEXT_PARTS
+            and members(part).keys() - constants.CONVERSE_TEXT_PARTS
             for part in items(each, "content")
         )
         for each in objects(body)
@@ -130,7 +106,7 @@ def attachments(value: Any) -> list[bool]:
             found += attachments(member)
         else:
             is_original = "original" in (text(value, "detail"), text(member, "detail"))
-            found.append(allowance == IMAGE and not is_original)
+            found.append(allowance == constants.IMAGE and not is_original)
     return found
 
 
@@ -165,7 +141,7 @@ def _media(part: Json, key: str) -> int | None:
     return allowance + sum(
         _literal({name: value})
         for name, value in members(part, key).items()
-        if not (name in _PAYLOAD_KEYS and isinstance(value, str))
+        if not (name in constants.PAYLOAD_KEYS and isinstance(value, str))
         and not (name == "source" and _is_converse_file(value))
     )
 
@@ -184,15 +160,15 @@ def _allowance(part: Json, key: str) -> int | None:
     if isinstance(member, str):
         return None
     if not kind and key in (*_BY_KIND, "document") and _is_converse_file(at(member, "source")):
-        return _BY_KIND.get(key, _FILE)
+        return _BY_KIND.get(key, constants.FILE)
     if (kind, key) == ("document", "source") and text(member, "type") in ("base64", "url", "file"):
-        return _FILE
+        return constants.FILE
     if key not in ("inlineData", "inline_data", "fileData", "file_data"):
         return None
     kind = (text(member, "mimeType") or text(member, "mime_type")).partition("/")[0]
     if kind == "text" and isinstance(member.get("data"), str):
         return -(-len(member["data"]) // 3)
-    return _BY_KIND.get(kind, _FILE)
+    return _BY_KIND.get(kind, constants.FILE)
 
 
 def _text_cost(value: str) -> int:

@@ -14,6 +14,8 @@ Provider = Mapping[str, Any]
 """An entry of `providers` in `crates/model-api/data/providers.toml`."""
 
 BY_ID: dict[str, Provider] = {provider["id"]: provider for provider in PROVIDERS}
+# Any service can have a path such as Perplexity's `/agent`.
+_ASSUMED_SETS = [name for name in PATH_SETS if name != "perplexity"]
 # An upstream might normalize a path, so a wildcard never matches a dot segment or an empty one.
 _SEGMENT = r"(?!\.{0,2}(?:/|$))"
 _ORDINARY = r"[A-Za-z0-9_.@-]*"
@@ -65,7 +67,9 @@ def route_end(provider: Provider | None, method: str, path: str) -> Route | None
 
     Without a provider, the server is assumed to behave like the one that defines the API.
     """
-    names = [name for own in provider["bases"].values() for name in own] if provider else PATH_SETS
+    names = (
+        [name for own in provider["bases"].values() for name in own] if provider else _ASSUMED_SETS
+    )
     for slash in re.finditer("/", path):
         if found := _route_in(dict.fromkeys(names), provider, method, path[slash.start() :]):
             return found

@@ -15,8 +15,8 @@ from decimal import Decimal
 from typing import Any
 from urllib.parse import parse_qsl
 
-from haltgate._models import estimate
-from haltgate._models.call import DEFAULT_OUTPUT_TOKENS
+from haltgate._models import constants, estimate
+from haltgate._models.call import DEFAULT_OUTPUT_TOKENS, LIMIT_ERROR
 from haltgate._models.json_values import (
     Json,
     at,
@@ -33,57 +33,12 @@ from haltgate._models.providers import Route
 from haltgate._models.usage import Usage
 from haltgate.verdict import Denied
 
-PRICE_OPTIONS = ("service_tier", "speed", "inference_geo")
 _CACHE_WRITES = ("none", "default", "long")
-_CHAT_LIMITS = ("max_completion_tokens", "max_tokens")
-_CANDIDATES = ("n", "n_cmpl", "best_of")
-_ANTHROPIC_CLIENT_TOOLS = {
-    *("bash", "text_editor", "computer", "computer_toolset", "browser_toolset", "memory", "wait")
-}
 _OPENAI_CLIENT_TOOLS = {"shell", "local_shell", "apply_patch", "computer", "computer_use"}
 _SEARCH_UNITS = {"web_search": "web_searches", "file_search": "storage_searches"}
 _REASONING_MODELS = re.compile(r"o[1-9]|gpt-[5-9]|gemini-[2-9]|grok-[4-9]")
-_COMPLETION_MODELS = re.compile(r"turbo-instruct|davinci-002|babbage-002")
-_SCHEMA_FIELDS = ("functions", "outputConfig", "output_format", "response_format", "toolConfig")
 _CONVERSE_LIMITS = re.compile(r"max.*(token|len).*|n|numgenerations|numresults")
-_LIMIT_ERRORS = re.compile(r"max(completion|output)?tokens|maximum tokens|context length")
-# These keys are in lowercase and without underscores.
-_REFERENCE_KEYS = {
-    *("cachedcontent", "container", "containerid", "conversation", "datastore", "fileid"),
-    *(
-        "fileids",
-        "filesearchstorenames",
-        "fileuri",
-        "indexname",
-        "previousmessageid",
-        "previousresponseid",
-    ),
-    *("ragcorpora", "ragcorpus", "skillid", "threadid", "vectorstoreids"),
-}
-_KEYS_WITH_ID = {"audio", "container", "conversation", "prompt", "thread", "voice"}
-_DATA_KEYS = {
-    *("args", "clientmetadata", "inputexamples", "inputschema", "metadata", "outputschema"),
-    *("parameters", "parametersjsonschema", "response", "responsejsonschema", "responseschema"),
-    *("json", "schema", "tooluse"),
-}
-
-_USEFUL_OUTPUT = 256
-_USEFUL_OUTPUT_WITH_REASONING = 1024
-_MIN_MODEL_OUTPUT = 512
 _MAX_MODEL_OUTPUT = 128_000
-_DEFAULT_COMPLETION_OUTPUT = 16
-_MIN_THINKING_BUDGET = 1024
-_MIN_GEMINI_THINKING_BUDGET = 512
-_ANSWER_RESERVE = 8192
-_DEFAULT_SEARCHES = 5
-_MAX_TOOL_ROUNDS = 10
-_EMBEDDING_MARKERS = 2
-_IMAGE_TOKENS_HELD = 8_000
-_IMAGE_TOKENS_UNREPORTED = 1_600
-_SPEECH_TOKENS_PER_CHARACTER = 2
-_AUDIO_BYTES_PER_SECOND = 2_000
-_AUDIO_TOKENS_PER_SECOND = 17
-_TRANSCRIPT_TOKENS_PER_SECOND = 6
 
 
 def not_metered(what: str) -> Denied:
@@ -126,7 +81,7 @@ class ModelRequest:
         """The most input tokens that any tokenizer can count, or 0 if that is not known."""
         self.max_output_tokens: int | None = None
         """The application's own output limit, if it set one."""
-        self.min_output_tokens, self.candidates = _USEFUL_OUTPUT, 1
+        self.min_output_tokens, self.candidates = constants.USEFUL_OUTPUT, 1
         self.cache_write = "none"
         self.price_context: dict[str, str] = {}
         self.hosted_tools: list[str] = []
@@ -142,11 +97,13 @@ class ModelRequest:
             self._limit_field = "none"
 
         getattr(self, f"_read_{self.api}")(body)
-        self._refuse_other_models(items(body, "models"))
+        self._read_router_options(body)
         if not self.unreported_usage:
             self._estimate_input(body)
         if self.may_reason:
-            self.min_output_tokens = max(self.min_output_tokens, _USEFUL_OUTPUT_WITH_REASONING)
+            self.min_output_tokens = max(
+                self.min_output_tokens, constants.USEFUL_OUTPUT_WITH_REASONING
+            )
         self._can_limit = self._limit_field != "none"
         self.adds_usage_chunk &= self._can_limit
         if (own := self.max_output_tokens) is not None:
@@ -196,16 +153,22 @@ class ModelRequest:
         """Returns a lower limit to try, if the provider rejected a limit that the SDK added."""
         message = error.decode(errors="replace").lower().replace("_", "")
         is_added = self.max_output_tokens is None and self._can_limit
-        if not (is_added and _LIMIT_ERRORS.search(message)):
+        if not (is_added and LIMIT_ERROR.search(message)):
             return None
         numbers = map(int, re.findall(r"(?<![a-z0-9-])[0-9]{1,9}(?![a-z0-9-])", message))
         # An error about the context gives the length of the prompt, but no maximum for the output.
         stated = () if "context length" in message else numbers
-        limit = max((n for n in stated if _MIN_MODEL_OUTPUT <= n < sent), default=sent // 2)
+        limit = max(
+            (n for n in stated if constants.MODEL_OUTPUT_MIN <= n < sent), default=sent // 2
+        )
         return limit if limit >= self.min_output_tokens else None
 
     def _read_chat_completions(self, body: Json) -> None:
         self._read_chat_options(body)
+        # OpenAI does not support an output limit together with a predicted output.
+        needs_only_limit = self.max_output_tokens is None and not self.adds_usage_chunk
+        if has(body, "prediction") and self.model.startswith("gpt-4") and needs_only_limit:
+            self._limit_field = "none"
         if has(body, "web_search_options") or "-search-" in self.model:
             self._add_hosted_tool("web_search", 1)
         for tool in items(body, "tools"):
@@ -218,19 +181,19 @@ class ModelRequest:
         if self._limit_field != "none":
             self._limit_field = "max_tokens"
         self._read_chat_options(body)
-        if _COMPLETION_MODELS.search(self.model):
-            self.max_output_tokens = self.max_output_tokens or _DEFAULT_COMPLETION_OUTPUT
+        if any(part in self.model for part in constants.COMPLETION_MODELS):
+            self.max_output_tokens = self.max_output_tokens or constants.COMPLETION_LIMIT_DEFAULT
         # Each prompt gets its own responses. A list of numbers is one tokenized prompt.
         self.candidates *= max(1, sum(type(each) is not int for each in items(body, "prompt")))
 
     def _read_chat_options(self, body: Json) -> None:
         self._read_openai_options(body, text(body, "reasoning_effort"))
-        for field in _CHAT_LIMITS:
+        for field in constants.CHAT_LIMIT_FIELDS:
             self._read_limit(body, field)
         # Only llama-server reads this field, so it is not a limit on its own.
         if _positive(body, "n_predict") and self.max_output_tokens:
             self._read_limit(body, "n_predict")
-        self.candidates = max(_positive(body, field) or 1 for field in _CANDIDATES)
+        self.candidates = max(_positive(body, field) or 1 for field in constants.CANDIDATE_FIELDS)
         has_usage = at(body, "stream_options", "include_usage")
         has_usage = has_usage or self.provider.get("always_streams_usage")
         self.adds_usage_chunk = self.is_streamed and not has_usage
@@ -249,7 +212,7 @@ class ModelRequest:
         self._read_price_option("service_tier", body.get("service_tier"))
 
     def _read_responses(self, body: Json) -> None:
-        for field in (*_CHAT_LIMITS, "n_predict", *_CANDIDATES):
+        for field in (*constants.CHAT_LIMIT_FIELDS, "n_predict", *constants.CANDIDATE_FIELDS):
             if has(body, field):
                 raise not_metered(f"a request with the field {field}")
         self._read_openai_options(body, text(body, "reasoning", "effort"))
@@ -260,7 +223,7 @@ class ModelRequest:
             or (has(item, "id") and not has(item, "type", "role"))
             for item in inputs
         ):
-            self.input_tokens += estimate.STORED_INPUT
+            self.input_tokens += constants.STORED_INPUT
         if has(body, "context_management") or text(body, "reasoning", "mode") not in (
             "",
             "standard",
@@ -282,9 +245,11 @@ class ModelRequest:
             elif kind == "mcp":
                 self._add_hosted_tool(f"mcp__{text(tool, 'server_label')}")
             elif kind == "shell" and text(tool, "environment", "type") not in ("", "local"):
-                self._add_hosted_tool(kind, uses)
+                self._add_hosted_tool(kind, uses, _billed_gigabytes(tool["environment"]))
+            elif kind == "code_interpreter":
+                self._add_hosted_tool(kind, uses, _billed_gigabytes(tool.get("container")))
             elif kind in _OPENAI_CLIENT_TOOLS:
-                self.input_tokens += estimate.BUILT_IN_TOOL
+                self.input_tokens += constants.BUILT_IN_TOOL
             elif kind not in ("", "function", "custom") and text(tool, "execution") != "client":
                 self._add_hosted_tool(kind, uses)
 
@@ -301,11 +266,11 @@ class ModelRequest:
             if has(body, "max_tokens") and at(attempt, "max_tokens") != 0:
                 self._read_limit(attempt, "max_tokens")
             self._read_thinking(at(attempt, "thinking"))
-            for option in PRICE_OPTIONS:
+            for option in constants.PRICE_OPTIONS:
                 if self.price_context.get(option, "standard") == "standard":
                     self._read_price_option(option, at(attempt, option))
         if has(body.get("thread"), "previous_message_id"):
-            self.input_tokens += estimate.STORED_INPUT
+            self.input_tokens += constants.STORED_INPUT
         edits = items(body, "context_management", "edits")
         if has(body, "fallbacks") or any(text(e, "type").startswith("compact") for e in edits):
             self._may_read_context(2)
@@ -314,7 +279,7 @@ class ModelRequest:
     def _read_thinking(self, thinking: Any) -> None:
         self.may_reason |= thinking is not None and text(thinking, "type") != "disabled"
         if _positive(thinking, "budget_tokens"):
-            self.min_output_tokens = 2 * _MIN_THINKING_BUDGET
+            self.min_output_tokens = 2 * constants.CLAUDE_THINKING_BUDGET_MIN
 
     def _read_anthropic_tools(self, body: Json) -> None:
         for tool in items(body, "tools"):
@@ -322,8 +287,8 @@ class ModelRequest:
                 self._refuse_other_models([tool.get("model")])
             if kind == "mcp_toolset":
                 self._add_hosted_tool(f"mcp__{text(tool, 'mcp_server_name')}")
-            elif kind in _ANTHROPIC_CLIENT_TOOLS:
-                self.input_tokens += estimate.BUILT_IN_TOOL
+            elif kind in constants.ANTHROPIC_CLIENT_TOOLS:
+                self.input_tokens += constants.BUILT_IN_TOOL
             elif kind not in ("", "custom"):
                 self._add_hosted_tool(kind, _positive(tool, "max_uses"))
         for server in items(body, "mcp_servers"):
@@ -340,7 +305,8 @@ class ModelRequest:
         self.may_reason = has(
             fields, "thinking", "reasoning_config", "reasoningConfig", "reasoning_effort"
         )
-        self._read_thinking(fields.get("thinking"))
+        for field in constants.THINKING_FIELDS:
+            self._read_thinking(fields.get(field))
         self._read_anthropic_tools(fields)
         for tool in items(body, "toolConfig", "tools"):
             if has(tool, "systemTool"):
@@ -362,11 +328,11 @@ class ModelRequest:
         self.may_reason = _field(_field(config, "thinkingConfig"), "thinkingBudget") != 0
         self._read_price_option("service_tier", _field(body, "serviceTier"))
         if _field(body, "cachedContent") is not None:
-            self.input_tokens += estimate.STORED_INPUT
+            self.input_tokens += constants.STORED_INPUT
         for tool in repeated(body.get("tools")):
             for name in (snake_case(key) for key in members(tool) if has(tool, key)):
                 if name == "computer_use":
-                    self.input_tokens += estimate.BUILT_IN_TOOL
+                    self.input_tokens += constants.BUILT_IN_TOOL
                 elif name == "mcp_servers":
                     for server in repeated(_field(tool, "mcpServers")):
                         self._add_hosted_tool(f"mcp__{text(server, 'name')}")
@@ -378,8 +344,12 @@ class ModelRequest:
     def _read_embeddings(self, body: Json) -> None:
         def tokens(value: Any) -> int:
             if isinstance(value, list):
-                return sum(map(tokens, value)) + _EMBEDDING_MARKERS
-            return 1 if type(value) is int else estimate.input_tokens(value) + _EMBEDDING_MARKERS
+                return sum(map(tokens, value)) + constants.EMBEDDING_MARKERS
+            return (
+                1
+                if type(value) is int
+                else estimate.input_tokens(value) + constants.EMBEDDING_MARKERS
+            )
 
         self.input_tokens, self.max_output_tokens = tokens(body.get("input")), 0
 
@@ -392,15 +362,17 @@ class ModelRequest:
             parts = repeated(at(each, "content", "parts"))
             texts = [part["text"] if has(part, "text") else part for part in parts] or [each]
             self.input_tokens += sum(map(estimate.input_tokens, [*texts, at(each, "title")]))
-            self.input_tokens += _EMBEDDING_MARKERS
+            self.input_tokens += constants.EMBEDDING_MARKERS
 
     def _read_images(self, body: Json) -> None:
         self.candidates = _positive(body, "n") or 1
         images = len(self._files) + len(items(body, "images"))
-        tokens = estimate.input_tokens(body.get("prompt")) + images * estimate.IMAGE
+        tokens = estimate.input_tokens(body.get("prompt")) + images * constants.IMAGE
         self._add_output_modality("image")
-        self._expect(Usage(tokens, _IMAGE_TOKENS_UNREPORTED * self.candidates, estimated=True))
-        self.max_output_tokens = _IMAGE_TOKENS_HELD
+        self._expect(
+            Usage(tokens, constants.IMAGE_TOKENS_UNREPORTED * self.candidates, estimated=True)
+        )
+        self.max_output_tokens = constants.IMAGE_TOKENS_HELD
 
     def _read_speech(self, body: Json) -> None:
         script = text(body, "input")
@@ -409,7 +381,7 @@ class ModelRequest:
         tokens = estimate.text_tokens(script) + estimate.input_tokens(body.get("instructions"))
         speed = body["speed"] if isinstance(body.get("speed"), (int, float)) else 1
         slowdown = 4 if speed < 0.5 else 2 if speed < 1 else 1
-        output = len(script) * _SPEECH_TOKENS_PER_CHARACTER * slowdown
+        output = len(script) * constants.SPEECH_TOKENS_PER_CHARACTER * slowdown
         self._expect(Usage(tokens, output, estimated=True))
 
     def _read_transcription(self, body: Json) -> None:
@@ -418,9 +390,9 @@ class ModelRequest:
         seconds = sum(map(_duration, self._files))
         usage = Usage(0, 0, details={"input_audio_seconds": seconds})
         if self._is_audio_priced_by_token():
-            audio = seconds * _AUDIO_TOKENS_PER_SECOND
+            audio = seconds * constants.AUDIO_TOKENS_PER_SECOND
             tokens = audio + estimate.input_tokens(body.get("prompt"))
-            output = seconds * _TRANSCRIPT_TOKENS_PER_SECOND
+            output = seconds * constants.TRANSCRIPT_TOKENS_PER_SECOND
             usage = Usage(tokens, output, details={"input_audio_tokens": audio})
         self._expect(replace(usage, estimated=True))
 
@@ -436,34 +408,54 @@ class ModelRequest:
 
     def _estimate_input(self, body: Json) -> None:
         has_format = any(has(body.get(field), "format") for field in ("output_config", "text"))
-        if items(body, "tools") or has(body, *_SCHEMA_FIELDS) or has_format:
-            self.input_tokens += estimate.TOOL_INSTRUCTIONS
+        if items(body, "tools") or has(body, *constants.SCHEMA_FIELDS) or has_format:
+            self.input_tokens += constants.TOOL_INSTRUCTIONS
         if self.hosted_tools:
-            self.input_tokens += estimate.HOSTED_TOOL_INPUT
+            self.input_tokens += constants.HOSTED_TOOL_INPUT
         attachments = estimate.attachments(body)
         is_stored = _refers_to_stored_object(body) or any(
             text(item, "id") and not _has_content(item) for item in repeated(body.get("input"))
         )
-        is_unbounded = any(part in self.model for part in self.provider.get("unbounded_models", ()))
-        is_hidden = (
-            is_stored
-            or is_unbounded
-            or has(body, "plugins", "preset", "data_sources")
-            or self.hosted_tools
-        )
-        if is_hidden or not all(attachments) or self.provider.get("is_router"):
+        adds_input = self._is_listed("unbounded_models") or has(body, *constants.ADDED_INPUT_FIELDS)
+        is_hidden = is_stored or adds_input or self.hosted_tools
+        is_estimated = self.provider.get("is_router") or self._is_listed("estimated_models")
+        if is_hidden or not all(attachments) or is_estimated:
             self._may_read_context(1)
         if not is_hidden and not estimate.has_media(body):
-            self.max_input_tokens = self.input_tokens + estimate.TEMPLATE + len(self._content)
-        if "gpt-4o-mini" in self.model:
-            self.input_tokens += sum(attachments) * (estimate.GPT_4O_MINI_IMAGE - estimate.IMAGE)
+            self.max_input_tokens = self.input_tokens + constants.TEMPLATE + len(self._content)
+        if "gpt-4o-mini" in self.model.lower():
+            self.input_tokens += sum(attachments) * (constants.GPT_4O_MINI_IMAGE - constants.IMAGE)
         if not self.is_embedding:
-            self.input_tokens += estimate.TEMPLATE + estimate.input_tokens(body)
-        # A request that names its container or continues a conversation reuses a paid one.
-        names_container = any(text(tool, "container") for tool in items(body, "tools"))
-        if not (names_container or has(body, "previous_response_id", "conversation")):
-            fees = self.provider.get("tool_fees", {})
-            self.fee_nanos = int(sum(Decimal(fees.get(t, 0)) for t in self.hosted_tools) * 10**9)
+            self.input_tokens += constants.TEMPLATE + estimate.input_tokens(body)
+
+    def _is_listed(self, field: str) -> bool:
+        return any(part in self.model.lower() for part in self.provider.get(field, ()))
+
+    def _read_router_options(self, body: Json) -> None:
+        """Reads the options with which a router searches the web or asks further models."""
+        self._refuse_other_models(items(body, "models"))
+        for tool in items(body, "tools"):
+            router, _, name = text(tool, "type").partition(":")
+            if router == "openrouter":
+                model = at(tool, "parameters", "model")
+                needs_model = name in ("advisor", "subagent", "image_generation")
+                if name == "fusion" or (needs_model and model is None):
+                    raise not_metered(f"a request whose tool {tool['type']} chooses its own model")
+                self._refuse_other_models([model])
+        plugins, searches = items(body, "plugins"), ":online" in self.model.lower()
+        for plugin in plugins:
+            if text(plugin, "id") == "fusion":
+                raise not_metered("a request with the plugin fusion")
+            searches |= text(plugin, "id") == "web" and at(plugin, "enabled") is not False
+        if searches and "web_searches" not in self.usage_details:
+            self._add_hosted_tool("web_search", 1)
+            # The response states the cost of these searches, and not their number.
+            del self.usage_details["web_searches"]
+        if plugins or self.hosted_tools:
+            self.fee_nanos = max(self.fee_nanos, self._tool_fee("any"))
+
+    def _tool_fee(self, name: str) -> int:
+        return int(Decimal(self.provider.get("tool_fees", {}).get(name, 0)).scaleb(9))
 
     def _refuse_other_models(self, models: list[Any]) -> None:
         for model in models:
@@ -485,15 +477,17 @@ class ModelRequest:
             # The cluster applies the price to all output, whatever the count is.
             self.usage_details[f"output_{name}_tokens"] = 1
 
-    def _add_hosted_tool(self, name: str, uses: int | None = None) -> None:
+    def _add_hosted_tool(self, name: str, uses: int | None = None, fee_multiplier: int = 1) -> None:
+        self.fee_nanos += fee_multiplier * self._tool_fee(name)
         if name == "image_generation":
             raise not_metered("a request with the tool image_generation")
-        rounds = (uses or _MAX_TOOL_ROUNDS) + max(self.context_reads, 1)
-        self._may_read_context(min(rounds, _MAX_TOOL_ROUNDS + 1))
+        rounds = (uses or constants.TOOL_ROUNDS_MAX) + max(self.context_reads, 1)
+        self._may_read_context(min(rounds, constants.TOOL_ROUNDS_MAX + 1))
         if name not in self.hosted_tools:
             self.hosted_tools.append(name)
             if unit := _SEARCH_UNITS.get(name):
-                self.usage_details[unit] = uses or _DEFAULT_SEARCHES
+                searches = uses or constants.SEARCHES_DEFAULT
+                self.usage_details[unit] = min(searches, constants.TOOL_ROUNDS_MAX)
 
     def _may_read_context(self, times: int) -> None:
         self.context_reads = max(self.context_reads, times)
@@ -506,30 +500,32 @@ class ModelRequest:
                 body["max_tokens"] = limit
             for attempt in body, *items(body, "fallbacks"):
                 _lower(attempt, "max_tokens", limit)
-                _lower_thinking(at(attempt, "thinking"), "budget_tokens", limit)
+                for field in constants.THINKING_FIELDS:
+                    _lower_thinking(at(attempt, field), "budget_tokens", limit)
         elif self.api == "converse":
             body["inferenceConfig"] = {**members(body, "inferenceConfig"), "maxTokens": limit}
-            thinking = at(body, "additionalModelRequestFields", "thinking")
-            _lower_thinking(thinking, "budget_tokens", limit)
+            for field in constants.THINKING_FIELDS:
+                thinking = at(body, "additionalModelRequestFields", field)
+                _lower_thinking(thinking, "budget_tokens", limit)
         elif self.api == "generate_content":
             config = members(_field(body, "generationConfig"))
             body[_key(body, "generationConfig")] = config
             config[_key(config, "maxOutputTokens")] = limit
             thinking = _field(config, "thinkingConfig")
             budget = _key(thinking, "thinkingBudget")
-            _lower_thinking(thinking, budget, limit, _MIN_GEMINI_THINKING_BUDGET)
+            _lower_thinking(thinking, budget, limit, constants.GEMINI_THINKING_BUDGET_MIN)
         else:
             if self._must_write_limit:
                 body.pop("max_completion_tokens", None)
-            if not has(body, *_CHAT_LIMITS):
+            if not has(body, *constants.CHAT_LIMIT_FIELDS):
                 body[self._limit_field] = limit
-            for field in (*_CHAT_LIMITS, "n_predict"):
+            for field in (*constants.CHAT_LIMIT_FIELDS, "n_predict"):
                 _lower(body, field, limit)
 
     def _limit_tool_uses(self, body: Json, covered_tokens: int) -> None:
         """Limits the hosted tools. After each use, the model reads everything so far again."""
-        result = estimate.HOSTED_TOOL_INPUT
-        uses = _MAX_TOOL_ROUNDS
+        result = constants.HOSTED_TOOL_INPUT
+        uses = constants.TOOL_ROUNDS_MAX
         while uses > 1 and (
             (uses + 1) * (self.input_tokens - result + uses * result // 2) > covered_tokens
         ):
@@ -561,10 +557,12 @@ def _lower(owner: Any, field: str, limit: int) -> None:
         owner[field] = limit
 
 
-def _lower_thinking(thinking: Any, key: str, limit: int, least: int = _MIN_THINKING_BUDGET) -> None:
+def _lower_thinking(
+    thinking: Any, key: str, limit: int, least: int = constants.CLAUDE_THINKING_BUDGET_MIN
+) -> None:
     """Lowers a thinking budget that would use up the output limit."""
     if isinstance(budget := at(thinking, key), (int, float)) and budget >= limit:
-        _lower(thinking, key, max(least, limit - min(_ANSWER_RESERVE, limit // 2)))
+        _lower(thinking, key, max(least, limit - min(constants.ANSWER_RESERVE, limit // 2)))
 
 
 def _key(owner: Any, name: str) -> str:
@@ -585,6 +583,14 @@ def _tool_type(tool: Any) -> str:
     return text(tool, "type").rstrip("0123456789_").removesuffix("_preview")
 
 
+def _billed_gigabytes(container: Any) -> int:
+    """Returns the memory of a tool's container. One that is given by its ID has been paid for."""
+    if isinstance(container, str) or text(container, "type") == "container_reference":
+        return 0
+    size = text(container, "memory_limit").rstrip("g")
+    return max(1, int(size)) if size.isdecimal() else 1
+
+
 def _cache_write(body: Json) -> str:
     markers = (each.get("cachePoint", each.get("cache_control")) for each in objects(body))
     levels = (1 if text(m, "ttl") in ("", "5m") else 2 for m in markers if m is not None)
@@ -595,13 +601,18 @@ def _refers_to_stored_object(value: Any) -> bool:
     """Returns whether a value refers to a file, a conversation or the like at the provider."""
     for name, member in members(value).items():
         key = _fold(name)
-        if key in _DATA_KEYS or (key == "input" and text(value, "type").endswith("tool_use")):
+        if key in constants.DATA_KEYS or (
+            key == "input" and text(value, "type").endswith("tool_use")
+        ):
             continue
         scheme, separator, _ = text(member).partition("://") if key.endswith("url") else ("",) * 3
         if (
-            (key in _REFERENCE_KEYS and any(map(text, repeated(member))))
-            or (key in _KEYS_WITH_ID and text(member, "id"))
-            or (key == "s3location" and text(member, "uri"))
+            (key in constants.REFERENCE_KEYS and any(map(text, repeated(member))))
+            or (key in constants.KEYS_WITH_ID and text(member, "id"))
+            or any(
+                (key, _fold(inner)) in constants.NESTED_REFERENCES and text(id)
+                for inner, id in members(member).items()
+            )
             or (separator and scheme not in ("http", "https"))
             or _refers_to_stored_object(member)
         ):
@@ -641,7 +652,7 @@ def _parse_form(content_type: str, content: bytes) -> tuple[Json, list[bytes]] |
 
 def _duration(file: bytes) -> int:
     """Estimates the length of a recording in seconds."""
-    rate = _AUDIO_BYTES_PER_SECOND
+    rate = constants.AUDIO_BYTES_PER_SECOND
     if len(file) >= 36 and file.startswith(b"RIFF") and file[8:16] == b"WAVEfmt ":
         encoding, channels, samples, bits = struct.unpack_from("<HHI6xH", file, 20)
         if encoding == 1 and bits <= 32:

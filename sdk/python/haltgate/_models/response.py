@@ -17,9 +17,9 @@ from decimal import Decimal
 from time import monotonic
 from typing import Any
 
-from haltgate._models import estimate
+from haltgate._models import constants, estimate
 from haltgate._models.json_values import Json, at, dump, has, items, members, parse, repeated, text
-from haltgate._models.request import PRICE_OPTIONS, ModelRequest, price_option
+from haltgate._models.request import ModelRequest, price_option
 from haltgate._models.usage import Usage
 
 _END_OF_EVENT = re.compile(rb"\r\n\r\n|\n\n|\r\r")
@@ -29,10 +29,6 @@ _MAX_EVENT_BYTES = 64 << 20
 _AWS_PRELUDE_BYTES = 12
 _AWS_CHECKSUM_BYTES = 4
 _AWS_TYPE_HEADER = re.compile(rb"(?s):(event-type|exception-type|error-code)\x07(..)")
-_OVERLOAD_CODES = re.compile(
-    r"429|503|529|overloaded|rate_limit|resource_exhausted|slow_down|throttling|too_many_requests"
-    r"|unavailable"
-)
 _VERTEX_TIERS = {
     **dict.fromkeys(("ON_DEMAND", "1"), "standard"),
     **dict.fromkeys(("ON_DEMAND_PRIORITY", "3"), "priority"),
@@ -43,9 +39,6 @@ _GEMINI_MODALITIES = {
     **dict.fromkeys(("IMAGE", "DOCUMENT", "2", "5"), "image"),
     **dict.fromkeys(("VIDEO", "3"), "video"),
 }
-_MAX_COUNT = 1_000_000_000
-_MIN_HIDDEN_OUTPUT = 8192
-_HIDDEN_OUTPUT_PER_SECOND = 500
 # In seconds.
 _INPUT_ASSUMED_READ_AFTER = 10
 
@@ -162,9 +155,12 @@ class ResponseMeter:
         # Beyond twice the limit, the server has ignored it.
         if not has_media and seen // 2 > self._held_output:
             return seen
-        tokens = seen + (1 if self._has_ended else estimate.UNDELIVERED_OUTPUT)
+        tokens = seen + (1 if self._has_ended else constants.UNDELIVERED_OUTPUT)
         if self._may_reason or has_media:
-            hidden = _MIN_HIDDEN_OUTPUT + int(monotonic() - self._start) * _HIDDEN_OUTPUT_PER_SECOND
+            hidden = (
+                constants.HIDDEN_OUTPUT_MIN
+                + int(monotonic() - self._start) * constants.HIDDEN_OUTPUT_PER_SECOND
+            )
             tokens += max(hidden * self._request.candidates, seen)
         if self._error == "other":
             tokens += max(0, self._output_bytes - seen)
@@ -266,7 +262,7 @@ class ResponseMeter:
     def _read_item(self, item: Any) -> None:
         kind = text(item, "type")
         self._may_reason |= kind == "reasoning"
-        self._has_started_paid_tool |= kind == "code_interpreter_call"
+        self._has_started_paid_tool |= kind in ("code_interpreter_call", "shell_call_output")
         if kind == "file_search_call":
             self._tool_uses["storage_searches"] += 1
         elif kind == "web_search_call" and text(item, "action", "type") in ("", "search"):
@@ -290,7 +286,7 @@ class ResponseMeter:
 
     def _read_anthropic_usage(self, usage: Any) -> None:
         self._counters |= {key: value for key, value in members(usage).items() if value is not None}
-        for option in PRICE_OPTIONS:
+        for option in constants.PRICE_OPTIONS:
             self._record_price_option(option, at(usage, option))
         for iteration in items(usage, "iterations"):
             if text(iteration, "type") == "fallback_message":
@@ -317,6 +313,8 @@ class ResponseMeter:
         for candidate in items(body, "candidates"):
             self._record_output(at(candidate, "content"))
             searches += len(items(candidate, "groundingMetadata", "webSearchQueries"))
+            sources = items(candidate, "groundingMetadata", "groundingChunks")
+            self._has_started_paid_tool |= any(has(source, "maps") for source in sources)
             if at(candidate, "finishReason") not in (None, "", 0, "FINISH_REASON_UNSPECIFIED"):
                 self._finish_candidate(candidate)
         self._has_ended |= has(at(body, "promptFeedback"), "blockReason")
@@ -386,7 +384,8 @@ class ResponseMeter:
         codes = " ".join(
             str(at(each, key)) for each in errors for key in ("type", "code", "status")
         )
-        self._error = "overload" if _OVERLOAD_CODES.search(codes.lower()) else "other"
+        is_overload = any(part in codes.lower() for part in constants.OVERLOAD_CODES)
+        self._error = "overload" if is_overload else "other"
 
     def _record_usage(self, read: Callable[[Any], Usage], counts: Any) -> None:
         self._record_cost(counts)
@@ -443,7 +442,7 @@ def _output_bytes(output: Any) -> int:
 def _count(owner: Any, *keys: str) -> int:
     """Reads a count. A missing one is zero, and a malformed one raises `ValueError`."""
     count = at(owner, *keys)
-    if count is not None and not (type(count) is int and 0 <= count <= _MAX_COUNT):
+    if count is not None and not (type(count) is int and 0 <= count <= constants.COUNT_MAX):
         raise ValueError("malformed count")
     return count or 0
 
@@ -453,7 +452,9 @@ def _openai_usage(usage: Any, input: str = "input", output: str = "output") -> U
     tokens_in, tokens_out = (_count(usage, f"{word}_tokens") for word in (input, output))
     names = "num_cached_tokens", "prompt_cache_hit_tokens", "cached_tokens"
     reads = max(_count(inputs, "cached_tokens"), *(_count(usage, name) for name in names))
-    writes = _count(inputs, "cache_write_tokens")
+    writes = max(
+        _count(inputs, "cache_write_tokens"), _count(inputs, "cache_creation_input_tokens")
+    )
     # OpenRouter counts the same tokens as written and as read if one request does both.
     if writes == reads <= tokens_in:
         writes = min(writes, tokens_in - reads)

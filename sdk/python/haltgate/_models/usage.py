@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Any
 
+from haltgate._models.constants import CONTENT_KEYS, ENCRYPTED_BYTES_PER_TOKEN
 from haltgate._models.estimate import text_tokens
 
 _BYTES_PER_TOKEN = 3
@@ -27,10 +28,8 @@ _FILE_TYPES = (
 # The fields that lead to the parts of a message. Elsewhere, such as in a schema or in the arguments
 # of a tool call, the model reads an object as text even if it looks like an image.
 _CONTENT_FIELDS = (
-    *("messages", "contents", "content", "parts", "items", "output", "source", "citations"),
-    *("system", "systemInstruction", "system_instruction", "functionResponse", "function_response"),
-    *("inlineData", "inline_data", "fileData", "file_data"),
-    *("reasoning_details", "thinking_blocks", "tool_calls", "extra_content", "extras", "google"),
+    *CONTENT_KEYS,
+    *("items", "inlineData", "inline_data", "fileData", "file_data", "extras"),
 )
 # The fields that contain the data or the URL of an image or a file.
 _PAYLOAD_FIELDS = ("data", "base64", "file_data", "result", "url", "uri", "image_url")
@@ -40,7 +39,6 @@ _ENCRYPTED_FIELDS = (
     *("signature", "thoughtSignature", "thought_signature"),
 )
 _ENCRYPTED_TYPES = ("redacted_thinking", "reasoning.encrypted")
-_ENCRYPTED_BYTES_PER_TOKEN = 5
 _MAX_DEPTH = 64
 
 
@@ -107,7 +105,7 @@ def _count(value: Any, parents: tuple[int, ...], is_content: bool = False) -> in
     tokens = _TOKENS_PER_OBJECT
     for name, item in fields.items():
         if is_content and isinstance(item, (str, bytes)) and _is_encrypted(fields, name):
-            tokens += len(item) // _ENCRYPTED_BYTES_PER_TOKEN
+            tokens += len(item) // ENCRYPTED_BYTES_PER_TOKEN
         elif item is not None:
             # In a part that has a type, `input` contains the arguments of a tool call.
             has_parts = name in _CONTENT_FIELDS or (name == "input" and "type" not in fields)

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 
+import httpx
 import pytest
 from support.model_server import ModelServer
 from test_wrapped_clients import FORMS, PLAIN, TEXT, both_modes, new_client, run
@@ -44,6 +45,22 @@ def test_denied_request_is_not_sent(server: ModelServer, form: str, is_async: bo
     assert not server.requests
     haltgate.init(allowed_models=["other"], meter_models=False)
     run(form, new_client(form, server.url, is_async), is_async)
+
+
+@pytest.mark.usefixtures("server")
+def test_unknown_path_on_a_shared_host_warns_once(caplog: pytest.LogCaptureFixture) -> None:
+    haltgate.init()
+    hosts = "warns.cloud.databricks.com", "bedrock-agent-runtime.warns.amazonaws.com"
+    urls = [f"https://{host}/serving-endpoints/x/invocations" for host in hosts]
+    with httpx.Client(transport=httpx.MockTransport(lambda _: httpx.Response(200))) as http:
+        with haltgate.current_session().model_call("gpt-4o", input_tokens=1, max_output_tokens=1):
+            http.post(urls[0])
+        http.post("https://api.openai.com/v1/traces/ingest")
+        http.post("https://app.example.com/v1/agent", json={"model": "m"})
+        assert "NOT metered" not in caplog.text
+        assert all(http.post(url).is_success for url in 2 * urls)
+    assert [caplog.text.count(f"{host} was NOT metered") for host in hosts] == [1, 1]
+    assert haltgate.current_session().state().calls == 1
 
 
 def test_packages_that_are_imported_later_are_metered(server: ModelServer) -> None:

@@ -19,7 +19,7 @@ import { type Authorizer } from "../adapter.js";
 import { Denied, RunStopped } from "../errors.js";
 import type { ModelCall } from "../models/call.js";
 import { textTokens } from "../models/estimate.js";
-import { UNDELIVERED_OUTPUT } from "../models/response.js";
+import { UNDELIVERED_OUTPUT } from "../models/constants.js";
 import { type Usage, estimateInputTokens } from "../models/usage.js";
 
 /** The `usage` of a response of Anthropic's Messages API. */

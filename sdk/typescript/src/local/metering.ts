@@ -21,8 +21,6 @@ import { diverted, divertHttp1, divertHttp2, urlOf } from "./node-http.js";
 
 // The Vercel AI SDK and the AWS SDK identify themselves in the header `user-agent`.
 const MODEL_CLIENT = new RegExp([...SDK_HEADERS, "ai-sdk/", "bedrock-runtime"].join("|"), "i");
-// The Vercel AI SDK uses this gateway for a model that is given as a string.
-const GATEWAY_HEADER = "ai-gateway-protocol-version";
 
 interface UndiciEvent {
   request: { method: string; origin: unknown; path: string; headers: unknown; upgrade: unknown };
@@ -82,9 +80,10 @@ function metered(original: Fetch): Fetch {
 function selectMeter(method: string, address: string, headers: string) {
   const owner = currentOwner();
   if (owner && !owner.adapter) return undefined;
-  if (!meteredSession() || !isModelRequest(method, address, headers)) return undefined;
+  const kind = meteredSession() && classify(method, address, headers);
+  if (!kind) return undefined;
   // Other runtimes implement these modules differently.
-  if (process.versions.bun || process.versions.deno)
+  if (kind === "unknown" || process.versions.bun || process.versions.deno)
     return void onRequest(method, address, headers);
   return (inner: Fetch) =>
     meteredFetch(inner, meteredSession, { isShared: true, isDiverted: true });
@@ -92,13 +91,17 @@ function selectMeter(method: string, address: string, headers: string) {
 
 function onRequest(method: string, address: string, headers: string): void {
   const runtime = current.root?.runtime;
-  if (!runtime?.metersModels || currentOwner() || !isModelRequest(method, address, headers)) return;
-  const advice = headers.includes(GATEWAY_HEADER)
-    ? "Pass gateway(name) to guardModel from haltgate/vercel-ai, and use the result as the model."
-    : headers.includes("aws-sdk-js")
-      ? "Give the client the option requestHandler: new FetchHttpHandler()."
-      : "Its client has its own fetch or proxy agent, or was created before haltgate was imported. " +
-        "Import haltgate first, or use haltgate.currentSession().wrap(client).";
+  if (!runtime?.metersModels || currentOwner()) return;
+  const kind = classify(method, address, headers);
+  if (!kind) return;
+  const advice =
+    kind === "unknown"
+      ? "Haltgate does not know its API. If it calls a model, use an adapter or session.modelCall. " +
+        "Otherwise, exempt its URL with the option providers of init."
+      : headers.includes("aws-sdk-js")
+        ? "Give the client the option requestHandler: new FetchHttpHandler()."
+        : "Its client has its own fetch or proxy agent, or was created before haltgate was imported. " +
+          "Import haltgate first, or use haltgate.currentSession().wrap(client).";
   // Without its body, this request cannot be told from one that a callback has announced.
   const exception = announced.size > 0 ? " Ignore this if its model has haltgateCallback." : "";
   runtime.warnOnce(
@@ -107,18 +110,20 @@ function onRequest(method: string, address: string, headers: string): void {
   );
 }
 
-/** Returns whether a request can cost money that `init` must count, without reading its body. */
-function isModelRequest(method: string, address: string, headers: string): boolean {
+/**
+ * Classifies a request without reading its body. It is `billable` if `init` must count or refuse it,
+ * and `unknown` if it has an unknown path on a host that also serves other things than models.
+ */
+function classify(method: string, address: string, headers: string) {
   const runtime = current.root?.runtime;
-  if (!runtime || method === "CONNECT" || !URL.canParse(address)) return false;
-  if (isProxied(address) && !runtime.isLocal) return false;
+  if (!runtime || method === "CONNECT" || !URL.canParse(address)) return undefined;
+  if (isProxied(address) && !runtime.isLocal) return undefined;
   const url = new URL(address);
   const named = proxiedProvider(address) ?? namedProvider(runtime.providers, url);
-  if (named === null) return false;
   const own = providerOfHost(url.hostname);
-  const isKnown =
-    Boolean(named || (own && !own.has_shared_hosts)) || headers.includes(GATEWAY_HEADER);
-  if (!isKnown && !own && !MODEL_CLIENT.test(headers)) return false;
+  if (named === null || !(named || own || MODEL_CLIENT.test(headers))) return undefined;
   const found = route(method, url, named);
-  return found === "unsupported" ? isKnown : found !== "free";
+  if (found === "free") return undefined;
+  if (found !== "unsupported" || named || (own && !own.has_shared_hosts)) return "billable";
+  return own && method === "POST" ? "unknown" : undefined;
 }

@@ -8,6 +8,7 @@
 
 import type { Wait } from "../units.js";
 import type { Verdict } from "../verdict.js";
+import { LIMIT_ERRORS } from "./constants.js";
 import { type Json, tokenCount } from "./json.js";
 import { withOwner } from "./owner.js";
 import type { Usage } from "./usage.js";
@@ -15,7 +16,11 @@ import type { Usage } from "./usage.js";
 /** @internal The output limit that is reserved if the caller has none. */
 export const DEFAULT_OUTPUT_TOKENS = 16_384;
 /** @internal Matches the messages with which providers reject an output limit. */
-export const LIMIT_ERROR = /max(imum )?_?(completion_|output_?)?tokens|context.length/i;
+export const LIMIT_ERROR = new RegExp(
+  // An underscore can separate any two words.
+  LIMIT_ERRORS.map((part) => [...part].join("_?")).join("|"),
+  "i",
+);
 // These are the limits of the HTTP API.
 const MAX_DETAILS = 32;
 const MAX_PRICE_CONTEXT = 8;

@@ -5,55 +5,26 @@
  * numbers. The cases in `tests/data/model-calls` keep the results equal.
  */
 
+import * as constants from "./constants.js";
 import { asList, isObject, items, type Json, members, object, sum, text } from "./json.js";
 
-export const STORED_INPUT = 64_000;
-export const HOSTED_TOOL_INPUT = 16_000;
-export const TOOL_INSTRUCTIONS = 1_000;
-export const BUILT_IN_TOOL = 1_500;
-export const TEMPLATE = 96;
-export const IMAGE = 4_800;
-export const GPT_4O_MINI_IMAGE = 48_169;
-const AUDIO = 10_000;
-const FILE = 30_000;
-const VIDEO = 60_000;
-const AUDIO_BYTES_PER_TOKEN = 2_000;
-const ENCRYPTED_BYTES_PER_TOKEN = 5;
-
-const CONTENT_KEYS = [
-  ...["messages", "contents", "content", "parts", "output", "source", "system", "citations"],
-  ...["systemInstruction", "system_instruction", "functionResponse", "function_response"],
-  ...["reasoning_details", "thinking_blocks", "tool_calls", "extra_content", "google"],
-  ...["toolResult", "reasoningContent"],
-];
-const TEXT_PARTS =
-  /^((input_|output_|reasoning_)?text|(redacted_)?thinking|refusal|tool_(result|use))$/;
-const CONVERSE_TEXT_PARTS = /^(cachePoint|json|reasoningContent|text|tool(Result|Use))$/;
-const PAYLOAD_KEYS = ["data", "url", "file_id", "file_data", "fileUri", "file_uri"];
 const ENCRYPTED_KEYS = /^(encrypted_(content|index)|thought(S|_s)ignature|redactedContent)$/;
 const ADDED_KEYS = ["type", "role", "id", "call_id", "index", "status", "logprobs"];
 const CONVERSE_FILES = new Map(
-  Object.entries({ image: IMAGE, audio: AUDIO, document: FILE, video: VIDEO }),
+  Object.entries({
+    image: constants.IMAGE,
+    audio: constants.AUDIO,
+    document: constants.FILE,
+    video: constants.VIDEO,
+  }),
 );
 // Each pattern matches the type of a part and the key of its member.
 const TYPED_FILES: [RegExp, number][] = [
-  [/^(image source|image_generation_call result)$/, IMAGE],
-  [/^(image_url|input_image|computer_screenshot) (image_url|file_id)$/, IMAGE],
-  [/^(input_audio|audio_url) (input_audio|audio_url)$/, AUDIO],
-  [/^(input_video|video_url) (input_video|video_url)$/, VIDEO],
-  [/^(input_file file_(data|url|id)|file file|document_url document_url)$/, FILE],
-];
-// In these three lists, keys are in lowercase and have no underscores.
-const REFERENCE_KEYS = [
-  ...["cachedcontent", "container", "containerid", "conversation", "datastore", "fileid"],
-  ...["fileids", "filesearchstorenames", "fileuri", "previousmessageid", "previousresponseid"],
-  ...["ragcorpora", "ragcorpus", "skillid", "threadid", "vectorstoreids"],
-];
-const KEYS_WITH_ID = ["audio", "container", "conversation", "prompt", "thread", "voice"];
-const DATA_KEYS = [
-  ...["args", "clientmetadata", "inputexamples", "inputschema", "metadata", "outputschema"],
-  ...["parameters", "parametersjsonschema", "response", "responsejsonschema", "responseschema"],
-  ...["schema", "tooluse"],
+  [/^(image source|image_generation_call result)$/, constants.IMAGE],
+  [/^(image_url|input_image|computer_screenshot) (image_url|file_id)$/, constants.IMAGE],
+  [/^(input_audio|audio_url) (input_audio|audio_url)$/, constants.AUDIO],
+  [/^(input_video|video_url) (input_video|video_url)$/, constants.VIDEO],
+  [/^(input_file file_(data|url|id)|file file|document_url document_url)$/, constants.FILE],
 ];
 
 /** Estimates the tokens of a request, or of a part of its messages. */
@@ -62,11 +33,11 @@ export function valueTokens(json: unknown): number {
   if (!isObject(json)) return literal(json);
   return sum(members(json), ([key, member]) => {
     if (typeof member === "string" && isEncrypted(json, key)) {
-      return Math.ceil(member.length / ENCRYPTED_BYTES_PER_TOKEN);
+      return Math.ceil(member.length / constants.ENCRYPTED_BYTES_PER_TOKEN);
     }
     // In a block with a type, `input` has the arguments of a call.
     const isInput = key === "input" && typeof member !== "string" && json.type == null;
-    const isContent = isInput || CONTENT_KEYS.includes(key);
+    const isContent = isInput || constants.CONTENT_KEYS.includes(key);
     return media(json, key) ?? textTokens(key) + (isContent ? valueTokens : literal)(member) + 1;
   });
 }
@@ -85,7 +56,9 @@ export function outputTokens(json: unknown): number {
     if ((key === "input" || key === "args") && isObject(member)) return literal(member);
     const { data, transcript } = object(member);
     if (key !== "audio" || data == null) return media(json, key) ?? outputTokens(member);
-    return Math.ceil(text(data).length / AUDIO_BYTES_PER_TOKEN) + outputTokens(transcript);
+    return (
+      Math.ceil(text(data).length / constants.AUDIO_BYTES_PER_TOKEN) + outputTokens(transcript)
+    );
   });
 }
 
@@ -98,8 +71,8 @@ export function textTokens(value: string): number {
 export function hasMedia(json: unknown): boolean {
   if (!isObject(json)) return items(json).some(hasMedia);
   const isUnknown = (part: unknown) =>
-    !TEXT_PARTS.test(text(object(part).type)) &&
-    members(part).some(([key]) => !CONVERSE_TEXT_PARTS.test(key));
+    !constants.TEXT_PARTS.includes(text(object(part).type)) &&
+    members(part).some(([key]) => !constants.CONVERSE_TEXT_PARTS.includes(key));
   return (
     items(json.content).some(isUnknown) ||
     members(json).some(([key, member]) => allowance(json, key) !== undefined || hasMedia(member))
@@ -113,7 +86,7 @@ export function attachments(json: unknown): ("image" | "unbounded")[] {
     const tokens = allowance(json, key);
     if (tokens === undefined) return attachments(member);
     const isScaled = [json, object(member)].every((part) => part.detail !== "original");
-    return tokens === IMAGE && isScaled ? "image" : "unbounded";
+    return tokens === constants.IMAGE && isScaled ? "image" : "unbounded";
   });
 }
 
@@ -132,17 +105,22 @@ export function hasStoredObjects(body: Json): boolean {
 function hasReference(json: unknown): boolean {
   if (!isObject(json)) return items(json).some(hasReference);
   return members(json).some(([name, value]) => {
-    const key = name.toLowerCase().replaceAll("_", "");
+    const key = fold(name);
     const isToolInput = key === "input" && text(json.type).endsWith("tool_use");
-    if (isToolInput || DATA_KEYS.includes(key)) return false;
+    if (isToolInput || constants.DATA_KEYS.includes(key)) return false;
+    const [, inner] = constants.NESTED_REFERENCES.find(([outer]) => outer === key) ?? [];
     return (
-      (REFERENCE_KEYS.includes(key) && asList(value).some(text)) ||
-      (KEYS_WITH_ID.includes(key) && text(object(value).id) !== "") ||
+      (constants.REFERENCE_KEYS.includes(key) && asList(value).some(text)) ||
+      (constants.KEYS_WITH_ID.includes(key) && text(object(value).id) !== "") ||
       (key.endsWith("url") && /^(?!https?:)\w+:\/\//.test(text(value))) ||
-      key === "s3location" ||
+      members(value).some(([name, id]) => fold(name) === inner && text(id)) ||
       hasReference(value)
     );
   });
+}
+
+function fold(key: string): string {
+  return key.toLowerCase().replaceAll("_", "");
 }
 
 /** Estimates a value that the model reads entirely as text. */
@@ -165,7 +143,7 @@ function media(part: Json, key: string): number | undefined {
   const isPayload = ([name, value]: [string, unknown]) =>
     name === "source"
       ? isConverseFile(value)
-      : PAYLOAD_KEYS.includes(name) && typeof value === "string";
+      : constants.PAYLOAD_KEYS.includes(name) && typeof value === "string";
   return tokens + literal(Object.fromEntries(members(part[key]).filter((m) => !isPayload(m))));
 }
 
@@ -180,14 +158,14 @@ function allowance(part: Json, key: string): number | undefined {
   const member = object(value);
   if (!kind && isConverseFile(member.source)) return CONVERSE_FILES.get(key);
   if (kind === "document" && key === "source") {
-    return ["base64", "url", "file"].includes(text(member.type)) ? FILE : undefined;
+    return ["base64", "url", "file"].includes(text(member.type)) ? constants.FILE : undefined;
   }
   const typed = kind ? TYPED_FILES.find(([pattern]) => pattern.test(`${kind} ${key}`)) : undefined;
   if (typed || !isObject(value) || !/^(inline|file)(D|_d)ata$/.test(key)) return typed?.[1];
   const [type = ""] = text(member.mimeType ?? member.mime_type).split("/");
   // The model reads the decoded text, so here the length does matter.
   if (type === "text" && typeof member.data === "string") return Math.ceil(member.data.length / 3);
-  return CONVERSE_FILES.get(type) ?? FILE;
+  return CONVERSE_FILES.get(type) ?? constants.FILE;
 }
 
 /** Returns the cost of a text, in hundredths of a token. */

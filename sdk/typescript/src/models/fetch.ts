@@ -125,6 +125,8 @@ class MeteredRequest {
     if (found === "free" || !this.options.isShared || named) return found;
     const agent = `${headers.get("user-agent")} ${headers.get("x-amz-user-agent")}`;
     const provider = providerOfHost(url.hostname);
+    // `local/metering.ts` warns about this request.
+    if (found === "unsupported" && provider?.has_shared_hosts) return "free";
     if (SDK_USER_AGENT.test(agent) || (provider && !provider.has_shared_hosts)) return found;
     if (found === "unsupported" || COMMON_PATH.test(url.pathname)) return "free";
     if (DISTINCTIVE_PATH.test(url.pathname)) return found;

@@ -7,6 +7,7 @@
 
 import { Denied } from "../errors.js";
 import { DEFAULT_OUTPUT_TOKENS, LIMIT_ERROR, type ModelCallOptions } from "./call.js";
+import * as constants from "./constants.js";
 import * as estimate from "./estimate.js";
 import { asList, isEmpty, items, type Json, members, object, objects } from "./json.js";
 import { parseObject, sum, text, tokenCount, walk } from "./json.js";
@@ -19,22 +20,8 @@ export interface RequestBody {
   form?: { fields: Json; files: { size: number; start: Buffer }[] };
 }
 
-export const PRICE_OPTIONS = ["service_tier", "speed", "inference_geo"];
-const LIMITS = ["max_completion_tokens", "max_tokens"];
 // llama-server's own output limit overrides the standard ones. Other servers ignore it.
 const LLAMA_LIMIT = "n_predict";
-// The fields that multiply the output, including those of llama-server and vLLM.
-const CANDIDATES = ["n", "n_cmpl", "best_of"];
-// The fields, other than `tools`, in which a request gives schemas for the model's output.
-const SCHEMA_FIELDS = [
-  "functions",
-  "outputConfig",
-  "output_format",
-  "response_format",
-  "toolConfig",
-];
-const ANTHROPIC_CLIENT_TOOLS =
-  /^(bash|text_editor|computer(_toolset)?|browser_toolset|memory|wait)$/;
 const OPENAI_CLIENT_TOOLS = /^((local_)?shell|apply_patch|computer(_use)?)$/;
 const REASONING_MODELS = /(^|\/)(o[1-9]|gpt-[5-9]|gemini-[2-9]|grok-[4-9])[^/]*$/;
 const BILLED_TOOLS = new Map([
@@ -42,27 +29,8 @@ const BILLED_TOOLS = new Map([
   ["file_search", "storage_searches"],
 ]);
 
-// A lower output limit than these is not worth paying for.
-const USEFUL_OUTPUT = 256;
-const USEFUL_OUTPUT_WITH_REASONING = 1024;
 // The longest output of current models is held for a request whose output cannot be limited.
 const MAX_MODEL_OUTPUT = 128_000;
-// A number below this in an error is something else than the maximum output of a model.
-const MIN_MODEL_OUTPUT = 512;
-const MIN_THINKING_BUDGET = 1024;
-const MIN_GEMINI_THINKING_BUDGET = 512;
-const ANSWER_RESERVE = 8192;
-const DEFAULT_COMPLETION_LIMIT = 16;
-const DEFAULT_SEARCHES = 5;
-const MAX_TOOL_ROUNDS = 10;
-const EMBEDDING_MARKERS = 2;
-const IMAGE_TOKENS_HELD = 8_000;
-const IMAGE_TOKENS_UNREPORTED = 1_600;
-const SPEECH_TOKENS_PER_CHARACTER = 2;
-const AUDIO_BYTES_PER_SECOND = 2_000;
-const MAX_AUDIO_BYTES_PER_SECOND = 192_000;
-const AUDIO_TOKENS_PER_SECOND = 17;
-const TRANSCRIPT_TOKENS_PER_SECOND = 6;
 
 /** Returns the error for a request that can cost money but cannot be metered. */
 export function notMetered(what: string): Denied {
@@ -103,7 +71,7 @@ export class ModelRequest {
   readonly priceContext: Record<string, string> = {};
   readonly #text: string;
   readonly #requestedName: string;
-  #minOutputTokens = USEFUL_OUTPUT;
+  #minOutputTokens = constants.USEFUL_OUTPUT;
   /** The field that limits the output of Chat Completions, or `none` if the body must not change. */
   #limitField: string;
   #mustWriteLimit = false;
@@ -135,7 +103,6 @@ export class ModelRequest {
     if (isSigned || api === "compaction" || this.isEmbedding) this.#limitField = "none";
     if (isEmpty(body) && !content.form) throw notMetered("a request whose body is not JSON");
     if (!this.model) throw notMetered("a request that names no model");
-    items(body.models).forEach((model) => this.#checkModel(model));
     if (family === "gemini") this.#checkGoogleQuery(query);
 
     const files = content.form?.files ?? [];
@@ -154,6 +121,7 @@ export class ModelRequest {
       converse: () => this.#readConverse(body),
     };
     readers[api]();
+    this.#readRouterOptions(body);
     // This API has no output limit, so one in the request proves nothing.
     if (api === "compaction") this.maxOutputTokens = undefined;
     if (!this.unreportedUsage) this.#estimateInput(body);
@@ -201,7 +169,7 @@ export class ModelRequest {
     const isAdded = this.maxOutputTokens === undefined && this.#canLimit;
     if (!isAdded || !LIMIT_ERROR.test(error)) return undefined;
     const numbers = error.split(/[^A-Za-z0-9-]/).map(Number);
-    const stated = Math.max(...numbers.filter((n) => n >= MIN_MODEL_OUTPUT && n < sent));
+    const stated = Math.max(...numbers.filter((n) => n >= constants.MODEL_OUTPUT_MIN && n < sent));
     // An error about the context gives the length of the prompt, but no maximum for the output.
     const limit = stated > 0 && !/context.length/i.test(error) ? stated : Math.floor(sent / 2);
     return limit >= this.#usefulOutput ? limit : undefined;
@@ -212,11 +180,19 @@ export class ModelRequest {
   }
 
   get #usefulOutput(): number {
-    return Math.max(this.#minOutputTokens, this.mayReason ? USEFUL_OUTPUT_WITH_REASONING : 0);
+    return Math.max(
+      this.#minOutputTokens,
+      this.mayReason ? constants.USEFUL_OUTPUT_WITH_REASONING : 0,
+    );
   }
 
   #readChat(body: Json): void {
     this.#readChatOptions(body);
+    // OpenAI does not support an output limit together with a predicted output.
+    const needsOnlyLimit = this.maxOutputTokens === undefined && !this.addsUsageChunk;
+    if (body.prediction != null && this.model.startsWith("gpt-4") && needsOnlyLimit) {
+      this.#limitField = "none";
+    }
     // OpenAI's search models search once for every request, even without the options.
     if (body.web_search_options != null || this.model.includes("-search-")) {
       this.#addHostedTool("web_search", 1);
@@ -229,20 +205,22 @@ export class ModelRequest {
   }
 
   #readCompletions(body: Json): void {
-    const hasDefaultLimit = /turbo-instruct|davinci-002|babbage-002/.test(this.model);
+    const hasDefaultLimit = constants.COMPLETION_MODELS.some((part) => this.model.includes(part));
     if (this.#canLimit) this.#limitField = "max_tokens";
     this.#readChatOptions(body);
-    if (hasDefaultLimit) this.maxOutputTokens ??= DEFAULT_COMPLETION_LIMIT;
+    if (hasDefaultLimit) this.maxOutputTokens ??= constants.COMPLETION_LIMIT_DEFAULT;
     // Each prompt gets its own responses. A list of numbers is one prompt that has been tokenized.
     this.candidates *= items(body.prompt).filter((each) => typeof each !== "number").length || 1;
   }
 
   #readChatOptions(body: Json): void {
     this.#readOpenAiOptions(body, body.reasoning_effort);
-    for (const name of LIMITS) this.#readLimit(body, name);
+    for (const name of constants.CHAT_LIMIT_FIELDS) this.#readLimit(body, name);
     const llamaLimit = positive(body, LLAMA_LIMIT) ?? 0;
     this.maxOutputTokens &&= Math.max(this.maxOutputTokens, llamaLimit);
-    this.candidates = Math.max(...CANDIDATES.map((name) => positive(body, name) ?? 1));
+    this.candidates = Math.max(
+      ...constants.CANDIDATE_FIELDS.map((name) => positive(body, name) ?? 1),
+    );
     const reportsUsage =
       object(body.stream_options).include_usage || this.endpoint.provider.always_streams_usage;
     this.addsUsageChunk = this.isStreamed && !reportsUsage;
@@ -261,7 +239,11 @@ export class ModelRequest {
 
   #readResponses(body: Json): void {
     // With these fields, a server could generate more output than the hold covers.
-    const foreign = [...LIMITS, LLAMA_LIMIT, ...CANDIDATES].find((name) => body[name] != null);
+    const foreign = [
+      ...constants.CHAT_LIMIT_FIELDS,
+      LLAMA_LIMIT,
+      ...constants.CANDIDATE_FIELDS,
+    ].find((name) => body[name] != null);
     if (foreign) throw notMetered(`a request with the field ${foreign}`);
     this.#readOpenAiOptions(body, object(body.reasoning).effort);
     this.#readLimit(body, "max_output_tokens");
@@ -269,7 +251,7 @@ export class ModelRequest {
     const isReference = ({ type, id, role }: Json) =>
       type === "item_reference" || (id != null && (type ?? role) == null);
     const stored = body.previous_response_id ?? body.conversation ?? body.prompt;
-    if (stored != null || input.some(isReference)) this.inputTokens += estimate.STORED_INPUT;
+    if (stored != null || input.some(isReference)) this.inputTokens += constants.STORED_INPUT;
     // A compaction reads the input again, and the pro mode reads it once for each of its attempts.
     const isPro = (object(body.reasoning).mode ?? "standard") !== "standard";
     if (body.context_management != null || isPro) this.#mayReadContext(2);
@@ -281,8 +263,11 @@ export class ModelRequest {
       if (kind === "function" || kind === "custom" || tool.execution === "client") return;
       if (kind === "namespace") objects(tool.tools).forEach(read);
       else if (kind === "mcp") this.#addHostedTool(`mcp__${text(tool.server_label)}`);
-      else if (isRemote || !OPENAI_CLIENT_TOOLS.test(kind)) this.#addHostedTool(kind, uses);
-      else this.inputTokens += estimate.BUILT_IN_TOOL;
+      else if (isRemote) this.#addHostedTool(kind, uses, billedGigabytes(tool.environment));
+      else if (kind === "code_interpreter")
+        this.#addHostedTool(kind, uses, billedGigabytes(tool.container));
+      else if (!OPENAI_CLIENT_TOOLS.test(kind)) this.#addHostedTool(kind, uses);
+      else this.inputTokens += constants.BUILT_IN_TOOL;
     };
     const lists = input.filter(({ type }) =>
       /^(additional_tools|tool_search_output)$/.test(`${type}`),
@@ -301,13 +286,13 @@ export class ModelRequest {
       this.#checkModel(attempt.model);
       if (body.max_tokens != null && attempt.max_tokens !== 0)
         this.#readLimit(attempt, "max_tokens");
-      this.#readThinking(attempt);
-      for (const name of PRICE_OPTIONS) {
+      this.#readThinking(attempt.thinking);
+      for (const name of constants.PRICE_OPTIONS) {
         const isOpen = (this.priceContext[name] ?? "standard") === "standard";
         if (isOpen) this.#readPriceOption(name, attempt[name]);
       }
     }
-    if (object(body.thread).previous_message_id) this.inputTokens += estimate.STORED_INPUT;
+    if (object(body.thread).previous_message_id) this.inputTokens += constants.STORED_INPUT;
     // A compaction and a fallback each read the input again.
     const edits = objects(object(body.context_management).edits);
     if (body.fallbacks != null || edits.some((edit) => text(edit.type).startsWith("compact"))) {
@@ -316,9 +301,10 @@ export class ModelRequest {
     this.#readAnthropicTools(body);
   }
 
-  #readThinking({ thinking }: Json): void {
+  #readThinking(thinking: unknown): void {
     this.mayReason ||= thinking != null && object(thinking).type !== "disabled";
-    if (object(thinking).budget_tokens) this.#minOutputTokens = 2 * MIN_THINKING_BUDGET;
+    if (object(thinking).budget_tokens)
+      this.#minOutputTokens = 2 * constants.CLAUDE_THINKING_BUDGET_MIN;
   }
 
   #readAnthropicTools(body: Json): void {
@@ -327,7 +313,8 @@ export class ModelRequest {
       if (kind === "advisor") this.#checkModel(tool.model);
       if (kind === "" || kind === "custom") continue;
       if (kind === "mcp_toolset") this.#addHostedTool(`mcp__${text(tool.mcp_server_name)}`);
-      else if (ANTHROPIC_CLIENT_TOOLS.test(kind)) this.inputTokens += estimate.BUILT_IN_TOOL;
+      else if (constants.ANTHROPIC_CLIENT_TOOLS.includes(kind))
+        this.inputTokens += constants.BUILT_IN_TOOL;
       else this.#addHostedTool(kind, positive(tool, "max_uses"));
     }
     for (const { name } of objects(body.mcp_servers)) this.#addHostedTool(`mcp__${text(name)}`);
@@ -344,7 +331,7 @@ export class ModelRequest {
     this.cacheWrite = cacheWrite(body);
     this.#readPriceOption("service_tier", object(body.serviceTier).type);
     this.mayReason = Object.keys(fields).some((key) => /^(thinking$|reasoning)/.test(key));
-    this.#readThinking(fields);
+    for (const name of constants.THINKING_FIELDS) this.#readThinking(fields[name]);
     this.#readAnthropicTools(fields);
     for (const { systemTool } of objects(object(body.toolConfig).tools)) {
       if (systemTool) this.#addHostedTool(text(object(systemTool).name));
@@ -364,11 +351,11 @@ export class ModelRequest {
     if (this.model.includes("-image")) this.#addModality("image");
     this.mayReason = field(field(config, "thinkingConfig"), "thinkingBudget") !== 0;
     this.#readPriceOption("service_tier", field(body, "serviceTier"));
-    if (field(body, "cachedContent") != null) this.inputTokens += estimate.STORED_INPUT;
+    if (field(body, "cachedContent") != null) this.inputTokens += constants.STORED_INPUT;
     for (const [key, value] of asList(body.tools).flatMap(members)) {
       const kind = snakeCase(key);
       if (value == null || kind === "function_declarations") continue;
-      if (kind === "computer_use") this.inputTokens += estimate.BUILT_IN_TOOL;
+      if (kind === "computer_use") this.inputTokens += constants.BUILT_IN_TOOL;
       else if (kind.startsWith("google_search")) this.#addHostedTool("web_search");
       else if (kind !== "mcp_servers") this.#addHostedTool(kind);
       else for (const each of asList(value)) this.#addHostedTool(`mcp__${text(object(each).name)}`);
@@ -394,20 +381,22 @@ export class ModelRequest {
     const images = files + items(body.images).length;
     this.#addModality("image");
     this.#setUnreportedUsage({
-      inputTokens: estimate.valueTokens(body.prompt) + images * estimate.IMAGE,
-      outputTokens: IMAGE_TOKENS_UNREPORTED * this.candidates,
+      inputTokens: estimate.valueTokens(body.prompt) + images * constants.IMAGE,
+      outputTokens: constants.IMAGE_TOKENS_UNREPORTED * this.candidates,
       estimated: true,
     });
-    this.maxOutputTokens = IMAGE_TOKENS_HELD;
+    this.maxOutputTokens = constants.IMAGE_TOKENS_HELD;
   }
 
-  #readSpeech({ input, instructions }: Json): void {
+  #readSpeech({ input, instructions, speed }: Json): void {
+    const rate = Number(speed ?? 1);
+    const slowdown = rate < 0.5 ? 4 : rate < 1 ? 2 : 1;
     const characters = [...text(input)].length;
     this.#setUnreportedUsage(
       isPricedByToken(this.model)
         ? {
             inputTokens: estimate.textTokens(text(input)) + estimate.valueTokens(instructions),
-            outputTokens: characters * SPEECH_TOKENS_PER_CHARACTER,
+            outputTokens: characters * constants.SPEECH_TOKENS_PER_CHARACTER * slowdown,
             estimated: true,
           }
         : { inputTokens: 0, outputTokens: 0, details: { input_characters: characters } },
@@ -419,16 +408,14 @@ export class ModelRequest {
       throw notMetered("a recording that is not uploaded in the field file");
     }
     const seconds = sum(files, ({ size, start }) => {
-      const isWav = /^RIFF.{4}WAVEfmt .{16}/s.test(start.toString("latin1"));
-      const rate = isWav ? start.readUInt32LE(28) : 0;
-      const isPlausible = rate >= AUDIO_BYTES_PER_SECOND && rate <= MAX_AUDIO_BYTES_PER_SECOND;
-      return Math.ceil(size / (isPlausible ? rate : AUDIO_BYTES_PER_SECOND)) || 1;
+      const rate = Math.max(wavByteRate(start), constants.AUDIO_BYTES_PER_SECOND);
+      return Math.ceil(size / rate) || 1;
     });
-    const tokens = seconds * AUDIO_TOKENS_PER_SECOND;
+    const tokens = seconds * constants.AUDIO_TOKENS_PER_SECOND;
     const usage: Usage = isPricedByToken(this.model)
       ? {
           inputTokens: tokens + estimate.valueTokens(body.prompt),
-          outputTokens: seconds * TRANSCRIPT_TOKENS_PER_SECOND,
+          outputTokens: seconds * constants.TRANSCRIPT_TOKENS_PER_SECOND,
           details: { input_audio_tokens: tokens },
         }
       : { inputTokens: 0, outputTokens: 0, details: { input_audio_seconds: seconds } };
@@ -445,34 +432,65 @@ export class ModelRequest {
 
   /** Completes the estimate of the input, and decides whether it is a bound. */
   #estimateInput(body: Json): void {
-    const { unbounded_models = [], tool_fees = {}, is_router } = this.endpoint.provider;
-    const schemas = SCHEMA_FIELDS.map((name) => body[name]);
+    const { unbounded_models, estimated_models, is_router } = this.endpoint.provider;
+    const model = this.model.toLowerCase();
+    const isListed = (parts: string[] = []) => parts.some((part) => model.includes(part));
+    const schemas = constants.SCHEMA_FIELDS.map((name) => body[name]);
     schemas.push(object(body.output_config).format, object(body.text).format);
     if (items(body.tools).length > 0 || schemas.some((schema) => schema != null)) {
-      this.inputTokens += estimate.TOOL_INSTRUCTIONS;
+      this.inputTokens += constants.TOOL_INSTRUCTIONS;
     }
-    if (this.hostedTools.size > 0) this.inputTokens += estimate.HOSTED_TOOL_INPUT;
+    if (this.hostedTools.size > 0) this.inputTokens += constants.HOSTED_TOOL_INPUT;
     const files = estimate.attachments(body);
     const isStored = estimate.hasStoredObjects(body);
-    // OpenRouter's plugins and presets, and Azure's data sources, can add search results and files.
+    const isEstimated = is_router || isListed(estimated_models);
     const addsInput =
-      unbounded_models.some((part) => this.model.includes(part)) ||
-      (body.plugins ?? body.preset ?? body.data_sources) != null;
+      isListed(unbounded_models) || constants.ADDED_INPUT_FIELDS.some((name) => body[name] != null);
     const hasHiddenInput = addsInput || isStored || this.hostedTools.size > 0;
-    if (hasHiddenInput || files.includes("unbounded") || is_router) this.#mayReadContext(1);
+    if (hasHiddenInput || files.includes("unbounded") || isEstimated) this.#mayReadContext(1);
     if (!hasHiddenInput && !estimate.hasMedia(body)) {
-      this.maxInputTokens = this.inputTokens + estimate.TEMPLATE + Buffer.byteLength(this.#text);
+      this.maxInputTokens = this.inputTokens + constants.TEMPLATE + Buffer.byteLength(this.#text);
     }
-    if (this.model.includes("gpt-4o-mini")) {
+    if (model.includes("gpt-4o-mini")) {
       const images = files.filter((file) => file === "image").length;
-      this.inputTokens += images * (estimate.GPT_4O_MINI_IMAGE - estimate.IMAGE);
+      this.inputTokens += images * (constants.GPT_4O_MINI_IMAGE - constants.IMAGE);
     }
-    if (!this.isEmbedding) this.inputTokens += estimate.TEMPLATE + estimate.valueTokens(body);
-    // A request that names its container or continues a conversation reuses one that is paid for.
-    const namesContainer = objects(body.tools).some((tool) => text(tool.container));
-    if (namesContainer || (body.previous_response_id ?? body.conversation) != null) return;
-    const fees = Object.entries(tool_fees).filter(([tool]) => this.hostedTools.has(tool));
-    this.feeNanos = sum(fees, ([, usd]) => Math.round(Number(usd) * 1e9));
+    if (!this.isEmbedding) this.inputTokens += constants.TEMPLATE + estimate.valueTokens(body);
+  }
+
+  /** Reads the options with which a router searches the web or asks further models. */
+  #readRouterOptions(body: Json): void {
+    const plugins = objects(body.plugins);
+    items(body.models).forEach((model) => this.#checkModel(model));
+    for (const { type, parameters } of objects(body.tools)) {
+      if (!text(type).startsWith("openrouter:")) continue;
+      const { model } = object(parameters);
+      const choosesModel =
+        model == null && /:(advisor|subagent|image_generation)$/.test(text(type));
+      if (choosesModel || type === "openrouter:fusion") {
+        throw notMetered(`a request whose tool ${type} chooses its own model`);
+      }
+      this.#checkModel(model);
+    }
+    if (plugins.some(({ id }) => id === "fusion")) {
+      throw notMetered("a request with the plugin fusion");
+    }
+    const searches =
+      /:online/i.test(this.model) ||
+      plugins.some(({ id, enabled }) => id === "web" && enabled !== false);
+    if (searches && !this.usageDetails.web_searches) {
+      this.#addHostedTool("web_search", 1);
+      // The response states the cost of these searches, and not their number.
+      delete this.usageDetails.web_searches;
+    }
+    // Without a fee, the calls of a free model would hold nothing.
+    if (plugins.length > 0 || this.hostedTools.size > 0) {
+      this.feeNanos = Math.max(this.feeNanos, this.#toolFee("any"));
+    }
+  }
+
+  #toolFee(name: string): number {
+    return Math.round(Number(text(this.endpoint.provider.tool_fees?.[name])) * 1e9);
   }
 
   #mayReadContext(times: number): void {
@@ -503,15 +521,17 @@ export class ModelRequest {
   }
 
   /** Records a tool that the provider runs. `uses` is the request's limit on its calls. */
-  #addHostedTool(name: string, uses?: number): void {
+  #addHostedTool(name: string, uses?: number, feeMultiplier = 1): void {
+    this.feeNanos += feeMultiplier * this.#toolFee(name);
     // The usage omits the fee for the images.
     if (name === "image_generation") throw notMetered(`a request with the tool ${name}`);
     // Each use can add another round, in which the model reads everything again.
-    const rounds = (uses ?? MAX_TOOL_ROUNDS) + Math.max(this.contextReads, 1);
-    this.#mayReadContext(Math.min(rounds, MAX_TOOL_ROUNDS + 1));
+    const rounds = (uses ?? constants.TOOL_ROUNDS_MAX) + Math.max(this.contextReads, 1);
+    this.#mayReadContext(Math.min(rounds, constants.TOOL_ROUNDS_MAX + 1));
     this.hostedTools.add(name);
     const unit = BILLED_TOOLS.get(name);
-    if (unit) this.usageDetails[unit] ??= uses ?? DEFAULT_SEARCHES;
+    const searches = uses ?? constants.SEARCHES_DEFAULT;
+    if (unit) this.usageDetails[unit] ??= Math.min(searches, constants.TOOL_ROUNDS_MAX);
   }
 
   #setLimit(body: Json, limit: number): void {
@@ -519,9 +539,16 @@ export class ModelRequest {
       if (tokenCount(owner[name]) > limit) owner[name] = limit;
     };
     // A budget that still fits is kept, because changing it invalidates the prompt cache.
-    const lowerThinking = (owner: unknown, name = "budget_tokens", least = MIN_THINKING_BUDGET) => {
+    const lowerThinking = (
+      owner: unknown,
+      name = "budget_tokens",
+      least = constants.CLAUDE_THINKING_BUDGET_MIN,
+    ) => {
       const budget = tokenCount(object(owner)[name]);
-      const room = Math.max(limit - Math.min(ANSWER_RESERVE, Math.floor(limit / 2)), least);
+      const room = Math.max(
+        limit - Math.min(constants.ANSWER_RESERVE, Math.floor(limit / 2)),
+        least,
+      );
       if (budget >= limit && budget > room) object(owner)[name] = room;
     };
     if (this.api === "responses") {
@@ -530,28 +557,34 @@ export class ModelRequest {
       body.max_tokens ??= limit;
       for (const attempt of [body, ...objects(body.fallbacks)]) {
         lower(attempt, "max_tokens");
-        lowerThinking(attempt.thinking);
+        for (const name of constants.THINKING_FIELDS) lowerThinking(attempt[name]);
       }
     } else if (this.api === "converse") {
       member(body, "inferenceConfig").maxTokens = limit;
-      lowerThinking(object(body.additionalModelRequestFields).thinking);
+      const fields = object(body.additionalModelRequestFields);
+      for (const name of constants.THINKING_FIELDS) lowerThinking(fields[name]);
     } else if (this.api === "generate_content") {
       const config = member(body, spelling(body, "generationConfig"));
       config[spelling(config, "maxOutputTokens")] = limit;
       const thinking = object(config[spelling(config, "thinkingConfig")]);
-      lowerThinking(thinking, spelling(thinking, "thinkingBudget"), MIN_GEMINI_THINKING_BUDGET);
+      lowerThinking(
+        thinking,
+        spelling(thinking, "thinkingBudget"),
+        constants.GEMINI_THINKING_BUDGET_MIN,
+      );
     } else {
       if (this.#mustWriteLimit) delete body.max_completion_tokens;
-      if (LIMITS.every((name) => body[name] == null)) body[this.#limitField] = limit;
-      for (const name of [...LIMITS, LLAMA_LIMIT]) lower(body, name);
+      if (constants.CHAT_LIMIT_FIELDS.every((name) => body[name] == null))
+        body[this.#limitField] = limit;
+      for (const name of [...constants.CHAT_LIMIT_FIELDS, LLAMA_LIMIT]) lower(body, name);
     }
   }
 
   /** After each use of a tool, the model reads the request and all results so far again. */
   #limitTools(body: Json, coveredInput: number): void {
-    const result = estimate.HOSTED_TOOL_INPUT;
+    const result = constants.HOSTED_TOOL_INPUT;
     const total = (n: number) => (n + 1) * (this.inputTokens - result + (n / 2) * result);
-    let uses = MAX_TOOL_ROUNDS;
+    let uses = constants.TOOL_ROUNDS_MAX;
     while (uses > 1 && total(uses) > coveredInput) uses--;
     const limit = (owner: Json, name: string, most: number) => {
       owner[name] = Math.min(tokenCount(owner[name]) || most, most);
@@ -587,6 +620,21 @@ function toolKind(tool: Json): string {
   return text(tool.type).replace(/(_preview)?[\d_]*$/, "");
 }
 
+/** Returns the memory of a tool's container. One that is given by its ID has been paid for. */
+function billedGigabytes(container: unknown): number {
+  const { type, memory_limit } = object(container);
+  if (typeof container === "string" || type === "container_reference") return 0;
+  return Number(/^(\d+)g?$/.exec(text(memory_limit))?.[1]) || 1;
+}
+
+/** Returns the bytes per second of an uncompressed WAV file, or 0 for any other file. */
+function wavByteRate(start: Buffer): number {
+  if (!/^RIFF.{4}WAVEfmt .{20}/s.test(start.toString("latin1"))) return 0;
+  const [format, channels] = [start.readUInt16LE(20), start.readUInt16LE(22)];
+  const [samples, bits] = [start.readUInt32LE(24), start.readUInt16LE(34)];
+  return format === 1 && bits <= 32 ? Math.floor((samples * channels * bits) / 8) : 0;
+}
+
 /** Returns the most expensive cache marker in a request. */
 function cacheWrite(body: Json): ModelRequest["cacheWrite"] {
   const markers = [...walk(body)].flatMap((item) => item.cachePoint ?? item.cache_control ?? []);
@@ -607,7 +655,7 @@ function embeddingTokens(input: unknown): number {
   // A number is the ID of one token.
   if (typeof input === "number") return 1;
   const tokens = Array.isArray(input) ? sum(input, embeddingTokens) : estimate.valueTokens(input);
-  return tokens + EMBEDDING_MARKERS;
+  return tokens + constants.EMBEDDING_MARKERS;
 }
 
 function googleEmbeddingTokens(model: string, body: Json): number {
@@ -619,7 +667,7 @@ function googleEmbeddingTokens(model: string, body: Json): number {
   return sum(inputs.length > 0 ? inputs : [body], (input) => {
     const parts = asList(object(input.content).parts).map((part) => object(part).text ?? part);
     const texts = [input.title, ...(parts.length > 0 ? parts : [input])];
-    return sum(texts, estimate.valueTokens) + EMBEDDING_MARKERS;
+    return sum(texts, estimate.valueTokens) + constants.EMBEDDING_MARKERS;
   });
 }
 

@@ -5,10 +5,11 @@
  * which explain the numbers.
  */
 
+import * as constants from "./constants.js";
 import { outputTokens } from "./estimate.js";
 import { isEmpty, items, type Json, members, object, objects } from "./json.js";
 import { parseObject, sum, text } from "./json.js";
-import { type ModelRequest, PRICE_OPTIONS, priceOption } from "./request.js";
+import { type ModelRequest, priceOption } from "./request.js";
 import type { Usage } from "./usage.js";
 
 /** An event of a stream. Only the Converse API and errors need its name. */
@@ -20,15 +21,8 @@ export interface StreamEvent {
 type Counts = Record<string, number>;
 type Reported = Usage & { cacheReadTokens: number; cacheWriteTokens: number; details: Counts };
 
-// These allowances cover output that an interrupted response does not show.
-const HIDDEN_OUTPUT = 8192;
-const HIDDEN_OUTPUT_PER_SECOND = 500;
-export const UNDELIVERED_OUTPUT = 128;
 // After this time, a provider that fails without any output is assumed to have read the input.
 const INPUT_READ_AFTER_MS = 10_000;
-const MAX_COUNT = 1_000_000_000;
-const OVERLOAD_CODES =
-  /429|503|529|overloaded|rate_limit|resource_exhausted|slow_down|throttling|too_many|unavailable/i;
 const TRAFFIC_TYPES: Record<string, string> = {
   ...{ ON_DEMAND: "standard", ON_DEMAND_PRIORITY: "priority", ON_DEMAND_FLEX: "flex" },
   ...{ 1: "standard", 3: "priority", 4: "flex" },
@@ -174,11 +168,13 @@ export class ResponseMeter {
     if (!this.#hasEnded && !this.isStream) return limit;
     // The server has ignored the limit.
     if (!this.#mediaUnit && Math.floor(seen / 2) > limit) return seen;
-    const allowance = HIDDEN_OUTPUT + Math.floor((elapsedMs * HIDDEN_OUTPUT_PER_SECOND) / 1000);
+    const allowance =
+      constants.HIDDEN_OUTPUT_MIN +
+      Math.floor((elapsedMs * constants.HIDDEN_OUTPUT_PER_SECOND) / 1000);
     const mayHide = this.#mayReason || this.#mediaUnit;
     const hidden = mayHide ? Math.max(allowance * this.#request.candidates, seen) : 0;
     const visible = this.#error === "other" ? Math.max(seen, this.#outputBytes) : seen;
-    return Math.min(limit, visible + hidden + (this.#hasEnded ? 1 : UNDELIVERED_OUTPUT));
+    return Math.min(limit, visible + hidden + (this.#hasEnded ? 1 : constants.UNDELIVERED_OUTPUT));
   }
 
   /** Reads a whole response, or an event that has the same format. */
@@ -252,7 +248,7 @@ export class ResponseMeter {
 
   #readItem({ type, action }: Json): void {
     this.#mayReason ||= type === "reasoning";
-    this.#hasStartedPaidTool ||= type === "code_interpreter_call";
+    this.#hasStartedPaidTool ||= type === "code_interpreter_call" || type === "shell_call_output";
     if (type === "file_search_call") add(this.#uses, "storage_searches", 1);
     // Opening a page and searching in it are free.
     const isSearch = type === "web_search_call" && (object(action).type ?? "search") === "search";
@@ -279,7 +275,7 @@ export class ResponseMeter {
     // The counters of a stream are totals, so a later value replaces an earlier one.
     for (const [name, value] of members(usage))
       this.#counters[name] = value ?? this.#counters[name];
-    for (const name of PRICE_OPTIONS) this.#recordPriceOption(name, usage[name]);
+    for (const name of constants.PRICE_OPTIONS) this.#recordPriceOption(name, usage[name]);
     for (const { type, model } of objects(usage.iterations)) {
       if (type === "fallback_message") this.#recordModel(model);
     }
@@ -299,8 +295,10 @@ export class ResponseMeter {
     const [candidates, usage] = [objects(body.candidates), object(body.usageMetadata)];
     this.#recordModel(body.modelVersion);
     for (const { content } of candidates) this.#recordOutput(content);
-    const queries = (each: Json) => items(object(each.groundingMetadata).webSearchQueries).length;
-    const searches = sum(candidates, queries);
+    const groundings = candidates.map((each) => object(each.groundingMetadata));
+    const sources = groundings.flatMap((each) => objects(each.groundingChunks));
+    this.#hasStartedPaidTool ||= sources.some(({ maps }) => maps != null);
+    const searches = sum(groundings, (each) => items(each.webSearchQueries).length);
     // Before Gemini 3, a request is billed once, however many searches it makes.
     if (searches > 0) this.#uses.web_searches = this.#model.startsWith("gemini-2") ? 1 : searches;
     this.#recordPriceOption("service_tier", TRAFFIC_TYPES[`${usage.trafficType}`]);
@@ -376,7 +374,8 @@ export class ResponseMeter {
   #recordError(event: Json): void {
     const errors = [event, event.error, object(event.response).error].map(object);
     const codes = JSON.stringify(errors.map(({ type, code, status }) => [type, code, status]));
-    this.#error = OVERLOAD_CODES.test(codes) ? "overload" : "other";
+    const isOverload = constants.OVERLOAD_CODES.some((part) => codes.toLowerCase().includes(part));
+    this.#error = isOverload ? "overload" : "other";
   }
 
   /** Records the totals that the provider reported, and the cost that `fields` may state. */
@@ -409,7 +408,10 @@ function openAiUsage(usage: Json, input: string, output: string): Reported {
   // Mistral, DeepSeek and Moonshot AI have their own names for cache reads.
   const others = [usage.num_cached_tokens, usage.prompt_cache_hit_tokens, usage.cached_tokens];
   const reads = Math.max(...[inputs.cached_tokens, ...others].map(count));
-  let writes = count(inputs.cache_write_tokens);
+  let writes = Math.max(
+    count(inputs.cache_write_tokens),
+    count(inputs.cache_creation_input_tokens),
+  );
   // OpenRouter counts the same tokens as written and as read if one request does both.
   if (writes === reads && reads <= inputTokens) writes = Math.min(writes, inputTokens - reads);
   const outputTokens = Math.max(count(usage[`${output}_tokens`]), rest);
@@ -511,7 +513,7 @@ function outputBytes(output: unknown): number {
 /** Reads a count. A missing one is zero, and a malformed one is NaN. */
 function count(value: unknown): number {
   if (value == null) return 0;
-  return typeof value === "number" && value >= 0 && value <= MAX_COUNT ? value : NaN;
+  return typeof value === "number" && value >= 0 && value <= constants.COUNT_MAX ? value : NaN;
 }
 
 /** Returns the counts that are not zero. */

@@ -1,8 +1,8 @@
 /**
  * Decides what happens to a request, from its method and its URL.
  *
- * For a known host, this follows `Provider::route` in `crates/model-api`. Any other server can have
- * its API under any prefix, so there the end of the path counts.
+ * For a known host, this follows `Provider::route` in `crates/model-api`. A shared host or any
+ * other server can have its API under any prefix, so there the end of the path counts.
  */
 
 import { PATH_SETS, type ProviderData, PROVIDERS } from "./provider-data.js";
@@ -39,7 +39,7 @@ export type Route = Endpoint | "free" | "unsupported";
 export type NamedProviders = Readonly<Record<string, string | null>>;
 
 // The path sets of a server whose provider is unknown, and the provider that it is assumed to be.
-const ASSUMED_PROVIDERS = {
+const ASSUMED_PROVIDERS: Record<string, string> = {
   azure_deployments: "azure",
   openai: "openai",
   anthropic: "anthropic",
@@ -95,10 +95,9 @@ export function route(method: string, url: URL, named?: ProviderData): Route {
   const path = url.pathname.replace(/\/$/, "");
   const own = providerOfHost(url.hostname);
   const provider = named ?? own;
-  const found =
-    provider && provider === own
-      ? routeOnOwnHost(provider, method, path)
-      : routeByEnd(provider, method, path);
+  const isOwn = provider && provider === own;
+  let found = isOwn ? routeOnOwnHost(provider, method, path) : undefined;
+  if (!isOwn || provider.has_shared_hosts) found ??= routeByEnd(provider, method, path);
   return found ?? (FREE_PATH.test(path) ? "free" : "unsupported");
 }
 
@@ -121,11 +120,12 @@ function routeOnOwnHost(provider: ProviderData, method: string, path: string): R
 
 function routeByEnd(named: ProviderData | undefined, method: string, path: string) {
   const served = named && Object.values(named.bases).flat();
-  const sets = Object.entries(ASSUMED_PROVIDERS).filter(([set]) => served?.includes(set) ?? true);
+  const sets = served ?? Object.keys(ASSUMED_PROVIDERS);
   let free: Route | undefined;
   for (let start = 0; start >= 0; start = path.indexOf("/", start + 1)) {
-    for (const [set, assumed] of sets) {
-      const found = routeInSet(set, named ?? providerById(assumed), method, path.slice(start));
+    for (const set of sets) {
+      const provider = named ?? providerById(ASSUMED_PROVIDERS[set]);
+      const found = routeInSet(set, provider, method, path.slice(start));
       // A prefix such as `/assistants` must not make a request to a model free.
       if (typeof found === "object") return found;
       free ??= found;

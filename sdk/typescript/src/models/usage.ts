@@ -1,5 +1,6 @@
 /** The token counts of a model call, and an estimate of them for when they are not known. */
 
+import { CONTENT_KEYS, ENCRYPTED_BYTES_PER_TOKEN } from "./constants.js";
 import { textTokens } from "./estimate.js";
 import { isObject, type Json, text } from "./json.js";
 
@@ -42,10 +43,8 @@ const FILE_TYPES = /^((input_)?(file|audio|video)|document|audio_url|video_url)$
 // The fields that lead to the parts of a message. Elsewhere, such as in a schema or in the
 // arguments of a tool call, the model reads an object as text even if it looks like an image.
 const CONTENT_FIELDS = new Set([
-  ...["messages", "contents", "content", "parts", "items", "output", "source", "citations"],
-  ...["system", "systemInstruction", "system_instruction", "functionResponse", "function_response"],
-  ...["inlineData", "inline_data", "fileData", "file_data", "prompt"],
-  ...["reasoning_details", "thinking_blocks", "tool_calls", "extra_content", "extras", "google"],
+  ...CONTENT_KEYS,
+  ...["items", "inlineData", "inline_data", "fileData", "file_data", "prompt", "extras"],
 ]);
 // The fields that contain the data or the URL of an image or a file.
 const PAYLOAD_FIELDS = [
@@ -61,7 +60,6 @@ const PAYLOAD_FIELDS = [
 // Encrypted reasoning is billed as the text that it contains, which base64 has made longer.
 const ENCRYPTED_FIELDS = /^(encrypted_(content|index)|signature|thought(S|_s)ignature)$/;
 const ENCRYPTED_TYPES = ["redacted_thinking", "reasoning.encrypted"];
-const ENCRYPTED_BYTES_PER_TOKEN = 5;
 const MAX_DEPTH = 64;
 
 /**
