@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 import subprocess
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -95,6 +96,9 @@ def results(sdk: str, results_by_sdk: dict[str, list[Result]]) -> list[Result]:
 @pytest.fixture(scope="module")
 def results_by_sdk() -> dict[str, list[Result]]:
     recordings = load(SELECTION)
+    for recording in recordings:
+        # JavaScript reads `1.0` as `1`, for which the estimate is two tokens lower.
+        recording.request = re.sub(rb"(?<=\d)\.0(?=\s*[],}])", b"", recording.request)
     with pytest.MonkeyPatch.context() as patch:
         # Each request has its own session, by which its entries in the audit log are found.
         patch.setenv("HALTGATE_LIMITS_REGISTERS_PER_SECOND_PER_ADDRESS", "0")
