@@ -101,10 +101,14 @@ def test_curl_is_metered_and_its_path_is_unchanged(user: User) -> None:
     "send",
     [
         "fetch(url, { method: 'POST', body }).then((response) => response.text()).then(console.log)",
-        "https.request(url, { method: 'POST', agent: new https.Agent({ keepAlive: true }) })"
-        ".on('response', (response) => response.pipe(process.stdout)).end(body)",
-        "const session = http2.connect(url); session.request({ ':method': 'POST', ':path': url.pathname })"
-        ".on('end', () => session.close()).end(body).pipe(process.stdout)",
+        (
+            "https.request(url, { method: 'POST', agent: new https.Agent({ keepAlive: true }) })"
+            ".on('response', (response) => response.pipe(process.stdout)).end(body)"
+        ),
+        (
+            "const session = http2.connect(url); session.request({ ':method': 'POST', ':path': url.pathname })"
+            ".on('end', () => session.close()).end(body).pipe(process.stdout)"
+        ),
     ],
     ids=["fetch", "own-agent", "http2"],
 )
