@@ -16,11 +16,12 @@ from uuid import UUID
 
 from langchain.agents.middleware import AgentMiddleware
 from langchain.agents.middleware.types import ModelRequest, ModelResponse, ToolCallRequest
-from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.callbacks import AsyncCallbackManager, BaseCallbackHandler
 from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.outputs import LLMResult
 from langchain_core.tools import BaseTool, ToolException
 from langchain_core.tools.base import _get_runnable_config_param, _is_tool_call
+from langchain_core.tracers.context import register_configure_hook
 from langchain_core.utils.function_calling import convert_to_openai_tool
 from langgraph.errors import GraphBubbleUp, ParentCommand, is_invalid_resume
 from langgraph.prebuilt.tool_node import _get_all_injected_args
@@ -43,7 +44,7 @@ from haltgate._adapters.authorizer import (
     Origin,
     refusal,
 )
-from haltgate._adapters.interception import assigned
+from haltgate._adapters.interception import assigned, intercept
 from haltgate._adapters.langgraph import ToolStep
 from haltgate._adapters.metering import Meter, attribute, count
 from haltgate._http import hooks
@@ -55,8 +56,9 @@ Result = ToolMessage | Command[Any]
 
 # The names under which chat models accept an output limit.
 _LIMIT_FIELDS = ("max_tokens", "max_output_tokens", "max_completion_tokens")
-# Whether the middleware is metering the model call that runs in this context.
-_is_metered: ContextVar[bool] = ContextVar("haltgate_is_metered", default=False)
+# This is set while the middleware meters a model call, and LangChain adds it to the callbacks.
+_recorder: ContextVar[BaseCallbackHandler | None] = ContextVar("haltgate_recorder", default=None)
+register_configure_hook(_recorder, inheritable=False)
 
 
 class _RunStopped(RunStopped, GraphBubbleUp):
@@ -98,7 +100,7 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
     def wrap_model_call(
         self, request: ModelRequest[Any], handler: Callable[[ModelRequest[Any]], ModelResponse[Any]]
     ) -> ModelResponse[Any]:
-        with self._meter(request) as meter, assigned(_is_metered, True):
+        with self._meter(request) as meter, assigned(_recorder, _OutputRecorder(meter)):
             response = meter.send_sync(lambda: handler(_with_limit(request, meter.limit)))
             _record_usage(meter, response.result)
             return response
@@ -109,7 +111,7 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
         handler: Callable[[ModelRequest[Any]], Awaitable[ModelResponse[Any]]],
     ) -> ModelResponse[Any]:
         async with self._meter(request) as meter:
-            with assigned(_is_metered, True):
+            with assigned(_recorder, _OutputRecorder(meter)):
                 response: ModelResponse[Any] = await meter.send(
                     lambda: handler(_with_limit(request, meter.limit))
                 )
@@ -173,8 +175,20 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
         return dataclasses.replace(request, tool=guard(request.tool), runtime=runtime)
 
 
-# The HTTP layer sees the requests of these models. It could not take over the call of an async
-# callback, which runs in another context, so they would count twice.
+class _OutputRecorder(BaseCallbackHandler):
+    """Shows a meter the parts of a stream, which middleware does not receive."""
+
+    run_inline = True
+
+    def __init__(self, meter: Meter) -> None:
+        self._meter = meter
+
+    def on_llm_new_token(self, token: Any, **kwargs: Any) -> None:
+        _record_chunk(self._meter, token, kwargs.get("chunk"))
+
+
+# The HTTP layer sees the requests of these models. It could take over only the last call of a batch
+# in `generate`, so the others would count twice.
 _HTTP_PROVIDERS = {
     *("openai", "azure", "deepseek", "xai", "anthropic", "google_genai", "amazon_bedrock"),
     *("anthropic-bedrock", "groq", "mistral", "fireworks", "together", "openrouter", "perplexity"),
@@ -203,7 +217,7 @@ class _ModelCallback(BaseCallbackHandler):
         provider = attribute(kwargs, "metadata.ls_provider")
         if provider in _HTTP_PROVIDERS and hooks.covers(self._authorizer.session):
             return
-        if not _is_metered.get():
+        if not _recorder.get():
             self._meters[run_id] = Meter(
                 self._authorizer,
                 attribute(kwargs, "metadata.ls_model_name"),
@@ -216,7 +230,7 @@ class _ModelCallback(BaseCallbackHandler):
 
     def on_llm_new_token(self, token: Any, *, run_id: UUID, **kwargs: Any) -> None:
         if meter := self._meters.get(run_id):
-            meter.received(token)
+            _record_chunk(meter, token, kwargs.get("chunk"))
             meter.raise_if_stopped()
 
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
@@ -231,6 +245,20 @@ class _ModelCallback(BaseCallbackHandler):
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
         if meter := self._meters.pop(run_id, None):
             meter.__exit__(type(error), error, None)
+
+
+async def _announce_calls(start: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Announces the calls of a callback again, because it has run in a copy of this context."""
+    runs = await start(*args, **kwargs)
+    for run in runs:
+        for handler in run.handlers:
+            if isinstance(handler, _ModelCallback) and (meter := handler._meters.get(run.run_id)):
+                meter.announce()
+    return runs
+
+
+intercept(AsyncCallbackManager, "on_chat_model_start", _announce_calls)
+intercept(AsyncCallbackManager, "on_llm_start", _announce_calls)
 
 
 def _limit_field(request: ModelRequest[Any]) -> str | None:
@@ -264,9 +292,15 @@ def _contents(messages: Any) -> list[Any]:
     ]
 
 
+def _record_chunk(meter: Meter, token: Any, chunk: Any) -> None:
+    meter.received(attribute(chunk, "text") or token)
+    for call in attribute(chunk, "message.tool_call_chunks") or ():
+        meter.received(call["args"])
+
+
 def _record_usage(meter: Meter, messages: Any) -> None:
     replies = [message for message in messages if isinstance(message, AIMessage)]
-    meter.received(_contents(replies))
+    meter.received(_contents(replies), is_whole=True)
     # Each candidate of a response has the usage of the whole response.
     for reply in replies[:1]:
         usage, metadata = reply.usage_metadata, reply.response_metadata

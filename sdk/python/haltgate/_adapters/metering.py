@@ -5,9 +5,9 @@ enters the meter, writes `Meter.limit` into the request, sends the request, and 
 `Meter.done`. If the model rejects the default output limit, the meter lowers `Meter.limit` and
 sends the request again, so an adapter must read the limit for each attempt.
 
-A request can also pass through the proxy of `haltgate run` or the HTTP layer, and must still be
-counted only once. A request to the proxy is only checked with a dry run. The HTTP layer takes
-over the meter's call (see `ModelCall._take_over`).
+The HTTP layer takes over the meter's call if it sees the request (see `ModelCall._take_over`), so a
+meter reports only the other requests. One to the proxy of `haltgate run` is only checked with a dry
+run, because the proxy counts it.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 
 from haltgate._adapters.authorizer import Authorizer, cancel_on_halt
 from haltgate._adapters.interception import assigned
+from haltgate._http import hooks
 from haltgate._models.call import (
     DEFAULT_OUTPUT_TOKENS,
     FALLBACK_OUTPUT_TOKENS,
@@ -84,6 +85,7 @@ class Meter:
             client: The framework's model object, or the URL to which it sends requests.
             input_tokens: The input tokens that `prompt` does not contain.
         """
+        hooks.install_once()
         self._authorizer, self._session = authorizer, authorizer.session
         self._model = _model_name(model) or UNKNOWN_MODEL
         self._input_tokens = input_tokens + estimate_input_tokens(prompt)
@@ -186,13 +188,13 @@ class Meter:
             if close := getattr(iterator, "aclose", None) or getattr(iterator, "close", None):
                 await close()
 
-    def received(self, output: object) -> None:
+    def received(self, output: object, is_whole: bool = False) -> None:
         """Records a response or a part of one. Its size is charged if no usage arrives."""
         if not output or isinstance(output, str):
             tokens = text_tokens(str(output or ""))
         else:
             tokens = estimate_input_tokens(output) - estimate_input_tokens(None)
-        self._output_tokens = (self._output_tokens or 0) + tokens
+        self._output_tokens = tokens + (0 if is_whole else self._output_tokens or 0)
 
     def done(self, usage: Usage) -> None:
         """Sets the usage. Frameworks fill missing usage with zeros, which are therefore ignored."""
@@ -267,6 +269,7 @@ class Meter:
 
     def _settle(self, error: BaseException | None) -> Steps[None]:
         if self._call:
+            self._call._is_announced = False
             self._set_missing_usage(self._call, error)
             yield from self._call._settle(error)
 

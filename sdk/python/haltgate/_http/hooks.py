@@ -1,4 +1,4 @@
-"""Meters the model requests of the whole process after `init`.
+"""Meters the model requests of the whole process after `init`, and otherwise those of adapters.
 
 This module wraps the method through which each HTTP library sends its requests. It never imports a
 library, because that is slow. An import hook wraps the methods of one that is imported later.
@@ -10,7 +10,8 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
+from functools import cache, partial
+from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
@@ -30,12 +31,20 @@ _is_in_sdk: ContextVar[bool] = ContextVar("haltgate_is_in_sdk", default=False)
 
 def enable(providers: Mapping[str, str | None]) -> None:
     global _named
+    _install()
+    _named = {url.rstrip("/"): id for url, id in providers.items()}
+
+
+def _install() -> None:
     if _ImportHook not in sys.meta_path:
         sys.meta_path.insert(0, _ImportHook)
     for name, patch in _PATCHES.items():
-        if module := sys.modules.get(name):
-            patch(module)
-    _named = {url.rstrip("/"): id for url, id in providers.items()}
+        if sys.modules.get(name):
+            # This waits for another thread that is still importing the module.
+            patch(import_module(name))
+
+
+install_once = cache(_install)
 
 
 def disable() -> None:
@@ -160,20 +169,23 @@ def _metered(
     send: Callable[..., Any], original: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
     """Calls a library's replacement for `original`, unless metering is off."""
-    if (named := _named) is None:
+    named, adapter, announced = _named, enclosing_call.get(), announced_call()
+    if named is None and not adapter:
         return original(*args, **kwargs)
     providers: dict[str, Provider | None] = {
-        url: provider_with_id(id) if id else None for url, id in named.items()
+        url: provider_with_id(id) if id else None for url, id in (named or {}).items()
     }
-    adapter, announced = enclosing_call.get(), announced_call()
     outer = adapter or announced
+    # Without `init`, the adapter counts what this layer cannot.
+    counts_anything = named is None or bool(announced and announced._allowed)
     metering = Metering(
         # An adapter can have its own session.
         outer._session if outer else _CurrentSession(),
+        outer._fields.get("subagent") if outer else None,
         providers=providers,
         is_model_client=_is_in_sdk.get() and send in (for_httpx.send, for_httpx.send_async),
-        counts_unknown_paths=bool(announced or (adapter and adapter._allowed)),
-        counts_unknown_options=bool(announced),
+        counts_unknown_paths=counts_anything or bool(adapter and adapter._allowed),
+        counts_unknown_options=counts_anything,
     )
     return send(metering, original, *args, **kwargs)
 

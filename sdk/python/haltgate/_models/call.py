@@ -65,9 +65,9 @@ _open_call_ids: set[str] = set()
 
 
 def announced_call() -> ModelCall | None:
-    """Returns the open call that this context has entered. It may be for another request."""
+    """Returns the call whose block this context is in. It may be for another request."""
     call = _announced.get(lambda: None)()
-    return call if call and call._allowed else None
+    return call if call and call._is_announced else None
 
 
 class _Session(Protocol):
@@ -107,7 +107,7 @@ class ModelCall:
         # The HTTP layer sets this to a function that returns the usage of the response so far.
         self._current_usage: Callable[[], Usage] | None = None
         self._pid = os.getpid()
-        self._ignore_halts_until = 0.0
+        self._ignore_halts_until, self._is_announced = 0.0, False
         self._entered, self._exited = threading.Lock(), threading.Lock()
 
     def __repr__(self) -> str:
@@ -140,6 +140,7 @@ class ModelCall:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._is_announced = False
         self._session._transport._run(self._settle(error))
 
     async def __aenter__(self) -> Self:
@@ -149,6 +150,7 @@ class ModelCall:
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._is_announced = False
         await self._session._run_async(self._settle(error))
 
     def __del__(self) -> None:
@@ -162,6 +164,7 @@ class ModelCall:
             self._session._transport._outbox.put(report)
 
     def _announce(self) -> None:
+        self._is_announced = True
         _announced.set(weakref.ref(self))
 
     def _claim(self) -> None:
