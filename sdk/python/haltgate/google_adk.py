@@ -399,7 +399,7 @@ async def _meter(
     complete: list[Any] = []
     async with (
         meter,
-        aclosing(meter.stream(responses, lambda each: each.content, resend)) as stream,
+        aclosing(meter.stream(responses, _output, resend)) as stream,
     ):
         config.max_output_tokens = meter.limit or config.max_output_tokens
         usage = Usage(0, 0)
@@ -412,6 +412,12 @@ async def _meter(
         meter.done(usage)
     for response in complete:
         yield response
+
+
+def _output(response: Any) -> Any:
+    """Returns what the model has written, without the structure that each chunk repeats."""
+    parts = attribute(response, "content.parts") or ()
+    return "".join(part.text for part in parts) if all(part.text for part in parts) else parts
 
 
 def _usage(response: Any) -> Usage:

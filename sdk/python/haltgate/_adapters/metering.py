@@ -195,12 +195,19 @@ class Meter:
         else:
             tokens = estimate_input_tokens(output) - estimate_input_tokens(None)
         self._output_tokens = tokens + (0 if is_whole else self._output_tokens or 0)
+        # The call keeps the estimate, because garbage collection can report it before the exit.
+        if call := self._call:
+            # A provider generates a little more before it notices that a stream has closed.
+            tokens = min(self._output_tokens + UNDELIVERED_OUTPUT, call.max_output_tokens)
+            usage = Usage(self._input_tokens, max(tokens, self._output_tokens), estimated=True)
+            call._current_usage = lambda: usage
 
     def done(self, usage: Usage) -> None:
         """Sets the usage. Frameworks fill missing usage with zeros, which are therefore ignored."""
         if self._call and (usage.input_tokens or usage.output_tokens):
             self._has_usage = True
             self._call.done(usage)
+            self.limit = self._call._replaced_limit or self.limit
             self.is_truncated = bool(
                 self.limit
                 and self.limit < self._options["max_output_tokens"]
@@ -221,7 +228,6 @@ class Meter:
     def abandon(self) -> None:
         """Reports the request in the background, for callers that cannot wait."""
         if self._call:
-            self._set_missing_usage(self._call, None)
             self._call._abandon()
 
     def raise_if_stopped(self) -> None:
@@ -259,30 +265,23 @@ class Meter:
 
         A rejected request is free, so the same hold covers the next attempt.
         """
-        has_response = self._has_usage or self._output_tokens is not None
-        if has_response or self._own_limit or (self.limit or 0) <= self._fallback_limit:
+        if self._has_response() or self._own_limit or (self.limit or 0) <= self._fallback_limit:
             return False
         if self._session.halted or not (_is_rejection(error) and _is_limit_error(error)):
             return False
         self.limit = self._options["max_output_tokens"] = self._fallback_limit
         return True
 
+    def _has_response(self) -> bool:
+        return self._has_usage or self._output_tokens is not None
+
     def _settle(self, error: BaseException | None) -> Steps[None]:
         if self._call:
             self._call._is_announced = False
-            self._set_missing_usage(self._call, error)
+            # After any other error, a request without a response costs its whole hold.
+            if error is not None and not self._has_response() and _is_rejection(error):
+                self._call.not_started()
             yield from self._call._settle(error)
-
-    def _set_missing_usage(self, call: ModelCall, error: BaseException | None) -> None:
-        """Decides what a request without usage costs. By default, it costs its whole hold."""
-        if self._has_usage:
-            return
-        if self._output_tokens is not None:
-            # A provider generates a little more before it notices that a stream has closed.
-            tokens = min(self._output_tokens + UNDELIVERED_OUTPUT, call.max_output_tokens)
-            call.done(Usage(self._input_tokens, max(tokens, self._output_tokens), estimated=True))
-        elif error is not None and _is_rejection(error):
-            call.not_started()
 
     def _raise_if_stopped_by(self, error: BaseException | None) -> None:
         """Raises `RunStopped` if a stop or the budget ended the request, whatever `error` says."""

@@ -104,8 +104,10 @@ class ModelCall:
         """The cluster's verdict, or `None` until one has been received."""
         self._session, self._fields, self._request, self._wait = session, fields, request, wait
         self._outcome: dict[str, Any] | None = None
-        # The HTTP layer sets this to a function that returns the usage of the response so far.
+        # Returns the usage of the response so far. The HTTP layer or an adapter sets it.
         self._current_usage: Callable[[], Usage] | None = None
+        # The lower output limit of a call with which the HTTP layer has replaced this one.
+        self._replaced_limit: int | None = None
         self._pid = os.getpid()
         self._ignore_halts_until, self._is_announced = 0.0, False
         self._entered, self._exited = threading.Lock(), threading.Lock()
@@ -176,14 +178,15 @@ class ModelCall:
         if (outer := self._call_for_same_request()) and (yield from self._take_over(outer)):
             return
         start, backoff = monotonic(), _MIN_BACKOFF
-        request = None
+        request, requested_limit = None, self.max_output_tokens
+        wait = max(self._wait, outer._wait) if outer else self._wait
         while True:
             # An approval belongs to the ID of its request, so a call that has one keeps its ID.
             if not request or request.id not in self._session._pending_ids:
                 request = self._new_request(accepts_less=monotonic() - start >= _PREFER_SECONDS)
             was_halted = self._session.halted
             try:
-                self.verdict = verdict = yield from self._session._ask(request, self._wait)
+                self.verdict = verdict = yield from self._session._ask(request, wait)
                 if verdict.blocked_by != ENCLOSING_BUDGET:
                     break
                 # The cluster does not know this budget, so it can neither wait nor lower the limit.
@@ -206,6 +209,8 @@ class ModelCall:
             self._ignore_halts_until = monotonic() + _RELEASE_DELAY
         if verdict.max_output_tokens:
             self.max_output_tokens = min(self.max_output_tokens, verdict.max_output_tokens)
+        if outer and self.max_output_tokens < requested_limit:
+            outer._replaced_limit = self.max_output_tokens
         if self._session._transport._journal:
             self._session._transport._outbox.write_ahead(self._report(request, None))
         if verdict.hold_ttl_ms:

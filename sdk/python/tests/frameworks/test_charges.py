@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from decimal import Decimal
+from functools import partial
 from typing import Any
 
 import pytest
@@ -30,11 +32,11 @@ GPT, CLAUDE, GEMINI = "gpt-4o", "claude-haiku-4-5", "gemini-2.0-flash"
 PRICES = {GPT: ("2.50", "10"), CLAUDE: ("1", "5"), GEMINI: ("0.10", "0.40")}
 PROMPT = "Please write a long story about a ship."
 REPLY = Reply("word " * 240, output_tokens=240)
-# The stream is left, or fails, after this many events.
+# The stream is left, or fails, when this many parts have been read.
 READ = 150
 ENDINGS = {
     "completes": REPLY,
-    "fails": replace(REPLY, fault="disconnect", fault_after=READ),
+    "fails": replace(REPLY, fault="disconnect", fault_after=READ + 20),
     "aborted": replace(REPLY, fault="stall", fault_after=READ + 20),
     "abandoned": REPLY,
 }
@@ -50,7 +52,9 @@ def openai_client(server: ModelServer) -> Any:
 def chat_model(server: ModelServer) -> Any:
     from langchain_openai import ChatOpenAI
 
-    return ChatOpenAI(model=GPT, base_url=server.openai_url, api_key="k", stream_usage=True)
+    # In Python 3.11, the timeout for each chunk can lose a cancellation.
+    options = {"stream_usage": True, "stream_chunk_timeout": None}
+    return ChatOpenAI(model=GPT, base_url=server.openai_url, api_key="k", **options)
 
 
 def langchain_middleware(session: Any, server: ModelServer) -> Parts:
@@ -116,7 +120,8 @@ def google_adk(session: Any, server: ModelServer) -> Parts:
     from haltgate.google_adk import HaltgatePlugin
 
     os.environ["GOOGLE_API_KEY"] = "k"
-    agent = Agent(name="agent", model=Gemini(model=GEMINI, base_url=server.url))
+    model, options = Gemini(model=GEMINI, base_url=server.url), {"thinking_budget": 0}
+    agent = Agent(name="agent", model=model, generate_content_config={"thinking_config": options})
     runner = InMemoryRunner(app=App(name="a", root_agent=agent, plugins=[HaltgatePlugin(session)]))
     runner.auto_create_session = True
     message, config = UserContent(PROMPT), RunConfig(streaming_mode=StreamingMode.SSE)
@@ -189,28 +194,36 @@ def reports(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 @pytest.mark.parametrize("ask", [pytest.param(ask, marks=mark) for ask, mark in ADAPTERS.items()])
 def test_charge_follows_the_bill(ask: Any, ending: str, session: Any, reports: list[bytes]) -> None:
     charged = session or haltgate.current_session()
+    first = (
+        replace(ENDINGS[ending], gate=threading.Event()) if ending == "fails" else ENDINGS[ending]
+    )
+    if ask is crewai and ending == "aborted":
+        # CrewAI reads the response on a thread, which a cancellation does not stop.
+        first = REPLY
 
     async def read() -> None:
         count = 0
         async for _ in ask(session, server):
             count += 1
+            if count == READ and first.gate:
+                first.gate.set()
             if count == READ and ending == "aborted":
                 asyncio.current_task().cancel()
             if count == READ and ending == "abandoned":
                 return
 
-    def is_settled() -> bool:
-        gc.collect()
+    def is_settled(loop: asyncio.AbstractEventLoop) -> bool:
+        asyncio.run_coroutine_threadsafe(collect_garbage(), loop).result()
         return len(reports) >= server.bill.requests and not charged._renewer._calls
 
     async def main() -> None:
         with suppress(Exception if ending == "fails" else asyncio.CancelledError):
-            await asyncio.create_task(read())
+            await asyncio.wait_for(asyncio.create_task(read()), 90)
         # Neither the event loop nor the session ends, as in a server.
-        await asyncio.to_thread(until, is_settled, 15, interval=0.2)
+        await asyncio.to_thread(until, partial(is_settled, asyncio.get_running_loop()))
 
     # Some frameworks repeat a request that has failed.
-    with ModelServer(lambda request: ENDINGS[ending] if request.number == 1 else REPLY) as server:
+    with ModelServer(lambda request: first if request.number == 1 else REPLY) as server:
         asyncio.run(main())
     transport = charged._transport
     transport._run(charged._wait_for_reports(charged.id))
@@ -220,3 +233,7 @@ def test_charge_follows_the_bill(ask: Any, ending: str, session: Any, reports: l
     is_estimate = ending != "completes" and b"usage_estimated" in b"".join(reports)
     assert len(reports) == server.bill.requests
     assert 1 <= ratio <= (3 if is_estimate else 1)
+
+
+async def collect_garbage() -> None:
+    gc.collect()

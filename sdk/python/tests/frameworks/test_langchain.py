@@ -19,7 +19,7 @@ from langgraph.graph import MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, RetryPolicy, interrupt
 from pydantic import BaseModel, Field
-from support.model_server import ModelServer
+from support.model_server import ModelServer, Reply
 
 import haltgate
 from haltgate import RunStopped
@@ -471,5 +471,17 @@ def test_callback_and_init_count_a_request_once() -> None:
             model = ChatOpenAI(model="gpt-4o", base_url=server.openai_url, api_key="k")
             model.invoke("go", {"callbacks": [HaltgateMiddleware().callback]})
         assert haltgate.current_session().state().calls == 1
+    finally:
+        haltgate.shutdown()
+
+
+def test_retry_under_init_counts_in_the_session_of_the_callback(session: Any, client: Any) -> None:
+    replies = iter([Reply(status=429), Reply("Done.", output_tokens=9)])
+    haltgate.init()
+    try:
+        with ModelServer(lambda _: next(replies)) as server:
+            model = ChatOpenAI(model="gpt-4o", base_url=server.openai_url, api_key="k")
+            model.invoke("go", {"callbacks": [HaltgateMiddleware(session).callback]})
+        assert [report.get("tokens_out") for report in client.usage.values()] == [None, 9]
     finally:
         haltgate.shutdown()

@@ -140,7 +140,9 @@ def agent_framework(session: Any, server: ModelServer, stream: bool) -> None:
 
     async def main() -> None:
         client = chat(model=GPT, base_url=server.openai_url, api_key="k")
-        agent = Agent(client, tools=[search], middleware=[HaltgateMiddleware(session)])
+        # The hold for a conversation that the provider stores would exceed the token cap.
+        options, middleware = {"store": False}, [HaltgateMiddleware(session)]
+        agent = Agent(client, tools=[search], middleware=middleware, default_options=options)
         await (drain(agent.run("go", stream=True)) if stream else agent.run("go"))
 
     asyncio.run(main())
@@ -188,6 +190,11 @@ def searching(request: Any) -> Reply:
     )
 
 
+def charged(client: Any) -> list[Any]:
+    """Returns the reports, except those of calls that were rejected or replaced."""
+    return [report for report in client.usage.values() if "execution" not in report]
+
+
 def test_reported_usage_equals_the_bill(run: Run, stream: bool, session: Any, client: Any) -> None:
     def script(request: Any) -> Reply:
         if not request.tool_results:
@@ -198,7 +205,7 @@ def test_reported_usage_equals_the_bill(run: Run, stream: bool, session: Any, cl
 
     with ModelServer(script) as server:
         run(session, server, stream)
-    reports, bill = client.usage.values(), server.bill
+    reports, bill = charged(client), server.bill
     fields = "tokens_in", "tokens_cached", "tokens_out", "usage_estimated"
     totals = [sum(report.get(field, 0) for report in reports) for field in fields]
     assert totals == [bill.input_tokens, bill.cache_read_tokens, bill.output_tokens, 0]
@@ -229,7 +236,7 @@ def test_default_limit_is_lowered_for_a_model_that_rejects_it(
     # The `FallbackModel` tries both of its models before the adapter sees the error.
     rejected = [16_384] * (2 if run is pydantic_ai else 1)
     assert [request.max_output_tokens for request in server.requests] == [*rejected, 4096]
-    assert [report["tokens_out"] for report in client.usage.values()] == [90]
+    assert [report["tokens_out"] for report in charged(client)] == [90]
 
 
 def test_no_request_follows_a_halt(run: Run, stream: bool, session: Any, cluster: Any) -> None:

@@ -1,4 +1,4 @@
-"""Tests that a request counts once if both an adapter and `session.wrap` see it."""
+"""Tests that a request counts once if both an adapter and the HTTP layer see it."""
 
 from __future__ import annotations
 
@@ -24,3 +24,13 @@ def test_request_is_charged_once(session: Any, client: Any, is_same_session: boo
     # In another session, the adapter's call cannot be reused, and is reported as not started.
     expected = [50] if is_same_session else [None, 50]
     assert [report.get("tokens_in") for report in client.usage.values()] == expected
+
+
+def test_each_retry_of_a_plain_client_is_charged(session: Any, client: Any) -> None:
+    replies = iter([Reply("Done.", fault="disconnect"), Reply("Done.")])
+    with ModelServer(lambda _: next(replies)) as server:
+        model = OpenAIResponsesModel("gpt-4o", AsyncOpenAI(base_url=server.openai_url, api_key="k"))
+        agent = guard(Agent("agent", model=model), session)
+        Runner.run_sync(agent, "go", run_config=RunConfig(tracing_disabled=True))
+    client.close()
+    assert len(client.usage) == server.bill.requests == 2
