@@ -35,7 +35,7 @@ _FREE_ERRORS = {
     *("ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError", "UnsupportedProtocol"),
     *("LocalProtocolError", "HTTPStatusError", "ConnectTimeoutError", "EndpointConnectionError"),
     *("ProxyConnectionError", "ClientConnectorError", "ConnectionTimeoutError"),
-    "ClientHttpProxyError",
+    *("ClientHttpProxyError", "URLError"),
 }
 # The number of lower output limits to try if a model rejects the default one.
 _MAX_LIMIT_RETRIES = 3
@@ -96,6 +96,8 @@ class Metering:
     """The provider at each URL prefix that the application has named. `None` means no provider."""
     is_model_client: bool = False
     """Whether every host that the client contacts serves models."""
+    model_host: str | None = None
+    """The host of the model client that is sending. It can also contact others to sign in."""
     counts_unknown_paths: bool = False
     """Whether an open model call already covers a request whose path is not supported."""
     counts_unknown_options: bool = False
@@ -156,8 +158,8 @@ class Target:
     def __init__(self, request: Outgoing, metering: Metering) -> None:
         self._request, self.metering, self._url = request, metering, urlsplit(request.url)
         self.address = self._url.hostname, unquote(self._url.path)
-        # Whether only the path suggests that the server has models.
-        self._is_guess = False
+        self.is_guess = False
+        """Whether only the path suggests that the server has models."""
         self._route: Route | None = None
 
     def is_metered(self) -> bool:
@@ -185,7 +187,7 @@ class Target:
     def parse(self, content: bytes) -> ModelRequest | None:
         """Reads the body of a request for which `is_metered` is true, or raises `Denied`."""
         assert self._route
-        if self._is_guess and not (
+        if self.is_guess and not (
             self._route.model or text(parse(content), "model") or b'; name="model"' in content
         ):
             return None
@@ -195,7 +197,7 @@ class Target:
             return ModelRequest(self._route, content, self._url.query, content_type, is_signed)
         except Denied:
             # Any service can have a path such as `/model/NAME/invoke`.
-            is_other_service = self._is_guess and self._route.family == "bedrock"
+            is_other_service = self.is_guess and self._route.family == "bedrock"
             if is_other_service or self.metering.counts_unknown_options:
                 return None
             raise
@@ -219,10 +221,11 @@ class Target:
                 return None, False
         provider = provider or provider_behind_proxy(url)
         route = providers.route_end(provider, method, path)
-        if prefixes or self.metering.is_model_client:
-            return route, not path.endswith("/oauth/token")
+        is_model_host = self.metering.model_host == (self._url.hostname or "")
+        if prefixes or is_model_host or self.metering.is_model_client:
+            return route, not path.endswith("/token")
         # Other services also have paths such as `/messages`.
-        self._is_guess = not provider
+        self.is_guess = not provider
         is_likely = provider or re.search(r"/v\d|/chat/|/model/|/deployments/", path)
         return route if is_likely else None, False
 

@@ -56,6 +56,8 @@ class _Request:
 
     async def send(self, body: bytes) -> _Response:
         self._request.headers.popall(FIELD_MASK, None)
+        # A session can leave decompression to its caller, as those of Azure's SDK do.
+        self._request.headers["Accept-Encoding"] = "identity"
         await self._request.update_body(body)
         return _Response(await self.forward())
 

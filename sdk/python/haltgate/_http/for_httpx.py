@@ -142,7 +142,11 @@ class _Request:
         self, original: Callable[..., Any], client: Any, request: Any, options: dict[str, Any]
     ) -> None:
         self._send = functools.partial(original, client, **options)
-        self._client, self._request = client, request
+        self._client, self._request, self._is_streamed = (
+            client,
+            request,
+            bool(options.get("stream")),
+        )
         self.method, self.url, self.headers = request.method, str(request.url), request.headers
 
     def proxy(self) -> str | None:
@@ -160,7 +164,8 @@ class _Request:
 
     def send(self, body: bytes) -> Any:
         start = monotonic()
-        return _Response(self._httpx, self._send(self._with_body(body), stream=True), start)
+        response = self._send(self._with_body(body), stream=True)
+        return _Response(self._httpx, response, start, self._is_streamed)
 
     @property
     def _httpx(self) -> Any:
@@ -181,11 +186,13 @@ class _AsyncRequest(_Request):
     async def send(self, body: bytes) -> Any:
         start = monotonic()
         response = await self._send(self._with_body(body), stream=True)
-        return _AsyncResponse(self._httpx, response, start)
+        return _AsyncResponse(self._httpx, response, start, self._is_streamed)
 
 
 class _Response:
-    def __init__(self, httpx: Any, response: Any, start: float) -> None:
+    def __init__(self, httpx: Any, response: Any, start: float, is_streamed: bool) -> None:
+        # A caller that streams can use `iter_raw`, which needs a response that is still unread.
+        self._is_streamed = is_streamed
         self._httpx, self.original, self._start = httpx, response, start
         self.status = response.status_code
         self.content_type = response.headers.get("content-type", "")
@@ -204,13 +211,13 @@ class _Response:
 
     def with_body(self, body: bytes | Stream) -> Any:
         original = self.original
-        if isinstance(body, bytes):
+        if isinstance(body, bytes) and not self._is_streamed:
             original._content = body
             return original
         response = self._httpx.Response(
             original.status_code,
             headers=without_length(original.headers.copy()),
-            stream=self._stream(body),
+            stream=self._httpx.ByteStream(body) if isinstance(body, bytes) else self._stream(body),
             request=original.request,
             extensions=original.extensions,
             history=original.history,

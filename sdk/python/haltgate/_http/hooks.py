@@ -18,15 +18,15 @@ from typing import Any
 
 from haltgate import _context
 from haltgate._adapters.interception import assigned, intercept, is_intercepted
-from haltgate._http import for_httpx, for_lm15, for_urllib3
+from haltgate._http import for_httpx, for_lm15, for_urllib, unmetered
 from haltgate._http.exchange import Metering
 from haltgate._models.call import announced_call, enclosing_call
 from haltgate._models.providers import Provider, provider_with_id
 
 # The provider ID at each URL that the application has named, or `None` while metering is off.
 _named: dict[str, str | None] | None = None
-# Whether this context is in the retry loop of an OpenAI or Anthropic client.
-_is_in_sdk: ContextVar[bool] = ContextVar("haltgate_is_in_sdk", default=False)
+# The host of the OpenAI or Anthropic client whose retry loop this context is in.
+_sdk_host: ContextVar[str | None] = ContextVar("haltgate_sdk_host", default=None)
 
 
 def enable(providers: Mapping[str, str | None]) -> None:
@@ -72,7 +72,9 @@ def check_providers(providers: object) -> None:
 
 def has_clients() -> bool:
     """Returns whether the program has imported a library whose requests are metered."""
-    return _named is not None and any(name in sys.modules for name in _PATCHES)
+    # Many programs import the standard library's clients without using them.
+    names = _PATCHES.keys() - {"urllib.request", "http.client"}
+    return _named is not None and any(name in sys.modules for name in names)
 
 
 def covers(session: object) -> bool:
@@ -92,12 +94,12 @@ def _patch_httpx(module: ModuleType) -> None:
 
 
 def _send_httpx(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    with for_httpx.wrapping_denials(_is_in_sdk.get()):
+    with for_httpx.wrapping_denials(bool(_sdk_host.get())):
         return _metered(for_httpx.send, original, *args, **kwargs)
 
 
 async def _send_httpx_async(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    with for_httpx.wrapping_denials(_is_in_sdk.get()):
+    with for_httpx.wrapping_denials(bool(_sdk_host.get())):
         return await _metered(for_httpx.send_async, original, *args, **kwargs)
 
 
@@ -106,14 +108,14 @@ def _patch_requests(module: ModuleType) -> None:
         original: Callable[..., Any], adapter: Any, request: Any, *args: Any, **kw: Any
     ) -> Any:
         kw |= zip(("stream", "timeout", "verify", "cert", "proxies"), args, strict=False)
-        return _metered(for_urllib3.send_requests, original, adapter, request, **kw)
+        return _metered(for_urllib.send_requests, original, adapter, request, **kw)
 
     _intercept(module.HTTPAdapter, "send", send)
 
 
 def _patch_botocore(module: ModuleType) -> None:
-    _intercept(module.Endpoint, "create_request", for_urllib3.create_botocore_request)
-    _intercept(module.Endpoint, "_send", partial(_metered, for_urllib3.send_botocore))
+    _intercept(module.Endpoint, "create_request", for_urllib.create_botocore_request)
+    _intercept(module.Endpoint, "_send", partial(_metered, for_urllib.send_botocore))
 
 
 def _patch_aiohttp(module: ModuleType) -> None:
@@ -130,15 +132,24 @@ def _patch_lm15(module: ModuleType) -> None:
     _intercept(module.StdlibAsyncTransport, "_do_stream", partial(_metered, for_lm15.send_async))
 
 
+def _patch_method(cls: str, name: str, send: Callable[..., Any]) -> Callable[[ModuleType], None]:
+    def patch(module: ModuleType) -> None:
+        # Versions of `websockets` before 11 lack the class.
+        if hasattr(module, cls):
+            _intercept(getattr(module, cls), name, partial(_metered, send))
+
+    return patch
+
+
 def _patch_sdk(module: ModuleType) -> None:
     """Makes the SDKs of OpenAI and Anthropic raise a denial, instead of retrying and hiding it."""
 
     def request(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        with _in_sdk():
+        with _in_sdk(args[0]):
             return original(*args, **kwargs)
 
     async def request_async(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        with _in_sdk():
+        with _in_sdk(args[0]):
             return await original(*args, **kwargs)
 
     _intercept(module.SyncAPIClient, "request", request)
@@ -146,8 +157,8 @@ def _patch_sdk(module: ModuleType) -> None:
 
 
 @contextmanager
-def _in_sdk() -> Iterator[None]:
-    with assigned(_is_in_sdk, True), for_httpx.unwrapping_denials():
+def _in_sdk(client: Any) -> Iterator[None]:
+    with assigned(_sdk_host, client.base_url.host), for_httpx.unwrapping_denials():
         yield
 
 
@@ -162,6 +173,12 @@ _PATCHES: dict[str, Callable[[ModuleType], None]] = {
     "dspy._vendor.lm15.transports": _patch_lm15,
     "openai._base_client": _patch_sdk,
     "anthropic._base_client": _patch_sdk,
+    "urllib.request": _patch_method("AbstractHTTPHandler", "do_open", for_urllib.send_urllib),
+    "http.client": _patch_method("HTTPConnection", "putrequest", unmetered.put_request),
+    "websockets.client": _patch_method("ClientProtocol", "__init__", unmetered.open_websocket),
+    "websocket._core": _patch_method("WebSocket", "connect", unmetered.open_websocket_client),
+    "grpc._channel": _patch_method("Channel", "__init__", unmetered.open_channel),
+    "grpc.aio._channel": _patch_method("Channel", "__init__", unmetered.open_channel),
 }
 
 
@@ -183,7 +200,7 @@ def _metered(
         outer._session if outer else _CurrentSession(),
         outer._fields.get("subagent") if outer else None,
         providers=providers,
-        is_model_client=_is_in_sdk.get() and send in (for_httpx.send, for_httpx.send_async),
+        model_host=_sdk_host.get() if send in (for_httpx.send, for_httpx.send_async) else None,
         counts_unknown_paths=counts_anything or bool(adapter and adapter._allowed),
         counts_unknown_options=counts_anything,
     )

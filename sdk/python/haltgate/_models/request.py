@@ -45,7 +45,8 @@ def not_metered(what: str) -> Denied:
     """Returns the error for a request that can cost money but cannot be metered."""
     return Denied(
         f"Haltgate cannot meter {what}, so it was not sent; to count its cost yourself, send it "
-        "inside session.model_call, with a client that is not wrapped (not_metered)",
+        "inside session.model_call, with a client that is not wrapped; to exempt its URL, pass "
+        "providers={URL: None} to haltgate.init (not_metered)",
         reason="not_metered",
     )
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import http.client
 import json
+import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from decimal import Decimal
@@ -11,16 +13,20 @@ from typing import Any
 
 import aiohttp
 import boto3
+import grpc
 import httpx
 import httpx2
 import openai
 import pytest
 import requests
+import urllib3
+import websocket
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from support.model_server import ModelServer, Reply
 from support.polling import until
+from websockets.sync.client import connect
 
 import haltgate
 from haltgate._local.private_node import LocalClient
@@ -51,12 +57,23 @@ def post_requests(url: str, body: Any, each: Each) -> None:
         all(each(line) is not False for line in response.iter_lines())
 
 
-def post_aiohttp(url: str, body: Any, each: Each) -> None:
+def post_urllib(url: str, body: Any, each: Each) -> None:
+    request = urllib.request.Request(url, json.dumps(body).encode())
+    try:
+        # `urlopen` reads the variable for the proxy only once.
+        response = urllib.request.build_opener().open(request)
+    except urllib.error.HTTPError as error:
+        response = error
+    with response:
+        all(each(line) is not False for line in response)
+
+
+def post_aiohttp(url: str, body: Any, each: Each, **options: Any) -> None:
     async def post() -> None:
         # aiohttp reads the variable for the CA only when it is imported.
         context = httpx.create_ssl_context()
         async with (
-            aiohttp.ClientSession(trust_env=True) as session,
+            aiohttp.ClientSession(trust_env=True, **options) as session,
             session.post(url, json=body, ssl=context) as response,
         ):
             async for line in response.content:
@@ -85,6 +102,7 @@ POSTS = {
     "httpx": post_httpx(httpx),
     "httpx2": post_httpx(httpx2),
     "requests": post_requests,
+    "urllib": post_urllib,
     "aiohttp": post_aiohttp,
     "botocore": post_botocore,
 }
@@ -160,7 +178,7 @@ def test_ending_the_run_cuts_a_stalled_stream(server: ModelServer, library: str)
     server.wait_until(lambda: server.requests[0].disconnected)
 
 
-@pytest.mark.parametrize("library", ["httpx", "requests", "aiohttp"])
+@pytest.mark.parametrize("library", ["httpx", "requests", "urllib", "aiohttp"])
 def test_rejected_or_unsent_request_is_free(server: ModelServer, library: str) -> None:
     server.script, received = Reply("no credit", status=402), list[Any]()
     with haltgate.run(budget_usd=1) as run:
@@ -171,7 +189,7 @@ def test_rejected_or_unsent_request_is_free(server: ModelServer, library: str) -
     assert spent(run) == 0
 
 
-@pytest.mark.parametrize("library", ["httpx", "requests", "aiohttp"])
+@pytest.mark.parametrize("library", ["httpx", "requests", "urllib", "aiohttp"])
 def test_only_billable_requests_to_providers_are_refused(server: ModelServer, library: str) -> None:
     batches = "https://api.openai.com/v1/batches"
     with haltgate.run() as run:
@@ -287,3 +305,47 @@ def test_images_and_audio_are_metered(server: ModelServer) -> None:
         with haltgate.run(budget_usd=1) as run:
             assert send()
         assert 0 < spent(run) < Decimal("0.3")
+
+
+def test_libraries_that_cannot_be_metered_are_refused(server: ModelServer) -> None:
+    pool = urllib3.ProxyManager(server.url, ca_certs=server.ca)
+    sends: list[Callable[[], object]] = [
+        lambda: pool.request("POST", GROQ, json=CHAT),
+        lambda: http.client.HTTPSConnection("api.openai.com").putrequest("POST", "/v1/responses"),
+        lambda: connect("wss://api.openai.com/v1/realtime", proxy=server.url).__enter__(),
+        lambda: openai.OpenAI(api_key="k").responses.connect().enter(),
+        lambda: websocket.create_connection("wss://api.openai.com/v1/realtime"),
+    ]
+    for send in sends:
+        with pytest.raises(haltgate.Denied, match="not_metered"):
+            send()
+    assert not server.requests + server.other_requests
+    pool.request("GET", "https://api.openai.com/v1/models")
+    pool.request("POST", "https://llm.example.com/v1/messages", json={"to": "me"})
+    pool.request("POST", "https://api.groq.com/a/chat/completions", json=CHAT)
+    with haltgate.current_session().model_call(LLAMA, input_tokens=10):
+        sends[0]()
+
+
+def test_grpc_channel_to_a_provider_warns(caplog: pytest.LogCaptureFixture) -> None:
+    # A channel does not connect before its first call.
+    for target in "api.x.ai:443", "collector.example.com:4317":
+        grpc.insecure_channel(target).close()
+    assert caplog.text.count("cannot meter gRPC") == 1
+
+
+def test_model_client_can_sign_in_at_another_host(server: ModelServer) -> None:
+    def sign_in() -> str:
+        return str(httpx.post("https://llm.example.com/login").status_code)
+
+    with haltgate.run() as run:
+        openai.OpenAI(api_key=sign_in).chat.completions.create(**CHAT)
+    assert run.state().calls == 1
+
+
+def test_undecoded_response_can_be_read_and_is_charged_its_usage(server: ModelServer) -> None:
+    with haltgate.run(budget_usd=1) as run:
+        post_aiohttp(GROQ, CHAT, id, auto_decompress=False)
+        assert spent(run) == bill(server)
+        with httpx.stream("POST", GROQ, json=CHAT) as response:
+            assert b"rain" in b"".join(response.iter_raw())

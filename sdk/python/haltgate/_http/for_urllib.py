@@ -1,17 +1,23 @@
-"""Meters the requests of `requests` and botocore, whose responses are those of urllib3."""
+"""Meters the requests of `requests`, botocore and `urllib`, which are built on `http.client`."""
 
 from __future__ import annotations
 
+import copy
 import functools
 import io
 import sys
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from types import SimpleNamespace
 from typing import Any
 
+from haltgate._adapters.interception import assigned
 from haltgate._http import exchange
 from haltgate._http.exchange import FIELD_MASK, Metering, Stream, without_length
 
 _CHUNK_BYTES = 64 << 10
+is_checked: ContextVar[bool] = ContextVar("haltgate_is_checked", default=False)
+"""Whether the request that `http.client` is sending has passed through this module."""
 
 
 def send_requests(
@@ -68,6 +74,39 @@ def send_botocore(
     return exchange.send(_Request(request, send, with_body, proxy, can_sign), metering)
 
 
+def send_urllib(
+    metering: Metering,
+    original: Callable[..., Any],
+    handler: Any,
+    http_class: Any,
+    req: Any,
+    **options: Any,
+) -> Any:
+    """Replaces `AbstractHTTPHandler.do_open`, which is `original`."""
+    headers = {name.lower(): value for name, value in req.header_items()}
+    head = SimpleNamespace(
+        method=req.get_method(), url=req.full_url, headers=headers, body=req.data
+    )
+
+    def with_body(body: bytes) -> Any:
+        # urllib does not decompress a response.
+        kept = without_length(dict(headers), "transfer-encoding", "accept-encoding", FIELD_MASK)
+        return SimpleNamespace(headers=kept, body=body)
+
+    def send(parts: Any) -> Any:
+        request = req
+        if parts is not head or head.body is not req.data:
+            request = copy.copy(req)
+            request.headers, request.unredirected_hdrs = parts.headers, {}
+            request.data = parts.body
+        return original(handler, http_class, request, **options)
+
+    def proxy() -> Any:
+        return req._tunnel_host and f"http://{req.host}"
+
+    return exchange.send(_UrllibRequest(head, send, with_body, proxy, can_sign=False), metering)
+
+
 class _Request:
     def __init__(
         self,
@@ -93,10 +132,19 @@ class _Request:
         return content
 
     def forward(self) -> Any:
-        return self._send(self._request)
+        return self._send_checked(self._request)
 
-    def send(self, body: bytes) -> _Response:
-        return _Response(self._send(self._with_body(body)))
+    def send(self, body: bytes) -> Any:
+        return _Response(self._send_checked(self._with_body(body)))
+
+    def _send_checked(self, request: Any) -> Any:
+        with assigned(is_checked, True):
+            return self._send(request)
+
+
+class _UrllibRequest(_Request):
+    def send(self, body: bytes) -> Any:
+        return _UrllibResponse(self._send_checked(self._with_body(body)))
 
 
 class _Response:
@@ -129,8 +177,29 @@ class _Response:
         return self.original
 
 
+class _UrllibResponse:
+    def __init__(self, response: Any) -> None:
+        self.original, self.status, self.close = response, response.status, response.close
+        self.content_type = response.headers.get("content-type", "")
+
+    def chunks(self) -> Iterator[bytes]:
+        while chunk := self.original.read1(_CHUNK_BYTES):
+            yield chunk
+
+    def socket(self) -> Any:
+        return self.original.fp.raw._sock
+
+    def with_body(self, body: bytes | Stream) -> Any:
+        original, kind = self.original, self.original.__class__
+        # With the bytes that are still missing, reading a truncated body fails as usual.
+        length = len(body) + (original.length or 0) if isinstance(body, bytes) else None
+        response, reader = kind.__new__(kind), io.BufferedReader(_Body(original, body))
+        vars(response).update(vars(original), fp=reader, chunked=False, length=length)
+        return response
+
+
 class _Body(io.RawIOBase):
-    """Takes the place of urllib3's response, to which it forwards everything but reading."""
+    """Takes the place of a raw response, to which it forwards everything but reading."""
 
     def __init__(self, raw: Any, body: Any) -> None:
         self._raw, self._body, self._rest = raw, body, b""
