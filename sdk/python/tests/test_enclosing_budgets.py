@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
@@ -15,6 +16,7 @@ from test_local_mode import buy, outcome, purchases
 
 import haltgate
 from haltgate import client
+from haltgate._local import totals
 from haltgate._transport.client_logic import Cluster
 
 
@@ -97,3 +99,20 @@ def test_total_continues_in_a_data_directory_until_the_key_changes(tmp_path: Pat
         haltgate.init(budget_usd=budget, data_dir=tmp_path / "data", key=key)
         counts.append(purchases_in_run(budget_usd=2) + purchases_in_run(budget_usd=2))
     assert counts == [3, 0, 3, 4]
+
+
+@pytest.mark.usefixtures("_each_mode")
+def test_budget_in_a_server_worker_warns(caplog: pytest.LogCaptureFixture) -> None:
+    totals.warn_about_worker.cache_clear()
+    eval("init(budget_usd=1)", {"__name__": "gunicorn.workers.base", "init": haltgate.init})
+    assert "haltgate budget set" in caplog.text
+
+
+@pytest.mark.usefixtures("_each_mode")
+def test_run_warns_if_only_the_proxy_counts_its_model_requests(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("HALTGATE_PROXY_URL", "http://127.0.0.1:1")
+    haltgate.init()
+    haltgate.run(budget_usd=1)
+    assert ("does not apply" in caplog.text) == ("HALTGATE_URL" in os.environ)

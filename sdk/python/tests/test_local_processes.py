@@ -150,3 +150,25 @@ def test_call_without_an_approver_does_not_wait(tmp_path: Path) -> None:
     result = subprocess.run(program, input=b"y\n", capture_output=True, check=False)
     assert b"ApprovalPending" in result.stderr
     assert b"pass approvals= to haltgate.init" in result.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_worker_warns_about_a_total_that_it_cannot_share(tmp_path: Path, method: str) -> None:
+    code = f"""
+def work():
+    with haltgate.run():
+        buy("item")
+
+def start():
+    with multiprocessing.get_context({method!r}).Pool(1) as pool:
+        pool.apply(work)
+
+if __name__ == "__main__":
+    haltgate.init(budget_usd=7)
+    start()
+    print("The node enforces that budget.", file=sys.stderr, flush=True)
+    with haltgate.run(budget_usd=2):
+        start()
+"""
+    result = subprocess.run(command(tmp_path, code), capture_output=True, text=True, check=True)
+    assert ["by itself" in line for line in result.stderr.splitlines()] == [False, True]

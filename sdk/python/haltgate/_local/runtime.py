@@ -10,6 +10,8 @@ from __future__ import annotations
 import atexit
 import multiprocessing
 import os
+import sys
+import traceback
 import warnings
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Literal, TypeVar, cast, overload
@@ -32,7 +34,12 @@ from haltgate._local.limits import (
 )
 from haltgate._local.private_node import LocalClient, NodeAddress, PrivateNode
 from haltgate._local.run import Run
-from haltgate._local.totals import lowest_budget, set_agent_budget, tighten_enclosing_run
+from haltgate._local.totals import (
+    lowest_budget,
+    set_agent_budget,
+    tighten_enclosing_run,
+    warn_about_worker,
+)
 from haltgate._proposal import Proposal
 from haltgate._transport.client_logic import Money, Wait, parse_wait
 from haltgate._transport.http import StrPath, log
@@ -105,7 +112,8 @@ def init(
             limits and spending. The default is `"default"` for a private node with `data_dir`, and
             otherwise a new key.
         meter_models: Whether the model requests that the process sends with `httpx`, `requests`,
-            `aiohttp` or botocore count against the current session, as with `Session.wrap`.
+            `aiohttp`, `urllib` or botocore count against the current session, as with
+            `Session.wrap`. Adapters meter their requests in either case.
         providers: The provider at each base URL whose host does not show it, as in
             `{"https://llm.example.com/v1": "groq"}`. With `None` as the provider, the requests to
             that URL are neither metered nor refused.
@@ -175,12 +183,8 @@ def init(
     _init_limits = requested
     _may_warn_about_prices = not any(map(has_prices, guards))
     warn_about_unused_rules(limits, allowed_tools)
-    if _node and budget and multiprocessing.parent_process():
-        log.warning(
-            "this worker process has its own Haltgate budget of %s USD; to share one budget between "
-            "the workers of a server, start a node and set HALTGATE_URL",
-            f"{budget.normalize():f}",
-        )
+    if budget and _is_worker():
+        warn_about_worker(os.getpid())
 
 
 def run(
@@ -328,6 +332,14 @@ def _exact_estimate(estimate: Any) -> Any:
     return None if estimate is None else dollars("estimate", estimate)
 
 
+def _is_worker() -> bool:
+    # Gunicorn does not start its workers with multiprocessing.
+    modules = (
+        frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())
+    )
+    return bool(multiprocessing.parent_process()) or "gunicorn.workers.base" in modules
+
+
 def _check_key(key: object) -> None:
     if key is not None and not (isinstance(key, str) and key):
         raise TypeError(f"key must be a string that is not empty, not {key!r}")
@@ -396,7 +408,15 @@ class _Inheritance:
         approver = session._approver
         local = approver and (approver.node, approver.mode, approver.terminal)
         providers = hooks.named_providers()
-        return _join_parent, (session._key, session._limits, _init_limits, local, providers)
+        totals = bool(session._total), bool(session._enclosing)
+        return _join_parent, (
+            session._key,
+            session._limits,
+            _init_limits,
+            local,
+            providers,
+            *totals,
+        )
 
 
 def _join_parent(
@@ -405,6 +425,8 @@ def _join_parent(
     init_limits: object,
     local: tuple[NodeAddress, str, str | None] | None,
     providers: Mapping[str, str | None] | None,
+    has_total: bool,
+    has_enclosing_total: bool,
 ) -> _Inheritance:
     """Makes the parent's session the default session of a spawned worker."""
     global _init_limits
@@ -419,6 +441,9 @@ def _join_parent(
     session = Run(LocalClient(local[0]) if local else Haltgate.from_env(), key, sets, approver)
     # Only the parent may end the session.
     session._owner_pid = -1
+    session._total = session._total if has_total else None
+    if has_enclosing_total:
+        warn_about_worker(os.getpid())
     session._may_have_unused_budget = False
     _activate(session, providers)
     return _Inheritance()

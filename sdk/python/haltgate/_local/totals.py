@@ -10,6 +10,7 @@ for all sessions. Every other enclosing budget is a `Total`, which this process 
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import threading
@@ -77,6 +78,25 @@ class Total:
         with self._lock:
             if id in self._first:
                 self._spent_by_ended += self._first.pop(id) - self._latest.pop(id).amount
+
+
+@functools.cache
+def warn_about_worker(pid: int) -> None:
+    """Warns once for each process that it cannot share a total with other processes."""
+    log.warning(
+        "the worker process %d checks its Haltgate budget by itself, so all processes together can "
+        "spend more; to share one budget, set HALTGATE_URL to a node, and give the agent a budget "
+        "there with `haltgate budget set`",
+        pid,
+    )
+
+
+@functools.cache
+def warn_about_proxied_run() -> None:
+    log.warning(
+        "the budget of haltgate.run() does not apply to model requests, because the enclosing "
+        "`haltgate run` counts them; start the program without that command"
+    )
 
 
 def lowest_budget(sets: list[Limits]) -> Decimal | None:
