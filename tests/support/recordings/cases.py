@@ -139,9 +139,6 @@ class Recording:
         # Gemini also accepts a single object.
         tools = body["tools"] if isinstance(body.get("tools"), list) else []
         advisors = [tool for tool in tools if str(tool.get("type")).startswith("advisor")]
-        advisors += [
-            tool["parameters"] for tool in tools if tool.get("type") == "openrouter:advisor"
-        ]
         fallbacks = body["fallbacks"] if isinstance(body.get("fallbacks"), list) else []
         models = [item.get("model") for item in advisors + fallbacks] + (body.get("models") or [])
         if body.get("background"):
