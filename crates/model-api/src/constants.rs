@@ -208,6 +208,8 @@ pub const DATA_KEYS: [&str; 14] = [
 
 // Responses.
 
+/// The starts of the names of Google's models that cannot reason.
+pub const GOOGLE_MODELS_WITHOUT_REASONING: [&str; 3] = ["gemini-1.", "gemini-2.0", "gemma-3"];
 /// The fixed allowance for each candidate's hidden output. A provider may continue to generate it
 /// after the stream has closed, because it has nothing to write that would fail.
 pub const HIDDEN_OUTPUT_MIN: u64 = 8192;

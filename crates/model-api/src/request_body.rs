@@ -286,6 +286,10 @@ impl Request {
 
     /// Sets the lowest output limit that the cluster may grant.
     fn choose_output_range(&mut self) {
+        let name = self.model.rsplit('/').next().unwrap_or_default();
+        self.may_reason &= !constants::GOOGLE_MODELS_WITHOUT_REASONING
+            .iter()
+            .any(|start| name.starts_with(start));
         if self.may_reason {
             self.min_output_tokens = self
                 .min_output_tokens

@@ -45,6 +45,7 @@ REFERENCE_KEYS = ['cachedcontent', 'container', 'containerid', 'conversation', '
 KEYS_WITH_ID = ['audio', 'container', 'conversation', 'prompt', 'thread', 'voice']
 NESTED_REFERENCES = [('agentreference', 'name'), ('s3location', 'uri'), ('vertexaisearch', 'engine')]
 DATA_KEYS = ['args', 'clientmetadata', 'inputexamples', 'inputschema', 'json', 'metadata', 'outputschema', 'parameters', 'parametersjsonschema', 'response', 'responsejsonschema', 'responseschema', 'schema', 'tooluse']
+GOOGLE_MODELS_WITHOUT_REASONING = ['gemini-1.', 'gemini-2.0', 'gemma-3']
 HIDDEN_OUTPUT_MIN = 8192
 HIDDEN_OUTPUT_PER_SECOND = 500
 UNDELIVERED_OUTPUT = 128

@@ -101,6 +101,9 @@ class ModelRequest:
         self._read_router_options(body)
         if not self.unreported_usage:
             self._estimate_input(body)
+        name = self.model.rpartition("/")[2]
+        if name.startswith(tuple(constants.GOOGLE_MODELS_WITHOUT_REASONING)):
+            self.may_reason = False
         if self.may_reason:
             self.min_output_tokens = max(
                 self.min_output_tokens, constants.USEFUL_OUTPUT_WITH_REASONING

@@ -120,8 +120,7 @@ def google_adk(session: Any, server: ModelServer) -> Parts:
     from haltgate.google_adk import HaltgatePlugin
 
     os.environ["GOOGLE_API_KEY"] = "k"
-    model, options = Gemini(model=GEMINI, base_url=server.url), {"thinking_budget": 0}
-    agent = Agent(name="agent", model=model, generate_content_config={"thinking_config": options})
+    agent = Agent(name="agent", model=Gemini(model=GEMINI, base_url=server.url))
     runner = InMemoryRunner(app=App(name="a", root_agent=agent, plugins=[HaltgatePlugin(session)]))
     runner.auto_create_session = True
     message, config = UserContent(PROMPT), RunConfig(streaming_mode=StreamingMode.SSE)

@@ -91,6 +91,8 @@ export const NESTED_REFERENCES = [["agentreference", "name"], ["s3location", "ur
 // prettier-ignore
 export const DATA_KEYS = ["args", "clientmetadata", "inputexamples", "inputschema", "json", "metadata", "outputschema", "parameters", "parametersjsonschema", "response", "responsejsonschema", "responseschema", "schema", "tooluse"];
 // prettier-ignore
+export const GOOGLE_MODELS_WITHOUT_REASONING = ["gemini-1.", "gemini-2.0", "gemma-3"];
+// prettier-ignore
 export const HIDDEN_OUTPUT_MIN = 8192;
 // prettier-ignore
 export const HIDDEN_OUTPUT_PER_SECOND = 500;

@@ -122,6 +122,8 @@ export class ModelRequest {
     };
     readers[api]();
     this.#readRouterOptions(body);
+    const isModel = (start: string) => this.model.split("/").at(-1)!.startsWith(start);
+    if (constants.GOOGLE_MODELS_WITHOUT_REASONING.some(isModel)) this.mayReason = false;
     // This API has no output limit, so one in the request proves nothing.
     if (api === "compaction") this.maxOutputTokens = undefined;
     if (!this.unreportedUsage) this.#estimateInput(body);
