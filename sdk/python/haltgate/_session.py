@@ -120,6 +120,8 @@ class BaseSession(Generic[CallType]):
         # Reports that restrict the session and may not be accepted yet, by session and call ID.
         self._restricting_reports: dict[tuple[str, str], Request] = {}
         self._renewer = HoldRenewer(transport)
+        # The models for which adapters defer their calls. See `haltgate._adapters.metering`.
+        self._deferred_models: set[object] = set()
         self._open_streams = OpenStreams()
         self._halt_listeners.append(self._open_streams.cut)
         self._exit_listeners.append(self._open_streams.cut)

@@ -187,8 +187,7 @@ class _OutputRecorder(BaseCallbackHandler):
         _record_chunk(self._meter, token, kwargs.get("chunk"))
 
 
-# The HTTP layer sees the requests of these models. It could take over only the last call of a batch
-# in `generate`, so the others would count twice.
+# The HTTP layer sees the requests of these models, and can also lower their output limits.
 _HTTP_PROVIDERS = {
     *("openai", "azure", "deepseek", "xai", "anthropic", "google_genai", "amazon_bedrock"),
     *("anthropic-bedrock", "groq", "mistral", "fireworks", "together", "openrouter", "perplexity"),

@@ -8,6 +8,10 @@ sends the request again, so an adapter must read the limit for each attempt.
 The HTTP layer takes over the meter's call if it sees the request (see `ModelCall._take_over`), so a
 meter reports only the other requests. One to the proxy of `haltgate run` is only checked with a dry
 run, because the proxy counts it.
+
+If the meter's hold is too small, the HTTP layer replaces the call, and both count toward limits on
+calls. The session's later calls to that model are therefore deferred: the meter only makes a dry
+run. If the layer does not see such a request, the meter charges it afterward and stops deferring.
 """
 
 from __future__ import annotations
@@ -15,7 +19,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
-from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
@@ -35,7 +38,7 @@ from haltgate._models.run_proxy import https_proxy, is_proxied, proxy_url, share
 from haltgate._models.usage import Usage, estimate_input_tokens
 from haltgate._transport.client_logic import Steps, encode_json, new_attempt_token, new_id
 from haltgate._transport.requests import CallRequest
-from haltgate.verdict import Denied, RunStopped, Unavailable, stops_run
+from haltgate.verdict import RunStopped, Unavailable, stops_run
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -93,6 +96,7 @@ class Meter:
         items = sum(len(part) for part in parts if isinstance(part, list))
         overhead = _TOKENS_PER_REQUEST + items * _TOKENS_PER_ITEM
         self._is_proxied = _is_proxied(client)
+        self._model_key = self._model, provider, type(client)
         self._own_limit, self._can_limit = int(limit) if limit else None, can_limit
         budget = count(thinking, "budget_tokens")
         self._fallback_limit = budget + FALLBACK_OUTPUT_TOKENS
@@ -197,6 +201,7 @@ class Meter:
         self._output_tokens = tokens + (0 if is_whole else self._output_tokens or 0)
         # The call keeps the estimate, because garbage collection can report it before the exit.
         if call := self._call:
+            self._update_deferral(call)
             # A provider generates a little more before it notices that a stream has closed.
             tokens = min(self._output_tokens + UNDELIVERED_OUTPUT, call.max_output_tokens)
             usage = Usage(self._input_tokens, max(tokens, self._output_tokens), estimated=True)
@@ -217,12 +222,12 @@ class Meter:
     def announce(self) -> None:
         """Lets the HTTP layer find the call, for a callback that does not send the request."""
         if self._call:
-            self._call._announce()
+            self._call._announce(may_be_batch=True)
 
     def not_started(self) -> None:
         """Records that the request was not sent."""
         if self._call:
-            self._has_usage = True
+            self._has_usage, self._call._is_deferred = True, False
             self._call.not_started()
 
     def abandon(self) -> None:
@@ -243,19 +248,14 @@ class Meter:
     def _authorize(self) -> Steps[None]:
         if self._is_proxied and shares_budgets(self._session):
             return (yield from check_run(self._authorizer, self._model))
-        deadline = monotonic() + _MAX_RATE_LIMIT_WAIT
-        while True:
-            call = self._session.model_call(self._model, **self._options)
-            call._claim()
-            try:
-                yield from call._authorize()
-                break
-            except Denied as denied:
-                delay = 0 if denied.verdict is None else denied.verdict.retry_after_ms / 1000
-                is_rate_limit = denied.reason == "rate_exceeded" and delay > 0
-                if not is_rate_limit or monotonic() + delay > deadline:
-                    raise
-            yield delay
+        call = self._session.model_call(self._model, **self._options)
+        call._claim()
+        call._rate_limit_wait = _MAX_RATE_LIMIT_WAIT
+        # A call inside another adapter's call must take that one over.
+        if self._model_key in self._session._deferred_models and not enclosing_call.get():
+            yield from call._defer()
+        if not call._is_deferred:
+            yield from call._authorize()
         self._call = call
         if self._can_limit and call.max_output_tokens != self._own_limit:
             self.limit = call.max_output_tokens
@@ -281,7 +281,21 @@ class Meter:
             # After any other error, a request without a response costs its whole hold.
             if error is not None and not self._has_response() and _is_rejection(error):
                 self._call.not_started()
+            self._update_deferral(self._call)
+            if self._call._is_deferred and self._has_response():
+                # The money has been spent, so the size of the hold must not prevent the report.
+                sizes = "input_tokens", "max_output_tokens", "min_output_tokens"
+                self._call._request = {**self._call._request, **dict.fromkeys(sizes, 1)}
+                self._call._is_deferred, self._call.max_output_tokens = False, 1
+                with self._authorizer.stopping():
+                    yield from self._call._authorize()
             yield from self._call._settle(error)
+
+    def _update_deferral(self, call: ModelCall) -> None:
+        if call._is_replaced:
+            self._session._deferred_models.add(self._model_key)
+        elif call._is_deferred:
+            self._session._deferred_models.discard(self._model_key)
 
     def _raise_if_stopped_by(self, error: BaseException | None) -> None:
         """Raises `RunStopped` if a stop or the budget ended the request, whatever `error` says."""

@@ -75,6 +75,14 @@ async def send_async(
     return response
 
 
+def send_hop(metering: Metering, original: Callable[..., Any], client: Any, request: Any) -> Any:
+    """Replaces `_send_single_request`, because any URL can redirect a request to a provider."""
+    if exchange._sending.get():
+        return original(client, request)
+    metered = send if _base_class(client).__name__ == "Client" else send_async
+    return metered(metering, lambda *args, stream: original(*args), client, request, stream=True)
+
+
 def metered_client(inner: Any, metering: Metering, wraps_denials: bool) -> Any:
     """Returns a client that meters its requests, and sends them through `inner`.
 

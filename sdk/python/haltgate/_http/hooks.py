@@ -91,6 +91,16 @@ def _intercept(cls: type, name: str, wrapper: Callable[..., Any]) -> None:
 def _patch_httpx(module: ModuleType) -> None:
     _intercept(module.Client, "send", _send_httpx)
     _intercept(module.AsyncClient, "send", _send_httpx_async)
+    _intercept(module.Client, "_send_single_request", _send_hop)
+    _intercept(module.AsyncClient, "_send_single_request", _send_hop_async)
+
+
+def _send_hop(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    return _metered(for_httpx.send_hop, original, *args, **kwargs)
+
+
+async def _send_hop_async(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    return await _metered(for_httpx.send_hop, original, *args, **kwargs)
 
 
 def _send_httpx(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -194,14 +204,14 @@ def _metered(
     }
     outer = adapter or announced
     # Without `init`, the adapter counts what this layer cannot.
-    counts_anything = named is None or bool(announced and announced._allowed)
+    counts_anything = named is None or bool(announced and announced._is_counting)
     metering = Metering(
         # An adapter can have its own session.
         outer._session if outer else _CurrentSession(),
         outer._fields.get("subagent") if outer else None,
         providers=providers,
         model_host=_sdk_host.get() if send in (for_httpx.send, for_httpx.send_async) else None,
-        counts_unknown_paths=counts_anything or bool(adapter and adapter._allowed),
+        counts_unknown_paths=counts_anything or bool(adapter and adapter._is_counting),
         counts_unknown_options=counts_anything,
     )
     return send(metering, original, *args, **kwargs)

@@ -58,16 +58,20 @@ _COSTLY_OPTIONS = ("candidates", "hosted_tools", "price_context", "usage_details
 
 enclosing_call: ContextVar[ModelCall | None] = ContextVar("haltgate_model_call", default=None)
 """The call that a framework adapter has opened for the request that this context is sending."""
-# The last call that this context has entered. A weak reference lets a dropped call be reported.
-_announced: ContextVar[Callable[[], ModelCall | None]] = ContextVar("haltgate_announced_call")
+# The last call or batch entered in this context. Weak references let dropped calls be reported.
+_announced: ContextVar[tuple[weakref.ref[ModelCall], ...]] = ContextVar("haltgate_announced_calls")
 # The model calls of this process that hold money, in any session.
 _open_call_ids: set[str] = set()
 
 
 def announced_call() -> ModelCall | None:
     """Returns the call whose block this context is in. It may be for another request."""
-    call = _announced.get(lambda: None)()
-    return call if call and call._is_announced else None
+    calls = _announced_calls()
+    return next((call for call in calls if call._is_counting), calls[0] if calls else None)
+
+
+def _announced_calls() -> list[ModelCall]:
+    return [call for ref in _announced.get(()) if (call := ref()) and call._is_announced]
 
 
 class _Session(Protocol):
@@ -108,6 +112,9 @@ class ModelCall:
         self._current_usage: Callable[[], Usage] | None = None
         # The lower output limit of a call with which the HTTP layer has replaced this one.
         self._replaced_limit: int | None = None
+        # Whether the HTTP layer has authorized the request itself, and whether it is expected to.
+        self._is_replaced = self._is_deferred = False
+        self._rate_limit_wait = 0.0
         self._pid = os.getpid()
         self._ignore_halts_until, self._is_announced = 0.0, False
         self._entered, self._exited = threading.Lock(), threading.Lock()
@@ -165,9 +172,34 @@ class ModelCall:
         if report := self._take_report(error):
             self._session._transport._outbox.put(report)
 
-    def _announce(self) -> None:
+    @property
+    def _is_counting(self) -> bool:
+        """Whether this call will be charged unless the HTTP layer takes it over."""
+        return bool(self._allowed) or self._is_deferred
+
+    def _announce(self, may_be_batch: bool = False) -> None:
+        """Lets the HTTP layer find the call. A batch enters all its calls before it sends any."""
+        others = [
+            call
+            for call in (_announced_calls() if may_be_batch else ())
+            if call._session is self._session and call._fields == self._fields
+        ]
         self._is_announced = True
-        _announced.set(weakref.ref(self))
+        _announced.set(tuple(map(weakref.ref, (self, *others))))
+
+    def _defer(self) -> Steps[None]:
+        """Leaves the authorization to the HTTP layer, unless a dry run finds an obstacle."""
+        body = encode_json({**self._fields, "model_call": self._request, "dry_run": True})
+        was_halted = self._session.halted
+        try:
+            request = CallRequest(new_id(), new_attempt_token(), body)
+            verdict = yield from self._session._ask(request, 0)
+            if verdict.reason_class != "allowed" and verdict.reason != "dry_run:rate_exceeded":
+                return
+        except Unavailable as error:
+            if error.reason != "BUDGET_HELD":
+                raise
+        self._is_deferred = not was_halted
 
     def _claim(self) -> None:
         if not self._entered.acquire(blocking=False):
@@ -180,6 +212,7 @@ class ModelCall:
         start, backoff = monotonic(), _MIN_BACKOFF
         request, requested_limit = None, self.max_output_tokens
         wait = max(self._wait, outer._wait) if outer else self._wait
+        rate_limit_deadline = start + (outer or self)._rate_limit_wait
         while True:
             # An approval belongs to the ID of its request, so a call that has one keeps its ID.
             if not request or request.id not in self._session._pending_ids:
@@ -187,6 +220,11 @@ class ModelCall:
             was_halted = self._session.halted
             try:
                 self.verdict = verdict = yield from self._session._ask(request, wait)
+                delay = verdict.retry_after_ms / 1000 if verdict.reason == "rate_exceeded" else 0
+                if 0 < delay <= rate_limit_deadline - monotonic():
+                    yield delay
+                    start = monotonic()
+                    continue
                 if verdict.blocked_by != ENCLOSING_BUDGET:
                     break
                 # The cluster does not know this budget, so it can neither wait nor lower the limit.
@@ -231,6 +269,8 @@ class ModelCall:
 
         Returns whether the adapter's hold covers this call. If it does not, the hold is released.
         """
+        if outer._is_deferred:
+            outer._is_deferred, outer._is_replaced = False, True
         if not outer._allowed or outer._outcome:
             return False
         is_covered = (
@@ -241,6 +281,7 @@ class ModelCall:
             and self._request.keys().isdisjoint(_COSTLY_OPTIONS)
         )
         if not is_covered:
+            outer._is_replaced = True
             outer.not_started()
             yield from outer._settle(None)
         elif outer._exited.acquire(blocking=False):

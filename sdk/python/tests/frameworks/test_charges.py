@@ -234,5 +234,21 @@ def test_charge_follows_the_bill(ask: Any, ending: str, session: Any, reports: l
     assert 1 <= ratio <= (3 if is_estimate else 1)
 
 
+@pytest.mark.suite("frameworks", environment="langchain")
+@pytest.mark.parametrize("is_async", [False, True])
+def test_batch_is_charged_once(is_async: bool, session: Any, reports: list[bytes]) -> None:
+    from langchain_core.messages import HumanMessage
+
+    from haltgate.langchain import HaltgateMiddleware
+
+    batch, callbacks = [[HumanMessage(PROMPT)]] * 3, [HaltgateMiddleware(session).callback]
+    with ModelServer(lambda _: REPLY) as server:
+        if is_async:
+            asyncio.run(chat_model(server).agenerate(batch, callbacks=callbacks))
+        else:
+            chat_model(server).generate(batch, callbacks=callbacks)
+    assert len(reports) == 3
+
+
 async def collect_garbage() -> None:
     gc.collect()

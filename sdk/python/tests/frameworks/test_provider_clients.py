@@ -8,6 +8,8 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -16,6 +18,8 @@ from support.model_server import ModelServer, Reply, ToolCall
 
 import haltgate
 from haltgate import RunStopped
+from haltgate._http.exchange import Target
+from haltgate._models.request import ModelRequest
 
 os.environ |= {"CREWAI_DISABLE_TELEMETRY": "true", "CREWAI_TRACING_ENABLED": "false"}
 GPT, CLAUDE = "gpt-4o", "claude-sonnet-4-5"
@@ -132,7 +136,7 @@ def google_adk(session: Any, server: ModelServer, stream: bool) -> None:
     list(runner.run(user_id="u", session_id="s", new_message=PROMPT, run_config=config))
 
 
-def agent_framework(session: Any, server: ModelServer, stream: bool) -> None:
+def agent_framework(session: Any, server: ModelServer, stream: bool, **options: Any) -> None:
     chat = import_module("agent_framework_openai").OpenAIChatClient
     from agent_framework import Agent
 
@@ -140,8 +144,7 @@ def agent_framework(session: Any, server: ModelServer, stream: bool) -> None:
 
     async def main() -> None:
         client = chat(model=GPT, base_url=server.openai_url, api_key="k")
-        # The hold for a conversation that the provider stores would exceed the token cap.
-        options, middleware = {"store": False}, [HaltgateMiddleware(session)]
+        middleware = [HaltgateMiddleware(session)]
         agent = Agent(client, tools=[search], middleware=middleware, default_options=options)
         await (drain(agent.run("go", stream=True)) if stream else agent.run("go"))
 
@@ -215,6 +218,9 @@ def test_reported_usage_equals_the_bill(run: Run, stream: bool, session: Any, cl
 def test_looping_agent_stops_within_its_token_cap(
     run: Run, stream: bool, session: Any, cluster: Any
 ) -> None:
+    if run is agent_framework:
+        # The hold for a conversation that the provider stores would exceed the token cap.
+        run = partial(run, store=False)
     with session, ModelServer(searching) as server, pytest.raises(RunStopped):
         cluster.cap_tokens(session.id, 5_000)
         run(session, server, stream)
@@ -251,15 +257,36 @@ def test_no_request_follows_a_halt(run: Run, stream: bool, session: Any, cluster
 
 def test_adapter_without_a_session_counts_once_in_the_current_run(run: Run, stream: bool) -> None:
     def script(request: Any) -> Reply:
-        return Reply("Done.") if request.tool_results else searching(request)
+        return Reply("Done.") if request.number == 3 else searching(request)
 
     haltgate.init()
     try:
         with ModelServer(script) as server, haltgate.run() as session:
             run(None, server, stream)
-        # The agent made two model calls and one tool call. A `FallbackModel` has a name of its
-        # own, so each of its calls is released and replaced by that of the provider's client.
-        calls = 5 if run is pydantic_ai else 3
+        # The agent made three model calls and two tool calls. The first hold for a `FallbackModel`
+        # or a stored conversation is replaced.
+        calls = 6 if run in (pydantic_ai, agent_framework) else 5
         assert (session.state().calls, haltgate.current_session().state().calls) == (calls, 0)
     finally:
         haltgate.shutdown()
+
+
+@pytest.mark.parametrize("fourth", ["seen", "unseen", "denied"])
+def test_only_the_first_uncovered_request_counts_twice(
+    run: Run, stream: bool, fourth: str, client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def script(request: Any) -> Reply:
+        if request.number == 3 and fourth == "unseen":
+            monkeypatch.setattr(Target, "is_metered", lambda _: False)
+        if request.number == 3 and fourth == "denied":
+            # Only the HTTP layer finds the request too expensive.
+            options = {"input_tokens": 10**8}
+            monkeypatch.setattr(ModelRequest, "model_call_options", lambda _: options)
+        return Reply("Done.") if request.number == 5 else searching(request)
+
+    monkeypatch.setattr("haltgate._models.call._COSTLY_OPTIONS", ["input_tokens"])
+    ending = pytest.raises(RunStopped) if fourth == "denied" else nullcontext()
+    with client.session(budget="20") as session, ModelServer(script) as server, ending:
+        run(session, server, stream)
+    assert len(client.usage) - 1 == server.bill.requests == (3 if fourth == "denied" else 5)
+    assert sum(report["tokens_out"] for report in charged(client)) == server.bill.output_tokens

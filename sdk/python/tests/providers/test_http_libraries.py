@@ -349,3 +349,22 @@ def test_undecoded_response_can_be_read_and_is_charged_its_usage(server: ModelSe
         assert spent(run) == bill(server)
         with httpx.stream("POST", GROQ, json=CHAT) as response:
             assert b"rain" in b"".join(response.iter_raw())
+
+
+@pytest.mark.parametrize("library", [httpx, httpx2])
+@pytest.mark.parametrize(
+    "url", ["https://example.com/a", "https://api.openai.com/v1/chat/completions"]
+)
+def test_redirect_to_a_provider_counts_once(library: Any, url: str) -> None:
+    reply = {"usage": {"prompt_tokens": 10, "completion_tokens": 5}}
+
+    def respond(request: Any) -> Any:
+        if request.url == GROQ:
+            return library.Response(200, json=reply)
+        return library.Response(307, headers={"location": GROQ})
+
+    options = {"transport": library.MockTransport(respond), "follow_redirects": True}
+    with haltgate.run() as run:
+        assert library.Client(**options).post(url, json=CHAT).json() == reply
+        assert asyncio.run(library.AsyncClient(**options).post(url, json=CHAT)).json() == reply
+        assert run.state().calls == 2
