@@ -162,20 +162,23 @@ class MeteredRequest {
     }
     if (found === "unsupported") throw notMetered(`the request ${method} ${url.pathname}`);
     const request = new ModelRequest(found, url.searchParams, body!, http.isSigned);
-    for (let limit: number | undefined, lowered = 0; ; lowered++) {
-      const options = { ...request.modelCallOptions(limit), subagent, signal: http.signal };
-      const call = await (this.adapter ?? session).modelCall(request.model, options);
-      const response = await this.#exchange(call, request);
-      if (![400, 422].includes(response.status) || lowered === MAX_LOWERED_LIMITS) return response;
-      limit = request.limitAfterError(call.maxOutputTokens, await response.clone().text());
-      if (!limit) return response;
-    }
+    const options = { ...request.modelCallOptions(), subagent, signal: http.signal };
+    const call = await (this.adapter ?? session).modelCall(request.model, options);
+    return this.#exchange(call, request, call.maxOutputTokens, MAX_LOWERED_LIMITS);
   }
 
-  /** Sends a request that `call` has authorized, and reports the call when the response ends. */
-  async #exchange(call: ModelCall, request: ModelRequest): Promise<Response> {
+  /**
+   * Sends a request that `call` has authorized, and reports the call when the response ends. If the
+   * provider rejects the output limit, this tries up to `retries` lower ones under the same hold.
+   */
+  async #exchange(
+    call: ModelCall,
+    request: ModelRequest,
+    limit: number,
+    retries: number,
+  ): Promise<Response> {
     const [http, start] = [this.#http, performance.now()];
-    const meter = new ResponseMeter(request, call.maxOutputTokens);
+    const meter = new ResponseMeter(request, limit);
     const usage = (call.currentUsage = () => meter.usage(performance.now() - start));
     // A provider finishes and bills a request that is not streamed even if its connection closes, so
     // a halt lets such a request return its exact usage.
@@ -187,9 +190,14 @@ class MeteredRequest {
     try {
       call.signal.throwIfAborted();
       signal.throwIfAborted();
-      const body = request.limitedBody(call.maxOutputTokens, call.verdict.coveredInputTokens);
+      const body = request.limitedBody(limit, call.verdict.coveredInputTokens);
       isSent = true;
       const response = await this.#forward(http.changed(signal, body));
+      if ([400, 422].includes(response.status) && retries > 0) {
+        isSent = false;
+        const lower = request.limitAfterError(limit, await response.clone().text());
+        if (lower) return await this.#exchange(call, request, lower, retries - 1);
+      }
       if (!response.ok || isChargedByRun(response)) {
         await call.notStarted();
         return response;
