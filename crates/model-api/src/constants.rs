@@ -131,6 +131,9 @@ pub const GEMINI_THINKING_BUDGET_MIN: u64 = 512;
 pub const SEARCHES_DEFAULT: u64 = 5;
 /// The rounds of hosted tools after which a provider pauses a response, or usually has finished it.
 pub const TOOL_ROUNDS_MAX: u64 = 10;
+/// The reads of a model's context window that stand for the worst case of a second model, which can
+/// be far more expensive.
+pub const SECOND_MODEL_READS: u64 = 100;
 /// The tools that Anthropic defines and the client runs. Every other type is a hosted tool.
 pub const ANTHROPIC_CLIENT_TOOLS: [&str; 7] = [
     "bash",

@@ -76,6 +76,8 @@ pub struct Request {
     pub(crate) family: Family,
     /// The model that the client asked for, to which a deployment's name has been resolved.
     pub model: String,
+    /// Another model that a hosted tool of a router asks. The stated cost includes it.
+    pub second_model: Option<String>,
     /// The name of the model or deployment in the request.
     pub(crate) requested_name: String,
     /// Whether `model` is more specific than the name in the response. The ID of a model at Amazon

@@ -173,6 +173,7 @@ impl Request {
                 && !requested_name.contains("prompt-router"),
             model,
             requested_name,
+            second_model: None,
             is_streamed: head.endpoint.is_streamed.unwrap_or(false),
             is_json_array: false,
             input_tokens: 0,
@@ -252,33 +253,40 @@ impl Request {
     fn read_router_options(&mut self, body: &Json) -> Result<(), InvalidRequest> {
         check_spelling(body, &["models"])?;
         let (tools, plugins) = (body["tools"].items(), body["plugins"].items());
-        let asks_other_model = |tool: &Json| match tool["type"].text().strip_prefix("openrouter:") {
-            None => false,
-            Some("fusion") => true,
-            // Without a model, the router chooses one.
-            Some("advisor" | "subagent" | "image_generation") if !tool["parameters"].has("model") => true,
-            Some(_) => self.is_other_model(&tool["parameters"]["model"]),
-        };
-        if list(&body["models"], "models")?
-            .iter()
-            .any(|model| self.is_other_model(model))
-            || tools.iter().any(asks_other_model)
-            || plugins.iter().any(|plugin| plugin["id"].text() == "fusion")
-        {
+        let model = self.model.to_lowercase();
+        // The worst case of a free model costs nothing, so it cannot stand for any other cost.
+        let is_free = model.contains(":free") || model.ends_with("/free");
+        let mut has_uncovered_model = plugins.iter().any(|plugin| plugin["id"].text() == "fusion")
+            || list(&body["models"], "models")?
+                .iter()
+                .any(|model| self.is_other_model(model));
+        for tool in tools {
+            let model = &tool["parameters"]["model"];
+            has_uncovered_model |= match tool["type"].text().strip_prefix("openrouter:") {
+                Some("fusion") => true,
+                // The router would choose the model.
+                Some("advisor" | "subagent" | "image_generation") if model.is_null() => true,
+                Some(_) if self.is_other_model(model) => {
+                    self.raise_context_reads(constants::SECOND_MODEL_READS);
+                    self.second_model.replace(model.text().into_owned()).is_some() || is_free
+                }
+                _ => false,
+            };
+        }
+        if has_uncovered_model {
             return Err(InvalidRequest::Unsupported(
-                "the hold covers only one model; remove the other models from `models`, `tools` and `plugins`",
+                "the hold cannot cover its other models; remove them from `models`, `tools` and `plugins`",
             ));
         }
         let is_search =
             |plugin: &Json| plugin["id"].text() == "web" && plugin["enabled"].as_bool() != Some(false);
-        let searches = self.model.to_lowercase().contains(":online") || plugins.iter().any(is_search);
+        let searches = model.contains(":online") || plugins.iter().any(is_search);
         if searches && !self.usage_details.contains_key("web_searches") {
-            self.add_hosted_tool("web_search", Some(1))?;
+            self.add_hosted_tool("web_search", None)?;
             // The response states the cost of these searches, and not their number.
             self.usage_details.remove("web_searches");
         }
-        // Without a fee, the calls of a free model would hold nothing.
-        if !plugins.is_empty() || !self.hosted_tools.is_empty() {
+        if is_free && !(plugins.is_empty() && self.hosted_tools.is_empty()) {
             self.fee = self.fee.max(self.provider.tool_fee("any"));
         }
         Ok(())

@@ -10,4 +10,4 @@ pub mod reports;
 pub mod sessions;
 pub mod tenants;
 pub mod tool_calls;
-mod verdicts;
+pub mod verdicts;

@@ -32,6 +32,7 @@ use crate::cluster::hold::{self, Hold, Holds};
 use crate::cluster::interrupts::{self, Interrupts};
 use crate::cluster::sessions::Session;
 use crate::cluster::tool_calls::{AllowedCall, RESULTS_MAX, ToolCalls};
+use crate::cluster::verdicts;
 use crate::failure::Failure;
 use crate::http::credential::Signature;
 use crate::http::forwarder::{Forwarder, PendingBody};
@@ -111,6 +112,13 @@ impl<'a> ModelCall<'a> {
             organization.check_stored_objects(&upstream.name, &request.stored_objects)?;
         }
         let hold = Box::pin(self.reserve(session, &mut request)).await?;
+        if let Some(model) = &request.second_model
+            && let Err(failure) =
+                verdicts::check_model(&hold.session, model, request.provider.price_provider()).await
+        {
+            self.release(&hold).await;
+            return Err(failure);
+        }
 
         let (grant, original) = (hold.grant, request.clone());
         match body

@@ -175,11 +175,11 @@ test("slow speech holds more output", async () => {
   assert.equal(hold?.maxOutputTokens, 40);
 });
 
-test("a router must not ask other models", async () => {
+test("a router must not ask models that the hold cannot cover", async () => {
   for (const options of [
     { plugins: [{ id: "fusion" }] },
     { tools: [{ type: "openrouter:advisor" }] },
-    { tools: [{ type: "openrouter:subagent", parameters: { model: "other" } }] },
+    { model: "m:free", tools: [{ type: "openrouter:subagent", parameters: { model: "other" } }] },
   ]) {
     const sent = send("openrouter.ai/api/v1/chat/completions", { ...CHAT, ...options });
     await assert.rejects(sent, { reason: "not_metered" });

@@ -113,6 +113,17 @@ def test_stated_cost_is_charged(agent: Agent, server: ModelServer, stream: bool)
     assert agent.balance() == (Decimal("0.022"), 0)
 
 
+def test_second_model_of_a_router_must_be_allowed(agent: Agent, server: ModelServer) -> None:
+    agent.node.cli("budget", "set", agent.scope, "0.02")
+    agent.node.put_guard('allowed_models = ["openai/gpt-4o*"]', agent.scope)
+    for model, expected in [("openai/gpt-5-pro", 402), ("openai/gpt-4o", 200)]:
+        body = model_request("chat", model="openai/gpt-4o-mini")[1]
+        body["tools"] = [{"type": "openrouter:advisor", "parameters": {"model": model}}]
+        status, text = agent.proxy.send(agent.key, "/openrouter/v1/chat/completions", body)
+        assert status == expected, text
+    assert (server.bill.requests, agent.balance()[1]) == (1, 0)
+
+
 @pytest.mark.parametrize(
     ("upstream", "cost"), [("openrouter", -1), ("openrouter", "free"), ("openai", 0)]
 )

@@ -299,11 +299,15 @@ fn fixed_price_cannot_hide_tool_calls() {
 }
 
 #[test]
-fn hosted_tool_of_a_router_cannot_ask_another_model() {
+fn router_may_ask_only_a_second_model_that_the_request_names() {
     let advisor = |model: Option<&str>| json!({"tools": [{"type": "openrouter:advisor", "parameters": {"model": model}}]});
     for (extra, is_accepted) in [
         (advisor(Some("m")), true),
-        (advisor(Some("other")), false),
+        (advisor(Some("other")), true),
+        (
+            json!({"model": "m:free", "tools": advisor(Some("other"))["tools"]}),
+            false,
+        ),
         (advisor(None), false),
         (json!({"tools": [{"type": "openrouter:fusion"}]}), false),
         (json!({"plugins": [{"id": "fusion"}]}), false),

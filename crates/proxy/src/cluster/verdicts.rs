@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use haltgate_client::{Attempt, Client, Wait};
 use haltgate_wire::proto::shackle::v1 as sp;
+use hyper::StatusCode;
 use tokio::time::sleep;
 
 use crate::cluster::interrupts::Interrupts;
@@ -36,6 +37,29 @@ pub async fn request(
         drop(reporter.send(&session.client, attempt.report(sp::Execution::NotStarted)));
     }
     result
+}
+
+/// Fails unless the guards allow a model without approval. This is a dry run, which holds nothing.
+pub async fn check_model(session: &Session, model: &str, provider: &str) -> Result<(), Failure> {
+    let request = sp::PreExecRequest {
+        session_id: session.id.clone(),
+        request_id: haltgate_client::request_id(),
+        model: model.to_owned(),
+        model_call: Some(sp::ModelCall {
+            provider: provider.to_owned(),
+            ..sp::ModelCall::default()
+        }),
+        dry_run: true,
+        ..sp::PreExecRequest::default()
+    };
+    let verdict = Box::pin(session.client.pre_exec(request)).await?;
+    if verdict.reason_class() == sp::ReasonClass::Allowed {
+        return Ok(());
+    }
+    let reason = verdict.reason.trim_start_matches("dry_run:");
+    let message =
+        format!("Haltgate refused this request ({reason}), because one of its tools asks the model {model}.");
+    Err(Failure::new(StatusCode::PAYMENT_REQUIRED, reason, message))
 }
 
 /// Waits for an approver's decision, and prepares `attempt` to be sent again.

@@ -33,6 +33,7 @@ THINKING_FIELDS = ['thinking', 'reasoning_config']
 GEMINI_THINKING_BUDGET_MIN = 512
 SEARCHES_DEFAULT = 5
 TOOL_ROUNDS_MAX = 10
+SECOND_MODEL_READS = 100
 ANTHROPIC_CLIENT_TOOLS = ['bash', 'text_editor', 'computer', 'computer_toolset', 'browser_toolset', 'memory', 'wait']
 PRICE_OPTIONS = ['service_tier', 'speed', 'inference_geo']
 IMAGE_TOKENS_HELD = 8000

@@ -438,6 +438,7 @@ class ModelRequest:
     def _read_router_options(self, body: Json) -> None:
         """Reads the options with which a router searches the web or asks further models."""
         self._refuse_other_models(items(body, "models"))
+        is_free = bool(re.search(r":free|/free$", self.model.lower()))
         for tool in items(body, "tools"):
             router, _, name = text(tool, "type").partition(":")
             if router == "openrouter":
@@ -445,17 +446,20 @@ class ModelRequest:
                 needs_model = name in ("advisor", "subagent", "image_generation")
                 if name == "fusion" or (needs_model and model is None):
                     raise not_metered(f"a request whose tool {tool['type']} chooses its own model")
-                self._refuse_other_models([model])
+                if is_free or self.context_reads == constants.SECOND_MODEL_READS:
+                    self._refuse_other_models([model])
+                elif model not in (None, self._name):
+                    self.context_reads = constants.SECOND_MODEL_READS
         plugins, searches = items(body, "plugins"), ":online" in self.model.lower()
         for plugin in plugins:
             if text(plugin, "id") == "fusion":
                 raise not_metered("a request with the plugin fusion")
             searches |= text(plugin, "id") == "web" and at(plugin, "enabled") is not False
         if searches and "web_searches" not in self.usage_details:
-            self._add_hosted_tool("web_search", 1)
+            self._add_hosted_tool("web_search", None)
             # The response states the cost of these searches, and not their number.
             del self.usage_details["web_searches"]
-        if plugins or self.hosted_tools:
+        if is_free and (plugins or self.hosted_tools):
             self.fee_nanos = max(self.fee_nanos, self._tool_fee("any"))
 
     def _tool_fee(self, name: str) -> int:

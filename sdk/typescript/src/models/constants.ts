@@ -67,6 +67,8 @@ export const SEARCHES_DEFAULT = 5;
 // prettier-ignore
 export const TOOL_ROUNDS_MAX = 10;
 // prettier-ignore
+export const SECOND_MODEL_READS = 100;
+// prettier-ignore
 export const ANTHROPIC_CLIENT_TOOLS = ["bash", "text_editor", "computer", "computer_toolset", "browser_toolset", "memory", "wait"];
 // prettier-ignore
 export const PRICE_OPTIONS = ["service_tier", "speed", "inference_geo"];

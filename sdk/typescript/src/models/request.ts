@@ -131,9 +131,9 @@ export class ModelRequest {
     if (this.maxOutputTokens === undefined && !this.#canLimit) this.#mayReadContext(1);
   }
 
-  /** Returns the options for `Session.modelCall`. `limit` applies if the request has none. */
-  modelCallOptions(limit = DEFAULT_OUTPUT_TOKENS): ModelCallOptions {
-    const own = this.maxOutputTokens;
+  /** Returns the options for `Session.modelCall`. */
+  modelCallOptions(): ModelCallOptions {
+    const [own, limit] = [this.maxOutputTokens, DEFAULT_OUTPUT_TOKENS];
     return {
       inputTokens: this.inputTokens,
       maxOutputTokens: own ?? (this.#canLimit ? limit : MAX_MODEL_OUTPUT),
@@ -462,7 +462,7 @@ export class ModelRequest {
 
   /** Reads the options with which a router searches the web or asks further models. */
   #readRouterOptions(body: Json): void {
-    const plugins = objects(body.plugins);
+    const [plugins, isFree] = [objects(body.plugins), /:free|\/free$/i.test(this.model)];
     items(body.models).forEach((model) => this.#checkModel(model));
     for (const { type, parameters } of objects(body.tools)) {
       if (!text(type).startsWith("openrouter:")) continue;
@@ -472,7 +472,10 @@ export class ModelRequest {
       if (choosesModel || type === "openrouter:fusion") {
         throw notMetered(`a request whose tool ${type} chooses its own model`);
       }
-      this.#checkModel(model);
+      if (isFree || this.contextReads === constants.SECOND_MODEL_READS) this.#checkModel(model);
+      else if (model != null && model !== this.model) {
+        this.#mayReadContext(constants.SECOND_MODEL_READS);
+      }
     }
     if (plugins.some(({ id }) => id === "fusion")) {
       throw notMetered("a request with the plugin fusion");
@@ -481,12 +484,12 @@ export class ModelRequest {
       /:online/i.test(this.model) ||
       plugins.some(({ id, enabled }) => id === "web" && enabled !== false);
     if (searches && !this.usageDetails.web_searches) {
-      this.#addHostedTool("web_search", 1);
+      this.#addHostedTool("web_search");
       // The response states the cost of these searches, and not their number.
       delete this.usageDetails.web_searches;
     }
     // Without a fee, the calls of a free model would hold nothing.
-    if (plugins.length > 0 || this.hostedTools.size > 0) {
+    if (isFree && (plugins.length > 0 || this.hostedTools.size > 0)) {
       this.feeNanos = Math.max(this.feeNanos, this.#toolFee("any"));
     }
   }
