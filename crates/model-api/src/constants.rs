@@ -1,6 +1,6 @@
 //! The allowances and the lists of fields that the proxy and the SDKs share.
 //!
-//! An *allowance* is a number of tokens that stands for input or output whose size is not known.
+//! An *allowance* is the number of tokens that is assumed for input or output of unknown size.
 //! After a change, run `scripts/generate/sdk-data`, which copies these values to the SDKs. It reads
 //! only literals.
 
@@ -131,8 +131,8 @@ pub const GEMINI_THINKING_BUDGET_MIN: u64 = 512;
 pub const SEARCHES_DEFAULT: u64 = 5;
 /// The rounds of hosted tools after which a provider pauses a response, or usually has finished it.
 pub const TOOL_ROUNDS_MAX: u64 = 10;
-/// The reads of a model's context window that stand for the worst case of a second model, which can
-/// be far more expensive.
+/// The reads of a model's context window that are held for a second model, which can be far
+/// more expensive.
 pub const SECOND_MODEL_READS: u64 = 100;
 /// The tools that Anthropic defines and the client runs. Every other type is a hosted tool.
 pub const ANTHROPIC_CLIENT_TOOLS: [&str; 7] = [

@@ -254,7 +254,7 @@ impl Request {
         check_spelling(body, &["models"])?;
         let (tools, plugins) = (body["tools"].items(), body["plugins"].items());
         let model = self.model.to_lowercase();
-        // The worst case of a free model costs nothing, so it cannot stand for any other cost.
+        // The worst case of a free model costs nothing, so it cannot cover any other cost.
         let is_free = model.contains(":free") || model.ends_with("/free");
         let mut has_uncovered_model = plugins.iter().any(|plugin| plugin["id"].text() == "fusion")
             || list(&body["models"], "models")?
