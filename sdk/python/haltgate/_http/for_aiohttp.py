@@ -7,7 +7,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-import aiohttp
+import aiohttp  # pyright: ignore[reportMissingImports]
 
 from haltgate._http import exchange
 from haltgate._http.exchange import FIELD_MASK, Metering, Stream, Target
@@ -115,9 +115,9 @@ class _Body(aiohttp.StreamReader):
             self.set_exception(error if is_error else aiohttp.ClientPayloadError("read canceled"))
             raise
 
-    def set_exception(self, error: BaseException, *args: Any) -> None:
+    def set_exception(self, exc: BaseException, *args: Any, **kwargs: Any) -> None:
         """Ends the stream. Closing or releasing the response also calls this method."""
-        super().set_exception(error, *args)
+        super().set_exception(exc, *args, **kwargs)
         if isinstance(self._body, Stream):
             self._body.abandon()
-            self._content.set_exception(error, *args)
+            self._content.set_exception(exc, *args, **kwargs)

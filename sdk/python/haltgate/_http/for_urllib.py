@@ -124,8 +124,8 @@ class _Request:
         return self._proxy()
 
     def read(self) -> bytes:
-        body = self._request.body or b""
-        body = body.read() if hasattr(body, "read") else body
+        body = self._request.body
+        body = body.read() if hasattr(body, "read") else body or b""
         parts = [body] if isinstance(body, (str, bytes, bytearray)) else body
         content = b"".join(part.encode() if isinstance(part, str) else part for part in parts)
         self._request.body = content

@@ -411,7 +411,8 @@ class ResponseMeter:
 
 def _decode_event(event: bytes) -> tuple[str, bytes]:
     """Returns the name and the data of a server-sent event."""
-    fields = [line.partition(b":")[::2] for line in event.splitlines()]
+    lines = (line.partition(b":") for line in event.splitlines())
+    fields = [(field, value) for field, _, value in lines]
     name = dict(fields).get(b"event", b"").strip().decode(errors="replace")
     return name, b"\n".join(value for field, value in fields if field == b"data")
 
