@@ -55,7 +55,7 @@ pub fn variables(
         variables.extend(["HTTP_PROXY", "http_proxy"].map(|name| (name, proxy.url.clone())));
     }
     variables.push(("NODE_USE_ENV_PROXY", "1".to_owned()));
-    variables.extend(node_script_variables(dir, variable)?);
+    variables.push(("NODE_OPTIONS", node_options(dir, variable)?));
 
     let system = std::cell::LazyCell::new(system_roots);
     let own_roots = |name: &str| variable(name).map(|path| roots_at(Path::new(&path)));
@@ -72,8 +72,8 @@ pub fn variables(
     Ok(variables)
 }
 
-/// Returns the variables with which Node.js loads `node-proxy.cjs`, after writing that script.
-fn node_script_variables(dir: &Path, variable: Variables<'_>) -> io::Result<[(&'static str, String); 2]> {
+/// Returns the options with which Node.js loads `node-proxy.cjs`, after writing that script.
+fn node_options(dir: &Path, variable: Variables<'_>) -> io::Result<String> {
     // Node.js does not start without the script, and a process can outlive the run's directory.
     let lasting = local_node::state_dir()
         .ok()
@@ -82,13 +82,7 @@ fn node_script_variables(dir: &Path, variable: Variables<'_>) -> io::Result<[(&'
     let option = format!("--require {}", serde_json::Value::from(script.to_string_lossy()));
     // An enclosing run has already added the option.
     let others = variable("NODE_OPTIONS").unwrap_or_default().replace(&option, "");
-    let options = format!("{others} {option}");
-    let providers = Provider::all().iter();
-    let hosts = Vec::from_iter(providers.map(|provider| provider.hosts.join(",")));
-    Ok([
-        ("NODE_OPTIONS", options.trim().to_owned()),
-        ("HALTGATE_MODEL_HOSTS", hosts.join(",")),
-    ])
+    Ok(format!("{others} {option}").trim().to_owned())
 }
 
 /// Warns if `program` is a package manager whose settings in `dir` would remove the script.
@@ -114,7 +108,11 @@ pub fn warn_about_replaced_node_options(program: &str, dir: &Path) {
 /// Replaces the script atomically, because another run's command may be reading it.
 fn write_node_script(dir: &Path) -> io::Result<PathBuf> {
     let (file, path) = (tempfile::NamedTempFile::new_in(dir)?, dir.join("node-proxy.cjs"));
-    fs::write(&file, include_str!("node-proxy.cjs"))?;
+    let hosts = Vec::from_iter(Provider::all().iter().map(|provider| provider.hosts.join(",")));
+    fs::write(
+        &file,
+        include_str!("node-proxy.cjs").replace("MODEL_HOSTS", &hosts.join(",")),
+    )?;
     file.persist(&path)?;
     Ok(path)
 }

@@ -10,9 +10,11 @@ const { isIP } = require("net");
 const { Duplex } = require("stream");
 const tls = require("tls");
 
-const { HALTGATE_MODEL_HOSTS: patterns, HTTPS_PROXY: proxyUrl } = process.env;
+// `haltgate run` fills in the patterns, separated by commas.
+const patterns = "MODEL_HOSTS";
+const proxyUrl = process.env.HTTPS_PROXY;
 
-if (patterns && proxyUrl) {
+if (proxyUrl) {
   const alternatives = patterns.replace(/\./g, "\\.").replace(/\*/g, "[\\w-]*").replace(/,/g, "|");
   const modelHosts = new RegExp(`^(${alternatives})\\.?$`, "i");
   const connect = tls.connect;
