@@ -138,7 +138,7 @@ describe("a wrapped client", () => {
     assert.deepEqual(limits, [16_384, 8192, 4096]);
     assert.deepEqual(
       fixture.reports.map((report) => report.execution),
-      ["not_started", "not_started", undefined],
+      [undefined],
     );
   });
 

@@ -484,15 +484,20 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
         let (_, response) = send_json(&node, caller, "POST", "/access/v1/evaluations", &list).await;
         (response, Instant::now())
     };
-    let sessions = admin::SessionsListRequest {
-        scope: "org/acme/agent/bot-7".to_owned(),
+    let sessions = |agent: &str| admin::SessionsListRequest {
+        scope: format!("org/acme/agent/{agent}"),
         ..Default::default()
     };
     let mut client = SessionsClient::new(root.clone());
     let halting = async {
-        // Wait until the call by `bot-7` has been allowed.
+        // Only the next call shows that the adapter has received the ALLOW for `bot-7`.
         loop {
-            let listed = client.list(sessions.clone()).await.unwrap().into_inner().sessions;
+            let listed = client
+                .list(sessions("bot-8"))
+                .await
+                .unwrap()
+                .into_inner()
+                .sessions;
             if listed.iter().any(|session| session.budget_held_nanos > 0) {
                 break;
             }
@@ -524,7 +529,12 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
     );
     // The withheld call is withdrawn, so it costs nothing.
     loop {
-        let listed = client.list(sessions.clone()).await.unwrap().into_inner().sessions;
+        let listed = client
+            .list(sessions("bot-7"))
+            .await
+            .unwrap()
+            .into_inner()
+            .sessions;
         if listed[0].budget_held_nanos == 0 {
             assert_eq!(listed[0].budget_spent_usd, 0.0);
             break;
