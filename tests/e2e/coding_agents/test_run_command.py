@@ -557,7 +557,7 @@ def test_configured_cluster_is_used_with_agent_credentials_only(user: User) -> N
         assert "0.025" in user.haltgate("budget", "show", "org/acme").stdout
         result = run(API_KEY="hg_wrong")
         assert (result.returncode, result.stdout) == (1, "")
-    assert list(user.state.rglob("*")) == [user.state / "runs"]
+    assert {path.name for path in user.state.rglob("*")} == {"node-proxy.cjs", "runs"}
 
 
 @pytest.fixture(autouse=True)
