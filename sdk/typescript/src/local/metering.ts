@@ -102,7 +102,7 @@ function onRequest(method: string, address: string, headers: string): void {
         ? "Give the client the option requestHandler: new FetchHttpHandler()."
         : "Its client has its own fetch or proxy agent, or was created before haltgate was imported. " +
           "Import haltgate first, or use haltgate.currentSession().wrap(client).";
-  // Without its body, this request cannot be told from one that a callback has announced.
+  // Without its body, this request looks the same as one that a callback has announced.
   const exception = announced.size > 0 ? " Ignore this if its model has haltgateCallback." : "";
   runtime.warnOnce(
     `a request to ${new URL(address).origin} was NOT metered, so the budget and the kill switch ` +
