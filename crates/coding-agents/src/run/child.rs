@@ -16,11 +16,11 @@ use std::time::Duration;
 
 use haltgate_local_node::agent_connection::process_tree;
 use haltgate_terminal::output;
+use nix::unistd::{self, getpgrp, getsid, tcgetpgrp};
 use rustix::process::{
-    Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, getpgrp, getsid, kill_current_process_group,
-    kill_process, setrlimit, waitid,
+    Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, kill_current_process_group, kill_process,
+    setrlimit, waitid,
 };
-use rustix::termios::tcgetpgrp;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
 
@@ -116,7 +116,8 @@ async fn end(mut child: Child) -> io::Result<()> {
     let processes = Vec::from_iter(child.id().into_iter().flat_map(process_tree));
     let to_pid = |id: u32| Pid::from_raw(id.try_into().ok()?);
     // A daemon, such as a local node that other runs share, has its own session.
-    let is_in_session = |id: &u32| to_pid(*id).is_some_and(|pid| getsid(Some(pid)) == getsid(None));
+    let is_in_session =
+        |id: &u32| i32::try_from(*id).is_ok_and(|id| getsid(Some(unistd::Pid::from_raw(id))) == getsid(None));
     let signal_all = |child: &Child, signal| {
         let descendants = processes.iter().copied().flat_map(process_tree);
         let ids = BTreeSet::from_iter(descendants.filter(is_in_session).chain(child.id()));
