@@ -9,34 +9,47 @@ use crate::json::Json;
 
 /// Estimates the tokens of a request, or of a part of its messages.
 pub(crate) fn value(json: &Json) -> u64 {
+    input(json, text)
+}
+
+/// Returns the most tokens that any tokenizer can count for a request, with the usual allowances for
+/// its attachments. No token is shorter than a byte, and a provider may put quotes around a text.
+pub(crate) fn maximum(json: &Json) -> u64 {
+    input(json, |text| length(text) + 2)
+}
+
+/// Counts the tokens of a text.
+type Count = fn(&str) -> u64;
+
+fn input(json: &Json, count: Count) -> u64 {
     let member = |(key, member): (&str, &Json)| match member.escaped() {
         Some(data) if is_encrypted(json, key) => length(data).div_ceil(constants::ENCRYPTED_BYTES_PER_TOKEN),
         // In a block with a type, `input` has the arguments of a call.
-        None if key == "input" && !json.has("type") => text(key) + value(member) + 1,
-        _ => media(json, key).unwrap_or_else(|| match constants::CONTENT_KEYS.contains(&key) {
-            true => text(key) + value(member) + 1,
-            false => literal_member((key, member)),
+        None if key == "input" && !json.has("type") => count(key) + input(member, count) + 1,
+        _ => media(json, key, count).unwrap_or_else(|| match constants::CONTENT_KEYS.contains(&key) {
+            true => count(key) + input(member, count) + 1,
+            false => literal_member((key, member), count),
         }),
     };
     match json {
-        Json::Array(items) => items.iter().map(|item| value(item) + 1).sum(),
+        Json::Array(items) => items.iter().map(|item| input(item, count) + 1).sum(),
         Json::Object(_) => json.members().map(member).sum(),
-        Json::Null | Json::Raw(_) => literal(json),
+        Json::Null | Json::Raw(_) => literal(json, count),
     }
 }
 
 /// Estimates the tokens of a value that the model reads entirely as text.
-fn literal(json: &Json) -> u64 {
+fn literal(json: &Json, count: Count) -> u64 {
     match json {
         Json::Null => 1,
-        Json::Raw(raw) => text(json.as_str().as_deref().unwrap_or(raw)),
-        Json::Array(items) => items.iter().map(|item| literal(item) + 1).sum(),
-        Json::Object(_) => json.members().map(literal_member).sum(),
+        Json::Raw(raw) => count(json.as_str().as_deref().unwrap_or(raw)),
+        Json::Array(items) => items.iter().map(|item| literal(item, count) + 1).sum(),
+        Json::Object(_) => json.members().map(|member| literal_member(member, count)).sum(),
     }
 }
 
-fn literal_member((key, member): (&str, &Json)) -> u64 {
-    text(key) + literal(member) + 1
+fn literal_member((key, member): (&str, &Json), count: Count) -> u64 {
+    count(key) + literal(member, count) + 1
 }
 
 /// Estimates the tokens that the model generated for a part of a response. Unlike [`value`], it
@@ -53,13 +66,13 @@ pub(crate) fn output(json: &Json) -> u64 {
         Json::Object(_) => {
             let member = |(key, member): (&str, &Json)| match key {
                 "type" | "role" | "id" | "call_id" | "index" | "status" | "logprobs" => 0,
-                "input" | "args" if member.is_object() => literal(member),
+                "input" | "args" if member.is_object() => literal(member, text),
                 "audio" if member.has("data") => {
                     let data = member["data"].escaped().unwrap_or_default();
                     length(data).div_ceil(constants::AUDIO_BYTES_PER_TOKEN) + output(&member["transcript"])
                 }
                 _ if is_encrypted(json, key) => 0,
-                _ => media(json, key).unwrap_or_else(|| output(member)),
+                _ => media(json, key, text).unwrap_or_else(|| output(member)),
             };
             json.members().map(member).sum()
         }
@@ -91,7 +104,7 @@ pub(crate) fn has_media(json: &Json) -> bool {
         || json.items().iter().any(has_media)
         || json
             .members()
-            .any(|(key, member)| media(json, key).is_some() || has_media(member))
+            .any(|(key, member)| allowance(json, key).is_some() || has_media(member))
 }
 
 /// The images, recordings and files in a request.
@@ -125,14 +138,14 @@ impl Attachments {
 
 /// Estimates a member of `part` that is an image, a recording or a file. The allowance replaces
 /// only the payload, and everything next to the payload counts as text.
-fn media(part: &Json, key: &str) -> Option<u64> {
+fn media(part: &Json, key: &str, count: Count) -> Option<u64> {
     let allowance = allowance(part, key)?;
     let is_payload = |(key, value): &(&str, &Json)| {
         (constants::PAYLOAD_KEYS.contains(key) && value.escaped().is_some())
             || (*key == "source" && is_converse_file(value))
     };
     let text = part[key].members().filter(|member| !is_payload(member));
-    Some(allowance + text.map(literal_member).sum::<u64>())
+    Some(allowance + text.map(|member| literal_member(member, count)).sum::<u64>())
 }
 
 fn is_converse_file(source: &Json) -> bool {

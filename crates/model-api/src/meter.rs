@@ -60,8 +60,8 @@ pub(crate) struct Meter {
     provider: &'static Provider,
     /// The usage that the hold was computed for.
     held: Usage,
-    /// See [`Request::input_tokens_max`].
-    input_tokens_max: Option<u64>,
+    /// [`Request::max_input_tokens`], if the request has only text.
+    max_input_tokens: Option<u64>,
     has_hosted_tools: bool,
     /// The digests of the IDs of the objects that the provider may have stored for this response.
     pub stored_objects: BTreeSet<Digest>,
@@ -123,7 +123,7 @@ impl Meter {
             fee: request.fee,
             has_started_paid_tool: false,
             held,
-            input_tokens_max: request.input_tokens_max,
+            max_input_tokens: request.has_only_text.then_some(request.max_input_tokens),
             has_hosted_tools: !request.hosted_tools.is_empty(),
             stored_objects: BTreeSet::new(),
             model: request.model.clone(),
@@ -296,7 +296,7 @@ impl Meter {
 
     fn max_input(&self, context_window: u64) -> Usage {
         let mut usage = self.held.clone();
-        let tokens = self.input_tokens_max.unwrap_or(context_window);
+        let tokens = self.max_input_tokens.unwrap_or(context_window);
         // Each of these counts is either zero or the whole input.
         let counts = [&mut usage.input_tokens, &mut usage.cache_write_tokens];
         for count in counts

@@ -89,9 +89,11 @@ pub struct Request {
     pub(crate) is_json_array: bool,
     /// A conservative estimate, including an allowance for input that is stored at the provider.
     pub input_tokens: u64,
-    /// The most input tokens that any tokenizer can count. It is `None` if the request does not show
-    /// the size of its input, because it has media, stored objects or hosted tools.
-    pub input_tokens_max: Option<u64>,
+    /// The most input tokens that any tokenizer can count, with the same allowances as in
+    /// `input_tokens`. It is 0 in the APIs for images and audio.
+    pub max_input_tokens: u64,
+    /// Whether the request has no media, stored objects or hosted tools.
+    pub(crate) has_only_text: bool,
     /// Zero if the hold is a *bound*, which the cost cannot exceed. Otherwise the hold is an
     /// *estimate*, and this is how often the model may read its whole context window.
     pub context_reads: u32,

@@ -95,7 +95,7 @@ impl Request {
         }
         request.read_router_options(&body)?;
         if request.unreported_usage.is_none() {
-            request.estimate_input(&body, u64::try_from(bytes.len()).unwrap_or(u64::MAX));
+            request.estimate_input(&body);
         }
         request.add_fine_tuned_models(&body);
         request.choose_output_range();
@@ -177,7 +177,8 @@ impl Request {
             is_streamed: head.endpoint.is_streamed.unwrap_or(false),
             is_json_array: false,
             input_tokens: 0,
-            input_tokens_max: None,
+            max_input_tokens: 0,
+            has_only_text: false,
             context_reads: 0,
             fee: NanoUsd::ZERO,
             unreported_usage: None,
@@ -215,7 +216,7 @@ impl Request {
     }
 
     /// Completes the estimate of the input, and decides whether it is a bound.
-    fn estimate_input(&mut self, body: &Json, body_bytes: u64) {
+    fn estimate_input(&mut self, body: &Json) {
         let has_schema = constants::SCHEMA_FIELDS.iter().any(|field| body.has(field))
             || ["output_config", "text"]
                 .iter()
@@ -237,13 +238,11 @@ impl Request {
         if has_hidden_input || attachments.has_unbounded || is_estimated {
             self.raise_context_reads(1);
         }
-        if !has_hidden_input && !estimate::has_media(body) {
-            // The provider adds the allowances above to the text, and no token is shorter than a byte.
-            self.input_tokens_max = Some(self.input_tokens + constants::TEMPLATE + body_bytes);
-        }
+        self.has_only_text = !has_hidden_input && !estimate::has_media(body);
         if model.contains("gpt-4o-mini") {
             self.input_tokens += attachments.images * (constants::GPT_4O_MINI_IMAGE - constants::IMAGE);
         }
+        self.max_input_tokens = self.input_tokens + constants::TEMPLATE + estimate::maximum(body);
         if !self.api.is_embedding() {
             self.input_tokens += constants::TEMPLATE + estimate::value(body);
         }

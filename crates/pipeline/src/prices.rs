@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 
 use genai_prices::{PriceCalculation, PriceRequest, Usage};
 use haltgate_decision::{ModelAliases, NanoUsd};
-use haltgate_state_machine::row::price::{FullContext, ListPrice, Quote, Tokens};
+use haltgate_state_machine::row::price::{ListPrice, MaxInput, Quote, Tokens};
 use haltgate_wire::agent::report::PriceDetails;
 use haltgate_wire::proto::shackle::v1 as proto;
 
@@ -62,7 +62,7 @@ impl PriceTable {
     }
 
     fn quote_at(&self, model: &str, call: &proto::ModelCall, now: SystemTime) -> Quote {
-        let options = Options::new(&call.price_context, &call.usage_details);
+        let options = Options::new(&call.provider, &call.price_context, &call.usage_details);
         let entry = self.find(model, &call.provider);
         // A provider can answer a request for any tier at its standard tier.
         let mut contexts = options.contexts();
@@ -82,12 +82,19 @@ impl PriceTable {
             costs.reduce(Cost::max)
         };
         let mut quote = self.to_quote(model, entry.as_ref(), cost(call.input_tokens), &options);
-        if call.context_reads > 0 {
-            let tokens = context_window(entry.as_ref()).max(call.input_tokens);
+        if call.context_reads > 0 || call.max_input_tokens > call.input_tokens {
+            let window = context_window(entry.as_ref()).max(call.input_tokens);
+            // Embeddings and legacy completions accept many prompts, each with its own window.
+            let has_one_prompt = call.max_output_tokens > 0 && call.candidates <= 1;
+            let tokens = match call.context_reads {
+                0 if has_one_prompt => call.max_input_tokens.min(window),
+                0 => call.max_input_tokens,
+                _ => window,
+            };
             let listed = self
                 .to_quote(model, entry.as_ref(), cost(tokens), &options)
                 .listed;
-            quote.full_context = Some(Box::new(FullContext { tokens, listed }));
+            quote.max_input = Some(Box::new(MaxInput { tokens, listed }));
         }
         quote
     }
@@ -99,7 +106,7 @@ impl PriceTable {
     }
 
     fn price_usage_at(&self, model: &str, tokens: Tokens, details: &PriceDetails, time: SystemTime) -> Quote {
-        let options = Options::new(&details.context, &details.units);
+        let options = Options::new(&details.provider, &details.context, &details.units);
         let entry = self.find(model, &details.provider);
         let cost = entry.as_ref().and_then(|entry| {
             let contexts = options.contexts();
@@ -146,7 +153,7 @@ impl PriceTable {
             surcharge_percent: percent,
             requested_model: None,
             aliases: entry.map(|entry| entry.aliases(model)).unwrap_or_default(),
-            full_context: None,
+            max_input: None,
         }
     }
 
@@ -195,6 +202,7 @@ type Context<'r> = BTreeMap<&'r str, &'r str>;
 
 /// The parts of a request or report that affect its price, apart from the token counts.
 struct Options<'r> {
+    provider: &'r str,
     context: Context<'r>,
     /// The kinds of tokens that have their own price. The counts are positive.
     tokens: BTreeMap<&'r str, u64>,
@@ -205,6 +213,7 @@ struct Options<'r> {
 
 impl<'r> Options<'r> {
     fn new(
+        provider: &'r str,
         context: impl IntoIterator<Item = (&'r String, &'r String)>,
         details: impl IntoIterator<Item = (&'r String, &'r u64)>,
     ) -> Self {
@@ -237,6 +246,7 @@ impl<'r> Options<'r> {
             }
         }
         Self {
+            provider,
             context: context.collect(),
             tokens,
             units,
@@ -264,6 +274,9 @@ impl<'r> Options<'r> {
         let mut given = self.context.clone();
         // The surcharge covers these options, which the table prices for only some models.
         given.retain(|key, _| !["speed", "inference_geo"].contains(key));
+        if self.is_bedrock_priority() {
+            given.remove("service_tier");
+        }
         let mut contexts = vec![given.clone()];
         if given
             .get("service_tier")
@@ -278,7 +291,8 @@ impl<'r> Options<'r> {
     }
 
     /// Returns what Anthropic adds to token prices for its fast mode and for inference in a fixed
-    /// region. An unknown value counts as the expensive one.
+    /// region, and what Amazon Bedrock adds for its priority tier. An unknown speed or region counts
+    /// as the expensive one.
     fn surcharge_percent(&self, model: &str) -> u32 {
         let is_set = |key, free: &[&str]| self.context.get(key).is_some_and(|value| !free.contains(value));
         let is_early_fast_model = || {
@@ -294,7 +308,12 @@ impl<'r> Options<'r> {
             true => 110,
             false => 100,
         };
-        speed * region - 100
+        let tier: u32 = if self.is_bedrock_priority() { 175 } else { 100 };
+        (tier * speed * region).div_ceil(100) - 100
+    }
+
+    fn is_bedrock_priority(&self) -> bool {
+        self.provider == "aws" && self.context.get("service_tier") == Some(&"priority")
     }
 }
 
@@ -335,7 +354,7 @@ impl Rates<'_> {
                 // Any output token can be of the most expensive kind.
                 true => MILLION,
                 // If the input is an estimate, the provider can add tokens of this kind.
-                false if input_tokens > call.input_tokens => input_tokens,
+                false if call.context_reads > 0 && input_tokens > call.input_tokens => input_tokens,
                 false => count.min(input_tokens),
             };
             if let Some(price) = with(&[(key, count)]) {

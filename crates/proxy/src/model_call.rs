@@ -146,7 +146,7 @@ impl<'a> ModelCall<'a> {
         self.reply
             .headers
             .insert("x-haltgate-max-output-tokens", grant.max_output_tokens.into());
-        let kind = if request.context_reads == 0 {
+        let kind = if request.context_reads == 0 && grant.input_tokens.is_none() {
             "bound"
         } else {
             "estimate"

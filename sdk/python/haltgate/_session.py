@@ -292,6 +292,7 @@ class BaseSession(Generic[CallType]):
         price_context: Mapping[str, str] | None = None,
         hosted_tools: Collection[str] = (),
         usage_details: Mapping[str, int] | None = None,
+        max_input_tokens: int = 0,
         context_reads: int = 0,
         fee: Money | None = None,
         tags: Mapping[str, str] | None = None,
@@ -322,6 +323,8 @@ class BaseSession(Generic[CallType]):
             hosted_tools: The tools that the provider may run, such as `web_search`. The guard's
                 `allowed_tools` must allow each one.
             usage_details: Upper estimates of other billed units, such as `web_searches`.
+            max_input_tokens: The most tokens that any tokenizer can count for the input, such as
+                its length in bytes. By default, `input_tokens` is taken as an upper bound.
             context_reads: If `input_tokens` is not an upper bound, because the provider adds input
                 such as search results, how often the model may read its whole context window.
             fee: A further cost in US dollars that the price table lacks.
@@ -346,6 +349,7 @@ class BaseSession(Generic[CallType]):
             "price_context": dict(price_context or {}),
             "hosted_tools": list(hosted_tools),
             "usage_details": dict(usage_details or {}),
+            "max_input_tokens": token_count(max_input_tokens),
             "context_reads": token_count(context_reads),
             "fee_nanos": fee and nanos(format_dollars(fee)),
         }

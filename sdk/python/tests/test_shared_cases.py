@@ -33,6 +33,7 @@ def test_hold_and_usage_are_those_of_the_proxy(case: dict[str, Any]) -> None:
         "input_tokens": request.input_tokens,
         "max_output_tokens": request.max_output_tokens,
         "candidates": request.candidates,
+        "max_input_tokens": request.max_input_tokens,
         "context_reads": request.context_reads,
         "hosted_tools": request.hosted_tools,
         "usage_details": request.usage_details,

@@ -82,6 +82,7 @@ describe("the cases that the proxy and both SDKs share", () => {
           input_tokens: hold.inputTokens,
           max_output_tokens: limit === null ? null : hold.maxOutputTokens,
           candidates: hold.candidates,
+          max_input_tokens: hold.maxInputTokens,
           context_reads: hold.contextReads,
           hosted_tools: hold.hostedTools,
           usage_details: hold.usageDetails,

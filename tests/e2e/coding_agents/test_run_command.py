@@ -361,6 +361,20 @@ def test_exceeded_budget_causes_a_warning(user: User) -> None:
     assert "warning: this run exceeded its budget" in user.run("ask()", "--budget", "0.10").stderr
 
 
+def test_parallel_calls_with_many_tokens_exceed_the_budget_by_at_most_one_call(user: User) -> None:
+    # The text has three times the estimated tokens, so each call costs 0.015 US dollars.
+    user.server.script = Reply("Hello.", input_tokens=6_000, output_tokens=1, delay=0.3)
+    program = """
+from concurrent.futures import ThreadPoolExecutor
+content = " Zxok" * 2000
+body = dict(model="gpt-4o", max_tokens=1, messages=[dict(role="user", content=content)])
+url = os.environ["OPENAI_BASE_URL"] + "/chat/completions"
+list(ThreadPoolExecutor(16).map(post, [url] * 16, [body] * 16))
+"""
+    user.run(program, "--budget", "0.10")
+    assert len(user.server.requests) in (6, 7)
+
+
 def test_runs_are_named_after_their_command_and_directory(user: User) -> None:
     agent, names = user.install("my agent", "ask()"), set()
     for _ in range(2):

@@ -213,6 +213,9 @@ pub struct ModelCall {
     /// window this many times in the worst case.
     #[serde(default)]
     context_reads: Count,
+    /// The most tokens that any tokenizer can count for the input, such as its length in bytes.
+    #[serde(default)]
+    max_input_tokens: Count,
     /// A cost that the price table does not know, in billionths of a US dollar.
     #[serde(default)]
     fee_nanos: Count,
@@ -234,6 +237,7 @@ impl From<ModelCall> for proto::ModelCall {
         let usage_details = call.usage_details.into_iter();
         Self {
             input_tokens: call.input_tokens.0,
+            max_input_tokens: call.max_input_tokens.0,
             max_output_tokens: call.max_output_tokens.0,
             min_output_tokens: call.min_output_tokens.0,
             preferred_output_tokens: call.preferred_output_tokens.0,

@@ -155,7 +155,7 @@ fn converse_request_is_limited_and_its_attachments_are_recognized() {
     let text = body(json!({"cachePoint": {"type": "default", "ttl": "1h"}}));
     let parsed = request("converse", &text).unwrap();
     assert_eq!((parsed.cache_write, parsed.context_reads), (CacheWrite::Long, 0));
-    assert!(parsed.input_tokens_max.is_some());
+    assert!(parsed.has_only_text);
     let forwarded = parsed.upstream_body(text.to_string().into(), grant(700)).unwrap();
     assert!(super::text(&forwarded).ends_with(r#""inferenceConfig":{"maxTokens":700}}"#));
 

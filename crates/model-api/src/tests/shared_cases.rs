@@ -51,6 +51,7 @@ fn run(case: &Value) -> Value {
             "model": request.model,
             "provider": request.provider.price_provider(),
             "input_tokens": request.input_tokens,
+            "max_input_tokens": request.max_input_tokens,
             "max_output_tokens": request.max_output_tokens,
             "candidates": request.candidates,
             "context_reads": request.context_reads,

@@ -408,12 +408,44 @@ fn full_context_has_the_highest_input_price() {
     };
     let full = table()
         .quote_at("claude-sonnet-4-5", &call, at_hour(0))
-        .full_context
+        .max_input
         .unwrap();
     let listed = full.listed.unwrap();
     assert_eq!(
         (full.tokens, listed.tokens.nanos(), listed.output_price.nanos()),
         (1_050_000, 1_050_000 * 7_500, 22_500_000_000)
+    );
+}
+
+#[test]
+fn largest_text_is_limited_by_the_context_window_only_for_one_prompt() {
+    let largest = |model, max_input_tokens, max_output_tokens| {
+        let call = ModelCall {
+            input_tokens: 1_000,
+            max_input_tokens,
+            max_output_tokens,
+            ..ModelCall::default()
+        };
+        table().quote(model, &call).max_input.map(|max| max.tokens)
+    };
+    assert_eq!(largest("gpt-4o", 1_000, 10), None);
+    assert_eq!(largest("gpt-4o", 4_000, 10), Some(4_000));
+    assert_eq!(largest("gpt-4o", 400_000, 10), Some(128_000));
+    assert_eq!(largest("text-embedding-3-small", 400_000, 0), Some(400_000));
+}
+
+#[test]
+fn priority_tier_of_bedrock_costs_three_quarters_more() {
+    let cost_in = |tier| {
+        let details = PriceDetails {
+            provider: "aws".to_owned(),
+            ..details(&[("service_tier", tier)], &[])
+        };
+        cost("amazon.nova-pro-v1:0", [1_000, 0, 0, 0, 0], &details)
+    };
+    assert_eq!(
+        [cost_in("default"), cost_in("priority")],
+        [Some(800_000), Some(1_400_000)]
     );
 }
 

@@ -59,6 +59,7 @@ pub fn model_call(request: &haltgate_model_api::Request, default_limit: u64) -> 
     };
     sp::ModelCall {
         input_tokens: request.input_tokens,
+        max_input_tokens: request.max_input_tokens,
         max_output_tokens,
         min_output_tokens,
         context_reads: request.context_reads,

@@ -28,13 +28,13 @@ impl<'c> ModelCost<'c> {
         )
     }
 
-    /// Returns the same call with as much input as the provider can add to it, or `None` if its
-    /// input is already an upper bound.
+    /// Returns the same call with the most input that it can have, or `None` if its input is
+    /// already an upper bound.
     pub fn worst_case(&self, path: &GuardPath) -> Option<Self> {
-        let reads = Some(self.request.context_reads).filter(|reads| *reads > 0)?;
-        let full = self.request.quote.full_context.as_deref()?;
-        let mut worst = Self::with_input(path, self.model, self.request, full.tokens, full.listed.as_ref());
-        worst.input_tokens = full.tokens.saturating_mul(reads.into());
+        let reads = self.request.context_reads.max(1);
+        let max = self.request.quote.max_input.as_deref()?;
+        let mut worst = Self::with_input(path, self.model, self.request, max.tokens, max.listed.as_ref());
+        worst.input_tokens = max.tokens.saturating_mul(reads.into());
         worst.rate.input = NanoUsd::new(worst.rate.input.nanos().saturating_mul(reads.into()));
         Some(worst)
     }

@@ -70,13 +70,13 @@ haltgate_decision::stored! {
         4 requested_model: Option<String>,
         /// The other names of the model that was looked up.
         5 aliases: ModelAliases,
-        /// For a model call whose input is only an estimate, the price of a full context window.
-        6 full_context: Option<Box<FullContext>>,
+        /// For a model call whose input is only an estimate, the price of its largest input.
+        6 max_input: Option<Box<MaxInput>>,
     }
 
-    /// What the price table says about a request that fills the context window of its model.
-    pub struct FullContext {
-        /// The size of the context window in tokens.
+    /// What the price table says about the most input that a model call can read at once.
+    pub struct MaxInput {
+        /// The size of that input in tokens. It is the context window if the provider adds input.
         0 tokens: u64,
         /// The list price, or `None` if the model is not in the table.
         1 listed: Option<ListPrice>,

@@ -8,10 +8,10 @@
 //! while money is left, and each retry would add an audit entry. The caller waits, so the state
 //! needs no queue, and waiting calls are not served in order.
 //!
-//! If the provider adds input, such as search results, the cost can only be estimated. Such a call
-//! is decided on its estimate, but also holds a [margin](crate::row::Hold::margin) up to its worst
-//! case. If a balance cannot cover that, the call runs alone on that balance, so that at most one
-//! call can exceed it.
+//! The input is usually an estimate, because only the provider has the tokenizer, and because it can
+//! add input such as search results. A call is decided on its estimate, but also holds a
+//! [margin](crate::row::Hold::margin) up to its worst case. If a balance cannot cover that, the call
+//! runs alone on that balance, so that at most one call can exceed it.
 //!
 //! The call is stored under the tool name `(model) NAME`, so that retries, approvals and the audit
 //! log handle it with the same code as a tool call.
@@ -40,11 +40,11 @@ pub(crate) struct ModelPlan {
 /// How the hold of a model call relates to what the call can cost.
 #[derive(Clone, Copy)]
 pub(crate) enum HoldKind {
-    /// The request itself limits the cost.
+    /// The request contains all of its input, and the hold covers the worst case.
     Bound,
-    /// The input is an estimate, and the hold covers the worst case.
+    /// The provider adds input, and the hold covers the worst case.
     WorstCase,
-    /// The input is an estimate, and the hold pays for only this many input tokens.
+    /// The hold does not cover the worst case, and pays for only this many input tokens.
     Estimate(u64),
 }
 
@@ -116,9 +116,31 @@ impl ModelPlan {
             ..demand(tokens)
         };
         let blocking = |demand: Demand| balances().filter(move |balance| !balance.covers(demand));
-        let limit_with_holds = largest(min, per_call_limit, |tokens| {
-            blocking(demand(tokens)).next().is_none()
-        });
+        let worst_case = price.worst_case(path);
+        let worst_cost = |tokens| {
+            worst_case
+                .as_ref()
+                .unwrap_or(&price)
+                .cost(tokens)
+                .max(demand(tokens).cost)
+        };
+        let below_worst_case = |tokens| {
+            let cost = worst_cost(tokens);
+            blocking(Demand {
+                cost,
+                ..demand(tokens)
+            })
+            .filter(|balance| balance.unit == Unit::Usd)
+        };
+        // A delegated budget is held until its session ends, so waiting for it would not help.
+        let has_open_calls = root.held.total_cost() > NanoUsd::ZERO;
+        let is_shared = |balance: &&Balance| balance.held > 0 && (has_open_calls || !balance.can_delegate);
+        let blocking_now = |tokens| {
+            blocking(demand(tokens))
+                .chain(below_worst_case(tokens).filter(is_shared))
+                .next()
+        };
+        let limit_with_holds = largest(min, per_call_limit, |tokens| blocking_now(tokens).is_none());
         let limit_without_holds = largest(min, per_call_limit, |tokens| {
             blocking(without_holds(tokens)).next().is_none()
         });
@@ -128,21 +150,13 @@ impl ModelPlan {
         // A limit that never resets is named first, because waiting would not help.
         let exhausted = blocking(without_holds(min)).min_by_key(|balance| balance.resets_at.is_some());
         let mut granted = demand(output_tokens);
-        let (mut kind, mut shared) = (HoldKind::Bound, None);
-        if let Some(worst_case) = price.worst_case(path) {
-            let needed = Demand {
-                cost: worst_case.cost(output_tokens).max(granted.cost),
-                ..granted
-            };
-            let too_low = || blocking(needed).filter(|balance| balance.unit == Unit::Usd);
-            // A delegated budget is held until its session ends, so waiting for it would not help.
-            let has_open_calls = root.held.total_cost() > NanoUsd::ZERO;
-            shared = too_low().find(|balance| balance.held > 0 && (has_open_calls || !balance.can_delegate));
-            let hold = match too_low().map(Balance::available).min() {
-                None => {
-                    kind = HoldKind::WorstCase;
-                    needed.cost
-                }
+        let mut kind = match request.context_reads {
+            0 => HoldKind::Bound,
+            _ => HoldKind::WorstCase,
+        };
+        if let Some(worst_case) = &worst_case {
+            let hold = match below_worst_case(output_tokens).map(Balance::available).min() {
+                None => worst_cost(output_tokens),
                 // An empty balance would also deny free tool calls, so one nano-USD is left.
                 Some(available) => {
                     let hold = NanoUsd::new(available.saturating_sub(1)).max(granted.cost);
@@ -152,7 +166,7 @@ impl ModelPlan {
             };
             granted.margin = hold.saturating_sub(granted.cost);
         }
-        let shortage = match exhausted.or_else(|| blocking(demand(wanted)).next()).or(shared) {
+        let shortage = match exhausted.or_else(|| blocking_now(wanted)) {
             None => None,
             Some(balance) => {
                 let mut accounts = load(without_holds(min))?;

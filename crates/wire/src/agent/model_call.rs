@@ -65,6 +65,11 @@ pub(super) fn parse(message: &proto::PreExecRequest) -> Result<Option<Box<ModelC
 fn parse_details(call: &proto::ModelCall) -> Result<ModelCall, ValidationError> {
     for (field, value, max) in [
         ("input_tokens", call.input_tokens, CALL_TOKENS_MAX.unsigned_abs()),
+        (
+            "max_input_tokens",
+            call.max_input_tokens,
+            CALL_TOKENS_MAX.unsigned_abs(),
+        ),
         ("max_output_tokens", call.max_output_tokens, u32::MAX.into()),
         ("candidates", call.candidates.into(), CANDIDATES_MAX.into()),
     ] {
@@ -134,6 +139,9 @@ pub(super) fn fingerprint(fingerprint: Fingerprint, call: Option<&proto::ModelCa
         fingerprint = fingerprint
             .text("context_reads")
             .number(call.context_reads.into());
+    }
+    if call.max_input_tokens > 0 {
+        fingerprint = fingerprint.text("max_input_tokens").number(call.max_input_tokens);
     }
     if call.fee_nanos != 0 {
         fingerprint = fingerprint.text("fee").amount(Some(NanoUsd::new(call.fee_nanos)));

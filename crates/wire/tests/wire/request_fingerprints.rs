@@ -438,6 +438,9 @@ fn check_model_call(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
                 call(message).preferred_output_tokens = 1
             }),
             ("model_call", Changed, |message| call(message).context_reads = 1),
+            ("model_call", Changed, |message| {
+                call(message).max_input_tokens = 1
+            }),
             ("model_call", Changed, |message| call(message).fee_nanos = 1),
             ("model_call", Changed, |message| call(message).candidates = 2),
             ("model_call", Changed, |message| call(message).cache_write = 1),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import re
+from collections.abc import Callable
 from typing import Any
 
 from haltgate._models import constants
@@ -40,24 +41,37 @@ _PUNCTUATION = frozenset(r"""!"#$%&'()*+,-./:;<=>?@[\]^_`{|}~""")
 # Longer pieces rarely repeat, and would fill the cache's memory.
 _MAX_CACHED_PIECE = 32
 
+# Counts the tokens of a text.
+_Count = Callable[[str], int]
 
-def input_tokens(value: Any) -> int:
+
+def text_tokens(value: str) -> int:
+    """Returns a high estimate of the number of tokens in a text."""
+    return -(-_text_cost(value) // 100)
+
+
+def max_input_tokens(body: Json) -> int:
+    """Returns the most tokens that any tokenizer can count for a request."""
+    return input_tokens(body, lambda text: len(text.encode(errors="surrogatepass")) + 2)
+
+
+def input_tokens(value: Any, count: _Count = text_tokens) -> int:
     """Estimates the tokens of a request, or of a part of its messages."""
     if isinstance(value, list):
-        return sum(input_tokens(item) + 1 for item in value)
+        return sum(input_tokens(item, count) + 1 for item in value)
     if not isinstance(value, dict):
-        return _literal(value)
+        return _literal(value, count)
     tokens = 0
     for key, member in value.items():
         if isinstance(member, str) and _is_encrypted(value, key):
             tokens += -(-len(member) // constants.ENCRYPTED_BYTES_PER_TOKEN)
-        elif (media := _media(value, key)) is not None:
+        elif (media := _media(value, key, count)) is not None:
             tokens += media
         # In a block with a type, `input` has the arguments of a call.
         elif key in constants.CONTENT_KEYS or (key == "input" and not has(value, "type")):
-            tokens += text_tokens(key) + input_tokens(member) + 1
+            tokens += count(key) + input_tokens(member, count) + 1
         else:
-            tokens += _literal({key: member})
+            tokens += _literal({key: member}, count)
     return tokens
 
 
@@ -110,18 +124,13 @@ def attachments(value: Any) -> list[bool]:
     return found
 
 
-def text_tokens(value: str) -> int:
-    """Returns a high estimate of the number of tokens in a text."""
-    return -(-_text_cost(value) // 100)
-
-
-def _literal(value: Any) -> int:
+def _literal(value: Any, count: _Count = text_tokens) -> int:
     """Estimates the tokens of a value that the model reads entirely as text."""
     if isinstance(value, list):
-        return sum(_literal(item) + 1 for item in value)
+        return sum(_literal(item, count) + 1 for item in value)
     if isinstance(value, dict):
-        return sum(text_tokens(key) + _literal(member) + 1 for key, member in value.items())
-    return 1 if value is None else text_tokens(_scalar(value))
+        return sum(count(key) + _literal(member, count) + 1 for key, member in value.items())
+    return 1 if value is None else count(_scalar(value))
 
 
 def _scalar(value: object) -> str:
@@ -134,12 +143,12 @@ def _is_encrypted(part: Json, key: str) -> bool:
     return key in _ENCRYPTED_KEYS or (key == "signature" and has(part, "type"))
 
 
-def _media(part: Json, key: str) -> int | None:
+def _media(part: Json, key: str, count: _Count = text_tokens) -> int | None:
     """Estimates a member that is an attachment. Everything next to the payload counts as text."""
     if (allowance := _allowance(part, key)) is None:
         return None
     return allowance + sum(
-        _literal({name: value})
+        _literal({name: value}, count)
         for name, value in members(part, key).items()
         if not (name in constants.PAYLOAD_KEYS and isinstance(value, str))
         and not (name == "source" and _is_converse_file(value))

@@ -78,7 +78,7 @@ class ModelRequest:
         self.is_embedding = self.api in ("embeddings", "embed_content")
         self.is_streamed = bool(route.is_streamed or body.get("stream"))
         self.input_tokens = self.context_reads = self.fee_nanos = 0
-        self.max_input_tokens = 0
+        self.max_input_tokens, self.has_only_text = 0, False
         """The most input tokens that any tokenizer can count, or 0 if that is not known."""
         self.max_output_tokens: int | None = None
         """The application's own output limit, if it set one."""
@@ -134,6 +134,7 @@ class ModelRequest:
             "price_context": self.price_context,
             "hosted_tools": self.hosted_tools,
             "usage_details": self.usage_details,
+            "max_input_tokens": self.max_input_tokens,
             "context_reads": self.context_reads,
             "fee": Decimal(self.fee_nanos).scaleb(-9),
         }
@@ -425,10 +426,11 @@ class ModelRequest:
         is_estimated = self.provider.get("is_router") or self._is_listed("estimated_models")
         if is_hidden or not all(attachments) or is_estimated:
             self._may_read_context(1)
-        if not is_hidden and not estimate.has_media(body):
-            self.max_input_tokens = self.input_tokens + constants.TEMPLATE + len(self._content)
+        self.has_only_text = not is_hidden and not estimate.has_media(body)
         if "gpt-4o-mini" in self.model.lower():
             self.input_tokens += sum(attachments) * (constants.GPT_4O_MINI_IMAGE - constants.IMAGE)
+        allowances = self.input_tokens + constants.TEMPLATE
+        self.max_input_tokens = allowances + estimate.max_input_tokens(body)
         if not self.is_embedding:
             self.input_tokens += constants.TEMPLATE + estimate.input_tokens(body)
 

@@ -140,7 +140,7 @@ class ResponseMeter:
             None: has_worked and not self._has_ended,
         }[self._error]
         # The proxy also charges the maximum if its caller, whom it cannot trust, stops reading.
-        if has_failed and self.is_complete:
+        if has_failed and self.is_complete and request.has_only_text:
             tokens = max(tokens, request.max_input_tokens)
         if request.api not in ("messages", "converse") or request.cache_write == "none":
             return Usage(tokens, 0)

@@ -52,6 +52,8 @@ export interface ModelCallOptions {
    * with a `long` one of an hour or more. The default is `none`.
    */
   cacheWrite?: "none" | "default" | "long" | undefined;
+  /** The most tokens that any tokenizer can count for the input, such as its length in bytes. */
+  maxInputTokens?: number | undefined;
   /**
    * How often the model may read its whole context window, if the provider adds input such as search
    * results. The default is 0, which means that `inputTokens` is an upper bound.

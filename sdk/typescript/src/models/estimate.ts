@@ -27,10 +27,15 @@ const TYPED_FILES: [RegExp, number][] = [
   [/^(input_file file_(data|url|id)|file file|document_url document_url)$/, constants.FILE],
 ];
 
+/** Returns the most tokens that any tokenizer can count for a request. */
+export function maxTokens(body: Json): number {
+  return valueTokens(body, (text) => Buffer.byteLength(text) + 2);
+}
+
 /** Estimates the tokens of a request, or of a part of its messages. */
-export function valueTokens(json: unknown): number {
-  if (Array.isArray(json)) return sum(json, (item) => valueTokens(item) + 1);
-  if (!isObject(json)) return literal(json);
+export function valueTokens(json: unknown, count = textTokens): number {
+  if (Array.isArray(json)) return sum(json, (item) => valueTokens(item, count) + 1);
+  if (!isObject(json)) return literal(json, count);
   return sum(members(json), ([key, member]) => {
     if (typeof member === "string" && isEncrypted(json, key)) {
       return Math.ceil(member.length / constants.ENCRYPTED_BYTES_PER_TOKEN);
@@ -38,7 +43,8 @@ export function valueTokens(json: unknown): number {
     // In a block with a type, `input` has the arguments of a call.
     const isInput = key === "input" && typeof member !== "string" && json.type == null;
     const isContent = isInput || constants.CONTENT_KEYS.includes(key);
-    return media(json, key) ?? textTokens(key) + (isContent ? valueTokens : literal)(member) + 1;
+    const tokens = isContent ? valueTokens : literal;
+    return media(json, key, count) ?? count(key) + tokens(member, count) + 1;
   });
 }
 
@@ -124,11 +130,11 @@ function fold(key: string): string {
 }
 
 /** Estimates a value that the model reads entirely as text. */
-function literal(json: unknown): number {
+function literal(json: unknown, count = textTokens): number {
   if (json == null) return 1;
-  if (Array.isArray(json)) return sum(json, (item) => literal(item) + 1);
-  if (!isObject(json)) return textTokens(String(json));
-  return sum(members(json), ([key, member]) => textTokens(key) + literal(member) + 1);
+  if (Array.isArray(json)) return sum(json, (item) => literal(item, count) + 1);
+  if (!isObject(json)) return count(String(json));
+  return sum(members(json), ([key, member]) => count(key) + literal(member, count) + 1);
 }
 
 function isEncrypted({ type }: Json, key: string): boolean {
@@ -137,14 +143,15 @@ function isEncrypted({ type }: Json, key: string): boolean {
 }
 
 /** Estimates a member that is a file. Everything next to its payload counts as text. */
-function media(part: Json, key: string): number | undefined {
+function media(part: Json, key: string, count = textTokens): number | undefined {
   const tokens = allowance(part, key);
   if (tokens === undefined) return undefined;
   const isPayload = ([name, value]: [string, unknown]) =>
     name === "source"
       ? isConverseFile(value)
       : constants.PAYLOAD_KEYS.includes(name) && typeof value === "string";
-  return tokens + literal(Object.fromEntries(members(part[key]).filter((m) => !isPayload(m))));
+  const others = members(part[key]).filter((member) => !isPayload(member));
+  return tokens + literal(Object.fromEntries(others), count);
 }
 
 function isConverseFile(source: unknown): boolean {

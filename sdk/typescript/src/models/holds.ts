@@ -11,7 +11,7 @@ import { isEmpty, tokenCount } from "./json.js";
 const OPTIONS = [
   ...["inputTokens", "maxOutputTokens", "minOutputTokens", "provider", "subagent", "candidates"],
   ...["cacheWrite", "priceContext", "hostedTools", "usageDetails", "tags", "wait", "signal"],
-  ...["contextReads", "feeNanos"],
+  ...["maxInputTokens", "contextReads", "feeNanos"],
 ];
 // While other calls hold the budget, a call waits for this output limit for `PREFER_MS`. It then
 // accepts any useful limit, and it gives up after `GIVE_UP_MS`.
@@ -106,6 +106,7 @@ function requestFields(options: ModelCallOptions) {
     min_output_tokens: Math.min(tokenCount(options.minOutputTokens), limit) || undefined,
     candidates: candidates > 1 ? tokenCount(candidates) : undefined,
     cache_write: cacheWrite === "none" ? undefined : cacheWrite,
+    max_input_tokens: tokenCount(options.maxInputTokens) || undefined,
     context_reads: tokenCount(options.contextReads) || undefined,
     fee_nanos: tokenCount(options.feeNanos) || undefined,
     provider: options.provider || undefined,

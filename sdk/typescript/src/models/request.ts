@@ -54,8 +54,9 @@ export class ModelRequest {
   /** Whether the stream gets an event with the usage that the application did not ask for. */
   addsUsageChunk = false;
   inputTokens = 0;
-  /** The most input tokens that any tokenizer can count, if the request shows all of its input. */
-  maxInputTokens: number | undefined;
+  /** The most input tokens that any tokenizer can count. */
+  maxInputTokens = 0;
+  hasOnlyText = false;
   /** The application's own output limit, if it set one. */
   maxOutputTokens: number | undefined;
   candidates = 1;
@@ -141,6 +142,7 @@ export class ModelRequest {
       provider: this.endpoint.provider.price_provider ?? this.endpoint.provider.id,
       candidates: this.candidates,
       cacheWrite: this.cacheWrite,
+      maxInputTokens: this.maxInputTokens,
       contextReads: this.contextReads,
       feeNanos: this.feeNanos,
       priceContext: this.priceContext,
@@ -450,13 +452,12 @@ export class ModelRequest {
       isListed(unbounded_models) || constants.ADDED_INPUT_FIELDS.some((name) => body[name] != null);
     const hasHiddenInput = addsInput || isStored || this.hostedTools.size > 0;
     if (hasHiddenInput || files.includes("unbounded") || isEstimated) this.#mayReadContext(1);
-    if (!hasHiddenInput && !estimate.hasMedia(body)) {
-      this.maxInputTokens = this.inputTokens + constants.TEMPLATE + Buffer.byteLength(this.#text);
-    }
+    this.hasOnlyText = !hasHiddenInput && !estimate.hasMedia(body);
     if (model.includes("gpt-4o-mini")) {
       const images = files.filter((file) => file === "image").length;
       this.inputTokens += images * (constants.GPT_4O_MINI_IMAGE - constants.IMAGE);
     }
+    this.maxInputTokens = this.inputTokens + constants.TEMPLATE + estimate.maxTokens(body);
     if (!this.isEmbedding) this.inputTokens += constants.TEMPLATE + estimate.valueTokens(body);
   }
 

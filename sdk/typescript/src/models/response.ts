@@ -155,8 +155,8 @@ export class ResponseMeter {
   }
 
   #estimateInput(isHighest: boolean): Usage {
-    const { api, cacheWrite, inputTokens, maxInputTokens = 0 } = this.#request;
-    const tokens = Math.max(1, inputTokens, isHighest ? maxInputTokens : 0);
+    const { api, cacheWrite, inputTokens, maxInputTokens, hasOnlyText } = this.#request;
+    const tokens = Math.max(1, inputTokens, isHighest && hasOnlyText ? maxInputTokens : 0);
     const writes = (api === "messages" || api === "converse") && cacheWrite !== "none" ? tokens : 0;
     const details = counts({ cache_write_1h_tokens: cacheWrite === "long" ? writes : 0 });
     return { inputTokens: tokens, outputTokens: 0, cacheWriteTokens: writes, details };

@@ -4,7 +4,7 @@ use goldenscript::ArgumentConsumer;
 use haltgate_decision::{NanoUsd, ToolName};
 use haltgate_state_machine::Quote;
 use haltgate_state_machine::command::{ModelCall, PreExec};
-use haltgate_state_machine::row::price::{FullContext, ListPrice};
+use haltgate_state_machine::row::price::{ListPrice, MaxInput};
 
 use super::parse::{ScriptError, flag, number};
 
@@ -13,7 +13,8 @@ const CONTEXT_WINDOW: u64 = 1_000;
 /// The price of an input or output token in nano-USD, which is 0.001 USD.
 const TOKEN_NANOS: i64 = 1_000_000;
 
-/// Turns a call into a model call: `model-call n=1 in=100 out=100 [min=10] [reads=2] [fee=USD]`.
+/// Turns a call into a model call:
+/// `model-call n=1 in=100 out=100 [min=10] [max-in=400 | reads=2] [fee=USD]`.
 /// Tokens cost twice as much if the context window is full, so one read of it costs 2 USD.
 pub fn model_call(call: PreExec, args: &mut ArgumentConsumer<'_>) -> Result<PreExec, ScriptError> {
     let (input_tokens, max_output_tokens) = (number(args, "in", 0)?, number(args, "out", 0)?);
@@ -26,12 +27,19 @@ pub fn model_call(call: PreExec, args: &mut ArgumentConsumer<'_>) -> Result<PreE
             ..ListPrice::default()
         })
     };
+    let context_reads = args.take_key("reads").unwrap_or("0").parse()?;
+    let (tokens, price) = match context_reads {
+        0 => (number(args, "max-in", 0)?, TOKEN_NANOS),
+        _ => (CONTEXT_WINDOW, 2 * TOKEN_NANOS),
+    };
     let quote = Quote {
         listed: listed(input_tokens, TOKEN_NANOS),
-        full_context: Some(Box::new(FullContext {
-            tokens: CONTEXT_WINDOW,
-            listed: listed(CONTEXT_WINDOW, 2 * TOKEN_NANOS),
-        })),
+        max_input: (tokens > 0).then(|| {
+            Box::new(MaxInput {
+                tokens,
+                listed: listed(tokens, price),
+            })
+        }),
         ..Quote::default()
     };
     let model = call.model.clone().unwrap_or_else(|| "gpt".to_owned());
@@ -49,7 +57,7 @@ pub fn model_call(call: PreExec, args: &mut ArgumentConsumer<'_>) -> Result<PreE
             writes_cache: false,
             writes_long_cache: false,
             is_exclusive: false,
-            context_reads: args.take_key("reads").unwrap_or("0").parse()?,
+            context_reads,
             fee: args.take_key("fee").unwrap_or("0").parse()?,
         })),
         ..call
