@@ -3,9 +3,9 @@
 #
 # `make dist` builds the image and the `haltgate` binary. Before the first start, run these commands
 # in the directory that contains this file:
-#   haltgate pki init pki
-#   for n in 1 2 3; do haltgate pki issue --dir pki --name node-$n --host localhost --host node-$n node/$n; done
-#   haltgate pki issue --dir pki --name admin cluster/admin/root
+#   haltgate access pki init pki
+#   for n in 1 2 3; do haltgate access pki issue --dir pki --name node-$n --host localhost --host node-$n node/$n; done
+#   haltgate access pki issue --dir pki --name admin cluster/admin/root
 #   chmod 711 pki && chmod 644 pki/*.crt && sudo chown 65532 pki/node-*.key
 #   docker compose up --detach --wait
 # Then connect as an admin:

@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub struct Cluster {
     dir: PathBuf,
-    /// The JSON output of `haltgate local-cluster`, which lists the addresses and files of the
+    /// The JSON output of `haltgate dev --no-start`, which lists the addresses and files of the
     /// nodes and the certificates of the callers.
     layout: Value,
     nodes: Nodes,
@@ -47,13 +47,13 @@ impl Cluster {
         self.init();
     }
 
-    /// Runs `haltgate init`. The nodes must already be running.
+    /// Runs `haltgate cluster init`. The nodes must already be running.
     pub fn init(&self) {
         let output = haltgate()
-            .args(["init", "--config"])
+            .args(["cluster", "init", "--config"])
             .arg(self.config(0))
             .output()
-            .expect("haltgate init should run");
+            .expect("haltgate cluster init should run");
         assert!(
             output.status.success(),
             "init: {}",
@@ -75,7 +75,7 @@ impl Cluster {
         );
         let dir = std::env::temp_dir().join(name);
         let output = haltgate()
-            .arg("local-cluster")
+            .args(["dev", "--no-start"])
             .arg(&dir)
             .args([
                 "--nodes",
@@ -86,13 +86,13 @@ impl Cluster {
                 "json",
             ])
             .output()
-            .expect("haltgate local-cluster should run");
+            .expect("haltgate dev --no-start should run");
         assert!(
             output.status.success(),
-            "local-cluster: {}",
+            "dev --no-start: {}",
             String::from_utf8_lossy(&output.stderr)
         );
-        let layout: Value = serde_json::from_slice(&output.stdout).expect("local-cluster should print JSON");
+        let layout: Value = serde_json::from_slice(&output.stdout).expect("dev --no-start should print JSON");
         let configs = (0..nodes).map(|node| config(&layout, node));
         let cluster = Self {
             nodes: Nodes::new(&dir, &binary(), configs),
@@ -438,7 +438,7 @@ impl Cluster {
     /// Issues a client certificate for `identity` and makes it available under the name `caller`.
     pub fn issue(&mut self, caller: &str, identity: &str) {
         let issued = haltgate()
-            .args(["pki", "issue", identity, "--name", caller, "--dir"])
+            .args(["access", "pki", "issue", identity, "--name", caller, "--dir"])
             .arg(self.dir())
             .output()
             .expect("haltgate should run");

@@ -70,7 +70,7 @@ archive:
     size: 20Gi
     class: ""
 
-# A CronJob that runs `haltgate backup`. It exists only if `to` or `claim` is set.
+# A CronJob that runs `haltgate cluster backup`. It exists only if `to` or `claim` is set.
 backup:
   # A location in object storage, such as s3://BUCKET/PREFIX. Put the credentials in extraEnvFrom.
   to: ""
@@ -85,7 +85,8 @@ restore:
   # The location of the backups: s3://BUCKET/PREFIX, or /backups/haltgate together with `claim`.
   from: ""
   claim: ""
-  # The remaining values are the options of `haltgate restore` with the same names.
+  # The remaining values are the options of `haltgate cluster restore` with the same names,
+  # except that `justification` is `--reason`.
   backup: ""
   digest: ""
   revoke: []

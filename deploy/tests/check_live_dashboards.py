@@ -106,13 +106,13 @@ def check_spend(prometheus: "Prometheus", blue: "Cluster", green: "Cluster", pro
     counted = sum(prometheus.values(f'haltgate_spend_usd_total{{instance="{address}"}}'))
     expect(math.isclose(counted, 2), f"the restarted node counts {counted} USD instead of 2.00 USD")
 
-    blue.run("budget", "adjust", "org/acme", "-0.25", "--justification", "refund")
+    blue.run("budget", "adjust", "org/acme", "-0.25", "--reason", "refund")
     wait_until("the refund is shown", TIMEOUT, lambda: math.isclose(total("Refunds", blue), 0.25, rel_tol=SPEND_TOLERANCE))
 
 
 def cause_rare_events(cluster: "Cluster") -> None:
     """Causes the events for which a series exists only after its first occurrence."""
-    cluster.run("backup", f"{workdir}/backup")
+    cluster.run("cluster", "backup", f"{workdir}/backup")
     cluster.run("kill", "drill")
     cluster.run("budget", "set", "org/acme/agent/other", "5.00")
     cluster.run("kill", "engage", "org/acme/agent/other", "--reason", "test")
@@ -191,8 +191,8 @@ class Cluster(LocalCluster):
         self.run("budget", "set", "org/acme", "1000.00")
         rules = '{ id = "ask", effect = "ask", tools = ["refund"] }, { id = "deny", effect = "deny", tools = ["forbidden"] }'
         (self.directory / "guard.toml").write_text(f"rules = [{rules}]\n")
-        self.run("guard", "put", "org/acme", f"{self.directory}/guard.toml")
-        self.key = json.loads(self.run("api-key", "issue", "org/acme/agent/bot-1", "--shared-sessions", "--output=json"))["key"]
+        self.run("guard", "set", "org/acme", f"{self.directory}/guard.toml")
+        self.key = json.loads(self.run("access", "api-key", "issue", "org/acme/agent/bot-1", "--shared-sessions", "--output=json"))["key"]
 
     def start_with_log(self, node: int) -> None:
         # Node 3 has a rate limit that a short burst exceeds.

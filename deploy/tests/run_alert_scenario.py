@@ -175,7 +175,7 @@ def firing() -> dict[str, str]:
 
 def make_node_3_leader() -> None:
     raft_id = next(member["raft_id"] for member in json.loads(run("haltgate status --output json"))["members"] if member["node"] == 3)
-    run(f"haltgate transfer-leader --to {raft_id} || true")
+    run(f"haltgate cluster transfer-leader --to {raft_id} || true")
 
 
 def quorum_lost() -> None:
@@ -211,7 +211,7 @@ def paused_and_halted() -> None:
 
 def halt_and_emergency_stop() -> None:
     run("haltgate kill engage org/acme --reason 'runaway spend'")
-    run(f"haltgate emergency-stop --config {cluster_dir}/node-3.toml")
+    run(f"haltgate kill emergency-stop --config {cluster_dir}/node-3.toml")
 
 
 def disk_full(factor: float = 2) -> None:
@@ -230,7 +230,7 @@ def restore_disk_limit() -> None:
 
 def expiring_certificate() -> None:
     """Gives node 3 a certificate that expires in three days, and then one that it cannot load."""
-    run(f"haltgate pki issue node/3 --dir {cluster_dir} --name node-3 --host 127.0.0.1 --days 3 --force")
+    run(f"haltgate access pki issue node/3 --dir {cluster_dir} --name node-3 --host 127.0.0.1 --days 3 --force")
     wait_until("the node has loaded the certificate", 60, lambda: has_result(ALERTS["HaltgateCertificateExpiring"]["expr"]))
     (cluster_dir / "node-3.crt").write_text((cluster_dir / "ca.crt").read_text())
 
@@ -263,8 +263,8 @@ def old_backup() -> None:
 
 def revoked_agent() -> None:
     """Revokes an agent that continues to send requests with its API key."""
-    key = json.loads(run("haltgate api-key issue org/acme/agent/bot-2 --output json"))["key"]
-    run("haltgate identity revoke org/acme/agent/bot-2 --reason 'lost laptop'")
+    key = json.loads(run("haltgate access api-key issue org/acme/agent/bot-2 --output json"))["key"]
+    run("haltgate access identity revoke org/acme/agent/bot-2 --reason 'lost laptop'")
     curl = ["curl", "-s", "--rate", "3/s", "--cacert", layout["ca"], "-H", f"x-api-key: {key}"]
     processes["bot-2"] = subprocess.Popen([*curl, f"https://{nodes[1]['https']}/v1/sessions/[1-9999]"], stdout=subprocess.DEVNULL)
     wait_until("more than one request per second is rejected", 300, lambda: has_result(ALERTS["HaltgateIdentitiesRefused"]["expr"]))
@@ -272,16 +272,16 @@ def revoked_agent() -> None:
 
 def frequent_leader_changes() -> None:
     for _ in range(10):
-        run("haltgate transfer-leader")
+        run("haltgate cluster transfer-leader")
 
 
 def unpromoted_learner() -> None:
     """Adds node 3 again, but does not wait for its promotion to voter."""
-    run("haltgate members remove 3 --justification 'a new machine'")
+    run("haltgate cluster members remove 3 --reason 'a new machine'")
     cluster.stop(3)
     shutil.rmtree(cluster_dir / "data-3")
     start(3)
-    run(f"haltgate join --config {cluster_dir}/node-3.toml --wait 1ms || true")
+    run(f"haltgate cluster join --config {cluster_dir}/node-3.toml --wait 1ms || true")
     wait_until("node 3 is a learner", 30, lambda: has_result(ALERTS["HaltgateLearnerNotPromoted"]["expr"]))
 
 
@@ -310,7 +310,7 @@ def uncharged_cost() -> None:
 def pending_approval() -> None:
     """Makes a call that requires approval and leaves it undecided."""
     (cluster_dir / "guard.toml").write_text('rules = [{ id = "refund", effect = "ask", tools = ["refund"] }]\n')
-    run(f"haltgate guard put org/acme {cluster_dir}/guard.toml")
+    run(f"haltgate guard set org/acme {cluster_dir}/guard.toml")
     session = post("sessions", f"refund-{time.time_ns()}")["session"]
     examples["apr_0123"] = post(f"sessions/{session}/calls", "refund-1", tool="refund", params={})["approval"]["id"]
     wait_until("the approval request is almost three minutes old", 200, lambda: has_result("haltgate_approvals_oldest_seconds > 170"))
@@ -461,7 +461,7 @@ def runbook_scenario(page: str) -> None:
         wait_until(f"the receiver is notified of {name}", 30, lambda: (name, "firing") in notifications)
         print(f"  fires after {elapsed:.0f} s (for {pending_seconds} s): {name}: {firing().get(name)}", flush=True)
     run_runbook(page.partition(":")[0])
-    run("haltgate kill release org/acme --justification 'over' || true")
+    run("haltgate kill release org/acme --reason 'over' || true")
     # An alert keeps firing for the length of its range. Wait only for ranges of a few minutes.
     for name in expected:
         if not re.search("increase|offset 1h", ALERTS[name]["expr"]):

@@ -61,10 +61,10 @@ with (
     # The operator stores the guard and issues a certificate to each lead.
     leads = "lead-ann", "lead-bo"
     (node.directory / "guard.toml").write_text(GUARD)
-    cli(node, "clients/admin", "guard", "put", "org/acme", "guard.toml")
+    cli(node, "clients/admin", "guard", "set", "org/acme", "guard.toml")
     for lead in leads:
         identity = f"org/acme/approver/{lead}"
-        cli(node, "clients/admin", "pki", "issue", identity, "--dir", ".", "--name", lead)
+        cli(node, "clients/admin", "access", "pki", "issue", identity, "--dir", ".", "--name", lead)
     # A new node can verify tickets only after it has registered its signing key.
     while not cli(node, "clients/admin", "audit", "key", "list"):
         time.sleep(0.05)

@@ -60,7 +60,7 @@ class ClusterAdmin:
 
     def put_guard(self, text: str, scope: str = "org/acme") -> None:
         (self.directory / "guard.toml").write_text(text)
-        self.cli("guard", "put", scope, str(self.directory / "guard.toml"))
+        self.cli("guard", "set", scope, str(self.directory / "guard.toml"))
 
     def pending_approvals(self) -> list[str]:
         """Returns the IDs of the pending approval requests."""
@@ -148,7 +148,7 @@ class ThreeNodeCluster(ClusterAdmin):
             self.local.start(node)
         self.local.initialize()
         self.cli("budget", "set", "org/acme", "5.00")
-        self.api_key = self.cli("api-key", "issue", "org/acme/agent/bot-1")["key"]
+        self.api_key = self.cli("access", "api-key", "issue", "org/acme/agent/bot-1")["key"]
 
     @property
     def nodes(self) -> tuple[subprocess.Popen[bytes], ...]:
@@ -176,7 +176,9 @@ class ThreeNodeCluster(ClusterAdmin):
 
     def kill_leader(self) -> int:
         """Kills the leader and returns its zero-based index."""
-        (leader,) = (member["grpc"] for member in self.cli("members") if member["leader"])
+        (leader,) = (
+            member["grpc"] for member in self.cli("cluster", "members") if member["leader"]
+        )
         index = self.endpoints.split(",").index(leader)
         self.nodes[index].kill()
         return index

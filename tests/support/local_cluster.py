@@ -1,4 +1,4 @@
-"""Runs the nodes that `haltgate local-cluster` configures.
+"""Runs the nodes that `haltgate dev --no-start` configures.
 
 deploy/tests imports this module without the SDK, so it must need only the standard library.
 """
@@ -30,7 +30,7 @@ class LocalCluster:
     ) -> None:
         self.binary, self.directory, self.environment = BINARY, directory, environment
         options = [f"--nodes={nodes}", "--base-port=0", "--output=json"]
-        command = [self.binary, "local-cluster", str(directory), *options]
+        command = [self.binary, "dev", str(directory), "--no-start", *options]
         self.layout = json.loads(subprocess.check_output(command, env=environment))
         self.nodes = {node["id"]: node for node in self.layout["nodes"]}
         self.endpoints = ",".join(node["grpc"] for node in self.nodes.values())
@@ -59,7 +59,7 @@ class LocalCluster:
 
     def initialize(self, timeout: float = 60) -> None:
         """Forms the cluster. All nodes must have been started."""
-        init = [self.binary, "init", "--config", self.nodes[1]["config"]]
+        init = [self.binary, "cluster", "init", "--config", self.nodes[1]["config"]]
         until(
             lambda: subprocess.call(init, env=self.environment, stdout=subprocess.DEVNULL) == 0,
             timeout,

@@ -51,18 +51,18 @@ class Home:
         )
 
     def local(self, *arguments: str) -> Any:
-        process = self.run("--output=json", "local", *arguments)
+        process = self.run("--output=json", "--context=local", *arguments)
         assert process.returncode == 0, process.stderr
         return json.loads(process.stdout)
 
     def close(self) -> None:
         """Stops the node and deletes its data, for which it reserves about 100 MB."""
-        self.run("local", "stop")
+        self.run("local-node", "stop")
         shutil.rmtree(Path(self.env["HOME"], ".local"), ignore_errors=True)
 
     def put_guard(self, guard: str) -> None:
         (self.project / "guard.toml").write_text(guard)
-        self.local("guard", "put", AGENT, str(self.project / "guard.toml"))
+        self.local("guard", "set", AGENT, str(self.project / "guard.toml"))
 
     @contextmanager
     def halt(self) -> Iterator[None]:
@@ -70,7 +70,7 @@ class Home:
         try:
             yield
         finally:
-            self.local("kill", "release", AGENT, "--justification", "test")
+            self.local("kill", "release", AGENT, "--reason", "test")
 
 
 class Proxy:

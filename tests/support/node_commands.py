@@ -32,4 +32,4 @@ def spent(node: Node) -> Decimal:
 
 def put_guard(node: Node, scope: str, text: str) -> None:
     (node.directory / "guard.toml").write_text(text)
-    cli(node, "guard", "put", scope, str(node.directory / "guard.toml"))
+    cli(node, "guard", "set", scope, str(node.directory / "guard.toml"))

@@ -162,13 +162,23 @@ def model_request(
 def issue_key(admin: ClusterAdmin, agent: str, budget: str = "unlimited") -> str:
     """Creates an account and an API key for a new agent, so that tests can share a cluster."""
     admin.cli("budget", "set", f"org/acme/agent/{agent}", budget)
-    return str(admin.cli("api-key", "issue", f"org/acme/agent/{agent}")["key"])
+    return str(admin.cli("access", "api-key", "issue", f"org/acme/agent/{agent}")["key"])
 
 
 def issue_certificate(node: DevNode, identity: str) -> dict[str, str]:
     """Returns the variables with which a proxy uses a new certificate."""
     name = uuid.uuid4().hex
-    command = [BINARY, "pki", "issue", identity, "--dir", str(node.directory), "--name", name]
+    command = [
+        BINARY,
+        "access",
+        "pki",
+        "issue",
+        identity,
+        "--dir",
+        str(node.directory),
+        "--name",
+        name,
+    ]
     subprocess.run(command, check=True, capture_output=True)
     path = node.directory / name
     return {"HALTGATE_PROXY_CERT": f"{path}.crt", "HALTGATE_PROXY_KEY": f"{path}.key"}

@@ -134,7 +134,11 @@ pub fn create_ca(ctx: &mut Injection<'_>) -> PathBuf {
         .cluster
         .dir()
         .join(format!("authority-{}", ctx.rng.random::<u64>()));
-    run_command(&format!("{} pki init {}", binary().display(), dir.display()));
+    run_command(&format!(
+        "{} access pki init {}",
+        binary().display(),
+        dir.display()
+    ));
     dir
 }
 
@@ -143,7 +147,7 @@ pub fn create_ca(ctx: &mut Injection<'_>) -> PathBuf {
 pub fn issue(dir: &Path, identity: &str, name: &str, extra_args: &str) -> Credentials {
     let (haltgate, ca_dir) = (binary(), dir.display());
     run_command(&format!(
-        "{} pki issue {identity} --dir {ca_dir} --name {name} --force{extra_args}",
+        "{} access pki issue {identity} --dir {ca_dir} --name {name} --force{extra_args}",
         haltgate.display()
     ));
     Credentials {

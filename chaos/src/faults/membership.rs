@@ -20,10 +20,11 @@ pub fn restart_empty(ctx: &Injection<'_>) {
 pub fn remove_and_add(ctx: &mut Injection<'_>) {
     let (testbed, id) = (ctx.testbed, (ctx.node + 1).to_string());
     testbed.run_admin_command(&[
+        "cluster",
         "members",
         "remove",
         &id,
-        "--justification",
+        "--reason",
         "chaos",
         "--ignore-not-found",
     ]);
@@ -32,7 +33,7 @@ pub fn remove_and_add(ctx: &mut Injection<'_>) {
     ctx.host().wipe();
     ctx.host().start();
     let config = testbed.cluster.config(ctx.node).display().to_string();
-    testbed.run_admin_command(&["join", "--config", &config, "--wait", "30s"]);
+    testbed.run_admin_command(&["cluster", "join", "--config", &config, "--wait", "30s"]);
     rotate_signing_key(ctx);
 }
 
@@ -41,7 +42,7 @@ fn rotate_signing_key(ctx: &Injection<'_>) {
     ctx.testbed.wait_healthy();
     let id = (ctx.node + 1).to_string();
     ctx.testbed
-        .run_admin_command(&["audit", "key", "rotate", &id, "--justification", "chaos"]);
+        .run_admin_command(&["audit", "key", "rotate", &id, "--reason", "chaos"]);
 }
 
 /// Stops a node until the others have purged the log entries that it needs. It must then install a

@@ -103,7 +103,7 @@ fn ticket_expires_on_idle_cluster(testbed: &Testbed) {
     std::fs::write(&file, "ticket_ttl_seconds = 1\n").expect("the guard file should be writable");
     testbed.run_admin_command(&[
         "guard",
-        "put",
+        "set",
         "org/globex",
         &file.display().to_string(),
         "--reason",

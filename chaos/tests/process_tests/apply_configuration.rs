@@ -1,4 +1,4 @@
-//! Tests `haltgate apply` and `haltgate export-config` against a running cluster.
+//! Tests `haltgate apply` and `haltgate apply --export` against a running cluster.
 
 #![expect(
     clippy::unwrap_used,
@@ -33,13 +33,13 @@ fn apply(cluster: &Cluster, caller: &str, text: &str, flags: &[&str]) -> usize {
 fn signed_apply_converges_and_keeps_spending() {
     let cluster = Cluster::launch(1, "");
     let run = |line| run_expecting(&cluster, line, 0);
-    run("haltgate command-signing set --require-signed-commands true --justification test");
+    run("haltgate access command-signing set --require-signed-commands true --reason test");
     assert_eq!(apply(&cluster, "admin", TENANTS, &["--dry-run"]), 6);
     assert_eq!(apply(&cluster, "admin", TENANTS, &[]), 6);
-    run("haltgate budget adjust org/acme/agent/bot-1 3 --justification test");
-    let exported = run("haltgate export-config");
+    run("haltgate budget adjust org/acme/agent/bot-1 3 --reason test");
+    let exported = run("haltgate apply --export");
     let head = cluster.wait_idle()["head_sequence"].clone();
-    for text in [TENANTS, &exported, &run("haltgate export-config --output json")] {
+    for text in [TENANTS, &exported, &run("haltgate apply --export --output json")] {
         assert_eq!(apply(&cluster, "admin", text, &["--prune"]), 0);
     }
     let invalid = "echo 'organizations = { a.budget = 1, z.budget = -1 }' | haltgate apply -f -";
@@ -49,7 +49,7 @@ fn signed_apply_converges_and_keeps_spending() {
     assert_eq!(apply(&cluster, "admin", "[organizations.other]", &[]), 0);
     assert_eq!(apply(&cluster, "admin", "[organizations.other]", &["--prune"]), 6);
     assert_eq!(apply(&cluster, "admin", TENANTS, &[]), 6);
-    assert_eq!(run("haltgate export-config"), exported);
+    assert_eq!(run("haltgate apply --export"), exported);
     assert_eq!(
         cluster.cli_json("admin", &["budget", "show", "org/acme/agent/bot-1"])["spent"],
         "3.00"

@@ -246,7 +246,7 @@ async fn backup_contains_archived_entries_that_a_node_has_discarded() {
     cluster.wait_for_leader();
     wait_for_metric(&cluster, 0, "archive_bytes", |bytes| bytes > LIMIT_BYTES);
     let location = cluster.dir().join("backups");
-    for command in [&["backup"][..], &["restore", "--check"]] {
+    for command in [&["cluster", "backup"][..], &["cluster", "restore", "--check"]] {
         let report = cluster.cli_json("admin", &[command, &[location.to_str().unwrap()]].concat());
         assert_eq!(report.get("first_sequence"), Some(&1.into()));
     }

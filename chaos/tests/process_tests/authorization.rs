@@ -267,7 +267,10 @@ async fn revocation_survives_failover_and_restart() {
         streams.push((pool, watch.expect("the stream should open").into_inner()));
     }
     for (_, identity) in users.into_iter().chain([("agent", "org/acme/agent/bot-1")]) {
-        let revoked = cluster.cli_json("admin", &["identity", "revoke", identity, "--reason", "stolen"]);
+        let revoked = cluster.cli_json(
+            "admin",
+            &["access", "identity", "revoke", identity, "--reason", "stolen"],
+        );
         assert_eq!(revoked["confirmed_by_all"], true, "{revoked}");
     }
     let revoked_at = Instant::now();
@@ -301,7 +304,14 @@ async fn revocation_survives_failover_and_restart() {
     // If a node is down during a revocation, the response lists it as unconfirmed.
     let revoked = cluster.cli_json(
         "admin",
-        &["identity", "revoke", "org/acme/auditor/aki", "--reason", "stolen"],
+        &[
+            "access",
+            "identity",
+            "revoke",
+            "org/acme/auditor/aki",
+            "--reason",
+            "stolen",
+        ],
     );
     assert_eq!(revoked["confirmed_by_all"], false, "{revoked}");
     let missing = revoked["not_confirmed_by"]
@@ -324,24 +334,23 @@ async fn a_revoked_node_neither_leads_nor_forwards() {
     let compromised = cluster.wait_for_leader();
     let others: Vec<usize> = (0..3).filter(|node| *node != compromised).collect();
     let identity = format!("node/{}", compromised + 1);
-    // `reason` is the name of the option for the explanatory text, which differs between `revoke`
-    // and `reinstate`.
-    let identity_command = |cluster: &Cluster, action: &str, reason: &str| {
+    let identity_command = |cluster: &Cluster, action: &str| {
         cluster.cli_json_on(
             others[0],
             "admin",
             &[
+                "access",
                 "identity",
                 action,
                 &identity,
-                reason,
+                "--reason",
                 "stolen",
                 "--timeout",
                 "10s",
             ],
         )
     };
-    identity_command(&cluster, "revoke", "--reason");
+    identity_command(&cluster, "revoke");
     cluster.wait_for("another leader", || cluster.find_leader(&others));
     wait_for_verdict(&cluster, others[0], &session).await;
     let result = try_call(&cluster, compromised, &session).await;
@@ -357,7 +366,7 @@ async fn a_revoked_node_neither_leads_nor_forwards() {
     }
     wait_for_verdict(&cluster, others[0], &session).await;
     assert!(try_call(&cluster, compromised, &session).await.is_err());
-    identity_command(&cluster, "reinstate", "--justification");
+    identity_command(&cluster, "reinstate");
     wait_for_verdict(&cluster, compromised, &session).await;
     cluster.wait_converged();
 }
@@ -573,6 +582,7 @@ async fn revoked_follower_cannot_forward_on_open_stream() {
         .expect("the follower should forward the call");
     let identity = format!("node/{}", compromised + 1);
     let revoke = [
+        "access",
         "identity",
         "revoke",
         &identity,
@@ -604,7 +614,7 @@ async fn revoked_follower_cannot_forward_on_open_stream() {
     let result = cluster.cli_on(
         leader,
         "admin",
-        &["identity", "revoke", &second, "--reason", "stolen"],
+        &["access", "identity", "revoke", &second, "--reason", "stolen"],
     );
     let reason = String::from_utf8_lossy(&result.stderr).into_owned();
     assert!(
@@ -615,11 +625,11 @@ async fn revoked_follower_cannot_forward_on_open_stream() {
     cluster.cli_json_on(
         leader,
         "admin",
-        &["identity", "reinstate", &identity, "--justification", "found"],
+        &["access", "identity", "reinstate", &identity, "--reason", "found"],
     );
     let certificate = cluster.dir().join(format!("node-{}.crt", other_follower + 1));
     let shown = haltgate()
-        .args(["pki", "inspect"])
+        .args(["access", "pki", "inspect"])
         .arg(certificate)
         .output()
         .expect("haltgate should run");
@@ -632,6 +642,7 @@ async fn revoked_follower_cannot_forward_on_open_stream() {
     cluster.kill(compromised);
     for revocation_key in [second, serial] {
         let revoke = [
+            "access",
             "identity",
             "revoke",
             &revocation_key,

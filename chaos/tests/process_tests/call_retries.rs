@@ -143,10 +143,7 @@ async fn retry_after_failover_returns_allow_only_while_valid() {
     cluster.cli_json("operator", &["kill", "engage", &scope, "--reason", "test"]);
     fail_over(&mut cluster);
     assert_eq!(agent.send(&request).await.reason, "run_halted:session");
-    cluster.cli_json(
-        "admin",
-        &["kill", "release", &scope, "--justification", "test over"],
-    );
+    cluster.cli_json("admin", &["kill", "release", &scope, "--reason", "test over"]);
     assert_eq!(agent.send(&request).await.audit_sequence, first.audit_sequence);
 
     // After a loop trips the circuit breaker, the retry is denied.
@@ -167,10 +164,7 @@ async fn retry_after_failover_returns_allow_only_while_valid() {
     }
     fail_over(&mut cluster);
     assert_eq!(agent.send(&earlier).await.reason, "circuit_open");
-    cluster.cli_json(
-        "operator",
-        &["session", "reset", &agent.session, "--justification", "test"],
-    );
+    cluster.cli_json("operator", &["resume", &agent.session, "--reason", "test"]);
     assert_eq!(agent.send(&earlier).await.verdict(), sp::Verdict::Allow);
 
     // After the session has ended, the retry is denied.

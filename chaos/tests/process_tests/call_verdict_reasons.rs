@@ -296,9 +296,9 @@ async fn stateful_rules_return_documented_reasons() {
     assert_eq!(response.reason, "run_halted:session");
     cluster.cli_json(
         "operator",
-        &["session", "terminate", &session, "--justification", "test"],
+        &["session", "terminate", &session, "--reason", "test"],
     );
-    cluster.cli_json("admin", &["kill", "release", &scope, "--justification", "test"]);
+    cluster.cli_json("admin", &["kill", "release", &scope, "--reason", "test"]);
     let response = pre_exec(&cluster, 0, call(&session, 5, "read", "{}")).await;
     assert_eq!(response.reason, "session_terminated");
 

@@ -72,7 +72,7 @@ fn replace_ca_runbook_works() {
         }
         for node in 1..=3 {
             let issue = format!(
-                "haltgate pki issue node/{node} --dir new --force --name node-{node} --host 127.0.0.1"
+                "haltgate access pki issue node/{node} --dir new --force --name node-{node} --host 127.0.0.1"
             );
             run_expecting(cluster, &format!("{issue} && mv new/node-{node}.* ."), 0);
         }
@@ -87,7 +87,7 @@ fn replace_ca_runbook_works() {
         }
         // The admin still signs with a certificate from the old CA, so it cannot remove that CA.
         let with_old_certificate =
-            "haltgate command-signing set --from new/ca.crt --reason 'with the old pair'";
+            "haltgate access command-signing set --from new/ca.crt --reason 'with the old pair'";
         assert!(
             run_expecting(cluster, with_old_certificate, 1).contains("not issued by a command-signing CA")
         );
@@ -102,7 +102,7 @@ fn replace_ca_runbook_works() {
 /// Issues a new certificate and key for node 1 into the files `name.crt` and `name.key`.
 fn issue(dir: &Path, name: &str) {
     let issued = haltgate()
-        .args(["pki", "issue", "--dir"])
+        .args(["access", "pki", "issue", "--dir"])
         .arg(dir)
         .args(["node/1", "--host", "127.0.0.1", "--name", name])
         .output()

@@ -21,7 +21,7 @@ pub(crate) fn combined_output(output: &Output) -> String {
 /// Issues a certificate from the cluster's CA.
 pub(crate) fn issue(cluster: &Cluster, args: &[&str]) {
     let issued = haltgate()
-        .args(["pki", "issue", "--dir"])
+        .args(["access", "pki", "issue", "--dir"])
         .arg(cluster.dir())
         .args(args)
         .output()

@@ -84,17 +84,17 @@ fn operator_commands_report_accurately_and_escape_output() {
         "{}",
         combined_output(&drill)
     );
-    admin(&["kill", "release", "global", "--justification", "drilled"]);
+    admin(&["kill", "release", "global", "--reason", "drilled"]);
 
     // No command may print the hostile reason unescaped.
     for args in [
         &["kill", "list"][..],
         &["audit", "tail", "--no-follow", "--from", "1"],
         &["status"],
-        &["members"],
+        &["cluster", "members"],
         &["session", "list"],
         &["budget", "show"],
-        &["identity", "list"],
+        &["access", "identity", "list"],
         &["audit", "key", "list"],
     ] {
         for format in ["table", "json"] {
@@ -135,6 +135,7 @@ fn operator_commands_report_accurately_and_escape_output() {
     let revoked = cluster.cli_json(
         "admin",
         &[
+            "access",
             "identity",
             "revoke",
             "org/acme/operator/olga",
@@ -144,15 +145,16 @@ fn operator_commands_report_accurately_and_escape_output() {
     );
     assert_eq!(revoked["confirmed_by_all"], true, "{revoked}");
     assert!(!operator_succeeds(&["session", "list"]));
-    let listed = cluster.cli_json("admin", &["identity", "list"]);
+    let listed = cluster.cli_json("admin", &["access", "identity", "list"]);
     assert_eq!(listed[0]["identity"], "org/acme/operator/olga", "{listed}");
     cluster.cli_json(
         "admin",
         &[
+            "access",
             "identity",
             "reinstate",
             "org/acme/operator/olga",
-            "--justification",
+            "--reason",
             "found",
         ],
     );
@@ -169,11 +171,11 @@ fn operator_commands_report_accurately_and_escape_output() {
     let id = lost_key["key_id"].as_str().unwrap();
     cluster.cli_json(
         "admin",
-        &["audit", "key", "retire", id, "--justification", "disk was sold"],
+        &["audit", "key", "retire", id, "--reason", "disk was sold"],
     );
     let again = cluster.cli(
         "admin",
-        &["audit", "key", "retire", id, "--justification", "disk was sold"],
+        &["audit", "key", "retire", id, "--reason", "disk was sold"],
     );
     assert_eq!(again.status.code(), Some(1), "{}", combined_output(&again));
     // Rotate the key of every node, including the leader. The chain can still be verified with the
@@ -183,7 +185,7 @@ fn operator_commands_report_accurately_and_escape_output() {
     for node in ["1", "2", "3"] {
         let rotated = cluster.cli_json(
             "admin",
-            &["audit", "key", "rotate", node, "--justification", "once a year"],
+            &["audit", "key", "rotate", node, "--reason", "once a year"],
         );
         assert!(rotated["key_id"].is_string(), "{rotated}");
         let retired = rotated["retired"].as_array().unwrap();
@@ -210,10 +212,16 @@ fn operator_commands_report_accurately_and_escape_output() {
             .filter(|output| summary(output).contains("node 3 is unreachable"))
     });
     assert_eq!(degraded.status.code(), Some(7));
-    let reason = ["--justification", "its disk died"];
-    let removed = cluster.cli("admin", &[&["members", "remove", "3"][..], &reason].concat());
+    let reason = ["--reason", "its disk died"];
+    let removed = cluster.cli(
+        "admin",
+        &[&["cluster", "members", "remove", "3"][..], &reason].concat(),
+    );
     assert!(removed.status.success(), "{}", combined_output(&removed));
-    let second_removal = cluster.cli("admin", &[&["members", "remove", "2"][..], &reason].concat());
+    let second_removal = cluster.cli(
+        "admin",
+        &[&["cluster", "members", "remove", "2"][..], &reason].concat(),
+    );
     assert!(
         combined_output(&second_removal).contains("one voter would be left"),
         "{}",
@@ -223,10 +231,17 @@ fn operator_commands_report_accurately_and_escape_output() {
     let config = cluster.config(2);
     let joined = cluster.cli(
         "admin",
-        &["join", "--config", config.to_str().unwrap(), "--wait", "1m"],
+        &[
+            "cluster",
+            "join",
+            "--config",
+            config.to_str().unwrap(),
+            "--wait",
+            "1m",
+        ],
     );
     assert!(joined.status.success(), "{}", combined_output(&joined));
-    let members = cluster.cli_json("admin", &["members"]);
+    let members = cluster.cli_json("admin", &["cluster", "members"]);
     let voters = members
         .as_array()
         .unwrap()

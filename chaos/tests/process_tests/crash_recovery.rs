@@ -249,9 +249,9 @@ async fn archiving_loses_no_entries_after_any_crash() {
 fn interrupted_restore_blocks_startup_and_can_be_repeated() {
     let mut cluster = funded_cluster(1, "");
     let backup_dir = cluster.dir().join("backup").display().to_string();
-    cluster.cli_json("admin", &["backup", &backup_dir, "--state-only"]);
+    cluster.cli_json("admin", &["cluster", "backup", &backup_dir, "--state-only"]);
     cluster.wipe(0);
-    let restore = ["restore", &backup_dir, "--justification", "fire"];
+    let restore = ["cluster", "restore", &backup_dir, "--reason", "fire"];
     for failpoint in RESTORE_FAILPOINTS {
         run_until_crash(&cluster, 0, &restore, failpoint);
         let output = cluster.start_expecting_failure(0);

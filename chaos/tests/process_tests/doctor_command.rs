@@ -1,4 +1,4 @@
-//! Tests `haltgate doctor`, which diagnoses configuration problems.
+//! Tests `haltgate status check`, which diagnoses configuration problems.
 
 use chaos::cluster::Cluster;
 
@@ -14,7 +14,11 @@ fn doctor_prints_only_problems() {
         )
     };
     let run_doctor = |cluster: &Cluster, key: &[&str]| {
-        let args = [&["doctor", "--claude-settings", settings.to_str().unwrap()], key].concat();
+        let args = [
+            &["status", "check", "--claude-settings", settings.to_str().unwrap()],
+            key,
+        ]
+        .concat();
         let output = cluster.cli("admin", &args);
         (
             output.status.code(),
@@ -22,7 +26,7 @@ fn doctor_prints_only_problems() {
         )
     };
     std::fs::write(&settings, hook(r#","onFailure":"block""#)).unwrap();
-    cluster.wait_for("doctor to report no problems", || {
+    cluster.wait_for("`status check` to report no problems", || {
         (run_doctor(&cluster, &[]) == (Some(0), String::new())).then_some(())
     });
 
@@ -32,9 +36,16 @@ fn doctor_prints_only_problems() {
     std::fs::write(&settings, hook("")).unwrap();
     let guard = cluster.dir().join("guard.toml");
     std::fs::write(&guard, "mode = \"observe\"").unwrap();
-    let put = ["guard", "put", "org/acme", guard.to_str().unwrap()];
+    let put = ["guard", "set", "org/acme", guard.to_str().unwrap()];
     assert!(cluster.cli("admin", &put).status.success());
-    let issue = ["api-key", "issue", "org/acme/agent/bot-1", "--ttl", "1h"];
+    let issue = [
+        "access",
+        "api-key",
+        "issue",
+        "org/acme/agent/bot-1",
+        "--ttl",
+        "1h",
+    ];
     assert!(cluster.cli("admin", &issue).status.success());
     cluster.kill((cluster.wait_for_leader() + 1) % 3);
     let expected = [
@@ -45,7 +56,7 @@ fn doctor_prints_only_problems() {
         "is unreachable",
         "2 of 3 voters are up, and one more failure will lose quorum",
     ];
-    let (code, output) = cluster.wait_for("doctor to report all problems", || {
+    let (code, output) = cluster.wait_for("`status check` to report all problems", || {
         let found = run_doctor(&cluster, &["--api-key", "hg_gone_secret"]);
         expected
             .iter()

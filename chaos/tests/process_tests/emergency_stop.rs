@@ -30,7 +30,7 @@ async fn emergency_stop_survives_restart_and_works_without_leader() {
     };
     let emergency_stop = |cluster: &Cluster, node: usize, args: &[&str]| {
         let output = haltgate()
-            .args(["--output", "json", "emergency-stop", "--config"])
+            .args(["--output", "json", "kill", "emergency-stop", "--config"])
             .arg(cluster.config(node))
             .args(args)
             .output()

@@ -179,7 +179,7 @@ fn leadership_moves_to_only_node_with_signing_key() {
     if cluster.wait_for_leader() == signer {
         assert!(
             cluster
-                .cli_on(signer, "admin", &["transfer-leader"])
+                .cli_on(signer, "admin", &["cluster", "transfer-leader"])
                 .status
                 .success()
         );
@@ -193,10 +193,7 @@ fn leadership_moves_to_only_node_with_signing_key() {
         if node.parse() != Ok(signer + 1) {
             // A directory at this path prevents the node from generating a replacement key.
             std::fs::create_dir(cluster.dir().join(format!("data-{node}/audit.retired"))).unwrap();
-            cluster.cli_json(
-                "admin",
-                &["audit", "key", "retire", id, "--justification", "lost"],
-            );
+            cluster.cli_json("admin", &["audit", "key", "retire", id, "--reason", "lost"]);
         }
     }
     cluster.wait_for("the node with a signing key to become leader", || {
@@ -221,7 +218,7 @@ async fn leadership_transfer_skips_dead_voter() {
         transfers.push(Instant::now());
         // Trigger the first transfer with the CLI, and the second with a graceful shutdown.
         if dead_offset == 1 {
-            let output = cluster.cli_on(leader, "cluster_operator", &["transfer-leader"]);
+            let output = cluster.cli_on(leader, "cluster_operator", &["cluster", "transfer-leader"]);
             let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
             assert!(output.status.success(), "{stderr}");
         } else {

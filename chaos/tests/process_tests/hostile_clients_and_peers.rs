@@ -103,7 +103,10 @@ async fn long_certificate_chain_is_rejected() {
             haltgate_client::Pool::open(&cluster.endpoints(), &agent).is_ok(),
             accepted
         );
-        let inspected = haltgate().args(["pki", "inspect"]).arg(&agent.cert).output();
+        let inspected = haltgate()
+            .args(["access", "pki", "inspect"])
+            .arg(&agent.cert)
+            .output();
         assert_eq!(inspected.unwrap().status.success(), accepted);
         assert_eq!(https_accepts(&cluster.https(0), &agent), accepted);
     }
@@ -248,7 +251,7 @@ async fn cli_escapes_untrusted_text() {
         };
         approval_ids.push(agent.pre_exec(call).await.unwrap().into_inner().approval_id);
     }
-    let issued = cluster.cli_json("admin", &["api-key", "issue", "org/acme/agent/bot-1"]);
+    let issued = cluster.cli_json("admin", &["access", "api-key", "issue", "org/acme/agent/bot-1"]);
     let key = issued["id"].as_str().unwrap();
     let file = cluster.dir().join("guard.toml");
     std::fs::write(&file, "max_total_calls = 9\n").unwrap();
@@ -256,14 +259,14 @@ async fn cli_escapes_untrusted_text() {
     let commands: [(&str, &[&str]); 7] = [
         (
             "admin",
-            &["guard", "put", "org/acme/guard/team", file.to_str().unwrap()],
+            &["guard", "set", "org/acme/guard/team", file.to_str().unwrap()],
         ),
         ("admin", &["budget", "grant", "org/acme", "1"]),
         ("admin", &["kill", "engage", "org/acme/agent/bot-2"]),
         ("operator", &["session", "pause", &session]),
         ("approver", &["approvals", "reject", &approval_ids[0]]),
-        ("admin", &["identity", "revoke", "org/acme/agent/bot-3"]),
-        ("admin", &["api-key", "revoke", key]),
+        ("admin", &["access", "identity", "revoke", "org/acme/agent/bot-3"]),
+        ("admin", &["access", "api-key", "revoke", key]),
     ];
     for (caller, command) in commands {
         assert_output_is_escaped(&cluster, caller, &[command, &["--reason", HOSTILE_TEXT]].concat());
@@ -271,10 +274,10 @@ async fn cli_escapes_untrusted_text() {
     let mut occurrences = 0;
     let queries: [(&str, &[&str]); 13] = [
         ("admin", &["status"]),
-        ("admin", &["members"]),
+        ("admin", &["cluster", "members"]),
         ("admin", &["kill", "list"]),
-        ("admin", &["identity", "list"]),
-        ("admin", &["api-key", "list"]),
+        ("admin", &["access", "identity", "list"]),
+        ("admin", &["access", "api-key", "list"]),
         ("admin", &["guard", "list"]),
         ("admin", &["guard", "show", "org/acme"]),
         ("admin", &["budget", "show"]),
@@ -304,7 +307,7 @@ async fn non_member_node_certificate_is_rejected() {
     cluster.cli_json("operator", &["kill", "engage", "org/acme", "--reason", "test"]);
     let dir = cluster.dir();
     let issued = haltgate()
-        .args(["pki", "issue", "--dir"])
+        .args(["access", "pki", "issue", "--dir"])
         .arg(dir)
         .args(["node/9", "--host", "127.0.0.1", "--name", "stranger"])
         .output()

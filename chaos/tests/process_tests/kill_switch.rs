@@ -94,10 +94,7 @@ async fn halt_survives_failover_restart_and_wipe() {
     assert_eq!(audit_checks::verdicts(&chain[engaged_at..], "ALLOW").count(), 0);
 
     // Calls are allowed again after the release.
-    cluster.cli_json(
-        "admin",
-        &["kill", "release", "org/acme", "--justification", "test over"],
-    );
+    cluster.cli_json("admin", &["kill", "release", "org/acme", "--reason", "test over"]);
     let response = call_in_new_session(&cluster, wiped).await;
     assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
 }
@@ -186,7 +183,7 @@ async fn resumed_node_delivers_no_stale_allow() {
         }
         command(
             "admin",
-            &["kill", "release", "org/acme", "--justification", "next round"],
+            &["kill", "release", "org/acme", "--reason", "next round"],
         );
     }
     assert!(

@@ -35,7 +35,7 @@ async fn drills_pass_under_load_and_during_elections() {
     std::fs::write(&guard, rule).expect("the guard file should be writable");
     let put = [
         "guard",
-        "put",
+        "set",
         "default",
         guard.to_str().expect("the path should be a valid string"),
     ];

@@ -31,7 +31,7 @@ async fn client_finds_the_leader_under_an_address_that_it_does_not_advertise() {
     let endpoints = nodes.map(|node| rename(cluster.endpoint(node)));
     let urls = nodes.map(|node| format!("https://{}", rename(cluster.https(node))));
     let credentials = cluster.credentials("agent");
-    let issued = cluster.cli_json("admin", &["api-key", "issue", "org/acme/agent/bot-1"]);
+    let issued = cluster.cli_json("admin", &["access", "api-key", "issue", "org/acme/agent/bot-1"]);
     let clients = [
         Client::open(&endpoints, &credentials).unwrap(),
         Client::open(&endpoints, &credentials).unwrap().multiplexed(),

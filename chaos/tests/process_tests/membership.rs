@@ -40,7 +40,7 @@ fn cluster_with_spare_node() -> Cluster {
         cluster.start(node);
     }
     let output = haltgate()
-        .args(["init", "--config"])
+        .args(["cluster", "init", "--config"])
         .arg(cluster.config(0))
         .output()
         .unwrap();
@@ -53,7 +53,7 @@ fn cluster_with_spare_node() -> Cluster {
     cluster
 }
 
-/// Performs the steps of `haltgate join` manually.
+/// Performs the steps of `haltgate cluster join` manually.
 #[tokio::test(flavor = "multi_thread")]
 async fn learner_becomes_voter_when_promoted() {
     use haltgate_wire::proto::haltgate::admin::v1 as admin;
@@ -79,7 +79,7 @@ async fn learner_becomes_voter_when_promoted() {
     assert_eq!(voters(&cluster, 0), Some(3));
     // The promotion fails until the learner has caught up.
     cluster.wait_for("the promotion to succeed", || {
-        let promoted = cluster.cli("admin", &["members", "promote", "4"]);
+        let promoted = cluster.cli("admin", &["cluster", "members", "promote", "4"]);
         promoted.status.success().then_some(())
     });
     assert_eq!(voters(&cluster, cluster.wait_for_leader()), Some(4));
@@ -96,7 +96,14 @@ async fn node_joins_and_leader_leaves_under_load() {
     let joined = cluster.cli_on(
         0,
         "admin",
-        &["join", "--config", config.to_str().unwrap(), "--timeout", "30s"],
+        &[
+            "cluster",
+            "join",
+            "--config",
+            config.to_str().unwrap(),
+            "--timeout",
+            "30s",
+        ],
     );
     assert!(
         joined.status.success(),
@@ -113,7 +120,7 @@ async fn node_joins_and_leader_leaves_under_load() {
     let transferred = cluster.cli_on(
         leader,
         "cluster_operator",
-        &["transfer-leader", "--output", "json"],
+        &["cluster", "transfer-leader", "--output", "json"],
     );
     assert!(
         transferred.status.success(),

@@ -312,7 +312,7 @@ async fn cli_output_names_the_meter_that_denied_a_call() {
         let line = line.replace("audit.jsonl", &file);
         let output = cluster.cli("admin", &Vec::from_iter(line.split(' ')));
         assert!(
-            output.status.success() || line.starts_with("policy"),
+            output.status.success() || line.starts_with("guard check"),
             "{line}: {output:?}"
         );
         String::from_utf8(output.stdout).unwrap()
@@ -325,11 +325,11 @@ async fn cli_output_names_the_meter_that_denied_a_call() {
         "budget meter set org/acme words 2000000 --period week --unit tokens",
         "budget meter set org/acme mails 50 --period hour --unit calls --tool send_*",
         "budget meter show org/acme",
-        "policy check --agent org/acme/agent/bot-1 --tool chat --model large-2 --cost 6.00",
-        "budget meter remove org/acme mails",
+        "guard check --agent org/acme/agent/bot-1 --tool chat --model large-2 --cost 6.00",
+        "budget meter delete org/acme mails",
         "budget allocate org/acme research 2.00",
         "budget return org/acme/guard/research",
-        "explain 1",
+        "audit explain 1",
         "audit export --to audit.jsonl",
         "audit verify audit.jsonl --replay --self-signed-ok",
     ];
@@ -344,12 +344,12 @@ async fn cli_output_names_the_meter_that_denied_a_call() {
     assert!(response.human_readable_reason.contains("org/acme#daily"));
     assert!(run(&format!("session show {session}")).contains("daily"));
     let sequence = response.audit_sequence.to_string();
-    let explained = run(&format!("explain {sequence}"));
+    let explained = run(&format!("audit explain {sequence}"));
     println!("{output}{explained}");
     assert!(explained.contains("org/acme#daily spent 0.00 held 0.00 of 10.00 usd"));
     run("audit export --to audit.jsonl");
     let offline = haltgate()
-        .args(["explain", &sequence, "--file", &file])
+        .args(["audit", "explain", &sequence, "--file", &file])
         .output()
         .unwrap();
     assert_eq!(String::from_utf8_lossy(&offline.stdout), explained, "{offline:?}");
@@ -380,10 +380,7 @@ async fn approval_shows_meter_model_and_tokens() {
         "--tokens",
         "101",
     ];
-    for (caller, command) in [
-        ("admin", &["policy", "check", "--tool"][..]),
-        ("agent", &["call"]),
-    ] {
+    for (caller, command) in [("admin", &["guard", "check", "--tool"][..]), ("agent", &["call"])] {
         let output = cluster.cli(caller, &[command, &call].concat());
         // Exit status 3 means that the call needs approval.
         assert_eq!(output.status.code(), Some(3), "{output:?}");

@@ -18,7 +18,7 @@ fn kill_switch_reaches_every_cluster_without_waiting_for_an_unresponsive_one() {
     };
     let add_context = |name: &str, cluster: &Cluster, caller: &str, endpoint: String| {
         let files = cluster.credentials(caller);
-        let added = command(&format!("context add {name} --endpoints {endpoint}"))
+        let added = command(&format!("context set {name} --endpoints {endpoint}"))
             .envs([
                 ("HALTGATE_CA", files.ca),
                 ("HALTGATE_CERT", files.cert),

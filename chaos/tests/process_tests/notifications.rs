@@ -52,7 +52,7 @@ fn new_leader_resends_unrecorded_notification() {
             let reason = if action == "engage" {
                 "--reason"
             } else {
-                "--justification"
+                "--reason"
             };
             cluster.cli_on(other, "admin", &["kill", action, "org/globex", reason, "drill"]);
         }

@@ -38,7 +38,7 @@ async fn call(cluster: &Cluster, node: usize, params: &Value) -> sp::PreExecResp
 }
 
 fn show(cluster: &Cluster, node: usize, selection: &[&str]) -> Value {
-    let command = [&["arguments", "show", "--timeout", "20s"], selection].concat();
+    let command = [&["session", "arguments", "show", "--timeout", "20s"], selection].concat();
     cluster.cli_json_on(node, "auditor", &command)
 }
 
@@ -85,7 +85,7 @@ async fn edited_refund_is_found_a_week_later_without_its_node_and_then_expires()
 
     // A backup contains neither version.
     let backup = cluster.dir().join("backup");
-    cluster.cli_json("admin", &["backup", &backup.to_string_lossy()]);
+    cluster.cli_json("admin", &["cluster", "backup", &backup.to_string_lossy()]);
     let is_in_backup = |text: &str| {
         let search = Command::new("grep").args(["-rqaF", text]).arg(&backup).status();
         search.expect("grep should run").success()
@@ -126,6 +126,7 @@ async fn erasure_reaches_a_stopped_node_and_is_not_undone_by_replication() {
     cluster.kill(2);
     let scope = format!("session/{erased_session}");
     let erase = [
+        "session",
         "arguments",
         "erase",
         &scope,

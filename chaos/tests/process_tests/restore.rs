@@ -81,11 +81,11 @@ fn new_chain(cluster: &Cluster) -> Vec<AuditEntry> {
     let chains = cluster.converged_chains();
     audit_checks::assert_chains_equal(&chains);
     // The runbook ends with a backup of the new cluster, so the restored backup is the older one.
-    let backups = run_json(cluster, "haltgate restore /backups/haltgate --list");
+    let backups = run_json(cluster, "haltgate cluster restore /backups/haltgate --list");
     let backup = run_json(
         cluster,
         &format!(
-            "haltgate restore /backups/haltgate --check --backup {}",
+            "haltgate cluster restore /backups/haltgate --check --backup {}",
             backups[0]["name"]
         ),
     );
@@ -117,21 +117,21 @@ async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
     // This backup fails after the download of the state, because it cannot store the audit log.
     fs::create_dir(cluster.dir().join("unusable")).unwrap();
     fs::write(cluster.dir().join("unusable/audit"), "").unwrap();
-    run_expecting(&cluster, "haltgate backup unusable", 1);
+    run_expecting(&cluster, "haltgate cluster backup unusable", 1);
     assert!((1..=3).all(|node| !cluster.dir().join(format!("data-{node}/LAST_BACKUP")).exists()));
     assert!((0..3).map(time).all(|time| time < 1.0));
-    run_expecting(&cluster, "haltgate backup /backups/haltgate", 0);
+    run_expecting(&cluster, "haltgate cluster backup /backups/haltgate", 0);
     cluster.wait_for("the time of the backup in the metrics", || {
         (0..3).map(time).find(|time| *time > 0.0)
     });
-    let restore = "haltgate restore /backups/haltgate --config /etc/haltgate/node.toml --justification why";
+    let restore = "haltgate cluster restore /backups/haltgate --config /etc/haltgate/node.toml --reason why";
     assert!(run_expecting(&cluster, restore, 1).contains("stop every node"));
 
     // These changes happen after the backup.
     call(&cluster).await;
     run_expecting(
         &cluster,
-        "haltgate identity revoke cluster/admin/eve --reason stolen",
+        "haltgate access identity revoke cluster/admin/eve --reason stolen",
         0,
     );
     run_expecting(&cluster, "haltgate audit export --to later.jsonl", 0);
@@ -149,7 +149,7 @@ async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
             let (_, denied) =
                 tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(call(cluster)));
             assert_eq!(denied.reason, "run_halted:global");
-            assert!(run_expecting(cluster, "haltgate identity list", 0).contains("cluster/admin/eve"));
+            assert!(run_expecting(cluster, "haltgate access identity list", 0).contains("cluster/admin/eve"));
             let release = ["kill", "release", "global", "--reason", "mine", "--timeout", "2s"];
             let revoked_admin = cluster.cli("eve", &release);
             assert!(
@@ -216,10 +216,10 @@ async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
     let join = shell(
         &cluster,
         2,
-        "haltgate join --config /etc/haltgate/node.toml --wait 1s --timeout 1s || exit 1",
+        "haltgate cluster join --config /etc/haltgate/node.toml --wait 1s --timeout 1s || exit 1",
     );
     assert!(!join.status.success());
-    let members = cluster.cli_json_on(0, "admin", &["members"]);
+    let members = cluster.cli_json_on(0, "admin", &["cluster", "members"]);
     assert!(
         members
             .as_array()
@@ -251,6 +251,7 @@ async fn cluster_is_restored_from_last_surviving_node() {
     let quorum_backup = cluster.cli(
         "admin",
         &[
+            "cluster",
             "backup",
             cluster.dir().join("no").to_str().unwrap(),
             "--timeout",
@@ -281,12 +282,12 @@ fn backups_are_incremental_and_every_file_is_verified() {
     for budget in ["1.00", "2.00", "3.00"] {
         cluster.set_budget("org/acme", budget);
         cluster.wait_idle();
-        let backup = run_json(&cluster, "haltgate backup saved --keep 2");
+        let backup = run_json(&cluster, "haltgate cluster backup saved --keep 2");
         copied += backup["new_entries"].as_u64().unwrap();
         assert_eq!(backup["head_sequence"], copied);
     }
     assert_eq!(
-        run_json(&cluster, "haltgate restore saved --list")
+        run_json(&cluster, "haltgate cluster restore saved --list")
             .as_array()
             .unwrap()
             .len(),
@@ -302,19 +303,19 @@ fn backups_are_incremental_and_every_file_is_verified() {
         flipped[intact.len() / 2] ^= 1;
         for damaged in [&flipped[..], &intact[..intact.len() - 1], &[]] {
             fs::write(&path, damaged).unwrap();
-            run_expecting(&cluster, "haltgate restore saved --check", 1);
+            run_expecting(&cluster, "haltgate cluster restore saved --check", 1);
         }
         fs::remove_file(&path).unwrap();
-        assert!(run_expecting(&cluster, "haltgate restore saved --check", 1).contains("missing"));
+        assert!(run_expecting(&cluster, "haltgate cluster restore saved --check", 1).contains("missing"));
         fs::write(&path, intact).unwrap();
     }
 
     // The next backup replaces a lost segment.
     fs::remove_file(cluster.dir().join(files.lines().nth(1).unwrap())).unwrap();
-    run_expecting(&cluster, "haltgate restore saved --check --state-only", 0);
+    run_expecting(&cluster, "haltgate cluster restore saved --check --state-only", 0);
     run_expecting(
         &cluster,
-        "haltgate backup saved && haltgate restore saved --check",
+        "haltgate cluster backup saved && haltgate cluster restore saved --check",
         0,
     );
     cluster.set_budget("org/acme", "4.00");
@@ -331,12 +332,12 @@ fn backups_are_incremental_and_every_file_is_verified() {
 
     // An unrelated cluster cannot add a backup that a restore would select.
     let other = Cluster::launch(1, "");
-    let line = format!("haltgate backup {}/saved", cluster.dir().display());
+    let line = format!("haltgate cluster backup {}/saved", cluster.dir().display());
     assert!(run_expecting(&other, &line, 2).contains("its own directory"));
 
     // A restore with invalid input writes nothing.
     cluster.wipe(0);
-    let restore = "haltgate restore --config /etc/haltgate/node.toml --justification why";
+    let restore = "haltgate cluster restore --config /etc/haltgate/node.toml --reason why";
     let wrong_digest = format!("saved --digest {}", "0".repeat(64));
     for (arguments, status, expected) in [
         ("saved --revoke eve", 1, "cannot revoke"),

@@ -140,7 +140,7 @@ async fn upgrade_all(mixed_duration: Duration) {
     let newest = newest.to_string();
 
     // Activation is rejected until every node supports the new version.
-    let activate = ["activate-version", newest.as_str()];
+    let activate = ["cluster", "activate-version", newest.as_str()];
     let rejected = cluster.cli_on(2, "admin", &activate);
     let reason = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert!(

@@ -54,7 +54,7 @@ fn put_flow_guard(cluster: &Cluster, text: &str) {
     .unwrap();
     let (code, output) = shell(
         cluster,
-        "haltgate guard preset flow >> flow.toml && haltgate guard put org/acme flow.toml",
+        "haltgate guard preset flow >> flow.toml && haltgate guard set org/acme flow.toml",
     );
     assert_eq!(code, 0, "{output}");
     cluster.set_budget("org/acme", "100.00");
@@ -123,7 +123,7 @@ async fn label_survives_failover_restart_and_wipe() {
     );
     let sequence = pending.audit_sequence;
     let explain_online_and_offline = format!(
-        "haltgate explain {sequence}; haltgate audit export --to all && haltgate explain {sequence} --file all"
+        "haltgate audit explain {sequence}; haltgate audit export --to all && haltgate audit explain {sequence} --file all"
     );
     let (_, output) = shell(&cluster, &explain_online_and_offline);
     let names_rule = |line: &&str| line.starts_with("matched") && line.ends_with(" untrusted-to-sink");
@@ -155,13 +155,13 @@ async fn label_survives_failover_restart_and_wipe() {
         (cluster.status(wiped, false)?["snapshot_index"].as_u64()? > 0).then_some(())
     });
     cluster.wait_converged();
-    // `policy check` uses the state of the node that receives the request.
+    // `guard check` uses the state of the node that receives the request.
     for selector in [["--session", &session], ["--agent", "org/acme/agent/bot-1"]] {
         let checked = cluster.cli_on(
             wiped,
             "admin",
             &[
-                "policy",
+                "guard",
                 "check",
                 "--tool",
                 "send",

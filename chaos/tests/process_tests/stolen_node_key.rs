@@ -281,6 +281,7 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
     cluster.cli_json(
         "admin",
         &[
+            "access",
             "command-signing",
             "set",
             "--require-signed-commands",

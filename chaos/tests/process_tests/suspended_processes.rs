@@ -128,10 +128,7 @@ async fn resumed_former_leader_respects_new_halt() {
             pre_exec(&client, &session, 30).await.reason,
             "run_halted:organization"
         );
-        cluster.cli_json(
-            "admin",
-            &["kill", "release", "org/acme", "--justification", "test over"],
-        );
+        cluster.cli_json("admin", &["kill", "release", "org/acme", "--reason", "test over"]);
     }
     cluster.wait_converged();
 }
@@ -146,7 +143,13 @@ async fn no_read_is_stale_while_leadership_moves() {
         let limit = format!("{round}.00");
         cluster.set_budget("org/acme", &limit);
         std::thread::scope(|scope| {
-            scope.spawn(|| cluster.cli_on(leader, "admin", &["transfer-leader", "--timeout", "5s"]));
+            scope.spawn(|| {
+                cluster.cli_on(
+                    leader,
+                    "admin",
+                    &["cluster", "transfer-leader", "--timeout", "5s"],
+                )
+            });
             for node in 0..3 {
                 let shown = cluster.cli_on(
                     node,

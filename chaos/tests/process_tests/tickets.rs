@@ -134,7 +134,7 @@ async fn ticket_is_redeemed_once_across_nodes_and_failover() {
     cluster.cli_json_on(
         other,
         "admin",
-        &["kill", "release", "org/acme", "--justification", "test"],
+        &["kill", "release", "org/acme", "--reason", "test"],
     );
     let after_release = client(&cluster, other)
         .redeem(&tickets[2], &request_id())

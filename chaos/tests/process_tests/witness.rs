@@ -78,7 +78,7 @@ impl Witness {
     fn start(cluster: &Cluster, chain: &str, name: &str) -> Option<Self> {
         let signers = cluster.len() / 2 + 1;
         let line = format!(
-            "witness serve ~/{name} --name {name} --chain {chain} --keys ~/keys --signers {signers} --listen 127.0.0.1:0"
+            "audit witness serve ~/{name} --name {name} --chain {chain} --keys ~/keys --signers {signers} --listen 127.0.0.1:0"
         );
         let process = haltgate()
             .args(arguments(cluster, &line))
@@ -168,7 +168,10 @@ fn rollback_fork_and_split_view_are_detected() {
     let audit = |target: &Cluster, code, expected| {
         run(
             target,
-            &format!("witness latest {} --chain {chain} {key} > latest", witness.url),
+            &format!(
+                "audit witness latest {} --chain {chain} {key} > latest",
+                witness.url
+            ),
             0,
             "— w ",
         );

@@ -21,7 +21,7 @@ spec:
           containers:
             - name: backup
               {{- include "haltgate.toolContainer" . | nindent 14 }}
-              args: [backup, {{ .Values.backup.to | default "/backups/haltgate" | quote }}, --keep={{ .Values.backup.keep }}]
+              args: [cluster, backup, {{ .Values.backup.to | default "/backups/haltgate" | quote }}, --keep={{ .Values.backup.keep }}]
               env:
                 {{- include "haltgate.adminEnv" . | nindent 16 }}
                 {{- with .Values.extraEnv }}

@@ -34,7 +34,7 @@ spec:
             - -f
             - /provisioning/provisioning.json
             - --timeout=30s
-            - --justification=Helm release {{ .Release.Namespace }}/{{ .Release.Name }}
+            - --reason=Helm release {{ .Release.Namespace }}/{{ .Release.Name }}
             {{- if .Values.provisioningPrune }}
             - --prune
             {{- end }}

@@ -1,4 +1,4 @@
-//! The planner behind `haltgate apply` and `haltgate export-config`, which manage budgets, meters
+//! The planner behind `haltgate apply` and `haltgate apply --export`, which manage budgets, meters
 //! and guards in a file.
 //!
 //! A [`state::State`] comes from a [file](mod@file) or from a cluster. A [`plan::Plan`] has the

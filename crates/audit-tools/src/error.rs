@@ -364,7 +364,7 @@ impl Diagnostic for ToolError {
             }
             Self::NoMajority => "run `haltgate status` to find the unreachable nodes",
             Self::CheckpointSuperseded => "run the command again",
-            Self::NoBackups { .. } => "pass the same location that you passed to `haltgate backup`",
+            Self::NoBackups { .. } => "pass the same location that you passed to `haltgate cluster backup`",
             Self::TooManyUnsealed => {
                 "pass --state-only, and check the signing keys with `haltgate audit key list`"
             }

@@ -1,4 +1,5 @@
-//! Finds an audit entry for `haltgate explain`, with the guards and the approval that it refers to.
+//! Finds an audit entry for `haltgate audit explain`, with the guards and the approval that it
+//! refers to.
 
 use std::collections::BTreeMap;
 use std::io::BufReader;

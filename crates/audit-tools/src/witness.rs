@@ -34,7 +34,7 @@ use crate::trust_anchors::{self, Cosignature};
 
 pub(crate) const ADD_CHECKPOINT_PATH: &str = "/add-checkpoint";
 
-/// The inputs of `haltgate witness serve`, whose help describes each of them.
+/// The inputs of `haltgate audit witness serve`, whose help describes each of them.
 #[derive(Debug)]
 pub struct Options {
     pub dir: PathBuf,

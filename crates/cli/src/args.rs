@@ -87,7 +87,8 @@ pub struct Cli {
     #[arg(display_order = 100)]
     pub output: Output,
     // `command::context::apply` has already added this context's options to the command line.
-    /// Saved context to connect with. The default is `HALTGATE_CONTEXT` or the selected context.
+    /// Context to connect with, such as `local`. The default is `HALTGATE_CONTEXT` or the selected
+    /// one.
     #[arg(long, global = true, value_name = "NAME", display_order = 101)]
     pub context: Option<String>,
     #[command(subcommand)]
@@ -142,25 +143,12 @@ pub enum Command {
         "haltgate run --budget 5 --guard guard.toml -- claude",
     ])]
     Run(Run),
-    /// Run a command as the admin of the local node that `haltgate run` uses.
-    ///
-    /// This starts the node if it is not running. Its data is in `$XDG_STATE_HOME/haltgate`, which
-    /// is `~/.local/state/haltgate` by default.
-    ///
-    /// The node exits when it has been idle for 30 minutes. `haltgate local stop` stops it sooner.
-    #[command(after_help = examples![
-        "haltgate local console",
-        "haltgate local approvals list",
-        "haltgate local kill engage global --reason 'runaway spend'",
-        "haltgate local stop",
-    ])]
-    Local(Local),
-    /// Start a single-node cluster for development.
+    /// Start a cluster on this machine for development.
     ///
     /// On the first start, this creates certificates, a configuration, a budget of $5.00 for the
     /// organization `acme` and an API key for the agent `bot-1`. It then prints instructions for
     /// connecting, and runs in the foreground. In a terminal, it also opens the web console.
-    #[command(after_help = examples!["haltgate dev", "haltgate dev /tmp/haltgate --base-port 0 --memory"])]
+    #[command(after_help = examples!["haltgate dev", "haltgate dev ./cluster --nodes 3", "haltgate dev /tmp/haltgate --base-port 0 --memory"])]
     Dev(Dev),
     /// Save the connection options of clusters, and switch between them.
     ///
@@ -168,6 +156,9 @@ pub enum Command {
     /// environment variables take precedence over the selected context. The commands that act for
     /// an agent, such as `hook`, `mcp`, `proxy` and `run`, never use a context. See
     /// docs/how-to/use-the-cli.md.
+    ///
+    /// The context `local` is built in. It is the admin of the local node that `haltgate run` uses,
+    /// and starts that node if necessary.
     #[command(subcommand, after_help = examples!["haltgate context list", "haltgate context use prod"])]
     Context(Context),
 
@@ -186,14 +177,22 @@ pub enum Command {
     /// List, inspect and control agent sessions.
     #[command(subcommand, after_help = examples!["haltgate session list", "haltgate session show SESSION"])]
     Session(Session),
+    /// Let a paused or tripped run, session or agent continue.
+    ///
+    /// For a run or a session, this lifts its pause and resets its circuit breaker. Lifting a pause
+    /// cancels the calls that are waiting for approval. For an agent or a guard, it resets the
+    /// circuit breaker that blocks all of its sessions.
+    ///
+    /// This never releases the kill switch. If the target is still stopped, the command prints what
+    /// to run next. It fails if it had nothing to lift.
+    #[command(after_help = examples![
+        "haltgate resume ticket-4707 --reason 'loop fixed'",
+        "haltgate resume org/acme/agent/bot-1 --reason 'loop fixed'",
+    ])]
+    Resume(Resume),
     /// Review and decide calls that are waiting for approval.
     #[command(subcommand, after_help = examples!["haltgate approvals list", "haltgate approvals approve APPROVAL"])]
     Approvals(Approvals),
-    /// Show or erase the recorded arguments of past tool calls.
-    ///
-    /// The guard setting `record_arguments` selects the calls whose arguments are recorded.
-    #[command(subcommand, after_help = examples!["haltgate arguments show SESSION", "haltgate arguments show --approval APPROVAL"])]
-    Arguments(Arguments),
     /// Open the web console in your browser.
     ///
     /// This serves the console on a loopback port until you press Ctrl+C, and signs one browser in
@@ -250,12 +249,9 @@ pub enum Command {
     ])]
     Sidecar(Sidecar),
 
-    /// Manage guards, the limits and policy rules that apply to sessions.
-    #[command(subcommand, after_help = examples!["haltgate guard list", "haltgate guard put org/acme guard.toml"])]
-    Guard(Guard),
-    /// Test which verdict a call would get, without recording it.
-    #[command(subcommand, after_help = examples!["haltgate policy test calls.toml --guard guard.toml"])]
-    Policy(Policy),
+    /// Manage and test guards, the limits and policy rules that apply to sessions.
+    #[command(subcommand, after_help = examples!["haltgate guard list", "haltgate guard set org/acme guard.toml"])]
+    Guard(GuardCommand),
     /// Inspect a shell command, SQL statement, path, URL or email address.
     ///
     /// This runs the same inspectors and policy rules as a node, explains the result, and needs no
@@ -266,28 +262,20 @@ pub enum Command {
         "haltgate check sql 'SELECT * FROM users' --dialect postgres",
     ])]
     Check(Check),
-    /// Evaluate loop detection settings against recorded sessions.
-    #[command(subcommand, after_help = examples!["haltgate breakers simulate sessions.jsonl"])]
-    Breakers(Breakers),
-    /// Manage the budgets of organizations, agents, guards and sessions.
+    /// Manage budgets and the prices of models.
     #[command(subcommand, after_help = examples!["haltgate budget show", "haltgate budget set org/acme 100.00"])]
-    Budget(Budget),
+    Budget(BudgetCommand),
     /// Make organizations, budgets, meters and guards match a file.
     ///
     /// This validates the whole file, prints the differences and applies them. It never resets
     /// spending, and a second run changes nothing. See docs/how-to/apply-a-configuration.md.
     #[command(after_help = examples![
         "haltgate apply -f tenants.toml --dry-run",
-        "haltgate apply -f tenants.toml --prune --justification 'release 42'",
+        "haltgate apply -f tenants.toml --prune --reason 'release 42'",
         "haltgate apply -f tenants.json --check",
+        "haltgate apply --export > tenants.toml",
     ])]
     Apply(Apply),
-    /// Print the organizations, budgets, meters and guards as a file for `apply`.
-    #[command(after_help = examples![
-        "haltgate export-config > tenants.toml",
-        "haltgate export-config --output json > tenants.json",
-    ])]
-    ExportConfig(RemoteArgs),
     /// Show cost, tokens and verdicts by agent, model or tool.
     ///
     /// Amounts are in US dollars, and the most expensive row is first. Hourly totals are kept for
@@ -298,9 +286,6 @@ pub enum Command {
         "haltgate usage org/acme --per day --since 2026-03-01 --until 2026-04-01 --csv",
     ])]
     Usage(Usage),
-    /// Look up the prices of language models, and load newer ones.
-    #[command(subcommand, after_help = examples!["haltgate prices show claude-sonnet-4-5", "haltgate prices load data.json"])]
-    Prices(Prices),
 
     /// Engage, release and test the kill switch.
     #[command(subcommand, after_help = examples![
@@ -308,22 +293,6 @@ pub enum Command {
         "haltgate kill list",
     ])]
     Kill(Kill),
-    /// Manage detectors, which are programs that read the audit log and can stop agents.
-    #[command(subcommand, after_help = examples![
-        "haltgate detector require spend-rate org/acme --every 5m",
-        "haltgate detector integrity org/acme/agent/bot-1",
-    ])]
-    Detector(Detector),
-    /// Make the node on this machine refuse every call.
-    ///
-    /// This works through the node's data directory, so it needs no leader, network or certificate.
-    /// It affects only this node, and stays in effect across restarts until you run it again with
-    /// `--lift`. To stop agents on all nodes, use `haltgate kill engage`.
-    #[command(after_help = examples![
-        "haltgate emergency-stop --config /etc/haltgate/node.toml",
-        "haltgate emergency-stop --config /etc/haltgate/node.toml --lift",
-    ])]
-    EmergencyStop(EmergencyStop),
 
     /// Read, export and verify the audit log.
     #[command(subcommand, after_help = examples![
@@ -331,64 +300,19 @@ pub enum Command {
         "haltgate audit verify audit.jsonl --keys keys.json",
     ])]
     Audit(Audit),
-    /// Explain an audit entry and recompute its verdict.
-    ///
-    /// This prints the entry and the facts from which its verdict was computed. It exits with
-    /// status 1 if those facts produce a different verdict.
-    #[command(after_help = examples!["haltgate explain 42", "haltgate explain 42 --file audit.jsonl"])]
-    Explain(Explain),
-    /// Run or query an external witness for the audit log.
-    ///
-    /// A witness runs outside the cluster and co-signs a checkpoint only if it extends the previous
-    /// one, so the log cannot be rewritten undetected. See docs/auditing/witnesses.md.
-    #[command(subcommand, after_help = examples![
-        "haltgate witness serve ./witness --name witness.example.com --chain CHAIN --keys keys.json --signers 2",
-    ])]
-    Witness(Witness),
 
-    /// Issue, list and revoke API keys for agents.
-    #[command(subcommand, after_help = examples!["haltgate api-key issue org/acme/agent/bot-1"])]
-    ApiKey(ApiKey),
-    /// Issue, list and revoke service tokens for the HTTP admin API.
-    #[command(subcommand, after_help = examples!["haltgate token issue pager --halts-only"])]
-    Token(Token),
-    /// Revoke and reinstate identities and certificates.
-    #[command(subcommand, after_help = examples!["haltgate identity revoke org/acme/operator/olga --reason 'lost laptop'"])]
-    Identity(Identity),
-    /// Create and inspect certificates for development and small installations.
-    #[command(subcommand, after_help = examples![
-        "haltgate pki init ./pki",
-        "haltgate pki issue cluster/admin/root --dir ./pki --name root",
-    ])]
-    Pki(Pki),
-    /// Configure the signing of admin commands.
-    ///
-    /// If users must sign their own commands, a compromised node cannot release a halt or raise a
-    /// budget on their behalf.
-    #[command(subcommand, after_help = examples!["haltgate command-signing show"])]
-    CommandSigning(CommandSigning),
-
+    /// Manage API keys, service tokens, certificates and command signing.
+    #[command(subcommand, after_help = examples!["haltgate access api-key issue org/acme/agent/bot-1"])]
+    Access(Access),
+    /// Create, change, back up and restore a cluster.
+    #[command(subcommand, after_help = examples!["haltgate cluster members", "haltgate cluster backup ./backups"])]
+    Cluster(Cluster),
     /// Run a node in the foreground.
     #[command(after_help = examples![
         "haltgate server --config /etc/haltgate/node.toml",
         "haltgate server --config /etc/haltgate/node.toml --check",
     ])]
     Server(Server),
-    /// Bootstrap a new cluster from the members in a node's configuration.
-    ///
-    /// Start all of the nodes first. This authenticates with the node's own certificate, and does
-    /// nothing if the cluster already exists.
-    #[command(after_help = examples!["haltgate init --config /etc/haltgate/node.toml"])]
-    Init(Init),
-    /// Add a new node to a running cluster and wait until it is a voter.
-    #[command(after_help = examples!["haltgate join --config /etc/haltgate/node.toml --endpoints 10.0.0.1:9000"])]
-    Join(Join),
-    /// List, promote or remove cluster members.
-    #[command(after_help = examples![
-        "haltgate members",
-        "haltgate members remove 3 --justification 'disk failed'",
-    ])]
-    Members(Members),
     /// Show the status of the cluster, or of your organization.
     ///
     /// With a cluster-wide role, this shows the state of a node and its cluster. If you belong to an
@@ -399,14 +323,6 @@ pub enum Command {
     /// and warnings do not affect the exit status.
     #[command(after_help = examples!["haltgate status", "haltgate status --local --endpoints 10.0.0.2:9000"])]
     Status(Status),
-    /// Check for latent problems and suggest how to fix them.
-    ///
-    /// The checks cover the hooks of coding agents, guards that are in observe mode or describe
-    /// none of the tools being called, clock skew, expiring certificates and API keys, low disk
-    /// space and quorum. If no cluster is configured, this checks the local node.
-    /// It prints the problems and exits with status 1 if there are any.
-    #[command(after_help = examples!["haltgate doctor"])]
-    Doctor(Doctor),
     /// Check whether the node on this machine is ready.
     ///
     /// Use this as the health check of a container or service manager. It exits with status 4 if
@@ -418,37 +334,13 @@ pub enum Command {
     /// The chart's pods run these commands. See docs/operations/kubernetes.md.
     #[command(subcommand, after_help = examples!["haltgate kubernetes renew --name haltgate"])]
     Kubernetes(Kubernetes),
-    /// Transfer leadership to another node.
-    #[command(after_help = examples!["haltgate transfer-leader"])]
-    TransferLeader(TransferLeader),
-    /// Activate a newer state machine version.
-    ///
-    /// This completes an upgrade by enabling the new release's behavior. Upgrade all nodes first.
-    /// This cannot be undone.
-    #[command(after_help = examples!["haltgate activate-version"])]
-    ActivateVersion(ActivateVersion),
-    /// Back up the cluster's state and audit log to a directory or bucket.
-    ///
-    /// Use the same location every time. Each backup adds the current state and the audit entries
-    /// that the location does not have yet.
-    #[command(after_help = examples!["haltgate backup /var/backups/haltgate", "haltgate backup s3://acme-backups/haltgate --keep 30"])]
-    Backup(Backup),
-    /// Create a new cluster on this machine from a backup.
-    ///
-    /// The new cluster starts with a global halt, so it denies all calls until you release the
-    /// halt. See docs/runbooks/restore.md.
-    #[command(after_help = examples![
-        "haltgate restore s3://acme-backups/haltgate --list",
-        "haltgate restore ./backup --check",
-        "haltgate restore ./backup --config /etc/haltgate/node.toml --justification 'all disks lost'",
-    ])]
-    Restore(Restore),
 
-    /// Generate configurations and certificates for a cluster on this machine.
+    /// Control the process of the local node that `haltgate run` uses.
     ///
-    /// This does not start the nodes. It prints the commands that do.
-    #[command(after_help = examples!["haltgate local-cluster ./cluster --nodes 3"])]
-    LocalCluster(LocalCluster),
+    /// The node starts when a command needs it. Its data is in `$XDG_STATE_HOME/haltgate`, which is
+    /// `~/.local/state/haltgate` by default. To administer it, use `--context local`.
+    #[command(subcommand, after_help = examples!["haltgate local-node stop"])]
+    LocalNode(LocalNode),
     /// Run the node that an SDK starts in local mode.
     ///
     /// The node serves one program on a Unix socket. It prints one line of JSON with its address

@@ -2,16 +2,13 @@
 
 mod access;
 mod approvals;
-mod arguments;
 mod audit;
 mod budget;
 mod call;
 mod cluster;
 mod configuration;
 pub mod context;
-mod detector;
 mod development;
-mod emergency_stop;
 mod guard;
 mod hook;
 mod kill_switch;
@@ -21,6 +18,7 @@ mod mcp;
 mod policy;
 mod prices;
 mod proxy;
+mod resume;
 mod run;
 mod session;
 mod setup;
@@ -30,7 +28,7 @@ mod usage;
 use haltgate_terminal::output::outln;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::args::{Breakers, Cli, Command, Conformance, help_page};
+use crate::args::{BudgetCommand, Cli, Command, Conformance, GuardCommand, Status, StatusCommand, help_page};
 use crate::error::{CliError, file_error};
 
 /// Runs the command that the user selected.
@@ -41,51 +39,38 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Demo { console: false } => until_signal(Box::pin(development::demo::run_tour())).await,
         Command::Setup(args) => Box::pin(setup::run(args, output)).await,
         Command::Run(args) => Box::pin(run::run(args)).await,
-        Command::Local(args) => Box::pin(local::local_node::run(args, output)).await,
+        Command::LocalNode(args) => Box::pin(local::local_node::run(args, output)).await,
+        Command::Dev(args) if args.no_start => local::local_cluster::run(&args, output),
         Command::Dev(args) => Box::pin(local::dev_node::run(args, context::selected(), output)).await,
         Command::Context(command) => context::run(command, output),
         Command::Call(args) => Box::pin(call::run(*args, output)).await,
         Command::Session(command) => Box::pin(session::run(command, output)).await,
+        Command::Resume(args) => Box::pin(resume::run(args, output)).await,
         Command::Approvals(command) => approvals::run(command, output).await,
-        Command::Arguments(command) => arguments::run(command, output).await,
         Command::Console(args) => access::console::run(args, output).await,
         Command::Hook(args) => Box::pin(hook::run(args)).await,
         Command::Mcp(args) => Box::pin(mcp::run(args, output)).await,
         Command::Proxy(args) => Box::pin(proxy::run(args)).await,
         Command::Sidecar(args) => Box::pin(sidecar::run(args)).await,
-        Command::Guard(command) => guard::run(command, output).await,
-        Command::Policy(command) => policy::run(command, output).await,
+        Command::Guard(GuardCommand::Manage(command)) => guard::run(command, output).await,
+        Command::Guard(GuardCommand::Evaluate(command)) => policy::run(command, output).await,
         Command::Check(args) => policy::check_text::run(&args, output),
-        Command::Breakers(Breakers::Simulate(args)) => policy::simulate_breakers::simulate(&args, output),
-        Command::Budget(command) => budget::run(command, output).await,
+        Command::Budget(BudgetCommand::Account(command)) => budget::run(command, output).await,
         Command::Apply(args) => Box::pin(configuration::apply(args, output)).await,
-        Command::ExportConfig(remote) => Box::pin(configuration::export(&remote, output)).await,
         Command::Usage(args) => usage::run(args, output).await,
-        Command::Prices(command) => prices::run(command, output).await,
-        Command::Kill(command) => kill_switch::run(command, output).await,
-        Command::Detector(command) => detector::run(command, output).await,
-        Command::EmergencyStop(args) => emergency_stop::run(&args, output),
+        Command::Budget(BudgetCommand::Prices(command)) => prices::run(command, output).await,
+        Command::Kill(command) => Box::pin(kill_switch::run(command, output)).await,
         Command::Audit(command) => audit::run(command, output).await,
-        Command::Explain(args) => audit::explain::run(args, output).await,
-        Command::Witness(command) => audit::witness::run(command, output).await,
-        Command::ApiKey(command) => access::api_key::run(command, output).await,
-        Command::Token(command) => access::token::run(command, output).await,
-        Command::Identity(command) => access::identity::run(command, output).await,
-        Command::Pki(command) => access::pki::run(command, output),
-        Command::CommandSigning(command) => access::command_signing::run(command, output).await,
+        Command::Access(command) => access::run(command, output).await,
+        Command::Cluster(command) => cluster::run(command, output).await,
         Command::Server(args) => cluster::server::run(args).await,
-        Command::Init(args) => cluster::init(args, output).await,
-        Command::Join(args) => cluster::members::join(args, output).await,
-        Command::Members(args) => cluster::members::run(args, output).await,
+        Command::Status(Status {
+            command: Some(StatusCommand::Check(args)),
+            ..
+        }) => Box::pin(cluster::doctor::run(args, output)).await,
         Command::Status(args) => Box::pin(cluster::status::run(args, output)).await,
-        Command::Doctor(args) => Box::pin(cluster::doctor::run(args, output)).await,
         Command::Probe(args) => cluster::server::probe(args).await,
         Command::Kubernetes(command) => Box::pin(kubernetes::run(command)).await,
-        Command::TransferLeader(args) => cluster::transfer_leader(args, output).await,
-        Command::ActivateVersion(args) => cluster::activate_version(args, output).await,
-        Command::Backup(args) => Box::pin(cluster::backup::create(args, output)).await,
-        Command::Restore(args) => Box::pin(cluster::backup::restore(args, output)).await,
-        Command::LocalCluster(args) => local::local_cluster::run(&args, output),
         Command::PrivateNode(args) => Box::pin(local::private_node::run(args)).await,
         Command::Bench(args) => until_signal(Box::pin(development::bench::run(args, output))).await,
         Command::Conformance(Conformance::Run { file }) => development::conformance::run(&file),

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote, RemoteOptions};
 use haltgate_client::{Client, Credentials};
 use haltgate_decision::NanoUsd;
+use haltgate_local_node::local_node;
 
 use crate::args::RemoteArgs;
 use crate::error::CliError;
@@ -26,7 +27,11 @@ impl RemoteArgs {
 
     /// Like [`Self::credentials`], but an approver's certificate in the environment replaces the one
     /// in `HALTGATE_CERT`. It does not replace another certificate that was given with `--cert`.
+    /// The admin of the local node is always its approver too.
     pub fn approver_credentials(&self) -> Credentials {
+        if let Some(approver) = local_node::approver_for(&self.cert) {
+            return approver;
+        }
         let path = |name| std::env::var_os(name).map(PathBuf::from);
         let mut credentials = self.credentials();
         if path("HALTGATE_CERT").as_ref() == Some(&self.cert)
@@ -58,6 +63,12 @@ impl RemoteArgs {
             key: self.key.clone(),
         }
     }
+}
+
+/// Returns the error for a command whose connection options are all missing.
+pub fn no_certificate() -> CliError {
+    CliError::usage("no client certificate was given")
+        .with_hint("pass --ca, --cert and --key, start a node with `haltgate dev`, or add `--context local`")
 }
 
 /// Parses a positive amount of US dollars, and returns it in nano-USD for use in a request.

@@ -8,7 +8,7 @@
 //! - The command always prints the node that it uses.
 //! - The commands in [`NEEDS_CONFIRMATION`] ask first, and fail outside a terminal.
 //!
-//! The command then runs again with the node's connection variables, so the commands themselves
+//! The command then gets the node's connection options or variables, so the commands themselves
 //! know nothing about discovery.
 
 use std::ffi::OsString;
@@ -25,16 +25,17 @@ use haltgate_local_node::dev_node::{RunningDevNode, client_credentials};
 use haltgate_local_node::local_node::{self, LocalNode};
 use haltgate_terminal::output;
 
-use crate::args::{Cli, Command, DEV_DIR, help_page};
+use crate::args::{Cli, Command, DEV_DIR, StatusCommand, help_page};
+use crate::command::context;
 use crate::error::CliError;
 
 /// The commands whose success on the wrong node would suggest that a real cluster is protected.
 const NEEDS_CONFIRMATION: [&str; 5] = [
     "kill engage",
     "kill drill",
-    "identity revoke",
+    "access identity revoke",
     "console revoke",
-    "backup",
+    "cluster backup",
 ];
 const CREDENTIAL_OPTIONS: [&str; 3] = ["ca", "cert", "key"];
 
@@ -66,8 +67,10 @@ pub fn parse_and_discover(arguments: &[OsString]) -> Result<Parsed, CliError> {
     let arguments = arguments.iter().skip(1).cloned();
     match node {
         Node::Local => {
-            let prefix = ["haltgate", "local", "--"].map(OsString::from);
-            Ok(parse(&Vec::from_iter(prefix.into_iter().chain(arguments))))
+            let prefix = ["haltgate", "--context", context::LOCAL].map(OsString::from);
+            Ok(parse(&context::apply(
+                prefix.into_iter().chain(arguments).collect(),
+            )?))
         }
         Node::Dev(node) => Err(exec_on(&node, &invocation, arguments)),
     }
@@ -82,7 +85,10 @@ fn lacks_credentials(parsed: &Parsed) -> bool {
     match parsed.as_ref().map(|cli| &cli.command) {
         Err(error) => error.kind() == ErrorKind::MissingRequiredArgument,
         Ok(Command::Console(args)) => args.command.is_none() && args.remote.is_none(),
-        Ok(Command::Doctor(args)) => args.ca.is_some() && args.cert.is_none(),
+        Ok(Command::Status(args)) => match &args.command {
+            Some(StatusCommand::Check(args)) => args.ca.is_some() && args.cert.is_none(),
+            None => args.remote.is_none(),
+        },
         Ok(_) => false,
     }
 }
@@ -120,8 +126,8 @@ impl Invocation {
             .get_arguments()
             .any(|argument| argument.get_env().is_some_and(|name| name == "HALTGATE_CERT"));
         // `call` acts as an agent, `context` stores the options, and `join` needs a real cluster.
-        let is_excluded = matches!(names.first()?.as_str(), "call" | "context" | "join");
         let name = names.join(" ");
+        let is_excluded = matches!(name.as_str(), "call" | "context set" | "cluster join");
         let has_endpoints = command
             .get_arguments()
             .any(|argument| argument.get_id() == "endpoints");
@@ -198,7 +204,9 @@ fn find_node(invocation: &Invocation) -> Result<Option<Node>, CliError> {
             "the development node in {} is not running",
             dir.display()
         ))
-        .with_hint("start it with `haltgate dev`, or use the local node with `haltgate local COMMAND`");
+        .with_hint(
+            "start it with `haltgate dev`, or use the local node with `haltgate --context local COMMAND`",
+        );
         let node = dev_nodes.into_iter().find(|node| node.dir == dir);
         return node.map(|node| Some(Node::Dev(node))).ok_or(stopped);
     }
@@ -211,7 +219,7 @@ fn find_node(invocation: &Invocation) -> Result<Option<Node>, CliError> {
         let names = Vec::from_iter(nodes.iter().map(Node::describe)).join(", ");
         let message = format!("no cluster is configured, and several nodes are running: {names}");
         return Err(CliError::usage(message).with_hint(
-            "select a development node with `. DIR/env`, or the local node with `haltgate local COMMAND`",
+            "select a development node with `. DIR/env`, or the local node with `haltgate --context local COMMAND`",
         ));
     }
     Ok(nodes.pop())
@@ -236,7 +244,7 @@ fn confirm(command: &str, node: &Node) -> Result<(), CliError> {
     }
     let selection = match node {
         Node::Dev(node) => format!("run `. {}` first", node.dir.join("env").display()),
-        Node::Local => format!("use `haltgate local {command}`"),
+        Node::Local => format!("use `haltgate --context local {command}`"),
     };
     Err(CliError::usage(problem).context("nothing was done").with_hint(format!(
         "for that node, {selection}; for a cluster, pass --context, or --endpoints, --ca, --cert and --key"

@@ -15,11 +15,12 @@ mod discovery;
 mod error;
 mod lookup;
 mod results;
+mod suggestion;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
 use haltgate_coding_agents::BLOCK_STATUS;
 use haltgate_terminal::output;
 
@@ -34,7 +35,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 fn main() -> ExitCode {
     let arguments = Vec::from_iter(std::env::args_os());
     if !is_hook(&arguments) {
-        return run(arguments);
+        return run(&arguments);
     }
     // A coding agent runs the tool if its hook fails with any status other than `BLOCK_STATUS`. That
     // includes a panic, which is how Tokio reports that it cannot start a thread.
@@ -43,7 +44,7 @@ fn main() -> ExitCode {
         print_panic(panic);
         block_tool_call();
     }));
-    if run(arguments) != ExitCode::SUCCESS {
+    if run(&arguments) != ExitCode::SUCCESS {
         block_tool_call();
     }
     ExitCode::SUCCESS
@@ -69,11 +70,15 @@ fn block_tool_call() -> ! {
     std::process::exit(BLOCK_STATUS)
 }
 
-fn run(arguments: Vec<OsString>) -> ExitCode {
-    let arguments = command::context::apply(arguments);
-    let cli = match arguments.and_then(|arguments| discovery::parse_and_discover(&arguments)) {
+fn run(arguments: &[OsString]) -> ExitCode {
+    if arguments.iter().skip(1).eq(["help", "--all"]) {
+        output::outln!("{}", args::help_page::full_page().trim_end());
+        return ExitCode::SUCCESS;
+    }
+    let with_context = command::context::apply(arguments.to_vec());
+    let cli = match with_context.and_then(|arguments| discovery::parse_and_discover(&arguments)) {
         Ok(Ok(cli)) => cli,
-        Ok(Err(error)) => return report_usage(&error),
+        Ok(Err(error)) => return report_usage(error, arguments),
         Err(error) => {
             output::error(&error);
             return error.exit_code();
@@ -103,8 +108,21 @@ fn run(arguments: Vec<OsString>) -> ExitCode {
 }
 
 /// Prints a usage error, or the help or version text, which clap also returns as an error.
-fn report_usage(error: &clap::Error) -> ExitCode {
+fn report_usage(mut error: clap::Error, arguments: &[OsString]) -> ExitCode {
+    let hint = suggestion::hint(&error, arguments);
+    if hint.is_some() {
+        for kind in [
+            ContextKind::Suggested,
+            ContextKind::SuggestedArg,
+            ContextKind::SuggestedSubcommand,
+        ] {
+            error.remove(kind);
+        }
+    }
     let _ = error.print();
+    if let Some(hint) = hint {
+        output::hint(&hint);
+    }
     // clap lists each missing argument on its own line. Match that line, because the usage summary
     // mentions `--ca` even if it was given.
     if error.kind() == ErrorKind::MissingRequiredArgument && error.to_string().contains("\n  --ca <") {
@@ -112,9 +130,11 @@ fn report_usage(error: &clap::Error) -> ExitCode {
             "you can set HALTGATE_CA, HALTGATE_CERT and HALTGATE_KEY instead; if no cluster is \
              configured, this command uses a running `haltgate dev` or the local node",
         );
-        output::hint("to save these options, use `haltgate context add` and `haltgate context use`");
+        output::hint("to save these options, use `haltgate context set` and `haltgate context use`");
         if error.to_string().contains(" kill engage ") {
-            output::hint("to stop a `haltgate run`, use `haltgate local kill engage global --reason TEXT`");
+            output::hint(
+                "to stop a `haltgate run`, use `haltgate --context local kill engage global --reason TEXT`",
+            );
         }
     }
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))

@@ -614,7 +614,7 @@ fn describe(status: &Status) -> String {
     match status.source() {
         Some(cause) if status.message() == "transport error" => format!(
             "the connection was closed, either because the node is shutting down or because it rejected the client \
-             certificate as revoked, expired or untrusted (check it with `haltgate pki inspect`): {}",
+             certificate as revoked, expired or untrusted (check it with `haltgate access pki inspect`): {}",
             causes(cause)
         ),
         Some(_) | None => status.message().to_owned(),

@@ -152,7 +152,8 @@ pub trait CodingAgent: Sync {
         None
     }
 
-    /// Returns further problems for `haltgate doctor`. It is called only if the agent has hooks.
+    /// Returns further problems for `haltgate status check`. It is called only if the agent has
+    /// hooks.
     fn check_project(&self, _dir: &Path) -> Vec<HookProblem> {
         Vec::new()
     }

@@ -35,7 +35,7 @@ pub fn session_id_from_environment() -> Option<String> {
 pub struct SupportedAgent(pub(crate) AgentRef);
 
 impl SupportedAgent {
-    /// The agent to which `haltgate doctor --claude-settings` applies.
+    /// The agent to which `haltgate status check --claude-settings` applies.
     pub const CLAUDE_CODE: Self = Self(&claude_code::ClaudeCode);
 
     /// Returns every agent.

@@ -265,11 +265,11 @@ impl HookCall<'_> {
     fn resume_hint(&self, decision: &Decision) -> String {
         match (self.connection.is_local(), &decision.blocked_by) {
             (true, _) if decision.reason == "circuit_open" => format!(
-                ". To continue, run `haltgate local session reset {} --justification TEXT`.",
+                ". To continue, run `haltgate --context local resume {} --reason TEXT`.",
                 decision.session
             ),
             (true, Some(scope)) if decision.reason.starts_with("run_halted") => {
-                format!(". To continue, run `haltgate local kill release {scope} --justification TEXT`.")
+                format!(". To continue, run `haltgate --context local kill release {scope} --reason TEXT`.")
             }
             _ => String::new(),
         }

@@ -321,7 +321,11 @@ impl Target {
         let agent = self.options.agent.0;
         let (title, haltgate) = (
             agent.title(),
-            if is_local { "haltgate local" } else { "haltgate" },
+            if is_local {
+                "haltgate --context local"
+            } else {
+                "haltgate"
+            },
         );
         let (place, option) = if self.options.project {
             ("this project", " --project")
@@ -343,7 +347,7 @@ impl Target {
             format!("  Rules:    {guard}"),
             format!("  Approve:  {approve}"),
             format!("  Stop:     {haltgate} kill engage {scope} --reason TEXT"),
-            "  Check:    haltgate doctor".to_owned(),
+            "  Check:    haltgate status check".to_owned(),
             format!("  Undo:     haltgate setup {}{option} --undo", agent.name()),
         ];
         if agent.needs_trusted_folder(if self.options.project {
@@ -421,7 +425,7 @@ async fn prepare_local_node(
         _ if connection.ensure_guard().await? => "solo".to_owned(),
         _ => String::new(),
     };
-    let show = format!("haltgate local guard show {AGENT_SCOPE}");
+    let show = format!("haltgate --context local guard show {AGENT_SCOPE}");
     Ok(if presets.is_empty() {
         show
     } else {

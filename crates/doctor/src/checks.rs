@@ -33,8 +33,8 @@ pub async fn check_cluster(cluster: &RemoteOptions, api_key: Option<&str>) -> Ve
         vec![Problem::new(
             format!("cannot query the cluster with this certificate: {error}"),
             format!(
-                "check its identity with `haltgate pki inspect {}`, or issue an admin certificate with \
-                 `haltgate pki issue cluster/admin/NAME --dir DIR --name NAME`",
+                "check its identity with `haltgate access pki inspect {}`, or issue an admin certificate with \
+                 `haltgate access pki issue cluster/admin/NAME --dir DIR --name NAME`",
                 quote(&cluster.credentials.cert.to_string_lossy())
             ),
         )]
@@ -83,7 +83,7 @@ async fn check_detectors(remote: &Remote) -> Vec<Problem> {
         let (detector, scope) = (&requirement.detector, &requirement.scope);
         Problem::new(
             format!("the detector {detector} of {scope} is overdue"),
-            "restart the detector, and check its name with `haltgate detector list`",
+            "restart the detector, and check its name with `haltgate kill detector list`",
         )
     }))
 }
@@ -101,7 +101,7 @@ async fn check_tokens(remote: &Remote) -> Vec<Problem> {
         let (id, identity, expires_at) = (&token.token_id, &token.identity, output::utc(token.expires_at_ns));
         Problem::new(
             format!("service token {id} of {identity} expires at {expires_at}"),
-            "issue a replacement with `haltgate token issue`",
+            "issue a replacement with `haltgate access token issue`",
         )
     }))
 }
@@ -118,7 +118,7 @@ async fn check_api_keys(remote: &Remote, configured_key: Option<&str>) -> Vec<Pr
         let (id, identity, expires_at) = (&key.key_id, &key.identity, output::utc(key.expires_at_ns));
         problems.push(Problem::new(
             format!("API key {id} of {identity} expires at {expires_at}"),
-            format!("issue a replacement with `haltgate api-key issue {identity}`"),
+            format!("issue a replacement with `haltgate access api-key issue {identity}`"),
         ));
     }
     // A key has the form `hg_<id>_<secret>`.
@@ -126,7 +126,7 @@ async fn check_api_keys(remote: &Remote, configured_key: Option<&str>) -> Vec<Pr
     if let Some(id) = id.filter(|id| !keys.iter().any(|key| key.key_id == *id)) {
         problems.push(Problem::new(
             format!("API key {id} in HALTGATE_API_KEY is revoked, has expired or belongs to another cluster"),
-            "issue a new key with `haltgate api-key issue org/ORG/agent/AGENT`",
+            "issue a new key with `haltgate access api-key issue org/ORG/agent/AGENT`",
         ));
     }
     let idle = check_idle_agents(remote, &keys).await;
@@ -150,7 +150,7 @@ async fn check_idle_agents(
         let (id, agent) = (&key.key_id, &key.identity);
         Problem::new(
             format!("{agent} has made no calls for a day, so it is either unused or bypassing Haltgate"),
-            format!("if it is unused, run `haltgate api-key revoke {id} --reason idle`"),
+            format!("if it is unused, run `haltgate access api-key revoke {id} --reason idle`"),
         )
     });
     Ok(problems.collect())
@@ -197,7 +197,7 @@ async fn agents_without_verdict(
 
 /// Reports a check that could not run, so that empty output always means that every check passed.
 fn check_failed(subject: &str, error: &dyn std::error::Error) -> Vec<Problem> {
-    let fix = "when the cluster is available, run `haltgate doctor` again as an admin";
+    let fix = "when the cluster is available, run `haltgate status check` again as an admin";
     vec![Problem::new(format!("cannot read the {subject}: {error}"), fix)]
 }
 
@@ -217,7 +217,7 @@ async fn check_guards(remote: &Remote) -> Vec<Problem> {
             format!("guard {} is in observe mode, so it is not enforced", guard.scope),
             format!(
                 "enforce it with \
-                 `haltgate guard show {0} | sed '/^mode /s/observe/enforce/' | haltgate guard put {0} /dev/stdin`",
+                 `haltgate guard show {0} | sed '/^mode /s/observe/enforce/' | haltgate guard set {0} /dev/stdin`",
                 guard.scope
             ),
         )

@@ -39,7 +39,7 @@ const FIXES_BY_KEYWORD: [(&str, &str); 6] = [
     ),
     (
         "tls.ca",
-        "compare the node's tls.ca with the output of `haltgate command-signing show`",
+        "compare the node's tls.ca with the output of `haltgate access command-signing show`",
     ),
     (
         "its clock",
@@ -47,7 +47,7 @@ const FIXES_BY_KEYWORD: [(&str, &str); 6] = [
     ),
     (
         "certificate",
-        "issue a new certificate with `haltgate pki issue node/ID --dir DIR --name NAME --host HOST --force`",
+        "issue a new certificate with `haltgate access pki issue node/ID --dir DIR --name NAME --host HOST --force`",
     ),
     ("disk", DISK_FIX),
     ("storage", DISK_FIX),
@@ -280,7 +280,9 @@ fn node_problems(status: &ClusterStatusResponse, revoked: &[u64]) -> Vec<Problem
     problems.extend(unreachable.map(|member| match member.node_id {
         id if revoked.contains(&id) => Problem::new(
             format!("node {id} is revoked"),
-            format!("run `haltgate identity reinstate node/{id}` or `haltgate members remove {id}`"),
+            format!(
+                "run `haltgate access identity reinstate node/{id}` or `haltgate cluster members remove {id}`"
+            ),
         ),
         id => Problem::new(format!("node {id} is unreachable"), RESTART_FIX),
     }));
@@ -318,7 +320,7 @@ fn quorum_problem(status: &ClusterStatusResponse, revoked: &[u64]) -> Option<Pro
     let up = voters().filter(|member| member.reachable).count();
     let fix = match voters().any(|member| !member.reachable && !revoked.contains(&member.node_id)) {
         true => RESTART_FIX,
-        false => "reinstate or replace the revoked nodes; see `haltgate identity list`",
+        false => "reinstate or replace the revoked nodes; see `haltgate access identity list`",
     };
     let (problem, fix) = if all > 0 && up <= all / 2 {
         let problem = format!("no quorum: {up} of {all} voters are up, so no calls are allowed");
@@ -330,7 +332,7 @@ fn quorum_problem(status: &ClusterStatusResponse, revoked: &[u64]) -> Option<Pro
         (problem, fix)
     } else if all == 2 {
         let problem = "the cluster has 2 voters, and a failure of either will lose quorum".to_owned();
-        let fix = "add a third node with `haltgate join --config /etc/haltgate/node.toml`";
+        let fix = "add a third node with `haltgate cluster join --config /etc/haltgate/node.toml`";
         (problem, fix)
     } else {
         return None;
@@ -480,7 +482,11 @@ mod tests {
         );
         let problems = node_problems(&status, &[3]);
         assert!(problems.iter().all(|problem| problem.fix != RESTART_FIX));
-        assert!(problems[0].fix.contains("haltgate identity reinstate node/3"));
+        assert!(
+            problems[0]
+                .fix
+                .contains("haltgate access identity reinstate node/3")
+        );
         assert_eq!(
             joined(problems),
             "node 3 is revoked; 2 of 3 voters are up, and one more failure will lose quorum"

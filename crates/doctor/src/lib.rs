@@ -1,6 +1,6 @@
 //! Finds the problems of a cluster, and suggests a command to fix each one.
 //!
-//! `haltgate status` shows the problems that [`health`] finds. `haltgate doctor` uses
+//! `haltgate status` shows the problems that [`health`] finds. `haltgate status check` uses
 //! [`check_cluster`], which also checks credentials, guards and detectors.
 //!
 //! # What belongs here

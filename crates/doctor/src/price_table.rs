@@ -23,13 +23,13 @@ pub fn check(table: &PriceTableInfo, download_url: &str, now: SystemTime) -> Opt
     if table.built_in_date_ns > table.date_ns && age_days(table.built_in_date_ns) <= AGE_DAYS_MAX {
         return Some(Problem::new(
             "the loaded price table is older than the one that is built into this release",
-            "use the built-in table with `haltgate prices reset`",
+            "use the built-in table with `haltgate budget prices reset`",
         ));
     }
     (days > AGE_DAYS_MAX).then(|| {
         Problem::new(
             format!("the price table is {days} days old, so charges can differ from the providers' bills"),
-            format!("download {download_url} and run `haltgate prices load data.json`"),
+            format!("download {download_url} and run `haltgate budget prices load data.json`"),
         )
     })
 }
@@ -45,10 +45,10 @@ mod tests {
         // Each row has the days on which the table in effect and the built-in one were current.
         for (date, built_in, command) in [
             (110, 110, None),
-            (109, 109, Some("prices load")),
+            (109, 109, Some("budget prices load")),
             (190, 10, None),
-            (150, 160, Some("prices reset")),
-            (10, 20, Some("prices load")),
+            (150, 160, Some("budget prices reset")),
+            (10, 20, Some("budget prices load")),
         ] {
             let table = PriceTableInfo {
                 version: String::new(),

@@ -25,8 +25,10 @@ impl Problem {
     pub fn for_local_node(mut self) -> Self {
         self.fix = self
             .fix
-            .replace("`haltgate ", "`haltgate local ")
-            .replace("| haltgate ", "| haltgate local ");
+            .replace("`haltgate ", "`haltgate --context local ")
+            .replace("| haltgate ", "| haltgate --context local ")
+            // These commands only use files, and reject a context.
+            .replace("--context local access pki", "access pki");
         self
     }
 }

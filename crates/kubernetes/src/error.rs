@@ -83,10 +83,10 @@ pub enum KubernetesError {
     /// The identity in the node's data directory cannot be read.
     #[error(transparent)]
     Identity(StoreError),
-    /// `haltgate restore` cannot be started.
+    /// `haltgate cluster restore` cannot be started.
     #[error(transparent)]
     RestoreProcess(io::Error),
-    /// `haltgate restore` exited with an error, which it has printed.
+    /// `haltgate cluster restore` exited with an error, which it has printed.
     #[error("the restore failed")]
     RestoreFailed,
     /// The node failed to start or had to exit.

@@ -30,7 +30,7 @@ pub struct Options {
     pub release: Release,
     /// The node's configuration file.
     pub config: PathBuf,
-    /// The arguments for `haltgate restore`, which runs only if the controller requests it.
+    /// The arguments for `haltgate cluster restore`, which runs only if the controller requests it.
     pub restore: Vec<String>,
 }
 
@@ -132,7 +132,7 @@ async fn restore(options: &Options, data_dir: &Path) -> Result<(), KubernetesErr
     }
     let mut command =
         tokio::process::Command::new(std::env::current_exe().map_err(KubernetesError::RestoreProcess)?);
-    command.arg("restore").args(&options.restore);
+    command.args(["cluster", "restore"]).args(&options.restore);
     command
         .env("HALTGATE_CONFIG", &options.config)
         .env("HALTGATE_NODE_DATA_DIR", &restored);

@@ -102,7 +102,7 @@ impl AgentConnection {
         let (client, local_node) = if let Some(cluster) = &cluster {
             (cluster.client()?, None)
         } else {
-            let node = LocalNode::attach(None).await?;
+            let node = LocalNode::attach().await?;
             (node.agent_client()?, Some(node))
         };
         Ok(Self {

@@ -1,5 +1,6 @@
-//! `haltgate dev`: runs a single node from a self-contained directory, with a funded organization
-//! and an API key so that an agent can connect immediately.
+//! `haltgate dev`: runs a cluster from a self-contained directory, with a funded organization and
+//! an API key so that an agent can connect immediately. The first node runs in this process, and
+//! any others are child processes.
 
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
@@ -13,10 +14,10 @@ use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde::{Deserialize, Serialize};
 
 use crate::files::{self, ProcessFile, RuntimeDir, open_if_locked};
-use crate::local_cluster::{self, DEV_SETTINGS, Ports};
-use crate::local_node::state_dir;
+use crate::local_cluster::{self, DEFAULT_BASE_PORT, DEV_SETTINGS};
+use crate::local_node::{executable, state_dir};
 use crate::loopback_console::{ConsoleError, ConsoleUser, LoopbackConsole};
-use crate::{NodeError, STARTUP_TIMEOUT};
+use crate::{NodeError, Nodes, STARTUP_TIMEOUT};
 
 /// The organization that receives a budget.
 pub const ORGANIZATION: &str = "acme";
@@ -25,13 +26,8 @@ pub const AGENT: &str = "bot-1";
 /// The organization's initial budget, which is $5.
 const INITIAL_BUDGET_NANOS: i64 = 5_000_000_000;
 const API_KEY_LIFETIME_DAYS: u32 = 365;
-/// The ports that the documentation and the clients' defaults assume.
-const DEFAULT_PORTS: Ports = Ports {
-    grpc: 9000,
-    peer: 9001,
-    http: 9002,
-    https: 8443,
-};
+/// The HTTPS port that the documentation and the clients' defaults assume.
+const DEFAULT_HTTPS_PORT: u16 = 8443;
 /// How long to wait for an initialized node to report that it is ready. A node under an emergency
 /// stop never does.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,6 +43,8 @@ const REGISTRY_DIR: &str = "dev-nodes";
 pub struct Options {
     /// The directory for the node's data and certificates. It is created if necessary.
     pub dir: PathBuf,
+    /// The number of nodes. The default is 1, or the number that the directory already has.
+    pub nodes: Option<u16>,
     /// The first of four ports. 0 selects free ports, and `None` selects the default ones.
     pub base_port: Option<u16>,
     /// A Unix socket on which to serve local agents too.
@@ -62,6 +60,7 @@ pub async fn run<T, E: From<NodeError>>(
     on_ready: impl AsyncFnOnce(&DevNode, &str) -> Result<T, E>,
 ) -> Result<(), E> {
     let (config, dev_node, _memory) = prepare(options)?;
+    let _others = start_other_nodes(&dev_node.dir)?;
     // The node runs only while its future is polled, so poll it during the setup too.
     let node = haltgate_server::run(config, || {});
     tokio::pin!(node);
@@ -78,19 +77,30 @@ pub async fn run<T, E: From<NodeError>>(
 
 /// Creates the node's files if necessary. Also returns the temporary data directory, if any.
 fn prepare(options: Options) -> Result<(Config, DevNode, Option<RuntimeDir>), NodeError> {
-    let file = options.dir.join("node-1.toml");
-    if !file.exists() {
-        let ports = match options.base_port {
-            None => vec![DEFAULT_PORTS],
-            Some(base) => local_cluster::ports(base, 1)?,
-        };
+    let existing = config_files(&options.dir).len();
+    let nodes = options.nodes.map_or(existing, usize::from);
+    if existing > 0 && nodes != existing {
+        return Err(NodeError::DifferentSize {
+            dir: options.dir,
+            nodes: existing,
+        });
+    }
+    if options.memory && nodes > 1 {
+        return Err(NodeError::ClusterInMemory);
+    }
+    if existing == 0 {
+        let mut ports = local_cluster::ports(
+            options.base_port.unwrap_or(DEFAULT_BASE_PORT),
+            options.nodes.unwrap_or(1),
+        )?;
+        if let (None, Some(first)) = (options.base_port, ports.first_mut()) {
+            first.https = DEFAULT_HTTPS_PORT;
+        }
         create_ignored_dir(&options.dir)?;
         local_cluster::write(&options.dir, &ports, DEV_SETTINGS)?;
         add_approver_variables(&options.dir).map_err(file_error(&options.dir))?;
     }
-    let mut config = Config::load(&file)?;
-    let credentials = ["clients", "ca.key"].map(|name| options.dir.join(name));
-    config.node.protected_paths.extend(credentials);
+    let mut config = Config::load(&options.dir.join("node-1.toml"))?;
     let port = config.listen.grpc.port();
     if options.base_port.is_some_and(|base| base != 0 && base != port) {
         return Err(NodeError::DifferentBasePort {
@@ -101,7 +111,7 @@ fn prepare(options: Options) -> Result<(Config, DevNode, Option<RuntimeDir>), No
     let memory = options.memory.then(memory_dir).transpose()?;
     if let Some(memory) = &memory {
         let configured = std::mem::replace(&mut config.node.data_dir, memory.path().join("data"));
-        // `haltgate emergency-stop` looks for the node's control socket in the configured
+        // `haltgate kill emergency-stop` looks for the node's control socket in the configured
         // directory.
         haltgate_server::emergency_stop::redirect_socket(&configured, &config.node.data_dir)
             .map_err(file_error(&configured))?;
@@ -121,6 +131,21 @@ fn prepare(options: Options) -> Result<(Config, DevNode, Option<RuntimeDir>), No
         is_persistent: memory.is_none(),
     };
     Ok((config, dev_node, memory))
+}
+
+/// Returns the configuration files in a directory, in the order of their nodes' IDs.
+fn config_files(dir: &Path) -> Vec<PathBuf> {
+    let files = (1..=u16::MAX).map(|id| dir.join(format!("node-{id}.toml")));
+    files.take_while(|file| file.exists()).collect()
+}
+
+/// Starts every node except the first. They run until the result is dropped.
+fn start_other_nodes(dir: &Path) -> Result<Nodes, NodeError> {
+    let mut nodes = Nodes::new(dir, &executable()?, config_files(dir));
+    for index in 1..nodes.len() {
+        nodes.start(index, &[]).map_err(NodeError::Process)?;
+    }
+    Ok(nodes)
 }
 
 /// Waits for the node's next readiness check. Until then, `haltgate status` would report the new

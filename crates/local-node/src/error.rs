@@ -38,6 +38,12 @@ pub enum NodeError {
     /// The development node in `dir` has the base port `port`, and not the requested one.
     #[error("{} was created with --base-port {port}", .dir.display())]
     DifferentBasePort { dir: PathBuf, port: u16 },
+    /// The development cluster in `dir` has `nodes` nodes, and not the requested number.
+    #[error("{} was created with --nodes {nodes}", .dir.display())]
+    DifferentSize { dir: PathBuf, nodes: usize },
+    /// A development cluster with several nodes cannot keep its data in memory.
+    #[error("--memory works only with a single node")]
+    ClusterInMemory,
     /// With this base port and number of nodes, a port would exceed 65535.
     #[error("--base-port {base} is too high for {nodes} nodes")]
     BasePortTooHigh { base: u16, nodes: u16 },
@@ -103,6 +109,8 @@ impl Diagnostic for NodeError {
             Self::Pki(error) => error.exit_status(),
             Self::Config(_)
             | Self::DifferentBasePort { .. }
+            | Self::DifferentSize { .. }
+            | Self::ClusterInMemory
             | Self::BasePortTooHigh { .. }
             | Self::InvalidSocketPath(_)
             | Self::NoStateDir => ExitStatus::Usage,
@@ -122,11 +130,12 @@ impl Diagnostic for NodeError {
                 "stop the other process, or use free ports with `haltgate dev NEW_DIR --base-port 0`"
             }
             Self::DifferentBasePort { .. } => "use that port or a different directory",
+            Self::DifferentSize { .. } => "omit --nodes, or use a different directory",
             Self::DataDirInUse(_) => "stop the program that uses it, or give each program its own directory",
             Self::NoStateDir => "set HOME or XDG_STATE_HOME",
             Self::NotStarted { log, .. } => return Some(format!("its log is {}", log.display())),
             Self::InUse => {
-                "end it first; to stop all runs, use `haltgate local kill engage global --reason TEXT`"
+                "end it first; to stop all runs, use `haltgate --context local kill engage global --reason TEXT`"
             }
             _ => return None,
         };

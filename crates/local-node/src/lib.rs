@@ -2,7 +2,7 @@
 //!
 //! | Module | What it runs | Used by |
 //! |---|---|---|
-//! | [`local_node`] | A shared background node | `haltgate run`, hooks and `haltgate local` |
+//! | [`local_node`] | A shared background node | `haltgate run`, hooks and `haltgate --context local` |
 //! | [`dev_node`] | A node in the foreground | `haltgate dev` |
 //! | [`private_node`] | A node that belongs to one program | The SDKs in local mode |
 //! | [`process_cluster`] | Three temporary nodes | The demo and the benchmark |

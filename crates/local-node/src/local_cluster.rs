@@ -1,5 +1,4 @@
-//! `haltgate local-cluster`: generates the configurations, CA and certificates of a cluster on this
-//! machine, without starting it.
+//! Generates the configurations, CA and certificates of a cluster on this machine.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,6 +12,8 @@ use crate::files::create_private_dir;
 use crate::free_ports::free_ports;
 use crate::pki::{CertificateAuthority, CertificateFiles, CertificateSpec};
 
+/// The gRPC port that the documentation and the clients' defaults assume.
+pub const DEFAULT_BASE_PORT: u16 = 9000;
 /// The distance between the ports of consecutive nodes.
 const PORT_STEP: u16 = 10;
 const LOOPBACK: &str = "127.0.0.1";
@@ -45,7 +46,6 @@ pub struct Layout {
 
 /// The configuration file and the addresses of one node.
 #[derive(Debug, Serialize)]
-/// The configuration file and the addresses of one node.
 pub struct Node {
     /// The node's ID, starting at 1.
     pub id: u16,
@@ -161,9 +161,11 @@ pub fn hosts() -> [String; 2] {
 /// Returns the TOML configuration of `node`, which lists all `nodes` as members.
 pub(crate) fn configuration(node: &Node, nodes: &[Node], settings: &str) -> String {
     let (id, grpc, peer, http, https) = (node.id, &node.grpc, &node.peer, &node.http, &node.https);
+    let others = nodes.iter().map(|other| other.id).filter(|other| *other != id);
+    let other_files = String::from_iter(others.map(|id| format!(r#", "node-{id}.key", "data-{id}""#)));
     let mut text = format!(
         "# A node of a local cluster. docs/reference/configuration.md describes every setting.\n\n\
-         [node]\nid = {id}\ndata_dir = \"data-{id}\"\n\n\
+         [node]\nid = {id}\ndata_dir = \"data-{id}\"\nprotected_paths = [\"clients\", \"ca.key\"{other_files}]\n\n\
          [listen]\ngrpc = \"{grpc}\"\npeer = \"{peer}\"\nhttp = \"{http}\"\nhttps = \"{https}\"\n\n\
          [tls]\nca = \"ca.crt\"\ncert = \"node-{id}.crt\"\nkey = \"node-{id}.key\"\n"
     );

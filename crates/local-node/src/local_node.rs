@@ -1,5 +1,5 @@
-//! The local node, which `haltgate run` uses if no cluster is configured, and `haltgate local`,
-//! which administers it.
+//! The local node, which `haltgate run` uses if no cluster is configured. The context `local`
+//! administers it.
 //!
 //! The node is a background process that no run owns. Three file locks coordinate the processes,
 //! because the kernel releases a lock however its holder ends:
@@ -13,17 +13,13 @@
 //! A node inside each run would give concurrent runs separate kill switches and audit logs, and a
 //! node inside the first run would end with that run.
 
-use std::convert::Infallible;
-use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, Write as _};
 use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE};
 use haltgate_client::{Client, Credentials, Pool, request_id};
 use haltgate_server::Config;
 use haltgate_terminal::{FileError, file_error, output};
@@ -39,7 +35,8 @@ use crate::local_cluster::{self, CERTIFICATE_LIFETIME, DEV_SETTINGS, Node};
 use crate::pki::{CertificateAuthority, CertificateSpec};
 use crate::{NodeError, STARTUP_TIMEOUT};
 
-const ORGANIZATION_SCOPE: &str = "org/local";
+/// The scope of the node's only organization.
+pub const ORGANIZATION_SCOPE: &str = "org/local";
 /// The scope of the agent as which all runs act.
 pub const AGENT_SCOPE: &str = "org/local/agent/run";
 /// The base name of the files of each certificate, and its identity. An admin may not decide
@@ -101,18 +98,30 @@ async fn terminate(dir: &Path) -> Result<bool, NodeError> {
     Ok(true)
 }
 
-/// Returns whether a certificate is that of the local node's admin, which `haltgate local` uses.
+/// Returns whether a certificate is that of the local node's admin.
 pub fn is_admin_certificate(path: &Path) -> bool {
     state_dir().is_ok_and(|dir| path == dir.join("admin.crt"))
+}
+
+/// Returns the credentials of the local node's approver, if the certificate is that of its admin.
+pub fn approver_for(cert: &Path) -> Option<Credentials> {
+    let dir = cert.parent().filter(|_| is_admin_certificate(cert))?;
+    Some(credentials(dir, "approver"))
+}
+
+fn credentials(dir: &Path, name: &str) -> Credentials {
+    Credentials {
+        ca: dir.join("ca.crt"),
+        cert: dir.join(format!("{name}.crt")),
+        key: dir.join(format!("{name}.key")),
+    }
 }
 
 /// A claim on the local node, which does not exit while this value exists.
 #[derive(Debug)]
 pub struct LocalNode {
     dir: PathBuf,
-    users: File,
-    /// The value of the node's `--idle-timeout`, if it is not the default.
-    idle_timeout: Option<OsString>,
+    _users: File,
 }
 
 impl LocalNode {
@@ -132,7 +141,7 @@ impl LocalNode {
     }
 
     /// Creates and starts the node if necessary, and waits until it answers.
-    pub async fn attach(idle_timeout: Option<Duration>) -> Result<Self, NodeError> {
+    pub async fn attach() -> Result<Self, NodeError> {
         let dir = state_dir()?;
         create_private_dir(&dir)?;
         fs::set_permissions(&dir, Permissions::from_mode(0o700)).map_err(file_error(&dir))?;
@@ -142,13 +151,7 @@ impl LocalNode {
             .lock_shared()
             .and_then(|()| users.set_modified(SystemTime::now()));
         claimed.map_err(file_error(&dir))?;
-        let idle_timeout = idle_timeout.map(|timeout| humantime::format_duration(timeout).to_string().into());
-        let idle_timeout = idle_timeout.or_else(|| std::env::var_os(IDLE_TIMEOUT_VARIABLE));
-        let node = Self {
-            dir,
-            users,
-            idle_timeout,
-        };
+        let node = Self { dir, _users: users };
         let (started, mut starts) = (Instant::now(), 0);
         loop {
             starts += u32::from(node.start_if_stopped()?);
@@ -166,27 +169,6 @@ impl LocalNode {
     pub fn agent_client(&self) -> Result<Client, NodeError> {
         let _setup = self.lock_setup()?;
         Ok(Client::open(&[self.endpoint()?], &self.credentials("agent"))?)
-    }
-
-    /// Replaces this process with a `haltgate` command that acts as the node's admin and approver.
-    pub fn exec(&self, arguments: impl IntoIterator<Item: AsRef<OsStr>>) -> Result<Infallible, NodeError> {
-        let (endpoint, admin) = (self.endpoint()?, self.credentials("admin"));
-        let approver = self.credentials("approver");
-        // The command inherits the lock, which keeps the node running until the command exits.
-        rustix::io::fcntl_setfd(&self.users, rustix::io::FdFlags::empty())
-            .map_err(|error| NodeError::Process(error.into()))?;
-        let error = std::process::Command::new(executable()?)
-            .args(arguments)
-            .env("HALTGATE_ENDPOINTS", endpoint)
-            .envs([
-                ("HALTGATE_CA", admin.ca),
-                ("HALTGATE_CERT", admin.cert),
-                ("HALTGATE_KEY", admin.key),
-                (APPROVER_CERT_VARIABLE, approver.cert),
-                (APPROVER_KEY_VARIABLE, approver.key),
-            ])
-            .exec();
-        Err(NodeError::Exec(error))
     }
 
     /// Restarts the node whenever it has stopped. Requests fail closed in the meantime.
@@ -220,15 +202,11 @@ impl LocalNode {
         command.args(["-c", r#"exec "$@" 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-"#, "sh"]);
         command
             .arg(executable()?)
-            .args(["local", "--serve"])
+            .args(["local-node", "serve"])
             .arg(&self.dir);
         command.env_clear().current_dir("/");
         output::silence(&mut command, log);
-        command.envs(
-            self.idle_timeout
-                .iter()
-                .map(|timeout| (IDLE_TIMEOUT_VARIABLE, timeout)),
-        );
+        command.envs(std::env::var_os(IDLE_TIMEOUT_VARIABLE).map(|timeout| (IDLE_TIMEOUT_VARIABLE, timeout)));
         let mut spawn = || -> io::Result<()> {
             pid_file.set_len(0)?;
             let node = command.stdin(pid_file.try_clone()?).spawn()?;
@@ -332,11 +310,7 @@ impl LocalNode {
 
     /// Returns the credentials of `admin`, `approver` or `agent`.
     pub fn credentials(&self, name: &str) -> Credentials {
-        Credentials {
-            ca: self.dir.join("ca.crt"),
-            cert: self.dir.join(format!("{name}.crt")),
-            key: self.dir.join(format!("{name}.key")),
-        }
+        credentials(&self.dir, name)
     }
 
     fn startup_error(&self, status: &Status) -> NodeError {

@@ -1,7 +1,7 @@
 //! Runs Haltgate nodes as child processes on the local machine.
 //!
 //! The demo, the benchmark and the process tests all use this module to start and stop nodes. The
-//! configuration files come from `haltgate local-cluster`. Methods identify a node by its
+//! configuration files come from `haltgate dev --no-start`. Methods identify a node by its
 //! zero-based index, while log files and messages number the nodes from 1.
 
 use std::fs::OpenOptions;

@@ -134,9 +134,9 @@ impl Diagnostic for PkiError {
 
     fn hint(&self) -> Option<String> {
         let hint = match self {
-            Self::NoAuthority(_) => "create a CA with `haltgate pki init DIR`",
+            Self::NoAuthority(_) => "create a CA with `haltgate access pki init DIR`",
             Self::Exists(_) => {
-                "choose another name or directory; `haltgate pki issue --force` replaces a certificate"
+                "choose another name or directory; `haltgate access pki issue --force` replaces a certificate"
             }
             Self::InvalidIdentity(..) => "use node/ID, cluster/ROLE/NAME or org/ORG/ROLE/NAME",
             Self::File(_) | Self::AgentsWithoutSidecar | Self::Certificate(_) => return None,

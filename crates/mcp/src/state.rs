@@ -44,7 +44,7 @@ pub struct Connection {
     pub session: GuardedSession,
     /// The base URL of the console, such as `https://10.0.0.1:8443`, if it is known.
     pub console_url: Option<String>,
-    /// The command that decides approvals, such as `haltgate local approvals`.
+    /// The command that decides approvals, such as `haltgate --context local approvals`.
     pub approvals_command: &'static str,
 }
 

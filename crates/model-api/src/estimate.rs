@@ -12,8 +12,9 @@ pub(crate) fn value(json: &Json) -> u64 {
     input(json, text)
 }
 
-/// Returns the most tokens that any tokenizer can count for a request, with the usual allowances for
-/// its attachments. No token is shorter than a byte, and a provider may put quotes around a text.
+/// Returns the most tokens that any tokenizer can count for a request, with the usual allowances
+/// for its attachments. No token is shorter than a byte, and a provider may put quotes around a
+/// text.
 pub(crate) fn maximum(json: &Json) -> u64 {
     input(json, |text| length(text) + 2)
 }

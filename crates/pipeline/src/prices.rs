@@ -291,8 +291,8 @@ impl<'r> Options<'r> {
     }
 
     /// Returns what Anthropic adds to token prices for its fast mode and for inference in a fixed
-    /// region, and what Amazon Bedrock adds for its priority tier. An unknown speed or region counts
-    /// as the expensive one.
+    /// region, and what Amazon Bedrock adds for its priority tier. An unknown speed or region
+    /// counts as the expensive one.
     fn surcharge_percent(&self, model: &str) -> u32 {
         let is_set = |key, free: &[&str]| self.context.get(key).is_some_and(|value| !free.contains(value));
         let is_early_fast_model = || {

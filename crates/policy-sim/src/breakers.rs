@@ -1,8 +1,8 @@
 //! Runs only the circuit breakers over a recorded session. They detect repeated identical calls
 //! (rule R6 in the specification) and other signs of a loop (rule Q6).
 //!
-//! `haltgate breakers simulate` uses this to try breaker settings on past traffic. The simulation
-//! uses the same code as the state machine's handler for real calls.
+//! `haltgate guard simulate-breakers` uses this to try breaker settings on past traffic. The
+//! simulation uses the same code as the state machine's handler for real calls.
 //!
 //! A [guard](haltgate_state_machine::Guard) includes the breaker settings.
 

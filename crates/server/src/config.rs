@@ -201,8 +201,8 @@ section! { "cluster" ClusterSection
     /// The initial members, including this node. A node that has lost its data also contacts them
     /// to rejoin.
     members: Vec<MemberEntry> = Vec::new();
-    /// Whether to create the cluster automatically instead of with `haltgate init`. The listed node
-    /// with the lowest ID does this once.
+    /// Whether to create the cluster automatically instead of with `haltgate cluster init`. The
+    /// listed node with the lowest ID does this once.
     bootstrap: bool = false;
     /// Whether an organization without a budget may spend without limit. It is read only at
     /// bootstrap. It is off by default so that a missing budget is noticed on the first call rather

@@ -3,7 +3,8 @@
 //! Every replica must produce the same replies, rows and audit entries for the same log, even while
 //! the nodes run different binaries. The cluster row therefore stores the active version, and
 //! [`apply`](crate::apply) behaves as that version, not as the newest one that the binary supports.
-//! An admin raises the active version with `haltgate activate-version` after upgrading every node.
+//! An admin raises the active version with `haltgate cluster activate-version` after upgrading
+//! every node.
 //!
 //! Any change to a reply, a row encoding or an audit entry needs a new version: raise [`VERSION`],
 //! and run the new behavior only if the active version is high enough. A command or field that older

@@ -97,7 +97,7 @@ impl Diagnostic for RequestError {
             },
             Code::Unimplemented => "upgrade the node to the same version as this binary",
             Code::PermissionDenied | Code::Unauthenticated => {
-                "run `haltgate pki inspect FILE` to see the identity and role in your certificate"
+                "run `haltgate access pki inspect FILE` to see the identity and role in your certificate"
             }
             _ => return None,
         };

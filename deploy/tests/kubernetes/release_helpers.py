@@ -115,7 +115,7 @@ class Release:
         self.run(f"kubectl create job {job} --from=cronjob/haltgate-{name}; kubectl wait job/{job} --for=condition=Complete --timeout {TIMEOUT}s")
 
     def members(self):
-        return json.loads(self.admin("members --output json"))
+        return json.loads(self.admin("cluster members --output json"))
 
     def wait_for_voters(self, count):
         expected = [(node, True, True) for node in range(1, count + 1)]
@@ -135,7 +135,7 @@ class Release:
 
     def issue_key(self):
         self.admin("budget set org/acme 1000")
-        return self.admin("api-key issue org/acme/agent/bot-1")
+        return self.admin("access api-key issue org/acme/agent/bot-1")
 
     @contextmanager
     def under_load(self):

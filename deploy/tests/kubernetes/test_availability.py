@@ -35,7 +35,7 @@ def test_scaling_by_helm_upgrade_and_rollback(release, volumes):
             assert [row["voter"] for row in release.members()] == [True] * replicas
         release.run("helm rollback haltgate 2 --wait")
         release.wait_for_voters(5)
-        release.admin(f"transfer-leader --to {release.members()[4]['raft_id']}")
+        release.admin(f"cluster transfer-leader --to {release.members()[4]['raft_id']}")
         release.run("helm rollback haltgate 1 --wait")
         release.wait_for_voters(3)
     assert release.pod_uids()[:3] == pods

@@ -102,7 +102,7 @@ def test_custom_values_with_provisioning_and_the_proxy(release):
     assert "123.00" in release.run("kubectl exec deploy/gate-controller -- haltgate budget show org/acme")
     release.run(f"curl -fsS http://{release.address('gate-proxy')}:4000/readyz")
     # The proxy tries its upstream only after the cluster has accepted its certificate and the key.
-    key = "$(kubectl exec deploy/gate-controller -- haltgate api-key issue org/acme/agent/a)"
+    key = "$(kubectl exec deploy/gate-controller -- haltgate access api-key issue org/acme/agent/a)"
     assert "upstream_unavailable" in release.run(f'curl -sS -H "x-api-key: {key}" http://{release.address("gate-proxy")}:4000/v1/models')
 
 
@@ -139,5 +139,5 @@ def test_removed_node_closes_agent_connections(release):
         return response.will_close
 
     assert not is_closed() and not is_closed()
-    release.admin("members remove 3 --justification test")
+    release.admin("cluster members remove 3 --reason test")
     wait_for("the connection to close", is_closed)

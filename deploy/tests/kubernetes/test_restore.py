@@ -22,7 +22,7 @@ def test_restore_from_s3_keeps_halts_and_revocations(release, bucket, ca):
     key, old = release.issue_key(), release.secret("haltgate-ca")
     release.admin("budget set org/globex 1")
     release.admin("kill engage org/globex --reason runaway")
-    release.admin("identity revoke cluster/admin/mallory --reason stolen")
+    release.admin("access identity revoke cluster/admin/mallory --reason stolen")
     release.run_cron_job("backup")
     lose_all_volumes(release)
     if ca == "lost":
@@ -38,7 +38,7 @@ def test_restore_from_s3_keeps_halts_and_revocations(release, bucket, ca):
     release.follow(RUNBOOK, "2. Review the cluster and release the halt")
     release.follow(RUNBOOK, "Verification")
     assert "runaway" in release.admin("kill list")
-    assert "mallory" in release.admin("identity list")
+    assert "mallory" in release.admin("access identity list")
     assert "ALLOW" in release.admin(call)
     assert (release.secret("haltgate-ca")["ca.key"] == old["ca.key"]) == (ca == "kept")
 

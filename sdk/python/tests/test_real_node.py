@@ -275,7 +275,7 @@ def test_kill_switch_denies_calls_and_notifies_sessions(real_node: Node, client:
         # A client that opens the session later also sees the halt.
         later_session = client.session("killed").__enter__()
         until(lambda: later_session.halted)
-        cli(real_node, "kill", "release", "org/acme", "--justification", "drill")
+        cli(real_node, "kill", "release", "org/acme", "--reason", "drill")
         until(lambda: not session.halted and not later_session.halted)
         assert session.ask("search", {}).allowed
     # Ending the session must not trigger the halt callback.

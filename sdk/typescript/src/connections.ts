@@ -75,7 +75,7 @@ export class Connections {
     } else if (!cert) {
       throw new TypeError(
         "no credentials: pass apiKey, or cert and key; " +
-          "create an API key with `haltgate api-key issue`",
+          "create an API key with `haltgate access api-key issue`",
       );
     } else if (this.endpoints.some((endpoint) => endpoint.socketPath)) {
       throw new TypeError("a unix:// endpoint requires apiKey, because it does not use TLS");

@@ -99,7 +99,7 @@ export class Fixture {
   async putGuard(name: string, text: string): Promise<void> {
     const file = join(this.directory, `${name}.toml`);
     await writeFile(file, `agents = ["*"]\n${text}`);
-    await this.#cli("guard", "put", `org/acme/guard/${name}`, file);
+    await this.#cli("guard", "set", `org/acme/guard/${name}`, file);
   }
 
   /** Returns the amount that the organization has on hold, in nano-USD. */

@@ -68,7 +68,7 @@ def test_halt_returns_within_one_second_during_a_flood() -> None:
         cluster.cli("budget", "set", "org/other", "1")
         runs = []
         for number in range(AGENTS):
-            key = cluster.cli("api-key", "issue", f"org/acme/agent/flood-{number}")["key"]
+            key = cluster.cli("access", "api-key", "issue", f"org/acme/agent/flood-{number}")["key"]
             with connect(0) as connection:
                 runs.append((key, prepare_run(connection, key)))
         idle = halt("org/other")

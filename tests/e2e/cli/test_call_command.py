@@ -36,7 +36,7 @@ def test_waiting_command_fails_if_the_approver_edits_the_call(tmp_path: Path) ->
     with DisposableNode.dev() as node:
         guard = tmp_path / "guard.toml"
         guard.write_text('hitl_mode = "always"')
-        put = command_line(node, "admin", "guard", "put", "org/acme", str(guard))
+        put = command_line(node, "admin", "guard", "set", "org/acme", str(guard))
         subprocess.run(put, check=True)
         command = [*call_command(node), '{"amount": 250}', "--wait=1m"]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as waiting:

@@ -37,7 +37,7 @@ class User:
 
     def add_context(self, name: str, role: str, endpoint: str) -> None:
         options = [f"--endpoints={endpoint}", f"--ca={self.node.ca}", *self.certificate(role)]
-        self.run("context", "add", name, *options)
+        self.run("context", "set", name, *options)
 
     def run(self, *arguments: str, status: int = 0, **env: str) -> subprocess.CompletedProcess[str]:
         command = [BINARY, *arguments]
@@ -57,14 +57,14 @@ class User:
             *arguments,
             f"--session={session}",
             status=status,
-            HALTGATE_API_KEY=self.json("api-key", "issue", agent)["key"],
+            HALTGATE_API_KEY=self.json("access", "api-key", "issue", agent)["key"],
             HALTGATE_URL=f"https://{self.node.info['https']}",
             HALTGATE_CA=str(self.node.ca),
         )
 
     def put_guard(self, text: str) -> None:
         (self.home / "guard.toml").write_text(text)
-        self.run("guard", "put", "org/acme", str(self.home / "guard.toml"))
+        self.run("guard", "set", "org/acme", str(self.home / "guard.toml"))
 
 
 VICTIM, ATTACKER = "org/acme/agent/victim", "org/acme/agent/attacker"
@@ -102,12 +102,12 @@ def test_flags_and_variables_take_precedence_over_the_selected_context(user: Use
 def test_invalid_context_is_not_saved(user: User) -> None:
     before = user.json("context", "list")
     options = [f"--ca={user.node.ca}", *user.certificate("operator")]
-    user.run("context", "add", "admin", *options, status=2)
-    user.run("context", "add", "a/b", *options, status=2)
-    user.run("context", "add", "new", options[0], *user.certificate("missing"), status=2)
+    user.run("context", "set", "local", *options, status=2)
+    user.run("context", "set", "a/b", *options, status=2)
+    user.run("context", "set", "new", options[0], *user.certificate("missing"), status=2)
     user.run("context", "use", "typo", status=2)
     assert user.json("context", "list") == before
-    user.run("context", "remove", "admin")
+    user.run("context", "delete", "admin")
     assert [row["selected"] for row in user.json("context", "list")] == [False, False]
 
 
@@ -120,7 +120,7 @@ def test_agent_commands_never_use_a_context(user: User) -> None:
         script = '"$@"; "$@" --context=admin'
         user.run("run", "--", "sh", "-c", script, "sh", *inner, status=2, HALTGATE_CONTEXT="admin")
     finally:
-        user.run("local", "stop")
+        user.run("local-node", "stop")
     assert user.json("kill", "list") == [] and user.json("session", "list") == []
 
 
@@ -204,17 +204,17 @@ def test_progress_is_shown_only_on_a_terminal(user: User) -> None:
         return output.decode()
 
     backup = user.home / "backup"
-    shown = terminal_output("backup", str(backup))
+    shown = terminal_output("cluster", "backup", str(backup))
     assert "Downloading the state" in shown and "Copying the audit log" in shown
-    assert "Checking the backup" in terminal_output("restore", str(backup), "--check")
+    assert "Checking the backup" in terminal_output("cluster", "restore", str(backup), "--check")
     verify = ["audit", "verify", "--archive", str(backup), "--self-signed-ok"]
     assert "Verifying the audit log" in terminal_output(*verify)
-    assert user.run("backup", str(user.home / "second")).stderr == ""
+    assert user.run("cluster", "backup", str(user.home / "second")).stderr == ""
 
 
 def test_only_stopping_commands_accept_a_name_without_the_index(user: User) -> None:
     session = user.call(VICTIM, "ticket-1", "search")["session"]
-    erased = user.json("arguments", "erase", "session/ticket-1", "--reason=test")
+    erased = user.json("session", "arguments", "erase", "session/ticket-1", "--reason=test")
     assert erased["scope"] == f"session/{session}"
 
     # The node's open files reveal the index directory. A file in its place prevents a rebuild.
@@ -231,3 +231,41 @@ def test_only_stopping_commands_accept_a_name_without_the_index(user: User) -> N
     result = subprocess.run(release, env=user.env, capture_output=True, text=True, check=False)
     assert result.returncode != 0 and "cannot determine which session" in result.stderr, result
     user.run("kill", "release", f"session/{session}", "--reason=test")
+
+
+def test_resume_lifts_a_pause_and_a_trip_but_not_a_halt(user: User) -> None:
+    user.put_guard("max_total_calls = 1")
+    user.call(VICTIM, "job", "search")
+    user.call(VICTIM, "job", "read", status=1)
+    user.run("session", "pause", "job", "--reason=test")
+    user.run("kill", "engage", "org/acme", "--reason=test")
+
+    # A tenant may not lift the pause of a cluster admin, and then changes nothing.
+    user.run("--context=operator", "resume", "job", "--reason=test", status=1)
+    result = user.run("resume", "job", "--reason=test")
+    assert "lifted the pause and reset the circuit breaker" in result.stdout
+    release = "`haltgate kill release org/acme --reason TEXT`"
+    assert release in result.stderr
+    for target, status in [("job", 1), (VICTIM, 1), ("org/acme", 2)]:
+        assert release in user.run("resume", target, "--reason=test", status=status).stderr
+
+    user.call(VICTIM, "job", "read", status=1)
+    user.run("kill", "release", "org/acme", "--reason=test")
+    user.call(VICTIM, "job", "read")
+
+
+def test_local_is_a_context_like_the_others(user: User) -> None:
+    try:
+        user.run("context", "use", "local")
+        assert [account["scope"] for account in user.json("budget", "list")] == ["org/local"]
+        user.run("local-node", "stop")
+        result = user.run("kill", "engage", "global", "--all-contexts", "--reason=test")
+        assert "does not stop programs that use an SDK in local mode" in result.stderr
+        for context in ("local", "admin"):
+            assert len(user.json(f"--context={context}", "kill", "list")) == 1
+
+        (user.home / ".local/state/haltgate/contexts.toml").write_text("[")
+        result = user.run("--context=local", "kill", "engage", "org/local", "--reason=test")
+        assert "does not stop programs that use an SDK in local mode" in result.stderr
+    finally:
+        user.run("local-node", "stop")

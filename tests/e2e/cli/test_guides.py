@@ -69,9 +69,9 @@ DISCOVERY_NOTE = re.compile(r"^note: using the development node in .*\n", re.MUL
 
 # Another node on this machine may be using the default ports.
 FREE_PORTS = """
-case "$1 $2" in
-  "dev "* | "local-cluster "*) set -- "$@" --base-port 0 ;;
-  "witness serve") set -- "$@" --listen 127.0.0.1:0 ;;
+case "$1 $2 $3" in
+  "dev "*) set -- "$@" --base-port 0 ;;
+  "audit witness serve") set -- "$@" --listen 127.0.0.1:0 ;;
 esac
 """
 # The default timeout of one second is too short for slow CI machines.
@@ -87,7 +87,7 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_page_shows_the_real_output(page: Path, shell: Shell) -> None:
     text = page.read_text()
-    if not re.search(r"^\$ haltgate (dev|local-cluster)", text, re.MULTILINE):
+    if not re.search(r"^\$ haltgate dev", text, re.MULTILINE):
         shell.start("haltgate dev", "...\nHaltgate is running\n...\n")
         shell.run(". haltgate-dev/agent-env", "")
         # The node registers its signing key in the background, which affects sequence numbers.

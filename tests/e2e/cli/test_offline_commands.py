@@ -1,5 +1,5 @@
 """Tests the commands that the SDKs run without a node: `check`, `guard limits` and
-`policy evaluate`. The texts in this file are only inspected, and never executed."""
+`guard evaluate`. The texts in this file are only inspected, and never executed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def run(*arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
 
 
 def evaluate(calls: list[dict[str, Any]], **limits: Any) -> subprocess.CompletedProcess[str]:
-    return run("policy", "evaluate", "-", stdin=json.dumps({"calls": calls, "limits": limits}))
+    return run("guard", "evaluate", "-", stdin=json.dumps({"calls": calls, "limits": limits}))
 
 
 @pytest.mark.parametrize(
@@ -102,9 +102,11 @@ def test_evaluate_names_the_invalid_call(field: dict[str, Any]) -> None:
     "identity", ["cluster/admn/eve", "org/acme/eve", "serial/xyz", "spki/" + "a" * 65, "node/1"]
 )
 def test_restore_refuses_what_a_cluster_would_not_revoke(identity: str, tmp_path: Path) -> None:
-    nodes = json.loads(run("local-cluster", str(tmp_path), "--base-port=0").stdout)["nodes"]
-    options = f"--config={nodes[0]['config']}", "--justification=test", f"--revoke={identity}"
-    result = run("restore", str(tmp_path / "backup"), *options)
+    nodes = json.loads(
+        run("dev", str(tmp_path), "--no-start", "--nodes=3", "--base-port=0").stdout
+    )["nodes"]
+    options = f"--config={nodes[0]['config']}", "--reason=test", f"--revoke={identity}"
+    result = run("cluster", "restore", str(tmp_path / "backup"), *options)
     assert result.returncode and "cannot revoke" in result.stdout + result.stderr
 
 

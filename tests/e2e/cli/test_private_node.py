@@ -143,7 +143,7 @@ def test_admin_variables_can_approve_halt_back_up_and_export(start: Start, tmp_p
         node.admin("kill", "engage", "global", "--reason=test")
         with pytest.raises(Denied), session.call("read", {}):
             pass
-    node.admin("backup", str(tmp_path / "backup"))
+    node.admin("cluster", "backup", str(tmp_path / "backup"))
     export = str(tmp_path / "audit.jsonl")
     node.admin("audit", "export", "--to", export)
     assert "org/local/approver/owner" in Path(export).read_text()
@@ -160,11 +160,11 @@ def test_data_directory_keeps_the_spend_and_admits_one_node(start: Start, tmp_pa
     second = start(option)
     with pytest.raises(Denied, match="budget"):
         pay(second, 2)
-    (key,) = second.admin("api-key", "list")
+    (key,) = second.admin("access", "api-key", "list")
     assert key["id"] in second.info["api_key"]
     # Releasing a halt is a signed command, which needs the CA of the first start.
     second.admin("kill", "engage", "global", "--reason=test")
-    second.admin("kill", "release", "global", "--justification=test")
+    second.admin("kill", "release", "global", "--reason=test")
     assert second.stop() == ""
 
 

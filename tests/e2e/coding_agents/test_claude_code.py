@@ -70,7 +70,7 @@ def state_for(dev_node: DevNode | ThreeNodeCluster, **overrides: Any) -> Cluster
 def halted(dev_node: DevNode) -> Iterator[ClusterState]:
     dev_node.cli("kill", "engage", "org/acme", "--reason", "drill")
     yield state_for(dev_node)
-    dev_node.cli("kill", "release", "org/acme", "--justification", "drill")
+    dev_node.cli("kill", "release", "org/acme", "--reason", "drill")
 
 
 @contextmanager
@@ -85,7 +85,7 @@ def no_quorum(_: DevNode) -> Iterator[ClusterState]:
 @contextmanager
 def emergency_stopped(_: DevNode) -> Iterator[ClusterState]:
     with DevNode() as dev_node:
-        # `haltgate emergency-stop` sends this signal.
+        # `haltgate kill emergency-stop` sends this signal.
         os.kill(dev_node.pid, signal.SIGUSR1)
         call = {"session_key": "run", "tool": "Bash", "params": {}}
         until(lambda: dev_node.request("/v1/calls", call, idempotency_key="stopped").status == 503)

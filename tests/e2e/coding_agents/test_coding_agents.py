@@ -66,20 +66,20 @@ def test_default_guard_decides_each_call_once(agent: Agent, commands: str, user:
     conversation.send(agent.shell("git reset --hard && echo ran >> runs.txt"))
     approval = user.wait_for_approval_request()
     assert work.read_text() == "unsaved\n"
-    user.haltgate("local", "approvals", "approve", approval)
+    user.haltgate("--context=local", "approvals", "approve", approval)
     conversation.result()
     assert work.read_text() == ""
     assert (project / "runs.txt").read_text() == "ran\n"
 
     assert user.verdicts() == [*["ALLOW"] * 2, *["DENY"] * 4, "HITL", "ALLOW"]
-    assert len(user.json("local", "session", "list")) == 1
+    assert len(user.json("--context=local", "session", "list")) == 1
 
     moved = user.binary.rename(user.home / "moved")
     conversation.call(agent.shell("touch without-haltgate"))
     moved.rename(user.binary)
     assert not (project / "without-haltgate").exists()
 
-    user.haltgate("local", "kill", "engage", "global", "--reason=test")
+    user.haltgate("--context=local", "kill", "engage", "global", "--reason=test")
     conversation.send(agent.shell("touch halted"))
     results = conversation.finish()
     assert not (project / "halted").exists()
@@ -102,16 +102,16 @@ def test_mcp_proxy_decides_each_call_once(agent: Agent, commands: str, user: Use
     conversation.send(agent.add_note("approved"))
     approval = user.wait_for_approval_request()
     assert notes.read_text() == "allowed\n"
-    user.haltgate("local", "approvals", "approve", approval)
+    user.haltgate("--context=local", "approvals", "approve", approval)
     assert "The note was added." in conversation.result()
-    assert "policy:" in conversation.call(agent.shell("haltgate local stop"))
+    assert "policy:" in conversation.call(agent.shell("haltgate local-node stop"))
     conversation.finish()
 
     assert notes.read_text() == "allowed\napproved\n"
     assert user.verdicts() == ["ALLOW", "DENY", "HITL", "ALLOW", "DENY"]
     # The other agents do not tell an MCP server their session ID.
     if commands == "run" or agent.name in ("claude-code", "copilot"):
-        assert len(user.json("local", "session", "list")) == 1
+        assert len(user.json("--context=local", "session", "list")) == 1
 
 
 class User:
@@ -152,7 +152,7 @@ class User:
         """Returns the ID of the approval request for which the agent is waiting."""
 
         def pending() -> Any:
-            requests = self.json("local", "approvals", "list")
+            requests = self.json("--context=local", "approvals", "list")
             assert requests or not self.conversation.has_result(), self.conversation.result()
             return requests
 
@@ -161,7 +161,9 @@ class User:
 
     def verdicts(self) -> list[str]:
         """Returns the verdicts of all tool calls in the audit log, oldest first."""
-        log = self.haltgate("local", "audit", "tail", "--from=1", "--no-follow", "--output=json")
+        log = self.haltgate(
+            "--context=local", "audit", "tail", "--from=1", "--no-follow", "--output=json"
+        )
         entries = [json.loads(line)["entry"] for line in log.splitlines()]
         verdicts = [entry for entry in entries if entry["kind"] == "verdict"]
         return [entry["verdict"] for entry in verdicts if "(model)" not in entry["tool_name"]]
@@ -185,6 +187,6 @@ def user(tmp_path: Path) -> Iterator[User]:
     with closing(Conversation()) as conversation:
         user = User(tmp_path, conversation)
         yield user
-    subprocess.run([BINARY, "local", "stop"], env=user.environment, check=True)
+    subprocess.run([BINARY, "local-node", "stop"], env=user.environment, check=True)
     # Some agents unpack hundreds of megabytes into the home directory.
     shutil.rmtree(tmp_path, ignore_errors=True)

@@ -89,12 +89,15 @@ class User:
         self.env = {"PATH": os.environ["PATH"], "HOME": str(home)}
 
     def local(self, *arguments: str) -> str:
-        command = [BINARY, "local", *arguments]
+        command = [BINARY, "--context=local", *arguments]
         return subprocess.check_output(command, env=self.env, text=True, timeout=TIMEOUT)
+
+    def stop_node(self) -> None:
+        subprocess.run([BINARY, "local-node", "stop"], env=self.env, timeout=TIMEOUT, check=True)
 
     def put_guard(self, text: str) -> None:
         (self.home / "guard.toml").write_text(text)
-        self.local("guard", "put", "org/local/agent/run", str(self.home / "guard.toml"))
+        self.local("guard", "set", "org/local/agent/run", str(self.home / "guard.toml"))
 
     def audit(self, *kinds: str) -> list[dict[str, Any]]:
         path = self.home / "audit.jsonl"
@@ -164,7 +167,7 @@ class Conversation:
     @contextmanager
     def waiting(self) -> Iterator[tuple[subprocess.Popen[str], str]]:
         """Starts a call that needs approval. Yields its process and its approval request."""
-        watch = [BINARY, "local", "approvals", "watch", "--output=json"]
+        watch = [BINARY, "--context=local", "approvals", "watch", "--output=json"]
         with (
             self.start(f"--wait={TIMEOUT}s") as process,
             subprocess.Popen(watch, env=self.env, stdout=subprocess.PIPE, text=True) as watcher,
@@ -212,7 +215,7 @@ def new_user(home: Path) -> Iterator[User]:
     try:
         yield user
     finally:
-        user.local("stop")
+        user.stop_node()
 
 
 @pytest.fixture(scope="module")
@@ -243,9 +246,9 @@ def test_calls_are_decided_and_paired_with_their_outcomes(chat: Conversation) ->
 def test_denial_names_the_command_whose_approval_runs_the_call_once(chat: Conversation) -> None:
     denied = chat.call("risky")
     assert denied.decision == "deny"
-    program, local, *arguments = denied.reason.split("`")[1].split()
-    assert (program, local) == ("haltgate", "local")
-    chat.user.local(*arguments)
+    command = denied.reason.split("`")[1].split()
+    assert command[:3] == ["haltgate", "--context", "local"]
+    chat.user.local(*command[3:])
     assert [chat.call("risky").decision for _ in range(2)] == ["pass", "deny"]
 
 
@@ -270,7 +273,7 @@ def test_waiting_call_is_announced_on_the_desktop(user: User, tmp_path: Path) ->
     chat.env.update(DISPLAY=":0", PATH=str(tmp_path))
     with chat.waiting() as (_, approval):
         shown = subprocess.check_output(["cat", pipe], text=True, timeout=TIMEOUT)
-    assert f"haltgate local approvals approve {approval}" in shown
+    assert f"haltgate --context local approvals approve {approval}" in shown
 
 
 def test_wait_survives_a_crash_of_the_node(user: User) -> None:
@@ -418,7 +421,7 @@ def test_concurrent_hooks_start_the_node_and_a_halt_survives_its_restart(tmp_pat
         assert [reply.decision for reply in call_all("ls")] == ["pass"] * 5
         assert [reply.decision for reply in call_all("rm -rf /")] == ["deny"] * 5
         user.local("kill", "engage", "global", "--reason=test")
-        user.local("stop")
+        user.stop_node()
         replies = call_all("ls")
         assert all(reply.decision == "deny" and "run_halted" in reply.reason for reply in replies)
         ending = [reply.agent for reply in replies if reply.fields.get("continue") is False]
@@ -438,7 +441,7 @@ def test_cluster_is_used_with_a_key_file_and_never_with_the_agents_prompt(tmp_pa
     with DisposableNode.dev() as node:
         user, key = User(tmp_path), tmp_path / "key"
         (tmp_path / "guard.toml").write_text(GUARD)
-        put = '. "$1/env" && "$0" guard put org/acme guard.toml'
+        put = '. "$1/env" && "$0" guard set org/acme guard.toml'
         subprocess.run(["sh", "-c", put, node.binary, node.directory], cwd=tmp_path, check=True)
         key.write_text(f"{node.api_key}\n")
         url = f"--url=https://{node.info['https']}"

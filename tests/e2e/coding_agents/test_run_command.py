@@ -92,11 +92,14 @@ def test_unknown_model_is_reported_while_the_command_runs(user: User) -> None:
     assert run.stderr
     assert select.select([run.stderr], [], [], TIMEOUT)[0]
     assert "my-model is not in the price table" in run.stderr.readline()
-    assert "`haltgate local guard put org/local prices.toml`" in run.stderr.readline()
+    assert "`haltgate --context local guard set org/local prices.toml`" in run.stderr.readline()
     example = "".join(run.stderr.readline() for _ in range(3))
     (user.home / "prices.toml").write_text(example.replace("= N", "= 1"))
-    user.haltgate("local", "guard", "put", "org/local", "prices.toml")
-    assert "guard org/local" in user.haltgate("local", "prices", "show", "my-model").stdout
+    user.haltgate("--context=local", "guard", "set", "org/local", "prices.toml")
+    assert (
+        "guard org/local"
+        in user.haltgate("--context=local", "budget", "prices", "show", "my-model").stdout
+    )
 
 
 def test_summary_counts_the_responses_that_the_budget_has_shortened(user: User) -> None:
@@ -116,7 +119,7 @@ def test_named_run_is_found_by_its_name_and_keeps_its_budget(user: User) -> None
     assert first.stdout == "200\n", first.stderr
     second = user.run(ASK_ONCE, *options)
     assert second.stdout == "402\n", second.stderr
-    shown = user.haltgate("local", "session", "show", "ticket-4707")
+    shown = user.haltgate("--context=local", "session", "show", "ticket-4707")
     assert "ses_" in shown.stdout, shown.stderr
 
 
@@ -139,44 +142,49 @@ response.read()
 """)
     try:
         assert read_line(run) == "200"
-        user.haltgate("local", "kill", "engage", "global", "--reason", "test")
+        user.haltgate("--context=local", "kill", "engage", "global", "--reason", "test")
         summary = run.communicate(timeout=TIMEOUT)[1]
     finally:
         gate.set()
     assert "The kill switch cut 1 call: run_halted:global" in summary
     assert "charged by estimate" in summary
-    assert "`haltgate local kill release SCOPE --justification TEXT`" in summary
+    assert "`haltgate --context local kill release SCOPE --reason TEXT`" in summary
 
 
 def test_hints_lead_to_the_local_node(user: User) -> None:
-    assert "haltgate local kill engage" in user.haltgate("kill", "engage", "global").stderr
-    assert "/console/enter?link=" in user.haltgate("local", "console", "--link").stdout
+    assert (
+        "haltgate --context local kill engage" in user.haltgate("kill", "engage", "global").stderr
+    )
+    assert "/console/enter?link=" in user.haltgate("--context=local", "console", "--link").stdout
     (user.home / "prices.toml").write_text(
         'model_prices = [{model = "my-model", price = {input_usd = 0.1, output_usd = 0.4}}]'
     )
     rejected = user.run("pass", "--guard", "prices.toml")
-    assert "`haltgate local guard put org/local FILE`" in rejected.stderr
-    user.haltgate("local", "guard", "put", "org/local", "prices.toml")
-    assert "guard org/local" in user.haltgate("local", "prices", "show", "my-model").stdout
+    assert "`haltgate --context local guard set org/local FILE`" in rejected.stderr
+    user.haltgate("--context=local", "guard", "set", "org/local", "prices.toml")
+    assert (
+        "guard org/local"
+        in user.haltgate("--context=local", "budget", "prices", "show", "my-model").stdout
+    )
 
 
 def test_hints_name_similar_models_and_active_halts(user: User) -> None:
-    misspelled = user.haltgate("prices", "show", "claude-sonet-4-5")
+    misspelled = user.haltgate("budget", "prices", "show", "claude-sonet-4-5")
     assert "did you mean claude-sonnet-4-5" in misspelled.stderr
-    release = "local", "kill", "release", "org/local", "--justification", "test"
+    release = "--context=local", "kill", "release", "org/local", "--reason", "test"
     assert "there are no active halts" in user.haltgate(*release).stderr
-    user.haltgate("local", "kill", "engage", "global", "--reason", "test")
+    user.haltgate("--context=local", "kill", "engage", "global", "--reason", "test")
     assert "these scopes are halted: global" in user.haltgate(*release).stderr
 
 
-def test_local_stop_ends_only_an_unused_node(user: User) -> None:
-    assert "not running" in user.haltgate("local", "stop").stdout
+def test_local_node_stop_ends_only_an_unused_node(user: User) -> None:
+    assert "not running" in user.haltgate("local-node", "stop").stdout
     assert not user.state.exists()
     run = user.start(ASK_PER_LINE)
     assert ask(run) == "200"
-    assert "is using the local node" in user.haltgate("local", "stop").stderr
+    assert "is using the local node" in user.haltgate("local-node", "stop").stderr
     run.communicate(timeout=TIMEOUT)
-    assert "stopped" in user.haltgate("local", "stop").stdout
+    assert "stopped" in user.haltgate("local-node", "stop").stdout
     assert not user.is_node_running()
 
 
@@ -185,17 +193,25 @@ def test_local_node_keeps_a_loaded_price_table_until_it_is_reset(user: User) -> 
     provider = {"id": "openai", "name": "OpenAI", "api_pattern": "none", "models": [model]}
     table = user.home / "data.json"
     table.write_text(json.dumps([provider]))
-    assert user.haltgate("local", "prices", "load", str(table), "--date=2020-01-01").returncode == 0
-    warning = user.haltgate("local", "status").stderr
-    assert "price table" in warning and "`haltgate local prices " in warning
+    assert (
+        user.haltgate(
+            "--context=local", "budget", "prices", "load", str(table), "--date=2020-01-01"
+        ).returncode
+        == 0
+    )
+    warning = user.haltgate("--context=local", "status").stderr
+    assert "price table" in warning and "`haltgate --context local budget prices " in warning
 
     table.write_text("[]")
-    assert "lists no models" in user.haltgate("local", "prices", "load", str(table)).stderr
-    user.haltgate("local", "stop")
-    assert "1.23" in user.haltgate("local", "prices", "show", "mine").stdout
+    assert (
+        "lists no models"
+        in user.haltgate("--context=local", "budget", "prices", "load", str(table)).stderr
+    )
+    user.haltgate("local-node", "stop")
+    assert "1.23" in user.haltgate("--context=local", "budget", "prices", "show", "mine").stdout
 
-    assert "genai-prices-" in user.haltgate("local", "prices", "reset").stdout
-    assert "1.23" not in user.haltgate("local", "prices", "show", "mine").stdout
+    assert "genai-prices-" in user.haltgate("--context=local", "budget", "prices", "reset").stdout
+    assert "1.23" not in user.haltgate("--context=local", "budget", "prices", "show", "mine").stdout
 
 
 def test_guard_file_denies_a_tool_unless_tool_checks_are_off(user: User) -> None:
@@ -379,7 +395,7 @@ def test_runs_are_named_after_their_command_and_directory(user: User) -> None:
     agent, names = user.install("my agent", "ask()"), set()
     for _ in range(2):
         session = user.haltgate("run", "--", agent).stderr.split()[-1]
-        shown = user.haltgate("local", "session", "show", session, "--output=json")
+        shown = user.haltgate("--context=local", "session", "show", session, "--output=json")
         names.add(json.loads(shown.stdout)["session_key"])
     assert [name.rpartition("-")[0] for name in names] == [f"myagent-{user.home.name}"] * 2
 
@@ -513,7 +529,7 @@ def test_printed_commands_work_and_halts_persist_after_the_node_has_exited(user:
     run = user.start(ASK_PER_LINE)
     assert ask(run) == "200"
     node = user.node_pid()
-    halt = user.haltgate("local", "kill", "engage", "global", "--reason", "test")
+    halt = user.haltgate("--context=local", "kill", "engage", "global", "--reason", "test")
     assert halt.returncode == 0, halt.stderr
     summary = run.communicate(timeout=TIMEOUT)[1]
     wait_for_exit(node)
@@ -535,7 +551,7 @@ def test_local_node_replaces_taken_ports_and_unusable_certificates(user: User) -
     user.kill_node()
     for name, identity in ("node-1", "node/1"), ("agent", "org/local/agent/run"):
         options = ["--dir", str(user.state), "--name", name, "--ttl", "1ms", "--force"]
-        issued = user.haltgate("pki", "issue", identity, *options)
+        issued = user.haltgate("access", "pki", "issue", identity, *options)
         assert issued.returncode == 0, issued.stderr
     (user.state / "admin.key").unlink()
     ports = set(re.findall(r"127\.0\.0\.1:(\d+)", (user.state / "node-1.toml").read_text()))
@@ -544,8 +560,8 @@ def test_local_node_replaces_taken_ports_and_unusable_certificates(user: User) -
             stack.enter_context(socket.create_server(("127.0.0.1", int(port))))
         result = user.run(ASK_ONCE)
         assert result.stdout == "200\n", result.stderr
-        assert "0.025" in user.haltgate("local", "budget", "show", "org/local").stdout
-        halt = user.haltgate("local", "kill", "engage", "global", "--reason", "test")
+        assert "0.025" in user.haltgate("--context=local", "budget", "show", "org/local").stdout
+        halt = user.haltgate("--context=local", "kill", "engage", "global", "--reason", "test")
         assert halt.returncode == 0, halt.stderr
 
 

@@ -46,7 +46,7 @@ def evaluators(user: User, *command: str, tool: str = "Bash") -> list[str]:
     user.server.script = Reply(tool_calls=[ToolCall(tool, {"command": "ls"})])
     result = user.haltgate("run", *command)
     assert result.returncode == 0, result.stderr
-    user.haltgate("local", "audit", "export", "--to", str(user.state / "audit.jsonl"))
+    user.haltgate("--context=local", "audit", "export", "--to", str(user.state / "audit.jsonl"))
     log = (user.state / "audit.jsonl").read_text().splitlines()
     entries: list[dict[str, Any]] = [json.loads(line).get("entry", {}) for line in log]
     verdicts = [entry for entry in entries if entry.get("kind") == "verdict"]

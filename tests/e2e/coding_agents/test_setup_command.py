@@ -1,4 +1,4 @@
-"""Tests `haltgate setup`, and the checks of `haltgate doctor` that need no cluster.
+"""Tests `haltgate setup`, and the checks of `haltgate status check` that need no cluster.
 
 The tests run the installed commands as the coding agents would. The real agents are in
 `test_coding_agents.py`.
@@ -89,7 +89,7 @@ def test_setup_is_idempotent_and_undo_leaves_nothing(user: User, agent: str) -> 
     installed = snapshot(user)
     assert "+++" not in setup(user, agent)
     assert snapshot(user) == installed
-    doctor = user.haltgate("doctor")
+    doctor = user.haltgate("status", "check")
     assert (doctor.returncode, doctor.stdout) == (0, "")
 
     setup(user, agent, "--undo")
@@ -210,7 +210,7 @@ def test_hook_works_from_an_unusual_path_and_fails_closed_without_it(user: User)
     assert "policy:" in run_hook(user, "Bash", {"command": "rm -rf /"})
     binary.unlink()
     assert "not found" in run_hook(user, "Bash", {"command": "ls"})
-    assert "every tool is blocked" in user.haltgate("doctor").stdout
+    assert "every tool is blocked" in user.haltgate("status", "check").stdout
 
 
 def test_cluster_is_used_in_a_later_shell_and_its_key_stays_private(user: User) -> None:
@@ -249,7 +249,7 @@ def test_project_gets_no_second_hook(user: User) -> None:
     setup(user, "claude-code", "--project")
     assert (user.home / ".claude/settings.local.json").exists()
     assert "checked twice" in user.haltgate("setup", "claude-code").stderr
-    assert "checked twice" in user.haltgate("doctor").stdout
+    assert "checked twice" in user.haltgate("status", "check").stdout
     setup(user, "claude-code", "--project", "--undo")
     assert "already has" in user.haltgate("setup", "claude-code", "--project").stderr
 
@@ -324,7 +324,7 @@ def test_doctor_reports_a_damaged_hook_with_its_fix(
     assert old in file.read_text()
     file.write_text(file.read_text().replace(old, new))
 
-    result = user.haltgate("doctor", "--output=json")
+    result = user.haltgate("status", "check", "--output=json")
 
     assert result.returncode == 1
     [finding] = json.loads(result.stdout)
@@ -332,7 +332,7 @@ def test_doctor_reports_a_damaged_hook_with_its_fix(
     command = finding["fix"].split("`")[-2].split()
     if command[0] == "haltgate":
         assert user.haltgate(*command[1:]).returncode == 0
-        assert user.haltgate("doctor").returncode == 0
+        assert user.haltgate("status", "check").returncode == 0
     else:
         assert str(file) in command
 
@@ -340,10 +340,10 @@ def test_doctor_reports_a_damaged_hook_with_its_fix(
 def test_doctor_reports_a_guard_that_describes_none_of_the_tools(user: User) -> None:
     guard = write(user.home / "guard.toml", '[[tools]]\ntool = "shell"')
     setup(user, "claude-code", "--guard", str(guard))
-    assert user.haltgate("doctor").returncode == 0
+    assert user.haltgate("status", "check").returncode == 0
     assert not run_hook(user, "Bash", {"command": "rm -rf /"})
-    output = user.haltgate("doctor").stdout
+    output = user.haltgate("status", "check").stdout
     assert "describes none of the tools that it calls (Bash)" in output
-    assert "`haltgate local guard put org/local/agent/run FILE`" in output
+    assert "`haltgate --context local guard set org/local/agent/run FILE`" in output
     setup(user, "claude-code", "--preset=solo")
-    assert user.haltgate("doctor").returncode == 0
+    assert user.haltgate("status", "check").returncode == 0

@@ -78,7 +78,10 @@ def test_refund_has_its_approver_and_its_amount(demo: Demo) -> None:
     [decision] = demo.search("--session=ticket-4707", "--kind=approval_decided")
     assert decision["reason"] == "approve"
     assert decision["operator_id"] == "org/acme/approver/maria.garcia"
-    calls = {call["tool"]: call for call in demo.json("arguments", "show", decision["session_id"])}
+    calls = {
+        call["tool"]: call
+        for call in demo.json("session", "arguments", "show", decision["session_id"])
+    }
     assert json.loads(calls["issue_refund"]["params"])["amount"] == 1250
     assert json.loads(calls["get_ticket"]["params"]) == {"ticket": 4707}
 

@@ -147,7 +147,7 @@ def developer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[User]:
 def user(tmp_path: Path) -> Iterator[User]:
     user = User(tmp_path)
     yield user
-    user.haltgate("local", "stop")
+    user.haltgate("local-node", "stop")
 
 
 @pytest.mark.parametrize("cwd", [".", "elsewhere"])
@@ -198,17 +198,17 @@ def test_kill_engage_needs_confirmation(developer: User) -> None:
             os.write(terminal.descriptor, f"{answer}\n".encode())
             assert terminal.process.wait(TIMEOUT) == status
         assert developer.is_halted() == (status == 0)
-    developer.haltgate("kill", "release", "global", "--justification", "test")
+    developer.haltgate("kill", "release", "global", "--reason", "test")
 
 
 def test_local_node_is_used_only_if_the_choice_is_clear(user: User) -> None:
     assert user.haltgate("kill", "list").returncode == 2
     assert not (user.home / ".local/state/haltgate/node-1.toml").exists()
-    assert user.haltgate("local", "kill", "list").returncode == 0
-    assert user.haltgate("local", "stop").returncode == 0
+    assert user.haltgate("--context=local", "kill", "list").returncode == 0
+    assert user.haltgate("local-node", "stop").returncode == 0
     restarted = user.haltgate("--output=json", "kill", "list")
     assert json.loads(restarted.stdout) == [] and "using the local node" in restarted.stderr
-    assert "`haltgate local kill engage`" in user.haltgate(*ENGAGE).stderr
+    assert "`haltgate --context local kill engage`" in user.haltgate(*ENGAGE).stderr
     with user.dev("other") as dev:
         assert "several nodes are running" in user.haltgate("kill", "list").stderr
         dev.process.kill()
@@ -290,3 +290,13 @@ def test_console_refuses_a_port_that_is_taken_on_ipv6(developer: User) -> None:
             pytest.skip("not applicable: this host has no IPv6")
         result = developer.haltgate("console", f"--port={taken.getsockname()[1]}")
         assert result.returncode == 1 and "cannot listen" in result.stderr, result
+
+
+def test_development_cluster_starts_and_stops_all_of_its_nodes(user: User) -> None:
+    # The second start finds the number of nodes, and needs the ports that the first one had.
+    for options in (["--nodes=3", "--base-port=0"], []):
+        with user.terminal("dev", "--no-browser", *options) as terminal:
+            terminal.link()
+            assert len(json.loads(user.haltgate("--output=json", "cluster", "members").stdout)) == 3
+    assert "was created with --nodes 3" in user.haltgate("dev", "--nodes=5").stderr
+    assert "only with a single node" in user.haltgate("dev", "--memory").stderr

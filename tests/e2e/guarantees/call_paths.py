@@ -48,7 +48,7 @@ class CallPath(ABC):
         self.cleanup, self.directory = cleanup, directory
         self.name = uuid4().hex
         self.scope = f"org/acme/agent/{self.name}"
-        self.key = self.node.cli("api-key", "issue", self.scope)["key"]
+        self.key = self.node.cli("access", "api-key", "issue", self.scope)["key"]
         self.environment = {"HALTGATE_URL": self.node.local_url, "HALTGATE_API_KEY": self.key}
         self.connect()
 

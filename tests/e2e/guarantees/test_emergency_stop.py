@@ -28,7 +28,7 @@ def test_emergency_stop_holds(services: Services, tmp_path: Path, path: str) -> 
 def emergency_stop(path: CallPath) -> None:
     def switch(*options: str) -> None:
         config = f"--config={path.node.directory}/node-1.toml"
-        subprocess.run([BINARY, "emergency-stop", config, *options], check=True)
+        subprocess.run([BINARY, "kill", "emergency-stop", config, *options], check=True)
         probe = {"session_key": "probe", "tool": "probe", "params": {}, "dry_run": True}
         until(lambda: ("verdict" in path.post("/v1/calls", probe)) == bool(options))
 

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.starts_first
 
 
 Action = Callable[[CallPath], object]
-REASON, JUSTIFICATION = "--reason=test", "--justification=test"
+REASON = "--reason=test"
 GUARD = """
 ticket_ttl_seconds = 300
 pause_scope = "call"
@@ -58,7 +58,7 @@ def stops_run(stop: Action) -> Action:
 def halt(path: CallPath, scope: str, mode: str = "halt") -> None:
     path.node.cli("kill", "engage", scope, f"--mode={mode}", REASON)
     if scope in ("global", "org/acme"):
-        path.cleanup.callback(path.node.cli, "kill", "release", scope, JUSTIFICATION)
+        path.cleanup.callback(path.node.cli, "kill", "release", scope, REASON)
 
 
 def halt_guard(path: CallPath) -> None:
@@ -69,7 +69,7 @@ def halt_guard(path: CallPath) -> None:
 
 
 def on_session(command: str) -> Action:
-    return lambda path: path.node.cli("session", command, path.session(), JUSTIFICATION)
+    return lambda path: path.node.cli("session", command, path.session(), REASON)
 
 
 def trip_breaker(path: CallPath) -> None:
@@ -78,7 +78,7 @@ def trip_breaker(path: CallPath) -> None:
 
 
 def revoke_key(path: CallPath) -> None:
-    path.node.cli("api-key", "revoke", path.key.split("_")[1], REASON)
+    path.node.cli("access", "api-key", "revoke", path.key.split("_")[1], REASON)
 
 
 def track_outcomes(path: CallPath) -> None:
@@ -98,14 +98,14 @@ def unknown_outcome_blocks(path: CallPath) -> None:
 
 def aborted_call_does_not_start(path: CallPath) -> None:
     start = path.prepare()
-    path.node.cli("session", "abort", *path.open_call(), JUSTIFICATION)
+    path.node.cli("session", "abort", *path.open_call(), REASON)
     assert not start()
 
 
 def reconciled_call_does_not_start(path: CallPath) -> None:
     track_outcomes(path)
     start = path.prepare()
-    path.node.cli("session", "reconcile", *path.open_call(), "--outcome=not_started", JUSTIFICATION)
+    path.node.cli("session", "reconcile", *path.open_call(), "--outcome=not_started", REASON)
     assert not start()
 
 
@@ -132,7 +132,7 @@ def late_report_resolves(path: CallPath) -> None:
     track_outcomes(path)
     assert path.run("slow")
     # An abort makes the outcome unknown, as the expiry of the hold does, but without a wait.
-    path.node.cli("session", "abort", *path.open_call(), JUSTIFICATION)
+    path.node.cli("session", "abort", *path.open_call(), REASON)
     assert path.tracked_calls()
     path.report("slow")
     until(lambda: not path.tracked_calls())
@@ -156,7 +156,7 @@ GUARANTEES: dict[str, Action] = {
     "reconciliation": reconciled_call_does_not_start,
     "revoked_key": stops_run(revoke_key),
     "revoked_agent": stops_run(
-        lambda path: path.node.cli("identity", "revoke", path.scope, REASON)
+        lambda path: path.node.cli("access", "identity", "revoke", path.scope, REASON)
     ),
     "one_execution": one_execution_per_allow,
     "one_charge": one_charge_per_call,
@@ -217,7 +217,7 @@ def test_report_survives_a_restart_of_the_sidecar(services: Services, tmp_path: 
         path.open_account()
         track_outcomes(path)
         assert path.run("slow")
-        path.node.cli("session", "abort", *path.open_call(), JUSTIFICATION)
+        path.node.cli("session", "abort", *path.open_call(), REASON)
         path.connect()
         for id, status in ("other", "ERROR"), ("slow", "ACK"), ("slow", "ACK"):
             report = {**path.call(id, "pay"), "actual_cost": 0.5}

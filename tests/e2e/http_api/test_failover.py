@@ -128,7 +128,9 @@ def test_revoked_api_key_is_never_allowed_even_after_failover(cluster: ThreeNode
             until(lambda: len(allowed) > 500)
             print(f"{300 / (allowed[-1] - allowed[-301]):.0f} calls per second")
             # A key has the form `hg_ID_SECRET`, and the command takes the ID.
-            cluster.cli("api-key", "revoke", cluster.api_key.split("_")[1], "--reason", "leaked")
+            cluster.cli(
+                "access", "api-key", "revoke", cluster.api_key.split("_")[1], "--reason", "leaked"
+            )
             revoked_at = time.monotonic()
             cluster.kill_leader()
             leader_killed_at = time.monotonic()

@@ -330,7 +330,7 @@ def test_halt_blocks_the_request_to_the_model(dev_node: DevNode, proxy: Proxy, r
             status, body = proxy.complete("read", "halted", stream, route=route, model="openai")
             assert status >= 400 and "blocked this request to openai (run_halted" in body, body
     finally:
-        dev_node.cli("kill", "release", "org/acme", "--justification", "drill")
+        dev_node.cli("kill", "release", "org/acme", "--reason", "drill")
 
 
 def test_each_approval_lets_one_response_through(dev_node: DevNode, proxy: Proxy) -> None:

@@ -82,7 +82,7 @@ def test_keys_and_text_parameters_are_not_stored_logged_or_exported(
             if path.is_file():
                 places[str(path)] = path.read_bytes()
     places["audit log"] = cli("audit tail org/acme --no-follow --output json")
-    places["keys"] = cli("audit key list --output json") + cli("api-key list --output json")
+    places["keys"] = cli("audit key list --output json") + cli("access api-key list --output json")
     places["process log"] = (tmp_path / "process.log").read_bytes()
     with urllib.request.urlopen(f"http://{logged_node['http']}/metrics", timeout=20) as response:
         places["metrics"] = response.read()

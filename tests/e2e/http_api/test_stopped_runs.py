@@ -44,7 +44,7 @@ def start(node: DevNode, key: str, calls: int = 1) -> tuple[str, str]:
     ("stop", "prefix", "reason", "lift"),
     [
         ("kill engage", "session/", "run_halted:session", "kill release"),
-        ("session pause", "", "session_paused", "session resume"),
+        ("session pause", "", "session_paused", "resume"),
     ],
 )
 def test_stop_survives_a_restart_and_is_lifted_by_the_name_of_the_run(
@@ -59,7 +59,7 @@ def test_stop_survives_a_restart_and_is_lifted_by_the_name_of_the_run(
 
     (run,) = dev_node.cli("session", "runs")
     assert run["run"] == f"{AGENT}/run/{key}"
-    dev_node.cli(*lift.split(), run["run"], "--justification=reviewed")
+    dev_node.cli(*lift.split(), run["run"], "--reason=reviewed")
     assert start(dev_node, key)[1] == "within_thresholds"
 
 
@@ -70,7 +70,7 @@ def test_new_runs_are_refused_until_stopped_runs_are_cleared(dev_node: DevNode) 
     refused = dev_node.request("/v1/sessions", {"session_key": "third"})
     assert f"haltgate session clear-runs {AGENT}" in refused.body["detail"]
 
-    clear = ("session", "clear-runs", AGENT, "--justification=finished")
+    clear = ("session", "clear-runs", AGENT, "--reason=finished")
     assert dev_node.cli(*clear, "--idle-for=7d")["still_stopped"] == 2
     assert dev_node.cli(*clear) == {"circuits_reset": 2, "labels_cleared": 0, "still_stopped": 0}
     for key in ["first", "third"]:
@@ -83,4 +83,4 @@ def test_mistyped_scope_is_not_reported_as_stopped(dev_node: DevNode, scope: str
     assert engaged.returncode == 6
     assert "matches no session" in engaged.stdout.splitlines()[0]
     assert "stopped on every node" not in engaged.stdout
-    dev_node.cli("kill", "release", scope, "--justification=typo")
+    dev_node.cli("kill", "release", scope, "--reason=typo")

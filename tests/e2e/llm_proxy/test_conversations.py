@@ -49,7 +49,10 @@ def team(dev_node: DevNode, running: Team) -> Team:
     agent = f"org/acme/agent/{uuid.uuid4().hex}"
     running.script()
     return Team(
-        running.server, running.proxies, dev_node.cli("api-key", "issue", agent)["key"], agent
+        running.server,
+        running.proxies,
+        dev_node.cli("access", "api-key", "issue", agent)["key"],
+        agent,
     )
 
 
@@ -273,14 +276,14 @@ def test_stop_affects_one_conversation_until_a_reset(
     dev_node: DevNode, team: Team, guard: str, flags: list[str]
 ) -> None:
     dev_node.put_guard(guard, team.agent)
-    team.key = dev_node.cli("api-key", "issue", team.agent, *flags)["key"]
+    team.key = dev_node.cli("access", "api-key", "issue", team.agent, *flags)["key"]
     client = Conversation(team, "chat")
     assert [client.step() for _ in LOOP] == LOOP
     assert Conversation(team, "chat").step() == "allowed"
     sessions = dev_node.cli("session", "list")
     session = next(row["session"] for row in sessions if team.agent.endswith(row["agent"]))
     assert dev_node.cli("session", "show", session)["stopped_conversations"] == 1
-    dev_node.cli("session", "reset", session, "--justification", "not a loop")
+    dev_node.cli("resume", session, "--reason", "not a loop")
     assert client.step() == "allowed"
 
 

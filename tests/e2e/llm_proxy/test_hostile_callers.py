@@ -90,7 +90,7 @@ class Holder:
         self.node, self.server = node, server
         self.scope = f"org/{organization}/agent/{uuid.uuid4().hex}"
         node.cli("budget", "set", self.scope, "unlimited")
-        self.key: str = node.cli("api-key", "issue", self.scope)["key"]
+        self.key: str = node.cli("access", "api-key", "issue", self.scope)["key"]
         self.gate = threading.Event()
 
     def post(self, path: str, body: Any, request_id: str = "", key: str = "") -> HttpResponse:
@@ -260,7 +260,7 @@ def test_halt_does_not_lower_the_charge(
 
 def test_usage_is_reported_after_the_key_is_revoked(holder: Holder, proxy: ProxyProcess) -> None:
     response, held = holder.start(proxy, "Hello."), holder.balance()[1]
-    holder.node.cli("api-key", "revoke", holder.key.split("_")[1], "--reason", "test")
+    holder.node.cli("access", "api-key", "revoke", holder.key.split("_")[1], "--reason", "test")
     assert "invalid_api_key" in read_rest(response)
     assert 0 < holder.settled_spend() < held / 4
 
@@ -373,7 +373,7 @@ def test_shared_upstream_separates_stored_objects(holder: Holder, server: ModelS
         files.append((path, {**model_request("responses")[1], "prompt": prompt}))
         for request in (path, body), (f"{path}/input_tokens", body), *files:
             assert "unknown_stored_object" in proxy.send(neighbor.key, *request)[1]
-        node.cli("identity", "revoke", "cluster/proxy/shared", "--reason", "test")
+        node.cli("access", "identity", "revoke", "cluster/proxy/shared", "--reason", "test")
         assert proxy.send(holder.key, path, body)[0] in (401, 503)
 
 

@@ -186,7 +186,7 @@ class Runner:
         bill = server.bill
         summary = re.search(r"this run spent \$([\d.]+) .* session show (\S+)", output, re.DOTALL)
         assert summary
-        show = [BINARY, "local", "session", "show", summary[2], "--output=json"]
+        show = [BINARY, "--context=local", "session", "show", summary[2], "--output=json"]
         session = json.loads(subprocess.check_output(show, env=self.environment(server)))
         assert session["budget_spent_usd"] == pytest.approx(float(summary[1]), abs=0.000051)
         assert not session["budget_held_usd"]
@@ -194,7 +194,7 @@ class Runner:
             assert sum(map(int, re.findall(rf"(\d+) {kind} tokens", summary[0]))) == billed
         files = sorted(path.name for path in project.iterdir())
         export = self.home / "audit.jsonl"
-        command = [BINARY, "local", "audit", "export", "--to", str(export)]
+        command = [BINARY, "--context=local", "audit", "export", "--to", str(export)]
         subprocess.run(command, env=self.environment(server), check=True)
         entries = (json.loads(line).get("entry", {}) for line in export.read_text().splitlines())
         verdicts = [

@@ -141,7 +141,7 @@ def test_waiting_call_runs_once_after_approval(start: Start, home: Home) -> None
 def test_rejected_call_gets_the_note_of_the_approver(start: Start, home: Home) -> None:
     proxy = start()
     request, approval = start_payment(proxy)
-    home.local("approvals", "reject", approval, "--note", "wrong account")
+    home.local("approvals", "reject", approval, "--reason", "wrong account")
     assert "wrong account" in text(proxy.response(request))
     assert proxy.received() == []
 
@@ -221,7 +221,7 @@ def test_retry_with_input_is_the_same_call(start: Start, home: Home) -> None:
 def test_retry_with_input_is_refused_while_the_session_is_paused(launch: Start, home: Home) -> None:
     proxy = launch(Proxy)
     state = proxy.request("tools/call", name="question", _meta=META)["result"]["requestState"]
-    home.local("session", "pause", proxy.session(), "--justification", "test")
+    home.local("session", "pause", proxy.session(), "--reason", "test")
     params = {"name": "question", "requestState": state, "inputResponses": {}}
     assert "paused" in text(proxy.request("tools/call", _meta=META, **params))
     assert len(proxy.received()) == 1
@@ -235,7 +235,7 @@ def test_rejected_request_is_free_only_if_its_tool_never_ran(launch: Start, home
         assert proxy.post(body, {"mcp-session-id": "unknown"}).status == 404
     until(lambda: not home.local("session", "calls", proxy.session()))
     export = proxy.directory / "audit.jsonl"
-    home.run("local", "audit", "export", "--to", str(export))
+    home.run("--context=local", "audit", "export", "--to", str(export))
     entries = [json.loads(line).get("entry", {}) for line in export.read_text().splitlines()]
     outcomes = {e["tool_name"]: e["reason"] for e in entries if e.get("kind") == "settlement"}
     assert outcomes[f"mcp.{proxy.name}.look_up"] == "not_started"
@@ -248,7 +248,7 @@ def test_outcomes_are_reported(launch: Start, home: Home) -> None:
     proxy.call("echo")
     proxy.close()
     export = proxy.directory / "audit.jsonl"
-    home.run("local", "audit", "export", "--to", str(export))
+    home.run("--context=local", "audit", "export", "--to", str(export))
     entries = [json.loads(line).get("entry", {}) for line in export.read_text().splitlines()]
     outcomes = {e["tool_name"]: e["detail"] for e in entries if e.get("kind") == "settlement"}
     assert outcomes[f"mcp.{proxy.name}.fail"]["success"] is False

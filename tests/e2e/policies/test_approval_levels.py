@@ -80,11 +80,11 @@ class Cluster:
         return json.loads(result.stdout)
 
     def issue(self, name: str, identity: str) -> None:
-        self.cli(ADMIN, f"pki issue {identity} --dir . --name {name}")
+        self.cli(ADMIN, f"access pki issue {identity} --dir . --name {name}")
 
     def put(self, name: str, text: str, user: str = ADMIN) -> None:
         (self.directory / "guard.toml").write_text(f'agents = ["*"]\n{text}')
-        self.cli(user, f"guard put org/acme/guard/{name} guard.toml")
+        self.cli(user, f"guard set org/acme/guard/{name} guard.toml")
 
     def session(self, text: str = LEVELS, name: str = "") -> Session:
         name = name or uuid.uuid4().hex
@@ -284,7 +284,7 @@ def test_revoking_the_first_voter_cancels_the_approval(cluster: Cluster) -> None
     cluster.issue("lead-x", "org/acme/approver/lead-x")
     cluster.decide("lead-x", "approve", pending)
     cluster.decide("lead-0", "approve", pending)
-    cluster.cli(ADMIN, "identity revoke org/acme/approver/lead-x --reason left")
+    cluster.cli(ADMIN, "access identity revoke org/acme/approver/lead-x --reason left")
     assert session.ask("deploy", {}, id="a").verdict == "DENY"
 
 
@@ -304,7 +304,7 @@ def test_rerun_with_other_evidence_keeps_the_approval(cluster: Cluster) -> None:
     assert allowed.allowed and pending.approval
     cluster.cli(ADMIN, "audit export --to rerun.jsonl")
     for source in "", "--file rerun.jsonl":
-        explained = cluster.cli(ADMIN, f"explain {allowed.audit_sequence} {source}")
+        explained = cluster.cli(ADMIN, f"audit explain {allowed.audit_sequence} {source}")
         assert explained["approval"] == pending.approval.id
         assert explained["approved_by"] == "org/acme/approver/lead-0, org/acme/approver/lead-1"
 
@@ -335,7 +335,7 @@ def test_approval_ticket_and_receipt_are_bound_to_the_proposal(cluster: Cluster)
     assert other.reason == "level:2"
     ticket = base64.b64decode(ask("confidential-purpose").ticket or "")
     sequences = range(int(pending.audit_sequence or 0), int(other.audit_sequence or 0))
-    entries = [json.dumps(cluster.cli(ADMIN, f"explain {number}")) for number in sequences]
+    entries = [json.dumps(cluster.cli(ADMIN, f"audit explain {number}")) for number in sequences]
     (receipt,) = [entry for entry in entries if "approval_decided" in entry]
     for text in "opened_at", "waited_ms", "1 of approver/*", f"Proposal: {ticket[-96:-64].hex()}":
         assert text in receipt

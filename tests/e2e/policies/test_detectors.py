@@ -18,7 +18,9 @@ AGENT = "org/acme/agent/bot-1"
 
 @pytest.fixture
 def token(cluster: ThreeNodeCluster) -> Any:
-    return cluster.cli("token", "issue", "spend-rate", "--role=detector", "--org=acme")["token"]
+    return cluster.cli("access", "token", "issue", "spend-rate", "--role=detector", "--org=acme")[
+        "token"
+    ]
 
 
 def spend(cluster: ThreeNodeCluster, cost: str, node: int = 0, api_key: str = "") -> Any:
@@ -39,15 +41,15 @@ def test_no_node_allows_a_call_after_a_high_severity_report(
         assert spend(cluster, "0", receiver) == "within_thresholds"
         cluster.post(receiver, "/v1/admin/detectors/report", report, token)
         assert [spend(cluster, "0", node) for node in range(3)] == ["run_halted:agent"] * 3
-        cluster.cli("kill", "release", AGENT, "--justification=test")
+        cluster.cli("kill", "release", AGENT, "--reason=test")
 
 
 def test_example_detector_stops_only_the_runaway_agent(
     cluster: ThreeNodeCluster, token: str
 ) -> None:
     cluster.cli("budget", "set", "org/acme", "unlimited")
-    cluster.cli("detector", "require", "spend-rate", "org/acme", "--every=1h")
-    other_key = cluster.cli("api-key", "issue", "org/acme/agent/bot-2")["key"]
+    cluster.cli("kill", "detector", "set", "spend-rate", "org/acme", "--every=1h")
+    other_key = cluster.cli("access", "api-key", "issue", "org/acme/agent/bot-2")["key"]
     spend(cluster, "0.25", api_key=other_key)
     environment = {
         "HALTGATE_URL": cluster.url,
@@ -56,9 +58,9 @@ def test_example_detector_stops_only_the_runaway_agent(
     }
     with subprocess.Popen([sys.executable, EXAMPLE], env=environment) as detector:
         try:
-            until(lambda: cluster.cli("detector", "list")[0]["checked_in_at_ns"])
+            until(lambda: cluster.cli("kill", "detector", "list")[0]["checked_in_at_ns"])
             until(lambda: spend(cluster, "0.25") == "run_halted:agent")
         finally:
             detector.kill()
-    assert cluster.cli("detector", "integrity", AGENT)["integrity"] == "VIOLATED"
+    assert cluster.cli("kill", "detector", "integrity", AGENT)["integrity"] == "VIOLATED"
     assert spend(cluster, "0.25", api_key=other_key) == "within_thresholds"

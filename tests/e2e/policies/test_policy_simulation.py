@@ -78,7 +78,7 @@ class Api:
 
     def __init__(self, user: User) -> None:
         self.user = user
-        self.token = user.run("token", "issue", "test", "--role=admin").stdout.strip()
+        self.token = user.run("access", "token", "issue", "test", "--role=admin").stdout.strip()
         context = ssl.create_default_context(cafile=user.node.ca)
         self.connection = http.client.HTTPSConnection(user.node.info["https"], context=context)
 
@@ -243,13 +243,13 @@ def test_arguments_need_a_role_are_audited_and_can_be_erased(api: Api, tmp_path:
     file.write_text('rules = [{ id = "any", expr = "args.amount > 1" }]')
 
     def simulate(role: str) -> tuple[int, int, int]:
-        result = api.user.json("policy", "simulate", str(file), HALTGATE_CONTEXT=role)
+        result = api.user.json("guard", "simulate", str(file), HALTGATE_CONTEXT=role)
         views = api.user.run("audit", "search", "--kind=arguments_viewed").stdout
         return result["changed"], result["undecidable"], views.count("arguments_viewed")
 
     assert simulate("operator") == (0, 1, 0)
     assert simulate("admin") == (1, 0, 1)
-    api.user.run("arguments", "erase", "org/acme", "--reason=test")
+    api.user.run("session", "arguments", "erase", "org/acme", "--reason=test")
     assert simulate("admin") == (0, 1, 1)
 
 

@@ -163,4 +163,4 @@ def state_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     directory = tmp_path_factory.mktemp("state")
     yield directory
     variables = {"HOME": str(directory), "XDG_STATE_HOME": str(directory)}
-    subprocess.run([BINARY, "local", "stop"], env=variables, check=True)
+    subprocess.run([BINARY, "local-node", "stop"], env=variables, check=True)

@@ -50,7 +50,7 @@ def node() -> Iterator[Node]:
 
 @pytest.fixture(scope="module")
 def key(node: Node) -> Any:
-    return cli(node, "api-key", "issue", "org/acme/sidecar/host", "--agents=bot-*")["key"]
+    return cli(node, "access", "api-key", "issue", "org/acme/sidecar/host", "--agents=bot-*")["key"]
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +75,7 @@ def halted(node: Node) -> Iterator[None]:
     try:
         yield
     finally:
-        cli(node, "kill", "release", "org/acme", "--justification=test")
+        cli(node, "kill", "release", "org/acme", "--reason=test")
 
 
 def decide(node: Node, decision: str, *options: str) -> None:
@@ -231,10 +231,10 @@ def test_websocket_requires_an_agent_credential(node: Node) -> None:
 
 
 def test_revocation_closes_busy_and_idle_websockets(node: Node) -> None:
-    key = cli(node, "api-key", "issue", "org/acme/agent/bot-3")["key"]
+    key = cli(node, "access", "api-key", "issue", "org/acme/agent/bot-3")["key"]
     with websocket(node, key) as busy, websocket(node, key) as idle:
         session = register(busy)
-        cli(node, "api-key", "revoke", key.split("_")[1], "--reason=test")
+        cli(node, "access", "api-key", "revoke", key.split("_")[1], "--reason=test")
         busy.send("pre_exec", sp1_call(session, 1))
         assert_closed_with(busy, "AUTHENTICATION_FAILED")
         assert_closed_with(idle, "AUTHENTICATION_FAILED")
@@ -300,7 +300,7 @@ def test_rejected_or_edited_call_is_denied(
     node: Node, sidecar: Sidecar, decision: list[str]
 ) -> None:
     path = sidecar.wait_path(http_call("refund"))
-    decide(node, *decision, "--note=too much")
+    decide(node, *decision, "--reason=too much")
     response = sidecar.http(path)
     assert_denied(response, "hitl_transition")
     assert "too much" in response["notes"]

@@ -356,7 +356,7 @@ fn large_params(number: u64) -> String {
 
 /// Sends maximum-size calls to the HTTP API with an API key, each over a new connection.
 pub async fn http_api_flood(cluster: Arc<Cluster>, node: usize) {
-    let issued = cluster.cli_json("hostile", &["api-key", "issue", "org/acme/agent/bot-1"]);
+    let issued = cluster.cli_json("hostile", &["access", "api-key", "issue", "org/acme/agent/bot-1"]);
     let key = format!(
         "Bearer {}",
         issued["key"].as_str().expect("the API key should be a string")

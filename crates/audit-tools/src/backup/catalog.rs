@@ -6,8 +6,8 @@
 //!
 //! Each backup has the whole state, so any of them can be deleted. The state's digest authenticates
 //! the stored entries, but not the manifest. An attacker can therefore remove the start of the log,
-//! and `restore --check` only reports the reduced range. `audit verify --archive` requires entry 1
-//! by default.
+//! and `cluster restore --check` only reports the reduced range. `audit verify --archive` requires
+//! entry 1 by default.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

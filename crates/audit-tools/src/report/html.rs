@@ -49,7 +49,7 @@ pub(super) fn render(report: &Report) -> String {
                 h2 { "Sample entries" }
                 p.quiet {
                     "Each table shows the first entries of the period and the last one. To see any entry in full, run "
-                    code { "haltgate explain SEQUENCE --file EXPORT" } "."
+                    code { "haltgate audit explain SEQUENCE --file EXPORT" } "."
                 }
                 @for evidence in report.evidence.iter().filter(|evidence| evidence.count > 0) { (samples(evidence)) }
             } }

@@ -72,7 +72,7 @@ pub enum SignatureError {
     /// Certificate path validation failed.
     #[error(
         "the signer's certificate was not issued by a command-signing CA or was not valid at the time of signing; \
-         run `haltgate command-signing show` to list the CAs"
+         run `haltgate access command-signing show` to list the CAs"
     )]
     Untrusted,
     /// The certificate does not name the user in the statement.

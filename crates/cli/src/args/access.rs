@@ -1,4 +1,4 @@
-//! Arguments of `api-key`, `token`, `identity`, `pki`, `command-signing` and `console`.
+//! Arguments of `access` and `console`.
 //!
 //! An identity is the authenticated name of an agent, a user, a node or a sidecar. A sidecar is a
 //! proxy that may act as several agents of one organization.
@@ -11,31 +11,56 @@ use clap::{Args, Subcommand};
 use super::{RemoteArgs, parse_duration};
 
 #[derive(Debug, Subcommand)]
+pub enum Access {
+    /// Issue, list and revoke API keys for agents.
+    #[command(subcommand, after_help = examples!["haltgate access api-key issue org/acme/agent/bot-1"])]
+    ApiKey(ApiKey),
+    /// Issue, list and revoke service tokens for the HTTP admin API.
+    #[command(subcommand, after_help = examples!["haltgate access token issue pager --halts-only"])]
+    Token(Token),
+    /// Revoke and reinstate identities and certificates.
+    #[command(subcommand, after_help = examples!["haltgate access identity revoke org/acme/operator/olga --reason 'lost laptop'"])]
+    Identity(Identity),
+    /// Create and inspect certificates for development and small installations.
+    #[command(subcommand, after_help = examples![
+        "haltgate access pki init ./pki",
+        "haltgate access pki issue cluster/admin/root --dir ./pki --name root",
+    ])]
+    Pki(Pki),
+    /// Configure the signing of admin commands.
+    ///
+    /// If users must sign their own commands, a compromised node cannot release a halt or raise a
+    /// budget on their behalf.
+    #[command(subcommand, after_help = examples!["haltgate access command-signing show"])]
+    CommandSigning(CommandSigning),
+}
+
+#[derive(Debug, Subcommand)]
 pub enum ApiKey {
     /// Create an API key and print it.
     ///
     /// API keys authenticate agents that have no client certificate. The key is shown only once.
     #[command(after_help = examples![
-        "haltgate api-key issue org/acme/agent/bot-1 --ttl 90d",
-        "haltgate api-key issue org/acme/sidecar/gateway --agents 'bot-*'",
+        "haltgate access api-key issue org/acme/agent/bot-1 --ttl 90d",
+        "haltgate access api-key issue org/acme/sidecar/gateway --agents 'bot-*'",
     ])]
     Issue(IssueApiKey),
     /// Revoke an API key.
     ///
     /// After this command returns, no node allows a call that uses the key.
-    #[command(after_help = examples!["haltgate api-key revoke KEY_ID --reason leaked"])]
+    #[command(after_help = examples!["haltgate access api-key revoke KEY_ID --reason leaked"])]
     Revoke {
         #[command(flatten)]
         remote: RemoteArgs,
-        /// Key ID, as shown by `haltgate api-key list`. It is also the part of the key between
-        /// `hg_` and the next `_`.
+        /// Key ID, as shown by `haltgate access api-key list`. It is also the part of the key
+        /// between `hg_` and the next `_`.
         id: String,
         /// Reason to record in the audit log.
-        #[arg(long, value_name = "TEXT", alias = "justification")]
+        #[arg(long, value_name = "TEXT")]
         reason: String,
     },
     /// List the valid API keys, without their secrets.
-    #[command(after_help = examples!["haltgate api-key list"])]
+    #[command(after_help = examples!["haltgate access api-key list"])]
     List(RemoteArgs),
 }
 
@@ -65,27 +90,27 @@ pub enum Token {
     /// counts as you under the two-person rule, and is revoked if your identity or your current
     /// certificate is revoked. The token is shown only once.
     #[command(after_help = examples![
-        "haltgate token issue billing --allow-api-keys",
-        "haltgate token issue pager --halts-only --ttl 365d",
-        "haltgate token issue reports --role auditor --org acme",
+        "haltgate access token issue billing --allow-api-keys",
+        "haltgate access token issue pager --halts-only --ttl 365d",
+        "haltgate access token issue reports --role auditor --org acme",
     ])]
     Issue(IssueToken),
     /// Revoke a service token.
     ///
     /// You must be the token's issuer or an admin. API keys that the token issued remain valid.
-    #[command(after_help = examples!["haltgate token revoke TOKEN_ID --reason leaked"])]
+    #[command(after_help = examples!["haltgate access token revoke TOKEN_ID --reason leaked"])]
     Revoke {
         #[command(flatten)]
         remote: RemoteArgs,
-        /// Token ID, as shown by `haltgate token list`. It is also the part of the token between
-        /// `hg_svc_` and the next `_`.
+        /// Token ID, as shown by `haltgate access token list`. It is also the part of the token
+        /// between `hg_svc_` and the next `_`.
         id: String,
         /// Reason to record in the audit log.
-        #[arg(long, value_name = "TEXT", alias = "justification")]
+        #[arg(long, value_name = "TEXT")]
         reason: String,
     },
     /// List the valid service tokens, without their secrets.
-    #[command(after_help = examples!["haltgate token list"])]
+    #[command(after_help = examples!["haltgate access token list"])]
     List(RemoteArgs),
 }
 
@@ -119,17 +144,17 @@ pub enum Identity {
     ///
     /// The revocation also applies to streams that are already open.
     #[command(after_help = examples![
-        "haltgate identity revoke org/acme/operator/olga --reason 'left the company'",
-        "haltgate identity revoke serial/4f2a9c --reason 'lost laptop'",
+        "haltgate access identity revoke org/acme/operator/olga --reason 'left the company'",
+        "haltgate access identity revoke serial/4f2a9c --reason 'lost laptop'",
     ])]
     Revoke(RevokeIdentity),
     /// Reinstate a revoked identity or certificate.
     ///
     /// This exits with status 3 if a second person must also run it.
-    #[command(after_help = examples!["haltgate identity reinstate serial/4f2a9c --justification 'laptop found'"])]
+    #[command(after_help = examples!["haltgate access identity reinstate serial/4f2a9c --reason 'laptop found'"])]
     Reinstate(ReinstateIdentity),
     /// List the revoked identities and certificates.
-    #[command(after_help = examples!["haltgate identity list"])]
+    #[command(after_help = examples!["haltgate access identity list"])]
     List(RemoteArgs),
 }
 
@@ -139,10 +164,10 @@ pub struct RevokeIdentity {
     pub remote: RemoteArgs,
     /// An identity (`org/ORG/ROLE/NAME`, `cluster/ROLE/NAME` or `node/ID`), or one certificate
     /// (`serial/HEX` for its serial number, or `spki/HEX` for the hash of its public key), as shown
-    /// by `haltgate pki inspect`.
+    /// by `haltgate access pki inspect`.
     pub identity: String,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "justification")]
+    #[arg(long, value_name = "TEXT")]
     pub reason: String,
     /// Require two different users to reinstate the identity.
     #[arg(long)]
@@ -153,29 +178,29 @@ pub struct RevokeIdentity {
 pub struct ReinstateIdentity {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// The identity or certificate, as shown by `haltgate identity list`.
+    /// The identity or certificate, as shown by `haltgate access identity list`.
     pub identity: String,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
-    pub justification: String,
+    #[arg(long, value_name = "TEXT")]
+    pub reason: String,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum Pki {
     /// Create a certificate authority (CA).
-    #[command(after_help = examples!["haltgate pki init ./pki"])]
+    #[command(after_help = examples!["haltgate access pki init ./pki"])]
     Init {
         /// Directory to write `ca.crt` and `ca.key` to. It is created if necessary.
         dir: PathBuf,
     },
     /// Issue a certificate for a node, an agent or a user.
     #[command(after_help = examples![
-        "haltgate pki issue node/1 --dir ./pki --name node-1 --host 10.0.0.1",
-        "haltgate pki issue org/acme/approver/ada --dir ./pki --name ada --ttl 12h",
+        "haltgate access pki issue node/1 --dir ./pki --name node-1 --host 10.0.0.1",
+        "haltgate access pki issue org/acme/approver/ada --dir ./pki --name ada --ttl 12h",
     ])]
     Issue(PkiIssue),
     /// Show a certificate's identities, validity period and how to revoke it.
-    #[command(after_help = examples!["haltgate pki inspect ./pki/node-1.crt"])]
+    #[command(after_help = examples!["haltgate access pki inspect ./pki/node-1.crt"])]
     Inspect {
         /// Certificate file (PEM).
         cert: PathBuf,
@@ -184,7 +209,7 @@ pub enum Pki {
 
 #[derive(Debug, Args)]
 pub struct PkiIssue {
-    /// CA directory created by `haltgate pki init`. The new files are written there too.
+    /// CA directory created by `haltgate access pki init`. The new files are written there too.
     #[arg(long)]
     pub dir: PathBuf,
     /// Identity to certify: `node/ID`, `cluster/ROLE/NAME` or `org/ORG/ROLE/NAME`.
@@ -212,15 +237,15 @@ pub struct PkiIssue {
 #[derive(Debug, Subcommand)]
 pub enum CommandSigning {
     /// Show the command-signing CAs and whether signatures are required.
-    #[command(after_help = examples!["haltgate command-signing show"])]
+    #[command(after_help = examples!["haltgate access command-signing show"])]
     Show(RemoteArgs),
     /// Change the command-signing CAs or the signing requirement.
     ///
     /// Settings that you do not specify keep their values. Your own certificate must be valid under
     /// both the current and the new CAs.
     #[command(after_help = examples![
-        "haltgate command-signing set --require-signed-commands true --justification hardening",
-        "haltgate command-signing set --signing-exempt 'org/acme/approver/*' --justification Slack",
+        "haltgate access command-signing set --require-signed-commands true --reason hardening",
+        "haltgate access command-signing set --signing-exempt 'org/acme/approver/*' --reason Slack",
     ])]
     Set(SetCommandSigning),
 }
@@ -244,8 +269,8 @@ pub struct SetCommandSigning {
     #[arg(long, conflicts_with = "signing_exempt")]
     pub clear_exemptions: bool,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", visible_alias = "reason")]
-    pub justification: String,
+    #[arg(long, value_name = "TEXT")]
+    pub reason: String,
 }
 
 #[derive(Debug, Args)]

@@ -35,10 +35,10 @@ pub enum Approvals {
     /// Allow the call to run once.
     ///
     /// If the call's level requires several approvers, this command records your vote.
-    #[command(after_help = examples!["haltgate approvals approve APPROVAL --note 'checked the invoice'"])]
+    #[command(after_help = examples!["haltgate approvals approve APPROVAL --reason 'checked the invoice'"])]
     Approve(DecideApproval),
     /// Deny the call.
-    #[command(after_help = examples!["haltgate approvals reject APPROVAL --note 'wrong recipient'"])]
+    #[command(after_help = examples!["haltgate approvals reject APPROVAL --reason 'wrong recipient'"])]
     Reject(DecideApproval),
     /// Allow the call to run once with different parameters.
     #[command(after_help = examples![r#"haltgate approvals modify APPROVAL --params '{"amount": 50}'"#])]
@@ -51,15 +51,15 @@ pub enum Approvals {
         params: String,
     },
     /// Postpone the decision and leave the request open.
-    #[command(after_help = examples!["haltgate approvals defer APPROVAL --note 'waiting for finance'"])]
+    #[command(after_help = examples!["haltgate approvals defer APPROVAL --reason 'waiting for finance'"])]
     Defer(DecideApproval),
     /// Mark the request as escalated and leave it open.
     ///
     /// If the guards define a higher level, the request moves to that level and loses its votes.
-    #[command(after_help = examples!["haltgate approvals escalate APPROVAL --note 'above my limit'"])]
+    #[command(after_help = examples!["haltgate approvals escalate APPROVAL --reason 'above my limit'"])]
     Escalate(DecideApproval),
     /// Cancel an approval that the agent has not used yet.
-    #[command(after_help = examples!["haltgate approvals revoke APPROVAL --note 'the incident is over'"])]
+    #[command(after_help = examples!["haltgate approvals revoke APPROVAL --reason 'the incident is over'"])]
     Revoke(DecideApproval),
     /// Print the open requests, and then each change as it happens.
     #[command(after_help = examples!["haltgate approvals watch"])]
@@ -72,10 +72,9 @@ pub struct DecideApproval {
     pub remote: RemoteArgs,
     /// Approval ID, or a unique prefix such as `apr_9a20`.
     pub approval: String,
-    /// Comment to record with the decision and send to the agent.
+    /// Reason to record with the decision and send to the agent.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
-    #[arg(aliases = ["reason", "justification"])]
-    pub note: String,
+    pub reason: String,
     /// Digest printed by `haltgate approvals show`. The command fails if the request has changed
     /// since you reviewed it. Without this option, the decision applies to the request as it is
     /// now.

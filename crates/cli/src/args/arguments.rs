@@ -13,9 +13,9 @@ pub enum Arguments {
     /// Secrets are redacted. This requires the approver, auditor or admin role, and is recorded in
     /// the audit log.
     #[command(after_help = examples![
-        "haltgate arguments show SESSION",
-        "haltgate arguments show SESSION --call 7",
-        "haltgate arguments show --approval APPROVAL",
+        "haltgate session arguments show SESSION",
+        "haltgate session arguments show SESSION --call 7",
+        "haltgate session arguments show --approval APPROVAL",
     ])]
     Show(ShowArguments),
     /// Erase recorded arguments from every node.
@@ -23,8 +23,8 @@ pub enum Arguments {
     /// This requires the admin role and cannot be undone. A node that is down erases the arguments
     /// when it returns. The audit log is not changed, and later calls are still recorded.
     #[command(after_help = examples![
-        "haltgate arguments erase session/SESSION --reason 'customer request 4707'",
-        "haltgate arguments erase org/acme --older-than 7d --reason 'shorter retention'",
+        "haltgate session arguments erase session/SESSION --reason 'customer request 4707'",
+        "haltgate session arguments erase org/acme --older-than 7d --reason 'shorter retention'",
     ])]
     Erase(EraseArguments),
 }
@@ -54,6 +54,6 @@ pub struct EraseArguments {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub older_than: Option<Duration>,
     /// Reason to record in the audit log. Do not include the data that you are erasing.
-    #[arg(long, value_name = "TEXT", aliases = ["note", "justification"])]
+    #[arg(long, value_name = "TEXT")]
     pub reason: String,
 }

@@ -1,4 +1,4 @@
-//! Arguments of `audit`, `witness` and `explain`.
+//! Arguments of `audit`.
 //!
 //! The audit log is a chain of entries that are linked by hashes and signed by the nodes. Its chain
 //! ID identifies it. A witness is an external service that co-signs a checkpoint only if it extends
@@ -89,6 +89,20 @@ pub enum Audit {
     /// Manage the keys that sign the audit log.
     #[command(subcommand, after_help = examples!["haltgate audit key list"])]
     Key(AuditKey),
+    /// Explain an audit entry and recompute its verdict.
+    ///
+    /// This prints the entry and the facts from which its verdict was computed. It exits with
+    /// status 1 if those facts produce a different verdict.
+    #[command(after_help = examples!["haltgate audit explain 42", "haltgate audit explain 42 --file audit.jsonl"])]
+    Explain(Explain),
+    /// Run or query an external witness for the audit log.
+    ///
+    /// A witness runs outside the cluster and co-signs a checkpoint only if it extends the previous
+    /// one, so the log cannot be rewritten undetected. See docs/auditing/witnesses.md.
+    #[command(subcommand, after_help = examples![
+        "haltgate audit witness serve ./witness --name witness.example.com --chain CHAIN --keys keys.json --signers 2",
+    ])]
+    Witness(Witness),
 }
 
 #[derive(Debug, Args)]
@@ -103,8 +117,8 @@ pub struct SearchAudit {
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub until: Option<i64>,
     /// Organization. The default is every organization that you may read.
-    #[arg(long, visible_alias = "org", value_name = "ORG")]
-    pub organization: Option<String>,
+    #[arg(long, value_name = "ORG")]
+    pub org: Option<String>,
     /// Agent.
     #[arg(long)]
     pub agent: Option<String>,
@@ -193,13 +207,13 @@ pub enum AuditKey {
     /// Retire a node's signing key and wait for the node to generate a new one.
     ///
     /// This retires all active keys of the node, including any that were on a lost disk.
-    #[command(after_help = examples!["haltgate audit key rotate 2 --justification 'yearly rotation'"])]
+    #[command(after_help = examples!["haltgate audit key rotate 2 --reason 'yearly rotation'"])]
     Rotate(RotateKey),
     /// Retire a lost or stolen signing key.
     ///
     /// The key can sign no further entries. A node that is still using it generates a new one.
     /// Unlike `rotate`, this retires only the specified key and does not wait for a replacement.
-    #[command(after_help = examples!["haltgate audit key retire KEY_ID --justification 'disk stolen'"])]
+    #[command(after_help = examples!["haltgate audit key retire KEY_ID --reason 'disk stolen'"])]
     Retire(RetireKey),
 }
 
@@ -210,8 +224,8 @@ pub struct RotateKey {
     /// Node ID, as shown by `haltgate status`.
     pub node: u32,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
-    pub justification: String,
+    #[arg(long, value_name = "TEXT")]
+    pub reason: String,
 }
 
 #[derive(Debug, Args)]
@@ -221,8 +235,8 @@ pub struct RetireKey {
     /// Key ID, as shown by `haltgate audit key list`.
     pub key_id: String,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
-    pub justification: String,
+    #[arg(long, value_name = "TEXT")]
+    pub reason: String,
 }
 
 #[derive(Debug, Args)]
@@ -349,12 +363,12 @@ pub enum Witness {
     /// The witness implements the C2SP tlog-witness protocol. It prints its URL and public key when
     /// it is ready.
     #[command(after_help = examples![
-        "haltgate witness serve ./witness --name witness.example.com --chain CHAIN --keys keys.json --signers 2",
+        "haltgate audit witness serve ./witness --name witness.example.com --chain CHAIN --keys keys.json --signers 2",
     ])]
     Serve(ServeWitness),
     /// Print the latest checkpoint that a witness has co-signed.
     #[command(after_help = examples![
-        "haltgate witness latest http://127.0.0.1:7380 --chain CHAIN --witness-key WITNESS_KEY",
+        "haltgate audit witness latest http://127.0.0.1:7380 --chain CHAIN --witness-key WITNESS_KEY",
     ])]
     Latest(LatestWitnessed),
 }
@@ -366,7 +380,7 @@ pub struct LatestWitnessed {
     /// Chain ID of the audit log, as printed by `haltgate audit verify`.
     #[arg(long, value_name = "ID")]
     pub chain: String,
-    /// The witness's public key, as printed by `haltgate witness serve`.
+    /// The witness's public key, as printed by `haltgate audit witness serve`.
     #[arg(long, value_name = "KEY")]
     pub witness_key: WitnessKey,
 }

@@ -4,7 +4,17 @@ use clap::{Args, Subcommand};
 use haltgate_decision::Period;
 use haltgate_state_machine::row::meter::Unit;
 
+use super::prices::Prices;
 use super::{FormatError, RemoteArgs};
+
+#[derive(Debug, Subcommand)]
+pub enum BudgetCommand {
+    #[command(flatten)]
+    Account(Budget),
+    /// Look up the prices of language models, and load newer ones.
+    #[command(subcommand, after_help = examples!["haltgate budget prices show claude-sonnet-4-5", "haltgate budget prices load data.json"])]
+    Prices(Prices),
+}
 
 #[derive(Debug, Subcommand)]
 pub enum Budget {
@@ -58,7 +68,7 @@ pub enum Budget {
     /// Correct the amount that an account has spent.
     ///
     /// The adjustment is recorded as a separate audit entry.
-    #[command(after_help = examples!["haltgate budget adjust org/acme -0.25 --justification refund"])]
+    #[command(after_help = examples!["haltgate budget adjust org/acme -0.25 --reason refund"])]
     Adjust(AdjustBudget),
     /// Manage meters, which limit cost, tokens or calls per calendar period.
     #[command(subcommand, after_help = examples!["haltgate budget meter set org/acme daily 10.00 --period day"])]
@@ -86,8 +96,8 @@ pub struct AdjustBudget {
     #[arg(allow_negative_numbers = true)]
     pub amount: String,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
-    pub justification: String,
+    #[arg(long, value_name = "TEXT")]
+    pub reason: String,
 }
 
 #[derive(Debug, Args)]
@@ -108,9 +118,9 @@ pub struct AccountArgs {
     /// `session/SESSION`.
     pub scope: String,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
+    #[arg(long, value_name = "TEXT")]
     #[arg(default_value = "", hide_default_value = true)]
-    pub justification: String,
+    pub reason: String,
 }
 
 #[derive(Debug, Subcommand)]
@@ -132,9 +142,9 @@ pub enum Meter {
         /// Show only this account and the accounts below it.
         scope: Option<String>,
     },
-    /// Remove a meter from an account.
-    #[command(after_help = examples!["haltgate budget meter remove org/acme daily"])]
-    Remove {
+    /// Delete a meter from an account.
+    #[command(after_help = examples!["haltgate budget meter delete org/acme daily"])]
+    Delete {
         #[command(flatten)]
         account: AccountArgs,
         /// Name of the meter.

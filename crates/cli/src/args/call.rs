@@ -63,7 +63,7 @@ pub struct CallConnection {
     /// Comma-separated node URLs for use with an API key, such as `https://10.0.0.1:8443`.
     #[arg(long, env = "HALTGATE_URL", value_delimiter = ',')]
     pub url: Vec<String>,
-    /// The agent's API key, from `haltgate api-key issue`.
+    /// The agent's API key, from `haltgate access api-key issue`.
     #[arg(long, env = "HALTGATE_API_KEY", value_name = "KEY", hide_env_values = true)]
     pub api_key: Option<String>,
     /// File that contains the agent's API key. It takes precedence over `--api-key`.

@@ -3,9 +3,53 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 
 use super::{CONNECTION_HEADING, RemoteArgs, parse_duration};
+
+#[derive(Debug, Subcommand)]
+pub enum Cluster {
+    /// Bootstrap a new cluster from the members in a node's configuration.
+    ///
+    /// Start all of the nodes first. This authenticates with the node's own certificate, and does
+    /// nothing if the cluster already exists.
+    #[command(after_help = examples!["haltgate cluster init --config /etc/haltgate/node.toml"])]
+    Init(Init),
+    /// Add a new node to a running cluster and wait until it is a voter.
+    #[command(after_help = examples!["haltgate cluster join --config /etc/haltgate/node.toml --endpoints 10.0.0.1:9000"])]
+    Join(Join),
+    /// List, promote or remove cluster members.
+    #[command(after_help = examples![
+        "haltgate cluster members",
+        "haltgate cluster members remove 3 --reason 'disk failed'",
+    ])]
+    Members(Members),
+    /// Transfer leadership to another node.
+    #[command(after_help = examples!["haltgate cluster transfer-leader"])]
+    TransferLeader(TransferLeader),
+    /// Activate a newer state machine version.
+    ///
+    /// This completes an upgrade by enabling the new release's behavior. Upgrade all nodes first.
+    /// This cannot be undone.
+    #[command(after_help = examples!["haltgate cluster activate-version"])]
+    ActivateVersion(ActivateVersion),
+    /// Back up the cluster's state and audit log to a directory or bucket.
+    ///
+    /// Use the same location every time. Each backup adds the current state and the audit entries
+    /// that the location does not have yet.
+    #[command(after_help = examples!["haltgate cluster backup /var/backups/haltgate", "haltgate cluster backup s3://acme-backups/haltgate --keep 30"])]
+    Backup(Backup),
+    /// Create a new cluster on this machine from a backup.
+    ///
+    /// The new cluster starts with a global halt, so it denies all calls until you release the
+    /// halt. See docs/runbooks/restore.md.
+    #[command(after_help = examples![
+        "haltgate cluster restore s3://acme-backups/haltgate --list",
+        "haltgate cluster restore ./backup --check",
+        "haltgate cluster restore ./backup --config /etc/haltgate/node.toml --reason 'all disks lost'",
+    ])]
+    Restore(Restore),
+}
 
 #[derive(Debug, Args)]
 pub struct Server {
@@ -60,8 +104,8 @@ pub struct Members {
     /// configuration. The Raft ID changes when the node starts with an empty data directory.
     pub member: Option<u64>,
     /// Reason to record in the audit log. Required for `remove`.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
-    pub justification: Option<String>,
+    #[arg(long, value_name = "TEXT")]
+    pub reason: Option<String>,
     /// With `remove`, succeed if the member does not exist.
     #[arg(long)]
     pub ignore_not_found: bool,
@@ -81,15 +125,30 @@ pub enum MemberAction {
 }
 
 #[derive(Debug, Args)]
+#[command(subcommand_negates_reqs = true, args_conflicts_with_subcommands = true)]
 pub struct Status {
     #[command(flatten)]
-    pub remote: RemoteArgs,
+    pub remote: Option<RemoteArgs>,
     /// Query only one node. This is faster, but omits active halts and other nodes' warnings.
     #[arg(long)]
     pub local: bool,
     /// Also compute a hash of the node's entire state.
     #[arg(long)]
     pub state_hash: bool,
+    #[command(subcommand)]
+    pub command: Option<StatusCommand>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum StatusCommand {
+    /// Check for latent problems and suggest how to fix them.
+    ///
+    /// The checks cover the hooks of coding agents, guards that are in observe mode or describe
+    /// none of the tools being called, clock skew, expiring certificates and API keys, low disk
+    /// space and quorum. If no cluster is configured, this checks the local node.
+    /// It prints the problems and exits with status 1 if there are any.
+    #[command(after_help = examples!["haltgate status check"])]
+    Check(Doctor),
 }
 
 #[derive(Debug, Args)]
@@ -125,8 +184,8 @@ pub struct Doctor {
 pub struct TransferLeader {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Raft ID (not the node ID) of the new leader, as shown by `haltgate members list`. The
-    /// default is any other voter.
+    /// Raft ID (not the node ID) of the new leader, as shown by `haltgate cluster members list`.
+    /// The default is any other voter.
     #[arg(long, value_name = "RAFT_ID")]
     pub to: Option<u64>,
 }
@@ -158,16 +217,16 @@ pub struct Backup {
 
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// The directory or `s3://BUCKET/PREFIX` that was passed to `haltgate backup`.
+    /// The directory or `s3://BUCKET/PREFIX` that was passed to `haltgate cluster backup`.
     pub location: haltgate_store::Location,
     /// Name of the backup, as shown by `--list`. The default is the newest backup.
     #[arg(long, value_name = "NAME")]
     pub backup: Option<String>,
     /// List the backups without verifying or restoring one.
-    #[arg(long, conflicts_with_all = ["backup", "check", "state_only", "justification", "revoke", "digest"])]
+    #[arg(long, conflicts_with_all = ["backup", "check", "state_only", "reason", "revoke", "digest"])]
     pub list: bool,
     /// Verify and describe the backup without restoring it.
-    #[arg(long, conflicts_with_all = ["justification", "revoke"])]
+    #[arg(long, conflicts_with_all = ["reason", "revoke"])]
     pub check: bool,
     /// Do not verify the backup's audit log. Use this if the log is damaged or takes too long to
     /// read. The new cluster does not need it.
@@ -178,14 +237,14 @@ pub struct Restore {
     #[arg(required_unless_present_any = ["check", "list"])]
     pub config: Option<PathBuf>,
     /// Your name and the reason for the restore, recorded in the first entry of the new audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
+    #[arg(long, value_name = "TEXT")]
     #[arg(required_unless_present_any = ["check", "list"])]
-    pub justification: Option<String>,
+    pub reason: Option<String>,
     /// Identity, certificate serial number (`serial/HEX`) or public key hash (`spki/HEX`) that was
     /// revoked after the backup was taken and must stay revoked. Can be repeated.
     #[arg(long, value_name = "IDENTITY")]
     pub revoke: Vec<String>,
-    /// Fail unless the backup has this digest, as printed by `haltgate backup`.
+    /// Fail unless the backup has this digest, as printed by `haltgate cluster backup`.
     #[arg(long, value_name = "HEX", value_parser = parse_digest)]
     pub digest: Option<haltgate_decision::Digest>,
 }

@@ -70,7 +70,7 @@ pub struct AgentConnectionArgs {
     /// CA certificates for verifying the nodes (PEM). Not needed for a Unix socket.
     #[arg(long, env = "HALTGATE_CA", value_name = "FILE", help_heading = CONNECTION_HEADING)]
     pub ca: Option<PathBuf>,
-    /// The agent's API key, from `haltgate api-key issue`.
+    /// The agent's API key, from `haltgate access api-key issue`.
     #[arg(long, env = "HALTGATE_API_KEY", value_name = "KEY", help_heading = CONNECTION_HEADING)]
     #[arg(hide_env_values = true)]
     pub api_key: Option<String>,

@@ -12,8 +12,11 @@ pub struct Apply {
     #[command(flatten)]
     pub remote: RemoteArgs,
     /// Configuration file in TOML or JSON, or `-` for standard input.
-    #[arg(short, long)]
-    pub file: PathBuf,
+    #[arg(short, long, required_unless_present = "export")]
+    pub file: Option<PathBuf>,
+    /// Instead, print the cluster's current configuration as such a file.
+    #[arg(long, conflicts_with_all = ["file", "dry_run", "check", "prune", "reason"])]
+    pub export: bool,
     /// Print the differences without changing anything.
     #[arg(long)]
     pub dry_run: bool,
@@ -25,6 +28,6 @@ pub struct Apply {
     #[arg(long)]
     pub prune: bool,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason", default_value = "haltgate apply")]
-    pub justification: String,
+    #[arg(long, value_name = "TEXT", default_value = "haltgate apply")]
+    pub reason: String,
 }

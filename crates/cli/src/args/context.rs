@@ -9,11 +9,12 @@ pub enum Context {
     /// Save a cluster's addresses and your certificate for it under a name.
     ///
     /// The context contains the paths of the files, and not copies, so a renewed certificate takes
-    /// effect immediately. This command does not select the context.
+    /// effect immediately. This command replaces a context of the same name, and does not select
+    /// it.
     #[command(after_help = examples![
-        "haltgate context add prod --endpoints 10.0.0.1:9000,10.0.0.2:9000 --ca ca.crt --cert olga.crt --key olga.key",
+        "haltgate context set prod --endpoints 10.0.0.1:9000,10.0.0.2:9000 --ca ca.crt --cert olga.crt --key olga.key",
     ])]
-    Add(AddContext),
+    Set(SetContext),
     /// Select the context that later commands use.
     #[command(after_help = examples!["haltgate context use prod", "haltgate context use --none"])]
     Use {
@@ -27,16 +28,16 @@ pub enum Context {
     /// List the contexts, and show which one is selected.
     #[command(after_help = examples!["haltgate context list"])]
     List,
-    /// Remove a context, but not its certificate and key.
-    #[command(after_help = examples!["haltgate context remove staging"])]
-    Remove {
+    /// Delete a context, but not its certificate and key.
+    #[command(after_help = examples!["haltgate context delete staging"])]
+    Delete {
         /// Name of the context.
         name: String,
     },
 }
 
 #[derive(Debug, Args)]
-pub struct AddContext {
+pub struct SetContext {
     /// Name of the context, such as `prod`.
     pub name: String,
     /// Comma-separated gRPC addresses of the nodes.
@@ -52,7 +53,4 @@ pub struct AddContext {
     /// Private key of your client certificate (PEM).
     #[arg(long, env = "HALTGATE_KEY", value_name = "FILE")]
     pub key: PathBuf,
-    /// Replace an existing context that has this name.
-    #[arg(long)]
-    pub force: bool,
 }

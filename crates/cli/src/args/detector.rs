@@ -1,4 +1,4 @@
-//! The arguments of `haltgate detector`.
+//! The arguments of `haltgate kill detector`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::{RemoteArgs, parse_duration};
 pub enum Detector {
     /// Report suspicious behavior in a scope. This needs the detector or admin role.
     #[command(after_help = examples![
-        "haltgate detector report org/acme/agent/bot-1 --severity high --reason 'runaway spend'",
+        "haltgate kill detector report org/acme/agent/bot-1 --severity high --reason 'runaway spend'",
     ])]
     Report {
         #[command(flatten)]
@@ -27,29 +27,29 @@ pub enum Detector {
     /// Tell the cluster that a detector is running.
     ///
     /// This needs the detector's certificate.
-    #[command(after_help = examples!["haltgate detector check-in --cert detector.crt --key detector.key"])]
+    #[command(after_help = examples!["haltgate kill detector check-in --cert detector.crt --key detector.key"])]
     CheckIn(RemoteArgs),
     /// Pause a scope whenever a detector stops checking in.
     ///
     /// A detector has at most one requirement, which this command replaces.
-    #[command(after_help = examples!["haltgate detector require spend-rate org/acme --every 5m"])]
-    Require {
+    #[command(after_help = examples!["haltgate kill detector set spend-rate org/acme --every 5m"])]
+    Set {
         #[command(flatten)]
         requirement: Requirement,
         /// Longest time between two check-ins, from 10 seconds to one day.
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         every: Duration,
     },
-    /// Remove a detector's check-in requirement. A paused scope stays paused.
-    #[command(after_help = examples!["haltgate detector remove spend-rate org/acme"])]
-    Remove(Requirement),
+    /// Delete a detector's check-in requirement. A paused scope stays paused.
+    #[command(after_help = examples!["haltgate kill detector delete spend-rate org/acme"])]
+    Delete(Requirement),
     /// List the detectors that must check in.
-    #[command(after_help = examples!["haltgate detector list"])]
+    #[command(after_help = examples!["haltgate kill detector list"])]
     List(RemoteArgs),
     /// Show whether a detector has stopped a scope.
     ///
     /// This prints VIOLATED for a halt, DEGRADED for a pause, and VALID otherwise.
-    #[command(after_help = examples!["haltgate detector integrity org/acme/agent/bot-1"])]
+    #[command(after_help = examples!["haltgate kill detector integrity org/acme/agent/bot-1"])]
     Integrity {
         #[command(flatten)]
         remote: RemoteArgs,
@@ -67,8 +67,8 @@ pub struct Requirement {
     /// `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
     pub scope: String,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
-    pub justification: Option<String>,
+    #[arg(long, value_name = "TEXT")]
+    pub reason: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]

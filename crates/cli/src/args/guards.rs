@@ -1,4 +1,4 @@
-//! Arguments of `guard`, `policy`, `check` and `breakers`.
+//! Arguments of `guard` and `check`.
 //!
 //! An agent inherits the settings of the `ceiling`, the `default` guard and its organization's
 //! guard. A guard's tool catalog describes the tools and assigns inspectors to their parameters. An
@@ -13,26 +13,34 @@ use super::time::parse_time;
 use super::{MeterArgs, RemoteArgs, parse_pair};
 
 #[derive(Debug, Subcommand)]
+pub enum GuardCommand {
+    #[command(flatten)]
+    Manage(Guard),
+    #[command(flatten)]
+    Evaluate(Policy),
+}
+
+#[derive(Debug, Subcommand)]
 pub enum Guard {
     /// Create or replace the guard of a scope from a TOML file.
     ///
     /// The file replaces the entire guard. Keys that it omits are inherited from the guards above
     /// it. docs/reference/guard-file.md describes the keys.
     #[command(after_help = examples![
-        "haltgate guard put org/acme guard.toml --dry-run",
-        "haltgate guard put org/acme guard.toml --justification 'limit payments'",
+        "haltgate guard set org/acme guard.toml --dry-run",
+        "haltgate guard set org/acme guard.toml --reason 'limit payments'",
     ])]
-    Put(PutGuard),
+    Set(SetGuard),
     /// Delete the guard of a scope.
     ///
     /// The scope then has only the settings that it inherits. A named guard cannot be deleted while
     /// another guard refers to it, or while it has open sessions, an allocation or a halt.
     #[command(after_help = examples![
         "haltgate guard delete org/acme/agent/bot-1 --dry-run",
-        "haltgate guard delete org/acme/agent/bot-1 --justification 'agent retired'",
+        "haltgate guard delete org/acme/agent/bot-1 --reason 'agent retired'",
     ])]
     Delete(ChangeGuard),
-    /// Print the settings of a guard, in the format that `put` accepts.
+    /// Print the settings of a guard, in the format that `set` accepts.
     #[command(after_help = examples![
         "haltgate guard show org/acme > guard.toml",
         "haltgate guard show --effective org/acme/agent/bot-1",
@@ -82,13 +90,13 @@ pub enum Guard {
     Tools(Tools),
     /// Sign several guards and update them atomically.
     #[command(subcommand, after_help = examples![
-        "haltgate guard bundle put org/acme=acme.toml org/acme/guard/ci=ci.toml",
+        "haltgate guard bundle set org/acme=acme.toml org/acme/guard/ci=ci.toml",
     ])]
     Bundle(Bundle),
 }
 
 #[derive(Debug, Args)]
-pub struct PutGuard {
+pub struct SetGuard {
     #[command(flatten)]
     pub change: ChangeGuard,
     /// Guard file (TOML).
@@ -106,9 +114,9 @@ pub struct ChangeGuard {
     #[arg(long)]
     pub dry_run: bool,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
+    #[arg(long, value_name = "TEXT")]
     #[arg(default_value = "", hide_default_value = true)]
-    pub justification: String,
+    pub reason: String,
     /// Signature that `haltgate guard bundle sign` printed for this single guard.
     #[arg(long, value_name = "HEX", default_value = "", hide_default_value = true)]
     pub signature: String,
@@ -181,8 +189,8 @@ pub enum Tools {
 #[derive(Debug, Subcommand)]
 pub enum Bundle {
     /// Create or replace several guards atomically.
-    #[command(after_help = examples!["haltgate guard bundle put org/acme=acme.toml org/acme/guard/ci=ci.toml"])]
-    Put(PutBundle),
+    #[command(after_help = examples!["haltgate guard bundle set org/acme=acme.toml org/acme/guard/ci=ci.toml"])]
+    Set(SetBundle),
     /// Sign guard files offline and print the signature.
     ///
     /// The `version` key in each file must be the version of the guard that it replaces.
@@ -209,7 +217,7 @@ pub enum Bundle {
 }
 
 #[derive(Debug, Args)]
-pub struct PutBundle {
+pub struct SetBundle {
     #[command(flatten)]
     pub remote: RemoteArgs,
     /// Scopes and their guard files. List parents before their children.
@@ -220,9 +228,9 @@ pub struct PutBundle {
     #[arg(long)]
     pub dry_run: bool,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
+    #[arg(long, value_name = "TEXT")]
     #[arg(default_value = "", hide_default_value = true)]
-    pub justification: String,
+    pub reason: String,
     /// Signature printed by `haltgate guard bundle sign`.
     #[arg(long, value_name = "HEX", default_value = "", hide_default_value = true)]
     pub signature: String,
@@ -235,7 +243,7 @@ pub enum Policy {
     /// Nothing is recorded or charged. This exits with status 0 for ALLOW, 1 for DENY and 3 if the
     /// call would need approval.
     #[command(after_help = examples![
-        r#"haltgate policy check --agent org/acme/agent/bot-1 --tool pay --params '{"amount": 500}'"#,
+        r#"haltgate guard check --agent org/acme/agent/bot-1 --tool pay --params '{"amount": 500}'"#,
     ])]
     Check(Box<CheckPolicy>),
     /// Show how a guard file would have changed the verdicts of recorded calls.
@@ -243,14 +251,14 @@ pub enum Policy {
     /// This prints a matrix of recorded and predicted verdicts, with examples. A call whose verdict
     /// depends on something that was not recorded is counted as undecidable. The guard is not saved.
     #[command(after_help = examples![
-        "haltgate policy simulate guard.toml --scope org/acme --since 7d",
+        "haltgate guard simulate guard.toml --scope org/acme --since 7d",
     ])]
     Simulate(Box<SimulatePolicy>),
     /// Run a file of test calls against a guard file, without a cluster.
     ///
     /// This lists each call that gets an unexpected verdict, and exits with status 1 if there are
     /// any.
-    #[command(after_help = examples!["haltgate policy test calls.toml --guard guard.toml"])]
+    #[command(after_help = examples!["haltgate guard test calls.toml --guard guard.toml"])]
     Test {
         /// TOML file of `[[calls]]` tables with `tool`, `params`, `verdict` and `reason` keys (see
         /// docs/how-to/test-a-policy.md).
@@ -264,7 +272,7 @@ pub enum Policy {
     /// The calls run in order in one session, and each allowed call counts as successful. This
     /// exits with status 1 if a call would be denied, and otherwise with status 3 if one would
     /// need approval.
-    #[command(after_help = examples!["haltgate policy evaluate calls.json --guard guard.toml"])]
+    #[command(after_help = examples!["haltgate guard evaluate calls.json --guard guard.toml"])]
     Evaluate {
         /// JSON file such as `{"calls": [{"tool": "pay", "params": {}, "cost": "0.25"}]}`, or `-`
         /// for standard input (see docs/how-to/test-a-policy.md).
@@ -273,6 +281,22 @@ pub enum Policy {
         #[arg(long, value_name = "FILE")]
         guard: Option<PathBuf>,
     },
+    /// Report how many recorded sessions a guard's circuit breakers would stop.
+    ///
+    /// The report counts false positives (productive sessions that are stopped) and detected loops.
+    ///
+    /// Each line of the file describes one session:
+    /// `{"src": "SOURCE", "id": "ID", "solved": true, "calls": [["TOOL", ARGUMENTS, SUCCESS, RESULT, null, 0]]}`.
+    ///
+    /// `src` names the data set, and `id` identifies the session in it. `solved` is whether the
+    /// agent completed its task, or `null` if that is unknown.
+    ///
+    /// Each call is an array of six elements. ARGUMENTS and RESULT can be any JSON values,
+    /// including digests, because they are only compared for equality. SUCCESS is `true`, `false`,
+    /// or `null` if no outcome was reported. The fifth element is required but ignored. The sixth
+    /// is 1 if the result contained an error, and 0 otherwise.
+    #[command(after_help = examples!["haltgate guard simulate-breakers sessions.jsonl --guard guard.toml --sessions"])]
+    SimulateBreakers(SimulateBreakers),
 }
 
 #[derive(Debug, Args)]
@@ -282,7 +306,7 @@ pub struct SimulatePolicy {
     pub remote: RemoteArgs,
     /// Candidate guard file.
     pub file: PathBuf,
-    /// Scope whose guard the file replaces, as in `haltgate guard put`. The default is your
+    /// Scope whose guard the file replaces, as in `haltgate guard set`. The default is your
     /// organization, or `default` if you have a cluster-wide role.
     #[arg(long)]
     pub scope: Option<String>,
@@ -358,26 +382,6 @@ pub struct Check {
     pub workspace: Vec<String>,
     #[command(flatten)]
     pub directories: DirectoryArgs,
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Breakers {
-    /// Report how many recorded sessions a guard's circuit breakers would stop.
-    ///
-    /// The report counts false positives (productive sessions that are stopped) and detected loops.
-    ///
-    /// Each line of the file describes one session:
-    /// `{"src": "SOURCE", "id": "ID", "solved": true, "calls": [["TOOL", ARGUMENTS, SUCCESS, RESULT, null, 0]]}`.
-    ///
-    /// `src` names the data set, and `id` identifies the session in it. `solved` is whether the
-    /// agent completed its task, or `null` if that is unknown.
-    ///
-    /// Each call is an array of six elements. ARGUMENTS and RESULT can be any JSON values,
-    /// including digests, because they are only compared for equality. SUCCESS is `true`, `false`,
-    /// or `null` if no outcome was reported. The fifth element is required but ignored. The sixth
-    /// is 1 if the result contained an error, and 0 otherwise.
-    #[command(after_help = examples!["haltgate breakers simulate sessions.jsonl --guard guard.toml --sessions"])]
-    Simulate(SimulateBreakers),
 }
 
 #[derive(Debug, Args)]

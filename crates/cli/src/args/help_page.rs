@@ -6,68 +6,32 @@ use clap::CommandFactory as _;
 
 use super::Cli;
 
-/// The headings of `haltgate --help` and their commands. Each command is in exactly one group.
-pub(super) const GROUPS: [(&str, &[&str]); 8] = [
+/// The headings of the help page and their commands. Each command is in exactly one group. The last
+/// group is only on the [full page](full_page).
+pub(super) const GROUPS: [(&str, &[&str]); 5] = [
+    ("Getting started", &["demo", "run", "setup", "console", "dev"]),
     (
-        "Getting started",
-        &["demo", "setup", "run", "local", "dev", "context"],
+        "Budgets and policies",
+        &["budget", "usage", "guard", "apply", "check", "call"],
     ),
     (
-        "Agents and approvals",
+        "Running agents",
+        &["status", "session", "approvals", "resume", "kill", "audit"],
+    ),
+    (
+        "Servers and access",
         &[
-            "call",
-            "session",
-            "approvals",
-            "arguments",
-            "console",
+            "server", "proxy", "mcp", "sidecar", "cluster", "access", "context",
+        ],
+    ),
+    (
+        "Other commands",
+        &[
             "hook",
-            "mcp",
-            "proxy",
-            "sidecar",
-        ],
-    ),
-    (
-        "Policies and budgets",
-        &[
-            "guard",
-            "policy",
-            "check",
-            "breakers",
-            "budget",
-            "apply",
-            "export-config",
-            "usage",
-            "prices",
-        ],
-    ),
-    ("Emergencies", &["kill", "detector", "emergency-stop"]),
-    ("Auditing", &["audit", "explain", "witness"]),
-    (
-        "Identity and access",
-        &["api-key", "token", "identity", "pki", "command-signing"],
-    ),
-    (
-        "Cluster administration",
-        &[
-            "server",
-            "init",
-            "join",
-            "members",
-            "status",
-            "doctor",
             "probe",
-            "transfer-leader",
-            "activate-version",
-            "backup",
-            "restore",
-            "kubernetes",
-        ],
-    ),
-    (
-        "Developer tools",
-        &[
-            "local-cluster",
+            "local-node",
             "private-node",
+            "kubernetes",
             "bench",
             "conformance",
             "openapi",
@@ -92,29 +56,39 @@ pub(super) const EXIT_STATUSES: [&str; 9] = [
 
 /// Returns the definition of the command line, including the grouped help page.
 pub fn command() -> clap::Command {
+    let [groups @ .., _] = &GROUPS;
+    with_groups(groups)
+        .after_help("Run `haltgate COMMAND --help` for details, or `haltgate help --all` for all commands.")
+}
+
+/// Returns the output of `haltgate help --all`, which has every command and exit status.
+pub fn full_page() -> String {
+    let mut footer = "Exit status:".to_owned();
+    for (status, meaning) in EXIT_STATUSES.iter().enumerate() {
+        footer += &format!("\n  {status}  {meaning}");
+    }
+    with_groups(&GROUPS).after_help(footer).render_help().to_string()
+}
+
+fn with_groups(groups: &[(&str, &[&str])]) -> clap::Command {
     let command = Cli::command();
     let header = command.get_styles().get_header();
     let literal = command.get_styles().get_literal();
     let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
-    for (heading, names) in GROUPS {
+    for (heading, names) in groups {
         // `{header}` turns a terminal style on, and `{header:#}` turns it off again.
         template += &format!("\n{header}{heading}:{header:#}\n");
         for subcommand in names.iter().filter_map(|name| command.find_subcommand(name)) {
             let (name, summary) = (subcommand.get_name(), subcommand.get_about().unwrap_or_default());
-            template += &format!("  {literal}{name:18}{literal:#}{summary}\n");
+            template += &format!("  {literal}{name:14}{literal:#}{summary}\n");
         }
     }
     template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
-    let mut footer = "Exit status:\n".to_owned();
-    for (status, meaning) in EXIT_STATUSES.iter().enumerate() {
-        footer += &format!("  {status}  {meaning}\n");
-    }
-    footer += "\nRun `haltgate <COMMAND> --help` for the options and examples of a command.";
-    command.help_template(template).after_help(footer)
+    command.help_template(template)
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub mod tests {
     use clap::{Command, Parser as _};
 
     use super::{Cli, GROUPS, command};
@@ -144,7 +118,7 @@ pub(super) mod tests {
             .collect()
     }
 
-    fn all_commands(root: &Command) -> impl Iterator<Item = (String, &Command)> {
+    pub fn all_commands(root: &Command) -> impl Iterator<Item = (String, &Command)> {
         root.get_subcommands().flat_map(|child| walk("haltgate", child))
     }
 
@@ -161,7 +135,10 @@ pub(super) mod tests {
         defined.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, defined);
-        let help = command().render_help().to_string();
+        let main_page = command().render_help().to_string();
+        let is_listed = |name: &&&str| main_page.contains(&format!("\n  {name} "));
+        assert!(defined.iter().filter(is_listed).count() <= 24, "{main_page}");
+        let help = super::full_page();
         for name in defined {
             assert_eq!(
                 help.matches(&format!("\n  {name} ")).count(),
@@ -180,6 +157,25 @@ pub(super) mod tests {
                 && !verb.ends_with('s')
                 && !["A", "An", "The"].contains(&verb);
             assert!(is_imperative && summary.len() <= 80, "{path}: {summary:?}");
+        }
+    }
+
+    #[test]
+    fn one_idea_has_one_name() {
+        for (path, command) in all_commands(&command()) {
+            assert!(
+                !["add", "put", "get", "remove"].contains(&command.get_name()),
+                "{path}"
+            );
+            assert_eq!(command.get_all_aliases().next(), None, "{path}");
+            for argument in command.get_arguments() {
+                let name = argument.get_long().unwrap_or_default();
+                assert!(
+                    !["justification", "note", "organization"].contains(&name),
+                    "{path}"
+                );
+                assert_eq!(argument.get_all_aliases(), None, "{path} --{name}");
+            }
         }
     }
 

@@ -1,4 +1,4 @@
-//! Arguments of `kill` and `emergency-stop`.
+//! Arguments of `kill`.
 //!
 //! Engaging the kill switch creates a halt, which stops the agents in a scope on all nodes. An
 //! emergency stop affects only one node, and works even if the cluster has no leader.
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
+use super::detector::Detector;
 use super::{RemoteArgs, credentials_optional_with, parse_duration};
 
 #[derive(Debug, Subcommand)]
@@ -28,7 +29,7 @@ pub enum Kill {
     /// Release the kill switch for a scope.
     ///
     /// This needs the admin role. It exits with status 3 if a second person must also run it.
-    #[command(after_help = examples!["haltgate kill release org/acme --justification 'agent fixed'"])]
+    #[command(after_help = examples!["haltgate kill release org/acme --reason 'agent fixed'"])]
     Release(ReleaseKill),
     /// List the active halts and the open circuit breakers.
     ///
@@ -41,6 +42,22 @@ pub enum Kill {
     /// This halts a probe session and reports how long each node took to deny its calls.
     #[command(after_help = examples!["haltgate kill drill"])]
     Drill(RemoteArgs),
+    /// Make the node on this machine refuse every call.
+    ///
+    /// This works through the node's data directory, so it needs no leader, network or certificate.
+    /// It affects only this node, and stays in effect across restarts until you run it again with
+    /// `--lift`. To stop agents on all nodes, use `haltgate kill engage`.
+    #[command(after_help = examples![
+        "haltgate kill emergency-stop --config /etc/haltgate/node.toml",
+        "haltgate kill emergency-stop --config /etc/haltgate/node.toml --lift",
+    ])]
+    EmergencyStop(EmergencyStop),
+    /// Manage detectors, which are programs that read the audit log and can stop agents.
+    #[command(subcommand, after_help = examples![
+        "haltgate kill detector set spend-rate org/acme --every 5m",
+        "haltgate kill detector integrity org/acme/agent/bot-1",
+    ])]
+    Detector(Detector),
 }
 
 #[derive(Debug, Args)]
@@ -52,7 +69,7 @@ pub struct EngageKill {
     /// `org/ORG/agent/AGENT/run/KEY`.
     pub scope: String,
     /// Reason to send to the agents and record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "justification")]
+    #[arg(long, value_name = "TEXT")]
     pub reason: String,
     /// Incident ID to record in the audit log.
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
@@ -81,8 +98,8 @@ pub struct ReleaseKill {
     /// `org/ORG/agent/AGENT/run/KEY`.
     pub scope: String,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
-    pub justification: String,
+    #[arg(long, value_name = "TEXT")]
+    pub reason: String,
     /// Incident ID to record in the audit log.
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     pub incident: String,
@@ -92,7 +109,7 @@ pub struct ReleaseKill {
 pub enum KillMode {
     /// Deny every call.
     Halt,
-    /// Require approval for every call that would otherwise be allowed.
+    /// Make every call wait until the halt is released, even an approved one.
     Pause,
     /// Reject new sessions, and let existing sessions continue.
     Drain,

@@ -82,7 +82,7 @@ pub struct KubernetesNode {
     /// The node's configuration file.
     #[arg(long, env = "HALTGATE_CONFIG", value_name = "FILE")]
     pub config: PathBuf,
-    /// Arguments for `haltgate restore`, which runs only if the controller requests it.
+    /// Arguments for `haltgate cluster restore`, which runs only if the controller requests it.
     #[arg(last = true, value_name = "RESTORE_ARGUMENTS")]
     pub restore: Vec<String>,
 }

@@ -16,23 +16,23 @@ pub enum Prices {
     /// built-in table. The prices are in US dollars per million tokens, at the standard service
     /// tier.
     #[command(after_help = examples![
-        "haltgate prices show claude-sonnet-4-5",
-        "haltgate prices show gpt-5 --agent org/acme/agent/bot-1",
-        "haltgate prices show gpt-5 --table data.json",
+        "haltgate budget prices show claude-sonnet-4-5",
+        "haltgate budget prices show gpt-5 --agent org/acme/agent/bot-1",
+        "haltgate budget prices show gpt-5 --table data.json",
     ])]
     Show(ShowPrices),
     /// Replace the price table of a running cluster.
     ///
     /// The file is `data.json` of the genai-prices project. All nodes use it until you load another
-    /// one or run `haltgate prices reset`, even after an upgrade. This requires a cluster admin. See
-    /// docs/concepts/model-calls.md.
+    /// one or run `haltgate budget prices reset`, even after an upgrade. This requires a cluster
+    /// admin. See docs/concepts/model-calls.md.
     #[command(after_help = examples![
-        "haltgate prices load data.json",
-        "haltgate prices load data.json --date 2026-12-01 --justification \"December prices\"",
+        "haltgate budget prices load data.json",
+        "haltgate budget prices load data.json --date 2026-12-01 --reason \"December prices\"",
     ])]
     Load(LoadPrices),
     /// Return to the price table that is built into Haltgate.
-    #[command(after_help = examples!["haltgate prices reset"])]
+    #[command(after_help = examples!["haltgate budget prices reset"])]
     Reset(ChangePrices),
 }
 
@@ -50,8 +50,8 @@ pub struct LoadPrices {
 #[derive(Debug, Args)]
 pub struct ChangePrices {
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
-    pub justification: Option<String>,
+    #[arg(long, value_name = "TEXT")]
+    pub reason: Option<String>,
     #[command(flatten)]
     pub remote: RemoteArgs,
 }
@@ -65,7 +65,7 @@ pub struct ShowPrices {
     #[arg(long)]
     pub provider: Option<String>,
     /// Also apply the guards of this agent (`org/ORG/agent/AGENT`) or organization (`org/ORG`).
-    /// With `haltgate local`, the default is the agent that `haltgate run` uses.
+    /// With `haltgate --context local`, the default is the agent that `haltgate run` uses.
     #[arg(long, value_name = "SCOPE", conflicts_with_all = ["table", "built_in"])]
     pub agent: Option<String>,
     /// Use the price table in this file, and no cluster.

@@ -73,7 +73,7 @@ fn render() -> String {
     page += "A command exits with status 141 if the reader of its output closes the pipe early.\n";
     page += CONNECTION_INTRODUCTION;
     page += &argument_table(
-        find("status")
+        find("usage")
             .get_arguments()
             .filter(|argument| is_connection_option(argument)),
     );

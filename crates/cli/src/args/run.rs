@@ -1,13 +1,10 @@
-//! Arguments of `run` and `local`.
+//! Arguments of `run`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::Args;
 use haltgate_decision::NanoUsd;
-
-use super::parse_duration;
 
 #[derive(Debug, Args)]
 pub struct Run {
@@ -40,21 +37,6 @@ pub struct Run {
     pub default_max_output_tokens: u64,
     /// Command to run, and its arguments.
     #[arg(required = true, trailing_var_arg = true)]
-    pub command: Vec<OsString>,
-}
-
-#[derive(Debug, Args)]
-pub struct Local {
-    /// Time after the last run or command at which the node exits. This applies only if the node is
-    /// not running yet.
-    #[arg(long, env = "HALTGATE_IDLE_TIMEOUT", value_name = "DURATION")]
-    #[arg(default_value = "30m", value_parser = parse_duration)]
-    pub idle_timeout: Duration,
-    /// Be the background process of the node in this directory.
-    #[arg(long, value_name = "DIR", hide = true)]
-    pub serve: Option<PathBuf>,
-    /// A `haltgate` command and its arguments, or `stop`.
-    #[arg(required_unless_present = "serve", trailing_var_arg = true)]
     pub command: Vec<OsString>,
 }
 

@@ -1,4 +1,4 @@
-//! Arguments of `session`.
+//! Arguments of `session` and `resume`.
 //!
 //! A session's circuit breaker trips, and then denies all calls, if the agent loops or fails
 //! repeatedly.
@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
+use super::arguments::Arguments;
 use super::{RemoteArgs, parse_duration};
 
 #[derive(Debug, Subcommand)]
@@ -36,7 +37,7 @@ pub enum Session {
     /// Use this if an agent cannot start new runs because too many are stopped. Halts and pauses
     /// stay in effect. Each reset is recorded in the audit log.
     #[command(after_help = examples![
-        "haltgate session clear-runs org/acme/agent/bot-1 --idle-for 7d --justification 'old jobs'",
+        "haltgate session clear-runs org/acme/agent/bot-1 --idle-for 7d --reason 'old jobs'",
     ])]
     ClearRuns(ClearRuns),
     /// Show a session's status, circuit breaker, budget, guards and counters.
@@ -48,30 +49,19 @@ pub enum Session {
     /// Clearing a label removes it from the session, its run and its agent.
     #[command(after_help = examples![
         "haltgate session labels SESSION",
-        "haltgate session labels SESSION --clear untrusted --justification 'input reviewed'",
+        "haltgate session labels SESSION --clear untrusted --reason 'input reviewed'",
     ])]
     Labels(SessionLabels),
-    /// Reset the tripped circuit breaker of a session, agent or guard.
-    #[command(after_help = examples![
-        "haltgate session reset SESSION --justification 'loop fixed'",
-        "haltgate session reset --scope org/acme/agent/bot-1 --justification 'loop fixed'",
-    ])]
-    Reset(ResetCircuit),
     /// Pause a session, so that none of its calls run until it is resumed.
     ///
     /// The pause also applies to later sessions with the same session key. An agent that uses a new
     /// key starts a new run. To stop that too, halt the agent.
-    #[command(after_help = examples!["haltgate session pause SESSION --justification 'under review'"])]
+    #[command(after_help = examples!["haltgate session pause SESSION --reason 'under review'"])]
     Pause(SessionAction),
-    /// Resume a paused session.
-    ///
-    /// A call that was waiting for approval is canceled.
-    #[command(after_help = examples!["haltgate session resume SESSION --justification 'review finished'"])]
-    Resume(SessionAction),
     /// End a session permanently.
     ///
     /// Its outstanding budget reservations are settled as its guard specifies.
-    #[command(after_help = examples!["haltgate session terminate SESSION --justification 'runaway agent'"])]
+    #[command(after_help = examples!["haltgate session terminate SESSION --reason 'runaway agent'"])]
     Terminate(SessionAction),
     /// List a session's tool calls that have not been reported yet.
     #[command(after_help = examples!["haltgate session calls ticket-4707"])]
@@ -79,7 +69,7 @@ pub enum Session {
     /// Abort one running tool call.
     ///
     /// The Python and TypeScript SDKs cancel the tool. The session and its other calls continue.
-    #[command(after_help = examples!["haltgate session abort SESSION 7 --justification 'wrong recipient'"])]
+    #[command(after_help = examples!["haltgate session abort SESSION 7 --reason 'wrong recipient'"])]
     Abort(CallAction),
     /// List the calls with side effects whose outcome is not known.
     ///
@@ -97,7 +87,7 @@ pub enum Session {
     ///
     /// This does not change what the call was charged. Use `haltgate budget adjust` for a refund.
     #[command(after_help = examples![
-        "haltgate session reconcile SESSION 7 --outcome executed --justification 'the bank confirms it'",
+        "haltgate session reconcile SESSION 7 --outcome executed --reason 'the bank confirms it'",
     ])]
     Reconcile {
         #[command(flatten)]
@@ -106,6 +96,11 @@ pub enum Session {
         #[arg(long, value_parser = ["executed", "failed", "not_started"])]
         outcome: String,
     },
+    /// Show or erase the recorded arguments of past tool calls.
+    ///
+    /// The guard setting `record_arguments` selects the calls whose arguments are recorded.
+    #[command(subcommand, after_help = examples!["haltgate session arguments show SESSION", "haltgate session arguments show --approval APPROVAL"])]
+    Arguments(Arguments),
 }
 
 #[derive(Debug, Args)]
@@ -149,8 +144,8 @@ pub struct ClearRuns {
     #[arg(long)]
     pub labels: bool,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
-    pub justification: String,
+    #[arg(long, value_name = "TEXT")]
+    pub reason: String,
 }
 
 #[derive(Debug, Args)]
@@ -166,11 +161,11 @@ pub struct SessionLabels {
     #[command(flatten)]
     pub target: SessionArgs,
     /// Clear these comma-separated labels, or all labels if none are given.
-    #[arg(long, value_name = "LABELS", num_args = 0..=1, value_delimiter = ',', requires = "justification")]
+    #[arg(long, value_name = "LABELS", num_args = 0..=1, value_delimiter = ',', requires = "reason")]
     pub clear: Option<Vec<String>>,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason", requires = "clear")]
-    pub justification: Option<String>,
+    #[arg(long, value_name = "TEXT", requires = "clear")]
+    pub reason: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -180,8 +175,8 @@ pub struct SessionAction {
     /// Session name, ID or ID prefix, or `org/ORG/agent/AGENT/run/KEY`.
     pub session: String,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
-    pub justification: String,
+    #[arg(long, value_name = "TEXT")]
+    pub reason: String,
 }
 
 #[derive(Debug, Args)]
@@ -191,22 +186,19 @@ pub struct CallAction {
     /// Number of the call.
     pub call: u64,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
-    pub justification: String,
+    #[arg(long, value_name = "TEXT")]
+    pub reason: String,
 }
 
 #[derive(Debug, Args)]
-pub struct ResetCircuit {
+pub struct Resume {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Session name, ID or ID prefix, or `org/ORG/agent/AGENT/run/KEY`.
-    #[arg(required_unless_present = "scope", conflicts_with = "scope")]
-    pub session: Option<String>,
-    /// Reset `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD` instead. Their circuit breakers stay
-    /// tripped after the session that tripped them has ended.
-    #[arg(long)]
-    pub scope: Option<String>,
+    /// The name of a run, the ID or ID prefix of a session, `org/ORG/agent/AGENT/run/KEY`,
+    /// `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub target: String,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", alias = "reason")]
-    pub justification: String,
+    #[arg(long, value_name = "TEXT")]
+    pub reason: String,
 }

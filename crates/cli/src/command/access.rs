@@ -1,8 +1,21 @@
 //! Commands that manage identities and credentials.
 
-pub mod api_key;
-pub mod command_signing;
+mod api_key;
+mod command_signing;
 pub mod console;
-pub mod identity;
-pub mod pki;
-pub mod token;
+mod identity;
+mod pki;
+mod token;
+
+use crate::args::{Access, Output};
+use crate::error::CliError;
+
+pub async fn run(command: Access, output: Output) -> Result<(), CliError> {
+    match command {
+        Access::ApiKey(command) => api_key::run(command, output).await,
+        Access::Token(command) => token::run(command, output).await,
+        Access::Identity(command) => identity::run(command, output).await,
+        Access::Pki(command) => pki::run(command, output),
+        Access::CommandSigning(command) => command_signing::run(command, output).await,
+    }
+}

@@ -228,7 +228,7 @@ async fn submit_decision(
         approval_id: args.approval,
         decision: decision.into(),
         info_digest,
-        note: args.note,
+        note: args.reason,
         successor,
         without_params: args.without_params,
     };

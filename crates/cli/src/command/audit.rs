@@ -20,13 +20,13 @@ use crate::lookup::{self, Among};
 use haltgate_wire::audit_export::{EntryLine, Line};
 
 mod checkpoint;
-pub mod explain;
+mod explain;
 mod inclusion_proof;
 mod report;
 mod search;
 mod signing_keys;
 mod verify;
-pub mod witness;
+mod witness;
 
 /// The number of recent entries that `tail` prints without `--from`.
 const TAIL_ENTRIES: u64 = 10;
@@ -62,6 +62,8 @@ pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
         Audit::Checkpoint(args) => Box::pin(checkpoint::run(&args, output)).await,
         Audit::Prove(args) => inclusion_proof::prove(&args, output),
         Audit::VerifyProof(args) => inclusion_proof::verify(&args, output),
+        Audit::Explain(args) => explain::run(args, output).await,
+        Audit::Witness(command) => witness::run(command, output).await,
         Audit::Key(command) => signing_keys::run(command, output).await,
     }
 }

@@ -33,7 +33,7 @@ pub async fn run(mut command: Budget, output: Output) -> Result<(), CliError> {
                 request_id: request_id(),
                 scope: scope.clone(),
                 limit: Some(parse_limit(&limit)?),
-                justification: account.justification,
+                justification: account.reason,
             };
             let remote = account.remote.connect()?;
             // Setting a limit creates a missing account, so look it up first to warn about a typo.
@@ -52,7 +52,7 @@ pub async fn run(mut command: Budget, output: Output) -> Result<(), CliError> {
                 request_id: request_id(),
                 scope: account.scope,
                 amount_nanos: dollars_to_nanos(&amount)?,
-                justification: account.justification,
+                justification: account.reason,
             };
             account.remote.connect()?.call(request).await?.account
         }
@@ -61,13 +61,13 @@ pub async fn run(mut command: Budget, output: Output) -> Result<(), CliError> {
                 remote,
                 scope,
                 amount,
-                justification,
+                reason,
             } = args;
             let request = admin::BudgetsAdjustRequest {
                 request_id: request_id(),
                 scope,
                 amount_nanos: parse_adjustment(&amount)?.nanos(),
-                justification,
+                justification: reason,
             };
             remote.connect()?.call(request).await?.account
         }
@@ -104,7 +104,7 @@ pub async fn run(mut command: Budget, output: Output) -> Result<(), CliError> {
                 scope: account.scope,
                 guard_id: guard,
                 amount_nanos: dollars_to_nanos(&amount)?,
-                justification: account.justification,
+                justification: account.reason,
             };
             account.remote.connect()?.call(request).await?.allocation
         }
@@ -112,7 +112,7 @@ pub async fn run(mut command: Budget, output: Output) -> Result<(), CliError> {
             let request = admin::BudgetsReturnRequest {
                 request_id: request_id(),
                 scope: account.scope,
-                justification: account.justification,
+                justification: account.reason,
             };
             account.remote.connect()?.call(request).await?.account
         }
@@ -140,7 +140,7 @@ async fn resolve_scope(command: &mut Budget) -> Result<(), CliError> {
         | Budget::Grant { account, .. }
         | Budget::Allocate(AllocateBudget { account, .. })
         | Budget::Return(account)
-        | Budget::Meter(Meter::Set(SetMeter { account, .. }) | Meter::Remove { account, .. }) => {
+        | Budget::Meter(Meter::Set(SetMeter { account, .. }) | Meter::Delete { account, .. }) => {
             (&mut account.remote, Some(&mut account.scope))
         }
     };
@@ -178,7 +178,7 @@ async fn delete(args: AccountArgs, dry_run: bool, output: Output) -> Result<(), 
     let request = admin::BudgetsDeleteRequest {
         request_id: request_id(),
         scope: scope.clone(),
-        justification: args.justification,
+        justification: args.reason,
     };
     let mut value = remote
         .call(request)
@@ -207,7 +207,7 @@ async fn meter(command: Meter, output: Output) -> Result<(), CliError> {
             }
             (Limit::Meter(build_meter(&set)?), set.account)
         }
-        Meter::Remove { account, name } => (Limit::RemoveMeter(name), account),
+        Meter::Delete { account, name } => (Limit::RemoveMeter(name), account),
         Meter::Show { remote, scope } => {
             let request = admin::BudgetsListRequest {
                 scope: scope.unwrap_or_default(),
@@ -223,11 +223,11 @@ async fn meter(command: Meter, output: Output) -> Result<(), CliError> {
         request_id: request_id(),
         scope: account.scope,
         limit: Some(limit),
-        justification: account.justification,
+        justification: account.reason,
     };
     let account = account.remote.connect()?.call(request).await?.account;
     match meters(account.as_slice()).as_slice() {
-        [] => output.summary(json!([]), "removed the meter; the account has no other meters"),
+        [] => output.summary(json!([]), "deleted the meter; the account has no other meters"),
         rows => output.list(rows, METER_COLUMNS),
     }
     warn_about_overdrafts(output, account.as_slice());

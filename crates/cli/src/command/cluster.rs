@@ -1,9 +1,9 @@
 //! Commands that run and administer a cluster. This file implements `init`, `transfer-leader` and
 //! `activate-version`.
 
-pub mod backup;
+mod backup;
 pub mod doctor;
-pub mod members;
+mod members;
 pub mod server;
 pub mod status;
 
@@ -12,10 +12,22 @@ use haltgate_local_node::requests::bootstrap;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
-use crate::args::{ActivateVersion, Init, Output, TransferLeader};
+use crate::args::{ActivateVersion, Cluster, Init, Output, TransferLeader};
 use crate::error::CliError;
 
-pub async fn init(args: Init, output: Output) -> Result<(), CliError> {
+pub async fn run(command: Cluster, output: Output) -> Result<(), CliError> {
+    match command {
+        Cluster::Init(args) => init(args, output).await,
+        Cluster::Join(args) => members::join(args, output).await,
+        Cluster::Members(args) => members::run(args, output).await,
+        Cluster::TransferLeader(args) => transfer_leader(args, output).await,
+        Cluster::ActivateVersion(args) => activate_version(args, output).await,
+        Cluster::Backup(args) => Box::pin(backup::create(args, output)).await,
+        Cluster::Restore(args) => Box::pin(backup::restore(args, output)).await,
+    }
+}
+
+async fn init(args: Init, output: Output) -> Result<(), CliError> {
     let response = bootstrap(&args.config, args.timeout).await?;
     let members = Vec::from_iter(response.members.into_iter().map(|member| member.grpc_addr));
     let (count, addresses) = (members.len(), members.join(", "));
@@ -28,7 +40,7 @@ pub async fn init(args: Init, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
-pub async fn transfer_leader(args: TransferLeader, output: Output) -> Result<(), CliError> {
+async fn transfer_leader(args: TransferLeader, output: Output) -> Result<(), CliError> {
     let request = admin::ClusterTransferLeaderRequest {
         request_id: request_id(),
         // A Raft ID of 0 lets the leader choose the voter.
@@ -41,7 +53,7 @@ pub async fn transfer_leader(args: TransferLeader, output: Output) -> Result<(),
     Ok(())
 }
 
-pub async fn activate_version(args: ActivateVersion, output: Output) -> Result<(), CliError> {
+async fn activate_version(args: ActivateVersion, output: Output) -> Result<(), CliError> {
     let remote = args.remote.connect()?;
     // Resolve the default here, because the signed command must state the version.
     let version = match args.version {

@@ -1,4 +1,4 @@
-//! `haltgate apply` and `haltgate export-config`: manage budgets, meters and guards in a file.
+//! `haltgate apply` and `haltgate apply --export`: manage budgets, meters and guards in a file.
 //!
 //! `apply` reads the cluster's [`state`], computes a [`Plan`] without any I/O, and sends ordinary
 //! admin commands. Each change is therefore authorized, signed and audited like a manual one.
@@ -38,30 +38,28 @@ const RATE_LIMIT_WAIT_MAX: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
-    let text = match args.file.as_os_str() == "-" {
+    let Some(path) = &args.file else {
+        return export(&args.remote, output).await;
+    };
+    let text = match path.as_os_str() == "-" {
         true => input_file::read_stdin(INPUT_BYTES_MAX)?,
-        false => input_file::read_text(&args.file)?,
+        false => input_file::read_text(path)?,
     };
     let invalid = |error: haltgate_wire::ValidationError| {
-        file_error(&args.file)(error)
-            .with_hint("nothing was changed; see docs/how-to/apply-a-configuration.md")
+        file_error(path)(error).with_hint("nothing was changed; see docs/how-to/apply-a-configuration.md")
     };
-    if args
-        .file
+    if path
         .extension()
         .is_some_and(|extension| extension == "yaml" || extension == "yml")
     {
-        let error = file_error(&args.file)("YAML is not supported");
+        let error = file_error(path)("YAML is not supported");
         return Err(
             error.with_hint("use TOML or JSON, for example with `yq -o json FILE | haltgate apply -f -`")
         );
     }
     let declared = file::parse(&text).map_err(invalid)?;
     if args.check {
-        output.summary(
-            json!({ "valid": true }),
-            format!("{} is valid", args.file.display()),
-        );
+        output.summary(json!({ "valid": true }), format!("{} is valid", path.display()));
         return Ok(());
     }
     let remote = args.remote.connect()?;
@@ -76,13 +74,11 @@ pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
         changes.iter().for_each(report::print);
     }
     if !args.dry_run {
-        execute(&remote, &plan, &args.justification)
-            .await
-            .map_err(|error| {
-                error.with_hint(
-                    "some changes may have been applied; correct the problem and run this command again",
-                )
-            })?;
+        execute(&remote, &plan, &args.reason).await.map_err(|error| {
+            error.with_hint(
+                "some changes may have been applied; correct the problem and run this command again",
+            )
+        })?;
     }
     if !plan.blocked.is_empty() {
         plan.blocked
@@ -105,7 +101,7 @@ pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
-pub async fn export(args: &RemoteArgs, output: Output) -> Result<(), CliError> {
+async fn export(args: &RemoteArgs, output: Output) -> Result<(), CliError> {
     let is_cluster_wide = own_organization(args).is_none();
     let mut state = fetch(&args.connect()?, is_cluster_wide).await?;
     if !is_cluster_wide {

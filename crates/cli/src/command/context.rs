@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::ArgMatches;
@@ -19,14 +20,16 @@ use clap::parser::ValueSource;
 use haltgate_client::{Credentials, Pool};
 use haltgate_local_node::agent_connection::{enclosing_run, variable};
 use haltgate_local_node::files::{AtomicFile, create_private_dir};
-use haltgate_local_node::local_node::state_dir;
+use haltgate_local_node::local_node::{LocalNode, state_dir};
 use haltgate_terminal::output;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::args::{self, AddContext, Output, RemoteArgs, help_page};
+use crate::args::{self, Output, RemoteArgs, SetContext, help_page};
 use crate::error::{CliError, file_error};
 
+/// The name of the built-in context, which is the admin of the local node.
+pub const LOCAL: &str = "local";
 const FILE_NAME: &str = "contexts.toml";
 const CONTEXT_VARIABLE: &str = "HALTGATE_CONTEXT";
 /// The variables that take precedence over the selected context.
@@ -79,11 +82,21 @@ pub fn apply(mut arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
             None => Ok(arguments),
         };
     }
-    let contexts = Contexts::load()?;
+    // A damaged context file must not keep the user from stopping the local node's agents.
+    let contexts = match flag.map(String::as_str) {
+        Some(LOCAL) => Contexts::default(),
+        _ => Contexts::load()?,
+    };
     let Some(name) = flag.cloned().or_else(|| contexts.selected()) else {
         return Ok(arguments);
     };
-    let context = contexts.get(&name)?;
+    let context = match name.as_str() {
+        LOCAL => {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            runtime.map_err(CliError::failure)?.block_on(Context::local())?
+        }
+        name => contexts.get(name)?.clone(),
+    };
     if flag.is_none() && matches!(top_level, "kill" | "status") {
         output::note(&format!("using the context {name}"));
     }
@@ -108,34 +121,24 @@ pub fn selected() -> Option<String> {
     Contexts::load().ok()?.selected()
 }
 
-/// Returns the name and the connection options of every context.
-pub fn all(timeout: Duration) -> Result<Vec<(String, RemoteArgs)>, CliError> {
+/// Returns the name of every context, with the saved ones' contents. The context [`LOCAL`] is
+/// included if its node has been created.
+pub fn all() -> Result<Vec<(String, Option<Context>)>, CliError> {
     if enclosing_run().is_some() {
         return Err(inside_run_error());
     }
-    let contexts = Contexts::load()?.contexts;
-    if contexts.is_empty() {
-        return Err(CliError::usage("there are no contexts")
-            .with_hint("add one for each cluster with `haltgate context add`"));
+    let saved = Contexts::load()?.contexts;
+    // Success on the local node alone would suggest that the user's clusters were reached.
+    if saved.is_empty() {
+        return Err(CliError::usage("there are no contexts for clusters")
+            .with_hint("add one for each cluster with `haltgate context set`"));
     }
-    Ok(Vec::from_iter(contexts.into_iter().map(|(name, context)| {
-        let Context {
-            endpoints,
-            ca,
-            cert,
-            key,
-        } = context;
-        (
-            name,
-            RemoteArgs {
-                endpoints,
-                ca,
-                cert,
-                key,
-                timeout,
-            },
-        )
-    })))
+    let local = LocalNode::exists().then(|| (LOCAL.to_owned(), None));
+    Ok(saved
+        .into_iter()
+        .map(|(name, context)| (name, Some(context)))
+        .chain(local)
+        .collect())
 }
 
 fn inside_run_error() -> CliError {
@@ -160,9 +163,10 @@ fn source(matches: &ArgMatches, id: &str) -> Option<ValueSource> {
 pub fn run(command: args::Context, output: Output) -> Result<(), CliError> {
     let mut contexts = Contexts::load()?;
     match command {
-        args::Context::Add(args) => add(contexts, args, output)?,
+        args::Context::Set(args) => set(contexts, args, output)?,
         args::Context::Use { name, .. } => {
             let message = match &name {
+                Some(name) if name == LOCAL => format!("selected the context {name}"),
                 Some(name) => format!("selected the context {name} ({})", contexts.get(name)?.describe()),
                 None => "no context is selected".to_owned(),
             };
@@ -174,13 +178,14 @@ pub fn run(command: args::Context, output: Output) -> Result<(), CliError> {
             }
         }
         args::Context::List => list(&contexts, output),
-        args::Context::Remove { name } => {
+        args::Context::Delete { name } => {
+            check_not_built_in(&name)?;
             contexts.get(&name)?;
             contexts.contexts.remove(&name);
             let was_selected = contexts.current.take_if(|current| *current == name).is_some();
             contexts.save()?;
-            let value = json!({ "context": name, "removed": true });
-            output.summary(value, format!("removed the context {name}"));
+            let value = json!({ "context": name, "deleted": true });
+            output.summary(value, format!("deleted the context {name}"));
             if was_selected {
                 output::note("no context is selected now");
             }
@@ -189,7 +194,7 @@ pub fn run(command: args::Context, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
-fn add(mut contexts: Contexts, args: AddContext, output: Output) -> Result<(), CliError> {
+fn set(mut contexts: Contexts, args: SetContext, output: Output) -> Result<(), CliError> {
     let name = args.name;
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     if name.len() > NAME_BYTES_MAX
@@ -200,10 +205,7 @@ fn add(mut contexts: Contexts, args: AddContext, output: Output) -> Result<(), C
             "use up to {NAME_BYTES_MAX} letters, digits, dots, underscores and hyphens, starting with a letter or a digit"
         )));
     }
-    if contexts.contexts.contains_key(&name) && !args.force {
-        return Err(CliError::usage(format!("the context {name} already exists"))
-            .with_hint("choose another name, or add --force to replace it"));
-    }
+    check_not_built_in(&name)?;
     let absolute = |path: &Path| std::path::absolute(path).map_err(file_error(path));
     let context = Context {
         endpoints: args.endpoints,
@@ -214,13 +216,18 @@ fn add(mut contexts: Contexts, args: AddContext, output: Output) -> Result<(), C
     // This checks the addresses and the files, but does not connect.
     Pool::open(&context.endpoints, &context.credentials())?;
     let (_, identity) = context.credentials().name()?;
-    let message = format!("added the context {name} ({})", context.describe());
+    let verb = if contexts.contexts.contains_key(&name) {
+        "replaced"
+    } else {
+        "added"
+    };
+    let message = format!("{verb} the context {name} ({})", context.describe());
     let value = json!({ "context": name, "identity": identity, "endpoints": context.endpoints });
     contexts.contexts.insert(name.clone(), context);
     if contexts.contexts.len() > CONTEXTS_MAX {
         return Err(
             CliError::usage(format!("there can be at most {CONTEXTS_MAX} contexts"))
-                .with_hint("remove one with `haltgate context remove NAME`"),
+                .with_hint("delete one with `haltgate context delete NAME`"),
         );
     }
     contexts.save()?;
@@ -231,17 +238,29 @@ fn add(mut contexts: Contexts, args: AddContext, output: Output) -> Result<(), C
     Ok(())
 }
 
+fn check_not_built_in(name: &str) -> Result<(), CliError> {
+    match name {
+        LOCAL => Err(CliError::usage(format!(
+            "the context {LOCAL} is built in, and cannot be changed"
+        ))),
+        _ => Ok(()),
+    }
+}
+
 fn list(contexts: &Contexts, output: Output) {
     let selected = contexts.selected();
-    let rows = Vec::from_iter(contexts.contexts.iter().map(|(name, context)| {
+    let mut rows = Vec::from_iter(contexts.contexts.iter().map(|(name, context)| {
         json!({
             "context": name, "selected": selected.as_ref() == Some(name), "identity": context.identity(),
             "endpoints": context.endpoints, "ca": context.ca, "cert": context.cert, "key": context.key,
         })
     }));
+    if LocalNode::exists() || selected.as_deref() == Some(LOCAL) {
+        rows.push(json!({ "context": LOCAL, "selected": selected.as_deref() == Some(LOCAL), "identity": "built in" }));
+    }
     output.list(&rows, "context selected identity endpoints");
     if rows.is_empty() && output == Output::Table {
-        output::hint("add a context with `haltgate context add NAME`");
+        output::hint("add a context with `haltgate context set NAME`");
     } else if selected.is_some() {
         warn_about_variables(&CONNECTION_VARIABLES);
     }
@@ -301,7 +320,7 @@ impl Contexts {
         self.contexts.get(name).ok_or_else(|| {
             let names = Vec::from_iter(self.contexts.keys().map(String::as_str));
             CliError::usage(format!("there is no context named {name:?}")).with_hint(match names.is_empty() {
-                true => "add it with `haltgate context add`".to_owned(),
+                true => "add it with `haltgate context set`".to_owned(),
                 false => format!("these contexts exist: {}", names.join(", ")),
             })
         })
@@ -309,9 +328,9 @@ impl Contexts {
 }
 
 /// The connection options of one user for one cluster. The paths are absolute.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Context {
+pub struct Context {
     endpoints: Vec<String>,
     ca: PathBuf,
     cert: PathBuf,
@@ -319,6 +338,31 @@ struct Context {
 }
 
 impl Context {
+    /// Returns the context [`LOCAL`]. This starts the node if necessary, and keeps it running until
+    /// this process exits.
+    pub async fn local() -> Result<Self, CliError> {
+        static CLAIM: OnceLock<LocalNode> = OnceLock::new();
+        let node = LocalNode::attach().await?;
+        let node = CLAIM.get_or_init(|| node);
+        let Credentials { ca, cert, key } = node.credentials("admin");
+        Ok(Self {
+            endpoints: vec![node.endpoint()?],
+            ca,
+            cert,
+            key,
+        })
+    }
+
+    pub fn remote(self, timeout: Duration) -> RemoteArgs {
+        RemoteArgs {
+            endpoints: self.endpoints,
+            ca: self.ca,
+            cert: self.cert,
+            key: self.key,
+            timeout,
+        }
+    }
+
     /// Returns the name and value of each command-line option.
     fn options(&self) -> [(&'static str, OsString); 4] {
         [

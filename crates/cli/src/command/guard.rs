@@ -1,4 +1,4 @@
-//! `haltgate guard`: reads and writes guards, in the TOML format that `show` prints and `put`
+//! `haltgate guard`: reads and writes guards, in the TOML format that `show` prints and `set`
 //! accepts.
 //!
 //! A guard stores only the settings that its author set, and inherits the others from the guards
@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use self::preview::{print_lint_warnings, print_preview, setting_json, warn_if_less_strict};
-use crate::args::{ChangeGuard, Guard, Output, PutGuard, Tools};
+use crate::args::{ChangeGuard, Guard, Output, SetGuard, Tools};
 use crate::error::CliError;
 use crate::results;
 
@@ -28,7 +28,7 @@ const COLUMNS: &str =
 
 pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
     match command {
-        Guard::Put(args) => put(args, output).await?,
+        Guard::Set(args) => set(args, output).await?,
         Guard::Preset { presets } => output::outln!("{}", files::preset_text(&presets)?.trim_end()),
         Guard::Limits { file } => output::outln!("{}", files::read_as_limits(&file)?),
         Guard::Tools(Tools::Import { file, prefix }) => import_tools::run(&file, &prefix)?,
@@ -91,7 +91,7 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
 }
 
 /// Replaces the guard of a scope, and warns about each setting that becomes less strict.
-async fn put(PutGuard { change, file }: PutGuard, output: Output) -> Result<(), CliError> {
+async fn set(SetGuard { change, file }: SetGuard, output: Output) -> Result<(), CliError> {
     let config = files::read(&file)?;
     let (remote, scope) = (change.remote.connect()?, change.scope);
     let preview = preview(&remote, &scope, Some(config.clone())).await;
@@ -110,7 +110,7 @@ async fn put(PutGuard { change, file }: PutGuard, output: Output) -> Result<(), 
         request_id: request_id(),
         scope: scope.clone(),
         config: Some(config),
-        justification: change.justification,
+        justification: change.reason,
         signature: bundle::parse_signature(&change.signature)?,
     };
     let response = remote.call(request).await?;
@@ -163,7 +163,7 @@ async fn delete(change: ChangeGuard, output: Output) -> Result<(), CliError> {
         request_id: request_id(),
         scope: scope.clone(),
         version: stored.map_or(0, |stored| stored.version),
-        justification: change.justification,
+        justification: change.reason,
         signature: bundle::parse_signature(&change.signature)?,
     };
     let version = remote.call(request).await?.version;

@@ -8,11 +8,14 @@
 
 mod all_contexts;
 mod circuits;
+mod detector;
+mod emergency_stop;
 
 use std::time::Duration;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::{error_detail, request_id};
+use haltgate_local_node::local_node;
 use haltgate_state_machine::Scope;
 use haltgate_terminal::ExitStatus;
 use haltgate_terminal::output::{self, Style};
@@ -41,6 +44,8 @@ pub async fn run(command: Kill, output: Output) -> Result<(), CliError> {
         Kill::Engage(args) => engage(args, output).await,
         Kill::Release(args) => release(args, output).await,
         Kill::Drill(remote) => drill(&remote.connect()?, output).await,
+        Kill::EmergencyStop(args) => emergency_stop::run(&args, output),
+        Kill::Detector(command) => detector::run(command, output).await,
         Kill::List(remote) => list(&remote.connect()?, output).await,
     }
 }
@@ -86,7 +91,20 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
     if matches!(scope.parse(), Ok(Scope::Session(_) | Scope::Run(_))) {
         note_run_stop_limit();
     }
+    if local_node::is_admin_certificate(&args.remote.cert) {
+        warn_about_private_nodes(&scope);
+    }
     Ok(())
+}
+
+/// Warns that a halt of everything on this machine does not reach the nodes that the SDKs start.
+fn warn_about_private_nodes(scope: &str) {
+    if ["global", local_node::ORGANIZATION_SCOPE].contains(&scope) {
+        output::warning(
+            "this does not stop programs that use an SDK in local mode, because each has its own node",
+        );
+        output::hint("end those programs yourself");
+    }
 }
 
 fn engage_request(args: &EngageKill, scope: &str) -> admin::HaltsEngageRequest {
@@ -137,7 +155,7 @@ async fn release(args: ReleaseKill, output: Output) -> Result<(), CliError> {
     let ReleaseKill {
         remote,
         scope,
-        justification,
+        reason,
         incident,
     } = args;
     let remote = remote.connect()?;
@@ -145,7 +163,7 @@ async fn release(args: ReleaseKill, output: Output) -> Result<(), CliError> {
     let request = admin::HaltsReleaseRequest {
         request_id: request_id(),
         scope: scope.clone(),
-        justification,
+        justification: reason,
         incident_id: incident,
     };
     let response = match remote.pool.call(&request, remote.timeout).await {
@@ -214,7 +232,7 @@ async fn list(remote: &Remote, output: Output) -> Result<(), CliError> {
     if !circuits.is_empty() {
         output::headline(Style::Bad, "open circuit breakers");
         output.list(&circuits, "scope reason session tripped_at");
-        output::hint("close a circuit breaker with `haltgate session reset`");
+        output::hint("close a circuit breaker with `haltgate resume`");
     }
     Ok(())
 }

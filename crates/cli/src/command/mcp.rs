@@ -150,7 +150,7 @@ impl Connector {
             })?,
             console_url: connection.console_url(),
             approvals_command: match connection.is_local() {
-                true => "haltgate local approvals",
+                true => "haltgate --context local approvals",
                 false => "haltgate approvals",
             },
         })

@@ -1,4 +1,4 @@
-//! Commands that evaluate policies without recording anything. This file implements `policy check`,
+//! Commands that evaluate policies without recording anything. This file implements `guard check`,
 //! which reports the verdict as the exit status.
 //!
 //! A verdict is ALLOW, DENY or HITL (human in the loop), which means that approval is required. The
@@ -13,7 +13,7 @@ pub mod check_text;
 mod evaluate_calls;
 mod run_test_file;
 mod simulate;
-pub mod simulate_breakers;
+mod simulate_breakers;
 
 use haltgate_decision::session_labels::Findings;
 use haltgate_decision::{NanoUsd, Signals};
@@ -33,6 +33,7 @@ pub async fn run(command: Policy, output: Output) -> Result<(), CliError> {
     match command {
         Policy::Check(args) => check(*args, output).await,
         Policy::Simulate(args) => Box::pin(simulate::run(*args, output)).await,
+        Policy::SimulateBreakers(args) => simulate_breakers::simulate(&args, output),
         Policy::Test { file, guard } => run_test_file::run(&file, guard, output),
         Policy::Evaluate { file, guard } => evaluate_calls::run(&file, guard.as_deref(), output),
     }

@@ -1,4 +1,4 @@
-//! `haltgate prices`: shows the price of a language model, and replaces the price table.
+//! `haltgate budget prices`: shows the price of a language model, and replaces the price table.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -37,7 +37,7 @@ async fn set_table(file: Option<PriceFile>, args: ChangePrices, output: Output) 
             .as_ref()
             .map_or(0, |file| haltgate_wire::agent::nanoseconds(file.date)),
         table_gzip: file.map(|file| file.gzip).unwrap_or_default(),
-        justification: args.justification.unwrap_or_default(),
+        justification: args.reason.unwrap_or_default(),
     };
     let response = args.remote.connect()?.call(request).await?;
     let (table, log_index) = (response.price_table.unwrap_or_default(), response.log_index);
@@ -157,7 +157,7 @@ async fn fetch(args: &ShowPrices) -> Result<admin::PriceList, CliError> {
         }
         if args.table.is_none() && !args.built_in && local_node::LocalNode::exists() {
             output::note(
-                "this is the built-in price; `haltgate local prices show` gives the one for your runs",
+                "this is the built-in price; `haltgate --context local budget prices show` gives the one for your runs",
             );
         }
         let table = offline_table(args)?;

@@ -15,7 +15,7 @@ use crate::error::CliError;
 
 /// The timeout of a request to the cluster, including its retries. It covers a leader election.
 const PROXY_RPC_TIMEOUT: Duration = Duration::from_secs(5);
-const CERTIFICATE_HINT: &str = "issue one with `haltgate pki issue org/ORG/proxy/NAME --dir CA_DIR --name llm-proxy`, \
+const CERTIFICATE_HINT: &str = "issue one with `haltgate access pki issue org/ORG/proxy/NAME --dir CA_DIR --name llm-proxy`, \
     or for `cluster/proxy/NAME` to serve several organizations, and pass it with `--cert` and `--key`";
 
 /// Serves requests until SIGINT or SIGTERM.

@@ -5,6 +5,7 @@
 //! A session's circuit breaker trips if the agent loops. The trip can also latch the agent or a
 //! guard, which blocks other sessions until an operator resets it.
 
+mod arguments;
 mod calls;
 mod runs;
 
@@ -13,11 +14,10 @@ use haltgate_client::{Registration, request_id};
 use haltgate_decision::NanoUsd;
 use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::{Value, json};
 
-use crate::args::{Output, RegisterSession, ResetCircuit, Session, SessionLabels};
+use crate::args::{Output, RegisterSession, Session, SessionLabels};
 use crate::command::{budget, kill_switch};
 use crate::error::CliError;
 use crate::lookup::{self, Among};
@@ -31,15 +31,15 @@ const COLUMNS: &str = "session name organization agent status last_activity halt
      budget_remaining_usd open_approvals circuit guards";
 
 pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
-    /// Sends a pause, resume or terminate request. The three message types have the same fields.
+    /// Sends a pause or terminate request. The two message types have the same fields.
     macro_rules! change_status {
-        ($request:ident, $args:ident, $among:ident, $if_ended:literal) => {{
+        ($request:ident, $args:ident, $if_ended:literal) => {{
             let remote = $args.remote.connect()?;
-            let session_id = lookup::session(&remote, &$args.session, Among::$among).await?;
+            let session_id = lookup::session(&remote, &$args.session, Among::Current).await?;
             let request = admin::$request {
                 request_id: request_id(),
                 session_id: session_id.clone(),
-                justification: $args.justification,
+                justification: $args.reason,
             };
             let response = remote.call(request).await?;
             report_status(
@@ -107,48 +107,17 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
             }
         }
         Session::Labels(args) => labels(args, output).await?,
-        Session::Reset(reset) => reset_circuit(reset, output).await?,
+        Session::Arguments(command) => arguments::run(command, output).await?,
         Session::Pause(args) => {
-            change_status!(
-                SessionsPauseRequest,
-                args,
-                Current,
-                "has ended, and its run is paused"
-            );
+            change_status!(SessionsPauseRequest, args, "has ended, and its run is paused");
             kill_switch::note_run_stop_limit();
         }
-        Session::Resume(mut args) => {
-            let remote = args.remote.connect()?;
-            args.session = lookup::session(&remote, &args.session, Among::AllOrFail).await?;
-            warn_if_halted(&remote, &args.session).await;
-            change_status!(
-                SessionsResumeRequest,
-                args,
-                AllOrFail,
-                "has ended, and its run is no longer paused"
-            );
-        }
-        Session::Terminate(args) => change_status!(SessionsTerminateRequest, args, Current, "is terminated"),
+        Session::Terminate(args) => change_status!(SessionsTerminateRequest, args, "is terminated"),
     }
     Ok(())
 }
 
-/// Warns that the kill switch applies to a session, because resuming it does not release a halt.
-async fn warn_if_halted(remote: &Remote, session: &str) {
-    if let Ok(Some(state)) = fetch(remote, session.to_owned()).await
-        && !state.halted_by.is_empty()
-    {
-        let scope = output::one_line(&state.halted_by);
-        output::warning(&format!(
-            "the kill switch is engaged for {scope}, and resuming does not release it"
-        ));
-        output::hint(&format!(
-            "release it with `haltgate kill release {scope} --justification TEXT`"
-        ));
-    }
-}
-
-async fn fetch(remote: &Remote, session_id: String) -> Result<Option<sp::SessionState>, CliError> {
+pub async fn fetch(remote: &Remote, session_id: String) -> Result<Option<sp::SessionState>, CliError> {
     let response = remote.call(admin::SessionsGetRequest { session_id }).await?;
     Ok(response.session)
 }
@@ -208,7 +177,7 @@ async fn labels(args: SessionLabels, output: Output) -> Result<(), CliError> {
         Among::All
     };
     let session_id = lookup::session(&remote, &args.target.session, among).await?;
-    if let Some((labels, justification)) = args.clear.zip(args.justification) {
+    if let Some((labels, justification)) = args.clear.zip(args.reason) {
         let clear = admin::SessionsClearLabelsRequest {
             request_id: request_id(),
             session_id: session_id.clone(),
@@ -229,73 +198,11 @@ async fn labels(args: SessionLabels, output: Output) -> Result<(), CliError> {
 
 /// Warns that an agent or a guard is latched, which means that its circuit breaker stays open until
 /// an operator resets it.
-fn warn_latched(scope: &str) {
+pub fn warn_latched(scope: &str) {
     output::warning(&format!(
         "{scope} is still blocked by a circuit breaker that another session tripped"
     ));
-    output::hint(&format!(
-        "reset it with `haltgate session reset --scope {scope} --justification TEXT`"
-    ));
-}
-
-/// Resets the circuit breaker of a session, an agent or a guard.
-async fn reset_circuit(reset: ResetCircuit, output: Output) -> Result<(), CliError> {
-    let remote = reset.remote.connect()?;
-    let session_id = lookup::session(&remote, &reset.session.unwrap_or_default(), Among::AllOrFail).await?;
-    let scope = reset.scope.unwrap_or_default();
-    let request = admin::SessionsResetCircuitRequest {
-        request_id: request_id(),
-        session_id: session_id.clone(),
-        justification: reset.justification,
-        scope: scope.clone(),
-    };
-    let response = remote.call(request).await?;
-    if scope.is_empty() {
-        let if_ended = "has ended, and its circuit breaker is reset";
-        report_status(output, &session_id, response.status, response.log_index, if_ended);
-        for scope in latched_scopes_of_session(&remote, &session_id)
-            .await
-            .unwrap_or_default()
-        {
-            warn_latched(&scope);
-        }
-        return Ok(());
-    }
-    let log_index = response.log_index;
-    let message = format!("circuit breaker of {scope} reset (log index {log_index})");
-    output.summary(json!({ "scope": scope, "log_index": log_index }), message);
-    Ok(())
-}
-
-/// Returns the session's agent and guards that are still latched, as determined by dry-run calls.
-/// Returns `None` if the queries fail.
-async fn latched_scopes_of_session(remote: &Remote, session_id: &str) -> Option<Vec<String>> {
-    let state = fetch(remote, session_id.to_owned()).await.ok()??;
-    let organization = format!("org/{}", state.organization_id);
-    let agent = format!("{organization}/agent/{}", state.agent_id);
-    let check = |subject| admin::GuardsCheckRequest {
-        subject: Some(subject),
-        tool_name: "any".to_owned(),
-        ..Default::default()
-    };
-    let mut scopes = Vec::new();
-    // A new session of a latched agent starts with its circuit open.
-    if let Ok(dry_run) = remote.call(check(Subject::Agent(agent.clone()))).await
-        && dry_run.all_reasons.iter().any(|reason| reason == "circuit_open")
-    {
-        scopes.push(agent);
-    }
-    // A latched guard causes the reason `parent_guard_denied:GUARD`. The same prefix followed by a
-    // scope, which contains `/`, refers to an exhausted account instead.
-    let dry_run = remote.call(check(Subject::SessionId(state.session_id))).await;
-    // The dry run fails if the session has been deleted.
-    let reasons = dry_run.map(|dry_run| dry_run.all_reasons).unwrap_or_default();
-    let guards = reasons
-        .iter()
-        .filter_map(|reason| reason.strip_prefix("parent_guard_denied:"))
-        .filter(|guard| !guard.contains('/'));
-    scopes.extend(guards.map(|guard| format!("{organization}/guard/{guard}")));
-    Some(scopes)
+    output::hint(&format!("reset it with `haltgate resume {scope} --reason TEXT`"));
 }
 
 /// Prints the status of a session's run. `if_ended` describes the result if no session is open.
@@ -310,7 +217,7 @@ fn report_status(output: Output, session: &str, status: i32, log_index: u64, if_
     output.summary(value, message);
 }
 
-fn status_name(status: i32) -> String {
+pub fn status_name(status: i32) -> String {
     sp::SessionStatus::try_from(status)
         .map_or("unknown", |status| status.as_str_name())
         .to_lowercase()

@@ -182,7 +182,7 @@ fn print_table(rows: &[admin::UsageRow], groups: &[&str], summary: &admin::Usage
     );
     if total.fallback_nanos > 0 {
         output::hint(
-            "FALLBACK is the cost of models without a known price; see `haltgate prices show MODEL`",
+            "FALLBACK is the cost of models without a known price; see `haltgate budget prices show MODEL`",
         );
     }
 }

@@ -40,7 +40,7 @@ impl HookCall<'_> {
             ));
         }
         let program = if self.connection.is_local() {
-            "haltgate local"
+            "haltgate --context local"
         } else {
             "haltgate"
         };

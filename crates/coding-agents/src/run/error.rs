@@ -89,7 +89,7 @@ impl Diagnostic for RunError {
             Self::Proxy(_) => Some("check the base URL variables, such as OPENAI_BASE_URL".to_owned()),
             Self::PricesInLimits(_) => Some(
                 "move the prices to their own file, and set them for all runs with \
-                 `haltgate local guard put org/local FILE`"
+                 `haltgate --context local guard set org/local FILE`"
                     .to_owned(),
             ),
             Self::Registration(_) => Some(

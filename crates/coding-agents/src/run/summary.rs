@@ -56,7 +56,11 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
         let hosts = Vec::from_iter(totals.metered_hosts.iter().map(|host| one_line(host)));
         lines.push(format!("  Metered hosts: {}", hosts.join(", ")));
     }
-    let haltgate = if is_local { "haltgate local" } else { "haltgate" };
+    let haltgate = if is_local {
+        "haltgate --context local"
+    } else {
+        "haltgate"
+    };
     let condition = if is_local {
         ""
     } else {
@@ -82,7 +86,7 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
         output::warning("the kill switch stopped this run, and a halt stays in effect until it is released");
         output::hint(&format!(
             "list the halts with `{haltgate} kill list`, and release one with \
-             `{haltgate} kill release SCOPE --justification TEXT`"
+             `{haltgate} kill release SCOPE --reason TEXT`"
         ));
     }
     for (name, _) in totals.models.iter().filter(|(_, model)| model.has_fallback_price) {
@@ -164,7 +168,9 @@ fn warn_about_fallback_price(model: &str, is_local: bool) {
         "{model} is not in the price table, so Haltgate charges the fallback price, which is deliberately high"
     ));
     let action = match is_local {
-        true => "add these lines to prices.toml, and run `haltgate local guard put org/local prices.toml`",
+        true => {
+            "add these lines to prices.toml, and run `haltgate --context local guard set org/local prices.toml`"
+        }
         false => "ask an admin of the cluster to add these lines to a guard",
     };
     output::hint(&format!(

@@ -81,7 +81,7 @@ impl Diagnostic for SetupError {
                 Some(format!("keep that hook, or first remove it with `{command}`"))
             }
             Self::GuardNeedsLocalNode => {
-                Some("ask the cluster's administrator to run `haltgate guard put SCOPE FILE`".to_owned())
+                Some("ask the cluster's administrator to run `haltgate guard set SCOPE FILE`".to_owned())
             }
             Self::NoSafePrompt => Some(
                 "use `--approvals haltgate`; the other agents have no prompt that fails closed".to_owned(),

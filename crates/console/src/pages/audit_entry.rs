@@ -107,8 +107,9 @@ async fn session_link(ctx: &PageContext, entry: &AuditEntry) -> Option<Markup> {
     Some(html! { a href=(session_url(&entry.session_id).at_entry(entry.sequence)) { (label) } })
 }
 
-/// Renders the recorded inputs of a verdict, as `haltgate explain` prints them. The digests of the
-/// guards and the positions of their rules are omitted, because only that command can resolve them.
+/// Renders the recorded inputs of a verdict, as `haltgate audit explain` prints them. The digests
+/// of the guards and the positions of their rules are omitted, because only that command can
+/// resolve them.
 fn recorded_inputs(entry: &AuditEntry) -> Option<Markup> {
     let mut lines = haltgate_audit::facts::lines(&haltgate_wire::audit::entry(entry).ok()?)?;
     lines.retain(|(name, _)| !matches!(name.as_str(), "guards" | "rules" | "inspectors"));

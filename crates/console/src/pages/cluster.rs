@@ -38,7 +38,7 @@ async fn body(ctx: &PageContext) -> Result<Markup, RpcError> {
         .map(|node| member_row(node, cluster.leader_id));
     let empty = empty_state(
         "The cluster has not been bootstrapped.",
-        html! { "Run " code { "haltgate init" } " to create it." },
+        html! { "Run " code { "haltgate cluster init" } " to create it." },
     );
     let ready = match status.not_ready.is_empty() {
         true => badge(Tone::Good, "Ready"),

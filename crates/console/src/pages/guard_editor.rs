@@ -1,4 +1,4 @@
-//! Edits a guard in the TOML format of `haltgate guard put`.
+//! Edits a guard in the TOML format of `haltgate guard set`.
 //!
 //! Before saving, the user can validate the draft, see how it differs from the stored guard, test a
 //! call against it, and simulate it on recorded calls. The page is a single form, so every button

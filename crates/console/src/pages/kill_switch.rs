@@ -37,7 +37,7 @@ const REFRESH_INTERVAL_SECS: u8 = 2;
 /// The halt modes that the stop form offers, with their labels.
 const MODES: [(&str, &str); 3] = [
     ("halt", "Halt: deny all calls"),
-    ("pause", "Pause: require approval for all calls"),
+    ("pause", "Pause: make all calls wait until release"),
     ("drain", "Drain: reject new sessions"),
 ];
 
@@ -288,7 +288,7 @@ fn detectors_card(response: admin::DetectorsListResponse) -> Markup {
     let content = html! {
         (table(columns, rows, Markup::default()))
         @if !response.next_page_token.is_empty() {
-            p.quiet { "Run " code { "haltgate detector list" } " to see all detectors." }
+            p.quiet { "Run " code { "haltgate kill detector list" } " to see all detectors." }
         }
     };
     card("Detectors that must check in", Markup::default(), content)

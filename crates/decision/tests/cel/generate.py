@@ -21,9 +21,11 @@ ARGS = {"n": 3, "m": -2, "s": "abc", "t": "", "ns": [1, 2, 3], "ss": ["a", "bc"]
 # strings respectively.
 # Leaves are separated by "|" and productions by ";".
 FORMS = {
-    "B": ("true|false|has(args.n)|has(args.o.no)|(args.no > 1)|('n' in args.o)",
-          "B && B;B || B;(B || B);!(B);N < N;N <= N;N > N;N >= N;N == N;N != N;S == S;S < S;N in L;S in args.ss;L == L;"
-          "(S).startsWith(S);(S).endsWith(S);(S).contains(S);(L).all(x, X);(L).exists(x, X);args.ss.exists(x, Y)"),
+    "B": (
+        "true|false|has(args.n)|has(args.o.no)|(args.no > 1)|('n' in args.o)",
+        "B && B;B || B;(B || B);!(B);N < N;N <= N;N > N;N >= N;N == N;N != N;S == S;S < S;N in L;S in args.ss;L == L;"
+        "(S).startsWith(S);(S).endsWith(S);(S).contains(S);(L).all(x, X);(L).exists(x, X);args.ss.exists(x, Y)",
+    ),
     "N": ("0|1|2|3|7|args.n|args.m|args.o.n|args['n']|args.ns[1]", "N + N;N - N;N * N;(N - N);(-(N));size(S);size(L)"),
     "S": ("''|'a'|'bc'|\"abc\"|args.s|args.t", "S + S"),
     "L": ("[]|[1, 2, 3]|args.ns", "[N];[N, N];L + L"),

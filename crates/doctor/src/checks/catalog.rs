@@ -81,6 +81,6 @@ fn check_agent(agent: &str, tools: &BTreeSet<String>, guards: &[admin::Guard]) -
             "the guard of {agent} describes none of the tools that it calls ({}), so their arguments are not inspected",
             shown.join(", ")
         ),
-        format!("add {addition} to the guard, and store it with `haltgate guard put {agent} FILE`"),
+        format!("add {addition} to the guard, and store it with `haltgate guard set {agent} FILE`"),
     ))
 }

@@ -9,7 +9,7 @@ use tonic::Status;
 use crate::NodeError;
 
 const CREDENTIALS_HINT: &str = "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY, with a key from `haltgate \
-    api-key issue` (for `haltgate dev`, run `. DIR/agent-env`); to use a local node instead, unset \
+    access api-key issue` (for `haltgate dev`, run `. DIR/agent-env`); to use a local node instead, unset \
     HALTGATE_URL, HALTGATE_API_KEY and HALTGATE_ENDPOINTS";
 
 /// The reason why an agent cannot use its cluster or the local node.

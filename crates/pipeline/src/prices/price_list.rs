@@ -1,4 +1,4 @@
-//! Describes the prices of a model for `haltgate prices show`.
+//! Describes the prices of a model for `haltgate budget prices show`.
 //!
 //! Each price is measured by pricing sample usage in the same way as a report, so that the
 //! description cannot differ from what is charged.

@@ -218,7 +218,7 @@ impl Admission {
                 && (!rpc.is_stop() || matches!(rpc, Rpc::IdentitiesRevoke | Rpc::TokensRevoke)) =>
             {
                 "the cluster has `require_signed_commands` set, and a service token cannot sign; exempt \
-                 its exact identity with `haltgate command-signing set --signing-exempt`"
+                 its exact identity with `haltgate access command-signing set --signing-exempt`"
             }
             _ => return Ok(()),
         };

@@ -47,11 +47,13 @@ pub enum CredentialError {
         "the client certificate is no longer trusted: the CA that issued the certificate was removed, or has revoked the certificate"
     )]
     CertificateUntrusted,
-    #[error("the API key has expired or was revoked; create a new one with `haltgate api-key issue`")]
+    #[error("the API key has expired or was revoked; create a new one with `haltgate access api-key issue`")]
     ApiKeyEnded,
     #[error("the credential of this delegated session has expired or was revoked; delegate again")]
     DelegationEnded,
-    #[error("the service token has expired or was revoked; create a new one with `haltgate token issue`")]
+    #[error(
+        "the service token has expired or was revoked; create a new one with `haltgate access token issue`"
+    )]
     TokenEnded,
     #[error("this console session has ended; sign in again")]
     ConsoleSessionEnded,

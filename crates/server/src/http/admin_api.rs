@@ -29,7 +29,7 @@ use crate::identity::caller::{Caller, PresentedCredential};
 use crate::limits::response_body::{LimitedResponseBody, OUTGOING_BYTES_MAX};
 
 const CREDENTIAL_REQUIRED: &str = "the admin API requires a service token (`Authorization: Bearer hg_svc_...`) \
-    or a user's client certificate; create a token with `haltgate token issue`";
+    or a user's client certificate; create a token with `haltgate access token issue`";
 const MALFORMED_TOKEN: &str = "malformed service token: expected `Authorization: Bearer hg_svc_...`; check that \
     it was copied exactly, and that it is not an API key";
 
@@ -138,7 +138,7 @@ async fn token_holder(
             .failures
             .record_revoked(revoked.holder, &format!("service token {id}"));
         return Err(reject(
-            "this service token was revoked; create a new one with `haltgate token issue`",
+            "this service token was revoked; create a new one with `haltgate access token issue`",
         ));
     }
     let stored = http.credential(connection, id).await?;

@@ -22,7 +22,7 @@ use tokio::signal::unix::{SignalKind, signal};
 /// This file exists in the data directory while the stop is engaged.
 const MARKER_FILE: &str = "EMERGENCY_STOP";
 /// The readiness failure that the node reports while the stop is engaged.
-pub(crate) const ENGAGED_MESSAGE: &str = "the emergency stop of this node is engaged; to lift it, run: `haltgate emergency-stop --lift --config FILE`";
+pub(crate) const ENGAGED_MESSAGE: &str = "the emergency stop of this node is engaged; to lift it, run: `haltgate kill emergency-stop --lift --config FILE`";
 /// The control socket in the data directory. Only the user that runs the node can access it.
 const SOCKET: &str = "control.sock";
 /// The timeout of one command on the control socket.
@@ -139,7 +139,7 @@ impl EmergencyStop {
         let listener = match bind(socket) {
             Ok(listener) => listener,
             Err(error) => {
-                return tracing::warn!(%error, socket = %socket.display(), "cannot bind the control socket; `haltgate emergency-stop` cannot reach this node");
+                return tracing::warn!(%error, socket = %socket.display(), "cannot bind the control socket; `haltgate kill emergency-stop` cannot reach this node");
             }
         };
         loop {
@@ -195,7 +195,7 @@ fn write_marker(file: &Path) -> io::Result<()> {
         .truncate(true)
         .mode(0o600)
         .open(file)?;
-    marker.write_all(b"Remove this file with `haltgate emergency-stop --lift`.\n")?;
+    marker.write_all(b"Remove this file with `haltgate kill emergency-stop --lift`.\n")?;
     marker.sync_all()?;
     sync_directory(file)
 }

@@ -43,7 +43,7 @@ pub(super) async fn only_tightens(
         || tightens_guards(cluster, ctx, &puts).await?)
 }
 
-/// Applies the same comparison as `haltgate guard put --dry-run`.
+/// Applies the same comparison as `haltgate guard set --dry-run`.
 async fn tightens_guards(
     cluster: &ClusterAccess,
     ctx: &RequestContext,

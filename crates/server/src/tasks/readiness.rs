@@ -101,7 +101,7 @@ pub fn warnings(state: &ServerState) -> Vec<String> {
     if let Ok(Some(row)) = state.node.reader().row::<TrustStore>(&())
         && crate::auth::command_signing_cas::differs_from(&state.config, &row)
     {
-        let warning = "the CAs in its tls.ca differ from those in `haltgate command-signing show`; finish the CA rotation (docs/runbooks/replace-ca.md)";
+        let warning = "the CAs in its tls.ca differ from those in `haltgate access command-signing show`; finish the CA rotation (docs/runbooks/replace-ca.md)";
         found.push(warning.to_owned());
     }
     let disk = state.node.disk_space();
@@ -139,8 +139,8 @@ async fn check(state: &ServerState) -> Vec<String> {
         found.push(emergency_stop::ENGAGED_MESSAGE.to_owned());
     }
     if status.cluster_id.is_none() {
-        let reason = "not a member of a cluster: run `haltgate init` to create one or `haltgate join` to join one; \
-             if all nodes have lost their data, stop this node and run `haltgate restore`";
+        let reason = "not a member of a cluster: run `haltgate cluster init` to create one or `haltgate cluster join` to join one; \
+             if all nodes have lost their data, stop this node and run `haltgate cluster restore`";
         found.push(reason.to_owned());
         return found;
     }

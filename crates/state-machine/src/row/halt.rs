@@ -1,6 +1,6 @@
 //! The state of the kill switch at one scope (section 13 of the specification).
 //!
-//! A halt's mode determines whether it denies calls, requires approval for them (pause), or only
+//! A halt's mode determines whether it denies calls, makes them wait (pause), or only
 //! refuses new sessions (drain). Every change increments a cluster-wide counter, the halt epoch.
 
 use haltgate_audit::signed_command::user_name;

@@ -21,7 +21,7 @@ use crate::scope::{AccountId, GuardScope, RunId, Scope};
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]
 pub enum Refusal {
     /// The command arrived before `Init`.
-    #[error("the cluster is not initialized; run `haltgate init`")]
+    #[error("the cluster is not initialized; run `haltgate cluster init`")]
     #[n(0)]
     NotInitialized,
     /// `Init` arrived a second time.
@@ -168,7 +168,7 @@ haltgate_decision::stored! {
         #[error(
             "the command is not signed, but require_signed_commands is enabled; use the CLI or a console \
              session opened with `haltgate console`, both of which sign commands, or exempt the user with \
-             `haltgate command-signing set --signing-exempt`"
+             `haltgate access command-signing set --signing-exempt`"
         )]
         1 SignatureRequired,
         #[error(
@@ -370,7 +370,7 @@ haltgate_decision::stored! {
         4 ApiKey(CredentialId),
         #[error("{0} is not halted")]
         5 Halt(Scope),
-        #[error("the detector {0} has no check-in requirement for {1}; run `haltgate detector list` to see the requirements")]
+        #[error("the detector {0} has no check-in requirement for {1}; run `haltgate kill detector list` to see the requirements")]
         160 CheckIn(String, Scope),
         #[error("identity {0} is not revoked")]
         6 Revocation(String),
@@ -378,7 +378,7 @@ haltgate_decision::stored! {
         150 TrackedCall(u64),
         #[error("this session has not received the call that the report describes; retry the report if the call may still be in flight")]
         7 Call,
-        #[error("service token {0} not found; run `haltgate token list` to see the IDs")]
+        #[error("service token {0} not found; run `haltgate access token list` to see the IDs")]
         80 Token(CredentialId),
     }
 
@@ -476,7 +476,7 @@ haltgate_decision::stored! {
         43 TooManyToCheck(OrganizationId, usize),
         #[error("cannot delete account {0}, because {1} USD is reserved for running calls or allocations; suspend the account, wait for its calls to finish and return its allocations")]
         44 AccountHasHolds(AccountId, NanoUsd),
-        #[error("cannot delete account {0}, because it has meters; remove them with `haltgate budget meter remove` first")]
+        #[error("cannot delete account {0}, because it has meters; remove them with `haltgate budget meter delete` first")]
         45 AccountHasMeters(AccountId),
         #[error("cannot delete account {0}, because guard {1} sets its budget; remove budget_usd from that guard first, or change the limit with `haltgate budget set`")]
         46 AccountHasGuard(AccountId, GuardScope),
@@ -484,7 +484,7 @@ haltgate_decision::stored! {
         60 TooManyLimitLayers(RunId, u8),
         #[error("cannot delete account {0}, because it enforces the budget of a run; change its limit with `haltgate budget set`")]
         61 AccountOfRun(AccountId),
-        #[error("the organization already has {0} erasures of single agents and sessions; erase the older arguments of the whole organization with `haltgate arguments erase org/ORG --older-than AGE`, which replaces the erasures that it covers")]
+        #[error("the organization already has {0} erasures of single agents and sessions; erase the older arguments of the whole organization with `haltgate session arguments erase org/ORG --older-than AGE`, which replaces the erasures that it covers")]
         70 TooManyErasures(usize),
         #[error("the limit of {0} service tokens has been reached; revoke some first")]
         80 TooManyTokens(usize),

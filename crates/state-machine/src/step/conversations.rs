@@ -197,7 +197,7 @@ pub(crate) fn explain_stop(session: &SessionId, cause: &Reason) -> String {
     format!(
         "This conversation was stopped because it is in a loop ({}). Other conversations are not affected. \
          Start a different conversation, or ask an operator to run \
-         `haltgate session reset {session} --justification TEXT`.",
+         `haltgate resume {session} --reason TEXT`.",
         cause.code()
     )
 }

@@ -8,10 +8,10 @@
 //! while money is left, and each retry would add an audit entry. The caller waits, so the state
 //! needs no queue, and waiting calls are not served in order.
 //!
-//! The input is usually an estimate, because only the provider has the tokenizer, and because it can
-//! add input such as search results. A call is decided on its estimate, but also holds a
-//! [margin](crate::row::Hold::margin) up to its worst case. If a balance cannot cover that, the call
-//! runs alone on that balance, so that at most one call can exceed it.
+//! The input is usually an estimate, because only the provider has the tokenizer, and because it
+//! can add input such as search results. A call is decided on its estimate, but also holds a
+//! [margin](crate::row::Hold::margin) up to its worst case. If a balance cannot cover that, the
+//! call runs alone on that balance, so that at most one call can exceed it.
 //!
 //! The call is stored under the tool name `(model) NAME`, so that retries, approvals and the audit
 //! log handle it with the same code as a tool call.

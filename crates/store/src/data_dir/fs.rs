@@ -57,7 +57,7 @@ impl FsDataDir {
         let lock = lock(dir)?;
         if dir.join(RESTORING).exists() {
             let reason = format!(
-                "`haltgate restore` did not finish in {}; run it again",
+                "`haltgate cluster restore` did not finish in {}; run it again",
                 dir.display()
             );
             return Err(StoreError::Restore(reason));

@@ -17,7 +17,7 @@ pub const RUN_STOP_LIMIT: &str = "this also stops later sessions with the same s
 pub fn describe_mode(mode: HaltMode) -> [&'static str; 3] {
     match mode {
         HaltMode::Halt | HaltMode::Unspecified => ["halt", "stopped", "no node allows calls in this scope"],
-        HaltMode::Pause => ["pause", "paused", "every call requires approval"],
+        HaltMode::Pause => ["pause", "paused", "every call waits until the halt is released"],
         HaltMode::Drain => ["drain", "drained", "no node opens new sessions in this scope"],
     }
 }

@@ -35,7 +35,7 @@ def store_guards(
     """Stores the guards that are needed, and returns their settings."""
     guards = []
     if limits := with_max_repeats(limits, max_repeats):
-        _run_on_file(node, ["put", _LIMITS_SCOPE], _toml(limits), "limits")
+        _run_on_file(node, ["set", _LIMITS_SCOPE], _toml(limits), "limits")
         guards.append(limits)
     if guard_file is not None:
         path = guard_file_path(guard_file)
@@ -44,11 +44,11 @@ def store_guards(
             text = re.sub(r"(?m)^version *= *\d+", "", Path(path).read_text("utf-8"))
         except (OSError, UnicodeError) as error:
             raise ValueError(f"invalid guard_file: {error}") from None
-        stored = _run_on_file(node, ["put", _FILE_SCOPE], text, f"guard_file: {path}")
+        stored = _run_on_file(node, ["set", _FILE_SCOPE], text, f"guard_file: {path}")
         guard = {key: value for key, value in stored.items() if key not in ("scope", "version")}
         if max_repeats and "max_repeat_calls" in guard:
             guard["max_repeat_calls"] = max_repeats
-            _run_on_file(node, ["put", _FILE_SCOPE], _toml(guard), f"guard_file: {path}")
+            _run_on_file(node, ["set", _FILE_SCOPE], _toml(guard), f"guard_file: {path}")
         # In a guard file, zero means that there is no limit.
         guards.append({key: value for key, value in guard.items() if value})
     return guards

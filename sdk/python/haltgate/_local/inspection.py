@@ -103,7 +103,7 @@ def evaluate(
         merged["tools"] = [*(merged.get("tools") or ()), *DEFAULT_RULES["tools"]]
     body = dump_json({"limits": merged, "calls": [*map(_call_fields, calls)]}, sort_keys=False)
     options = _option("guard", guard_file)
-    result = run_command("policy", "evaluate", *options, "-", input=body.encode())
+    result = run_command("guard", "evaluate", *options, "-", input=body.encode())
     results = tuple(_evaluation(call, tool=call["tool"]) for call in result["calls"])
     for call in result["calls"]:
         if call["verdict"] == result["verdict"]:

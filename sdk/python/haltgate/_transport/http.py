@@ -120,7 +120,7 @@ class Credentials:
         if not api_key and not cert:
             raise ValueError(
                 "no credentials: pass api_key, or cert and key; "
-                "create an API key with `haltgate api-key issue`"
+                "create an API key with `haltgate access api-key issue`"
             )
         if api_key and not (api_key.isascii() and api_key.isprintable() and " " not in api_key):
             raise ValueError("invalid api_key: expected printable ASCII characters without spaces")

@@ -155,9 +155,9 @@ def test_restarted_worker_runs_a_call_once(dev_node: DevNode, keyed: str) -> Non
     ("reason", "stop", "lift"),
     [
         ("run_halted:session", "kill engage session/{} --reason=test", "kill release session/{}"),
-        ("session_paused", "session pause {} --justification=test", "session resume {}"),
-        ("circuit_open", None, "session reset {}"),
-        ("session_terminated", "session terminate {} --justification=test", None),
+        ("session_paused", "session pause {} --reason=test", "resume {}"),
+        ("circuit_open", None, "resume {}"),
+        ("session_terminated", "session terminate {} --reason=test", None),
     ],
 )
 def test_restarted_worker_stays_stopped(
@@ -175,7 +175,7 @@ def test_restarted_worker_stays_stopped(
         assert second.ask("search", {}).reason == reason
         assert root.ask("search", {}).allowed and other.ask("search", {}).allowed
         if lift:
-            dev_node.cli(*lift.format(stopped).split(), "--justification=test")
+            dev_node.cli(*lift.format(stopped).split(), "--reason=test")
             until(lambda: second.ask("search", {}).allowed)
 
 
@@ -197,7 +197,7 @@ def test_operator_can_find_and_end_a_child(dev_node: DevNode, root: Session) -> 
     with root.delegate(budget="0.50") as child:
         assert dev_node.cli("session", "show", root.id)["children"] == [child.id]
         assert dev_node.cli("session", "show", child.id)["parent"] == root.id
-        dev_node.cli("session", "terminate", child.id, "--justification=test")
+        dev_node.cli("session", "terminate", child.id, "--reason=test")
         assert balance(dev_node, root) == (0, 0)
 
 
@@ -239,7 +239,7 @@ def test_credential_is_limited_to_its_subtree(dev_node: DevNode, root: Session) 
 
 
 def test_revoking_an_api_key_revokes_nested_credentials(dev_node: DevNode) -> None:
-    key = dev_node.cli("api-key", "issue", "org/acme/agent/bot-2")["key"]
+    key = dev_node.cli("access", "api-key", "issue", "org/acme/agent/bot-2")["key"]
     with ExitStack() as stack:
         credential = key
         for _ in range(2):
@@ -248,13 +248,13 @@ def test_revoking_an_api_key_revokes_nested_credentials(dev_node: DevNode) -> No
             credential = child.credential
         path, bearer = f"/v1/sessions/{child.id}", f"Bearer {credential}"
         assert dev_node.request(path, authorization=bearer).status == 200
-        dev_node.cli("api-key", "revoke", key.split("_")[1], "--reason=test")
+        dev_node.cli("access", "api-key", "revoke", key.split("_")[1], "--reason=test")
         assert dev_node.request(path, authorization=bearer).status == 401
 
 
 def test_revoking_a_worker_revokes_its_descendants(dev_node: DevNode, root: Session) -> None:
     with root.delegate() as child, child.delegate() as grandchild, root.delegate() as sibling:
-        dev_node.cli("api-key", "revoke", child.credential.split("_")[1], "--reason=test")
+        dev_node.cli("access", "api-key", "revoke", child.credential.split("_")[1], "--reason=test")
         statuses = [
             read_status(dev_node, each.id, each.credential) for each in (child, grandchild, sibling)
         ]
@@ -264,7 +264,7 @@ def test_revoking_a_worker_revokes_its_descendants(dev_node: DevNode, root: Sess
 @pytest.mark.parametrize("cause", ["revocation", "expiry"])
 def test_credentials_end_with_the_certificate(dev_node: DevNode, cause: str) -> None:
     def pki(command: str) -> Any:
-        args = [dev_node.binary, "pki", *command.split(), "--output=json"]
+        args = [dev_node.binary, "access", "pki", *command.split(), "--output=json"]
         return json.loads(subprocess.check_output(args, cwd=directory))
 
     directory, name = dev_node.directory, uuid4().hex
@@ -286,7 +286,7 @@ def test_credentials_end_with_the_certificate(dev_node: DevNode, cause: str) -> 
     assert read_status(dev_node, grandchild["session"], grandchild["credential"]) == 200
     if cause == "revocation":
         serial = pki(f"inspect {name}.crt")["revocation_keys"][0]
-        dev_node.cli("identity", "revoke", serial, "--reason=test")
+        dev_node.cli("access", "identity", "revoke", serial, "--reason=test")
     until(lambda: read_status(dev_node, child["session"], child["credential"]) == 401)
     assert read_status(dev_node, grandchild["session"], grandchild["credential"]) == 401
 
@@ -304,7 +304,7 @@ def test_worker_cannot_leave_the_key_that_its_parent_chose(
         register(sibling, "honest")
         for hostile in nested, worker:
             register(hostile, "honest")
-            dev_node.cli("session", "pause", str(hostile.id), "--justification=test")
+            dev_node.cli("session", "pause", str(hostile.id), "--reason=test")
         with root.delegate() as restarted:
             register(restarted, "hostile")
             register(restarted, "new")
@@ -314,7 +314,7 @@ def test_worker_cannot_leave_the_key_that_its_parent_chose(
 
 def test_new_child_does_not_evade_the_latch_of_its_agent(dev_node: DevNode) -> None:
     dev_node.put_guard('latch_scope = "agent"', "org/acme/agent/latched")
-    key = dev_node.cli("api-key", "issue", "org/acme/agent/latched")["key"]
+    key = dev_node.cli("access", "api-key", "issue", "org/acme/agent/latched")["key"]
     with connect(dev_node, key) as client, client.session() as session:
         with session.delegate() as child:
             until(lambda: child.ask("loop", {}, estimate="0").reason == "circuit_open")

@@ -99,7 +99,7 @@ def test_halt_reaches_a_session_behind_nginx(dev_node: DevNode, tmp_path: Path, 
                 assert was_called.wait(10)
                 print(f"on_halt was called after {time.monotonic() - start:.2f} s")
             finally:
-                dev_node.cli("kill", "release", "org/acme", "--justification", "drill")
+                dev_node.cli("kill", "release", "org/acme", "--reason", "drill")
             until(lambda: not session.halted)
         assert reasons == ["run_halted:organization"] * 3
 

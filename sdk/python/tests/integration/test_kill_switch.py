@@ -101,7 +101,7 @@ def test_running_tools_are_canceled_if_possible_and_reported(dev_node: DevNode) 
         slow = [stack.enter_context(Agent(dev_node, framework, "slow")) for framework in FRAMEWORKS]
         until(lambda: all(agent.started for agent in slow), 180)
         dev_node.cli("kill", "engage", "org/acme", "--reason", "drill")
-        stack.callback(dev_node.cli, "kill", "release", "org/acme", "--justification", "drill")
+        stack.callback(dev_node.cli, "kill", "release", "org/acme", "--reason", "drill")
         until(
             lambda: [agent.name for agent in slow if agent.exit_status is None] == ["crewai-slow"],
             20,
@@ -132,6 +132,6 @@ def test_no_tool_starts_after_the_engage_command_returns(
             if agent.starts_after(stopped)
         }
         assert not late, late
-        dev_node.cli("kill", "release", "org/acme", "--justification", "drill")
+        dev_node.cli("kill", "release", "org/acme", "--reason", "drill")
         released = time.monotonic()
         until(lambda since=released: all_running_tools(since), 60)

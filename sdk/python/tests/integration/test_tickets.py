@@ -68,7 +68,7 @@ def test_missing_malformed_or_forged_ticket_is_denied(client: Haltgate) -> None:
 
 
 def test_async_service_redeems_tickets_until_a_halt(dev: DevNode, client: Haltgate) -> None:
-    key = dev.cli("api-key", "issue", "org/acme/agent/service")["key"]
+    key = dev.cli("access", "api-key", "issue", "org/acme/agent/service")["key"]
     session = client.session()
     first, second = (session.ask(tool, {}).ticket for tool in ("pay", "mail"))
 
@@ -87,7 +87,7 @@ def test_revoking_a_certificate_voids_its_tickets(
     dev: DevNode, client: Haltgate, kind: str
 ) -> None:
     def pki(command: str) -> Any:
-        args = [dev.binary, "pki", *command.split(), "--output=json"]
+        args = [dev.binary, "access", "pki", *command.split(), "--output=json"]
         return json.loads(subprocess.check_output(args, cwd=dev.directory))
 
     pki(f"issue org/acme/agent/{kind} --dir=. --name={kind}")
@@ -98,6 +98,6 @@ def test_revoking_a_certificate_voids_its_tickets(
         https.request("POST", "/v1/calls", call, {"idempotency-key": "1"})
         ticket = json.load(https.getresponse())["ticket"]
     (key,) = (key for key in pki(f"inspect {kind}.crt")["revocation_keys"] if key.startswith(kind))
-    dev.cli("identity", "revoke", key, "--reason=test")
+    dev.cli("access", "identity", "revoke", key, "--reason=test")
     with pytest.raises(Denied, match="ticket_void"):
         client.redeem(ticket, "pay", {})

@@ -57,7 +57,7 @@ def states(admin: ClusterAdmin) -> list[str]:
 
 def reconcile(admin: ClusterAdmin, user: str = "admin") -> None:
     (call,) = admin.cli("session", "unresolved")
-    options = "--outcome=executed", "--justification=the bank confirms it"
+    options = "--outcome=executed", "--reason=the bank confirms it"
     admin.cli("session", "reconcile", call["session"], str(call["call"]), *options, user=user)
 
 
@@ -130,7 +130,7 @@ def test_abort_cancels_only_one_call_and_charges_its_cost(dev: DevNode) -> None:
                     call.done(cost="0.20")
                     listed = dev.cli("session", "calls", session.id)
                     assert [each["tool"] for each in listed] == ["outer", "export"]
-                    dev.cli("session", "abort", session.id, "2", "--justification=too slow")
+                    dev.cli("session", "abort", session.id, "2", "--reason=too slow")
                     await asyncio.sleep(60)
             await asyncio.sleep(0)
             assert (outer.aborted, session.halted) == (None, None)
@@ -179,7 +179,7 @@ def test_abort_closes_a_generator(dev: DevNode, keeps_reading: bool) -> None:
 
         pages = export()
         next(pages)
-        dev.cli("session", "abort", session.id, "1", "--justification=test")
+        dev.cli("session", "abort", session.id, "1", "--reason=test")
         until(lambda: session._aborts.reasons)
         if keeps_reading:
             with pytest.raises(Denied, match="aborted_by_operator"):
@@ -199,7 +199,7 @@ def test_abort_stops_an_async_generator_but_not_its_consumer(
     session, events = client.session(), []
 
     async def abort() -> None:
-        dev.cli("session", "abort", session.id, "1", "--justification=test")
+        dev.cli("session", "abort", session.id, "1", "--reason=test")
         await asyncio.to_thread(until, lambda: session._aborts.reasons)
 
     @session.guard()
@@ -233,7 +233,7 @@ def test_kill_list_shows_an_open_circuit_until_it_is_reset(dev: DevNode) -> None
         assert [attempt(session, tool) for tool in "ab"] == ["ran", "global_limit"]
     (row,) = dev.cli("kill", "list")
     assert (row["scope"], row["state"]) == ("org/acme/agent/bot-1/run/job", "circuit_open")
-    dev.cli("session", "reset", row["session"], "--justification=fixed")
+    dev.cli("resume", row["session"], "--reason=fixed")
     assert dev.cli("kill", "list") == []
 
 

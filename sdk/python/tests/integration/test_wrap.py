@@ -128,7 +128,7 @@ def test_kill_switch_cuts_streams_and_refuses_requests(
             until(lambda: dev_node.balance()[1] == ZERO)
             assert server.bill.cost("3", "15") <= dev_node.balance()[0] - before < Decimal("0.05")
         finally:
-            dev_node.cli("kill", "release", "org/acme", "--justification", "drill")
+            dev_node.cli("kill", "release", "org/acme", "--reason", "drill")
         server.script = "A name."
         assert list(create(**SONNET, stream=True))[-1].type == "message_stop"
 

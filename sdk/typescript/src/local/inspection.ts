@@ -155,7 +155,7 @@ export async function evaluate(
     limits.tools = [limits.tools ?? [], DEFAULT_RULES.tools].flat();
   }
   const input = dumpJson({ limits: limits as JsonObject, calls: calls.map(callFields) }, false);
-  const args = ["policy", "evaluate", ...pathFlag("guard", "guardFile", options.guardFile), "-"];
+  const args = ["guard", "evaluate", ...pathFlag("guard", "guardFile", options.guardFile), "-"];
   type Output = { verdict: string; calls: (Evaluation & { tool: string })[] };
   const output = await runCommand<Output>(args, { input });
   const strictest = output.calls.find(({ verdict }) => verdict === output.verdict);

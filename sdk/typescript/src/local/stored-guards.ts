@@ -38,7 +38,7 @@ export async function storeGuards(node: NodeAddress, sources: GuardSources): Pro
   const limits = withMaxRepeats(sources.limits, maxRepeats);
   const guards = Object.keys(limits).length > 0 ? [limits] : [];
   if (guards.length > 0) {
-    await guardCommand(node, ["put", LIMITS_SCOPE], toml(limits), "invalid limits");
+    await guardCommand(node, ["set", LIMITS_SCOPE], toml(limits), "invalid limits");
   }
   if (guardFile === undefined) return guards;
 
@@ -46,7 +46,7 @@ export async function storeGuards(node: NodeAddress, sources: GuardSources): Pro
   const text = await readFile(guardFile, "utf8").catch((error: Error) => {
     throw new Error(`cannot use guardFile: ${error.message}`);
   });
-  const put = (content: string) => guardCommand(node, ["put", FILE_SCOPE], content, problem);
+  const put = (content: string) => guardCommand(node, ["set", FILE_SCOPE], content, problem);
   // A file from `guard show` has a version number, which belongs to another cluster.
   const stored = await put(text.replace(/^version *= *\d+/m, ""));
   const guard = filter(stored, (key) => key !== "scope" && key !== "version");

@@ -70,7 +70,7 @@ export class Cluster {
   /** Approves or rejects a request, or replaces the parameters of its call. */
   decide(approval: string, decision: "approve" | "reject" | object): Promise<void> {
     if (typeof decision === "string") return this.cli("approver", "approvals", decision, approval);
-    const options = ["--params", JSON.stringify(decision), "--note", EDIT_NOTE];
+    const options = ["--params", JSON.stringify(decision), "--reason", EDIT_NOTE];
     return this.cli("approver", "approvals", "modify", approval, ...options);
   }
 
@@ -97,7 +97,7 @@ export class Cluster {
   private async putGuard(name: string, approvalTtlSeconds: number): Promise<void> {
     const file = join(this.directory, `${name}.toml`);
     await writeFile(file, `approval_ttl_seconds = ${approvalTtlSeconds}${RULES}`);
-    await this.cli("admin", "guard", "put", `org/acme/guard/${name}`, file);
+    await this.cli("admin", "guard", "set", `org/acme/guard/${name}`, file);
   }
 
   /** Runs a CLI command with the certificate of `user`. */

@@ -70,6 +70,7 @@ class Cluster(ThreeNodeCluster):
 
     def issue_certificate(self, name: str, identity: str, *args: str) -> None:
         issue = [
+            "access",
             "pki",
             "issue",
             identity,
@@ -116,7 +117,7 @@ class Cluster(ThreeNodeCluster):
         )
 
     def doctor(self, user: str = "admin") -> subprocess.CompletedProcess[str]:
-        return self.shell("haltgate doctor", user)
+        return self.shell("haltgate status check", user)
 
     def pending_call_url(self, tool: str, **params: Any) -> str:
         """Makes a call that needs approval, and returns the URL of its console page."""

@@ -70,7 +70,7 @@ def test_two_leads_review_a_proposal_vote_and_revoke(cluster: Cluster, signed_in
         'agents = ["*"]\ntools = [{ tool = "deploy", level = 3 }]\n'
         'levels = [{ level = 3, approvers = 2, eligible = ["approver/lead-*"] }]'
     )
-    cluster.shell("haltgate guard put org/acme/guard/levels levels.toml").check_returncode()
+    cluster.shell("haltgate guard set org/acme/guard/levels levels.toml").check_returncode()
     proposal = {"purpose": "Fix the <b>outage</b>.", "evidence": [{"request_id": "unknown"}]}
     body = {"session_key": "levels", "guard": "levels", "tool": "deploy", "params": {}}
     approval = cluster.send(body | {"proposal": proposal}, "deploy").result(60)["approval"]["id"]

@@ -214,7 +214,7 @@ def test_release_form_keeps_its_scope_across_a_live_refresh(
     expect(other).to_have_value("")
     page.keyboard.press("Enter")
     expect(page.get_by_text("released on every node")).to_contain_text(scopes[1])
-    cluster.cli("kill", "release", scopes[0], "--justification=drill")
+    cluster.cli("kill", "release", scopes[0], "--reason=drill")
 
 
 def test_kill_switch_works_with_eight_open_tabs(cluster: Cluster, signed_in: OpenPage) -> None:
@@ -228,7 +228,7 @@ def test_kill_switch_works_with_eight_open_tabs(cluster: Cluster, signed_in: Ope
     page.get_by_role("button", name="Stop org/acme").click()
     expect(page.get_by_text("org/acme is stopped")).to_be_visible()
     expect(page.context.pages[0].get_by_text("Live", exact=True)).to_be_visible()
-    cluster.cli("kill", "release", "org/acme", "--justification=drill")
+    cluster.cli("kill", "release", "org/acme", "--reason=drill")
 
 
 @pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
@@ -247,7 +247,7 @@ def test_global_halt_requires_typed_confirmation(
     page.get_by_label("Type global to confirm").fill("global")
     page.get_by_role("button", name="Stop global").click()
     expect(page.get_by_text("global is stopped")).to_be_visible()
-    cluster.cli("kill", "release", "global", "--justification=drill")
+    cluster.cli("kill", "release", "global", "--reason=drill")
 
 
 def test_guard_can_be_previewed_saved_and_checked(cluster: Cluster, signed_in: OpenPage) -> None:
@@ -344,11 +344,13 @@ def test_ten_consoles_reconnect_after_the_leader_is_killed(
     cluster: Cluster, signed_in: OpenPage
 ) -> None:
     def leader_index() -> int:
-        return next(int(row["node"]) for row in cluster.cli("members") if row["leader"]) - 1
+        return (
+            next(int(row["node"]) for row in cluster.cli("cluster", "members") if row["leader"]) - 1
+        )
 
     # The agent uses the first node (index 0), so the killed leader must be a different node.
     while not (killed := leader_index()):
-        cluster.cli("transfer-leader")
+        cluster.cli("cluster", "transfer-leader")
     pages = [signed_in("approver") for _ in range(10)]
     for page in pages:
         page.goto(f"https://{cluster.https[killed]}/console/approvals")

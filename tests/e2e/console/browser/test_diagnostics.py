@@ -34,7 +34,7 @@ def client(cluster: Cluster) -> Iterator[Haltgate]:
 
 def test_guard_put_warns_about_implicit_denials_and_summarizes_presets(cluster: Cluster) -> None:
     def put(text: str) -> str:
-        result = cluster.shell(f"echo '{text}' | haltgate guard put org/acme /dev/stdin")
+        result = cluster.shell(f"echo '{text}' | haltgate guard set org/acme /dev/stdin")
         result.check_returncode()
         return result.stderr
 
@@ -48,7 +48,7 @@ def test_guard_put_warns_about_implicit_denials_and_summarizes_presets(cluster: 
 def test_meter_and_report_commands_explain_mistakes(cluster: Cluster) -> None:
     meter = "org/acme refunds 10 --period day --tool refund --argument args.amount"
     assert "`--argument amount`" in cluster.shell(f"haltgate budget meter set {meter}").stderr
-    assert "removed" in cluster.shell("haltgate budget meter remove org/acme refunds").stdout
+    assert "removed" in cluster.shell("haltgate budget meter delete org/acme refunds").stdout
     report = "haltgate audit report soc2 a.jsonl --keys k.json --out r.pdf"
     assert "only as HTML or JSON" in cluster.shell(report).stderr
 
@@ -91,10 +91,10 @@ def test_stop_page_shows_circuits_and_detectors(
     cluster.put_guard('max_total_calls = 1\ntrip_policy = "every_denial"')
     session = client.session("looping")
     until(lambda: session.ask("read", {}).reason == "circuit_open")
-    token = cluster.cli("token", "issue", "fraud", "--role=detector", "--org=acme")
+    token = cluster.cli("access", "token", "issue", "fraud", "--role=detector", "--org=acme")
     report = {"scope": "org/acme/agent/other", "severity": "SEVERITY_HIGH", "reason": "spike"}
     cluster.post(0, "/v1/admin/detectors/report", report, token["token"])
-    require = "haltgate detector require frad org/acme/agent/other --every"
+    require = "haltgate kill detector set frad org/acme/agent/other --every"
     assert "frad has not checked in yet" in cluster.shell(f"{require} 1h").stderr
     page = signed_in("operator")
     page.goto(f"{cluster.url}/console/stop")

@@ -1,4 +1,4 @@
-"""Tests `haltgate doctor` with faults injected into real nodes.
+"""Tests `haltgate status check` with faults injected into real nodes.
 
 chaos/tests/process_tests/doctor_command.rs covers further faults.
 """
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.suite("console")
 
 
 def wait_for_finding(cluster: Cluster, text: str, user: str = "admin") -> str:
-    """Waits until `doctor` reports `text`, and returns the command that it suggests as a fix."""
+    """Waits until `status check` reports `text`, and returns the command that it suggests as a fix."""
     result = until(lambda: text in (result := cluster.doctor(user)).stdout and result)
     print(result.stdout)
     assert result.returncode == 1
@@ -48,7 +48,9 @@ def test_doctor_reports_each_fault_until_it_is_fixed(tmp_path: Path) -> None:
         f'[[channel]]\nname = "pager"\nto.command = ["test", "-e", "{tmp_path}/fixed"]'
     ) as cluster:
         until(lambda: has_no_findings(cluster))
-        assert "pki issue" in wait_for_finding(cluster, "cannot query the cluster", user="agent")
+        assert "access pki issue" in wait_for_finding(
+            cluster, "cannot query the cluster", user="agent"
+        )
 
         cluster.pending_call_url("pay")
         assert "restart" in wait_for_finding(cluster, "channel pager has not accepted")
@@ -98,8 +100,10 @@ def test_doctor_reports_an_idle_agent_and_an_expired_api_key(
 ) -> None:
     with Cluster() as cluster:
         cluster.pending_call_url("yesterday")
-        short_lived_key = cluster.cli("api-key", "issue", "org/acme/agent/bot-3", "--ttl=1h")["key"]
-        cluster.api_key = cluster.cli("api-key", "issue", "org/acme/agent/bot-2")["key"]
+        short_lived_key = cluster.cli(
+            "access", "api-key", "issue", "org/acme/agent/bot-3", "--ttl=1h"
+        )["key"]
+        cluster.api_key = cluster.cli("access", "api-key", "issue", "org/acme/agent/bot-2")["key"]
         cluster.kill(0, 1, 2)
         for name, value in clock_ahead(25 * 3600).items():
             monkeypatch.setenv(name, value)
@@ -108,4 +112,4 @@ def test_doctor_reports_an_idle_agent_and_an_expired_api_key(
         apply_suggested_fix(cluster, "bot-1 has made no calls for a day")
         until(lambda: has_no_findings(cluster))
         monkeypatch.setenv("HALTGATE_API_KEY", short_lived_key)
-        assert "api-key issue" in wait_for_finding(cluster, "has expired")
+        assert "access api-key issue" in wait_for_finding(cluster, "has expired")

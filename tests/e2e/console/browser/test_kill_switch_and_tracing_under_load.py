@@ -163,7 +163,9 @@ def test_sdk_call_is_one_trace_across_two_nodes(
     monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
     with Cluster(collector.settings) as cluster:
         cluster.put_guard(NO_LOOP_DETECTION)
-        follower = next(int(row["node"]) for row in cluster.cli("members") if not row["leader"])
+        follower = next(
+            int(row["node"]) for row in cluster.cli("cluster", "members") if not row["leader"]
+        )
         with (
             Haltgate(
                 f"https://{cluster.https[follower - 1]}", api_key=cluster.api_key, ca=cluster.ca

@@ -19,7 +19,8 @@ pytestmark = pytest.mark.suite("console")
 def metric_values(cluster: Cluster, series: str) -> list[float]:
     """Returns the value of a series on each node that exports it."""
     pages = (
-        urlopen(f"http://{row['http']}/metrics").read().decode() for row in cluster.cli("members")
+        urlopen(f"http://{row['http']}/metrics").read().decode()
+        for row in cluster.cli("cluster", "members")
     )
     return [
         float(line.split()[-1])

@@ -24,7 +24,9 @@ def test_aborted_call_blocks_its_agent_until_it_is_reconciled(signed_in: OpenPag
         page.get_by_role("link", name="Review the unresolved calls.").click()
         assert pay("second")["reason"] == "unresolved_execution"
         assert "bot-1 is blocked by a call" in cluster.doctor().stdout
-        assert "haltgate arguments show" in cluster.shell("haltgate session unresolved").stderr
+        assert (
+            "haltgate session arguments show" in cluster.shell("haltgate session unresolved").stderr
+        )
         page.get_by_role("link", name="View the recorded arguments").click()
         expect(page.locator("tr:has(:target)")).to_contain_text("pay")
         page.goto(f"{cluster.url}/console/unresolved")

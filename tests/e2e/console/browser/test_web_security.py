@@ -123,7 +123,7 @@ def test_pki_rejects_names_with_markup_or_control_characters(cluster: Cluster) -
     """See crates/server/tests/node/console_escaping.rs for how pages escape such names."""
     for text in [*MARKUP, "a\u202eb", "a\u2066b", "w" * 65_536]:
         refused = cluster.shell(
-            f"haltgate pki issue 'org/acme/approver/{text}' --dir . --name hostile"
+            f"haltgate access pki issue 'org/acme/approver/{text}' --dir . --name hostile"
         )
         assert refused.returncode == 2 and not set(refused.stderr) & set("\u202e\u2066"), (
             refused.stderr

@@ -1,4 +1,4 @@
-//! `haltgate api-key`: manages the API keys of agents that have no client certificate.
+//! `haltgate access api-key`: manages the API keys of agents that have no client certificate.
 
 use haltgate_client::request_id;
 use haltgate_terminal::output;

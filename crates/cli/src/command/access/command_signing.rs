@@ -1,5 +1,5 @@
-//! `haltgate command-signing`: configures the CAs for signed admin commands, and which identities
-//! must sign.
+//! `haltgate access command-signing`: configures the CAs for signed admin commands, and which
+//! identities must sign.
 //!
 //! Users sign admin commands with the keys of their certificates, so that a compromised node cannot
 //! issue commands in their name. The API calls these settings `Authorities`.
@@ -62,7 +62,7 @@ async fn set(args: SetCommandSigning) -> Result<Option<admin::Authorities>, CliE
     let request = admin::IdentitiesSetAuthoritiesRequest {
         request_id: request_id(),
         authorities: Some(settings.clone()),
-        justification: args.justification,
+        justification: args.reason,
     };
     remote
         .call(request)
@@ -97,7 +97,8 @@ fn show(authorities: Option<admin::Authorities>, output: Output) {
     }
     let message = match exempt.as_slice() {
         _ if rows.is_empty() => {
-            "command signing is not configured; enable it with `haltgate command-signing set`".to_owned()
+            "command signing is not configured; enable it with `haltgate access command-signing set`"
+                .to_owned()
         }
         _ if !required => "signatures are recorded, but unsigned commands are accepted".to_owned(),
         [] => "signed commands are required for all identities".to_owned(),

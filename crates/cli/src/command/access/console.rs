@@ -8,6 +8,7 @@ use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
 use crate::args::{Console, ConsoleCommand, Output, RemoteArgs};
+use crate::connection::no_certificate;
 use crate::error::CliError;
 
 pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
@@ -19,9 +20,7 @@ pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
             create_link(&remote.connect_as_approver()?, output).await
         }
         (None, Some(remote)) => serve(&remote, console.port, !console.no_browser).await,
-        (None, None) => Err(CliError::usage("no client certificate was given").with_hint(
-            "pass --ca, --cert and --key, start a node with `haltgate dev`, or use `haltgate local console`",
-        )),
+        (None, None) => Err(no_certificate()),
     }
 }
 
@@ -46,7 +45,7 @@ async fn create_link(remote: &Remote, output: Output) -> Result<(), CliError> {
         output::warning(
             "the cluster did not accept your signature, so this console session can only view data and stop agents",
         );
-        output::hint("check this machine's clock and the output of `haltgate command-signing show`");
+        output::hint("check this machine's clock and the output of `haltgate access command-signing show`");
     }
     let expires_at = output::utc(link.expires_at_ns);
     let value = json!({ "url": link.url, "expires_at": expires_at });

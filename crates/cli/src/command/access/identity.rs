@@ -1,4 +1,5 @@
-//! `haltgate identity`: revokes and reinstates identities and certificates before they expire.
+//! `haltgate access identity`: revokes and reinstates identities and certificates before they
+//! expire.
 //!
 //! A revocation names either an identity, such as `org/acme/operator/olga`, or one certificate, as
 //! `serial/HEX` or `spki/HEX` (the hash of its public key). Each change increments the halt epoch,
@@ -26,7 +27,7 @@ pub async fn run(command: Identity, output: Output) -> Result<(), CliError> {
                 reason,
                 two_person,
             } = args;
-            // Also accept the full SPIFFE URI, which `pki inspect` prints.
+            // Also accept the full SPIFFE URI, which `access pki inspect` prints.
             let uri = identity.strip_prefix("spiffe://");
             let identity = match uri.and_then(|uri| uri.split_once('/')) {
                 Some((_domain, path)) => path,
@@ -46,12 +47,12 @@ pub async fn run(command: Identity, output: Output) -> Result<(), CliError> {
             let ReinstateIdentity {
                 remote,
                 identity,
-                justification,
+                reason,
             } = args;
             let request = admin::IdentitiesReinstateRequest {
                 request_id: request_id(),
                 identity: identity.clone(),
-                justification,
+                justification: reason,
             };
             let response = remote.connect()?.call(request).await?;
             if response.needs_second_approver {
@@ -67,7 +68,7 @@ pub async fn run(command: Identity, output: Output) -> Result<(), CliError> {
                     "all certificates for this identity are valid again, including any that were stolen",
                 );
                 output::hint(
-                    "revoke a stolen certificate by its `serial/HEX` (see `haltgate pki inspect`), or give its \
+                    "revoke a stolen certificate by its `serial/HEX` (see `haltgate access pki inspect`), or give its \
                      owner a new identity",
                 );
             }
@@ -99,7 +100,7 @@ fn report(output: Output, identity: &str, revoked: bool, unconfirmed: &[u64], lo
     };
     output::headline(style, &output::one_line(&format!("{identity} {action}{extent}")));
     if revoked {
-        output::note("a misspelled name is not detected; compare it with `haltgate pki inspect FILE`");
+        output::note("a misspelled name is not detected; compare it with `haltgate access pki inspect FILE`");
     }
 }
 

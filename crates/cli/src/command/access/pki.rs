@@ -1,4 +1,5 @@
-//! `haltgate pki`: creates a certificate authority (CA), and issues and inspects certificates.
+//! `haltgate access pki`: creates a certificate authority (CA), and issues and inspects
+//! certificates.
 
 use std::net::IpAddr;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! `haltgate token`: manages the service tokens with which other systems call the admin API.
+//! `haltgate access token`: manages the service tokens with which other systems call the admin API.
 
 use haltgate_client::request_id;
 use haltgate_terminal::output;

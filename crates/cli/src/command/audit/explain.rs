@@ -1,4 +1,5 @@
-//! `haltgate explain`: prints an audit entry with its recorded facts, and recomputes its verdict.
+//! `haltgate audit explain`: prints an audit entry with its recorded facts, and recomputes its
+//! verdict.
 //!
 //! A verdict's facts are the inputs from which it was computed. An entry that changes a guard
 //! contains the new guard, which is printed instead of the facts.

@@ -90,7 +90,7 @@ fn request(args: &SearchAudit) -> Result<proto::AuditSearchRequest, CliError> {
     let request = proto::AuditSearchRequest {
         since_ns: args.since.unwrap_or(0),
         until_ns: args.until.unwrap_or(0),
-        organization_id: text(&args.organization),
+        organization_id: text(&args.org),
         agent_id: text(&args.agent),
         session: text(&args.session),
         tool: text(&args.tool),

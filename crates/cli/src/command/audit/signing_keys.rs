@@ -31,31 +31,24 @@ pub async fn run(command: AuditKey, output: Output) -> Result<(), CliError> {
             let RetireKey {
                 remote,
                 key_id,
-                justification,
+                reason,
             } = args;
-            let log_index = remote
-                .connect()?
-                .retire_signing_key(&key_id, justification)
-                .await?;
+            let log_index = remote.connect()?.retire_signing_key(&key_id, reason).await?;
             let message = format!("signing key {key_id} retired (log index {log_index})");
             let value = json!({ "key_id": key_id, "retired": true, "log_index": log_index });
             output.summary(value, message);
         }
         AuditKey::Rotate(args) => {
-            let RotateKey {
-                remote,
-                node,
-                justification,
-            } = args;
+            let RotateKey { remote, node, reason } = args;
             let remote = remote.connect()?;
-            rotate(&remote, &node.to_string(), justification, output).await?;
+            rotate(&remote, &node.to_string(), reason, output).await?;
         }
     }
     Ok(())
 }
 
 /// Retires all of a node's active keys, including any from a lost disk, and waits for its new key.
-async fn rotate(remote: &Remote, node: &str, justification: String, output: Output) -> Result<(), CliError> {
+async fn rotate(remote: &Remote, node: &str, reason: String, output: Output) -> Result<(), CliError> {
     let all_keys = remote.signing_keys().await?;
     let is_active_key = |key: &&PublicKey| key.node == node && key.retired_at.is_none();
     if !all_keys.iter().any(|key| key.node == node) {
@@ -65,9 +58,7 @@ async fn rotate(remote: &Remote, node: &str, justification: String, output: Outp
     let mut retired = Vec::new();
     // There is no active key if it was just retired. The node then generates one anyway.
     for old in all_keys.iter().filter(is_active_key) {
-        remote
-            .retire_signing_key(&old.key_id, justification.clone())
-            .await?;
+        remote.retire_signing_key(&old.key_id, reason.clone()).await?;
         retired.push(&old.key_id);
     }
     let deadline = Instant::now() + NEW_KEY_TIMEOUT;

@@ -1,4 +1,4 @@
-//! `haltgate witness`: a C2SP tlog-witness server and client.
+//! `haltgate audit witness`: a C2SP tlog-witness server and client.
 
 use haltgate_audit_tools::witness::{self, Options};
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! `haltgate backup` and `haltgate restore`.
+//! `haltgate cluster backup` and `haltgate cluster restore`.
 
 use haltgate_audit_tools::backup::{self, CreateOptions, LogAction, Manifest, OpenOptions, RestorableBackup};
 use haltgate_decision::hex;
@@ -34,7 +34,7 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
     // Clap requires both arguments for a restore, and rejects a justification otherwise. They are
     // checked first, because reading the backup can take minutes.
     let mut target = None;
-    if let (Some(config), Some(justification)) = (&args.config, &args.justification) {
+    if let (Some(config), Some(justification)) = (&args.config, &args.reason) {
         let config = Config::load(config)?;
         haltgate_server::check_restore(&config, justification, &args.revoke)
             .await

@@ -1,4 +1,4 @@
-//! `haltgate doctor`: finds latent problems and suggests a command to fix each one.
+//! `haltgate status check`: finds latent problems and suggests a command to fix each one.
 //!
 //! It reports everything that `haltgate status` does, and also checks API keys, guards and the
 //! hooks of the coding agents on this machine.
@@ -16,6 +16,7 @@ use serde_json::json;
 
 use crate::args::{Doctor, Output, RemoteArgs};
 use crate::command::cluster::status::print_problem;
+use crate::command::context;
 use crate::error::CliError;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:9000";
@@ -50,7 +51,7 @@ pub async fn run(args: Doctor, output: Output) -> Result<(), CliError> {
             output::note("the cluster was not checked, because that needs an admin's certificate in --cert");
         } else if LocalNode::exists() {
             problems.extend(check_local_node(args.timeout).await.unwrap_or_else(|error| {
-                let fix = error.hint().unwrap_or("run `haltgate local status`");
+                let fix = error.hint().unwrap_or("run `haltgate --context local status`");
                 vec![Problem::new(format!("every tool call is blocked: {error}"), fix)]
             }));
         }
@@ -74,15 +75,7 @@ pub async fn run(args: Doctor, output: Output) -> Result<(), CliError> {
 
 /// Starts the local node if necessary, and checks it as a cluster.
 async fn check_local_node(timeout: Duration) -> Result<Vec<Problem>, CliError> {
-    let node = LocalNode::attach(None).await?;
-    let admin = node.credentials("admin");
-    let remote = RemoteArgs {
-        endpoints: vec![node.endpoint()?],
-        ca: admin.ca,
-        cert: admin.cert,
-        key: admin.key,
-        timeout,
-    };
+    let remote = context::Context::local().await?.remote(timeout);
     // A node that has just started serves calls before its periodic readiness check has passed. If
     // the node does not become ready, the checks below report the reason.
     let _ = tokio::time::timeout(timeout, wait_until_ready(&remote.connect()?)).await;

@@ -1,4 +1,5 @@
-//! `haltgate members` and `haltgate join`: list and change the cluster's membership.
+//! `haltgate cluster members` and `haltgate cluster join`: list and change the cluster's
+//! membership.
 //!
 //! A voter takes part in Raft elections, and a learner only receives the log. A member has a node
 //! ID from its configuration, and a Raft ID that belongs to its data directory and changes if the
@@ -51,8 +52,8 @@ pub async fn run(args: Members, output: Output) -> Result<(), CliError> {
             }
             let raft_id = selected()?;
             let justification = args
-                .justification
-                .ok_or_else(|| CliError::usage("`members remove` requires --justification"))?;
+                .reason
+                .ok_or_else(|| CliError::usage("`cluster members remove` requires --reason"))?;
             let request = admin::ClusterRemoveRequest {
                 request_id: request_id(),
                 raft_id,
@@ -62,7 +63,7 @@ pub async fn run(args: Members, output: Output) -> Result<(), CliError> {
             let log_index = remote.call(request).await?.log_index;
             let message = format!(
                 "member with Raft ID {raft_id} removed (log index {log_index}); to add the node again, empty its \
-                 data directory and run `haltgate join`"
+                 data directory and run `haltgate cluster join`"
             );
             let value = json!({ "raft_id": raft_id, "removed": true, "log_index": log_index });
             output.summary(value, message);
@@ -83,7 +84,7 @@ fn raft_id(members: &[admin::Member], id: u64) -> Result<u64, CliError> {
     match matching.as_slice() {
         [one] => Ok(*one),
         [] => Err(CliError::failure(format!("member {id} not found"))
-            .with_hint("run `haltgate members` to list the members")),
+            .with_hint("run `haltgate cluster members` to list the members")),
         several => Err(
             CliError::usage(format!("node {id} has several Raft IDs: {several:?}"))
                 .with_hint("pass the Raft ID instead of the node ID"),
@@ -183,8 +184,9 @@ async fn wait_until_voter(
         }
         if Instant::now() >= deadline {
             let message = format!("timed out before node {node} became a voter ({last_progress})");
-            return Err(CliError::unavailable(message)
-                .with_hint("the join continues in the background; check it with `haltgate members`"));
+            return Err(CliError::unavailable(message).with_hint(
+                "the join continues in the background; check it with `haltgate cluster members`",
+            ));
         }
         tokio::time::sleep(JOIN_POLL_INTERVAL).await;
     }

@@ -2,8 +2,8 @@
 //!
 //! The first node that responds reports its own state and its view of the members. Unless `--local`
 //! is given, the command also queries the other nodes for their warnings, and lists active halts
-//! and tripped circuit breakers. `haltgate doctor` reports the same problems. A user who belongs
-//! to an organization gets a summary of that organization instead.
+//! and tripped circuit breakers. `haltgate status check` reports the same problems. A user who
+//! belongs to an organization gets a summary of that organization instead.
 
 mod organization;
 
@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use crate::args::{Output, Status};
 use crate::command::cluster::members;
 use crate::command::prices::{check_prices, warn_about_prices};
+use crate::connection::no_certificate;
 use crate::error::CliError;
 use crate::results;
 
@@ -26,15 +27,16 @@ const KUBERNETES_HINT: &str = "with the Helm chart, do not run the commands abov
                                follow \"On Kubernetes\" in the runbooks in docs/runbooks";
 
 pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
+    let remote = args.remote.ok_or_else(no_certificate)?;
     if !args.local
         && !args.state_hash
-        && let Ok((_, user)) = args.remote.credentials().name()
+        && let Ok((_, user)) = remote.credentials().name()
         && let Ok(identity) = Identity::parse_user(&user)
         && let Some(id) = identity.organization()
     {
-        return organization::run(&args.remote.connect()?, id.as_str(), &user, output).await;
+        return organization::run(&remote.connect()?, id.as_str(), &user, output).await;
     }
-    let cluster = args.remote.options();
+    let cluster = remote.options();
     let (status, mut problems) = query_node(&cluster, args.state_hash).await?;
     if !args.local {
         problems.extend(query_cluster(&cluster, &status).await?);
@@ -42,7 +44,7 @@ pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
     let old_prices = status
         .price_table
         .as_ref()
-        .and_then(|table| check_prices(table, &args.remote));
+        .and_then(|table| check_prices(table, &remote));
     if output == Output::Json {
         outln!("{}", status_json(&status, &problems, old_prices.as_ref()));
         return check_health(&status, &problems, args.local);
@@ -110,7 +112,7 @@ fn status_fields(status: &ClusterStatusResponse) -> Vec<(&'static str, String)> 
     let mut state_machine = format!("version {}", status.active_version);
     if status.newest_version > status.active_version {
         state_machine += &format!(
-            " (this node supports {}; run `haltgate activate-version` after upgrading all nodes)",
+            " (this node supports {}; run `haltgate cluster activate-version` after upgrading all nodes)",
             status.newest_version
         );
     }

@@ -19,12 +19,12 @@ use crate::error::{CliError, file_error};
 
 pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
     match command {
-        Bundle::Put(args) => {
-            let args::PutBundle {
+        Bundle::Set(args) => {
+            let args::SetBundle {
                 remote,
                 guards,
                 dry_run,
-                justification,
+                reason,
                 signature,
             } = args;
             if dry_run {
@@ -38,7 +38,7 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
             let request = admin::GuardsPutBundleRequest {
                 request_id: request_id(),
                 guards: read(guards)?,
-                justification,
+                justification: reason,
                 signature: parse_signature(&signature)?,
                 deletions: Vec::new(),
             };

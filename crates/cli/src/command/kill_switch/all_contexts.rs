@@ -7,9 +7,9 @@ use haltgate_wire::admin::halt_text::{mode_name, not_confirmed};
 use haltgate_wire::proto::haltgate::admin::v1::HaltsEngageResponse;
 use serde_json::{Value, json};
 
-use super::{engage_request, note_run_stop_limit};
+use super::{engage_request, note_run_stop_limit, warn_about_private_nodes};
 use crate::args::{EngageKill, Output, RemoteArgs};
-use crate::command::context;
+use crate::command::context::{self, Context};
 use crate::error::CliError;
 
 const NOT_ENGAGED: &str = "the kill switch was NOT engaged";
@@ -17,7 +17,8 @@ const NOT_ENGAGED: &str = "the kill switch was NOT engaged";
 /// The result of the request for one context.
 struct Outcome {
     name: String,
-    remote: RemoteArgs,
+    /// The connection options, unless the local node could not be started.
+    remote: Option<RemoteArgs>,
     result: Result<HaltsEngageResponse, CliError>,
 }
 
@@ -31,13 +32,8 @@ pub async fn engage(args: &EngageKill, output: Output) -> Result<(), CliError> {
         .scope
         .parse::<Scope>()
         .map_err(|error| CliError::usage(error).context(NOT_ENGAGED))?;
-    let contexts = context::all(args.remote.timeout).map_err(|error| error.context(NOT_ENGAGED))?;
-    let outcomes = join_all(
-        contexts
-            .into_iter()
-            .map(|(name, remote)| send(args, name, remote)),
-    )
-    .await;
+    let contexts = context::all().map_err(|error| error.context(NOT_ENGAGED))?;
+    let outcomes = join_all(contexts.into_iter().map(|(name, saved)| send(args, name, saved))).await;
     // The table is printed last, because writing to a closed pipe ends the process.
     output.list(
         &Vec::from_iter(outcomes.iter().map(row)),
@@ -46,7 +42,8 @@ pub async fn engage(args: &EngageKill, output: Output) -> Result<(), CliError> {
     if args.remote.has_certificate()
         && outcomes
             .iter()
-            .all(|outcome| outcome.remote.endpoints != args.remote.endpoints)
+            .flat_map(|outcome| &outcome.remote)
+            .all(|remote| remote.endpoints != args.remote.endpoints)
     {
         let endpoints = args.remote.endpoints.join(",");
         output::warning(&format!(
@@ -56,17 +53,21 @@ pub async fn engage(args: &EngageKill, output: Output) -> Result<(), CliError> {
     if matches!(scope, Scope::Run(_)) {
         note_run_stop_limit();
     }
+    warn_about_private_nodes(&args.scope);
     check(&outcomes, &scope)
 }
 
-async fn send(args: &EngageKill, name: String, remote: RemoteArgs) -> Outcome {
-    let result = match remote.connect() {
-        Ok(connection) => connection
-            .call(engage_request(args, &args.scope))
-            .await
-            .map_err(CliError::from),
-        Err(error) => Err(error),
-    };
+async fn send(args: &EngageKill, name: String, saved: Option<Context>) -> Outcome {
+    let mut remote = None;
+    let result: Result<_, CliError> = async {
+        let context = match saved {
+            Some(context) => context,
+            None => Context::local().await?,
+        };
+        let connection = remote.insert(context.remote(args.remote.timeout)).connect()?;
+        Ok(connection.call(engage_request(args, &args.scope)).await?)
+    }
+    .await;
     match &result {
         Ok(_) => output::note(&format!("{name}: the halt was recorded")),
         Err(error) => output::warning(&format!("{name}: {error}")),
@@ -90,11 +91,16 @@ fn row(outcome: &Outcome) -> Value {
 fn check(outcomes: &[Outcome], scope: &Scope) -> Result<(), CliError> {
     // A user can have several contexts for one cluster, and not every role may engage a halt.
     let is_engaged = |remote: &RemoteArgs| {
-        outcomes.iter().any(|other| {
-            other.result.is_ok() && other.remote.endpoints == remote.endpoints && other.remote.ca == remote.ca
-        })
+        let engaged = outcomes.iter().filter(|other| other.result.is_ok());
+        engaged
+            .flat_map(|other| &other.remote)
+            .any(|other| other.endpoints == remote.endpoints && other.ca == remote.ca)
     };
-    let failed = Vec::from_iter(outcomes.iter().filter(|outcome| !is_engaged(&outcome.remote)));
+    let failed = Vec::from_iter(
+        outcomes
+            .iter()
+            .filter(|outcome| !outcome.remote.as_ref().is_some_and(is_engaged)),
+    );
     if let Some(error) = failed.iter().find_map(|outcome| outcome.result.as_ref().err()) {
         let names = Vec::from_iter(failed.iter().map(|outcome| outcome.name.as_str())).join(", ");
         return Err(CliError::new(

@@ -14,6 +14,7 @@ pub async fn run(args: Dev, selected_context: Option<String>, output: Output) ->
     let open_browser = !args.no_browser;
     let options = dev_node::Options {
         dir: args.dir,
+        nodes: args.nodes,
         base_port: args.base_port,
         socket: args.socket,
         memory: args.memory,

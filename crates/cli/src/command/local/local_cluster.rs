@@ -1,14 +1,21 @@
-//! `haltgate local-cluster`: generates the files of a cluster, and prints how to start it.
+//! `haltgate dev --no-start`: generates the files of a cluster, and prints how to start it.
 
-use haltgate_local_node::local_cluster::{ports, write};
+use haltgate_local_node::local_cluster::{DEFAULT_BASE_PORT, ports, write};
 use haltgate_terminal::output::outln;
 use serde_json::json;
 
-use crate::args::{LocalCluster, Output};
+use crate::args::{Dev, Output};
 use crate::error::CliError;
 
-pub fn run(args: &LocalCluster, output: Output) -> Result<(), CliError> {
-    let layout = write(&args.dir, &ports(args.base_port, args.nodes)?, "")?;
+pub fn run(args: &Dev, output: Output) -> Result<(), CliError> {
+    let layout = write(
+        &args.dir,
+        &ports(
+            args.base_port.unwrap_or(DEFAULT_BASE_PORT),
+            args.nodes.unwrap_or(1),
+        )?,
+        "",
+    )?;
     if output == Output::Json {
         outln!("{}", json!(layout));
         return Ok(());
@@ -17,7 +24,7 @@ pub fn run(args: &LocalCluster, output: Output) -> Result<(), CliError> {
         outln!("haltgate server --config {} &", node.config.display());
     }
     if let Some(first) = layout.nodes.first() {
-        outln!("haltgate init --config {}", first.config.display());
+        outln!("haltgate cluster init --config {}", first.config.display());
     }
     let env = args.dir.join("env");
     outln!(

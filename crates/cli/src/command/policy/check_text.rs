@@ -172,19 +172,23 @@ mod tests {
 
     use crate::args::{Cli, Command, help_page};
 
-    /// The commands that a guarded agent may run, at least with some subcommands.
-    const UNRESTRICTED: [&str; 12] = [
+    /// The commands that a guarded agent may run.
+    const UNRESTRICTED: [&str; 16] = [
+        "audit verify",
+        "audit verify-proof",
         "bench",
-        "breakers",
         "check",
         "completions",
-        "conformance",
+        "conformance run",
         "demo",
-        "local-cluster",
+        "guard evaluate",
+        "guard limits",
+        "guard preset",
+        "guard simulate-breakers",
+        "guard test",
+        "guard tools import",
         "man",
         "openapi",
-        "policy",
-        "prices",
         "probe",
     ];
 
@@ -193,14 +197,27 @@ mod tests {
         let Command::Check(check) = Cli::parse_from(["haltgate", "check", "shell", "-"]).command else {
             panic!("the command should be `check`");
         };
-        for command in help_page::command().get_subcommands() {
-            let name = command.get_name();
-            let (_, signals) = super::decide(None, &check, "shell", &format!("haltgate {name}")).unwrap();
-            assert!(
-                signals.iter().any(|signal| signal == Signal::HaltgateCommand)
-                    || UNRESTRICTED.contains(&name),
-                "add `{name}` to crates/inspect/data/programs/haltgate.toml"
-            );
+        let is_reported = |line: &str| {
+            let (_, signals) = super::decide(None, &check, "shell", line).unwrap();
+            signals.iter().any(|signal| signal == Signal::HaltgateCommand)
+        };
+        let root = help_page::command();
+        let commands = help_page::tests::all_commands(&root);
+        for (path, command) in commands.filter(|(_, command)| !command.is_subcommand_required_set()) {
+            let name = path.trim_start_matches("haltgate ");
+            let has_certificate = command
+                .get_arguments()
+                .any(|argument| argument.get_id() == "cert");
+            let is_administrative = has_certificate || !UNRESTRICTED.contains(&name);
+            let mut programs = vec!["haltgate", "haltgate --output json"];
+            programs.extend(has_certificate.then_some("cargo run -p haltgate --"));
+            for line in programs.iter().map(|program| format!("{program} {name}")) {
+                assert_eq!(
+                    is_reported(&line),
+                    is_administrative,
+                    "`{line}` is wrong in crates/inspect/data/programs/haltgate.toml"
+                );
+            }
         }
     }
 }

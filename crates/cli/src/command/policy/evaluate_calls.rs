@@ -1,4 +1,4 @@
-//! `haltgate policy evaluate`: reports the verdicts that a sequence of calls would get under a
+//! `haltgate guard evaluate`: reports the verdicts that a sequence of calls would get under a
 //! guard. The calls are evaluated in this process, without a cluster.
 
 use std::collections::HashMap;

@@ -1,4 +1,4 @@
-//! `haltgate policy test`: runs a file of calls against a guard and compares the verdicts with the
+//! `haltgate guard test`: runs a file of calls against a guard and compares the verdicts with the
 //! expected ones.
 //!
 //! The calls are evaluated in this process, without a cluster.

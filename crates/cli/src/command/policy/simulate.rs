@@ -1,4 +1,4 @@
-//! `haltgate policy simulate`: shows how a candidate guard would have decided recorded calls.
+//! `haltgate guard simulate`: shows how a candidate guard would have decided recorded calls.
 
 use haltgate_terminal::output::{self, outln};
 use haltgate_wire::admin::policy_simulation::VERDICTS;

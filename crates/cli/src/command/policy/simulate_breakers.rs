@@ -1,5 +1,5 @@
-//! `haltgate breakers simulate`: measures how often a guard's circuit breakers would have stopped
-//! recorded agent sessions.
+//! `haltgate guard simulate-breakers`: measures how often a guard's circuit breakers would have
+//! stopped recorded agent sessions.
 //!
 //! [`haltgate_policy_sim::stop_rates`] computes the rates. The text output is in Markdown, because
 //! docs/internals/loop-detection.md contains the same tables.

@@ -31,7 +31,9 @@ pub async fn list(remote: &Remote, scope: String, output: Output) -> Result<(), 
     let rows = Vec::from_iter(rows);
     output.list(&rows, "session call tool state agent allowed_at request_id");
     if output == Output::Table && !rows.is_empty() {
-        output::hint("to see a call's recorded arguments, run `haltgate arguments show SESSION --call CALL`");
+        output::hint(
+            "to see a call's recorded arguments, run `haltgate session arguments show SESSION --call CALL`",
+        );
     }
     Ok(())
 }
@@ -43,7 +45,7 @@ pub async fn abort(args: CallAction, output: Output) -> Result<(), CliError> {
         request_id: request_id(),
         session_id: session.clone(),
         call_number: number,
-        justification: args.justification,
+        justification: args.reason,
     };
     let log_index = remote.call(request).await?.log_index;
     output.summary(
@@ -72,7 +74,7 @@ pub async fn reconcile(args: CallAction, outcome: String, output: Output) -> Res
         request_id: request_id(),
         session_id: session.clone(),
         call_number: number,
-        justification: args.justification,
+        justification: args.reason,
         agent: agent.clone(),
         outcome: outcome.clone(),
     };

@@ -95,8 +95,7 @@ fn check_same_members(node: &Node, members: &[Member]) -> Result<(), RpcError> {
     if existing.len() == members.len() && existing_names == names(members) {
         return Ok(());
     }
-    let reason =
-        "a cluster with different members already exists; use `haltgate join` to add nodes one at a time";
+    let reason = "a cluster with different members already exists; use `haltgate cluster join` to add nodes one at a time";
     Err(RpcError::new(Code::FailedPrecondition, reason))
 }
 

@@ -165,7 +165,7 @@ class RealCluster:
         # A real approval request expires by itself.
         if status != "expired":
             verb = {"approved": "approve", "rejected": "reject", "modified": "modify"}[status]
-            options = ["--params", params, "--note", EDIT_NOTE] if params else []
+            options = ["--params", params, "--reason", EDIT_NOTE] if params else []
             self._cli("approver", "approvals", verb, approval, *options)
 
     def halt(self, session: str) -> None:
@@ -183,7 +183,7 @@ class RealCluster:
         with tempfile.NamedTemporaryFile("w", suffix=".toml") as file:
             file.write(RULES.format(seconds=seconds, large=LARGE_AMOUNT))
             file.flush()
-            self._cli("admin", "guard", "put", f"org/acme/guard/{name}", file.name)
+            self._cli("admin", "guard", "set", f"org/acme/guard/{name}", file.name)
         return name
 
     def _cli(self, user: str, *args: str) -> None:

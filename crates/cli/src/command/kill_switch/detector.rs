@@ -1,4 +1,4 @@
-//! `haltgate detector`: sends reports and check-ins, and manages check-in requirements.
+//! `haltgate kill detector`: sends reports and check-ins, and manages check-in requirements.
 
 use std::time::Duration;
 
@@ -33,8 +33,8 @@ pub async fn run(command: Detector, output: Output) -> Result<(), CliError> {
             };
             output.summary(json!({ "period_seconds": seconds }), message);
         }
-        Detector::Require { requirement, every } => require(requirement, Some(every), output).await?,
-        Detector::Remove(requirement) => require(requirement, None, output).await?,
+        Detector::Set { requirement, every } => require(requirement, Some(every), output).await?,
+        Detector::Delete(requirement) => require(requirement, None, output).await?,
         Detector::List(remote) => {
             let requirements = remote
                 .connect()?
@@ -106,7 +106,7 @@ async fn require(args: Requirement, every: Option<Duration>, output: Output) -> 
         scope: scope.clone(),
         period_seconds,
         remove: every.is_none(),
-        justification: args.justification.unwrap_or_default(),
+        justification: args.reason.unwrap_or_default(),
     };
     let response = remote.call(request).await?;
     output.summary(json!({ "log_index": response.log_index }), message);

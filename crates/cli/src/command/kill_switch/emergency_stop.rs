@@ -1,4 +1,5 @@
-//! `haltgate emergency-stop`: makes the node on this machine deny every call, without using Raft.
+//! `haltgate kill emergency-stop`: makes the node on this machine deny every call, without using
+//! Raft.
 
 use std::io::ErrorKind;
 

@@ -1,4 +1,4 @@
-//! `haltgate arguments`: shows and erases the recorded arguments of past calls.
+//! `haltgate session arguments`: shows and erases the recorded arguments of past calls.
 
 use haltgate_client::request_id;
 use haltgate_decision::hex;
