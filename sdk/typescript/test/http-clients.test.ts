@@ -31,10 +31,14 @@ const CLIENTS = {
     request.on("error", () => {}).end(JSON.stringify(body));
     return (await once(request, "response"))[0];
   },
-  async http2(url: string, body: object): Promise<Readable> {
+  async http2(
+    url: string,
+    body: object,
+    { signal }: { signal?: AbortSignal } = {},
+  ): Promise<Readable> {
     const { origin, pathname } = new URL(url);
     const session = http2.connect(origin).on("error", () => {});
-    const request = session.request({ ":method": "POST", ":path": pathname });
+    const request = session.request({ ":method": "POST", ":path": pathname }, { signal });
     request.on("close", () => session.close()).end(JSON.stringify(body));
     await once(request, "response");
     return request;
@@ -53,6 +57,7 @@ async function start(t: TestContext, module = "http") {
     const body: any = await json(request);
     if (request.url === `/moved${PATH}`) return response.writeHead(307, { location: PATH }).end();
     seen.bodies.push(body);
+    if (body.waits) await new Promise((resolve) => server.emit("waiting", resolve));
     if (body.stream) {
       seen.openStreams++;
       return response.on("close", () => seen.openStreams--).write("data: {}\n\n");
@@ -103,6 +108,25 @@ for (const [module, post] of Object.entries(CLIENTS)) {
     await new Promise((resolve) => server.close(resolve));
     await assert.rejects(post(url, CHAT), /ECONNREFUSED/);
     assert.equal(await remaining(), 0.6);
+  });
+}
+
+const postWithFetch = (url: string, body: object, options: RequestInit) =>
+  fetch(url, { ...options, method: "POST", body: JSON.stringify(body) });
+
+for (const [module, post] of Object.entries({ ...CLIENTS, fetch: postWithFetch })) {
+  test(`${module}: an aborted request that is not streamed is charged its usage`, async (t) => {
+    const { server, url } = await start(t, module === "fetch" ? "http" : module);
+    const controller = new AbortController();
+    const response = post(url, { ...CHAT, waits: true }, { signal: controller.signal });
+    const [answer] = await once(server, "waiting");
+    controller.abort();
+    await assert.rejects(response, { name: "AbortError" });
+    assert((await remaining()) > 0.35);
+    answer();
+    const { channel } = haltgate.currentSession();
+    await until(() => channel.openModelCalls === 0 && channel.outbox.pending().length === 0);
+    assert.equal(await remaining(), 0.35);
   });
 }
 

@@ -103,9 +103,27 @@ export class Fixture {
   }
 
   /** Returns the amount that the organization has on hold, in nano-USD. */
-  async held(): Promise<bigint> {
-    const accounts: { scope: string; held: string }[] = await this.#cli("budget", "show");
-    return toNanos(accounts.find(({ scope }) => scope === "org/acme")!.held);
+  held(): Promise<bigint> {
+    return this.amount("held");
+  }
+
+  /** Returns an amount of the organization's account, in nano-USD. */
+  async amount(name: "held" | "spent"): Promise<bigint> {
+    const accounts: Record<"scope" | typeof name, string>[] = await this.#cli("budget", "show");
+    return toNanos(accounts.find(({ scope }) => scope === "org/acme")![name]);
+  }
+
+  /** Runs a module that can reach the cluster and the model server, and returns its output. */
+  async runProgram(code: string, runOptions?: string[]): Promise<string> {
+    const env = {
+      ...process.env,
+      HALTGATE_URL: `unix://${this.cluster.socket}`,
+      HALTGATE_API_KEY: this.cluster.apiKey,
+      OPENAI_BASE_URL: `${this.url}/v1`,
+    };
+    const node = [process.execPath, "--import", "tsx", "--input-type=module", "--eval", code];
+    const [command, ...args] = runOptions ? [BINARY, "run", ...runOptions, "--", ...node] : node;
+    return (await promisify(execFile)(command!, args, { env, timeout: 120_000 })).stdout;
   }
 
   async stats(): Promise<{ received: number; open_streams: number }> {

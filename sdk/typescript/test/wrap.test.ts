@@ -188,6 +188,44 @@ describe("a wrapped client", () => {
     );
   });
 
+  for (const cause of ["a halt", "the time limit"]) {
+    test(`charges the whole limit if ${cause} cuts an aborted request`, async (t) => {
+      const [session, controller, before] = [
+        fixture.session(),
+        new AbortController(),
+        await received(),
+      ];
+      const { anthropic } = fixture.wrapped(session, { fault: "stall" });
+      const response = anthropic.messages.create(CLAUDE, { signal: controller.signal });
+      await until(async () => (await received()) > before);
+      const timers = t.mock.method(globalThis, "setTimeout");
+      controller.abort();
+      const expire = timers.mock.calls.find((call) => call.arguments[1] === 300_000)?.arguments[0];
+      await assert.rejects(response, /aborted/);
+      assert.equal(fixture.reports.length, 0);
+      await (cause === "a halt" ? fixture.cluster.halt(session.id) : expire!());
+      await until(async () => (await fixture.held()) === 0n);
+      const { tokens_out, usage_estimated } = fixture.reports[0]!;
+      assert.deepEqual([tokens_out, usage_estimated], [4000, true]);
+    });
+  }
+
+  test("exits without waiting for an aborted request", async () => {
+    const program = `
+      import { Haltgate } from "${import.meta.resolve("../src/index.ts")}";
+      import OpenAI from "openai";
+      const received = async () => (await (await fetch("${fixture.url}/_stats")).json()).received;
+      const [controller, before] = [new AbortController(), await received()];
+      const client = new OpenAI({ apiKey: "key", baseURL: "${fixture.url}/v1" });
+      const options = { signal: controller.signal, headers: { "x-reply": '{"fault": "stall"}' } };
+      const { responses } = Haltgate.fromEnv().session({ budget: "1" }).wrap(client);
+      responses.create({ model: "gpt-5" }, options).catch(() => {});
+      while ((await received()) === before);
+      controller.abort();`;
+    await fixture.runProgram(program);
+    assert.equal(await fixture.held(), 0n);
+  });
+
   test("closes and reports a stream that the application leaves", async () => {
     const clients = fixture.wrapped(fixture.session(), { fault: "stall" });
     for await (const _ of await STREAMS["messages stream"]!(clients)) break;

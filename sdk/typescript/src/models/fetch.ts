@@ -8,6 +8,7 @@
 import { Denied, stoppedError } from "../errors.js";
 import { current } from "../local/current.js";
 import { shared } from "../shared.js";
+import { finishInBackground } from "./background.js";
 import type { ModelCall } from "./call.js";
 import { type Fetch, HttpRequest } from "./http-request.js";
 import { asList, object, parseObject, text } from "./json.js";
@@ -164,7 +165,11 @@ class MeteredRequest {
     const request = new ModelRequest(found, url.searchParams, body!, http.isSigned);
     const options = { ...request.modelCallOptions(), subagent, signal: http.signal };
     const call = await (this.adapter ?? session).modelCall(request.model, options);
-    return this.#exchange(call, request, call.maxOutputTokens, MAX_LOWERED_LIMITS);
+    const send = (cut?: AbortSignal) =>
+      this.#exchange(call, request, cut, call.maxOutputTokens, MAX_LOWERED_LIMITS);
+    // These two kinds of response are passed on while they arrive.
+    if (!http.signal || request.isStreamed || request.api === "speech") return send(http.signal);
+    return finishInBackground(send, http.signal, call.signal);
   }
 
   /**
@@ -174,6 +179,7 @@ class MeteredRequest {
   async #exchange(
     call: ModelCall,
     request: ModelRequest,
+    cut: AbortSignal | undefined,
     limit: number,
     retries: number,
   ): Promise<Response> {
@@ -182,21 +188,18 @@ class MeteredRequest {
     const usage = (call.currentUsage = () => meter.usage(performance.now() - start));
     // A provider finishes and bills a request that is not streamed even if its connection closes, so
     // a halt lets such a request return its exact usage.
-    const { signal, release } = anySignal([
-      http.signal,
-      request.isStreamed ? call.signal : undefined,
-    ]);
+    const { signal, release } = anySignal([cut, request.isStreamed ? call.signal : undefined]);
     let isSent = false;
     try {
       call.signal.throwIfAborted();
-      signal.throwIfAborted();
+      http.signal?.throwIfAborted();
       const body = request.limitedBody(limit, call.verdict.coveredInputTokens);
       isSent = true;
       const response = await this.#forward(http.changed(signal, body));
       if ([400, 422].includes(response.status) && retries > 0) {
         isSent = false;
         const lower = request.limitAfterError(limit, await response.clone().text());
-        if (lower) return await this.#exchange(call, request, lower, retries - 1);
+        if (lower) return await this.#exchange(call, request, cut, lower, retries - 1);
       }
       if (!response.ok || isChargedByRun(response)) {
         await call.notStarted();

@@ -1,0 +1,62 @@
+/**
+ * Lets a request that is not streamed finish after the application has aborted it.
+ *
+ * The provider bills the whole response even if the connection closes, and only that response has
+ * the usage.
+ */
+
+import { shared } from "../shared.js";
+
+const TIME_LIMIT_MS = 300_000;
+const IDLE_CHECK_MS = 500;
+
+const requests = shared("backgroundRequests", () => new Set<AbortController>());
+
+/**
+ * Returns the response of `send`, or rejects as soon as `signal` is aborted. The request then continues
+ * until it ends, `halt` is aborted, the time limit passes or the program has nothing else to do.
+ */
+export function finishInBackground(
+  send: (cut: AbortSignal) => Promise<Response>,
+  signal: AbortSignal,
+  halt: AbortSignal,
+): Promise<Response> {
+  const controller = new AbortController();
+  const cut = () => controller.abort(signal.reason);
+  const response = send(controller.signal);
+  return new Promise((resolve, reject) => {
+    const detach = async () => {
+      reject(signal.reason);
+      if (halt.aborted) return cut();
+      halt.addEventListener("abort", cut);
+      requests.add(controller);
+      const timers = [setTimeout(cut, TIME_LIMIT_MS), setInterval(cutIfIdle, IDLE_CHECK_MS)];
+      for (const timer of timers) timer.unref?.();
+      await response.then(({ body }) => body?.cancel()).catch(() => {});
+      for (const timer of timers) clearTimeout(timer);
+      requests.delete(controller);
+    };
+    if (signal.aborted) return void detach();
+    signal.addEventListener("abort", detach);
+    response.finally(() => signal.removeEventListener("abort", detach)).then(resolve, reject);
+  });
+}
+
+/** `fetch` cannot unreference a connection, so these requests would keep the program from exiting. */
+function cutIfIdle(): void {
+  if (!hasOtherWork()) for (const request of requests) request.abort();
+}
+
+function hasOtherWork(): boolean {
+  try {
+    // The list includes the standard streams even if nothing waits for them.
+    const resources = process.getActiveResourcesInfo().filter((name) => !/^(Pipe|TTY)/.test(name));
+    return (
+      resources.length > requests.size ||
+      (process.stdin.readable && process.stdin.readableFlowing === true)
+    );
+  } catch {
+    // Other runtimes may lack these members.
+    return false;
+  }
+}
