@@ -5,7 +5,7 @@ import { Channel, type ClientState, newId } from "./channel.js";
 import { checkOptions, notify } from "./errors.js";
 import { guardFunction, type GuardOptions } from "./guard.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";
-import { beginModelCall } from "./models/holds.js";
+import { beginModelCall, checkModel } from "./models/holds.js";
 import { providerById } from "./models/routes.js";
 import { wrapClient } from "./models/wrap.js";
 import { buildOutcome, type Outcome } from "./outcome.js";
@@ -261,6 +261,11 @@ export class Session {
    */
   modelCall(model: string, options: ModelCallOptions): Promise<ModelCall> {
     return beginModelCall(this.channel, model, options, this.waitMs);
+  }
+
+  /** @internal */
+  checkModel(model: string, options: ModelCallOptions): Promise<void> {
+    return checkModel(this.channel, model, options);
   }
 
   /**

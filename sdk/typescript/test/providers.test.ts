@@ -34,7 +34,8 @@ async function send(
     response: "{}",
     ...reply,
   };
-  const { sent } = await replay({ halted: undefined, isPrivate, modelCall }, exchange);
+  const session = { halted: undefined, isPrivate, modelCall, async checkModel() {} };
+  const { sent } = await replay(session, exchange);
   return { hold, report, sent: typeof sent === "string" ? JSON.parse(sent) : sent };
 }
 

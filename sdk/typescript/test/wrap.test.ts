@@ -286,6 +286,20 @@ describe("a wrapped client", () => {
     await openai.responses.create(RESPONSE);
   });
 
+  test("applies allowed_models to the model of a router's advisor", async () => {
+    const session = fixture.session({ limits: { allowed_models: ["gpt-5", "gpt-4o"] } });
+    const { chat } = session.wrap(fixture.clients().openai, { provider: "openrouter" });
+    const ask = (...models: string[]) => {
+      const tools = models.map((model) => ({ type: "openrouter:advisor", parameters: { model } }));
+      return chat.completions.create({ ...CHAT, tools: tools as never });
+    };
+    const before = await received();
+    await assert.rejects(ask(SONNET), { reason: "escalation:model_not_allowed" });
+    await assert.rejects(ask(SONNET, "gpt-4o"), { reason: "not_metered" });
+    assert.deepEqual([await received(), await used(session)], [before, 0n]);
+    await ask("gpt-4o");
+  });
+
   test("sends nothing if the cluster is unreachable", async () => {
     const options = { endpoints: "unix:///nonexistent/socket", apiKey: fixture.cluster.apiKey };
     const clients = fixture.wrapped(new Haltgate({ ...options, timeoutMs: 50 }).session());

@@ -165,6 +165,13 @@ class MeteredRequest {
     const request = new ModelRequest(found, url.searchParams, body!, http.isSigned);
     const options = { ...request.modelCallOptions(), subagent, signal: http.signal };
     const call = await (this.adapter ?? session).modelCall(request.model, options);
+    try {
+      const { secondModel } = request;
+      if (secondModel !== undefined) await session.checkModel(secondModel, options);
+    } catch (error) {
+      await call.notStarted();
+      throw error;
+    }
     const send = (cut?: AbortSignal) =>
       this.#exchange(call, request, cut, call.maxOutputTokens, MAX_LOWERED_LIMITS);
     // These two kinds of response are passed on while they arrive.

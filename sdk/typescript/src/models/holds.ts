@@ -1,7 +1,7 @@
 /** Obtains, renews and settles the holds of model calls. */
 
 import { type Attempt, type Channel, ENCLOSING_RUN } from "../channel.js";
-import { checkOptions, denialError, Unavailable } from "../errors.js";
+import { checkOptions, Denied, denialError, Unavailable } from "../errors.js";
 import { resolvesWithin, sessionPath, sleep } from "../transport.js";
 import { parseWait } from "../units.js";
 import type { Verdict } from "../verdict.js";
@@ -44,6 +44,21 @@ export async function beginModelCall(
   }
   const waitMs = parseWait(options.wait ?? defaultWaitMs);
   return new ModelCall(model, options, await authorize(channel, model, options, waitMs));
+}
+
+/** Throws `Denied` unless a hosted tool may ask `model` without approval. This holds nothing. */
+export async function checkModel(
+  channel: Channel,
+  model: string,
+  { provider, signal }: ModelCallOptions,
+): Promise<void> {
+  const model_call = { provider, input_tokens: 0, max_output_tokens: 0 };
+  const attempt = channel.newAttempt({ model, model_call, dry_run: true });
+  const verdict = await channel.request(attempt, 0, signal);
+  if (verdict.reasonClass === "allowed") return;
+  const reason = verdict.reason.replace(/^dry_run:/, "");
+  const message = `Haltgate refused this request, because one of its tools asks the model ${model}`;
+  throw new Denied(`${message} (${reason})`, { reason, verdict });
 }
 
 /** Asks for a verdict, and keeps asking while other calls hold the budget. */

@@ -49,6 +49,8 @@ export class ModelRequest {
   readonly model: string;
   /** Whether `model` is more specific than the name in the response, as it is at Bedrock. */
   readonly isModelFinal: boolean;
+  /** Another model that a hosted tool of a router asks. */
+  secondModel: string | undefined;
   readonly isEmbedding: boolean;
   isStreamed: boolean;
   /** Whether the stream gets an event with the usage that the application did not ask for. */
@@ -473,8 +475,9 @@ export class ModelRequest {
       if (choosesModel || type === "openrouter:fusion") {
         throw notMetered(`a request whose tool ${type} chooses its own model`);
       }
-      if (isFree || this.contextReads === constants.SECOND_MODEL_READS) this.#checkModel(model);
+      if (isFree || this.secondModel !== undefined) this.#checkModel(model);
       else if (model != null && model !== this.model) {
+        this.secondModel = text(model);
         this.#mayReadContext(constants.SECOND_MODEL_READS);
       }
     }
