@@ -198,7 +198,8 @@ export async function init(options: InitOptions = {}): Promise<void> {
  * If `fn` returns a `Response`, the run lasts until its body has ended or is canceled.
  *
  * The promise rejects without calling `fn` if an option is invalid or `init` has not been called.
- * It also rejects if `fn` returns a generator or a stream, which would be read outside the run.
+ * A budget is invalid inside `haltgate run` on a cluster, where it could not apply to model calls.
+ * The promise also rejects if `fn` returns a generator or a stream, which would be read outside the run.
  */
 export function run<R>(fn: (session: Session) => R): Promise<Awaited<R>>;
 export function run<R>(options: RunOptions, fn: (session: Session) => R): Promise<Awaited<R>>;
@@ -209,6 +210,14 @@ export async function run(...args: unknown[]): Promise<unknown> {
   const [key, sets, parent] = [checkKey(options.key), collectLimits(options), currentRun()];
   const limits = Promise.all([parent.ready, withGuardFile(sets, options.guardFile)]);
   const ready = limits.then(([enclosing, own]) => {
+    if (!parent.runtime.isLocal && process.env.HALTGATE_PROXY_URL && lowestBudget(own) < Infinity) {
+      // Counting the requests in this session too would charge the agent and its organization twice.
+      throw new Error(
+        "a run cannot have its own budget inside `haltgate run` on a cluster, because the proxy " +
+          "charges all model calls to the command; give the budget to init, or start the program " +
+          "without `haltgate run`",
+      );
+    }
     child.joinTotals(parent.totals, own);
     return [...enclosing, ...own];
   });

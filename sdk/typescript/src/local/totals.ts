@@ -139,7 +139,7 @@ export async function tightenEnclosingRun(transport: Transport, budget: number):
   if (!path || budget === Infinity) return;
   try {
     const { session_key, cluster } = parseObject((await readFile(path, "utf8")).split("\n")[0]!);
-    if (!cluster) return;
+    if (!cluster) throw new Error("that command uses a local node, and this program a cluster");
     const body = JSON.stringify({ session_key, limits: { budget_usd: budget } });
     await transport.send({ method: "POST", path: "/v1/sessions", body }, () => {});
   } catch (error) {
