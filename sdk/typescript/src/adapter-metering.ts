@@ -179,9 +179,9 @@ export class Meter implements AdapterRequest {
   }
 
   /** Records a response or a part of one. Its size is charged if no usage arrives. */
-  received(output: unknown): void {
+  received(output: unknown, { isWhole = false } = {}): void {
     const text = typeof output === "string" ? output : (JSON.stringify(output) ?? "");
-    this.outputTokens = (this.outputTokens ?? 0) + textTokens(text);
+    this.outputTokens = (isWhole ? 0 : (this.outputTokens ?? 0)) + textTokens(text);
   }
 
   /**

@@ -2,7 +2,7 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
-import { BaseCallbackHandler } from "@langchain/core/callbacks/base";
+import type { BaseCallbackHandler } from "@langchain/core/callbacks/base";
 import { AIMessage, type BaseMessage } from "@langchain/core/messages";
 import type { ChatGeneration, LLMResult } from "@langchain/core/outputs";
 import { isLangChainTool } from "@langchain/core/tools";
@@ -14,6 +14,7 @@ import { type Authorizer } from "../adapter.js";
 import { meteredSession } from "../local/metering.js";
 import type { Usage } from "../models/usage.js";
 import { shared } from "../shared.js";
+import { followStreams, observeOutput, OutputObserver, streamRequests } from "./streams.js";
 
 // Chat models have no common interface for their settings.
 type Model = Record<string, any>;
@@ -53,7 +54,8 @@ export async function meterModelCall<Request extends ModelRequest<any, any>, Res
   });
   const response = await meter.send(() => {
     const limited = meter.limit ? { ...request, model: withLimit(model, meter.limit) } : request;
-    const sent = isMetered.run(true, async () => handler(limited));
+    const send = () => isMetered.run(true, async () => handler(limited));
+    const sent = meter.isCounting ? observeOutput(meter, send) : send();
     // LangGraph cancels the request when this error ends the run.
     return unlessAborted(sent, meter.signal);
   });
@@ -96,19 +98,19 @@ function unlessAborted<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> 
 }
 
 /** Meters the model calls of a custom graph, a tool or other middleware. */
-export class ModelCallback extends BaseCallbackHandler {
-  name = "HaltgateCallback";
-  // By default, LangChain neither waits for a callback nor lets its error stop the call.
-  override awaitHandlers = true;
+export class ModelCallback extends OutputObserver {
+  override name = "HaltgateCallback";
+  // By default, the error of a callback does not stop the call.
   override raiseError = true;
   private readonly meters = new Map<string, Meter>();
 
   constructor(private readonly authorizer: Authorizer) {
-    super();
-  }
-
-  override copy(): this {
-    return this;
+    super((output, runId) => {
+      const meter = this.meters.get(runId);
+      meter?.received(output);
+      meter?.signal.throwIfAborted();
+    });
+    followStreams();
   }
 
   override handleChatModelStart(
@@ -125,12 +127,6 @@ export class ModelCallback extends BaseCallbackHandler {
     >
   ) {
     return this.begin(runId, prompts, extra, metadata);
-  }
-
-  override handleLLMNewToken(token: string, _: unknown, runId: string) {
-    const meter = this.meters.get(runId);
-    meter?.received(token);
-    meter?.signal.throwIfAborted();
   }
 
   override async handleLLMEnd({ generations }: LLMResult, runId: string) {
@@ -161,6 +157,7 @@ export class ModelCallback extends BaseCallbackHandler {
     const content = Object(last).content ?? last;
     meter.announce(typeof content === "string" ? content : (content?.[0]?.text ?? ""));
     this.meters.set(runId, meter);
+    streamRequests.getStore()?.push({ meter, end: () => this.handleLLMError(undefined, runId) });
   }
 
   private take(runId: string): Meter | undefined {
@@ -178,7 +175,7 @@ function contents(messages: BaseMessage[]): object[] {
 }
 
 function report(meter: Meter, reply: AIMessage | undefined): Promise<void> {
-  if (reply) meter.received(contents([reply]));
+  if (reply) meter.received(contents([reply]), { isWhole: true });
   return meter.done(reply && usageOf(reply));
 }
 

@@ -47,8 +47,8 @@ function checkRatio(ratio: number, ending: string): void {
 describe("the charge of an adapter", () => {
   const fixture = new Fixture();
   const headers = (reply: object) => ({ "x-reply": JSON.stringify(reply) });
-  const chatModel = (reply: object) => {
-    const configuration = { baseURL: `${fixture.url}/v1`, defaultHeaders: headers(reply) };
+  const chatModel = (reply: object, fetch?: typeof globalThis.fetch) => {
+    const configuration = { fetch, baseURL: `${fixture.url}/v1`, defaultHeaders: headers(reply) };
     return new ChatOpenAI({ model: MODEL, apiKey: "key", maxRetries: 1, configuration });
   };
   const vercel =
@@ -58,16 +58,27 @@ describe("the charge of an adapter", () => {
       const model = guardModel(createOpenAI({ ...options, fetch }).chat(MODEL), { session });
       return streamText({ model, prompt: PROMPT, abortSignal, onError() {} }).textStream;
     };
+  const middleware =
+    (fetch?: typeof globalThis.fetch): Open =>
+    (session, reply, signal) =>
+      createAgent({
+        model: chatModel(reply, fetch),
+        middleware: [haltgateMiddleware({ session })],
+      }).stream({ messages: PROMPT }, { streamMode: "messages", signal });
+  const callback =
+    (fetch?: typeof globalThis.fetch): Open =>
+    (session, reply, signal) =>
+      chatModel(reply, fetch).stream(PROMPT, {
+        callbacks: [haltgateCallback({ session })],
+        signal,
+      });
   const adapters: Record<string, Open> = {
     "vercel-ai": vercel(),
     "vercel-ai with its own fetch": vercel(undiciFetch as never),
-    "langchain middleware": (session, reply, signal) =>
-      createAgent({
-        model: chatModel(reply),
-        middleware: [haltgateMiddleware({ session })],
-      }).stream({ messages: PROMPT }, { streamMode: "messages", signal }),
-    "langchain callback": (session, reply, signal) =>
-      chatModel(reply).stream(PROMPT, { callbacks: [haltgateCallback({ session })], signal }),
+    "langchain middleware": middleware(),
+    "langchain middleware with its own fetch": middleware(undiciFetch as never),
+    "langchain callback": callback(),
+    "langchain callback with its own fetch": callback(undiciFetch as never),
     "openai-agents": async (session, reply, signal) => {
       const model = new OpenAIChatCompletionsModel(fixture.clients(reply).openai as never, MODEL);
       const agent = guard(new Agent({ name: "writer", model }), { session });
