@@ -60,6 +60,7 @@ async function start(t: TestContext, module = "http") {
     if (body.waits) await new Promise((resolve) => server.emit("waiting", resolve));
     if (body.stream) {
       seen.openStreams++;
+      response.setHeader("content-type", "text/event-stream");
       return response.on("close", () => seen.openStreams--).write("data: {}\n\n");
     }
     const answer = JSON.stringify(ANSWER);
@@ -129,6 +130,13 @@ for (const [module, post] of Object.entries({ ...CLIENTS, fetch: postWithFetch }
     assert.equal(await remaining(), 0.35);
   });
 }
+
+test("a response that is unexpectedly a stream can be aborted", async (t) => {
+  const [{ url, seen }, controller] = [await start(t), new AbortController()];
+  await postWithFetch(url, { ...CHAT, stream: "true" }, { signal: controller.signal });
+  controller.abort();
+  await until(() => seen.openStreams === 0);
+});
 
 test("http: a request keeps its proxy and its timeout", async (t) => {
   const { origin, url } = await start(t);

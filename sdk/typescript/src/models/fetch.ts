@@ -217,7 +217,12 @@ class MeteredRequest {
       if (isEvents && response.body) {
         meter.isStream = true;
         const format = request.endpoint.family === "bedrock" ? "aws" : "sse";
-        const events = meteredStream(response.body, format, call, meter, signal, release);
+        // The application can abort a stream even if the request did not seem to ask for one.
+        const stream = anySignal([signal, http.signal]);
+        const events = meteredStream(response.body, format, call, meter, stream.signal, () => {
+          stream.release();
+          release();
+        });
         return withBody(response, events);
       }
       // Audio has no usage, and the application may play it while it arrives.
