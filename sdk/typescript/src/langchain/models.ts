@@ -105,11 +105,7 @@ export class ModelCallback extends OutputObserver {
   private readonly meters = new Map<string, Meter>();
 
   constructor(private readonly authorizer: Authorizer) {
-    super((output, runId) => {
-      const meter = this.meters.get(runId);
-      meter?.received(output);
-      meter?.signal.throwIfAborted();
-    });
+    super((runId) => this.meters.get(runId));
     followStreams();
   }
 

@@ -32,8 +32,10 @@ export class OutputObserver extends BaseCallbackHandler {
   name = OBSERVER;
   // By default, LangChain does not wait for a callback.
   override awaitHandlers = true;
+  /** The length of each block of a response so far. */
+  private readonly lengths = new WeakMap<Meter, Map<unknown, number>>();
 
-  constructor(private readonly onOutput: (output: string, runId: string) => void) {
+  constructor(private readonly meterOf: (runId: string) => Meter | undefined) {
     super();
   }
 
@@ -52,7 +54,21 @@ export class OutputObserver extends BaseCallbackHandler {
   }
 
   override handleChatModelStreamEvent(event: unknown, runId: string) {
-    this.onOutput(outputOf(object(event).delta), runId);
+    const [{ delta, index }, meter] = [object(event), this.meterOf(runId)];
+    if (!meter) return;
+    // The fields of a block, such as the arguments of a tool call, are repeated from their start.
+    const [fields, lengths] = [
+      outputOf(object(delta).fields),
+      this.lengths.get(meter) ?? new Map(),
+    ];
+    this.onOutput(outputOf(delta) + fields.slice(lengths.get(index)), runId);
+    if (fields) this.lengths.set(meter, lengths.set(index, fields.length));
+  }
+
+  private onOutput(output: string, runId: string): void {
+    const meter = this.meterOf(runId);
+    meter?.received(output);
+    if (this.raiseError) meter?.signal.throwIfAborted();
   }
 }
 
@@ -66,7 +82,7 @@ function outputOf(block: unknown): string {
 export function observeOutput<T>(meter: Meter, send: () => T): T {
   // A scope of its own keeps these variables from reaching the caller.
   return new AsyncResource(OBSERVER).runInAsyncScope(() => {
-    setContextVariable(OBSERVER, new OutputObserver((output) => meter.received(output)));
+    setContextVariable(OBSERVER, new OutputObserver(() => meter));
     registerConfigureHook({ contextVar: OBSERVER, inheritable: false });
     return send();
   });
