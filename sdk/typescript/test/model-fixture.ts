@@ -23,12 +23,17 @@ import { toNanos } from "../src/units.js";
 const BINARY = process.env.HALTGATE_BIN ?? "haltgate";
 const SERVER = fileURLToPath(new URL("../../../tests/support/model_server.py", import.meta.url));
 // Each request states its own reply in a header. A reply with `above` rejects higher output limits.
+// One with `after_tool` calls a tool, and uses those fields for the next request.
 const SCRIPT = `
 import json
 def script(request):
     reply = json.loads(request.headers.get("x-reply", DEFAULT))
     if (request.max_output_tokens or 0) > reply.pop("above", 10**9):
         return Reply("max_tokens is too large", status=400)
+    if (later := reply.pop("after_tool", None)) and "'tool_result'" in str(request.body):
+        reply.update(later)
+    elif later:
+        reply["tool_calls"] = [ToolCall("Glob", {"pattern": "*"})]
     return Reply(**{"text": "A good name.", **reply})
 `;
 

@@ -21,6 +21,7 @@ import type { ModelCall } from "../models/call.js";
 import { textTokens } from "../models/estimate.js";
 import { UNDELIVERED_OUTPUT } from "../models/constants.js";
 import { type Usage, estimateInputTokens } from "../models/usage.js";
+import type { UnansweredRequests } from "./unanswered.js";
 
 /** The `usage` of a response of Anthropic's Messages API. */
 type Counts = Record<string, any>;
@@ -47,11 +48,12 @@ export class Turn {
     private readonly authorizer: Authorizer,
     private readonly url: string | undefined,
     private readonly interrupt: () => void,
+    private readonly unanswered: UnansweredRequests,
   ) {}
 
-  /** Whether the model is sending a response to the main agent. */
+  /** Whether the model is working on a request of the main agent. */
   get isResponding(): boolean {
-    return this.progress === "started";
+    return this.progress === "started" || this.unanswered.isWaiting;
   }
 
   /** Interrupts the turn if the session is halted. Returns a function that stops watching. */
@@ -74,6 +76,7 @@ export class Turn {
         const { inputTokens, outputTokens } = usageOf(this.counts, this.model);
         this.meter = await this.begin(this.model, newInput, inputTokens + outputTokens);
       }
+      if (!subagent && !this.denial) this.unanswered.expect(newInput);
     } catch (error) {
       if (!(error instanceof Denied)) throw error;
       this.denial ??= error;
@@ -85,8 +88,23 @@ export class Turn {
     return (this.observing = this.meterMessage(message).catch((error) => this.stop(error)));
   }
 
-  /** Reports the open request, if there is one. */
+  /** Reports the open request, and those that got no response. */
   async settle(): Promise<void> {
+    if (this.progress !== "none") await this.settleOpen();
+    try {
+      for (const usage of this.unanswered.take(usageOf(this.counts, this.model))) {
+        const meter =
+          this.meter ?? (await this.beginSent(this.unanswered.model, usage.inputTokens));
+        this.meter = undefined;
+        await meter.done(usage);
+      }
+    } catch (error) {
+      this.stop(error);
+    }
+    await this.settleOpen();
+  }
+
+  private async settleOpen(): Promise<void> {
     const { meter, progress } = this;
     [this.meter, this.progress] = [undefined, "none"];
     if (progress === "none") return meter?.notStarted();
@@ -104,6 +122,7 @@ export class Turn {
   }
 
   private async meterMessage(message: SDKMessage): Promise<void> {
+    this.unanswered.observe(message);
     if (message.type === "stream_event" && !message.parent_tool_use_id) {
       await this.meterEvent(message.event);
     } else if (message.type === "assistant") {
@@ -116,6 +135,7 @@ export class Turn {
 
   private async meterEvent(event: SDKPartialAssistantMessage["event"]): Promise<void> {
     if (event.type === "message_start") {
+      this.unanswered.answered();
       // Claude Code repeats a request whose stream has failed.
       if (this.progress !== "none") await this.settle();
       const { id, model, usage } = event.message;
@@ -145,6 +165,7 @@ export class Turn {
     const usage = usageOf(message.usage ?? {}, message.model);
     // Claude Code's own error messages have no usage.
     if (!usage.inputTokens) return;
+    if (!parent) this.unanswered.answered();
     let meter: Meter | ModelCall | undefined;
     if (!parent && this.progress === "none") [meter, this.meter] = [this.meter, undefined];
     meter ??= await this.beginSent(message.model, usage.inputTokens);

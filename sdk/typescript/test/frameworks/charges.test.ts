@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
 import { createOpenAI } from "@ai-sdk/openai";
-import { query } from "@anthropic-ai/claude-agent-sdk";
+import { type Options, query } from "@anthropic-ai/claude-agent-sdk";
 import { ChatOpenAI } from "@langchain/openai";
 import { Agent, OpenAIChatCompletionsModel, Runner } from "@openai/agents";
 import { streamText } from "ai";
@@ -16,7 +16,7 @@ import { RunStopped, type Session } from "../../src/index.js";
 import { haltgateCallback, haltgateMiddleware } from "../../src/langchain.js";
 import { guard } from "../../src/openai-agents.js";
 import { guardModel } from "../../src/vercel-ai.js";
-import { Fixture, SONNET, until, used } from "../model-fixture.js";
+import { collect, Fixture, SONNET, until, used } from "../model-fixture.js";
 
 type Open = (
   session: Session,
@@ -133,7 +133,7 @@ describe("the charge of an adapter", () => {
 
 describe("the charge of the adapter for the Claude Agent SDK", () => {
   const fixture = new Fixture();
-  const start = (session: Session, reply: object) => {
+  const start = (session: Session, reply: object, extra: Options = {}) => {
     const env = {
       PATH: process.env.PATH,
       HOME: fixture.directory,
@@ -143,10 +143,14 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
       CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC: "1",
       CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK: "1",
       CLAUDE_CODE_MAX_RETRIES: "0",
+      ...extra.env,
     };
     const isolated = { cwd: fixture.directory, env, settingSources: [], persistSession: false };
     const options = { ...isolated, model: SONNET, tools: [], includePartialMessages: true };
-    return guardQuery(query, { session })({ prompt: PROMPT, options });
+    return guardQuery(query, { session })({
+      prompt: PROMPT,
+      options: { ...options, ...extra, env },
+    });
   };
   /** Returns the server's bill in nano-USD. */
   const bill = async () => {
@@ -175,6 +179,48 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
       checkRatio(ratio, ending);
     });
   }
+
+  const preset = { type: "preset", preset: "claude_code" } as const;
+  for (const [ending, options] of Object.entries<Options>({
+    fails: {},
+    "fails twice": {
+      env: { CLAUDE_CODE_MAX_RETRIES: "1" },
+      systemPrompt: "Be brief. ".repeat(2000),
+    },
+    "is aborted": { tools: preset, systemPrompt: preset },
+    "is canceled": { tools: preset },
+  })) {
+    test(`follows the bill if the request ${ending} before its response`, async () => {
+      const [session, before] = [fixture.session(), await bill()];
+      const fault = ending.startsWith("fails") ? "disconnect" : "stall";
+      const turn = start(session, { fault, fault_after: 0 }, options);
+      await until(async () => (await bill()) > before);
+      if (ending === "is aborted") await turn.interrupt();
+      if (ending === "is canceled") await turn.return();
+      await collect(Promise.resolve(turn)).catch(() => {});
+      checkRatio(Number(await used(session)) / ((await bill()) - before), ending);
+      assert.equal(await fixture.held(), 0n);
+    });
+  }
+
+  test("follows the bill if a later request fails before its response", async () => {
+    const [session, before] = [fixture.session(), await bill()];
+    const after_tool = { fault: "disconnect", fault_after: 0 };
+    const reply = { input_tokens: 50_100, cache_read_tokens: 50_000, after_tool };
+    await assert.rejects(collect(Promise.resolve(start(session, reply, { tools: ["Glob"] }))));
+    checkRatio(Number(await used(session)) / ((await bill()) - before), "fails");
+    const charges = fixture.reports.filter((report) => report.tokens_in);
+    assert.deepEqual([charges.length, await fixture.held()], [2, 0n]);
+  });
+
+  test("is zero for a request that is rejected or cannot connect", async () => {
+    const session = fixture.session();
+    for (const url of [fixture.url, "http://127.0.0.1:2"]) {
+      const env = { ANTHROPIC_BASE_URL: url, CLAUDE_CODE_MAX_RETRIES: "1" };
+      await assert.rejects(collect(Promise.resolve(start(session, { status: 500 }, { env }))));
+    }
+    assert.equal(await used(session), 0n);
+  });
 
   test("interrupts the response before it closes the process", async (t) => {
     const turn = start(fixture.session(), ENDINGS["is aborted"]);
