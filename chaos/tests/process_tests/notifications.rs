@@ -49,12 +49,11 @@ fn new_leader_resends_unrecorded_notification() {
     // A new channel receives only later events, so generate events until one arrives.
     cluster.wait_for("the channel to deliver a message", || {
         for action in ["engage", "release"] {
-            let reason = if action == "engage" {
-                "--reason"
-            } else {
-                "--reason"
-            };
-            cluster.cli_on(other, "admin", &["kill", action, "org/globex", reason, "drill"]);
+            cluster.cli_on(
+                other,
+                "admin",
+                &["kill", action, "org/globex", "--reason", "drill"],
+            );
         }
         (!deliveries("halt.released").is_empty()).then_some(())
     });
