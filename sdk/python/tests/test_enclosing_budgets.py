@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -109,10 +110,11 @@ def test_budget_in_a_server_worker_warns(caplog: pytest.LogCaptureFixture) -> No
 
 
 @pytest.mark.usefixtures("_each_mode")
-def test_run_warns_if_only_the_proxy_counts_its_model_requests(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_budget_that_cannot_limit_the_proxy_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HALTGATE_PROXY_URL", "http://127.0.0.1:1")
     haltgate.init()
-    haltgate.run(budget_usd=1)
-    assert ("does not apply" in caplog.text) == ("HALTGATE_URL" in os.environ)
+    haltgate.run(max_calls=1)
+    for start in haltgate.run, haltgate.init:
+        is_cluster = "HALTGATE_URL" in os.environ
+        with pytest.raises(ValueError, match="--budget") if is_cluster else nullcontext():
+            start(budget_usd=1)

@@ -20,13 +20,7 @@ from haltgate._adapters.interception import assigned
 from haltgate._local.approvals import Approver
 from haltgate._local.default_rules import DEFAULT_RULES
 from haltgate._local.limits import Limits, has_prices, read_guard_file
-from haltgate._local.totals import (
-    Balance,
-    Total,
-    lowest_budget,
-    warn_about_proxied_run,
-    warn_about_worker,
-)
+from haltgate._local.totals import Balance, Total, lowest_budget, warn_about_worker
 from haltgate._models.call import ENCLOSING_BUDGET
 from haltgate._models.run_proxy import proxy_url, shares_budgets
 from haltgate._transport.blocking import Transport
@@ -122,7 +116,11 @@ class Run(Session):
         if not lowest_budget([e for e in all_limits if all(e is not own for own in self._limits)]):
             child._total = None
         elif proxy_url() and shares_budgets(self):
-            warn_about_proxied_run()
+            raise ValueError(
+                "the budget of run() cannot limit model requests on a cluster, because the "
+                "enclosing `haltgate run` counts them; start the program without that command, or "
+                "move the budget to init() or to the option --budget"
+            )
         child._enclosing = [*self._enclosing, *([self] if self._total else [])]
         if any(outer._owner_pid != getpid() for outer in child._enclosing):
             warn_about_worker(getpid())

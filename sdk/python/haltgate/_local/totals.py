@@ -91,14 +91,6 @@ def warn_about_worker(pid: int) -> None:
     )
 
 
-@functools.cache
-def warn_about_proxied_run() -> None:
-    log.warning(
-        "the budget of haltgate.run() does not apply to model requests, because the enclosing "
-        "`haltgate run` counts them; start the program without that command"
-    )
-
-
 def lowest_budget(sets: list[Limits]) -> Decimal | None:
     budgets = [each["budget_usd"] for each in sets if each.get("budget_usd")]
     return min((Decimal(dollars("budget_usd", each)) for each in budgets), default=None)
@@ -134,8 +126,7 @@ def tighten_enclosing_run(client: Transport, budget: Decimal | None) -> None:
         request = Request("POST", "/v1/sessions", body=encode_json(body))
         client._run(client._cluster.send(request, dict))
     except (OSError, KeyError, ValueError, Unavailable) as error:
-        log.warning(
-            "the budget of init() does not apply to model requests, because Haltgate cannot add "
-            "it to the enclosing `haltgate run` (%s); set the option --budget of that command",
-            error,
-        )
+        raise ValueError(
+            f"cannot add the budget of init() to the enclosing `haltgate run` ({error}); remove "
+            "that budget, and set the option --budget of that command"
+        ) from error
