@@ -27,7 +27,13 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from haltgate._abort import Aborts
 from haltgate._edits import apply_edit
-from haltgate._models.call import DEFAULT_OUTPUT_TOKENS, HoldRenewer, ModelCall, OpenStreams
+from haltgate._models.call import (
+    DEFAULT_OUTPUT_TOKENS,
+    ExpectedRequest,
+    HoldRenewer,
+    ModelCall,
+    OpenStreams,
+)
 from haltgate._outcome import (
     CANCELED,
     build_outcome,
@@ -120,8 +126,7 @@ class BaseSession(Generic[CallType]):
         # Reports that restrict the session and may not be accepted yet, by session and call ID.
         self._restricting_reports: dict[tuple[str, str], Request] = {}
         self._renewer = HoldRenewer(transport)
-        # The models for which adapters defer their calls. See `haltgate._adapters.metering`.
-        self._deferred_models: set[object] = set()
+        self._expected_requests: dict[object, ExpectedRequest] = {}
         self._open_streams = OpenStreams()
         self._halt_listeners.append(self._open_streams.cut)
         self._exit_listeners.append(self._open_streams.cut)

@@ -10,8 +10,8 @@ meter reports only the other requests. One to the proxy of `haltgate run` is onl
 run, because the proxy counts it.
 
 If the meter's hold is too small, the HTTP layer replaces the call, and both count toward limits on
-calls. The session's later calls to that model are therefore deferred: the meter only makes a dry
-run. If the layer does not see such a request, the meter charges it afterward and stops deferring.
+calls. The session's later holds for that model therefore cover a request like the one that the
+layer saw (see `ExpectedRequest`).
 """
 
 from __future__ import annotations
@@ -201,7 +201,6 @@ class Meter:
         self._output_tokens = tokens + (0 if is_whole else self._output_tokens or 0)
         # The call keeps the estimate, because garbage collection can report it before the exit.
         if call := self._call:
-            self._update_deferral(call)
             # A provider generates a little more before it notices that a stream has closed.
             tokens = min(self._output_tokens + UNDELIVERED_OUTPUT, call.max_output_tokens)
             usage = Usage(self._input_tokens, max(tokens, self._output_tokens), estimated=True)
@@ -227,7 +226,7 @@ class Meter:
     def not_started(self) -> None:
         """Records that the request was not sent."""
         if self._call:
-            self._has_usage, self._call._is_deferred = True, False
+            self._has_usage = True
             self._call.not_started()
 
     def abandon(self) -> None:
@@ -251,14 +250,14 @@ class Meter:
         call = self._session.model_call(self._model, **self._options)
         call._claim()
         call._rate_limit_wait = _MAX_RATE_LIMIT_WAIT
-        # A call inside another adapter's call must take that one over.
-        if self._model_key in self._session._deferred_models and not enclosing_call.get():
-            yield from call._defer()
-        if not call._is_deferred:
-            yield from call._authorize()
+        call._model_key, call._visible_input_tokens = self._model_key, self._input_tokens
+        if expected := self._session._expected_requests.get(self._model_key):
+            yield from call._expect(expected)
+        yield from call._authorize()
         self._call = call
-        if self._can_limit and call.max_output_tokens != self._own_limit:
-            self.limit = call.max_output_tokens
+        limit = min(call.max_output_tokens, self._options["max_output_tokens"])
+        if self._can_limit and limit != self._own_limit:
+            self.limit = limit
 
     def _lower_rejected_limit(self, error: Exception) -> bool:
         """Lowers the default output limit if the model rejected it, and returns whether it did.
@@ -281,21 +280,7 @@ class Meter:
             # After any other error, a request without a response costs its whole hold.
             if error is not None and not self._has_response() and _is_rejection(error):
                 self._call.not_started()
-            self._update_deferral(self._call)
-            if self._call._is_deferred and self._has_response():
-                # The money has been spent, so the size of the hold must not prevent the report.
-                sizes = "input_tokens", "max_output_tokens", "min_output_tokens"
-                self._call._request = {**self._call._request, **dict.fromkeys(sizes, 1)}
-                self._call._is_deferred, self._call.max_output_tokens = False, 1
-                with self._authorizer.stopping():
-                    yield from self._call._authorize()
             yield from self._call._settle(error)
-
-    def _update_deferral(self, call: ModelCall) -> None:
-        if call._is_replaced:
-            self._session._deferred_models.add(self._model_key)
-        elif call._is_deferred:
-            self._session._deferred_models.discard(self._model_key)
 
     def _raise_if_stopped_by(self, error: BaseException | None) -> None:
         """Raises `RunStopped` if a stop or the budget ended the request, whatever `error` says."""

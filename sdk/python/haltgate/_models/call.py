@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from haltgate._models.constants import LIMIT_ERRORS
 from haltgate._models.usage import Usage
@@ -53,8 +53,8 @@ _MAX_RENEWALS = 256
 _MAX_DETAILS = 32
 _MAX_PRICE_CONTEXT = 8
 _MAX_NAME_BYTES = 64
-# These options can raise the cost of a request, and an adapter's hold does not include them.
-_COSTLY_OPTIONS = ("candidates", "hosted_tools", "price_context", "usage_details", "context_reads")
+# These options can raise the cost of a request, and an adapter does not see them.
+_COSTLY_OPTIONS = ("candidates", "hosted_tools", "price_context", "usage_details", "fee_nanos")
 
 enclosing_call: ContextVar[ModelCall | None] = ContextVar("haltgate_model_call", default=None)
 """The call that a framework adapter has opened for the request that this context is sending."""
@@ -74,11 +74,21 @@ def _announced_calls() -> list[ModelCall]:
     return [call for ref in _announced.get(()) if (call := ref()) and call._is_announced]
 
 
+class ExpectedRequest(NamedTuple):
+    """The last request for which the HTTP layer had to replace an adapter's hold."""
+
+    model: str
+    request: Mapping[str, Any]
+    hidden_input_tokens: int
+    """The input that the adapter did not see."""
+
+
 class _Session(Protocol):
     _transport: Transport
     _renewer: HoldRenewer
     _pending_ids: set[str]
     _open_streams: OpenStreams
+    _expected_requests: dict[object, ExpectedRequest]
 
     @property
     def halted(self) -> str | None: ...
@@ -112,8 +122,12 @@ class ModelCall:
         self._current_usage: Callable[[], Usage] | None = None
         # The lower output limit of a call with which the HTTP layer has replaced this one.
         self._replaced_limit: int | None = None
-        # Whether the HTTP layer has authorized the request itself, and whether it is expected to.
-        self._is_replaced = self._is_deferred = False
+        # An adapter's key in `_expected_requests`, and its own estimate of the input.
+        self._model_key: object = None
+        self._visible_input_tokens = 0
+        # The model that the hold is for, and whether it comes from an `ExpectedRequest`.
+        self._held_model: str = fields["model"]
+        self._is_expected = False
         self._rate_limit_wait = 0.0
         self._pid = os.getpid()
         self._ignore_halts_until, self._is_announced = 0.0, False
@@ -175,7 +189,7 @@ class ModelCall:
     @property
     def _is_counting(self) -> bool:
         """Whether this call will be charged unless the HTTP layer takes it over."""
-        return bool(self._allowed) or self._is_deferred
+        return bool(self._allowed)
 
     def _announce(self, may_be_batch: bool = False) -> None:
         """Lets the HTTP layer find the call. A batch enters all its calls before it sends any."""
@@ -187,19 +201,32 @@ class ModelCall:
         self._is_announced = True
         _announced.set(tuple(map(weakref.ref, (self, *others))))
 
-    def _defer(self) -> Steps[None]:
-        """Leaves the authorization to the HTTP layer, unless a dry run finds an obstacle."""
-        body = encode_json({**self._fields, "model_call": self._request, "dry_run": True})
-        was_halted = self._session.halted
+    def _expect(self, expected: ExpectedRequest) -> Steps[None]:
+        """Makes the hold cover a request like `expected`, unless such a hold would be denied."""
+        names = expected.request.keys() & {*_COSTLY_OPTIONS, "context_reads", "provider"}
+        limit = max(self.max_output_tokens, expected.request["max_output_tokens"])
+        request = {
+            **self._request,
+            **{name: expected.request[name] for name in names},
+            "input_tokens": self._request["input_tokens"] + expected.hidden_input_tokens,
+            "max_output_tokens": limit,
+        }
+        if not (yield from self._dry_run(expected.model, request)):
+            self._held_model, self._request, self.max_output_tokens = expected.model, request, limit
+            self._is_expected = True
+
+    def _dry_run(self, model: str, request: Mapping[str, Any]) -> Steps[str | None]:
+        """Returns the reason why a call would not be allowed, unless it would only have to wait."""
+        body = encode_json({**self._fields, "model": model, "model_call": request, "dry_run": True})
         try:
-            request = CallRequest(new_id(), new_attempt_token(), body)
-            verdict = yield from self._session._ask(request, 0)
-            if verdict.reason_class != "allowed" and verdict.reason != "dry_run:rate_exceeded":
-                return
+            call = CallRequest(new_id(), new_attempt_token(), body)
+            verdict = yield from self._session._ask(call, 0)
         except Unavailable as error:
-            if error.reason != "BUDGET_HELD":
-                raise
-        self._is_deferred = not was_halted
+            if error.reason == "BUDGET_HELD":
+                return None
+            raise
+        reason = verdict.reason.removeprefix("dry_run:")
+        return None if verdict.reason_class == "allowed" or reason == "rate_exceeded" else reason
 
     def _claim(self) -> None:
         if not self._entered.acquire(blocking=False):
@@ -269,19 +296,23 @@ class ModelCall:
 
         Returns whether the adapter's hold covers this call. If it does not, the hold is released.
         """
-        if outer._is_deferred:
-            outer._is_deferred, outer._is_replaced = False, True
         if not outer._allowed or outer._outcome:
             return False
+        held, needed = outer._request, self._request
         is_covered = (
             outer._session is self._session
-            and outer._fields["model"] == self._fields["model"]
-            and outer._request.get("provider") in (None, self._request.get("provider"))
+            and outer._held_model == self._held_model
+            and held.get("provider") in (None, needed.get("provider"))
             and outer.max_output_tokens >= self.max_output_tokens
-            and self._request.keys().isdisjoint(_COSTLY_OPTIONS)
+            and all(held.get(name) == needed.get(name) for name in _COSTLY_OPTIONS)
+            and held.get("context_reads", 0) >= needed.get("context_reads", 0)
+            and (held["input_tokens"] >= needed["input_tokens"] or not outer._is_expected)
         )
         if not is_covered:
-            outer._is_replaced = True
+            if outer._model_key:
+                hidden = max(0, needed["input_tokens"] - outer._visible_input_tokens)
+                expected = ExpectedRequest(self._held_model, needed, hidden)
+                outer._session._expected_requests[outer._model_key] = expected
             outer.not_started()
             yield from outer._settle(None)
         elif outer._exited.acquire(blocking=False):
@@ -304,7 +335,8 @@ class ModelCall:
         preferred = 0 if accepts_less else min(self.max_output_tokens, _PREFERRED_OUTPUT_TOKENS)
         self.id, attempt = new_id(), new_attempt_token()
         model_call = {**self._request, "preferred_output_tokens": preferred}
-        body = encode_json({**self._fields, "model_call": model_call, "attempt": attempt})
+        fields = {**self._fields, "model": self._held_model}
+        body = encode_json({**fields, "model_call": model_call, "attempt": attempt})
         return CallRequest(self.id, attempt, body)
 
     def _settle(self, error: BaseException | None) -> Steps[None]:

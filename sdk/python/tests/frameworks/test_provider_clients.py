@@ -280,13 +280,16 @@ def test_only_the_first_uncovered_request_counts_twice(
             monkeypatch.setattr(Target, "is_metered", lambda _: False)
         if request.number == 3 and fourth == "denied":
             # Only the HTTP layer finds the request too expensive.
-            options = {"input_tokens": 10**8}
-            monkeypatch.setattr(ModelRequest, "model_call_options", lambda _: options)
+            hidden["input_tokens"] = 10**8
         return Reply("Done.") if request.number == 5 else searching(request)
 
-    monkeypatch.setattr("haltgate._models.call._COSTLY_OPTIONS", ["input_tokens"])
+    if run is agent_framework:
+        # With a stored conversation, the second request would have more hidden input.
+        run = partial(run, store=False)
+    original, hidden = ModelRequest.model_call_options, {"context_reads": 1}
+    monkeypatch.setattr(ModelRequest, "model_call_options", lambda self: original(self) | hidden)
     ending = pytest.raises(RunStopped) if fourth == "denied" else nullcontext()
     with client.session(budget="20") as session, ModelServer(script) as server, ending:
         run(session, server, stream)
-    assert len(client.usage) - 1 == server.bill.requests == (3 if fourth == "denied" else 5)
+    assert (len(client.usage), server.bill.requests) == ((5, 3) if fourth == "denied" else (6, 5))
     assert sum(report["tokens_out"] for report in charged(client)) == server.bill.output_tokens
