@@ -25,8 +25,10 @@ from haltgate._models.providers import Provider, Route
 from haltgate._models.request import ModelRequest, not_metered
 from haltgate._models.response import ResponseMeter
 from haltgate._models.run_proxy import is_proxied, provider_behind_proxy, shares_budgets
+from haltgate._transport.client_logic import Steps, encode_json, new_attempt_token, new_id
 from haltgate._transport.http import log
-from haltgate.verdict import Denied
+from haltgate._transport.requests import CallRequest
+from haltgate.verdict import Denied, RunStopped, stops_run
 
 FIELD_MASK = "x-goog-fieldmask"
 """A header that is removed, because it could hide the usage of a response."""
@@ -110,7 +112,7 @@ def send(request: Outgoing, metering: Metering) -> Any:
     if not (target.is_metered() and (parsed := target.parse(request.read()))):
         return request.forward()
     exchange = _Exchange(target, parsed)
-    metering.session._transport._run(exchange.call._authorize())
+    metering.session._transport._run(exchange.authorize())
     while True:
         with exchange.sending() as body:
             response: Incoming = request.send(body)
@@ -133,7 +135,7 @@ async def send_async(request: Outgoing, metering: Metering) -> Any:
     if not (target.is_metered() and (parsed := target.parse(await request.read()))):
         return await request.forward()
     exchange = _Exchange(target, parsed)
-    await metering.session._run_async(exchange.call._authorize())
+    await metering.session._run_async(exchange.authorize())
     while True:
         with exchange.sending() as body:
             response: Incoming = await request.send(body)
@@ -254,6 +256,29 @@ class _Exchange:
         self.call: ModelCall = target.metering.session.model_call(
             request.model, subagent=target.metering.subagent, **request.model_call_options()
         )
+
+    def authorize(self) -> Steps[None]:
+        """Returns if the request may be sent, and raises `Denied` otherwise."""
+        if (model := self._request.second_model) is not None:
+            try:
+                yield from self._check_second_model(model)
+            except BaseException:
+                if (outer := self.call._call_for_same_request()) and not outer._outcome:
+                    outer.not_started()
+                raise
+        yield from self.call._authorize()
+
+    def _check_second_model(self, model: str) -> Steps[None]:
+        """Raises `Denied` unless a dry run allows the model without approval."""
+        request = {"input_tokens": 0, "provider": self._request.price_provider}
+        body = encode_json({"model": model, "model_call": request, "dry_run": True})
+        call = CallRequest(new_id(), new_attempt_token(), body)
+        verdict = yield from self.call._session._ask(call, 0)
+        if verdict.reason_class != "allowed":
+            reason = verdict.reason.removeprefix("dry_run:")
+            message = f"Haltgate refused a request whose tool asks the model {model} ({reason})"
+            kind = RunStopped if stops_run(verdict) else Denied
+            raise kind(message, reason=reason, model_message=f"{message}.", verdict=verdict)
 
     @contextmanager
     def sending(self) -> Iterator[bytes]:

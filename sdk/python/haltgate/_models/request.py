@@ -86,6 +86,8 @@ class ModelRequest:
         self.cache_write = "none"
         self.price_context: dict[str, str] = {}
         self.hosted_tools: list[str] = []
+        self.second_model: str | None = None
+        """Another model that a router's tool asks."""
         self.usage_details: dict[str, int] = {}
         self.unreported_usage: Usage | None = None
         """The usage that is charged unless the response reports one, for images and audio."""
@@ -448,10 +450,10 @@ class ModelRequest:
                 needs_model = name in ("advisor", "subagent", "image_generation")
                 if name == "fusion" or (needs_model and model is None):
                     raise not_metered(f"a request whose tool {tool['type']} chooses its own model")
-                if is_free or self.context_reads == constants.SECOND_MODEL_READS:
+                if is_free or self.second_model is not None:
                     self._refuse_other_models([model])
                 elif model not in (None, self._name):
-                    self.context_reads = constants.SECOND_MODEL_READS
+                    self.second_model, self.context_reads = str(model), constants.SECOND_MODEL_READS
         plugins, searches = items(body, "plugins"), ":online" in self.model.lower()
         for plugin in plugins:
             if text(plugin, "id") == "fusion":

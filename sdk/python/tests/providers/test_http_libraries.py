@@ -262,6 +262,19 @@ def test_stated_cost_is_charged(server: ModelServer) -> None:
     assert spent(run) == server.bill.cost("2", "8")
 
 
+def test_second_model_of_a_router_must_be_allowed(server: ModelServer) -> None:
+    def ask(advisor: str) -> None:
+        tools = [{"type": "openrouter:advisor", "parameters": {"model": advisor}}]
+        body = {**CHAT, "model": "openai/gpt-4o-mini", "tools": tools}
+        httpx.post("https://openrouter.ai/api/v1/chat/completions", json=body)
+
+    with haltgate.run(allowed_models=["openai/gpt-4o*"]) as run:
+        with pytest.raises(haltgate.Denied, match="asks the model openai/o1"):
+            ask("openai/o1")
+        ask("openai/gpt-4o")
+    assert len(server.requests) == run.state().calls == 1
+
+
 @pytest.mark.parametrize("method", ["invoke_model", "invoke_model_with_response_stream"])
 def test_botocore_signs_the_lowered_limit(server: ModelServer, method: str) -> None:
     body = {"anthropic_version": "bedrock-2023-05-31", "messages": CHAT["messages"]}
