@@ -181,8 +181,6 @@ async def _close(close: Callable[..., Any], query: Query) -> Any:
     try:
         return await close(query)
     finally:
-        if turn := vars(query).get(_TURN_ATTRIBUTE):
-            turn.abandon()
         for call in vars(query).pop(_CALLS_ATTRIBUTE, {}).values():
             if call.execution:
                 if call.is_deferred:
@@ -190,6 +188,8 @@ async def _close(close: Callable[..., Any], query: Query) -> Any:
                 # The tool may have started, so the call is charged.
                 call.execution.done(ok=False, error="cancelled")
                 call.execution.finish()
+        if turn := vars(query).get(_TURN_ATTRIBUTE):
+            await turn.close()
 
 
 intercept(Query, "start", _start)

@@ -5,7 +5,8 @@ and after each batch of tools, and its next step is then a request to the model.
 that request in the hook, and reads its usage from the stream events that Claude Code forwards.
 
 The model's name is known only from a response. The first request, and the requests of subagents,
-are therefore only checked beforehand, and are authorized when their response arrives.
+are therefore only checked beforehand, and are authorized when their response arrives. A request
+that ends without a response or an error status is charged an estimate of its input.
 """
 
 from __future__ import annotations
@@ -13,12 +14,20 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from typing import Any
+from dataclasses import replace
+from typing import Any, Literal
 
 from haltgate._adapters.authorizer import Authorizer
-from haltgate._adapters.metering import Meter, attribute, check_run, count
+from haltgate._adapters.metering import UNKNOWN_MODEL, Meter, attribute, check_run, count
+from haltgate._models.call import ModelCall
+from haltgate._models.constants import UNDELIVERED_OUTPUT
+from haltgate._models.estimate import text_tokens
 from haltgate._models.usage import Usage, estimate_input_tokens
-from haltgate.verdict import Denied
+from haltgate.verdict import Denied, RunStopped
+
+# Estimates of the input that Claude Code adds to a first request.
+_INSTRUCTION_TOKENS = 600
+_TOKENS_PER_TOOL = 800
 
 
 class Turn:
@@ -31,18 +40,26 @@ class Turn:
         self.denial: Denied | None = None
         """The reason why the turn must end, if any."""
         self._authorizer, self._options, self._query = authorizer, options, query
-        self._meter: Meter | None = None
+        self._meter: Meter | ModelCall | None = None
         # The model and the usage of the main agent's latest response, and the response's ID.
         self._model: str | None = None
         self._usage: dict[str, Any] = {}
-        self._is_responding = False
+        # The model that Claude Code has announced, and the input that it adds to a first request.
+        self._first_model: str | None = None
+        self._first_tokens = 0
+        # The input since the latest response, and the output that has arrived of that response.
+        self._new_tokens = self._received_tokens = 0
+        self._progress: Literal["none", "sent", "started", "counted"] = "none"
         # The ID of the latest response, by the tool call that started its subagent.
         self._response_ids: dict[str | None, str] = {}
+        self._is_closed = False
         self._read_messages = query.transport.read_messages
         query.transport.read_messages = self._read
 
     async def before_request(self, new_input: object, subagent: str | None) -> None:
         """Sets `denial` unless the next request may be sent."""
+        if not subagent:
+            self._new_tokens += estimate_input_tokens(new_input)
         try:
             if subagent or not self._model or self._meter:
                 await self._authorizer.session._run_async(check_run(self._authorizer))
@@ -53,20 +70,18 @@ class Turn:
         except Denied as denied:
             self.denial = self.denial or denied
 
-    def abandon(self) -> None:
-        """Reports the open request in the background, because Claude Code has exited."""
-        if meter := self._take_meter():
-            meter.abandon()
+    async def close(self) -> None:
+        """Reports the open request, because Claude Code has exited."""
+        self._is_closed = True
+        with suppress(Denied):
+            await self._settle()
 
     async def _read(self) -> AsyncIterator[dict[str, Any]]:
         async for message in self._read_messages():
             try:
                 await self._observe(message)
             except Denied as denied:
-                if not self.denial:
-                    self.denial = denied
-                    # The answer to the interrupt arrives through this loop.
-                    self._query.spawn_task(self._interrupt())
+                self._stop(denied)
             if message.get("type") != "stream_event" or self._options.include_partial_messages:
                 yield message
 
@@ -74,52 +89,109 @@ class Turn:
         kind, parent = message.get("type"), message.get("parent_tool_use_id")
         if kind == "stream_event" and not parent:
             await self._observe_event(message["event"])
+        elif kind == "system" and not parent:
+            await self._observe_system(message)
         elif kind == "assistant":
-            response = message["message"]
-            if self._response_ids.get(parent) != response.get("id"):
+            response, latest = message["message"], self._response_ids.get(parent)
+            # Claude Code repeats the received part of a broken stream under a longer ID.
+            if not (latest and response.get("id", "").endswith(latest)):
                 self._response_ids[parent] = response.get("id")
                 await self._report_unstreamed(response, parent)
         elif kind == "result":
-            await self._settle()
+            try:
+                await self._settle()
+            except Denied as denied:
+                self.denial = self.denial or denied
             self._response_ids.clear()
             if self.denial:
                 message[self.DENIAL_KEY], self.denial = self.denial, None
 
+    async def _observe_system(self, message: dict[str, Any]) -> None:
+        kind = message.get("subtype")
+        if kind == "init":
+            # The name can have a suffix such as `[1m]`.
+            self._first_model = message.get("model", "").partition("[")[0]
+            own = estimate_input_tokens(self._options.system_prompt)
+            tools = len(message.get("tools", ()))
+            self._first_tokens = own + _INSTRUCTION_TOKENS + tools * _TOKENS_PER_TOOL
+        elif kind == "api_retry" and not message.get("error_status"):
+            await self._settle()
+        is_request = kind == "api_retry" or message.get("status") == "requesting"
+        if is_request and self._progress == "none":
+            self._progress = "sent"
+
     async def _observe_event(self, event: dict[str, Any]) -> None:
         if event["type"] == "message_start":
-            if self._is_responding:
+            if self._progress in ("started", "counted"):
                 # Claude Code has repeated a request whose stream failed.
                 await self._settle()
             response = event["message"]
             self._model, self._usage = response["model"], dict(response.get("usage") or {})
-            self._response_ids[None], self._is_responding = response["id"], True
-            tokens = _usage(self._usage, self._model).input_tokens
-            self._meter = self._meter or await self._begin(self._model, None, tokens)
+            self._response_ids[None], self._progress = response["id"], "started"
+            self._new_tokens = self._received_tokens = 0
+            self._meter = self._meter or await self._begin_sent(self._current_usage())
+        elif event["type"] == "content_block_delta":
+            parts = (event["delta"].get(name, "") for name in ("text", "thinking", "partial_json"))
+            self._received_tokens += text_tokens("".join(parts))
         elif event["type"] == "message_delta":
             # The counts are totals, and a count that is absent has not changed.
             self._usage |= {name: n for name, n in (event.get("usage") or {}).items() if n}
-            if self._meter:
-                self._meter.done(_usage(self._usage, self._model))
+            # After an interrupt, Claude Code adds this event itself, without the output count.
+            if attribute(event, "delta.stop_reason"):
+                self._progress = "counted"
         elif event["type"] == "message_stop":
             await self._settle()
         if self._meter:
-            self._meter.received(
-                attribute(event, "delta.text") or attribute(event, "delta.partial_json")
-            )
+            # Garbage collection can report the call.
+            self._meter.done(self._current_usage())
             self._meter.raise_if_stopped()
+
+    def _current_usage(self) -> Usage:
+        """Returns the usage of the main agent's open request, as far as it is known."""
+        last = _usage(self._usage, self._model)
+        if self._progress == "counted":
+            return last
+        output = max(last.output_tokens, self._received_tokens)
+        if self._progress == "started":
+            return replace(last, output_tokens=output + UNDELIVERED_OUTPUT, estimated=True)
+        return Usage(
+            (last.input_tokens or self._first_tokens) + output + self._new_tokens,
+            UNDELIVERED_OUTPUT,
+            cache_read_tokens=last.cache_read_tokens + last.cache_write_tokens,
+            model=self._model or self._first_model,
+            estimated=True,
+        )
 
     async def _report_unstreamed(self, response: dict[str, Any], parent: str | None) -> None:
         """Reports a response that had no stream events, and whose output count can be partial."""
-        counts = dict(response.get("usage") or {})
+        usage = _usage(response.get("usage") or {}, response.get("model"))
         # Claude Code's own error messages have no usage.
-        if _usage(counts, None).input_tokens:
+        if not usage.input_tokens:
+            if not parent and self._progress == "sent":
+                self._progress = "none"
+            return
+        if parent or not response.get("stop_reason"):
             seen = estimate_input_tokens(response.get("content"))
-            counts["output_tokens"] = max(count(counts, "output_tokens"), seen)
-            usage = _usage(counts, response.get("model"), estimated=True)
-            meter = None if parent else self._take_meter()
-            meter = meter or await self._begin(usage.model, None, usage.input_tokens)
-            meter.done(usage)
-            await meter.__aexit__(None, None, None)
+            usage = replace(usage, output_tokens=max(usage.output_tokens, seen), estimated=True)
+        if not parent:
+            # The main agent asks for such a response only after a stream has failed.
+            await self._settle()
+        meter = await self._begin_sent(usage)
+        meter.done(usage)
+        await meter.__aexit__(None, None, None)
+
+    async def _begin_sent(self, usage: Usage) -> Meter | ModelCall:
+        """Authorizes a request that has been sent, even if the budget does not cover it."""
+        try:
+            return await self._begin(usage.model, None, usage.input_tokens)
+        except RunStopped as stop:
+            if stop.verdict is None or stop.verdict.reason_class != "unaffordable":
+                raise
+            self._stop(stop)
+        call = self._authorizer.session.model_call(
+            usage.model or UNKNOWN_MODEL, input_tokens=1, max_output_tokens=0, wait=0
+        )
+        return await call.__aenter__()
 
     async def _begin(self, model: str | None, prompt: object, input_tokens: int) -> Meter:
         return await Meter(
@@ -132,15 +204,23 @@ class Turn:
         ).__aenter__()
 
     async def _settle(self) -> None:
-        if meter := self._take_meter():
-            await meter.__aexit__(None, None, None)
-
-    def _take_meter(self) -> Meter | None:
-        meter, self._meter = self._meter, None
-        if meter and not self._is_responding:
+        meter, progress, usage = self._meter, self._progress, self._current_usage()
+        self._meter, self._progress = None, "none"
+        if progress == "sent":
+            meter = meter or await self._begin_sent(usage)
+        if not meter:
+            return
+        if progress == "none":
             meter.not_started()
-        self._is_responding = False
-        return meter
+        else:
+            meter.done(usage)
+        await meter.__aexit__(None, None, None)
+
+    def _stop(self, denied: Denied) -> None:
+        if not (self.denial or self._is_closed):
+            self.denial = denied
+            # The answer to the interrupt arrives through `_read`.
+            self._query.spawn_task(self._interrupt())
 
     async def _interrupt(self) -> None:
         # The turn or the process may already have ended.
@@ -148,7 +228,7 @@ class Turn:
             await self._query.interrupt()
 
 
-def _usage(counts: dict[str, Any], model: str | None, estimated: bool = False) -> Usage:
+def _usage(counts: dict[str, Any], model: str | None) -> Usage:
     reads = count(counts, "cache_read_input_tokens")
     writes = count(counts, "cache_creation_input_tokens")
     return Usage(
@@ -160,5 +240,4 @@ def _usage(counts: dict[str, Any], model: str | None, estimated: bool = False) -
             "cache_write_1h_tokens": count(counts, "cache_creation.ephemeral_1h_input_tokens")
         },
         model=model,
-        estimated=estimated,
     )
