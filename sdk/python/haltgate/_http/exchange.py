@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import socket
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -67,7 +67,12 @@ class Incoming(Protocol):
 
 
 class Outgoing(Protocol):
-    """A request that has not been sent. An async library has coroutines as `read` and `send`."""
+    """A request that has not been sent.
+
+    An async library has coroutines as `read` and `send`, and a method `watch(fail)` that prepares a
+    `BackgroundRequest`. It returns a function that tells whether the request is certainly unsent.
+    The library can pass a timeout error to `fail` instead of closing the connection.
+    """
 
     method: str
     url: str
@@ -136,11 +141,25 @@ async def send_async(request: Outgoing, metering: Metering) -> Any:
         return await request.forward()
     exchange = _Exchange(target, parsed)
     await metering.session._run_async(exchange.authorize())
+    # Synchronous programs do not pay for the import of asyncio.
+    from haltgate._http import background
+
+    if parsed.is_streamed or parsed.api == "speech" or not background.is_asyncio():
+        return await _attempt_async(request, exchange, lambda: True)
+    task = background.BackgroundRequest(exchange.call)
+    return await task.run(request, _attempt_async(request, exchange, lambda: task.has_caller))
+
+
+async def _attempt_async(
+    request: Outgoing, exchange: _Exchange, has_caller: Callable[[], bool]
+) -> Any:
     while True:
         with exchange.sending() as body:
             response: Incoming = await request.send(body)
             try:
                 if exchange.is_stream(response):
+                    if not has_caller():
+                        return await response.close()
                     return response.with_body(exchange.stream(response, AsyncStream))
                 content = None
                 if not exchange.is_unread:
@@ -149,7 +168,7 @@ async def send_async(request: Outgoing, metering: Metering) -> Any:
                 await response.close()
                 raise
             exchange.read(response, content)
-        if not exchange.lower_rejected_limit(response, content):
+        if not (has_caller() and exchange.lower_rejected_limit(response, content)):
             await exchange.call.__aexit__(None, None, None)
             return response.original if content is None else response.with_body(content)
 

@@ -54,6 +54,10 @@ class _Request:
     def forward(self) -> Any:
         return self._handler(self._request)
 
+    def watch(self, fail: object) -> Callable[[], bool]:
+        # aiohttp creates the response as soon as it starts to write the request.
+        return lambda: getattr(self._request, "response", True) is None
+
     async def send(self, body: bytes) -> _Response:
         self._request.headers.popall(FIELD_MASK, None)
         # A session can leave decompression to its caller, as those of Azure's SDK do.

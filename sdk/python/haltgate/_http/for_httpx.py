@@ -188,13 +188,52 @@ class _Request:
 
 
 class _AsyncRequest(_Request):
+    _trace: _Trace | None = None
+
     def read(self) -> Any:
         return self._request.aread()
 
+    def watch(self, fail: Callable[[Exception], None]) -> Callable[[], bool]:
+        transport = self._client._transport_for_url(self._request.url)
+        if type(transport) is not self._httpx.AsyncHTTPTransport:
+            return lambda: False
+        error = self._httpx.ReadTimeout("", request=self._request)
+        self._trace = trace = _Trace(self._request.extensions, lambda: fail(error))
+        return lambda: not trace.is_sent
+
     async def send(self, body: bytes) -> Any:
-        start = monotonic()
-        response = await self._send(self._with_body(body), stream=True)
+        start, request = monotonic(), self._with_body(body)
+        if self._trace:
+            request.extensions = self._trace.extensions
+        response = await self._send(request, stream=True)
+        request.extensions = self._request.extensions
         return _AsyncResponse(self._httpx, response, start, self._is_streamed)
+
+
+class _Trace:
+    """Follows httpcore's events, and takes over its timeout for the start of the response."""
+
+    def __init__(self, extensions: dict[str, Any], time_out: Callable[[], None]) -> None:
+        self._own_trace, self._time_out = extensions.get("trace"), time_out
+        self._timeouts = dict(extensions.get("timeout", {}))
+        self._seconds = self._timeouts.get("read")
+        self._timer: Any = None
+        self.extensions = {**extensions, "timeout": self._timeouts, "trace": self._on_event}
+        self.is_sent = False
+
+    async def _on_event(self, name: str, info: dict[str, Any]) -> None:
+        import asyncio
+
+        if self._timer:
+            self._timer.cancel()
+            self._timer, self._timeouts["read"] = None, self._seconds
+        if name.endswith("_headers.started") and info["request"].method != b"CONNECT":
+            self.is_sent = True
+            if "receive_response" in name and self._seconds is not None:
+                self._timer = asyncio.get_running_loop().call_later(self._seconds, self._time_out)
+                self._timeouts["read"] = None
+        if self._own_trace:
+            await self._own_trace(name, info)
 
 
 class _Response:

@@ -57,6 +57,10 @@ class _AsyncRequest(_Request):
     async def read(self) -> Any:
         return self._request.body
 
+    def watch(self, fail: object) -> Callable[[], bool]:
+        """lm15 does not show how far a request has progressed."""
+        return lambda: False
+
     async def send(self, body: bytes) -> Any:
         return _AsyncResponse(await self._send(body))
 

@@ -1,0 +1,127 @@
+"""Tests the charge for a request that is not streamed, if its caller stops waiting for it."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import threading
+from collections.abc import Iterator
+from decimal import Decimal
+from typing import Any
+
+import aiohttp
+import httpx
+import httpx2
+import pytest
+from support.model_server import ModelServer, Reply
+from support.polling import until
+
+import haltgate
+
+pytestmark = pytest.mark.suite("python", environment="providers")
+
+CHAT = {"model": "gpt-4o", "messages": [{"role": "user", "content": "Hi."}], "max_tokens": 10_000}
+PRICES, LIMIT_COST = ("2.50", "10"), Decimal("0.10")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _private_node() -> Iterator[None]:
+    haltgate.init()
+    yield
+    haltgate.shutdown()
+
+
+@pytest.fixture
+def gate() -> threading.Event:
+    return threading.Event()
+
+
+@pytest.fixture
+def server(gate: threading.Event) -> Iterator[ModelServer]:
+    with ModelServer(Reply("Hello.", gate=gate)) as server:
+        yield server
+
+
+def with_one_connection(library: Any) -> Any:
+    if library is aiohttp:
+        return aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=1))
+    return library.AsyncClient(limits=library.Limits(max_connections=1), timeout=60)
+
+
+async def post(client: Any, server: ModelServer, **options: Any) -> None:
+    await client.post(f"{server.openai_url}/chat/completions", json=CHAT, **options)
+
+
+async def cancel_post(client: Any, server: ModelServer, run: haltgate.Run, holds: int = 1) -> None:
+    task = asyncio.create_task(post(client, server))
+    await asyncio.to_thread(until, lambda: server.requests and len(run._renewer._calls) == holds)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+
+
+def spent(run: haltgate.Run) -> Decimal:
+    return 1 - Decimal(run.state().budget_remaining or "NaN")
+
+
+@pytest.mark.parametrize("library", [httpx, httpx2, aiohttp])
+def test_canceled_request_costs_its_bill_and_a_queued_one_is_not_sent(
+    server: ModelServer, gate: threading.Event, library: Any
+) -> None:
+    async def main() -> None:
+        async with haltgate.run(budget_usd=1) as run, with_one_connection(library) as client:
+            await cancel_post(client, server, run)
+            assert run._renewer._calls
+            await cancel_post(client, server, run, holds=2)
+            gate.set()
+            await asyncio.to_thread(until, lambda: spent(run) == server.bill.cost(*PRICES))
+
+    asyncio.run(main())
+    assert len(server.requests) == 1
+
+
+@pytest.mark.parametrize("library", [httpx, httpx2])
+def test_request_that_times_out_costs_its_bill(
+    server: ModelServer, gate: threading.Event, library: Any
+) -> None:
+    async def main() -> None:
+        async with haltgate.run(budget_usd=1) as run, library.AsyncClient() as client:
+            with pytest.raises(library.ReadTimeout):
+                await post(client, server, timeout=library.Timeout(60, read=0.05))
+            assert run._renewer._calls
+            gate.set()
+            await asyncio.to_thread(until, lambda: spent(run) == server.bill.cost(*PRICES))
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("cause", ["halt", "end", "deadline", "exit"])
+def test_canceled_request_that_is_cut_costs_its_limit(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    async def main() -> None:
+        await cancel_post(with_one_connection(httpx), server, run)
+        if cause == "halt":
+            assert run._approver
+            run._approver.node.command("kill", "engage", f"session/{run.id}", "--reason=test")
+        if cause == "end":
+            run.end()
+        if cause != "exit":
+            await asyncio.to_thread(until, lambda: server.requests[0].disconnected)
+
+    if cause == "deadline":
+        monkeypatch.setattr("haltgate._http.background._TIMEOUT", 0)
+    with haltgate.run(budget_usd=1) as run:
+        asyncio.run(main())
+        assert not run._renewer._calls
+        assert spent(run) > LIMIT_COST
+
+
+def test_closing_the_loop_leaves_no_hold(server: ModelServer) -> None:
+    with haltgate.run(budget_usd=1) as run:
+        loop = asyncio.new_event_loop()
+        loop.run_until_complete(cancel_post(with_one_connection(httpx), server, run))
+        loop.close()
+        gc.collect()
+        assert not run._renewer._calls
+        assert spent(run) > LIMIT_COST
