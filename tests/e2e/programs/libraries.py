@@ -24,6 +24,24 @@ def use_litellm(model: str) -> None:
         print(response.choices[0].message.content)
 
 
+def use_llm(model: str) -> None:
+    import llm
+
+    for question in QUESTIONS:
+        print(llm.get_model(model.partition("/")[2]).prompt(question).text())
+
+
+def use_minisweagent(model: str) -> None:
+    import yaml
+    from minisweagent import package_dir
+    from minisweagent.agents.default import DefaultAgent
+    from minisweagent.environments.local import LocalEnvironment
+    from minisweagent.models.litellm_model import LitellmModel
+
+    options = yaml.safe_load((package_dir / "config/mini.yaml").read_text())["agent"]
+    DefaultAgent(LitellmModel(model_name=model), LocalEnvironment(), **options).run(QUESTIONS[0])
+
+
 def use_smolagents(model: str) -> None:
     from smolagents import CodeAgent, LiteLLMModel
 

@@ -7,7 +7,7 @@ from decimal import Decimal
 from pathlib import Path
 
 import pytest
-from support.model_server import ModelRequest, ModelServer, Reply
+from support.model_server import ModelRequest, ModelServer, Reply, ToolCall
 from support.paths import BINARY, ROOT
 
 from .test_programs import HERE, PROVIDERS, TIMEOUT, VARIABLES
@@ -48,6 +48,10 @@ print(haltgate.current_session().state().budget_remaining)
         ("dspy", "anthropic"),
         ("litellm", "groq"),
         ("litellm", "anthropic"),
+        ("llm", "gemini"),
+        ("llm", "openai"),
+        ("minisweagent", "openai"),
+        ("minisweagent", "anthropic"),
         ("smolagents", "gemini"),
         ("smolagents", "azure"),
         ("strands", "bedrock"),
@@ -63,7 +67,8 @@ def test_bill_is_close_to_the_budget_and_equals_the_charge(
         text = f"<code>print({request.number})</code>"
         text = "<answer>1</answer>" if library == "dspy" else text
         stated = provider.prices if name == "openrouter" else None
-        return Reply(text, output_tokens=4_000, stated_prices=stated)
+        calls = [ToolCall("bash", {"command": f"echo {request.number}"})] if request.tools else []
+        return Reply(text, calls, output_tokens=4_000, stated_prices=stated)
 
     arguments = [str(HERE / "libraries.py"), library, f"{name}/{provider.model}", provider.budget]
     with ModelServer(script, hosts=[provider.host]) as server:
@@ -84,6 +89,8 @@ def test_streams_and_async_calls_of_dspy_are_metered(tmp_path: Path) -> None:
 def run_python(arguments: list[str], server: ModelServer, home: Path) -> Decimal:
     """Runs a program, and returns the remaining budget that it prints last."""
     own = {"HOME": str(home), "HALTGATE_BIN": str(BINARY), "PYTHONPATH": f"{ROOT}/sdk/python"}
+    # mini-swe-agent would repeat the denied request for four minutes.
+    own["MSWEA_MODEL_RETRY_STOP_AFTER_ATTEMPT"] = "2"
     result = subprocess.run(
         ["python", "-c", *arguments],
         env=VARIABLES | server.proxy_variables | own,
