@@ -29,10 +29,10 @@ from haltgate._abort import Aborts
 from haltgate._edits import apply_edit
 from haltgate._models.call import (
     DEFAULT_OUTPUT_TOKENS,
-    ExpectedRequest,
     HoldRenewer,
     ModelCall,
     OpenStreams,
+    _ExpectedRequest,
 )
 from haltgate._outcome import (
     CANCELED,
@@ -126,7 +126,7 @@ class BaseSession(Generic[CallType]):
         # Reports that restrict the session and may not be accepted yet, by session and call ID.
         self._restricting_reports: dict[tuple[str, str], Request] = {}
         self._renewer = HoldRenewer(transport)
-        self._expected_requests: dict[object, ExpectedRequest] = {}
+        self._expected_requests: dict[object, _ExpectedRequest] = {}
         self._open_streams = OpenStreams()
         self._halt_listeners.append(self._open_streams.cut)
         self._exit_listeners.append(self._open_streams.cut)

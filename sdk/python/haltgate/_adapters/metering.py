@@ -11,12 +11,11 @@ run, because the proxy counts it.
 
 If the meter's hold is too small, the HTTP layer replaces the call, and both count toward limits on
 calls. The session's later holds for that model therefore cover a request like the one that the
-layer saw (see `ExpectedRequest`).
+layer saw (see `_ExpectedRequest`).
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -25,6 +24,7 @@ from urllib.parse import urlsplit
 from haltgate._adapters.authorizer import Authorizer, cancel_on_halt
 from haltgate._adapters.interception import assigned
 from haltgate._http import hooks
+from haltgate._http.background import is_asyncio
 from haltgate._models.call import (
     DEFAULT_OUTPUT_TOKENS,
     FALLBACK_OUTPUT_TOKENS,
@@ -152,7 +152,7 @@ class Meter:
         while True:
             try:
                 with self._sending():
-                    if not _is_asyncio():
+                    if not is_asyncio():
                         return await request()
                     async with cancel_on_halt(self._session):
                         return await request()
@@ -228,11 +228,6 @@ class Meter:
         if self._call:
             self._has_usage = True
             self._call.not_started()
-
-    def abandon(self) -> None:
-        """Reports the request in the background, for callers that cannot wait."""
-        if self._call:
-            self._call._abandon()
 
     def raise_if_stopped(self) -> None:
         """Raises `RunStopped` if the session has been halted since the request was allowed."""
@@ -394,10 +389,3 @@ def _status(error: BaseException) -> int:
         "code",
     )
     return next(filter(None, (count(error, path) for path in paths)), 0)
-
-
-def _is_asyncio() -> bool:
-    try:
-        return asyncio.current_task() is not None
-    except RuntimeError:
-        return False

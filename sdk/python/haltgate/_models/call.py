@@ -74,7 +74,7 @@ def _announced_calls() -> list[ModelCall]:
     return [call for ref in _announced.get(()) if (call := ref()) and call._is_announced]
 
 
-class ExpectedRequest(NamedTuple):
+class _ExpectedRequest(NamedTuple):
     """The last request for which the HTTP layer had to replace an adapter's hold."""
 
     model: str
@@ -88,7 +88,7 @@ class _Session(Protocol):
     _renewer: HoldRenewer
     _pending_ids: set[str]
     _open_streams: OpenStreams
-    _expected_requests: dict[object, ExpectedRequest]
+    _expected_requests: dict[object, _ExpectedRequest]
 
     @property
     def halted(self) -> str | None: ...
@@ -125,7 +125,7 @@ class ModelCall:
         # An adapter's key in `_expected_requests`, and its own estimate of the input.
         self._model_key: object = None
         self._visible_input_tokens = 0
-        # The model that the hold is for, and whether it comes from an `ExpectedRequest`.
+        # The model that the hold is for, and whether it comes from an `_ExpectedRequest`.
         self._held_model: str = fields["model"]
         self._is_expected = False
         self._rate_limit_wait = 0.0
@@ -201,7 +201,7 @@ class ModelCall:
         self._is_announced = True
         _announced.set(tuple(map(weakref.ref, (self, *others))))
 
-    def _expect(self, expected: ExpectedRequest) -> Steps[None]:
+    def _expect(self, expected: _ExpectedRequest) -> Steps[None]:
         """Makes the hold cover a request like `expected`, unless such a hold would be denied."""
         names = expected.request.keys() & {*_COSTLY_OPTIONS, "context_reads", "provider"}
         limit = max(self.max_output_tokens, expected.request["max_output_tokens"])
@@ -311,7 +311,7 @@ class ModelCall:
         if not is_covered:
             if outer._model_key:
                 hidden = max(0, needed["input_tokens"] - outer._visible_input_tokens)
-                expected = ExpectedRequest(self._held_model, needed, hidden)
+                expected = _ExpectedRequest(self._held_model, needed, hidden)
                 outer._session._expected_requests[outer._model_key] = expected
             outer.not_started()
             yield from outer._settle(None)

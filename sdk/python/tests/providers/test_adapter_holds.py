@@ -28,11 +28,11 @@ def server() -> Iterator[ModelServer]:
 
 
 def new_meter() -> Meter:
-    return Meter(Authorizer(None, None, None), "gpt-4o", "Hi.", limit=2000)
+    return Meter(Authorizer(None, None, None), "gpt-4o", "Hi.", limit=1200)
 
 
 def ask(server: ModelServer, **options: Any) -> None:
-    body = {"model": "gpt-4o", "messages": [], "max_tokens": 2000, **options}
+    body = {"model": "gpt-4o", "messages": [], "max_tokens": 1200, **options}
     with new_meter() as meter:
         meter.send_sync(lambda: httpx.post(f"{server.openai_url}/chat/completions", json=body))
 
