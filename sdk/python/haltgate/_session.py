@@ -34,6 +34,7 @@ from haltgate._models.call import (
     OpenStreams,
     _ExpectedRequest,
 )
+from haltgate._models.run_proxy import proxy_url
 from haltgate._outcome import (
     CANCELED,
     build_outcome,
@@ -130,6 +131,11 @@ class BaseSession(Generic[CallType]):
         self._open_streams = OpenStreams()
         self._halt_listeners.append(self._open_streams.cut)
         self._exit_listeners.append(self._open_streams.cut)
+        if (options.get("limits") or {}).get("budget_usd") and proxy_url():
+            log.warning(
+                "the budget of this session does not apply to the model requests that the enclosing "
+                "`haltgate run` counts; use its option --budget, or start the program without it"
+            )
 
     def __del__(self) -> None:
         self._watcher.stopped = True

@@ -17,7 +17,11 @@ import { Denied, RunStopped, stopsRun } from "./errors.js";
 import { interceptFetch } from "./local/metering.js";
 import { DEFAULT_OUTPUT_TOKENS, LIMIT_ERROR } from "./models/call.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";
-import { UNDELIVERED_OUTPUT, USEFUL_OUTPUT } from "./models/constants.js";
+import {
+  BYTES_PER_ESTIMATED_TOKEN,
+  UNDELIVERED_OUTPUT,
+  USEFUL_OUTPUT,
+} from "./models/constants.js";
 import { textTokens } from "./models/estimate.js";
 import { anySignal, globalFetches, isUnsent } from "./models/fetch.js";
 import { type Json, object } from "./models/json.js";
@@ -234,11 +238,14 @@ export class Meter implements AdapterRequest {
     const { model, options } = this;
     const { prompt } = options;
     current.hasPrices = true;
-    this.inputTokens = (options.inputTokens ?? 0) + estimateInputTokens(prompt);
+    const estimate = estimateInputTokens(prompt);
+    this.inputTokens = (options.inputTokens ?? 0) + estimate;
     const items = Array.isArray(prompt) ? prompt.filter(Array.isArray).flat().length : 0;
+    const otherTokens = (options.inputTokens ?? 0) + TOKENS_PER_REQUEST + items * TOKENS_PER_ITEM;
     const maxOutputTokens = wantedLimit(options);
     this.call = await this.modelCall(model, {
-      inputTokens: this.inputTokens + TOKENS_PER_REQUEST + items * TOKENS_PER_ITEM,
+      inputTokens: otherTokens + estimate,
+      maxInputTokens: otherTokens + estimate * BYTES_PER_ESTIMATED_TOKEN,
       maxOutputTokens,
       minOutputTokens: Math.min(maxOutputTokens, (options.thinkingTokens ?? 0) + USEFUL_OUTPUT),
       provider: options.provider,

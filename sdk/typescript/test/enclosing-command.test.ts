@@ -8,7 +8,7 @@ import { Fixture } from "./model-fixture.js";
 
 // Each request costs 0.05 USD.
 const PRELUDE = `
-import { init, run } from "${import.meta.resolve("../src/index.ts")}";
+import { Haltgate, init, run } from "${import.meta.resolve("../src/index.ts")}";
 const body = '{"model": "gpt-4o", "messages": []}';
 const request = { method: "POST", body, headers: { "content-type": "application/json" } };
 async function spend() {
@@ -29,6 +29,11 @@ describe("inside haltgate run on a cluster", () => {
     const code = 'await init({ budgetUsd: "0.10" }); console.log(await run(spend));';
     assert.equal(await output(code), "2\n");
     assert.equal(await fixture.amount("spent"), toNanos("0.10"));
+  });
+
+  test("a session with its own budget gets a warning", async () => {
+    const code = 'console.warn = console.log; Haltgate.fromEnv().session({ budget: "0.10" });';
+    assert.match(await output(code), /the budget of this session does not apply/);
   });
 
   test("a run with its own budget is refused", async () => {

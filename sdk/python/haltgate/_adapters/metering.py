@@ -32,7 +32,7 @@ from haltgate._models.call import (
     ModelCall,
     enclosing_call,
 )
-from haltgate._models.constants import UNDELIVERED_OUTPUT, USEFUL_OUTPUT
+from haltgate._models.constants import BYTES_PER_ESTIMATED_TOKEN, UNDELIVERED_OUTPUT, USEFUL_OUTPUT
 from haltgate._models.estimate import text_tokens
 from haltgate._models.run_proxy import https_proxy, is_proxied, proxy_url, shares_budgets
 from haltgate._models.usage import Usage, estimate_input_tokens
@@ -91,7 +91,8 @@ class Meter:
         hooks.install_once()
         self._authorizer, self._session = authorizer, authorizer.session
         self._model = _model_name(model) or UNKNOWN_MODEL
-        self._input_tokens = input_tokens + estimate_input_tokens(prompt)
+        estimate = estimate_input_tokens(prompt)
+        self._input_tokens = input_tokens + estimate
         parts = prompt if isinstance(prompt, list) else []
         items = sum(len(part) for part in parts if isinstance(part, list))
         overhead = _TOKENS_PER_REQUEST + items * _TOKENS_PER_ITEM
@@ -102,6 +103,7 @@ class Meter:
         self._fallback_limit = budget + FALLBACK_OUTPUT_TOKENS
         self._options: dict[str, Any] = {
             "input_tokens": self._input_tokens + overhead,
+            "max_input_tokens": input_tokens + estimate * BYTES_PER_ESTIMATED_TOKEN + overhead,
             "max_output_tokens": self._own_limit or budget + DEFAULT_OUTPUT_TOKENS,
             "min_output_tokens": budget + USEFUL_OUTPUT,
             "provider": provider,

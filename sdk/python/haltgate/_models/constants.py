@@ -12,6 +12,7 @@ FILE = 30000
 VIDEO = 60000
 AUDIO_BYTES_PER_TOKEN = 2000
 ENCRYPTED_BYTES_PER_TOKEN = 5
+BYTES_PER_ESTIMATED_TOKEN = 5
 CONTENT_KEYS = ['messages', 'contents', 'content', 'parts', 'output', 'source', 'system', 'systemInstruction', 'system_instruction', 'functionResponse', 'function_response', 'citations', 'reasoning_details', 'thinking_blocks', 'tool_calls', 'extra_content', 'google', 'toolResult', 'reasoningContent']
 TEXT_PARTS = ['input_text', 'output_text', 'reasoning_text', 'redacted_thinking', 'refusal', 'text', 'thinking', 'tool_result', 'tool_use']
 CONVERSE_TEXT_PARTS = ['cachePoint', 'json', 'reasoningContent', 'text', 'toolResult', 'toolUse']

@@ -108,3 +108,15 @@ def test_uvicorn_workers_share_the_budget_of_their_agent(cluster: DevNode, tmp_p
         server.wait()
     assert len(re.findall("bought", str(results))) == 4
     assert len({result.split()[0] for result in results}) == 2
+
+
+def test_budget_of_a_session_gets_a_warning_inside_haltgate_run(cluster: DevNode) -> None:
+    program = "import haltgate; haltgate.Haltgate.from_env().session(budget='0.10')"
+    result = subprocess.run(
+        [BINARY, "run", "--", sys.executable, "-c", program],
+        env=os.environ | agent_variables(cluster, "session", "10"),
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    assert "the budget of this session does not apply" in result.stderr

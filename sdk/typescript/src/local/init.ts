@@ -199,7 +199,8 @@ export async function init(options: InitOptions = {}): Promise<void> {
  *
  * The promise rejects without calling `fn` if an option is invalid or `init` has not been called.
  * A budget is invalid inside `haltgate run` on a cluster, where it could not apply to model calls.
- * The promise also rejects if `fn` returns a generator or a stream, which would be read outside the run.
+ * The promise also rejects if `fn` returns a generator or a stream, which would be read outside
+ * the run.
  */
 export function run<R>(fn: (session: Session) => R): Promise<Awaited<R>>;
 export function run<R>(options: RunOptions, fn: (session: Session) => R): Promise<Awaited<R>>;

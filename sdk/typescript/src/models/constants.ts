@@ -25,6 +25,8 @@ export const AUDIO_BYTES_PER_TOKEN = 2000;
 // prettier-ignore
 export const ENCRYPTED_BYTES_PER_TOKEN = 5;
 // prettier-ignore
+export const BYTES_PER_ESTIMATED_TOKEN = 5;
+// prettier-ignore
 export const CONTENT_KEYS = ["messages", "contents", "content", "parts", "output", "source", "system", "systemInstruction", "system_instruction", "functionResponse", "function_response", "citations", "reasoning_details", "thinking_blocks", "tool_calls", "extra_content", "google", "toolResult", "reasoningContent"];
 // prettier-ignore
 export const TEXT_PARTS = ["input_text", "output_text", "reasoning_text", "redacted_thinking", "refusal", "text", "thinking", "tool_result", "tool_use"];
