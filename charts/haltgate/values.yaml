@@ -85,13 +85,12 @@ restore:
   # The location of the backups: s3://BUCKET/PREFIX, or /backups/haltgate together with `claim`.
   from: ""
   claim: ""
-  # The remaining values are the options of `haltgate cluster restore` with the same names,
-  # except that `justification` is `--reason`.
+  # The remaining values are the options of `haltgate cluster restore` with the same names.
   backup: ""
   digest: ""
   revoke: []
   stateOnly: false
-  justification: restored with the Helm value restore.from
+  reason: restored with the Helm value restore.from
 
 # The resources of each node. The requests fit a small cluster. For production, see
 # docs/operations/sizing.md.

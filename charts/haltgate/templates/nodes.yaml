@@ -73,7 +73,7 @@ spec:
             {{- if .from }}
             - "--"
             - {{ .from | quote }}
-            {{- range $option, $value := dict "backup" .backup "digest" .digest "reason" .justification }}
+            {{- range $option, $value := dict "backup" .backup "digest" .digest "reason" .reason }}
             {{- if $value }}
             - {{ printf "--%s=%s" $option $value | quote }}
             {{- end }}

@@ -157,8 +157,8 @@ pub enum Command {
     /// an agent, such as `hook`, `mcp`, `proxy` and `run`, never use a context. See
     /// docs/how-to/use-the-cli.md.
     ///
-    /// The context `local` is built in. It is the admin of the local node that `haltgate run` uses,
-    /// and starts that node if necessary.
+    /// The context `local` is built in. It connects as the admin to the local node that
+    /// `haltgate run` uses, and starts that node if necessary.
     #[command(subcommand, after_help = examples!["haltgate context list", "haltgate context use prod"])]
     Context(Context),
 
@@ -184,7 +184,7 @@ pub enum Command {
     /// circuit breaker that blocks all of its sessions.
     ///
     /// This never releases the kill switch. If the target is still stopped, the command prints what
-    /// to run next. It fails if it had nothing to lift.
+    /// to run next. It fails if the target is neither paused nor tripped.
     #[command(after_help = examples![
         "haltgate resume ticket-4707 --reason 'loop fixed'",
         "haltgate resume org/acme/agent/bot-1 --reason 'loop fixed'",

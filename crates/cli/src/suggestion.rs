@@ -12,7 +12,7 @@ use crate::args::help_page;
 
 /// Names that users guess, and what to use instead.
 const COMMANDS: [(&[&str], &str); 13] = [
-    (&["stop", "halt", "panic"], "kill engage"),
+    (&["stop", "halt", "panic"], "kill engage SCOPE --reason TEXT"),
     (&["reset", "unpause", "continue"], "resume"),
     (&["local"], "--context local COMMAND"),
     (&["local-cluster"], "dev --nodes 3"),
@@ -55,6 +55,9 @@ pub fn hint(error: &clap::Error, arguments: &[OsString]) -> Option<String> {
         return exists.then(|| format!("use `{synonym}` instead of `{unknown}`"));
     }
     let command = match (parent.get_name(), unknown.as_str()) {
+        ("haltgate", "local") if arguments.last().is_some_and(|word| word == "stop") => {
+            "local-node stop".to_owned()
+        }
         ("session", "reset" | "resume") => "resume".to_owned(),
         ("haltgate", name) => look_up(&COMMANDS, name)
             .map(str::to_owned)
@@ -89,7 +92,10 @@ mod tests {
     #[test]
     fn unknown_names_get_a_hint() {
         for (line, expected) in [
-            ("stop", Some("did you mean `haltgate kill engage`?")),
+            (
+                "stop",
+                Some("did you mean `haltgate kill engage SCOPE --reason TEXT`?"),
+            ),
             (
                 "--output json backup dir",
                 Some("did you mean `haltgate cluster backup`?"),

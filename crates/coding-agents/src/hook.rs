@@ -269,6 +269,7 @@ impl HookCall<'_> {
                 decision.session
             ),
             (true, Some(scope)) if decision.reason.starts_with("run_halted") => {
+                let scope = shlex::try_quote(scope).unwrap_or_default();
                 format!(". To continue, run `haltgate --context local kill release {scope} --reason TEXT`.")
             }
             _ => String::new(),

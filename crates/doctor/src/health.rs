@@ -281,7 +281,8 @@ fn node_problems(status: &ClusterStatusResponse, revoked: &[u64]) -> Vec<Problem
         id if revoked.contains(&id) => Problem::new(
             format!("node {id} is revoked"),
             format!(
-                "run `haltgate access identity reinstate node/{id}` or `haltgate cluster members remove {id}`"
+                "run `haltgate access identity reinstate node/{id} --reason TEXT` or \
+                 `haltgate cluster members remove {id} --reason TEXT`"
             ),
         ),
         id => Problem::new(format!("node {id} is unreachable"), RESTART_FIX),

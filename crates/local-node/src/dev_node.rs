@@ -80,7 +80,7 @@ fn prepare(options: Options) -> Result<(Config, DevNode, Option<RuntimeDir>), No
     let existing = config_files(&options.dir).len();
     let nodes = options.nodes.map_or(existing, usize::from);
     if existing > 0 && nodes != existing {
-        return Err(NodeError::DifferentSize {
+        return Err(NodeError::DifferentNodeCount {
             dir: options.dir,
             nodes: existing,
         });
@@ -165,7 +165,7 @@ async fn wait_until_ready(remote: &Remote) {
 
 /// Creates the node's directory with a `.gitignore` file, so that Git and ripgrep skip its keys. An
 /// existing directory is left unchanged, because it can contain the user's own files.
-fn create_ignored_dir(dir: &Path) -> Result<(), FileError> {
+pub fn create_ignored_dir(dir: &Path) -> Result<(), FileError> {
     if dir.exists() {
         return Ok(());
     }

@@ -40,7 +40,7 @@ pub enum NodeError {
     DifferentBasePort { dir: PathBuf, port: u16 },
     /// The development cluster in `dir` has `nodes` nodes, and not the requested number.
     #[error("{} was created with --nodes {nodes}", .dir.display())]
-    DifferentSize { dir: PathBuf, nodes: usize },
+    DifferentNodeCount { dir: PathBuf, nodes: usize },
     /// A development cluster with several nodes cannot keep its data in memory.
     #[error("--memory works only with a single node")]
     ClusterInMemory,
@@ -109,7 +109,7 @@ impl Diagnostic for NodeError {
             Self::Pki(error) => error.exit_status(),
             Self::Config(_)
             | Self::DifferentBasePort { .. }
-            | Self::DifferentSize { .. }
+            | Self::DifferentNodeCount { .. }
             | Self::ClusterInMemory
             | Self::BasePortTooHigh { .. }
             | Self::InvalidSocketPath(_)
@@ -130,7 +130,7 @@ impl Diagnostic for NodeError {
                 "stop the other process, or use free ports with `haltgate dev NEW_DIR --base-port 0`"
             }
             Self::DifferentBasePort { .. } => "use that port or a different directory",
-            Self::DifferentSize { .. } => "omit --nodes, or use a different directory",
+            Self::DifferentNodeCount { .. } => "omit --nodes, or use a different directory",
             Self::DataDirInUse(_) => "stop the program that uses it, or give each program its own directory",
             Self::NoStateDir => "set HOME or XDG_STATE_HOME",
             Self::NotStarted { log, .. } => return Some(format!("its log is {}", log.display())),

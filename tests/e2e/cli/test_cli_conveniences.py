@@ -241,7 +241,8 @@ def test_resume_lifts_a_pause_and_a_trip_but_not_a_halt(user: User) -> None:
     user.run("kill", "engage", "org/acme", "--reason=test")
 
     # A tenant may not lift the pause of a cluster admin, and then changes nothing.
-    user.run("--context=operator", "resume", "job", "--reason=test", status=1)
+    result = user.run("--context=operator", "resume", "job", "--reason=test", status=1)
+    assert "`haltgate --context operator kill release" in result.stderr
     result = user.run("resume", "job", "--reason=test")
     assert "lifted the pause and reset the circuit breaker" in result.stdout
     release = "`haltgate kill release org/acme --reason TEXT`"

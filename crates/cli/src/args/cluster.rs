@@ -148,11 +148,11 @@ pub enum StatusCommand {
     /// space and quorum. If no cluster is configured, this checks the local node.
     /// It prints the problems and exits with status 1 if there are any.
     #[command(after_help = examples!["haltgate status check"])]
-    Check(Doctor),
+    Check(StatusCheck),
 }
 
 #[derive(Debug, Args)]
-pub struct Doctor {
+pub struct StatusCheck {
     /// Comma-separated gRPC addresses of the nodes. The default is `127.0.0.1:9000`.
     #[arg(long, env = "HALTGATE_ENDPOINTS", value_name = "HOST:PORT", help_heading = CONNECTION_HEADING)]
     #[arg(value_delimiter = ',')]

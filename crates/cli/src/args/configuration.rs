@@ -14,7 +14,7 @@ pub struct Apply {
     /// Configuration file in TOML or JSON, or `-` for standard input.
     #[arg(short, long, required_unless_present = "export")]
     pub file: Option<PathBuf>,
-    /// Instead, print the cluster's current configuration as such a file.
+    /// Print the current configuration in the format that `--file` accepts.
     #[arg(long, conflicts_with_all = ["file", "dry_run", "check", "prune", "reason"])]
     pub export: bool,
     /// Print the differences without changing anything.

@@ -17,7 +17,7 @@ pub enum GuardCommand {
     #[command(flatten)]
     Manage(Guard),
     #[command(flatten)]
-    Evaluate(Policy),
+    Evaluate(EvaluateGuard),
 }
 
 #[derive(Debug, Subcommand)]
@@ -237,7 +237,7 @@ pub struct SetBundle {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Policy {
+pub enum EvaluateGuard {
     /// Show the verdict that the cluster would return for a call, and why.
     ///
     /// Nothing is recorded or charged. This exits with status 0 for ALLOW, 1 for DENY and 3 if the

@@ -16,12 +16,12 @@ pub struct Dev {
     #[arg(default_value = DEV_DIR)]
     pub dir: PathBuf,
     /// Number of nodes, from 1 to 9. The default is 1, or the number that the directory already
-    /// has. The ports of each further node are 10 higher.
+    /// has. Each node's ports are 10 higher than the previous node's.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9))]
     pub nodes: Option<u16>,
     /// Only write the configurations and certificates, and print the commands that start the nodes.
     /// Such a cluster has no budget or API key, and its HTTPS port is 9003 by default.
-    #[arg(long, conflicts_with_all = ["socket", "memory", "no_browser"])]
+    #[arg(long, requires = "dir", conflicts_with_all = ["socket", "memory", "no_browser"])]
     pub no_start: bool,
     /// gRPC port. The next three ports are used for peers, metrics and HTTPS, and 0 selects free
     /// ports. Without this option, the ports are 9000, 9001, 9002 and 8443.

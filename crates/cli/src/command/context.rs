@@ -43,6 +43,9 @@ const CONNECTION_VARIABLES: [&str; 4] = [
 const CONTEXTS_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 64;
 
+/// The value of `--context`, if the command line has it.
+static FLAG: OnceLock<String> = OnceLock::new();
+
 /// Returns the command line with the connection options of the context that applies, if any.
 ///
 /// `--context` replaces the environment variables, because it is a flag. A context that is selected
@@ -97,7 +100,9 @@ pub fn apply(mut arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
         }
         name => contexts.get(name)?.clone(),
     };
-    if flag.is_none() && matches!(top_level, "kill" | "status") {
+    if flag.is_some() {
+        FLAG.get_or_init(|| name);
+    } else if matches!(top_level, "kill" | "status") {
         output::note(&format!("using the context {name}"));
     }
     let options = context
@@ -116,12 +121,18 @@ pub fn apply(mut arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
     Ok(arguments)
 }
 
+/// Returns the start of a suggested command, which must reach the same cluster as this one.
+pub fn program() -> String {
+    FLAG.get()
+        .map_or("haltgate".to_owned(), |name| format!("haltgate --context {name}"))
+}
+
 /// Returns the name of the context that applies without `--context`, if one is selected.
 pub fn selected() -> Option<String> {
     Contexts::load().ok()?.selected()
 }
 
-/// Returns the name of every context, with the saved ones' contents. The context [`LOCAL`] is
+/// Returns the name and the options of every context. [`LOCAL`] has no saved options, and is
 /// included if its node has been created.
 pub fn all() -> Result<Vec<(String, Option<Context>)>, CliError> {
     if enclosing_run().is_some() {

@@ -232,7 +232,7 @@ async fn list(remote: &Remote, output: Output) -> Result<(), CliError> {
     if !circuits.is_empty() {
         output::headline(Style::Bad, "open circuit breakers");
         output.list(&circuits, "scope reason session tripped_at");
-        output::hint("close a circuit breaker with `haltgate resume`");
+        output::hint("close a circuit breaker with `haltgate resume TARGET --reason TEXT`");
     }
     Ok(())
 }

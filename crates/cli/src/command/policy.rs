@@ -23,19 +23,19 @@ use haltgate_wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use haltgate_wire::proto::shackle::v1::{PreExecResponse, Verdict};
 use serde_json::json;
 
-use crate::args::{CheckPolicy, Output, Policy};
+use crate::args::{CheckPolicy, EvaluateGuard, Output};
 use crate::command::guard::display_error;
 use crate::connection::dollars_to_nanos;
 use crate::error::CliError;
 use crate::lookup::{self, Among};
 
-pub async fn run(command: Policy, output: Output) -> Result<(), CliError> {
+pub async fn run(command: EvaluateGuard, output: Output) -> Result<(), CliError> {
     match command {
-        Policy::Check(args) => check(*args, output).await,
-        Policy::Simulate(args) => Box::pin(simulate::run(*args, output)).await,
-        Policy::SimulateBreakers(args) => simulate_breakers::simulate(&args, output),
-        Policy::Test { file, guard } => run_test_file::run(&file, guard, output),
-        Policy::Evaluate { file, guard } => evaluate_calls::run(&file, guard.as_deref(), output),
+        EvaluateGuard::Check(args) => check(*args, output).await,
+        EvaluateGuard::Simulate(args) => Box::pin(simulate::run(*args, output)).await,
+        EvaluateGuard::SimulateBreakers(args) => simulate_breakers::simulate(&args, output),
+        EvaluateGuard::Test { file, guard } => run_test_file::run(&file, guard, output),
+        EvaluateGuard::Evaluate { file, guard } => evaluate_calls::run(&file, guard.as_deref(), output),
     }
 }
 

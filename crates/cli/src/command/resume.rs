@@ -15,6 +15,7 @@ use serde_json::json;
 use tonic::Code;
 
 use crate::args::{Output, Resume};
+use crate::command::context::program;
 use crate::command::session::{fetch, status_name, warn_latched};
 use crate::error::CliError;
 use crate::lookup::{self, Among};
@@ -140,11 +141,12 @@ fn warn_halted(scope: &str) {
     // An agent chooses the name of its run, and the user will paste this command into a shell.
     let scope = shlex::try_quote(&scope).unwrap_or_default();
     output::hint(&format!(
-        "release it with `haltgate kill release {scope} --reason TEXT`"
+        "release it with `{} kill release {scope} --reason TEXT`",
+        program()
     ));
 }
 
-/// Warns if runs of an agent or an organization have their own stops.
+/// Warns if runs of an agent or an organization are still paused, tripped or halted.
 async fn warn_about_runs(remote: &Remote, scope: &Scope) {
     let request = admin::SessionsListRunsRequest {
         scope: scope.to_string(),
@@ -155,7 +157,8 @@ async fn warn_about_runs(remote: &Remote, scope: &Scope) {
     {
         output::warning(&format!("runs of {scope} that are still stopped: {}", runs.len()));
         output::hint(&format!(
-            "list them with `haltgate session runs {scope}`, and resume each one"
+            "list them with `{} session runs {scope}`, and resume each one",
+            program()
         ));
     }
 }

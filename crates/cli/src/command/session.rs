@@ -18,7 +18,7 @@ use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::{Value, json};
 
 use crate::args::{Output, RegisterSession, Session, SessionLabels};
-use crate::command::{budget, kill_switch};
+use crate::command::{budget, context, kill_switch};
 use crate::error::CliError;
 use crate::lookup::{self, Among};
 
@@ -202,7 +202,10 @@ pub fn warn_latched(scope: &str) {
     output::warning(&format!(
         "{scope} is still blocked by a circuit breaker that another session tripped"
     ));
-    output::hint(&format!("reset it with `haltgate resume {scope} --reason TEXT`"));
+    output::hint(&format!(
+        "reset it with `{} resume {scope} --reason TEXT`",
+        context::program()
+    ));
 }
 
 /// Prints the status of a session's run. `if_ended` describes the result if no session is open.

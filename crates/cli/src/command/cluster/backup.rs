@@ -116,7 +116,8 @@ fn report(output: Output, backup: &RestorableBackup, restored_as: Option<&str>) 
             "spending, halts, revocations and guard changes made after the backup are NOT restored",
         );
         output::hint(
-            "start this node, join the others and reapply those changes, and then run `haltgate kill release global`",
+            "start this node, join the others and reapply those changes, and then run \
+             `haltgate kill release global --reason TEXT`",
         );
     }
 }

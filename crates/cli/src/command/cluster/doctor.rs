@@ -14,14 +14,14 @@ use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
-use crate::args::{Doctor, Output, RemoteArgs};
+use crate::args::{Output, RemoteArgs, StatusCheck};
 use crate::command::cluster::status::print_problem;
 use crate::command::context;
 use crate::error::CliError;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:9000";
 
-pub async fn run(args: Doctor, output: Output) -> Result<(), CliError> {
+pub async fn run(args: StatusCheck, output: Output) -> Result<(), CliError> {
     let dir = std::env::current_dir().unwrap_or_default();
     let replacement = args
         .claude_settings

@@ -54,7 +54,7 @@ pub async fn run(remote: &Remote, organization: &str, user: &str, output: Output
     if tripped > 0 {
         problems.push(Problem::new(
             format!("open sessions with a tripped circuit breaker: {tripped}"),
-            "find them with `haltgate session list`, and then run `haltgate resume`",
+            "find them with `haltgate session list`, and then run `haltgate resume TARGET --reason TEXT`",
         ));
     }
 
