@@ -15,7 +15,6 @@ import type { Options, Query, SDKMessage, query } from "@anthropic-ai/claude-age
 import { type AdapterOptions, Authorizer } from "./adapter.js";
 import { Hooks } from "./claude-agent/hooks.js";
 import { Turn } from "./claude-agent/turn.js";
-import { UnansweredRequests } from "./claude-agent/unanswered.js";
 import { resolvesWithin } from "./transport.js";
 
 // This variable turns on bare mode, in which Claude Code runs no hooks.
@@ -42,8 +41,7 @@ export function guard(start: typeof query, adapterOptions: AdapterOptions = {}):
     const env = { ...(options.env ?? process.env), ...NO_BARE_MODE } as Record<string, string>;
     // The turn or the process may already have ended.
     const interrupt = () => void running.interrupt().catch(() => {});
-    const unanswered = new UnansweredRequests(options.systemPrompt);
-    const turn = new Turn(authorizer, env["ANTHROPIC_BASE_URL"], interrupt, unanswered);
+    const turn = new Turn(authorizer, env["ANTHROPIC_BASE_URL"], interrupt, options.systemPrompt);
     const hooks = new Hooks(authorizer, turn, options);
     const running = start({
       ...parameters,

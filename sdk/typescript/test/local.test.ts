@@ -370,8 +370,7 @@ test("on a cluster, the limits apply and the callback decides nothing", async (t
   await haltgate.init({ key: "outer" });
   assert.equal(await affordable(), 1);
   process.env.HALTGATE_RUN = write("run.json", '{"session_key": "outer"}\n');
-  await haltgate.init({ budgetUsd: "1" });
-  assert.match(logged(), /the budget of init does not apply/);
+  await assert.rejects(haltgate.init({ budgetUsd: "1" }), /cannot add the budget of init/);
   await haltgate.shutdown();
 });
 

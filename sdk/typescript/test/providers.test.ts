@@ -34,7 +34,7 @@ async function send(
     response: "{}",
     ...reply,
   };
-  const session = { halted: undefined, isPrivate, modelCall, async checkModel() {} };
+  const session = { halted: undefined, isPrivate, modelCall, async checkToolModel() {} };
   const { sent } = await replay(session, exchange);
   return { hold, report, sent: typeof sent === "string" ? JSON.parse(sent) : sent };
 }

@@ -200,7 +200,7 @@ describe("a wrapped client", () => {
       await until(async () => (await received()) > before);
       const timers = t.mock.method(globalThis, "setTimeout");
       controller.abort();
-      const expire = timers.mock.calls.find((call) => call.arguments[1] === 300_000)?.arguments[0];
+      const expire = timers.mock.calls.find((call) => call.arguments[1] === 600_000)?.arguments[0];
       await assert.rejects(response, /aborted/);
       assert.equal(fixture.reports.length, 0);
       await (cause === "a halt" ? fixture.cluster.halt(session.id) : expire!());
@@ -298,6 +298,9 @@ describe("a wrapped client", () => {
     await assert.rejects(ask(SONNET, "gpt-4o"), { reason: "not_metered" });
     assert.deepEqual([await received(), await used(session)], [before, 0n]);
     await ask("gpt-4o");
+    assert.equal((await session.state()).calls, 1);
+    await fixture.cluster.halt(session.id);
+    await assert.rejects(ask("gpt-4o"), { name: "RunStopped" });
   });
 
   test("sends nothing if the cluster is unreachable", async () => {

@@ -103,7 +103,7 @@ class Meter:
         self._fallback_limit = budget + FALLBACK_OUTPUT_TOKENS
         self._options: dict[str, Any] = {
             "input_tokens": self._input_tokens + overhead,
-            "max_input_tokens": input_tokens + estimate * BYTES_PER_ESTIMATED_TOKEN + overhead,
+            "max_input_tokens": input_tokens + (estimate + overhead) * BYTES_PER_ESTIMATED_TOKEN,
             "max_output_tokens": self._own_limit or budget + DEFAULT_OUTPUT_TOKENS,
             "min_output_tokens": budget + USEFUL_OUTPUT,
             "provider": provider,

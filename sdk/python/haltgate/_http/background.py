@@ -36,7 +36,7 @@ class BackgroundRequest:
 
     async def run(self, request: Any, attempts: Coroutine[Any, Any, Any]) -> Any:
         """Returns the result of `attempts`, which sends the `Outgoing` request."""
-        is_unsent = request.watch(self._fail)
+        is_unsent = request.track_progress(self._fail)
         self._task = task = self._loop.create_task(attempts)
         try:
             await asyncio.wait([task, self._error], return_when=asyncio.FIRST_COMPLETED)

@@ -69,9 +69,9 @@ class Incoming(Protocol):
 class Outgoing(Protocol):
     """A request that has not been sent.
 
-    An async library has coroutines as `read` and `send`, and a method `watch(fail)` that prepares a
-    `BackgroundRequest`. It returns a function that tells whether the request is certainly unsent.
-    The library can pass a timeout error to `fail` instead of closing the connection.
+    An async library has coroutines as `read` and `send`. Its method `track_progress(on_timeout)`
+    prepares a `BackgroundRequest`, and returns a function that tells whether the request is
+    certainly unsent. It can pass a timeout error to `on_timeout` instead of closing the connection.
     """
 
     method: str
@@ -295,7 +295,7 @@ class _Exchange:
         verdict = yield from self.call._session._ask(call, 0)
         if verdict.reason_class != "allowed":
             reason = verdict.reason.removeprefix("dry_run:")
-            message = f"Haltgate refused a request whose tool asks the model {model} ({reason})"
+            message = f"Haltgate refused a request whose tool calls the model {model} ({reason})"
             kind = RunStopped if stops_run(verdict) else Denied
             raise kind(message, reason=reason, model_message=f"{message}.", verdict=verdict)
 

@@ -54,7 +54,7 @@ class _Request:
     def forward(self) -> Any:
         return self._handler(self._request)
 
-    def watch(self, fail: object) -> Callable[[], bool]:
+    def track_progress(self, on_timeout: object) -> Callable[[], bool]:
         # aiohttp creates the response as soon as it starts to write the request.
         return lambda: getattr(self._request, "response", True) is None
 

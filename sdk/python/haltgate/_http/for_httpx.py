@@ -193,12 +193,12 @@ class _AsyncRequest(_Request):
     def read(self) -> Any:
         return self._request.aread()
 
-    def watch(self, fail: Callable[[Exception], None]) -> Callable[[], bool]:
+    def track_progress(self, on_timeout: Callable[[Exception], None]) -> Callable[[], bool]:
         transport = self._client._transport_for_url(self._request.url)
         if type(transport) is not self._httpx.AsyncHTTPTransport:
             return lambda: False
         error = self._httpx.ReadTimeout("", request=self._request)
-        self._trace = trace = _Trace(self._request.extensions, lambda: fail(error))
+        self._trace = trace = _Trace(self._request.extensions, lambda: on_timeout(error))
         return lambda: not trace.is_sent
 
     async def send(self, body: bytes) -> Any:

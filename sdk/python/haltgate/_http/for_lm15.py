@@ -57,7 +57,7 @@ class _AsyncRequest(_Request):
     async def read(self) -> Any:
         return self._request.body
 
-    def watch(self, fail: object) -> Callable[[], bool]:
+    def track_progress(self, on_timeout: object) -> Callable[[], bool]:
         """lm15 does not show how far a request has progressed."""
         return lambda: False
 

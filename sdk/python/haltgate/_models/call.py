@@ -18,7 +18,7 @@ from contextvars import ContextVar
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from haltgate._models.constants import LIMIT_ERRORS
+from haltgate._models.constants import BYTES_PER_ESTIMATED_TOKEN, LIMIT_ERRORS
 from haltgate._models.usage import Usage
 from haltgate._outcome import build_outcome, nanos, token_count
 from haltgate._transport.blocking import Transport
@@ -81,6 +81,8 @@ class _ExpectedRequest(NamedTuple):
     request: Mapping[str, Any]
     hidden_input_tokens: int
     """The input that the adapter did not see."""
+    hidden_max_input_tokens: int
+    """The worst case of that input."""
 
 
 class _Session(Protocol):
@@ -205,28 +207,30 @@ class ModelCall:
         """Makes the hold cover a request like `expected`, unless such a hold would be denied."""
         names = expected.request.keys() & {*_COSTLY_OPTIONS, "context_reads", "provider"}
         limit = max(self.max_output_tokens, expected.request["max_output_tokens"])
+        worst_case = self._request["max_input_tokens"] + expected.hidden_max_input_tokens
         request = {
             **self._request,
             **{name: expected.request[name] for name in names},
             "input_tokens": self._request["input_tokens"] + expected.hidden_input_tokens,
+            "max_input_tokens": worst_case,
             "max_output_tokens": limit,
         }
-        if not (yield from self._dry_run(expected.model, request)):
+        if (yield from self._would_be_allowed(expected.model, request)):
             self._held_model, self._request, self.max_output_tokens = expected.model, request, limit
             self._is_expected = True
 
-    def _dry_run(self, model: str, request: Mapping[str, Any]) -> Steps[str | None]:
-        """Returns the reason why a call would not be allowed, unless it would only have to wait."""
+    def _would_be_allowed(self, model: str, request: Mapping[str, Any]) -> Steps[bool]:
+        """Returns whether a dry run allows a call, or shows that it would only have to wait."""
         body = encode_json({**self._fields, "model": model, "model_call": request, "dry_run": True})
         try:
             call = CallRequest(new_id(), new_attempt_token(), body)
             verdict = yield from self._session._ask(call, 0)
         except Unavailable as error:
             if error.reason == "BUDGET_HELD":
-                return None
+                return True
             raise
         reason = verdict.reason.removeprefix("dry_run:")
-        return None if verdict.reason_class == "allowed" or reason == "rate_exceeded" else reason
+        return verdict.reason_class == "allowed" or reason == "rate_exceeded"
 
     def _claim(self) -> None:
         if not self._entered.acquire(blocking=False):
@@ -299,6 +303,7 @@ class ModelCall:
         if not outer._allowed or outer._outcome:
             return False
         held, needed = outer._request, self._request
+        worst_case = needed.get("max_input_tokens", 0)
         is_covered = (
             outer._session is self._session
             and outer._held_model == self._held_model
@@ -307,11 +312,15 @@ class ModelCall:
             and all(held.get(name) == needed.get(name) for name in _COSTLY_OPTIONS)
             and held.get("context_reads", 0) >= needed.get("context_reads", 0)
             and (held["input_tokens"] >= needed["input_tokens"] or not outer._is_expected)
+            # An application that states no worst case has declared its estimate an upper bound.
+            and (held.get("max_input_tokens", worst_case) >= worst_case or "context_reads" in held)
         )
         if not is_covered:
             if outer._model_key:
-                hidden = max(0, needed["input_tokens"] - outer._visible_input_tokens)
-                expected = _ExpectedRequest(self._held_model, needed, hidden)
+                visible = outer._visible_input_tokens
+                hidden = max(0, needed["input_tokens"] - visible)
+                hidden_max = max(0, worst_case - visible * BYTES_PER_ESTIMATED_TOKEN)
+                expected = _ExpectedRequest(self._held_model, needed, hidden, hidden_max)
                 outer._session._expected_requests[outer._model_key] = expected
             outer.not_started()
             yield from outer._settle(None)

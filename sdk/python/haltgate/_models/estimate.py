@@ -41,8 +41,7 @@ _PUNCTUATION = frozenset(r"""!"#$%&'()*+,-./:;<=>?@[\]^_`{|}~""")
 # Longer pieces rarely repeat, and would fill the cache's memory.
 _MAX_CACHED_PIECE = 32
 
-# Counts the tokens of a text.
-_Count = Callable[[str], int]
+_TokenCounter = Callable[[str], int]
 
 
 def text_tokens(value: str) -> int:
@@ -55,7 +54,7 @@ def max_input_tokens(body: Json) -> int:
     return input_tokens(body, lambda text: len(text.encode(errors="surrogatepass")) + 2)
 
 
-def input_tokens(value: Any, count: _Count = text_tokens) -> int:
+def input_tokens(value: Any, count: _TokenCounter = text_tokens) -> int:
     """Estimates the tokens of a request, or of a part of its messages."""
     if isinstance(value, list):
         return sum(input_tokens(item, count) + 1 for item in value)
@@ -124,7 +123,7 @@ def attachments(value: Any) -> list[bool]:
     return found
 
 
-def _literal(value: Any, count: _Count = text_tokens) -> int:
+def _literal(value: Any, count: _TokenCounter = text_tokens) -> int:
     """Estimates the tokens of a value that the model reads entirely as text."""
     if isinstance(value, list):
         return sum(_literal(item, count) + 1 for item in value)
@@ -143,7 +142,7 @@ def _is_encrypted(part: Json, key: str) -> bool:
     return key in _ENCRYPTED_KEYS or (key == "signature" and has(part, "type"))
 
 
-def _media(part: Json, key: str, count: _Count = text_tokens) -> int | None:
+def _media(part: Json, key: str, count: _TokenCounter = text_tokens) -> int | None:
     """Estimates a member that is an attachment. Everything next to the payload counts as text."""
     if (allowance := _allowance(part, key)) is None:
         return None

@@ -78,8 +78,10 @@ class ModelRequest:
         self.is_embedding = self.api in ("embeddings", "embed_content")
         self.is_streamed = bool(route.is_streamed or body.get("stream"))
         self.input_tokens = self.context_reads = self.fee_nanos = 0
-        self.max_input_tokens, self.has_only_text = 0, False
-        """The most input tokens that any tokenizer can count, or 0 if that is not known."""
+        self.max_input_tokens = 0
+        """The most tokens that any tokenizer can count for the text, plus all allowances."""
+        self.has_only_text = False
+        """Whether the request has no media, and the provider adds no input."""
         self.max_output_tokens: int | None = None
         """The application's own output limit, if it set one."""
         self.min_output_tokens, self.candidates = constants.USEFUL_OUTPUT, 1
@@ -87,7 +89,7 @@ class ModelRequest:
         self.price_context: dict[str, str] = {}
         self.hosted_tools: list[str] = []
         self.second_model: str | None = None
-        """Another model that a router's tool asks."""
+        """Another model that a router's tool calls."""
         self.usage_details: dict[str, int] = {}
         self.unreported_usage: Usage | None = None
         """The usage that is charged unless the response reports one, for images and audio."""

@@ -23,6 +23,11 @@ from haltgate.testing.conformance.claude_agent import environment
 pytestmark = pytest.mark.suite("frameworks", environment="claude-agent")
 
 TEXT = "word " * 240
+MODEL = "claude-haiku-4-5"
+INIT = {"type": "system", "subtype": "init", "model": MODEL}
+REQUESTING = {"type": "system", "subtype": "status", "status": "requesting"}
+RETRY = {"type": "system", "subtype": "api_retry", "retry_delay_ms": 3_600_000}
+RESULT = {"type": "result"}
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -32,14 +37,14 @@ def _private_node() -> Iterator[None]:
     haltgate.shutdown()
 
 
-def new_client(server: ModelServer, home: Path) -> ClaudeSDKClient:
+def new_client(server: ModelServer, home: Path, **env: str) -> ClaudeSDKClient:
     options = ClaudeAgentOptions(
-        model="claude-haiku-4-5",
+        model=MODEL,
         tools=[],
         setting_sources=[],
         include_partial_messages=True,
         cwd=home,
-        env=environment(str(home), server.url),
+        env={**environment(str(home), server.url), **env},
     )
     return ClaudeSDKClient(guard(options))
 
@@ -82,8 +87,8 @@ def test_charge_follows_the_bill(ending: Any, events: int, tmp_path: Path) -> No
         asyncio.run(main())
 
 
-async def ask_once(server: ModelServer, home: Path) -> None:
-    async with new_client(server, home) as client:
+async def ask_once(server: ModelServer, home: Path, **env: str) -> None:
+    async with new_client(server, home, **env) as client:
         await client.query("Hello.")
         async for _ in client.receive_response():
             pass
@@ -102,15 +107,68 @@ def test_first_request_is_charged_even_if_it_exceeds_the_budget(tmp_path: Path) 
         assert spent(run, "0.002") > 0
 
 
+@pytest.mark.parametrize("connects", [True, False])
+def test_failed_attempts_are_charged_if_they_connected(connects: bool, tmp_path: Path) -> None:
+    with ModelServer(Reply(fault="disconnect", fault_after=0)) as server, haltgate.run() as run:
+        env = {
+            "ANTHROPIC_BASE_URL": server.url if connects else "http://127.0.0.1:2",
+            "CLAUDE_CODE_MAX_RETRIES": "1",
+            "CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK": "1",
+        }
+        asyncio.run(ask_once(server, tmp_path, **env))
+        assert run.state().calls == server.bill.requests == (2 if connects else 0)
+
+
+def new_turn(run: haltgate.Run, **options: Any) -> Turn:
+    query = Mock(spawn_task=lambda coroutine: coroutine.close())
+    return Turn(Authorizer(run, None, None), ClaudeAgentOptions(**options), query)
+
+
+def observe(turn: Turn, *messages: Any) -> None:
+    for message in messages:
+        asyncio.run(turn._observe(dict(message)))
+
+
+def streamed(**usage: int) -> list[Any]:
+    start = {"type": "message_start", "message": {"id": "msg_1", "model": MODEL, "usage": usage}}
+    return [{"type": "stream_event", "event": each} for each in (start, {"type": "message_stop"})]
+
+
+def unstreamed(id: str, **usage: int) -> Any:
+    response = {"id": id, "model": MODEL, "usage": usage, "stop_reason": "end_turn"}
+    return {"type": "assistant", "message": response}
+
+
 def test_repeated_part_of_a_broken_response_is_not_charged_again() -> None:
-    response = {"id": "msg_1", "model": "claude-haiku-4-5", "usage": {"input_tokens": 1000}}
-    messages: list[Any] = [
-        {"type": "stream_event", "event": {"type": "message_start", "message": response}},
-        {"type": "stream_event", "event": {"type": "message_stop"}},
-        {"type": "assistant", "message": {**response, "id": "msg_cut_msg_1"}},
-    ]
+    repeated = unstreamed("msg_cut_msg_1", input_tokens=1000)
     with haltgate.run() as run:
-        turn = Turn(Authorizer(run, None, None), ClaudeAgentOptions(), Mock())
-        for message in messages:
-            asyncio.run(turn._observe(message))
+        observe(new_turn(run), *streamed(input_tokens=1000), repeated)
     assert run.state().calls == 1
+
+
+def test_interrupt_during_the_retry_delay_is_free() -> None:
+    with haltgate.run(budget_usd=1) as run:
+        observe(new_turn(run), INIT, REQUESTING, {**RETRY, "error_status": 529}, RESULT)
+        assert spent(run) == 0
+
+
+def test_estimate_includes_the_preset_prompt_the_loaded_tools_and_the_cache() -> None:
+    with haltgate.run() as run:
+        turn = new_turn(run, system_prompt={"type": "preset", "preset": "claude_code"})
+        observe(turn, {**INIT, "tools": ["tool"] * 100})
+        assert 38_000 < turn._current_usage().input_tokens < 38_200
+        observe(turn, *streamed(input_tokens=100, cache_read_input_tokens=5000))
+        assert turn._current_usage().cache_write_tokens == 100
+
+
+def test_known_usage_gets_the_hold_and_denied_requests_are_logged(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    with haltgate.run(budget_usd=1, max_calls=2) as run:
+        turn = new_turn(run)
+        observe(turn, *streamed(input_tokens=1000))
+        before = spent(run)
+        asyncio.run(turn.before_request("Continue.", None))
+        observe(turn, REQUESTING, RETRY, REQUESTING, unstreamed("msg_2", input_tokens=9000))
+        assert spent(run) - before == Decimal("0.009")
+    assert caplog.text.count(f"a request to {MODEL} with about") == 2

@@ -75,3 +75,13 @@ def test_options_of_a_denied_request_do_not_deny_the_next(server: ModelServer) -
         with pytest.raises(haltgate.Denied):
             ask(server, model="o1")
         ask(server)
+
+
+def test_hold_is_replaced_once_if_the_adapter_did_not_see_all_input(server: ModelServer) -> None:
+    counts = []
+    tools = [{"type": "function", "function": {"name": "search"}}]
+    with haltgate.run() as run:
+        for words in 1, 5000, 5010:
+            ask(server, messages=[{"role": "user", "content": "word " * words}], tools=tools)
+            counts.append(run.state().calls)
+    assert counts == [1, 3, 4]

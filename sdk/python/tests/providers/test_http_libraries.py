@@ -269,7 +269,7 @@ def test_second_model_of_a_router_must_be_allowed(server: ModelServer) -> None:
         httpx.post("https://openrouter.ai/api/v1/chat/completions", json=body)
 
     with haltgate.run(allowed_models=["openai/gpt-4o*"]) as run:
-        with pytest.raises(haltgate.Denied, match="asks the model openai/o1"):
+        with pytest.raises(haltgate.Denied, match="calls the model openai/o1"):
             ask("openai/o1")
         ask("openai/gpt-4o")
     assert len(server.requests) == run.state().calls == 1

@@ -11,17 +11,17 @@
 
 import { setImmediate } from "node:timers/promises";
 
-import type { SDKAssistantMessage, SDKMessage } from "@anthropic-ai/claude-agent-sdk";
+import type { Options, SDKAssistantMessage, SDKMessage } from "@anthropic-ai/claude-agent-sdk";
 import type { SDKPartialAssistantMessage } from "@anthropic-ai/claude-agent-sdk";
 
 import { Meter, checkRun } from "../adapter-metering.js";
 import { type Authorizer } from "../adapter.js";
-import { Denied, RunStopped } from "../errors.js";
+import { Denied, RunStopped, warn } from "../errors.js";
 import type { ModelCall } from "../models/call.js";
 import { textTokens } from "../models/estimate.js";
 import { UNDELIVERED_OUTPUT } from "../models/constants.js";
 import { type Usage, estimateInputTokens } from "../models/usage.js";
-import type { UnansweredRequests } from "./unanswered.js";
+import { UnansweredRequests } from "./unanswered.js";
 
 /** The `usage` of a response of Anthropic's Messages API. */
 type Counts = Record<string, any>;
@@ -42,14 +42,17 @@ export class Turn {
   private receivedTokens = 0;
   // The ID of the latest response, by the tool call that started its subagent.
   private readonly responseIds = new Map<string | null, string>();
+  private readonly unanswered: UnansweredRequests;
   private observing: Promise<void> = Promise.resolve();
 
   constructor(
     private readonly authorizer: Authorizer,
     private readonly url: string | undefined,
     private readonly interrupt: () => void,
-    private readonly unanswered: UnansweredRequests,
-  ) {}
+    systemPrompt: Options["systemPrompt"],
+  ) {
+    this.unanswered = new UnansweredRequests(systemPrompt);
+  }
 
   /** Whether the model is working on a request of the main agent. */
   get isResponding(): boolean {
@@ -91,15 +94,10 @@ export class Turn {
   /** Reports the open request, and those that got no response. */
   async settle(): Promise<void> {
     if (this.progress !== "none") await this.settleOpen();
-    try {
-      for (const usage of this.unanswered.take(usageOf(this.counts, this.model))) {
-        const meter =
-          this.meter ?? (await this.beginSent(this.unanswered.model, usage.inputTokens));
-        this.meter = undefined;
-        await meter.done(usage);
-      }
-    } catch (error) {
-      this.stop(error);
+    for (const usage of this.unanswered.take(usageOf(this.counts, this.model))) {
+      const meter = this.meter ?? (await this.authorizeSentRequest(this.unanswered.model, usage));
+      this.meter = undefined;
+      await meter?.done(usage);
     }
     await this.settleOpen();
   }
@@ -142,7 +140,7 @@ export class Turn {
       [this.model, this.counts, this.progress] = [model, { ...usage }, "started"];
       this.responseIds.set(null, id);
       this.receivedTokens = 0;
-      this.meter ??= await this.beginSent(model, usageOf(usage, model).inputTokens);
+      this.meter ??= await this.authorizeSentRequest(model, usageOf(usage, model));
     } else if (event.type === "content_block_delta") {
       const { type: _, ...content } = event.delta;
       this.receivedTokens += textTokens(Object.values(content).join(""));
@@ -168,24 +166,33 @@ export class Turn {
     if (!parent) this.unanswered.answered();
     let meter: Meter | ModelCall | undefined;
     if (!parent && this.progress === "none") [meter, this.meter] = [this.meter, undefined];
-    meter ??= await this.beginSent(message.model, usage.inputTokens);
     const outputTokens = Math.max(usage.outputTokens, estimateInputTokens(message.content));
-    await meter.done({ ...usage, outputTokens, estimated: true });
+    const estimate = { ...usage, outputTokens, estimated: true };
+    meter ??= await this.authorizeSentRequest(message.model, estimate);
+    await meter?.done(estimate);
   }
 
-  /** Authorizes a request that has been sent. It is charged even if the budget does not cover it. */
-  private async beginSent(model: string, inputTokens: number): Promise<Meter | ModelCall> {
+  /** Authorizes a request even if the budget does not cover it. A denial ends the turn. */
+  private async authorizeSentRequest(
+    model: string,
+    usage: Usage,
+  ): Promise<Meter | ModelCall | undefined> {
     try {
-      return await this.begin(model, undefined, inputTokens);
-    } catch (error) {
-      this.stop(error);
-      // Otherwise the budget would never run out, and each new query would send another request.
-      if (!(error instanceof RunStopped)) throw error;
-      return this.authorizer.session.modelCall(model, {
-        inputTokens: 1,
-        maxOutputTokens: 0,
-        wait: 0,
+      return await this.begin(model, undefined, usage.inputTokens).catch((error: unknown) => {
+        this.stop(error);
+        if (!(error instanceof RunStopped)) throw error;
+        // Otherwise the budget would never run out, and each new query would send another request.
+        const smallest = { inputTokens: 1, maxOutputTokens: 0, wait: 0 };
+        return this.authorizer.session.modelCall(model, smallest);
       });
+    } catch (error) {
+      if (!(error instanceof Denied)) throw error;
+      warn(
+        `a request to ${model} with about ${usage.inputTokens} input and ${usage.outputTokens} ` +
+          "output tokens was NOT charged, because it was denied after Claude Code had sent it " +
+          `(${error.reason})`,
+      );
+      return undefined;
     }
   }
 

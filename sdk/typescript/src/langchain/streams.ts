@@ -56,7 +56,7 @@ export class OutputObserver extends BaseCallbackHandler {
   override handleChatModelStreamEvent(event: unknown, runId: string) {
     const [{ delta, index }, meter] = [object(event), this.meterOf(runId)];
     if (!meter) return;
-    // The fields of a block, such as the arguments of a tool call, are repeated from their start.
+    // The fields of a block, such as the arguments of a tool call, are cumulative.
     const [fields, lengths] = [
       outputOf(object(delta).fields),
       this.lengths.get(meter) ?? new Map(),
@@ -88,7 +88,10 @@ export function observeOutput<T>(meter: Meter, send: () => T): T {
   });
 }
 
-/** Wraps the generator behind `model.stream`, because no callback learns that its reader has left. */
+/**
+ * Wraps the generator behind `model.stream`, because no callback runs when the consumer stops
+ * reading.
+ */
 export function followStreams(): void {
   const wrapped = shared("langchain.wrappedModels", () => new WeakSet<object>());
   for (const { prototype } of [BaseChatModel, BaseLLM]) {
@@ -117,7 +120,7 @@ async function* followed(source: AsyncGenerator<unknown>): AsyncGenerator<unknow
   }
 }
 
-/** Reads `source` at once, so that its usage arrives even if the application drops the stream. */
+/** Reads `source` eagerly, so that its usage arrives even if the application drops the stream. */
 function readAhead(source: AsyncIterable<unknown>): AsyncIterable<unknown> {
   const emitter = new EventEmitter();
   const queue = on(emitter, "part", { close: ["end"] });

@@ -10,7 +10,6 @@
 import { readFile, rename, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 
-import { warn } from "../errors.js";
 import { object, parseObject } from "../models/json.js";
 import type { Session } from "../session.js";
 import type { Transport } from "../transport.js";
@@ -143,7 +142,10 @@ export async function tightenEnclosingRun(transport: Transport, budget: number):
     const body = JSON.stringify({ session_key, limits: { budget_usd: budget } });
     await transport.send({ method: "POST", path: "/v1/sessions", body }, () => {});
   } catch (error) {
-    const cause = object(error).message;
-    warn(`the budget of init does not apply to the requests that haltgate run meters: ${cause}`);
+    throw new Error(
+      `cannot add the budget of init to the enclosing \`haltgate run\` (${object(error).message}); ` +
+        "remove that budget, and set the option --budget of that command",
+      { cause: error },
+    );
   }
 }

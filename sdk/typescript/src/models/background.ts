@@ -7,7 +7,8 @@
 
 import { shared } from "../shared.js";
 
-const TIME_LIMIT_MS = 300_000;
+// This is also the default timeout of the SDKs of OpenAI and Anthropic.
+const TIME_LIMIT_MS = 600_000;
 const IDLE_CHECK_MS = 500;
 
 const requests = shared("backgroundRequests", () => new Set<AbortController>());
@@ -17,20 +18,20 @@ const requests = shared("backgroundRequests", () => new Set<AbortController>());
  * until it ends, `halt` is aborted, the time limit passes or the program has nothing else to do.
  */
 export function finishInBackground(
-  send: (cut: AbortSignal) => Promise<Response>,
+  send: (abortSignal: AbortSignal) => Promise<Response>,
   signal: AbortSignal,
   halt: AbortSignal,
 ): Promise<Response> {
   const controller = new AbortController();
-  const cut = () => controller.abort(signal.reason);
+  const abort = () => controller.abort(signal.reason);
   const response = send(controller.signal);
   return new Promise((resolve, reject) => {
     const detach = async () => {
       reject(signal.reason);
-      if (halt.aborted) return cut();
-      halt.addEventListener("abort", cut);
+      if (halt.aborted) return abort();
+      halt.addEventListener("abort", abort);
       requests.add(controller);
-      const timers = [setTimeout(cut, TIME_LIMIT_MS), setInterval(cutIfIdle, IDLE_CHECK_MS)];
+      const timers = [setTimeout(abort, TIME_LIMIT_MS), setInterval(abortIfIdle, IDLE_CHECK_MS)];
       for (const timer of timers) timer.unref?.();
       await response.then(({ body }) => body?.cancel()).catch(() => {});
       for (const timer of timers) clearTimeout(timer);
@@ -43,7 +44,7 @@ export function finishInBackground(
 }
 
 /** `fetch` cannot unreference a connection, so these requests would keep the program from exiting. */
-function cutIfIdle(): void {
+function abortIfIdle(): void {
   if (!hasOtherWork()) for (const request of requests) request.abort();
 }
 

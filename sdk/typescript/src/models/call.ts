@@ -52,11 +52,14 @@ export interface ModelCallOptions {
    * with a `long` one of an hour or more. The default is `none`.
    */
   cacheWrite?: "none" | "default" | "long" | undefined;
-  /** The most tokens that any tokenizer can count for the input, such as its length in bytes. */
+  /**
+   * The most tokens that any tokenizer can count for the input, such as its length in bytes. By
+   * default, `inputTokens` is taken as an upper bound.
+   */
   maxInputTokens?: number | undefined;
   /**
    * How often the model may read its whole context window, if the provider adds input such as search
-   * results. The default is 0, which means that `inputTokens` is an upper bound.
+   * results. The default is 0, which means that the request contains all of its input.
    */
   contextReads?: number | undefined;
   /** A cost to reserve that the price table does not have, in billionths of a dollar. */

@@ -28,7 +28,7 @@ const TYPED_FILES: [RegExp, number][] = [
 ];
 
 /** Returns the most tokens that any tokenizer can count for a request. */
-export function maxTokens(body: Json): number {
+export function maxInputTokens(body: Json): number {
   return valueTokens(body, (text) => Buffer.byteLength(text) + 2);
 }
 

@@ -164,16 +164,11 @@ class MeteredRequest {
     if (found === "unsupported") throw notMetered(`the request ${method} ${url.pathname}`);
     const request = new ModelRequest(found, url.searchParams, body!, http.isSigned);
     const options = { ...request.modelCallOptions(), subagent, signal: http.signal };
+    const { secondModel } = request;
+    if (secondModel !== undefined) await session.checkToolModel(secondModel, options);
     const call = await (this.adapter ?? session).modelCall(request.model, options);
-    try {
-      const { secondModel } = request;
-      if (secondModel !== undefined) await session.checkModel(secondModel, options);
-    } catch (error) {
-      await call.notStarted();
-      throw error;
-    }
-    const send = (cut?: AbortSignal) =>
-      this.#exchange(call, request, cut, call.maxOutputTokens, MAX_LOWERED_LIMITS);
+    const send = (abortSignal?: AbortSignal) =>
+      this.#exchange(call, request, abortSignal, call.maxOutputTokens, MAX_LOWERED_LIMITS);
     // These two kinds of response are passed on while they arrive.
     if (!http.signal || request.isStreamed || request.api === "speech") return send(http.signal);
     return finishInBackground(send, http.signal, call.signal);
@@ -186,7 +181,7 @@ class MeteredRequest {
   async #exchange(
     call: ModelCall,
     request: ModelRequest,
-    cut: AbortSignal | undefined,
+    abortSignal: AbortSignal | undefined,
     limit: number,
     retries: number,
   ): Promise<Response> {
@@ -195,7 +190,10 @@ class MeteredRequest {
     const usage = (call.currentUsage = () => meter.usage(performance.now() - start));
     // A provider finishes and bills a request that is not streamed even if its connection closes, so
     // a halt lets such a request return its exact usage.
-    const { signal, release } = anySignal([cut, request.isStreamed ? call.signal : undefined]);
+    const { signal, release } = anySignal([
+      abortSignal,
+      request.isStreamed ? call.signal : undefined,
+    ]);
     let isSent = false;
     try {
       call.signal.throwIfAborted();
@@ -206,7 +204,7 @@ class MeteredRequest {
       if ([400, 422].includes(response.status) && retries > 0) {
         isSent = false;
         const lower = request.limitAfterError(limit, await response.clone().text());
-        if (lower) return await this.#exchange(call, request, cut, lower, retries - 1);
+        if (lower) return await this.#exchange(call, request, abortSignal, lower, retries - 1);
       }
       if (!response.ok || isChargedByRun(response)) {
         await call.notStarted();

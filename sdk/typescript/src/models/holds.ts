@@ -1,7 +1,7 @@
 /** Obtains, renews and settles the holds of model calls. */
 
 import { type Attempt, type Channel, ENCLOSING_RUN } from "../channel.js";
-import { checkOptions, Denied, denialError, Unavailable } from "../errors.js";
+import { checkOptions, Denied, denialError, RunStopped, stopsRun, Unavailable } from "../errors.js";
 import { resolvesWithin, sessionPath, sleep } from "../transport.js";
 import { parseWait } from "../units.js";
 import type { Verdict } from "../verdict.js";
@@ -46,8 +46,8 @@ export async function beginModelCall(
   return new ModelCall(model, options, await authorize(channel, model, options, waitMs));
 }
 
-/** Throws `Denied` unless a hosted tool may ask `model` without approval. This holds nothing. */
-export async function checkModel(
+/** Throws `Denied` unless a hosted tool may call `model` without approval. This holds nothing. */
+export async function checkToolModel(
   channel: Channel,
   model: string,
   { provider, signal }: ModelCallOptions,
@@ -57,8 +57,9 @@ export async function checkModel(
   const verdict = await channel.request(attempt, 0, signal);
   if (verdict.reasonClass === "allowed") return;
   const reason = verdict.reason.replace(/^dry_run:/, "");
-  const message = `Haltgate refused this request, because one of its tools asks the model ${model}`;
-  throw new Denied(`${message} (${reason})`, { reason, verdict });
+  const message = `Haltgate refused this request, because one of its tools calls the model ${model}`;
+  const type = stopsRun(verdict) ? RunStopped : Denied;
+  throw new type(`${message} (${reason})`, { reason, verdict });
 }
 
 /** Asks for a verdict, and keeps asking while other calls hold the budget. */

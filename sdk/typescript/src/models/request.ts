@@ -459,7 +459,7 @@ export class ModelRequest {
       const images = files.filter((file) => file === "image").length;
       this.inputTokens += images * (constants.GPT_4O_MINI_IMAGE - constants.IMAGE);
     }
-    this.maxInputTokens = this.inputTokens + constants.TEMPLATE + estimate.maxTokens(body);
+    this.maxInputTokens = this.inputTokens + constants.TEMPLATE + estimate.maxInputTokens(body);
     if (!this.isEmbedding) this.inputTokens += constants.TEMPLATE + estimate.valueTokens(body);
   }
 

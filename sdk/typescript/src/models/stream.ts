@@ -41,12 +41,12 @@ export function meteredStream(
   return new ReadableStream<Uint8Array>(
     {
       start(controller) {
-        const cut = () => {
+        const abort = () => {
           controller.error(signal.reason);
           void interrupt(true, signal.reason);
         };
-        if (signal.aborted) cut();
-        else signal.addEventListener("abort", cut, { once: true });
+        if (signal.aborted) abort();
+        else signal.addEventListener("abort", abort, { once: true });
       },
       async pull(controller) {
         try {

@@ -213,6 +213,16 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
     assert.deepEqual([charges.length, await fixture.held()], [2, 0n]);
   });
 
+  test("is logged for each sent request that is denied", async (t) => {
+    const { mock } = t.mock.method(console, "warn", () => {});
+    const session = fixture.session({ limits: { allowed_models: [MODEL] } });
+    const env = { CLAUDE_CODE_MAX_RETRIES: "1" };
+    const turn = start(session, { fault: "disconnect", fault_after: 0 }, { env });
+    await assert.rejects(collect(Promise.resolve(turn)));
+    const warning = /claude.* \d+ input and 128 output tokens was NOT charged/;
+    assert.equal(mock.calls.filter((call) => warning.test(call.arguments[0])).length, 2);
+  });
+
   test("is zero for a request that is rejected or cannot connect", async () => {
     const session = fixture.session();
     for (const url of [fixture.url, "http://127.0.0.1:2"]) {
