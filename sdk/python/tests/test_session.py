@@ -444,6 +444,29 @@ def test_forked_child_can_call_but_does_not_end_the_session(
     until(lambda: any(request.path.endswith("/end") for request in node.other_requests))
 
 
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="not applicable: needs os.fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_fork_waits_for_the_handshake_of_another_thread(
+    client: Haltgate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started, finished = threading.Event(), threading.Event()
+
+    def verify_slowly(_: object) -> None:
+        started.set()
+        finished.wait(0.2)
+        finished.set()
+
+    monkeypatch.setattr("haltgate._transport.http.verify_node_certificate", verify_slowly)
+    monkeypatch.setattr("haltgate._transport.fork_gate._MAX_WAIT", 30)
+    thread = threading.Thread(target=client.session().ask, args=("a", {}))
+    thread.start()
+    started.wait()
+    if not (child := os.fork()):
+        os._exit(0 if finished.is_set() else 1)
+    thread.join()
+    assert os.waitpid(child, 0)[1] == 0
+
+
 CRASHING_AGENT = """
 import os, sys
 from haltgate import Haltgate

@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 import h11
 
 from haltgate._trace import traceparent
+from haltgate._transport import fork_gate
 from haltgate._transport.network import Address, Route, authority, time_until
 
 log = logging.getLogger("haltgate")
@@ -315,7 +316,12 @@ class Connection:
         self.tls = credentials.tls()
         self.address: Address | None = None
         if route:
-            self._socket, self.address = _connect_tls(endpoint, route, self.tls, timeout)
+            fork_gate.enter(self)
+            try:
+                self._socket, self.address = _connect_tls(endpoint, route, self.tls, timeout)
+            except BaseException:
+                fork_gate.leave(self)
+                raise
         else:
             self._socket = _connect_unix(endpoint.socket, timeout)
         self.http = HttpProtocol(endpoint, credentials.headers)
@@ -335,9 +341,12 @@ class Connection:
     def receive(self, timeout: float) -> bool:
         """Reads from the socket once and returns whether the response is complete."""
         self._socket.settimeout(timeout)
-        return self.http.receive(self._socket.recv(65536))
+        data = self._socket.recv(65536)
+        fork_gate.leave(self)
+        return self.http.receive(data)
 
     def close(self) -> None:
+        fork_gate.leave(self)
         self._socket.close()
 
 
