@@ -265,7 +265,7 @@ pub enum Command {
     /// Manage budgets and the prices of models.
     #[command(subcommand, after_help = examples!["haltgate budget show", "haltgate budget set org/acme 100.00"])]
     Budget(BudgetCommand),
-    /// Make organizations, budgets, meters and guards match a file.
+    /// Make organizations, budgets, meters and guards match a file, or export them.
     ///
     /// This validates the whole file, prints the differences and applies them. It never resets
     /// spending, and a second run changes nothing. See docs/how-to/apply-a-configuration.md.

@@ -244,7 +244,7 @@ fn confirm(command: &str, node: &Node) -> Result<(), CliError> {
     }
     let selection = match node {
         Node::Dev(node) => format!("run `. {}` first", node.dir.join("env").display()),
-        Node::Local => format!("use `haltgate --context local {command}`"),
+        Node::Local => "add `--context local`".to_owned(),
     };
     Err(CliError::usage(problem).context("nothing was done").with_hint(format!(
         "for that node, {selection}; for a cluster, pass --context, or --endpoints, --ca, --cert and --key"

@@ -11,15 +11,16 @@ use clap::error::{ContextKind, ErrorKind};
 use crate::args::help_page;
 
 /// Names that users guess, and what to use instead.
-const COMMANDS: [(&[&str], &str); 13] = [
-    (&["stop", "halt", "panic"], "kill engage SCOPE --reason TEXT"),
+const COMMANDS: [(&[&str], &str); 14] = [
+    (&["stop", "halt", "panic"], "kill engage global --reason TEXT"),
     (&["reset", "unpause", "continue"], "resume"),
     (&["local"], "--context local COMMAND"),
     (&["local-cluster"], "dev --nodes 3"),
-    (&["doctor", "health"], "status check"),
+    (&["doctor"], "status check"),
+    (&["health"], "status"),
     (&["policy", "rules"], "guard"),
     (&["breakers"], "guard simulate-breakers"),
-    (&["export-config"], "apply --export"),
+    (&["config", "export-config"], "apply --export"),
     (&["cost", "spend"], "usage"),
     (&["log", "logs"], "audit tail"),
     (&["key", "keys"], "access api-key"),
@@ -58,6 +59,8 @@ pub fn hint(error: &clap::Error, arguments: &[OsString]) -> Option<String> {
         ("haltgate", "local") if arguments.last().is_some_and(|word| word == "stop") => {
             "local-node stop".to_owned()
         }
+        ("cluster", "status" | "health") => "status".to_owned(),
+        ("kill", "all" | "--all" | "global") => look_up(&COMMANDS, "stop")?.to_owned(),
         ("session", "reset" | "resume") => "resume".to_owned(),
         ("haltgate", name) => look_up(&COMMANDS, name)
             .map(str::to_owned)
@@ -94,7 +97,7 @@ mod tests {
         for (line, expected) in [
             (
                 "stop",
-                Some("did you mean `haltgate kill engage SCOPE --reason TEXT`?"),
+                Some("did you mean `haltgate kill engage global --reason TEXT`?"),
             ),
             (
                 "--output json backup dir",

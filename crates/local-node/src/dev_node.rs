@@ -128,6 +128,7 @@ fn prepare(options: Options) -> Result<(Config, DevNode, Option<RuntimeDir>), No
         https: https.unwrap_or_default(),
         http: config.member().http,
         socket: config.listen.socket.clone(),
+        cluster_size: nodes.max(1),
         is_persistent: memory.is_none(),
     };
     Ok((config, dev_node, memory))
@@ -239,6 +240,8 @@ pub struct DevNode {
     pub http: String,
     /// The Unix socket for local agents.
     pub socket: Option<PathBuf>,
+    /// The number of nodes, including this one.
+    pub cluster_size: usize,
     /// Whether the node's data survives a restart.
     pub is_persistent: bool,
 }

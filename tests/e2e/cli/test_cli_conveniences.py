@@ -261,12 +261,12 @@ def test_local_is_a_context_like_the_others(user: User) -> None:
         assert [account["scope"] for account in user.json("budget", "list")] == ["org/local"]
         user.run("local-node", "stop")
         result = user.run("kill", "engage", "global", "--all-contexts", "--reason=test")
-        assert "does not stop programs that use an SDK in local mode" in result.stderr
+        assert "does not stop programs that call haltgate.init()" in result.stderr
         for context in ("local", "admin"):
             assert len(user.json(f"--context={context}", "kill", "list")) == 1
 
         (user.home / ".local/state/haltgate/contexts.toml").write_text("[")
         result = user.run("--context=local", "kill", "engage", "org/local", "--reason=test")
-        assert "does not stop programs that use an SDK in local mode" in result.stderr
+        assert "does not stop programs that call haltgate.init()" in result.stderr
     finally:
         user.run("local-node", "stop")

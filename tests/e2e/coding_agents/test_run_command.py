@@ -148,7 +148,7 @@ response.read()
         gate.set()
     assert "The kill switch cut 1 call: run_halted:global" in summary
     assert "charged by estimate" in summary
-    assert "`haltgate --context local kill release SCOPE --reason TEXT`" in summary
+    assert "`haltgate --context local kill release global --reason TEXT`" in summary
 
 
 def test_hints_lead_to_the_local_node(user: User) -> None:

@@ -208,7 +208,7 @@ def test_local_node_is_used_only_if_the_choice_is_clear(user: User) -> None:
     assert user.haltgate("local-node", "stop").returncode == 0
     restarted = user.haltgate("--output=json", "kill", "list")
     assert json.loads(restarted.stdout) == [] and "using the local node" in restarted.stderr
-    assert "`haltgate --context local kill engage`" in user.haltgate(*ENGAGE).stderr
+    assert "add `--context local`" in user.haltgate(*ENGAGE).stderr
     with user.dev("other") as dev:
         assert "several nodes are running" in user.haltgate("kill", "list").stderr
         dev.process.kill()

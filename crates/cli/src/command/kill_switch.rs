@@ -101,7 +101,8 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
 fn warn_about_private_nodes(scope: &str) {
     if ["global", local_node::ORGANIZATION_SCOPE].contains(&scope) {
         output::warning(
-            "this does not stop programs that use an SDK in local mode, because each has its own node",
+            "this does not stop programs that call haltgate.init() outside `haltgate run`, \
+             because each has its own node",
         );
         output::hint("end those programs yourself");
     }

@@ -79,14 +79,23 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
         output::note("calls that were interrupted or reported no usage are charged by estimate");
     }
     let denial_reasons = totals.denials.keys().map(|(_, reason)| reason);
-    if denial_reasons
-        .chain(totals.failures.keys())
-        .any(|reason| is_halt(reason))
-    {
+    let mut reasons = denial_reasons.chain(totals.failures.keys());
+    if reasons.clone().any(|reason| reason == "budget_held") {
+        output::warning(
+            "parallel calls waited too long, because each one reserves the most that it can cost",
+        );
+        output::hint("raise --budget, or lower the requests' output limit or --default-max-output-tokens");
+    }
+    if let Some(halt) = reasons.find(|reason| is_halt(reason)) {
+        let scope = if halt.ends_with(":global") {
+            "global"
+        } else {
+            "SCOPE"
+        };
         output::warning("the kill switch stopped this run, and a halt stays in effect until it is released");
         output::hint(&format!(
             "list the halts with `{haltgate} kill list`, and release one with \
-             `{haltgate} kill release SCOPE --reason TEXT`"
+             `{haltgate} kill release {scope} --reason TEXT`"
         ));
     }
     for (name, _) in totals.models.iter().filter(|(_, model)| model.has_fallback_price) {

@@ -40,7 +40,7 @@ def apply_suggested_fix(cluster: Cluster, text: str) -> None:
 
 def has_no_findings(cluster: Cluster) -> bool:
     result = cluster.doctor()
-    return (result.returncode, result.stdout, result.stderr) == (0, "", "")
+    return (result.returncode, result.stdout, result.stderr) == (0, "", "note: found no problems\n")
 
 
 def test_doctor_reports_each_fault_until_it_is_fixed(tmp_path: Path) -> None:

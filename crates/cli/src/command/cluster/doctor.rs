@@ -67,7 +67,10 @@ pub async fn run(args: StatusCheck, output: Output) -> Result<(), CliError> {
         Output::Table => problems.iter().for_each(print_problem),
     }
     match problems.len() {
-        0 => Ok(()),
+        0 => {
+            output::note("found no problems");
+            Ok(())
+        }
         1 => Err(CliError::failure("found 1 problem")),
         count => Err(CliError::failure(format!("found {count} problems"))),
     }

@@ -2,6 +2,7 @@
 
 use haltgate_local_node::dev_node::{self, AGENT, AGENT_ENV_FILE, DevNode, ORGANIZATION, client_credentials};
 use haltgate_local_node::files::ProcessFile;
+use haltgate_local_node::local_node::LocalNode;
 use haltgate_local_node::loopback_console::LoopbackConsole;
 use haltgate_terminal::output::{self, outln};
 use serde_json::json;
@@ -70,6 +71,12 @@ async fn announce(
 fn print(node: &DevNode, selected_context: Option<&str>) {
     let (dir, https, grpc) = (node.dir.display(), &node.https, &node.grpc);
     outln!("Haltgate is running at https://{https} (gRPC {grpc}). Press Ctrl+C to stop it.");
+    if node.cluster_size > 1 {
+        outln!(
+            "This is the first of {} nodes, and agents connect through it.",
+            node.cluster_size
+        );
+    }
     if let Some(socket) = &node.socket {
         outln!("Local agents can also connect to unix://{}", socket.display());
     }
@@ -85,6 +92,9 @@ fn print(node: &DevNode, selected_context: Option<&str>) {
         let context = output::one_line(context);
         outln!("Other commands use the selected context {context} instead of finding this node.");
         outln!("To use this node, load its variables first:");
+        outln!("  . {dir}/env");
+    } else if LocalNode::is_running() {
+        outln!("The local node of `haltgate run` is running too, so load this node's variables first:");
         outln!("  . {dir}/env");
     } else {
         outln!("Other commands, including `haltgate console`, find this node automatically:");
