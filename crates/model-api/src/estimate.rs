@@ -4,6 +4,8 @@
 //! far above it. A fixed number of bytes per token cannot do both: English has more than four, and
 //! digits can have one. The estimate therefore charges by the class of each character.
 
+use unicode_normalization::UnicodeNormalization as _;
+
 use crate::constants;
 use crate::json::Json;
 
@@ -15,14 +17,18 @@ pub(crate) fn value(json: &Json) -> u64 {
 /// Returns the most tokens that any tokenizer can count for a request, with the usual allowances
 /// for its attachments. No token is shorter than a byte, and a provider may put quotes around a
 /// text.
-pub(crate) fn maximum(json: &Json) -> u64 {
-    input(json, |text| length(text) + 2)
+pub(crate) fn max_input_tokens(json: &Json) -> u64 {
+    input(json, |text| {
+        // Some tokenizers normalize the text first, which can make it eleven times as long.
+        let normalized = (!text.is_ascii()).then(|| text.nfkc().map(char::len_utf8).sum::<usize>());
+        length(text).max(u64::try_from(normalized.unwrap_or(0)).unwrap_or(0)) + 2
+    })
 }
 
 /// Counts the tokens of a text.
-type Count = fn(&str) -> u64;
+type TokenCounter = fn(&str) -> u64;
 
-fn input(json: &Json, count: Count) -> u64 {
+fn input(json: &Json, count: TokenCounter) -> u64 {
     let member = |(key, member): (&str, &Json)| match member.escaped() {
         Some(data) if is_encrypted(json, key) => length(data).div_ceil(constants::ENCRYPTED_BYTES_PER_TOKEN),
         // In a block with a type, `input` has the arguments of a call.
@@ -40,7 +46,7 @@ fn input(json: &Json, count: Count) -> u64 {
 }
 
 /// Estimates the tokens of a value that the model reads entirely as text.
-fn literal(json: &Json, count: Count) -> u64 {
+fn literal(json: &Json, count: TokenCounter) -> u64 {
     match json {
         Json::Null => 1,
         Json::Raw(raw) => count(json.as_str().as_deref().unwrap_or(raw)),
@@ -49,7 +55,7 @@ fn literal(json: &Json, count: Count) -> u64 {
     }
 }
 
-fn literal_member((key, member): (&str, &Json), count: Count) -> u64 {
+fn literal_member((key, member): (&str, &Json), count: TokenCounter) -> u64 {
     count(key) + literal(member, count) + 1
 }
 
@@ -139,7 +145,7 @@ impl Attachments {
 
 /// Estimates a member of `part` that is an image, a recording or a file. The allowance replaces
 /// only the payload, and everything next to the payload counts as text.
-fn media(part: &Json, key: &str, count: Count) -> Option<u64> {
+fn media(part: &Json, key: &str, count: TokenCounter) -> Option<u64> {
     let allowance = allowance(part, key)?;
     let is_payload = |(key, value): &(&str, &Json)| {
         (constants::PAYLOAD_KEYS.contains(key) && value.escaped().is_some())

@@ -120,7 +120,7 @@ impl Request {
             None if bytes.is_empty() => Json::Null,
             None => Json::parse(bytes)?,
         };
-        check_spelling(&body, &["model", "tools"])?;
+        check_spelling(&body, &["model", "models", "plugins", "tools"])?;
         // At Mistral, a stored conversation keeps its tools.
         if checks_tool_calls && (offers_tools(&body) || name.contains("/conversations/")) {
             return Err(InvalidRequest::UncheckedTools);
@@ -128,6 +128,12 @@ impl Request {
         let mut request = Self::new(head, &body);
         if head.endpoint.model.is_none() && media::model_name(&body).is_none() {
             name.clone_into(&mut request.model);
+        }
+        // A fixed price must not get around `allowed_models` and `allowed_tools`.
+        if request.provider.is_router && ["models", "plugins"].iter().any(|field| body.has(field)) {
+            return Err(InvalidRequest::Unsupported(
+                "a fixed price does not cover `models` and `plugins`",
+            ));
         }
         // The cluster checks these names against `allowed_tools`.
         if body["tools"].items().iter().any(generates_images) {
@@ -238,11 +244,17 @@ impl Request {
         if has_hidden_input || attachments.has_unbounded || is_estimated {
             self.raise_context_reads(1);
         }
+        // A router's file parser, plugins and presets have their own prices.
+        let has_options =
+            !body["plugins"].items().is_empty() || body.has("preset") || model.contains("@preset/");
+        if self.provider.is_router && (attachments.has_unbounded || has_options) {
+            self.raise_context_reads(2);
+        }
         self.has_only_text = !has_hidden_input && !estimate::has_media(body);
         if model.contains("gpt-4o-mini") {
             self.input_tokens += attachments.images * (constants::GPT_4O_MINI_IMAGE - constants::IMAGE);
         }
-        self.max_input_tokens = self.input_tokens + constants::TEMPLATE + estimate::maximum(body);
+        self.max_input_tokens = self.input_tokens + constants::TEMPLATE + estimate::max_input_tokens(body);
         if !self.api.is_embedding() {
             self.input_tokens += constants::TEMPLATE + estimate::value(body);
         }
@@ -263,6 +275,7 @@ impl Request {
             let model = &tool["parameters"]["model"];
             has_uncovered_model |= match tool["type"].text().strip_prefix("openrouter:") {
                 Some("fusion") => true,
+                Some(_) if !tool["parameters"]["tools"].items().is_empty() => true,
                 // The router would choose the model.
                 Some("advisor" | "subagent" | "image_generation") if model.is_null() => true,
                 Some(_) if self.is_other_model(model) => {
@@ -274,7 +287,7 @@ impl Request {
         }
         if has_uncovered_model {
             return Err(InvalidRequest::Unsupported(
-                "the hold cannot cover its other models; remove them from `models`, `tools` and `plugins`",
+                "the hold cannot cover its other models or their tools; remove them from `models`, `tools` and `plugins`",
             ));
         }
         let is_search =
@@ -397,7 +410,8 @@ fn offers_tools(json: &Json) -> bool {
             .as_list()
             .is_some_and(|tools| tools.iter().all(generates_images)),
         // An assistant, an agent or a prompt that the provider stores can have its own tools.
-        "assistantid" | "agentid" | "agentreference" | "preset" | "tooloutputs" => true,
+        "assistantid" | "agent" | "agentid" | "agentreference" | "preset" | "tooloutputs" => true,
+        "model" if value.text().contains("@preset/") => true,
         "prompt" if value.has("id") => true,
         _ => offers_tools(value),
     };

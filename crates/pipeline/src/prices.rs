@@ -43,6 +43,9 @@ const KNOWN_TIERS: [&str; 12] = [
 ];
 /// The cost of a web search that the table has no price for. It is the highest common price.
 const FALLBACK_SEARCH_USD: f64 = 0.035;
+/// The lowest worst case of each context read, if OpenRouter reads the context several times. It
+/// then uses tools, parsers or other models, whose prices do not depend on the requested model.
+const ROUTER_READ_USD_MIN: f64 = 1.0;
 /// The cost of a character of speech that the table has no price for: 300 USD per million.
 const FALLBACK_CHARACTER_USD: f64 = 0.000_3;
 /// The cost of a second of audio that the table has no price for: 7.20 USD per hour.
@@ -91,9 +94,8 @@ impl PriceTable {
                 0 => call.max_input_tokens,
                 _ => window,
             };
-            let listed = self
-                .to_quote(model, entry.as_ref(), cost(tokens), &options)
-                .listed;
+            let cost = cost(tokens).map(|cost| with_hidden_costs(cost, tokens, model, call));
+            let listed = self.to_quote(model, entry.as_ref(), cost, &options).listed;
             quote.max_input = Some(Box::new(MaxInput { tokens, listed }));
         }
         quote
@@ -171,6 +173,22 @@ impl PriceTable {
             !is_incomplete && !is_free_elsewhere
         })
     }
+}
+
+/// Raises the cost of reading `tokens` once, where the provider can bill more than their input
+/// price.
+fn with_hidden_costs(mut cost: Cost, tokens: u64, model: &str, call: &proto::ModelCall) -> Cost {
+    // The output limit of these models excludes reasoning, which can fill the context window.
+    let is_unlimited = model.to_ascii_lowercase().contains("grok") || call.provider.starts_with("alibaba");
+    if call.context_reads > 0 && is_unlimited {
+        cost.tokens = cost
+            .tokens
+            .max(cost.output_price * float(tokens) / float(MILLION));
+    }
+    if call.context_reads > 1 && call.provider == "openrouter" {
+        cost.tokens = cost.tokens.max(ROUTER_READ_USD_MIN);
+    }
+    cost
 }
 
 fn context_window(entry: Option<&Entry<'_>>) -> u64 {

@@ -299,6 +299,25 @@ fn fixed_price_cannot_hide_tool_calls() {
 }
 
 #[test]
+fn fixed_price_does_not_hide_other_models_or_tools() {
+    let (head, price) = (
+        head("openrouter.ai/api/v1/chat/completions"),
+        "1".parse().unwrap(),
+    );
+    let is_accepted =
+        |body: &'static str| Request::with_fixed_price(&head, &body.into(), "/", price, true).is_ok();
+    assert!(is_accepted(r#"{"model": "m"}"#));
+    for body in [
+        r#"{"models": ["other"]}"#,
+        r#"{"plugins": [{"id": "web"}]}"#,
+        r#"{"model": "@preset/x"}"#,
+        r#"{"agent": "a"}"#,
+    ] {
+        assert!(!is_accepted(body), "{body}");
+    }
+}
+
+#[test]
 fn router_may_ask_only_a_second_model_that_the_request_names() {
     let advisor = |model: Option<&str>| json!({"tools": [{"type": "openrouter:advisor", "parameters": {"model": model}}]});
     for (extra, is_accepted) in [
@@ -311,6 +330,10 @@ fn router_may_ask_only_a_second_model_that_the_request_names() {
         (advisor(None), false),
         (json!({"tools": [{"type": "openrouter:fusion"}]}), false),
         (json!({"plugins": [{"id": "fusion"}]}), false),
+        (
+            json!({"tools": [{"type": "openrouter:advisor", "parameters": {"model": "a", "tools": [{}]}}]}),
+            false,
+        ),
     ] {
         let body = chat(extra);
         assert_eq!(

@@ -435,6 +435,25 @@ fn largest_text_is_limited_by_the_context_window_only_for_one_prompt() {
 }
 
 #[test]
+fn worst_case_of_a_cheap_model_covers_what_its_provider_adds() {
+    let one_read = |provider: &str, model, context_reads| {
+        let call = ModelCall {
+            provider: provider.to_owned(),
+            input_tokens: 10,
+            max_output_tokens: 10,
+            context_reads,
+            ..ModelCall::default()
+        };
+        let max = table().quote(model, &call).max_input.unwrap();
+        (max.tokens.cast_signed(), max.listed.unwrap().tokens.nanos())
+    };
+    assert!(one_read("openrouter", "openai/gpt-oss-20b", 1).1 < 100_000_000);
+    assert_eq!(one_read("openrouter", "openai/gpt-oss-20b", 2).1, 1_000_000_000);
+    let (window, cost) = one_read("x-ai", "grok-code-fast-1", 1);
+    assert!(cost >= window * 1_500);
+}
+
+#[test]
 fn priority_tier_of_bedrock_costs_three_quarters_more() {
     let cost_in = |tier| {
         let details = PriceDetails {

@@ -57,8 +57,9 @@ pub async fn check_model(session: &Session, model: &str, provider: &str) -> Resu
         return Ok(());
     }
     let reason = verdict.reason.trim_start_matches("dry_run:");
-    let message =
-        format!("Haltgate refused this request ({reason}), because one of its tools asks the model {model}.");
+    let message = format!(
+        "Haltgate refused this request ({reason}), because one of its tools calls the model {model}."
+    );
     Err(Failure::new(StatusCode::PAYMENT_REQUIRED, reason, message))
 }
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import re
+import unicodedata
 from collections.abc import Callable
 from typing import Any
 
@@ -51,7 +52,12 @@ def text_tokens(value: str) -> int:
 
 def max_input_tokens(body: Json) -> int:
     """Returns the most tokens that any tokenizer can count for a request."""
-    return input_tokens(body, lambda text: len(text.encode(errors="surrogatepass")) + 2)
+    return input_tokens(body, _max_text_tokens)
+
+
+def _max_text_tokens(value: str) -> int:
+    forms = value, unicodedata.normalize("NFKC", value)
+    return max(len(form.encode(errors="surrogatepass")) for form in forms) + 2
 
 
 def input_tokens(value: Any, count: _TokenCounter = text_tokens) -> int:

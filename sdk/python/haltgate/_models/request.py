@@ -430,6 +430,9 @@ class ModelRequest:
         is_estimated = self.provider.get("is_router") or self._is_listed("estimated_models")
         if is_hidden or not all(attachments) or is_estimated:
             self._may_read_context(1)
+        has_options = items(body, "plugins") or has(body, "preset") or "@preset/" in self.model
+        if self.provider.get("is_router") and (not all(attachments) or has_options):
+            self._may_read_context(2)
         self.has_only_text = not is_hidden and not estimate.has_media(body)
         if "gpt-4o-mini" in self.model.lower():
             self.input_tokens += sum(attachments) * (constants.GPT_4O_MINI_IMAGE - constants.IMAGE)
@@ -452,6 +455,8 @@ class ModelRequest:
                 needs_model = name in ("advisor", "subagent", "image_generation")
                 if name == "fusion" or (needs_model and model is None):
                     raise not_metered(f"a request whose tool {tool['type']} chooses its own model")
+                if items(tool, "parameters", "tools"):
+                    raise not_metered(f"a request whose tool {tool['type']} has its own tools")
                 if is_free or self.second_model is not None:
                     self._refuse_other_models([model])
                 elif model not in (None, self._name):

@@ -29,7 +29,10 @@ const TYPED_FILES: [RegExp, number][] = [
 
 /** Returns the most tokens that any tokenizer can count for a request. */
 export function maxInputTokens(body: Json): number {
-  return valueTokens(body, (text) => Buffer.byteLength(text) + 2);
+  return valueTokens(
+    body,
+    (text) => Math.max(Buffer.byteLength(text), Buffer.byteLength(text.normalize("NFKC"))) + 2,
+  );
 }
 
 /** Estimates the tokens of a request, or of a part of its messages. */

@@ -454,6 +454,9 @@ export class ModelRequest {
       isListed(unbounded_models) || constants.ADDED_INPUT_FIELDS.some((name) => body[name] != null);
     const hasHiddenInput = addsInput || isStored || this.hostedTools.size > 0;
     if (hasHiddenInput || files.includes("unbounded") || isEstimated) this.#mayReadContext(1);
+    const hasOptions =
+      items(body.plugins).length > 0 || body.preset != null || model.includes("@preset/");
+    if (is_router && (files.includes("unbounded") || hasOptions)) this.#mayReadContext(2);
     this.hasOnlyText = !hasHiddenInput && !estimate.hasMedia(body);
     if (model.includes("gpt-4o-mini")) {
       const images = files.filter((file) => file === "image").length;
@@ -469,7 +472,9 @@ export class ModelRequest {
     items(body.models).forEach((model) => this.#checkModel(model));
     for (const { type, parameters } of objects(body.tools)) {
       if (!text(type).startsWith("openrouter:")) continue;
-      const { model } = object(parameters);
+      const { model, tools } = object(parameters);
+      if (items(tools).length > 0)
+        throw notMetered(`a request whose tool ${type} has its own tools`);
       const choosesModel =
         model == null && /:(advisor|subagent|image_generation)$/.test(text(type));
       if (choosesModel || type === "openrouter:fusion") {
