@@ -27,7 +27,7 @@ def is_asyncio() -> bool:
 
 
 class BackgroundRequest:
-    """Runs a request in a task of its own, which can outlive the caller."""
+    """Runs a request in a separate task, which can outlive the caller."""
 
     def __init__(self, call: ModelCall) -> None:
         self._call, self._loop = call, asyncio.get_running_loop()

@@ -80,7 +80,7 @@ function outputOf(block: unknown): string {
 
 /** Calls `send`, and passes the output of the models that it calls to `meter`. */
 export function observeOutput<T>(meter: Meter, send: () => T): T {
-  // A scope of its own keeps these variables from reaching the caller.
+  // A separate scope keeps these variables from reaching the caller.
   return new AsyncResource(OBSERVER).runInAsyncScope(() => {
     setContextVariable(OBSERVER, new OutputObserver(() => meter));
     registerConfigureHook({ contextVar: OBSERVER, inheritable: false });
