@@ -13,7 +13,7 @@ import { setTimeout } from "node:timers/promises";
 
 import type { Authorizer, Origin } from "./adapter.js";
 import { current } from "./local/current.js";
-import { Denied, RunStopped, stopsRun } from "./errors.js";
+import { Denied, RunStopped, stopsRun, warn } from "./errors.js";
 import { interceptFetch } from "./local/metering.js";
 import { DEFAULT_OUTPUT_TOKENS, LIMIT_ERROR } from "./models/call.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";
@@ -198,7 +198,7 @@ export class Meter implements AdapterRequest {
     this.undeliveredTokens = 0;
     if (!usage?.inputTokens && !usage?.outputTokens) return void (await this.failed(undefined));
     this.release();
-    await this.holdIfUnseen();
+    await this.holdIfUnseen(usage);
     await this.call?.done(usage);
     if (usage.outputTokens < (this.loweredLimit ?? Infinity)) return;
     const message =
@@ -211,15 +211,14 @@ export class Meter implements AdapterRequest {
   async failed(error: unknown): Promise<unknown> {
     const chain = causes(error);
     this.release();
-    if (this.outputTokens !== undefined) await this.holdIfUnseen();
-    const { call, inputTokens, outputTokens } = this;
-    if (outputTokens !== undefined) {
-      const generated = outputTokens + this.undeliveredTokens;
-      await call?.done({ inputTokens, outputTokens: generated, estimated: true });
+    if (this.outputTokens !== undefined) {
+      const outputTokens = this.outputTokens + this.undeliveredTokens;
+      await this.holdIfUnseen({ outputTokens });
+      await this.call?.done({ inputTokens: this.inputTokens, outputTokens, estimated: true });
     } else if (chain.some((cause) => status(cause) >= 400 || isUnsent(cause))) {
-      await call?.notStarted();
+      await this.call?.notStarted();
     } else {
-      await call?.interrupted(error);
+      await this.call?.interrupted(error);
     }
     const refused = chain.find((cause) => status(cause) === 402 && /haltgate/i.test(`${cause}`));
     if (refused) {
@@ -258,10 +257,16 @@ export class Meter implements AdapterRequest {
   }
 
   /** Counts a response afterward if `fetch` was expected to see its request, and did not. */
-  private async holdIfUnseen(): Promise<void> {
+  private async holdIfUnseen(usage: { inputTokens?: number; outputTokens: number }): Promise<void> {
     if (this.counter !== "expected") return;
     this.counter = "adapter";
-    await this.hold();
+    try {
+      await this.hold();
+    } catch (error) {
+      const { model, inputTokens } = this;
+      if (error instanceof Denied) warnUncharged(model, { inputTokens, ...usage }, error);
+      throw error;
+    }
     this.loweredLimit = undefined;
   }
 
@@ -287,6 +292,14 @@ export async function checkRun(authorizer: Authorizer, model = UNKNOWN_MODEL): P
   const reason = verdict.reason.replace(/^dry_run:/, "");
   const message = `Haltgate stopped this run (${reason})`;
   throw new RunStopped(message, { reason, modelMessage: `${message}.`, verdict });
+}
+
+/** Logs a request that the provider bills, but whose authorization came too late and was denied. */
+export function warnUncharged(model: string, usage: Usage, denial: Denied): void {
+  warn(
+    `a request to ${model} with about ${usage.inputTokens} input and ${usage.outputTokens} ` +
+      `output tokens was NOT charged, because it was denied after it had been sent (${denial.reason})`,
+  );
 }
 
 async function authorize(session: Session, model: string, options: ModelCallOptions) {

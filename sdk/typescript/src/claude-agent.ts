@@ -41,7 +41,7 @@ export function guard(start: typeof query, adapterOptions: AdapterOptions = {}):
     const env = { ...(options.env ?? process.env), ...NO_BARE_MODE } as Record<string, string>;
     // The turn or the process may already have ended.
     const interrupt = () => void running.interrupt().catch(() => {});
-    const turn = new Turn(authorizer, env["ANTHROPIC_BASE_URL"], interrupt, options.systemPrompt);
+    const turn = new Turn(authorizer, env, interrupt, options.systemPrompt);
     const hooks = new Hooks(authorizer, turn, options);
     const running = start({
       ...parameters,

@@ -24,12 +24,16 @@ const BINARY = process.env.HALTGATE_BIN ?? "haltgate";
 const SERVER = fileURLToPath(new URL("../../../tests/support/model_server.py", import.meta.url));
 // Each request states its own reply in a header. A reply with `above` rejects higher output limits.
 // One with `after_tool` calls a tool, and uses those fields for the next request.
+// One with `attempts` uses the fields of each item for one request, in order.
 const SCRIPT = `
 import json
+remaining = {}
 def script(request):
     reply = json.loads(request.headers.get("x-reply", DEFAULT))
     if (request.max_output_tokens or 0) > reply.pop("above", 10**9):
         return Reply("max_tokens is too large", status=400)
+    if attempts := reply.pop("attempts", None):
+        reply.update(next(remaining.setdefault(str(attempts), iter(attempts))))
     if (later := reply.pop("after_tool", None)) and "'tool_result'" in str(request.body):
         reply.update(later)
     elif later:

@@ -14,9 +14,9 @@ import { setImmediate } from "node:timers/promises";
 import type { Options, SDKAssistantMessage, SDKMessage } from "@anthropic-ai/claude-agent-sdk";
 import type { SDKPartialAssistantMessage } from "@anthropic-ai/claude-agent-sdk";
 
-import { Meter, checkRun } from "../adapter-metering.js";
+import { Meter, checkRun, warnUncharged } from "../adapter-metering.js";
 import { type Authorizer } from "../adapter.js";
-import { Denied, RunStopped, warn } from "../errors.js";
+import { Denied, RunStopped } from "../errors.js";
 import type { ModelCall } from "../models/call.js";
 import { textTokens } from "../models/estimate.js";
 import { UNDELIVERED_OUTPUT } from "../models/constants.js";
@@ -28,6 +28,7 @@ type Counts = Record<string, any>;
 
 // The URL that Claude Code uses unless `ANTHROPIC_BASE_URL` is set.
 const DEFAULT_URL = "https://api.anthropic.com";
+const TRUE = /^(1|true|yes|on)$/i;
 
 /** The state of the current turn of one Claude Code process. */
 export class Turn {
@@ -47,11 +48,12 @@ export class Turn {
 
   constructor(
     private readonly authorizer: Authorizer,
-    private readonly url: string | undefined,
+    private readonly env: NonNullable<Options["env"]>,
     private readonly interrupt: () => void,
     systemPrompt: Options["systemPrompt"],
   ) {
-    this.unanswered = new UnansweredRequests(systemPrompt);
+    const canFallBack = !TRUE.test(env["CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK"] ?? "");
+    this.unanswered = new UnansweredRequests(systemPrompt, canFallBack);
   }
 
   /** Whether the model is working on a request of the main agent. */
@@ -133,7 +135,7 @@ export class Turn {
 
   private async meterEvent(event: SDKPartialAssistantMessage["event"]): Promise<void> {
     if (event.type === "message_start") {
-      this.unanswered.answered();
+      this.unanswered.started();
       // Claude Code repeats a request whose stream has failed.
       if (this.progress !== "none") await this.settle();
       const { id, model, usage } = event.message;
@@ -148,7 +150,9 @@ export class Turn {
       // The counts are totals, and a count that is absent has not changed.
       for (const [name, count] of Object.entries(event.usage)) if (count) this.counts[name] = count;
       // After an interrupt, Claude Code adds this event itself, without the output count.
-      if (event.delta.stop_reason) this.progress = "counted";
+      if (!event.delta.stop_reason) return;
+      this.progress = "counted";
+      this.unanswered.answered({ isStreamed: true });
     } else if (event.type === "message_stop") {
       await this.settle();
     }
@@ -163,13 +167,18 @@ export class Turn {
     const usage = usageOf(message.usage ?? {}, message.model);
     // Claude Code's own error messages have no usage.
     if (!usage.inputTokens) return;
-    if (!parent) this.unanswered.answered();
+    if (!parent) this.unanswered.answered({ isStreamed: false });
     let meter: Meter | ModelCall | undefined;
-    if (!parent && this.progress === "none") [meter, this.meter] = [this.meter, undefined];
+    const isLatest = !parent && this.progress === "none";
+    if (isLatest) {
+      [meter, this.meter] = [this.meter, undefined];
+      [this.model, this.counts] = [message.model, { ...message.usage }];
+    }
     const outputTokens = Math.max(usage.outputTokens, estimateInputTokens(message.content));
     const estimate = { ...usage, outputTokens, estimated: true };
     meter ??= await this.authorizeSentRequest(message.model, estimate);
     await meter?.done(estimate);
+    if (isLatest) await this.settle();
   }
 
   /** Authorizes a request even if the budget does not cover it. A denial ends the turn. */
@@ -187,17 +196,13 @@ export class Turn {
       });
     } catch (error) {
       if (!(error instanceof Denied)) throw error;
-      warn(
-        `a request to ${model} with about ${usage.inputTokens} input and ${usage.outputTokens} ` +
-          "output tokens was NOT charged, because it was denied after Claude Code had sent it " +
-          `(${error.reason})`,
-      );
+      warnUncharged(model, usage, error);
       return undefined;
     }
   }
 
   private begin(model: string, prompt: unknown, inputTokens: number): Promise<Meter> {
-    const url = this.url ?? DEFAULT_URL;
+    const url = this.env["ANTHROPIC_BASE_URL"] ?? DEFAULT_URL;
     return Meter.begin(this.authorizer, { model, prompt, inputTokens, canLimit: false, url });
   }
 }

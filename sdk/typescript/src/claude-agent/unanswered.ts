@@ -20,12 +20,17 @@ export class UnansweredRequests {
   model = "";
   private tools = 0;
   private newTokens = 0;
+  /** Whether a request was announced and has no complete response yet. */
   private isExpected = false;
   /** The time at which the open request was sent, or will be sent again. */
   private sentAt = Infinity;
   private lost = 0;
 
-  constructor(private readonly systemPrompt: Options["systemPrompt"]) {}
+  /** @param canFallBack Whether Claude Code may send an unstreamed request after a stream fails. */
+  constructor(
+    private readonly systemPrompt: Options["systemPrompt"],
+    private readonly canFallBack: boolean,
+  ) {}
 
   /** Whether a request is waiting for its response. */
   get isWaiting(): boolean {
@@ -38,8 +43,15 @@ export class UnansweredRequests {
     this.newTokens += estimateInputTokens(newInput);
   }
 
-  /** Records the start of a response. */
-  answered(): void {
+  /** Records the start of a response. If its stream breaks, the request can be repeated. */
+  started(): void {
+    [this.sentAt, this.newTokens] = [Infinity, 0];
+  }
+
+  /** Records a complete response. */
+  answered({ isStreamed }: { isStreamed: boolean }): void {
+    // No message announces the failure of the stream that an unstreamed request replaces.
+    if (!isStreamed && this.sentAt < Infinity) this.lost++;
     [this.isExpected, this.sentAt, this.newTokens] = [false, Infinity, 0];
   }
 
@@ -48,18 +60,21 @@ export class UnansweredRequests {
       // The suffix selects a context window.
       [this.model, this.tools] = [message.model.replace(/\[.*\]$/, ""), message.tools.length];
     }
+    if (message.type === "result") this.isExpected = false;
     if (!this.isExpected) return;
+    const isOpen = this.sentAt < Infinity;
     if (message.type === "system" && message.subtype === "status") {
       if (message.status === "requesting") this.sentAt = 0;
     } else if (message.type === "system" && message.subtype === "api_retry") {
-      if (message.error_status === null) this.lost++;
+      if (isOpen && message.error_status === null) this.lost++;
       this.sentAt = performance.now() + message.retry_delay_ms;
     } else if (message.type === "assistant" && message.error && !message.parent_tool_use_id) {
       const isRejected =
         object(message).api_error_status || !["server_error", "unknown"].includes(message.error);
       // Only the last attempt shows its error, which the earlier ones probably had too.
       if (UNSENT.test(JSON.stringify(message.message.content))) this.lost = 0;
-      else if (!isRejected) this.lost++;
+      // No message shows whether an unstreamed request has failed too, so assume that one has.
+      else if (!isRejected) this.lost += Number(isOpen) + Number(this.canFallBack);
       [this.isExpected, this.sentAt] = [false, Infinity];
     }
   }
@@ -67,7 +82,7 @@ export class UnansweredRequests {
   /** Returns and forgets the usage of each request. `latest` is that of the latest response. */
   take(latest: Usage): Usage[] {
     const length = this.lost + Number(this.isWaiting);
-    [this.isExpected, this.sentAt, this.lost] = [false, Infinity, 0];
+    [this.sentAt, this.lost] = [Infinity, 0];
     return Array.from({ length }, () => this.estimate(latest));
   }
 

@@ -11,6 +11,8 @@ import { streamText } from "ai";
 import { createAgent } from "langchain";
 import { fetch as undiciFetch } from "undici";
 
+import { Meter } from "../../src/adapter-metering.js";
+import { Authorizer } from "../../src/adapter.js";
 import { guard as guardQuery } from "../../src/claude-agent.js";
 import { RunStopped, type Session } from "../../src/index.js";
 import { haltgateCallback, haltgateMiddleware } from "../../src/langchain.js";
@@ -129,6 +131,19 @@ describe("the charge of an adapter", () => {
       assert.equal((await fixture.stats()).received, before);
     });
   }
+
+  test("is logged if a request that fetch did not see is denied", async (t) => {
+    const { mock } = t.mock.method(console, "warn", () => {});
+    const authorizer = new Authorizer({ session: fixture.session({ budget: "0.001" }) });
+    const begin = () => Meter.begin(authorizer, { model: MODEL, prompt: PROMPT, fetch });
+    const [complete, broken] = [await begin(), await begin()];
+    await assert.rejects(complete.done({ inputTokens: 20, outputTokens: 30 }), RunStopped);
+    broken.received("word");
+    await assert.rejects(broken.failed(new Error("disconnected")), RunStopped);
+    const warnings = mock.calls.map((call) => call.arguments[0]).join("\n");
+    assert.match(warnings, /gpt-4o with about 20 input and 30 output tokens was NOT charged/);
+    assert.match(warnings, /about [1-9]\d* input and 1\d\d output tokens was NOT charged/);
+  });
 });
 
 describe("the charge of the adapter for the Claude Agent SDK", () => {
@@ -212,6 +227,34 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
     const charges = fixture.reports.filter((report) => report.tokens_in);
     assert.deepEqual([charges.length, await fixture.held()], [2, 0n]);
   });
+
+  const unanswered = { fault: "disconnect", fault_after: 0 };
+  const empty = { fault: "error_event", fault_after: 0 };
+  for (const [name, attempts, canFallBack] of [
+    ["an unstreamed request replaces an empty stream", [empty, {}], true],
+    ["an unstreamed request replaces a broken stream", [{ ...empty, fault_after: 1 }, {}], true],
+    ["the retry of a broken stream completes", [ENDINGS.fails, {}], true],
+    ["the retry of a broken stream gets no response", [ENDINGS.fails, unanswered], false],
+    [
+      "the retry and the unstreamed request both fail",
+      [ENDINGS.fails, unanswered, unanswered],
+      true,
+    ],
+  ] as const) {
+    test(`follows the bill if ${name}`, async () => {
+      const [session, before] = [fixture.session(), await bill()];
+      const env = {
+        CLAUDE_CODE_MAX_RETRIES: "1",
+        CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK: canFallBack ? "" : "1",
+      };
+      const systemPrompt = "Be brief. ".repeat(2000);
+      const turn = start(session, { attempts }, { env, systemPrompt });
+      await collect(Promise.resolve(turn)).catch(() => {});
+      checkRatio(Number(await used(session)) / ((await bill()) - before), "fails");
+      const charges = fixture.reports.filter((report) => report.tokens_in);
+      assert.deepEqual([charges.length, await fixture.held()], [attempts.length, 0n]);
+    });
+  }
 
   test("is logged for each sent request that is denied", async (t) => {
     const { mock } = t.mock.method(console, "warn", () => {});
