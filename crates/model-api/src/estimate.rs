@@ -119,8 +119,8 @@ pub(crate) fn has_media(json: &Json) -> bool {
 pub(crate) struct Attachments {
     /// The number of images. Providers scale an image down, so its tokens have a bound.
     pub images: u64,
-    /// Whether there is any other attachment.
-    pub has_unbounded: bool,
+    /// The number of other attachments.
+    pub unbounded: u64,
 }
 
 impl Attachments {
@@ -136,7 +136,7 @@ impl Attachments {
                 {
                     self.images += 1
                 }
-                Some(_) => self.has_unbounded = true,
+                Some(_) => self.unbounded += 1,
                 None => self.add(member),
             }
         }

@@ -130,9 +130,17 @@ impl Request {
             name.clone_into(&mut request.model);
         }
         // A fixed price must not get around `allowed_models` and `allowed_tools`.
-        if request.provider.is_router && ["models", "plugins"].iter().any(|field| body.has(field)) {
+        let has_other_models = ["models", "fallbacks"].iter().any(|field| body.has(field))
+            || body["providerOptions"]["gateway"].has("models");
+        let has_router_tools = body.has("plugins")
+            || request.model.to_lowercase().contains(":online")
+            || body["tools"]
+                .items()
+                .iter()
+                .any(|tool| tool["type"].text().starts_with("openrouter:"));
+        if has_other_models || has_router_tools {
             return Err(InvalidRequest::Unsupported(
-                "a fixed price does not cover `models` and `plugins`",
+                "a fixed price does not cover fallback models or a router's tools and plugins",
             ));
         }
         // The cluster checks these names against `allowed_tools`.
@@ -241,14 +249,16 @@ impl Request {
         let adds_input = is_listed(&self.provider.unbounded_models)
             || constants::ADDED_INPUT_FIELDS.iter().any(|field| body.has(field));
         let has_hidden_input = adds_input || !self.stored_objects.is_empty() || !self.hosted_tools.is_empty();
-        if has_hidden_input || attachments.has_unbounded || is_estimated {
+        if has_hidden_input || attachments.unbounded > 0 || is_estimated {
             self.raise_context_reads(1);
         }
         // A router's file parser, plugins and presets have their own prices.
-        let has_options =
-            !body["plugins"].items().is_empty() || body.has("preset") || model.contains("@preset/");
-        if self.provider.is_router && (attachments.has_unbounded || has_options) {
-            self.raise_context_reads(2);
+        if self.provider.is_router {
+            let has_plugins = !body["plugins"].items().is_empty();
+            self.raise_context_reads(2 * attachments.unbounded.max(has_plugins.into()));
+            if body.has("preset") || model.contains("@preset/") {
+                self.raise_context_reads(constants::SECOND_MODEL_READS);
+            }
         }
         self.has_only_text = !has_hidden_input && !estimate::has_media(body);
         if model.contains("gpt-4o-mini") {
@@ -270,6 +280,7 @@ impl Request {
         let mut has_uncovered_model = plugins.iter().any(|plugin| plugin["id"].text() == "fusion")
             || list(&body["models"], "models")?
                 .iter()
+                .chain(body["providerOptions"]["gateway"]["models"].items())
                 .any(|model| self.is_other_model(model));
         for tool in tools {
             let model = &tool["parameters"]["model"];

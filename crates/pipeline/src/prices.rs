@@ -183,7 +183,7 @@ fn with_hidden_costs(mut cost: Cost, tokens: u64, model: &str, call: &proto::Mod
     if call.context_reads > 0 && is_unlimited {
         cost.tokens = cost
             .tokens
-            .max(cost.output_price * float(tokens) / float(MILLION));
+            .max(cost.output_price * float(tokens) * f64::from(call.candidates.max(1)) / float(MILLION));
     }
     if call.context_reads > 1 && call.provider == "openrouter" {
         cost.tokens = cost.tokens.max(ROUTER_READ_USD_MIN);

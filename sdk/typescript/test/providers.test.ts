@@ -182,6 +182,7 @@ test("a router must not ask models that the hold cannot cover", async () => {
     { plugins: [{ id: "fusion" }] },
     { tools: [{ type: "openrouter:advisor" }] },
     { tools: [{ type: "openrouter:advisor", parameters: { model: "a", tools: [{}] } }] },
+    { providerOptions: { gateway: { models: ["other"] } } },
     { model: "m:free", tools: [{ type: "openrouter:subagent", parameters: { model: "other" } }] },
   ]) {
     const sent = send("openrouter.ai/api/v1/chat/completions", { ...CHAT, ...options });

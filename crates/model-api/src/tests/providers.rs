@@ -312,6 +312,8 @@ fn fixed_price_does_not_hide_other_models_or_tools() {
         r#"{"plugins": [{"id": "web"}]}"#,
         r#"{"model": "@preset/x"}"#,
         r#"{"agent": "a"}"#,
+        r#"{"fallbacks": [{"model": "other"}]}"#,
+        r#"{"model": "m:online"}"#,
     ] {
         assert!(!is_accepted(body), "{body}");
     }
@@ -330,6 +332,10 @@ fn router_may_ask_only_a_second_model_that_the_request_names() {
         (advisor(None), false),
         (json!({"tools": [{"type": "openrouter:fusion"}]}), false),
         (json!({"plugins": [{"id": "fusion"}]}), false),
+        (
+            json!({"providerOptions": {"gateway": {"models": ["other"]}}}),
+            false,
+        ),
         (
             json!({"tools": [{"type": "openrouter:advisor", "parameters": {"model": "a", "tools": [{}]}}]}),
             false,

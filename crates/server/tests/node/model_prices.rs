@@ -177,7 +177,7 @@ async fn tenant_cannot_price_below_the_operator() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stated_cost_replaces_the_table_but_not_the_prices_of_guards() {
+async fn stated_cost_replaces_the_table_and_lower_prices_of_guards() {
     let (node, root, key) = start_with_api_key().await;
     let tenant = node.connect("org/acme/operator/olga").await.unwrap();
     put_price(&root, "default", "discounted", 1.0).await;
@@ -203,7 +203,7 @@ async fn stated_cost_replaces_the_table_but_not_the_prices_of_guards() {
         ("claude-opus-5", json!({ "fee_nanos": 5_000_000 }), "0.08", ""),
         ("claude-opus-5", json!({ "fee_nanos": -1 }), "0.075", "fee_nanos"),
         ("unknown", stated(1_000_000), "0.001", ""),
-        ("discounted", stated(500_000_000), "0.011", ""),
+        ("discounted", stated(500_000_000), "0.50", ""),
         ("gpt-4o", stated(500_000_000), "0.50", ""),
         ("gpt-4o", stated(0), "0.011", ""),
     ];
@@ -253,13 +253,15 @@ async fn call_without_tokens_costs_its_fee_or_its_units() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn estimated_call_is_told_how_much_input_its_hold_covers() {
-    let (node, _, key) = start_with_api_key().await;
+    let (node, root, key) = start_with_api_key().await;
+    // The operator's lower price does not lower the worst case of the input.
+    put_price(&root, "default", "gpt-4o", 1.0).await;
     let call = json!({ "input_tokens": 1_000, "max_output_tokens": 1_000, "context_reads": 5 });
     let body =
         json!({ "session_key": "run", "limits": { "budget_usd": 1 }, "model": "gpt-4o", "model_call": call });
     let (_, verdict) = post(&node, &key.key, "first", CALLS, &body).await;
-    // The output costs 0.01 USD, and a million input tokens cost 2.50 USD.
-    assert_eq!(verdict["covered_input_tokens"], 395_999, "{verdict}");
+    // The output costs 0.001 USD, and a million input tokens cost 2.50 USD.
+    assert_eq!(verdict["covered_input_tokens"], 399_599, "{verdict}");
     assert_eq!(
         post(&node, &key.key, "second", CALLS, &body).await.1["code"],
         "BUDGET_HELD"

@@ -34,6 +34,11 @@ impl<'c> ModelCost<'c> {
         let reads = self.request.context_reads.max(1);
         let max = self.request.quote.max_input.as_deref()?;
         let mut worst = Self::with_input(path, self.model, self.request, max.tokens, max.listed.as_ref());
+        // A guard has prices only for tokens, but with several reads the list price also covers
+        // the provider's tools.
+        if let Some(listed) = max.listed.as_ref().filter(|_| reads > 1) {
+            worst.rate.input = worst.rate.input.max(listed.tokens);
+        }
         worst.input_tokens = max.tokens.saturating_mul(reads.into());
         worst.rate.input = NanoUsd::new(worst.rate.input.nanos().saturating_mul(reads.into()));
         Some(worst)

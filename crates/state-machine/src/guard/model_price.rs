@@ -104,7 +104,8 @@ impl GuardPath {
     }
 
     /// Returns the cost of reported usage, and where its price comes from. `stated` is the cost that
-    /// the provider stated, which takes the place of the price table.
+    /// the provider stated, which takes the place of the price table. It is the real bill, so a
+    /// guard's price can only raise it.
     pub fn usage_cost(
         &self,
         model: &str,
@@ -117,9 +118,10 @@ impl GuardPath {
         // A guard has prices only for tokens, so it cannot replace the cost of a call without any.
         let is_guard_price =
             matches!(source, PriceSource::Guard(_)) && (tokens.input, tokens.output) != (0, 0);
+        let cost = cost.saturating_add(quote.other_units);
         match stated {
-            Some(stated) if !is_guard_price => (stated, PriceSource::Provider),
-            Some(_) | None => (cost.saturating_add(quote.other_units), source),
+            Some(stated) if !is_guard_price || stated > cost => (stated, PriceSource::Provider),
+            Some(_) | None => (cost, source),
         }
     }
 

@@ -74,7 +74,7 @@ haltgate_decision::stored! {
         6 max_input: Option<Box<MaxInput>>,
     }
 
-    /// What the price table says about the most input that a model call can read at once.
+    /// The size and list price of a model call's largest possible input.
     pub struct MaxInput {
         /// The size of that input in tokens. It is the context window if the provider adds input.
         0 tokens: u64,

@@ -124,7 +124,7 @@ impl ModelPlan {
                 .cost(tokens)
                 .max(demand(tokens).cost)
         };
-        let below_worst_case = |tokens| {
+        let short_balances = |tokens| {
             let cost = worst_cost(tokens);
             blocking(Demand {
                 cost,
@@ -135,12 +135,12 @@ impl ModelPlan {
         // A delegated budget is held until its session ends, so waiting for it would not help.
         let has_open_calls = root.held.total_cost() > NanoUsd::ZERO;
         let is_shared = |balance: &&Balance| balance.held > 0 && (has_open_calls || !balance.can_delegate);
-        let blocking_now = |tokens| {
+        let first_blocking = |tokens| {
             blocking(demand(tokens))
-                .chain(below_worst_case(tokens).filter(is_shared))
+                .chain(short_balances(tokens).filter(is_shared))
                 .next()
         };
-        let limit_with_holds = largest(min, per_call_limit, |tokens| blocking_now(tokens).is_none());
+        let limit_with_holds = largest(min, per_call_limit, |tokens| first_blocking(tokens).is_none());
         let limit_without_holds = largest(min, per_call_limit, |tokens| {
             blocking(without_holds(tokens)).next().is_none()
         });
@@ -155,7 +155,7 @@ impl ModelPlan {
             _ => HoldKind::WorstCase,
         };
         if let Some(worst_case) = &worst_case {
-            let hold = match below_worst_case(output_tokens).map(Balance::available).min() {
+            let hold = match short_balances(output_tokens).map(Balance::available).min() {
                 None => worst_cost(output_tokens),
                 // An empty balance would also deny free tool calls, so one nano-USD is left.
                 Some(available) => {
@@ -166,7 +166,7 @@ impl ModelPlan {
             };
             granted.margin = hold.saturating_sub(granted.cost);
         }
-        let shortage = match exhausted.or_else(|| blocking_now(wanted)) {
+        let shortage = match exhausted.or_else(|| first_blocking(wanted)) {
             None => None,
             Some(balance) => {
                 let mut accounts = load(without_holds(min))?;

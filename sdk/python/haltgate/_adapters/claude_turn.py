@@ -142,7 +142,10 @@ class Turn:
         if _UNSENT.search(str(message["message"].get("content"))):
             self._unanswered = 0
         elif may_be_billed and not message.get("api_error_status"):
-            self._unanswered += 1
+            # No message shows whether an unstreamed request has failed too, so assume that one has.
+            variables = {**os.environ, **self._options.env}
+            can_fall_back = not variables.get("CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK")
+            self._unanswered += 1 + can_fall_back
         self._sent_at = inf
 
     async def _observe_event(self, event: dict[str, Any]) -> None:

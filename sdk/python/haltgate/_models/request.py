@@ -430,9 +430,10 @@ class ModelRequest:
         is_estimated = self.provider.get("is_router") or self._is_listed("estimated_models")
         if is_hidden or not all(attachments) or is_estimated:
             self._may_read_context(1)
-        has_options = items(body, "plugins") or has(body, "preset") or "@preset/" in self.model
-        if self.provider.get("is_router") and (not all(attachments) or has_options):
-            self._may_read_context(2)
+        if self.provider.get("is_router"):
+            self._may_read_context(2 * max(attachments.count(False), bool(items(body, "plugins"))))
+            if has(body, "preset") or "@preset/" in self.model.lower():
+                self._may_read_context(constants.SECOND_MODEL_READS)
         self.has_only_text = not is_hidden and not estimate.has_media(body)
         if "gpt-4o-mini" in self.model.lower():
             self.input_tokens += sum(attachments) * (constants.GPT_4O_MINI_IMAGE - constants.IMAGE)
@@ -447,6 +448,7 @@ class ModelRequest:
     def _read_router_options(self, body: Json) -> None:
         """Reads the options with which a router searches the web or asks further models."""
         self._refuse_other_models(items(body, "models"))
+        self._refuse_other_models(items(body, "providerOptions", "gateway", "models"))
         is_free = bool(re.search(r":free|/free$", self.model.lower()))
         for tool in items(body, "tools"):
             router, _, name = text(tool, "type").partition(":")

@@ -119,6 +119,15 @@ def test_failed_attempts_are_charged_if_they_connected(connects: bool, tmp_path:
         assert run.state().calls == server.bill.requests == (2 if connects else 0)
 
 
+def test_failed_fallback_is_charged(tmp_path: Path) -> None:
+    with ModelServer() as server, haltgate.run() as run:
+        server.script = lambda request: Reply(
+            TEXT, fault="disconnect", fault_after=170 if request.number == 1 else 0
+        )
+        asyncio.run(ask_once(server, tmp_path, CLAUDE_CODE_MAX_RETRIES="1"))
+        assert run.state().calls >= server.bill.requests > 1
+
+
 def new_turn(run: haltgate.Run, **options: Any) -> Turn:
     query = Mock(spawn_task=lambda coroutine: coroutine.close())
     return Turn(Authorizer(run, None, None), ClaudeAgentOptions(**options), query)

@@ -454,9 +454,13 @@ export class ModelRequest {
       isListed(unbounded_models) || constants.ADDED_INPUT_FIELDS.some((name) => body[name] != null);
     const hasHiddenInput = addsInput || isStored || this.hostedTools.size > 0;
     if (hasHiddenInput || files.includes("unbounded") || isEstimated) this.#mayReadContext(1);
-    const hasOptions =
-      items(body.plugins).length > 0 || body.preset != null || model.includes("@preset/");
-    if (is_router && (files.includes("unbounded") || hasOptions)) this.#mayReadContext(2);
+    if (is_router) {
+      const unbounded = files.filter((file) => file === "unbounded").length;
+      this.#mayReadContext(2 * Math.max(unbounded, Number(items(body.plugins).length > 0)));
+      if (body.preset != null || model.includes("@preset/")) {
+        this.#mayReadContext(constants.SECOND_MODEL_READS);
+      }
+    }
     this.hasOnlyText = !hasHiddenInput && !estimate.hasMedia(body);
     if (model.includes("gpt-4o-mini")) {
       const images = files.filter((file) => file === "image").length;
@@ -469,7 +473,8 @@ export class ModelRequest {
   /** Reads the options with which a router searches the web or asks further models. */
   #readRouterOptions(body: Json): void {
     const [plugins, isFree] = [objects(body.plugins), /:free|\/free$/i.test(this.model)];
-    items(body.models).forEach((model) => this.#checkModel(model));
+    const gateway = object(object(body.providerOptions).gateway);
+    for (const model of [...items(body.models), ...items(gateway.models)]) this.#checkModel(model);
     for (const { type, parameters } of objects(body.tools)) {
       if (!text(type).startsWith("openrouter:")) continue;
       const { model, tools } = object(parameters);
