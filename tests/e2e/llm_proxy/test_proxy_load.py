@@ -108,7 +108,8 @@ def test_hold_is_renewed_while_a_stream_is_open(deployment: Deployment) -> None:
     deployment.proxies[1].process.kill()
     until(lambda: cluster.balance()[0])
     expired, held = cluster.balance()
-    assert held == expired
+    # An expired hold is charged its estimate, and an open one also covers its worst case.
+    assert expired < held < 2 * expired
     gate.set()
     assert "[DONE]" in read_rest(response)
 

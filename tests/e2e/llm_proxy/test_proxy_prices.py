@@ -91,6 +91,10 @@ def test_every_model_costs_what_the_package_computes(shared_node: DevNode, provi
             price = genai_prices.calc_price(
                 usage, name, provider_id=provider.id, price_context=context
             )
+            # The package lacks the surcharge that AWS's price list has for this tier.
+            if (provider.id, context["service_tier"]) == ("aws", "priority"):
+                tokens = price.input_price + price.output_price
+                return price.total_price + tokens * Decimal("0.75")
             return price.total_price
 
         body = {"session_key": provider.id, "model": name}

@@ -48,7 +48,7 @@ def test_guard_put_warns_about_implicit_denials_and_summarizes_presets(cluster: 
 def test_meter_and_report_commands_explain_mistakes(cluster: Cluster) -> None:
     meter = "org/acme refunds 10 --period day --tool refund --argument args.amount"
     assert "`--argument amount`" in cluster.shell(f"haltgate budget meter set {meter}").stderr
-    assert "removed" in cluster.shell("haltgate budget meter delete org/acme refunds").stdout
+    assert "deleted" in cluster.shell("haltgate budget meter delete org/acme refunds").stdout
     report = "haltgate audit report soc2 a.jsonl --keys k.json --out r.pdf"
     assert "only as HTML or JSON" in cluster.shell(report).stderr
 
