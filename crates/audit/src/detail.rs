@@ -15,7 +15,7 @@ mod json_field;
 use std::fmt;
 
 use base64ct::{Base64, Encoding as _};
-use haltgate_decision::{Digest, HaltMode, Limit, NanoUsd, Period, Timestamp};
+use haltgate_decision::{Digest, HaltMode, NanoUsd, Timestamp};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -34,7 +34,7 @@ macro_rules! details {
     } => $text:expr;)*) => {
         /// The fields of an [`Entry`](crate::Entry) that depend on its kind.
         ///
-        /// Scopes, accounts and guards use the same syntax as the CLI. `Display` writes the text
+        /// Scopes, budgets and guards use the same syntax as the CLI. `Display` writes the text
         /// for people. Its alternate form, `{:#}`, shows expiry times in UTC instead of in
         /// nanoseconds. Read untrusted JSON with [`Detail::from_json`].
         #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
@@ -154,30 +154,11 @@ details! {
             None => format!("{scope} detector {detector} removed"),
         };
 
-    /// The limit of an account after a budget change.
-    20 AccountLimit for BudgetSet | BudgetGranted | Adjustment { 0 account: String, 1 limit as "limit_nanos": Limit }
-        => format!("{account} {limit}");
-    /// An account was deleted.
-    21 AccountDeleted for BudgetDeleted {
-        0 account: String, 1 limit as "limit_nanos": Limit, 2 spent as "spent_nanos": NanoUsd,
-    } => format!("{account} {limit} spent {spent}");
-    /// A guard's account received an allocation from the account `source`.
-    22 Allocated for Allocation { 0 account: String, 1 amount as "amount_nanos": NanoUsd, 2 source: String }
-        => format!("{account} allocated {amount} from {source}");
-    /// A guard's account returned the rest of its allocation to the account `source`.
-    23 Returned for Allocation {
-        0 account: String, 1 amount as "amount_nanos": NanoUsd, 2 source: String,
-        3 spent as "spent_nanos": NanoUsd, 4 held as "held_nanos": NanoUsd,
-    } => format!("{account} returned {amount} to {source} spent {spent} held {held}");
-    /// A meter was created or changed.
-    24 MeterSet for BudgetSet { 0 account: String, 1 meter: String, 2 settings: Box<MeterSettings> }
-        => format!("{account}#{meter} {settings}");
-    /// A meter was removed.
-    25 MeterRemoved for BudgetSet { 0 account: String, 1 meter: String, 2 usage: Box<MeterUsage> }
-        => format!("{account}#{meter} {usage} removed");
-    /// A meter reached an alert threshold or the end of a period.
-    26 MeterReading for BudgetAlert | PeriodClosed { 0 account: String, 1 meter: String, 2 usage: Box<MeterUsage> }
-        => format!("{account}#{meter} {usage}");
+    /// An operator changed a budget or one of its balances. Users sign both fields.
+    20 BudgetChanged for BudgetSet | BudgetDeleted | Adjustment { 0 budget: String, 1 change: String }
+        => format!("{budget} {change}");
+    /// A balance caused an alert or reached the end of its period.
+    26 Balance for BudgetAlert | PeriodClosed { 0 balance: Box<BalanceReading> } => balance.to_string();
     /// The guard with the scope `guard` was written.
     27 GuardVersion for GuardPut | GuardDeleted | GuardRecorded | LimitsSet { 0 guard: String, 1 version: u64 }
         => format!("{guard} version {version}");
@@ -257,7 +238,7 @@ details! {
 }
 
 impl Detail {
-    /// Returns the scope, account, guard or identity that the event concerns, if there is one.
+    /// Returns the scope, budget, guard or identity that the event concerns, if there is one.
     pub fn scope(&self) -> Option<&str> {
         match self {
             Self::LatchReset { scope }
@@ -268,13 +249,8 @@ impl Detail {
             | Self::CheckIn { scope, .. }
             | Self::ArgumentsSimulated { scope, .. }
             | Self::ArgumentsErased { scope, .. } => Some(scope),
-            Self::AccountLimit { account, .. }
-            | Self::AccountDeleted { account, .. }
-            | Self::Allocated { account, .. }
-            | Self::Returned { account, .. }
-            | Self::MeterSet { account, .. }
-            | Self::MeterRemoved { account, .. }
-            | Self::MeterReading { account, .. } => Some(account),
+            Self::BudgetChanged { budget, .. } => Some(budget),
+            Self::Balance { balance } => Some(&balance.budget),
             Self::GuardVersion { guard, .. } => Some(guard),
             Self::Identity { revocation_key } => Some(revocation_key),
             _ => None,
@@ -286,11 +262,6 @@ impl Detail {
     pub fn has_ambiguous_signed_text(&self) -> bool {
         match self {
             Self::CheckIn { scope, detector, .. } => scope.contains(' ') || detector.contains(' '),
-            Self::MeterSet { meter, settings, .. } => [meter, &settings.limit, &settings.unit]
-                .into_iter()
-                .chain(&settings.argument)
-                .chain(settings.time_zone.as_ref().map(|zone| &zone.name))
-                .any(|word| word.contains(' ')),
             _ => false,
         }
     }
@@ -355,34 +326,16 @@ parts! {
     /// Some calls of one session.
     SessionCalls { 0 session_id: String, 1 call_numbers: Vec<u64> }
         => format!("session/{session_id} calls {}", join(call_numbers, ","));
-    /// The usage of a meter, as decimal numbers in `unit`. `since` is the start of the period, or
-    /// `None` if the meter never resets. Users sign this text as part of an [`ExceededMeter`].
-    MeterUsage {
-        0 spent: String, 1 held: String, 2 limit: String, 3 unit: String, 4 since as "since_ns": Option<Timestamp>,
+    /// The state of a balance, as decimal numbers in `unit`. `value` is empty for a shared balance,
+    /// and `until` is the end of the period.
+    BalanceReading {
+        0 budget: String, 1 value: String, 2 spent: String, 3 held: String, 4 amount: String, 5 unit: String,
+        6 until as "until_ns": Option<Timestamp>,
     } => format!(
-        "spent {spent} held {held} of {limit} {unit} {}",
-        since.map_or("in total".to_owned(), |start| format!("since {}", start.utc())),
+        "{budget}{} spent {spent} held {held} of {amount} {unit} {}",
+        if_set("for", value),
+        until.map_or("in total".to_owned(), |end| format!("until {}", end.utc())),
     );
-    /// A meter that does not cover a call. Users sign a digest of this text when they approve it.
-    ExceededMeter { 0 account: String, 1 meter: String, 2 usage: Box<MeterUsage> }
-        => format!("{account}#{meter} {usage}");
-    /// The settings of a meter. `limit` is a decimal number in `unit`, and `alerts` contains
-    /// percentages. Users sign this text.
-    MeterSettings {
-        0 limit: String, 1 unit: String, 2 period: Period, 3 argument: Option<String>, 4 offset_minutes: i16,
-        5 time_zone: Option<MeterTimeZone>, 6 tools: Vec<String>, 7 models: Vec<String>, 8 alerts: Vec<u8>,
-    } => [
-        format!("{limit} {unit} period {period}"),
-        each("argument", argument),
-        if_set("offset_minutes", offset_minutes),
-        each("time_zone", time_zone),
-        each("tool", tools.iter().map(|pattern| quoted(pattern))),
-        each("model", models.iter().map(|pattern| quoted(pattern))),
-        each("alert", alerts),
-    ].concat();
-    /// The time zone of a meter. The digest keeps a node from substituting other transitions in a
-    /// signed command.
-    MeterTimeZone { 0 name: String, 1 transitions: Digest } => format!("{name} transitions {transitions}");
 }
 
 /// Returns a space, the name and the value for each value.
@@ -401,11 +354,6 @@ fn flag(name: &str, is_set: bool) -> String {
 
 fn and_more(count: u64, what: &str) -> String {
     flag(&format!("(and {count} {what})"), count > 0)
-}
-
-/// Quotes a pattern, because it may contain spaces.
-fn quoted(pattern: &str) -> String {
-    format!("\"{}\"", pattern.replace('"', "\"\""))
 }
 
 fn join(values: impl IntoIterator<Item: fmt::Display>, separator: &str) -> String {

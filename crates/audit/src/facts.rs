@@ -24,7 +24,7 @@ use serde_json::Value;
 
 use self::display::Describe;
 use self::json::ToJson;
-use crate::detail::ExceededMeter;
+use crate::detail::BalanceReading;
 use crate::entry::Entry;
 use crate::kind::Kind;
 
@@ -75,8 +75,8 @@ pub struct CallMetadata<'f> {
     pub points: u32,
     /// The risk level with which the call was evaluated.
     pub level: u32,
-    /// The first meter (a usage limit per period) that the call would exceed, with its usage.
-    pub exceeded_meter: Option<Box<ExceededMeter>>,
+    /// The balance of a budget that the call would exceed.
+    pub exceeded_budget: Option<Box<BalanceReading>>,
     /// The subagent that the agent named for the call.
     pub subagent: Option<&'f str>,
     /// For a model call, the caller's estimate of the input tokens.
@@ -140,7 +140,7 @@ pub struct Usage<'f> {
     pub labels: Vec<Keyword>,
     /// The number of cached tokens.
     pub tokens_cached: u64,
-    /// The charges to meter periods that ended while the call was running.
+    /// The charges to budget periods that ended while the call was running.
     pub closed_periods: Vec<String>,
     /// How far the tool ran, if it was not completed.
     pub execution: Option<Execution>,
@@ -330,7 +330,7 @@ maps! {
     CallMetadata<'f> {
         0 guards, 1 model, 2 estimated_tokens, 3 inspectors, 4 signals, 5 rules, 6 labels, 7 points, 8 level,
         9 unprefixed_model, 10 model_aliases,
-        16 exceeded_meter, 17 subagent, 18 input_tokens, 19 max_output_tokens, 20 price_table, 21 fallback_price,
+        16 exceeded_budget, 17 subagent, 18 input_tokens, 19 max_output_tokens, 20 price_table, 21 fallback_price,
         22 hosted_tools, 23 hold, 24 hold_kind, 30 in_conversation, 31 appears_read_only,
         50 proposal, 80 proposal_summary,
     }

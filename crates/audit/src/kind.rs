@@ -24,10 +24,8 @@ haltgate_decision::string_enum! {
         10 SessionUnpaused "session_unpaused",
         /// An operator reset a session's circuit breaker.
         11 CircuitReset "circuit_reset",
-        /// The limit of an account or a meter was set.
+        /// A budget was created, changed, overridden or added to.
         12 BudgetSet "budget_set",
-        /// The limit of an account was increased.
-        13 BudgetGranted "budget_granted",
         /// A guard was created or updated.
         14 GuardPut "guard_put",
         /// The kill switch was engaged for a scope.
@@ -68,7 +66,7 @@ haltgate_decision::string_enum! {
         48 ReleaseRequested "release_requested",
         /// The time limit of a halt in drain mode expired. That mode rejects only new sessions.
         49 HaltExpired "halt_expired",
-        /// An operator adjusted the amount that was charged for a call.
+        /// An operator adjusted the spend of a balance.
         50 Adjustment "adjustment",
         /// A ticket was redeemed.
         51 TicketRedeemed "ticket_redeemed",
@@ -95,16 +93,14 @@ haltgate_decision::string_enum! {
         /// An operator cleared labels from a session and its agent. `detail` lists the labels and
         /// their counts.
         66 LabelsCleared "labels_cleared",
-        /// A meter's usage reached an alert threshold. `reason` is the percentage, and `detail`
-        /// contains the meter and its usage.
+        /// A balance needs attention. `reason` is a percentage such as `80%`, `exhausted` or
+        /// `too many balances`.
         69 BudgetAlert "budget_alert",
-        /// A period in which a meter was used has ended. `detail` contains the meter and its usage.
+        /// A period of a budget that has a single balance has ended.
         70 PeriodClosed "period_closed",
-        /// An allocation was created from an account or returned to it.
-        71 Allocation "allocation",
         /// A guard was deleted.
         72 GuardDeleted "guard_deleted",
-        /// An account was deleted. `detail` contains its limit and its spend.
+        /// A budget was deleted.
         73 BudgetDeleted "budget_deleted",
         /// A session's circuit breaker tripped. `reason` is the cause.
         76 CircuitTripped "circuit_tripped",

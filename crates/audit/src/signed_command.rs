@@ -36,20 +36,8 @@ haltgate_decision::string_enum! {
     pub enum CommandKind {
         /// Releases a halt.
         1 Release "release",
-        /// Sets the limit of an account.
-        2 SetBudget "set_budget",
-        /// Increases the limit of an account.
-        3 Grant "grant",
-        /// Adjusts the amount that was charged for a call.
-        4 Adjust "adjust",
-        /// Creates or updates a meter.
-        5 SetMeter "set_meter",
-        /// Removes a meter.
-        6 RemoveMeter "remove_meter",
-        /// Creates an allocation from an account.
-        7 Allocate "allocate",
-        /// Returns an allocation to its account.
-        8 Return "return",
+        /// Changes a budget or one of its balances.
+        2 ChangeBudget "change_budget",
         /// Writes or deletes one or more guards.
         9 PutGuards "put_guards",
         /// Decides an approval request.
@@ -76,8 +64,6 @@ haltgate_decision::string_enum! {
         20 SetAuthorities "set_authorities",
         /// Opens the console, and delegates signing to the browser key that the command names.
         21 OpenConsole "open_console",
-        /// Deletes an account.
-        22 DeleteBudget "delete_budget",
         /// Erases recorded arguments.
         23 EraseArguments "erase_arguments",
         /// Replaces the price table.
@@ -111,14 +97,7 @@ impl CommandKind {
                 role == "admin" && organization.is_none()
             }
             Self::ActivateVersion | Self::ChangeMembers => is_operator && organization.is_none(),
-            Self::SetBudget
-            | Self::Grant
-            | Self::Adjust
-            | Self::SetMeter
-            | Self::RemoveMeter
-            | Self::Allocate
-            | Self::Return
-            | Self::DeleteBudget
+            Self::ChangeBudget
             | Self::ResetCircuit
             | Self::ResetLatch
             | Self::ReconcileCall

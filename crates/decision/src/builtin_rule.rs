@@ -34,9 +34,9 @@ crate::numbers! {
         9 R5,
         /// The estimated cost exceeds the remaining budget.
         10 R5b,
-        /// An account or guard between the session and its organization blocks the call.
+        /// A guard or a balance between the session and its organization blocks the call.
         11 Q1,
-        /// The organization's account cannot cover the call.
+        /// The organization has no funds, or a budget does not cover the call.
         12 Q2,
         /// The session has timed out.
         13 Q3,

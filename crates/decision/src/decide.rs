@@ -117,11 +117,10 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
         None => {}
     }
     if session_limits_apply && !facts.budget_off {
-        // Both the total budget and the meters (limits per calendar period) must cover the call.
-        let account_shortfall = facts
+        let own_shortfall = facts
             .budget
             .and_then(|budget| Shortfall::check(budget.available.nanos(), facts.estimate.nanos()));
-        match (account_shortfall, facts.meter) {
+        match (own_shortfall, facts.limit_shortfall) {
             (None, None) => {}
             // R5: the budget is exhausted.
             (Some(Shortfall::Exhausted), _) | (_, Some(Shortfall::Exhausted)) => {
@@ -131,16 +130,19 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
             _ => builder.deny(Rule::R5b, Reason::BudgetOverrun),
         }
     }
-    // Q1: an account between the session and its organization cannot cover the call.
-    if let Some(account) = facts.ancestor_denied {
-        builder.deny(Rule::Q1, Reason::ParentGuardDenied(account.to_owned()));
+    // Q1: a guard or a balance between the session and its organization blocks the call.
+    if let Some(ancestor) = facts.ancestor_denied {
+        builder.deny(Rule::Q1, Reason::ParentGuardDenied(ancestor.to_owned()));
     }
-    if let Some(account) = facts.ancestor_observed {
-        builder.observe(Rule::Q1, Reason::ParentGuardDenied(account.to_owned()));
+    if let Some(ancestor) = facts.ancestor_observed {
+        builder.observe(Rule::Q1, Reason::ParentGuardDenied(ancestor.to_owned()));
     }
-    // Q2: the organization's account cannot cover the call.
+    // Q2: the organization has no funds, or a budget does not cover the call.
     if facts.organization_exceeded {
         builder.deny(Rule::Q2, Reason::OrganizationQuotaExceeded);
+    }
+    if facts.budget_exceeded {
+        builder.deny(Rule::Q2, Reason::BudgetExceeded);
     }
     // Q3: the session has timed out.
     if session_limits_apply && facts.timed_out {

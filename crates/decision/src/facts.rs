@@ -122,9 +122,10 @@ macro_rules! fact_table {
             40 operation_not_allowed: bool, simulated = true;
             /// P2: the model of a model call is not in `allowed_models`.
             41 model_not_allowed: bool, simulated = true;
-            /// R5, R5b: set if a meter (a limit per calendar period) of the same account cannot
-            /// cover the call.
-            48 meter: Option<Shortfall>, simulated = true;
+            /// R5, R5b: set if a model call does not fit the guard's `max_cost` or `max_tokens`.
+            48 limit_shortfall: Option<Shortfall>, simulated = true;
+            /// Q2: a budget that matches the call does not cover it.
+            49 budget_exceeded: bool, simulated = true;
             /// P3: the call's risk level, if that level requires approval.
             50 level_hitl: Option<u32>, simulated = true;
             /// P3: the call's risk level, if it is above the `max_level` of a guard.
@@ -136,7 +137,7 @@ macro_rules! fact_table {
             53 approval_void: bool, simulated = false;
             /// U1: set if an unknown outcome or an abort prevents the call.
             64 outcome_block: Option<OutcomeBlock>, simulated = true;
-            /// P3: the argument that a meter adds up, if it is missing or invalid.
+            /// P3: the argument that a budget adds up, if it is missing or invalid.
             70 invalid_amount: Option<&'a str>, simulated = true;
         }
     };
@@ -225,7 +226,7 @@ crate::string_enum! {
         5 Escalate "escalate",
     }
 
-    /// The reason why an account or a meter cannot cover a call.
+    /// The reason why a balance cannot cover a call.
     pub enum Shortfall {
         /// The call needs more than the remaining amount. An exact fit is not an overrun.
         0 Overrun "overrun",

@@ -98,14 +98,15 @@ pub use halt_mode::HaltMode;
 pub use inspector_signal::{Signal, Signals};
 pub use params::float::billionths;
 pub use session_labels::Labels;
+pub use value::attribute::{Attribute, Attribution, UnknownAttribute};
 pub use value::calendar_period::Period;
 pub use value::digest::{Digest, hex, unhex};
 pub use value::id::{
-    AgentId, ApprovalId, AttemptToken, CredentialId, GuardId, IdError, KeyId, Keyword, MeterName,
-    OrganizationId, RequestId, RuleId, SessionId, SessionKey, ToolName,
+    AgentId, ApprovalId, AttemptToken, AttributeValue, BudgetName, CredentialId, GuardId, IdError, KeyId,
+    Keyword, OrganizationId, RequestId, RuleId, SessionId, SessionKey, ToolName,
 };
 pub use value::model_aliases::ModelAliases;
-pub use value::money::{Limit, MoneyError, NanoUsd, PerBillion};
+pub use value::money::{MoneyError, NanoUsd, PerBillion};
 pub use value::time::{DurationNs, Timestamp};
 pub use value::time_zone::TimeZone;
 pub use value::wildcard_pattern::{MatchCost, Pattern, ToolPattern};

@@ -4,6 +4,7 @@
 //! need to check it again. Money and time are integers, which keeps arithmetic identical on every
 //! replica.
 
+pub mod attribute;
 pub mod calendar_period;
 pub mod digest;
 pub mod id;

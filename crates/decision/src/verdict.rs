@@ -68,9 +68,9 @@ crate::numbers! {
         6 PolicyViolation,
         /// A delegation or ticket check failed.
         7 AuthFailed,
-        /// The organization's account cannot cover the call.
+        /// The organization has no funds, or a budget does not cover the call.
         8 OrganizationQuotaExceeded,
-        /// An account or guard between the session and its organization blocks the call.
+        /// A guard or a balance between the session and its organization blocks the call.
         9 ParentGuardDenied,
         /// The kill switch is engaged.
         10 RunHalted,
@@ -229,13 +229,15 @@ reasons! {
     23 BudgetExhausted: "budget_exhausted", BudgetExhausted, Exhausted, "The budget is exhausted.";
     24 BudgetOverrun: "budget_overrun", BudgetOverrun, Unaffordable,
         "The estimated cost exceeds the remaining budget.";
-    /// The payload is the name of the account or guard that blocked the call.
+    /// The payload is the name of the guard or scope that blocked the call.
     25 ParentGuardDenied(String): "parent_guard_denied:", ParentGuardDenied, Unaffordable,
-        "A parent account has insufficient budget, or another session has tripped the circuit breaker of a \
-         parent guard.";
+        "A shared guard or a parent session has insufficient budget, or another session has tripped the circuit \
+         breaker of a parent guard.";
     26 OrganizationQuotaExceeded: "organization_quota_exceeded", OrganizationQuotaExceeded, Unaffordable,
-        "The organization has insufficient budget or no account. The cluster operator can add funds with \
-         `haltgate budget grant` or create the account with `haltgate budget set`.";
+        "The organization has no funds for this call. A cluster operator can provide them with \
+         `haltgate budget set NAME AMOUNT --org ORG`.";
+    71 BudgetExceeded: "budget_exceeded", OrganizationQuotaExceeded, Unaffordable,
+        "The call would exceed a budget.";
     // Time limits and call limits
     27 Timeout: "timeout", GlobalLimit, Exhausted, "The session has reached its time limit.";
     28 RateExceeded: "rate_exceeded", WindowExceeded, Temporary, "The session has reached its rate limit.";

@@ -16,7 +16,7 @@ use haltgate_pipeline::control::SessionControlState;
 use haltgate_session::{Stop, request_id};
 use haltgate_state_machine::command::{AgentPattern, Limit, Principal, RecordHeartbeats, Request, SetBudget};
 use haltgate_state_machine::row::{ApprovalStatus, Read as _};
-use haltgate_state_machine::{AccountId, Command, Event, Refusal, query};
+use haltgate_state_machine::{ScopeId, Command, Event, Refusal, query};
 use haltgate_wire::admin::approval::{self, ApprovalParams};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1 as proto;
@@ -271,7 +271,7 @@ impl State {
         if let Some(budget) = self.budget {
             self.node.propose(SetBudget {
                 by: admin_principal(),
-                account: AccountId::Organization(organization.clone()),
+                account: ScopeId::Organization(organization.clone()),
                 limit: Limit::Amount(budget),
                 request: Request {
                     id: haltgate_wire::request_id(&request_id())?,

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use haltgate_decision::{AgentId, OrganizationId, Reason, Verdict};
 use haltgate_inspect::Inspectors;
 use haltgate_state_machine::command::{PreExec, Principal, Register, RuleFacts};
-use haltgate_state_machine::guard::argument_amounts::add_amounts;
+use haltgate_state_machine::budget::argument_amounts::add_amounts;
 use haltgate_state_machine::reply::VerdictReply;
 use haltgate_state_machine::row::{Fault, Read as _, Record, Rows, Session};
 use haltgate_state_machine::{GuardPath, Overlay};
@@ -104,7 +104,7 @@ pub fn evaluate_call<R: Rows>(
     let path = GuardPath::for_session(rows, &session)?;
     let session = Record::new(call.session.clone(), session);
     // The state machine refuses such a call without the results.
-    if path.call_steps(rows, &session, call)?.is_err() {
+    if path.call_steps(call).is_err() {
         return Ok(None);
     }
     let arguments = (&tags, input.params.as_ref());

@@ -12,7 +12,7 @@ use haltgate_state_machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
 };
 use haltgate_state_machine::row::{Account, Fault, Read as _, Rows, SessionStatus};
-use haltgate_state_machine::{AccountId, Applied, Batch, Command, Guard, Overlay, Position, Reply};
+use haltgate_state_machine::{ScopeId, Applied, Batch, Command, Guard, Overlay, Position, Reply};
 use haltgate_wire::RpcError;
 
 /// A command that is proposed on behalf of a caller.
@@ -85,7 +85,7 @@ proposals! {
     AdjustSpend     => AdjustSpend     { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition);
     SetMeter    => SetMeter    { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition);
     AllocateBudget       => AllocateBudget       { Reply::Allocated(source, value, at) => (source, value, at) } -> (Account, Account, CommitPosition);
-    ReturnAllocation => ReturnAllocation { Reply::Returned(id, value, at) => (id, value, at) } -> (AccountId, Account, CommitPosition);
+    ReturnAllocation => ReturnAllocation { Reply::Returned(id, value, at) => (id, value, at) } -> (ScopeId, Account, CommitPosition);
     DeleteBudget => DeleteBudget { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition);
     ResetLatch  => ResetLatch  { Reply::Done(value) => value } -> CommitPosition;
     AbortCall   => AbortCall   { Reply::Done(value) => value } -> CommitPosition;

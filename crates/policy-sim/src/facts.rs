@@ -151,11 +151,12 @@ fn update_budgets(facts: &mut Facts<'_>, call: &PastCall<'_>, evaluation: &RuleE
         return;
     }
     if has_other_account || modes().any(|(old, new)| old && !new) {
-        (facts.budget, facts.meter, facts.ancestor_denied) = (None, None, None);
+        (facts.budget, facts.limit_shortfall, facts.ancestor_denied) = (None, None, None);
         facts.invalid_amount = None;
     }
     if facts.estimate < recorded.estimate || tokens < old_tokens {
-        (facts.meter, facts.ancestor_denied, facts.organization_exceeded) = (None, None, false);
+        (facts.limit_shortfall, facts.ancestor_denied, facts.organization_exceeded) = (None, None, false);
+        facts.budget_exceeded = false;
     }
 }
 

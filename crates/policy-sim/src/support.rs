@@ -104,7 +104,7 @@ pub(crate) fn supports_facts(facts: &Facts<'_>) -> bool {
 /// Returns whether the simulator understands everything that an entry records about its call.
 pub(crate) fn supports_call(metadata: &CallMetadata<'_>) -> bool {
     has_only!(metadata, CallMetadata::default();
-        guards model estimated_tokens inspectors signals rules labels points level exceeded_meter
+        guards model estimated_tokens inspectors signals rules labels points level exceeded_budget
         subagent input_tokens max_output_tokens price_table fallback_price hosted_tools hold hold_kind proposal
         proposal_summary unprefixed_model model_aliases in_conversation appears_read_only)
 }

@@ -13,6 +13,7 @@ use haltgate_decision::{
 
 use crate::command::{Batch, Command, Principal, Request};
 use crate::event::Event;
+use crate::owner::Owner;
 use crate::row::refusal::{AccessError, ConflictError, Refusal};
 use crate::row::reply::{CommitPosition, Reply};
 use crate::row::{
@@ -361,6 +362,19 @@ impl<'t> ApplyContext<'t> {
             return Ok(());
         }
         Err(self.permission_denied(by, error()))
+    }
+
+    /// Checks that a caller who may access the organization of `object` may also change it.
+    pub fn check_owner(
+        &mut self,
+        by: &Principal,
+        owner: Owner,
+        object: impl fmt::Display,
+    ) -> ApplyResult<()> {
+        match owner.permits(by) {
+            true => Ok(()),
+            false => Err(self.permission_denied(by, AccessError::OwnedByCluster(object.to_string()))),
+        }
     }
 
     /// Denies access to a resource of the organization `owner` and audits the attempt. A caller

@@ -6,36 +6,39 @@
 //!
 //! The command-signing CAs are the certificate authorities whose users can sign admin commands.
 
+mod budget;
+
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use budget::{BalanceSelector, BudgetAction, BudgetSettings};
 use haltgate_audit::Detail;
 use haltgate_audit::Seal;
 pub use haltgate_audit::facts::Execution;
 use haltgate_audit::facts::Software;
 use haltgate_audit::guard_bundle::Bundle;
 use haltgate_audit::signed_command::TrustStore;
+pub use haltgate_decision::HaltMode;
 use haltgate_decision::policy::{Hits, Matched};
 use haltgate_decision::{
-    AgentId, ApprovalId, AttemptToken, CredentialId, Digest, DurationNs, GuardId, Keyword, MeterName,
-    ModelAliases, NanoUsd, Number, OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp,
-    ToolName, ToolPattern,
+    AgentId, ApprovalId, AttemptToken, CredentialId, Digest, DurationNs, GuardId, Keyword, ModelAliases,
+    NanoUsd, Number, OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName,
+    ToolPattern,
 };
-pub use haltgate_decision::{HaltMode, Limit};
 use minicbor::bytes::ByteArray;
 
 pub use crate::principal::{AgentPattern, PROBE_ORGANIZATION, Principal};
 pub use crate::row::Successor;
+use crate::row::budget_id::BudgetTarget;
 use crate::row::conversation::ConversationMarkers;
 use crate::row::credential::TokenAccess;
 use crate::row::detector::Severity;
 use crate::row::erasure::ErasureScope;
-use crate::row::meter::Meter;
 use crate::row::outcome::ReconciledOutcome;
 use crate::row::price::{PriceFile, Quote, Tokens};
 use crate::row::proposal::Proposal;
 use crate::row::steps::BUNDLE_STEPS_MAX;
 use crate::row::{Guard, SharedGuard};
-use crate::scope::{AccountId, GuardScope, Scope};
+use crate::scope::{GuardScope, Scope, ScopeId};
 
 haltgate_decision::stored! {
     /// The payload of one Raft log entry: a list of commands, stamped by the leader.
@@ -78,10 +81,8 @@ haltgate_decision::stored! {
         5 EndSession(EndSession),
         /// Fires the timers that are due at the current log time.
         6 FireTimers,
-        /// Sets an account's limit.
-        7 SetBudget(SetBudget),
-        /// Adds to an account's limit.
-        8 GrantBudget(GrantBudget),
+        /// Changes a budget or one of its balances.
+        7 ChangeBudget(ChangeBudget),
         /// Replaces the guard of a scope.
         9 PutGuard(PutGuard),
         /// Engages the kill switch.
@@ -100,8 +101,6 @@ haltgate_decision::stored! {
         16 RecordAuthFailure(RecordAuthFailure),
         /// Records an approver's decision on a pending call.
         19 Decide(Decide),
-        /// Adjusts an account's spend with a compensating entry.
-        20 AdjustSpend(AdjustSpend),
         /// Redeems a ticket before its call runs.
         21 Redeem(Redeem),
         /// Activates the next state machine version, after every member has confirmed support for
@@ -129,16 +128,8 @@ haltgate_decision::stored! {
         32 ClearLabels(ClearLabels),
         /// Replaces several guards atomically.
         33 PutBundle(PutBundle),
-        /// Sets or removes a meter of an account.
-        36 SetMeter(SetMeter),
-        /// Allocates part of an account's budget to a named guard below it.
-        37 AllocateBudget(AllocateBudget),
-        /// Returns an allocation to its source account.
-        38 ReturnAllocation(ReturnAllocation),
         /// Replaces the command-signing CAs.
         42 SetAuthorities(SetAuthorities),
-        /// Deletes an account.
-        43 DeleteBudget(DeleteBudget),
         /// Replaces the price table.
         44 SetPriceTable(SetPriceTable),
         /// Records that an approver requested the secret parameters of a call.
@@ -198,11 +189,11 @@ impl_caller! {
     Delegate
     AbortCall ReconcileCall
     DetectorReport CheckIn RequireCheckIn
-    Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnAllocation
-    AdjustSpend PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
+    Register PreExec PostExec EndSession ChangeBudget
+    PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
     ActivateVersion ResetLatch RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole
     IssueToken RevokeToken SetPriceTable
-    EndConsole DeleteBudget RevealSecrets SetAuthorities RenewHolds ViewArguments EraseArguments;
+    EndConsole RevealSecrets SetAuthorities RenewHolds ViewArguments EraseArguments;
     Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_)
         | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
         | Self::RecordRetention(_)
@@ -254,7 +245,7 @@ haltgate_decision::stored! {
         1 by: Principal,
         /// The guard for agents that have no more specific one.
         2 default_guard: Guard,
-        /// Whether an organization without an account may spend without limit.
+        /// Whether an organization without a budget may spend without limit.
         3 allow_unbudgeted_organizations: bool,
         /// The initial command-signing CAs, if any.
         5 authorities: Option<TrustStore>,
@@ -538,7 +529,7 @@ haltgate_decision::stored! {
         1 matched: Vec<Matched>,
         /// Set instead of `matched` if any guard inspects content.
         2 inspected: Option<Inspected>,
-        /// The value of each argument that a meter adds up, in millionths, by its path. The inner
+        /// The value of each argument that a budget adds up, in millionths, by its path. The inner
         /// `None` means that the argument is missing or invalid.
         3 amounts: Option<BTreeMap<String, Option<i64>>>,
     }
@@ -603,7 +594,7 @@ haltgate_decision::stored! {
         12 call: Option<RequestId>,
         /// The labels that the caller found in the result.
         13 labels: Option<BTreeSet<Keyword>>,
-        /// Further usage details for meters and the audit log.
+        /// Further usage details for budgets and the audit log.
         14 usage: Option<Usage>,
         /// How far the tool ran. `success` has a meaning only if it was completed.
         15 execution: Execution,
@@ -652,108 +643,18 @@ haltgate_decision::stored! {
         1 session: SessionId,
     }
 
-    /// Sets an account's limit, and creates the account if necessary.
-    pub struct SetBudget {
+    /// Changes a budget or one of its balances.
+    pub struct ChangeBudget {
         /// The authenticated caller.
         0 by: Principal,
-        /// The account to change.
-        1 account: AccountId,
-        /// The new limit.
-        2 limit: Limit,
-        /// The idempotency key.
-        3 request: Request,
-        /// The caller's justification, for the audit log.
-        4 justification: String,
-    }
-
-    /// Adds to an account's limit.
-    pub struct GrantBudget {
-        /// The authenticated caller.
-        0 by: Principal,
-        /// The account to change.
-        1 account: AccountId,
-        /// The amount to add. It must be positive.
-        2 amount: NanoUsd,
-        /// The idempotency key.
-        3 request: Request,
-        /// The caller's justification, for the audit log.
-        4 justification: String,
-    }
-
-    /// Adjusts an account's spend with a compensating entry.
-    pub struct AdjustSpend {
-        /// The authenticated caller.
-        0 by: Principal,
-        /// The account to change.
-        1 account: AccountId,
-        /// The amount to add to the spend. A negative amount is a refund.
-        2 amount: NanoUsd,
-        /// The idempotency key.
-        3 request: Request,
-        /// The caller's justification, for the audit log.
-        4 justification: String,
-    }
-
-    /// Sets or removes a meter of an account.
-    pub struct SetMeter {
-        /// The authenticated caller.
-        0 by: Principal,
-        /// The account to change.
-        1 account: AccountId,
+        /// The budget. A scope can only be adjusted or, if it is a session, added to.
+        1 target: BudgetTarget,
         /// The change to make.
-        2 change: MeterChange,
+        2 action: BudgetAction,
         /// The idempotency key.
         3 request: Request,
         /// The caller's justification, for the audit log.
         4 justification: String,
-    }
-
-    /// A change to an account's meters.
-    pub enum MeterChange {
-        /// Adds a meter, or updates the one with the same name.
-        0 Put(Meter),
-        /// Removes the meter with this name.
-        1 Remove(MeterName),
-    }
-
-    /// Allocates part of an account's budget to a named guard below it.
-    pub struct AllocateBudget {
-        /// The authenticated caller.
-        0 by: Principal,
-        /// The source account.
-        1 account: AccountId,
-        /// The named guard that receives the allocation.
-        2 guard: GuardId,
-        /// The amount to allocate. It must be positive.
-        3 amount: NanoUsd,
-        /// The idempotency key.
-        4 request: Request,
-        /// The caller's justification, for the audit log.
-        5 justification: String,
-    }
-
-    /// Returns an allocation to its source account.
-    pub struct ReturnAllocation {
-        /// The authenticated caller.
-        0 by: Principal,
-        /// The guard account that has the allocation.
-        1 account: AccountId,
-        /// The idempotency key.
-        2 request: Request,
-        /// The caller's justification, for the audit log.
-        3 justification: String,
-    }
-
-    /// Deletes an account.
-    pub struct DeleteBudget {
-        /// The authenticated caller.
-        0 by: Principal,
-        /// The account to delete.
-        1 account: AccountId,
-        /// The idempotency key.
-        2 request: Request,
-        /// The caller's justification, for the audit log.
-        3 justification: String,
     }
 
     /// Redeems a ticket, which succeeds at most once.
@@ -1068,7 +969,7 @@ haltgate_decision::stored! {
         /// The authenticated caller.
         0 by: Principal,
         /// The agent or named guard.
-        1 scope: AccountId,
+        1 scope: ScopeId,
         /// The caller's justification, for the audit log.
         2 justification: String,
         /// The idempotency key.

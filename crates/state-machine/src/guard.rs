@@ -3,9 +3,7 @@
 pub mod agent_text;
 pub(crate) mod ancestors;
 pub mod applicable_guards;
-pub mod argument_amounts;
 pub(crate) mod call_steps;
-pub(crate) mod charged_accounts;
 pub mod evaluate;
 pub(crate) mod evidence;
 pub(crate) mod inheritance;

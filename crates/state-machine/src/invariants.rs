@@ -1,15 +1,15 @@
 //! Checks the consistency of the whole state. Only tests use this module.
 //!
 //! The invariants must be true between any two commands. Golden scripts, property tests and the
-//! simulation check them, for example that the amount held on each account equals the sum of its
+//! simulation check them, for example that the amount held on each balance equals the sum of its
 //! open holds, and that every timer belongs to an existing row.
 //!
 //! A scope state stores the session counts of an organization, agent or named guard.
 
+mod budgets;
 mod delegation;
 mod detectors;
 mod guards_and_sessions;
-mod meters;
 mod outcomes;
 mod runs;
 mod summaries;
@@ -29,10 +29,10 @@ use crate::row::key::{
 use crate::row::level::count;
 use crate::row::outcome::TrackedCalls;
 use crate::row::{
-    Account, Approval, ApprovalStatus, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, OPEN_APPROVALS_MAX,
-    Phase, Requester, Row, Rows, ScopeState, Session, SessionStatus, StoredReply, Timer,
+    Approval, ApprovalStatus, BalanceId, BalanceKey, Call, Fault, Hold, IdempotencyRecord, Key, Nonces,
+    OPEN_APPROVALS_MAX, Phase, Requester, Row, Rows, ScopeState, Session, SessionStatus, StoredReply, Timer,
 };
-use crate::scope::{AccountId, GuardScope, RunId, Scope};
+use crate::scope::{GuardScope, RunId, Scope, ScopeId};
 
 /// Reads the relevant rows and returns a description of each violated invariant.
 ///
@@ -49,7 +49,7 @@ pub fn check<R: Rows>(rows: &R) -> Result<Vec<String>, Fault> {
 pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
     let (first, last) = (SessionId::below_all(), SessionId::above_all());
     let first_organization = OrganizationId::below_all;
-    let last_account = || AccountId::Guard(OrganizationId::above_all(), GuardId::above_all());
+    let last_scope = || ScopeId::Guard(OrganizationId::above_all(), GuardId::above_all());
     let (first_run, last_run) = RunId::range(None, None);
     // Each pair is the key range of one table. The upper bound is excluded.
     let tables = [
@@ -57,12 +57,16 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
         (Key::Guard(GuardScope::Default), Key::Guard(GuardScope::Ceiling)),
         (Key::Halt(Scope::Global), Key::Halt(Scope::Run(last_run.clone()))),
         (
-            Key::Account(AccountId::Organization(first_organization())),
-            Key::Account(last_account()),
+            Key::Balance(BalanceId::Scope(ScopeId::Organization(first_organization()))),
+            Key::Balance(BalanceId::Budget(BalanceKey::first(u64::MAX, Timestamp::ZERO))),
         ),
         (
-            Key::ScopeState(AccountId::Organization(first_organization())),
-            Key::ScopeState(last_account()),
+            Key::Budget(0),
+            Key::ExhaustedBalance(BalanceKey::first(u64::MAX, Timestamp::ZERO)),
+        ),
+        (
+            Key::ScopeState(ScopeId::Organization(first_organization())),
+            Key::ScopeState(last_scope()),
         ),
         (Key::Session(first.clone()), Key::Session(last.clone())),
         (
@@ -130,7 +134,6 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
 pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
     let mut check = Check {
         rows,
-        held: BTreeMap::new(),
         scope_states: BTreeMap::new(),
         violations: usage::violations(rows),
     };
@@ -150,7 +153,7 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
             (Key::Guard(scope), Row::SharedGuard(guard)) => check.guard(scope, guard),
             (Key::Halt(scope), Row::Halt(halt)) => check.halt(scope, halt),
             (
-                Key::Account(AccountId::Session(id))
+                Key::Balance(BalanceId::Scope(ScopeId::Session(id)))
                 | Key::Nonces(id, _)
                 | Key::Conversation(id, _)
                 | Key::ConversationIndex(id, _)
@@ -162,15 +165,11 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
             _ => {}
         }
     }
-    // The order matters. `allocations` adds to `held`, which `accounts` then compares with the
-    // stored amounts.
-    check.allocations();
     check.delegations();
     check.summaries();
-    check.meters();
+    check.budgets();
     check.outcomes();
     check.detectors();
-    check.accounts();
     check.runs();
     check.pending_actions();
     check.scope_states();
@@ -181,10 +180,8 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
 /// The state of one consistency check. Each method checks the rows that it is named after.
 struct Check<'a> {
     rows: &'a BTreeMap<Key, Row>,
-    /// The amount held on each account, recomputed from the open holds and the allocations.
-    held: BTreeMap<AccountId, NanoUsd>,
     /// The state of each scope, recomputed from the sessions.
-    scope_states: BTreeMap<AccountId, ScopeState>,
+    scope_states: BTreeMap<ScopeId, ScopeState>,
     violations: Vec<String>,
 }
 
@@ -199,13 +196,6 @@ impl Check<'_> {
     fn find_session(&self, id: &SessionId) -> Option<&Session> {
         match self.rows.get(&Key::Session(id.clone())) {
             Some(Row::Session(session)) => Some(session),
-            _ => None,
-        }
-    }
-
-    fn find_account(&self, id: &AccountId) -> Option<&Account> {
-        match self.rows.get(&Key::Account(id.clone())) {
-            Some(Row::Account(account)) => Some(account),
             _ => None,
         }
     }
@@ -375,15 +365,9 @@ impl Check<'_> {
         });
     }
 
-    /// Checks a hold against its call and its expiry timer, and adds its open amount to `held`.
+    /// Checks a hold against its call and its expiry timer.
     fn hold(&mut self, id: &SessionId, number: u64, hold: &Hold) {
-        self.hold_accounts(id, number, hold);
-        for account in &hold.accounts {
-            // If the account was an allocation that has been returned, its source now has the hold.
-            let source = hold.returned_to(account, self.find_account(account));
-            let sum = self.held.entry(source.unwrap_or(account).clone()).or_default();
-            *sum = sum.saturating_add(hold.open);
-        }
+        self.hold_balances(id, number, hold);
         let phase = self.find_call(id, number).map(|call| call.phase);
         let open = phase == Some(Phase::Allowed);
         self.require(open || matches!(phase, Some(Phase::Expired(_))), || {
@@ -429,33 +413,5 @@ impl Check<'_> {
         self.require(has_request_id, || {
             format!("request {id}/{request} points to call {number}, which has another request ID")
         });
-    }
-
-    /// Checks each account's amounts, and compares its held amount with the sum in `held`.
-    fn accounts(&mut self) {
-        for (key, row) in self.rows {
-            let (Key::Account(id), Row::Account(account)) = (key, row) else {
-                continue;
-            };
-            let sum = self.held.remove(id).unwrap_or_default();
-            let Account { spent, held, .. } = *account;
-            self.require(account.estimated <= Some(spent), || {
-                format!("account {id}: the estimated spend exceeds the total spend")
-            });
-            self.require(sum == held, || {
-                format!("account {id}: held {held} but its holds sum to {sum}")
-            });
-            self.require(spent.checked_add(held).is_some(), || {
-                format!("account {id}: the sum of spent {spent} and held {held} overflows")
-            });
-            self.require(!held.is_negative() && !spent.is_negative(), || {
-                format!("account {id} has a negative amount: spent {spent}, held {held}")
-            });
-        }
-        for (id, sum) in std::mem::take(&mut self.held) {
-            self.require(sum == NanoUsd::ZERO, || {
-                format!("account {id} does not exist, but {sum} is held on it")
-            });
-        }
     }
 }

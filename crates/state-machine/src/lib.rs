@@ -24,7 +24,7 @@
 //! | `op` | The command handlers. |
 //! | `step` | Logic that several handlers share, such as settling a hold. |
 //! | `apply_context` | Access to rows, timers and the audit log while a batch is applied. |
-//! | [`guard`], [`Stops`], [`ticket_check`] | Read-only logic that spans several tables. |
+//! | [`guard`], [`budget`], [`Stops`], [`ticket_check`] | Read-only logic that spans several tables. |
 //! | [`command`], [`signed_command`] | The commands, and the text that users sign for them. |
 //! | [`row`], [`refusal`] | The stored data types, replies and errors. |
 //!
@@ -40,6 +40,7 @@
 mod active_halts;
 mod apply;
 mod apply_context;
+pub mod budget;
 pub mod command;
 mod encoding;
 mod event;
@@ -47,6 +48,7 @@ pub mod guard;
 #[cfg(feature = "invariants")]
 pub mod invariants;
 mod op;
+mod owner;
 mod principal;
 pub mod query;
 pub mod recorded_call;
@@ -73,6 +75,7 @@ pub use event::Event;
 pub use guard::ancestors::lint_warnings;
 pub use guard::applicable_guards::GuardPath;
 pub use guard::model_price::{ModelRate, PriceSource};
+pub use owner::Owner;
 pub use query::is_due;
 pub use row::guard::{Setting, SettingSet};
 pub use row::price::{Quote, Tokens};
@@ -80,7 +83,7 @@ pub use row::refusal::{self, Refusal};
 pub use row::reply::{self, Reply};
 pub use row::{BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window};
 pub use row_overlay::{Change, Overlay, RowsMut};
-pub use scope::{AccountId, GuardScope, InvalidScope, RunId, Scope};
+pub use scope::{GuardScope, InvalidScope, RunId, Scope, ScopeId};
 pub use session_lookup::joins_worker_run;
 pub use stops::Stops;
 pub use version::VERSION;

@@ -1,7 +1,6 @@
 //! The operations of the state machine: one handler for each command, grouped by subject. These
 //! modules never use each other. Logic that several handlers share belongs in the `step` module.
 
-pub(crate) mod allocation;
 pub(crate) mod api_key;
 pub(crate) mod audit_log;
 pub(crate) mod budget;
@@ -20,5 +19,4 @@ pub(crate) mod redeem_ticket;
 pub(crate) mod register_session;
 pub(crate) mod service_token;
 pub(crate) mod session;
-pub(crate) mod set_meter;
 pub(crate) mod set_revocation;

@@ -4,8 +4,8 @@
 //! return only what the caller may access. They never scan the rows of other tenants, so not even
 //! their timing reveals anything about those rows.
 
-mod accounts;
 mod api_keys;
+mod budgets;
 mod detectors;
 mod open_calls;
 mod previews;
@@ -17,31 +17,36 @@ use std::fmt;
 use std::ops::ControlFlow;
 use std::str::FromStr;
 
-pub use accounts::{AccountFilter, accounts, may_access_account, open_holds, reported_hold};
 pub use api_keys::{CredentialCursor, TokenCursor, credential, credentials, tokens};
+pub use budgets::{
+    BalanceFilter, balances, budgets, caller_balances, exhausted_balances, may_read_budget, overrides,
+    reported_hold, scope_balance,
+};
 pub use detectors::{check_in_requirements, detector_mode};
 use haltgate_decision::{
-    AgentId, ApprovalId, GuardId, HaltScope, NanoUsd, OrganizationId, SessionId, Timestamp,
+    AgentId, ApprovalId, Attribute, GuardId, HaltScope, NanoUsd, OrganizationId, SessionId, Timestamp,
 };
 pub use open_calls::{CallCursor, CallFilter, open_calls};
-pub use previews::{GuardPreview, PathChange, overlay_guards, preview_budget_deletion, preview_guards};
+pub use previews::{GuardPreview, PathChange, overlay_guards, preview_budgets, preview_guards};
 pub use runs::{latest_session, runs, session_or_run_view};
 pub use usage::{
     Dimension, UsageFilter, UsageGroup, UsageLimitError, UsageReport, organizations_with_usage, usage,
 };
 
 use crate::active_halts::ActiveHalts;
+use crate::budget::session_balances::own_balance;
 use crate::command::Register;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::levels;
 use crate::principal::Principal;
+use crate::row::budget::BudgetIndex;
 use crate::row::key::{revocation_range, session_index_range};
 use crate::row::reply::{CommitPosition, Registered};
 use crate::row::{
-    Account, Approval, ApprovalStatus, Fault, Guard, Halt, Key, REVOKED_MAX, Read as _, Revoked, Row, Rows,
+    Approval, ApprovalStatus, Balance, Fault, Guard, Halt, Key, REVOKED_MAX, Read as _, Revoked, Row, Rows,
     Run, Session, SessionStatus, SharedGuard, Timer,
 };
-use crate::scope::{AccountId, GuardScope, RunId, Scope};
+use crate::scope::{GuardScope, RunId, Scope, ScopeId};
 use crate::session_lookup;
 use crate::stops::Stops;
 
@@ -184,8 +189,8 @@ pub struct SessionView {
     pub id: SessionId,
     /// The session's row.
     pub session: Session,
-    /// The session's own account, if it has one.
-    pub account: Option<Account>,
+    /// The session's balance, if it has one.
+    pub balance: Option<Balance>,
     /// The effective guard.
     pub guard: Guard,
     /// The scopes of the guards on the session's guard path.
@@ -259,9 +264,12 @@ pub fn exists<R: Rows>(rows: &R, scope: &Scope) -> Result<bool, Fault> {
         Scope::Organization(organization) => (organization, None),
         Scope::Agent(organization, agent) => (organization, Some(agent)),
     };
-    let account = AccountId::from_scope(scope.clone()).map(Key::Account);
+    let term = agent.map_or(String::new(), |agent| {
+        BudgetIndex::term(&Attribute::Agent, agent.as_str())
+    });
+    let budgets = Key::BudgetIndex(Some(organization.clone()), term);
     let guard = GuardScope::from_scope(scope.clone()).map(Key::Guard);
-    for key in account.iter().chain(&guard) {
+    for key in guard.iter().chain([&budgets]) {
         if rows.read(key)?.is_some() {
             return Ok(true);
         }
@@ -292,7 +300,7 @@ impl<K, V, P> Listed<(K, V), P> {
     }
 }
 
-/// Reads a session together with its account, guard, halt and labels.
+/// Reads a session together with its balance, guard, halt and labels.
 pub fn session_view<R: Rows>(rows: &R, id: &SessionId, log_index: u64) -> Result<Option<SessionView>, Fault> {
     match rows.session(id)? {
         Some(session) => build_view(rows, id.clone(), session, log_index).map(Some),
@@ -315,7 +323,7 @@ fn build_view<R: Rows>(
     let scopes = path.guards().iter().map(|(scope, _)| scope);
     Ok(SessionView {
         halted_by: halt.map(|(scope, _)| scope),
-        account: runs::session_account(rows, &id, &session, &path)?,
+        balance: runs::session_balance(rows, &id, &session, &path)?,
         guard: path.effective().clone(),
         guard_path: scopes
             .filter(|scope| !scope.is_caller_supplied())
@@ -363,12 +371,13 @@ pub fn find_by_session_key<R: Rows>(
     }))
 }
 
-/// Returns the available amount of the account that is the session's own budget, or `None` if there
+/// Returns the available amount of the session's own balance, or `None` if there
 /// is no limit.
 pub fn budget_left<R: Rows>(rows: &R, id: &SessionId, session: &Session) -> Result<Option<NanoUsd>, Fault> {
     let path = GuardPath::for_session(rows, session)?;
-    let account = session.account(id, path.effective().budget_scope);
-    Ok(path.payer(rows, &account)?.as_ref().and_then(Account::available))
+    let scope = session.own_scope(id, path.effective().budget_scope);
+    let now = rows.cluster()?.unwrap_or_default().now;
+    Ok(own_balance(rows, scope, session, &path, now)?.map(|own| NanoUsd::new(own.available())))
 }
 
 /// Returns the halt that blocks a session's calls: the outermost halt, or else the outermost pause.
@@ -544,15 +553,15 @@ pub fn sessions<R: Rows>(
 /// Lists the agents and guards that are still blocked by the tripped circuit breaker of a session
 /// that has been deleted. Operators need this list, because the cause is no longer in the session
 /// list.
-pub fn latched<R: Rows>(rows: &R, by: &Principal) -> Result<Vec<AccountId>, Fault> {
+pub fn latched<R: Rows>(rows: &R, by: &Principal) -> Result<Vec<ScopeId>, Fault> {
     let mut ranges = accessible_ranges(by);
     ranges.retain(|range| !matches!(range, ScopeRange::Sessions(..)));
     let (limit, after) = (LATCHED_MAX, None);
     let item = |scope: &Scope, row| match row {
-        Row::ScopeState(state) if state.latch.is_some() => AccountId::from_scope(scope.clone()),
+        Row::ScopeState(state) if state.latch.is_some() => ScopeId::from_scope(scope.clone()),
         _ => None,
     };
-    let key = |scope| AccountId::from_scope(scope).map(Key::ScopeState);
+    let key = |scope| ScopeId::from_scope(scope).map(Key::ScopeState);
     Ok(list_by_scope(rows, ranges, Page { limit, after }, key, item)?.items)
 }
 
@@ -624,7 +633,7 @@ fn list_by_scope<R: Rows, T>(
                 scan(rows, first, &last, |key, row| {
                     let scope = match key {
                         Key::Halt(scope) => scope,
-                        Key::Account(id) | Key::ScopeState(id) => id.into(),
+                        Key::ScopeState(id) => id.into(),
                         Key::Guard(scope) => scope.into(),
                         _ => return Ok(ControlFlow::Continue(())),
                     };

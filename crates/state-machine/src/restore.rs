@@ -134,7 +134,7 @@ impl Restore {
         let old = std::mem::replace(&mut ctx.chain, Chain::empty(&self.chain_id)).head;
         let cluster = &mut ctx.cluster;
         cluster.chain_id.clone_from(&self.chain_id);
-        // The IDs of meters and allocations are derived from audit sequence numbers, which now
+        // The numbers of budgets are derived from audit sequence numbers, which now
         // start again. To keep IDs unique, `unique_id` adds the number of entries in all earlier
         // chains. Applied to the old chain's last sequence number, it gives the new total.
         cluster.entries_before = Some(cluster.unique_id(old.sequence));

@@ -5,10 +5,12 @@
 //! and an in-memory map in tests and offline evaluation. The [`Table`] and [`Read`] traits add
 //! typed access.
 
-pub mod account;
 pub mod approval;
 pub mod audit_usage;
+pub mod balance;
+pub mod budget;
 pub mod budget_hold;
+pub mod budget_id;
 pub mod call;
 mod call_history;
 pub mod channel_cursor;
@@ -24,7 +26,6 @@ pub mod halt;
 pub mod idempotency;
 pub mod key;
 pub mod level;
-pub mod meter;
 pub mod nonces;
 pub mod outcome;
 pub mod pending_action;
@@ -44,10 +45,13 @@ pub mod usage;
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
-pub use account::Account;
 pub use approval::{Approval, ApprovalStatus, Decided, OPEN_APPROVALS_MAX, Successor};
 pub use audit_usage::AuditUsage;
+pub use balance::Balance;
+pub use budget::{Budget, SharedBudget};
+use budget::{BudgetNumber, Override, SharedBudgetIndex};
 pub use budget_hold::Hold;
+pub use budget_id::{BalanceId, BalanceKey, BudgetId, BudgetTarget};
 pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, CallOwner, LISTED_REPORTS_MAX, Phase};
 pub use call_history::{CallHistories, CallHistory, LastCall, SUBAGENTS_MAX};
 pub use channel_cursor::ChannelCursor;
@@ -66,8 +70,8 @@ pub use guard::{
 pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, PendingRelease, SECOND_APPROVAL_TIMEOUT};
 use haltgate_audit::signed_command::TrustStore;
 use haltgate_audit::{KeyRing, Seal};
+pub use haltgate_decision::HaltMode;
 use haltgate_decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};
-pub use haltgate_decision::{HaltMode, Limit};
 pub use idempotency::{IdempotencyRecord, REQUEST_RETENTION, StoredReply};
 pub use key::{Key, Requester, Timer};
 pub use nonces::Nonces;
@@ -87,7 +91,7 @@ use usage::{Interval, UsageName, UsageOwner};
 pub use usage::{UsageAgents, UsagePeriod, UsageTotals};
 
 pub use crate::encoding::{append, bytes};
-use crate::scope::{AccountId, GuardScope, RunId, Scope};
+use crate::scope::{GuardScope, RunId, Scope, ScopeId};
 
 haltgate_decision::stored! {
     /// The value of one row, tagged with its table.
@@ -100,8 +104,8 @@ haltgate_decision::stored! {
         2 SharedGuard(SharedGuard),
         /// An engaged or released halt.
         3 Halt(Halt),
-        /// A budget account.
-        4 Account(Account),
+        /// A balance.
+        4 Balance(Balance),
         /// A session.
         5 Session(Box<Session>),
         /// A call that has received a verdict.
@@ -158,6 +162,14 @@ haltgate_decision::stored! {
         171 ConversationIndex(ConversationIndex),
         /// The price table that an admin has loaded.
         180 PriceFile(PriceFile),
+        /// A budget.
+        181 SharedBudget(SharedBudget),
+        /// The number of a budget.
+        182 BudgetNumber(BudgetNumber),
+        /// The budgets for one attribute value.
+        183 SharedBudgetIndex(SharedBudgetIndex),
+        /// An override of a budget's amount.
+        184 Override(Override),
     }
 }
 
@@ -309,8 +321,12 @@ tables! {
     Seal() by u64: |to| Key::Seal(*to);
     SharedGuard() by GuardScope: |scope| Key::Guard(scope.clone());
     Halt() by Scope: |scope| Key::Halt(scope.clone());
-    Account() by AccountId: |id| Key::Account(id.clone());
-    ScopeState() by AccountId: |owner| Key::ScopeState(owner.clone());
+    Balance() by BalanceId: |id| Key::Balance(id.clone());
+    SharedBudget() by u64: |number| Key::Budget(*number);
+    BudgetNumber() by BudgetId: |id| Key::BudgetNumber(id.clone());
+    SharedBudgetIndex() by (Option<OrganizationId>, String): |(organization, term)| Key::BudgetIndex(organization.clone(), term.clone());
+    Override() by BalanceKey: |key| Key::Override(key.clone());
+    ScopeState() by ScopeId: |owner| Key::ScopeState(owner.clone());
     Session(boxed timed) by SessionId: |id| Key::Session(id.clone());
     Call(boxed) by (SessionId, u64): |(session, number)| Key::Call(session.clone(), *number);
     Hold() by (SessionId, u64): |(session, number)| Key::Hold(session.clone(), *number);
@@ -380,13 +396,14 @@ pub trait Read: Rows {
         self.get(scope)
     }
 
-    /// Reads an account.
-    fn account(&self, id: &AccountId) -> Result<Option<Account>, Fault> {
-        self.get(id)
+    /// Reads a budget.
+    fn budget(&self, id: &BudgetId) -> Result<Option<SharedBudget>, Fault> {
+        self.get::<BudgetNumber>(id)?
+            .map_or(Ok(None), |found| self.get(&found.number))
     }
 
     /// Reads the state of an organization, agent or named guard.
-    fn scope_state(&self, owner: &AccountId) -> Result<Option<ScopeState>, Fault> {
+    fn scope_state(&self, owner: &ScopeId) -> Result<Option<ScopeState>, Fault> {
         self.get(owner)
     }
 

@@ -15,9 +15,6 @@ use crate::encoding::append;
 use crate::row::{Fault, Key, Row, Rows};
 use crate::work_limit::StepCounter;
 
-/// The most guards that a cluster operator's command reads to find out whether an account is in
-/// use. Other commands wait while it does so.
-pub(crate) const SCAN_MAX: usize = 4_096;
 /// The steps to start a scan of the database.
 const SEEK_STEPS: usize = 300;
 

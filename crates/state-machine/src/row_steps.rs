@@ -12,14 +12,8 @@ impl Row {
             + match self {
                 Self::Session(session) => session_steps(session),
                 Self::SharedGuard(guard) => 300 + guard.steps().total / 6,
-                Self::Account(account) => account.meters().iter().map(|state| state.meter.steps() / 8).sum(),
-                Self::Hold(hold) => {
-                    let charges = hold.metered.iter().flat_map(|metered| &metered.charges);
-                    hold.accounts.len() * 48
-                        + charges
-                            .map(|(_, meters)| 48 + meters.len() * ITEM_STEPS)
-                            .sum::<usize>()
-                }
+                Self::SharedBudget(budget) => budget.match_steps(None, 1) / 2,
+                Self::Hold(hold) => hold.charges.len() * 48,
                 Self::Call(call) => {
                     100 + call.tool.as_str().len() / 2
                         + call.reports.len() * ITEM_STEPS

@@ -1,4 +1,4 @@
-//! The hierarchical names of [halts](crate::row::Halt), accounts and guards.
+//! The hierarchical names of [halts](crate::row::Halt) and guards.
 
 use std::fmt;
 use std::str::FromStr;
@@ -36,16 +36,16 @@ haltgate_decision::stored! {
         2 key: SessionKey,
     }
 
-    /// The owner of a budget account. Its text form is that of a [`Scope`] other than `global`.
+    /// A [`Scope`] that can have a balance and count its sessions.
     #[derive(PartialOrd, Ord, Hash)]
-    pub enum AccountId {
+    pub enum ScopeId {
         /// An organization.
         0 Organization(OrganizationId),
         /// An agent.
         1 Agent(OrganizationId, AgentId),
         /// A session.
         2 Session(SessionId),
-        /// A named guard. All sessions under it share the account.
+        /// A named guard.
         3 Guard(OrganizationId, GuardId),
     }
 
@@ -72,7 +72,7 @@ haltgate_decision::stored! {
     }
 }
 
-/// The error for a string that is not a valid scope, account ID or guard scope.
+/// The error for a string that is not a valid scope or guard scope.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid scope {given:?}; expected one of: {expected}")]
 pub struct InvalidScope {
@@ -112,13 +112,13 @@ impl RunId {
     }
 
     /// Returns the ID under which the shared state of the run's agent is stored.
-    pub(crate) fn agent_scope(&self) -> AccountId {
-        AccountId::Agent(self.organization.clone(), self.agent.clone())
+    pub(crate) fn agent_scope(&self) -> ScopeId {
+        ScopeId::Agent(self.organization.clone(), self.agent.clone())
     }
 }
 
-impl AccountId {
-    /// Returns the account of a scope. The global scope and runs have none.
+impl ScopeId {
+    /// Returns the ID of a scope. The global scope and runs have none.
     pub fn from_scope(scope: Scope) -> Option<Self> {
         match scope {
             Scope::Global | Scope::Run(_) => None,
@@ -129,7 +129,7 @@ impl AccountId {
         }
     }
 
-    /// Returns the account's organization. It is `None` for a session, whose ID does not contain
+    /// Returns the scope's organization. It is `None` for a session, whose ID does not contain
     /// it.
     pub fn organization(&self) -> Option<&OrganizationId> {
         match self {
@@ -141,13 +141,13 @@ impl AccountId {
     }
 }
 
-impl From<AccountId> for Scope {
-    fn from(id: AccountId) -> Self {
+impl From<ScopeId> for Scope {
+    fn from(id: ScopeId) -> Self {
         match id {
-            AccountId::Organization(organization) => Self::Organization(organization),
-            AccountId::Agent(organization, agent) => Self::Agent(organization, agent),
-            AccountId::Session(id) => Self::Session(id),
-            AccountId::Guard(organization, guard) => Self::Guard(organization, guard),
+            ScopeId::Organization(organization) => Self::Organization(organization),
+            ScopeId::Agent(organization, agent) => Self::Agent(organization, agent),
+            ScopeId::Session(id) => Self::Session(id),
+            ScopeId::Guard(organization, guard) => Self::Guard(organization, guard),
         }
     }
 }
@@ -212,11 +212,11 @@ impl GuardScope {
 const SCOPES: &str =
     "global, org/ORG, org/ORG/agent/AGENT, org/ORG/agent/AGENT/run/KEY, org/ORG/guard/GUARD, session/SESSION";
 const RUNS: &str = "org/ORG/agent/AGENT/run/KEY";
-const ACCOUNTS: &str = "org/ORG, org/ORG/agent/AGENT, org/ORG/guard/GUARD, session/SESSION";
+const SCOPE_IDS: &str = "org/ORG, org/ORG/agent/AGENT, org/ORG/guard/GUARD, session/SESSION";
 const GUARDS: &str = "ceiling, default, org/ORG, org/ORG/agent/AGENT, org/ORG/guard/GUARD";
 
 impl InvalidScope {
-    fn new(given: &str, expected: &'static str) -> Self {
+    pub(crate) fn new(given: &str, expected: &'static str) -> Self {
         let given = given.to_owned();
         Self { given, expected }
     }
@@ -262,12 +262,12 @@ impl FromStr for RunId {
     }
 }
 
-impl FromStr for AccountId {
+impl FromStr for ScopeId {
     type Err = InvalidScope;
 
     fn from_str(text: &str) -> Result<Self, InvalidScope> {
         let parsed = Scope::parse(text).and_then(Self::from_scope);
-        parsed.ok_or_else(|| InvalidScope::new(text, ACCOUNTS))
+        parsed.ok_or_else(|| InvalidScope::new(text, SCOPE_IDS))
     }
 }
 
@@ -308,7 +308,7 @@ impl fmt::Display for RunId {
     }
 }
 
-impl fmt::Display for AccountId {
+impl fmt::Display for ScopeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         Scope::from(self.clone()).fmt(f)
     }

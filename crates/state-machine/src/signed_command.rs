@@ -13,7 +13,7 @@ use haltgate_decision::{DurationNs, hex};
 pub(crate) use verify::from_entry;
 pub use verify::{SignedCommandError, SignedCommandVerifier};
 
-use crate::command::{ApprovalDecision, Command, Decide, MeterChange, Request, SessionAction};
+use crate::command::{ApprovalDecision, Command, Decide, Request, SessionAction};
 use crate::row::Guard;
 use crate::scope::GuardScope;
 
@@ -41,42 +41,13 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
             &command.justification,
         )
         .with("change", command.detail()),
-        Command::SetBudget(set) => with_request(CommandKind::SetBudget, &set.request, &set.justification)
-            .with("account", &set.account)
-            .with("limit", set.limit),
-        Command::GrantBudget(grant) => with_request(CommandKind::Grant, &grant.request, &grant.justification)
-            .with("account", &grant.account)
-            .with("amount", grant.amount),
-        Command::AdjustSpend(command) => {
-            with_request(CommandKind::Adjust, &command.request, &command.justification)
-                .with("account", &command.account)
-                .with("amount", command.amount)
-        }
-        Command::AllocateBudget(command) => {
-            with_request(CommandKind::Allocate, &command.request, &command.justification)
-                .with("account", &command.account)
-                .with("amount", command.amount)
-                .with("guard", &command.guard)
-        }
-        Command::ReturnAllocation(command) => {
-            with_request(CommandKind::Return, &command.request, &command.justification)
-                .with("account", &command.account)
-        }
-        Command::DeleteBudget(command) => with_request(
-            CommandKind::DeleteBudget,
+        Command::ChangeBudget(command) => with_request(
+            CommandKind::ChangeBudget,
             &command.request,
             &command.justification,
         )
-        .with("account", &command.account),
-        Command::SetMeter(command) => {
-            let (kind, meter) = match &command.change {
-                MeterChange::Put(meter) => (CommandKind::SetMeter, format!("{} {meter}", meter.name)),
-                MeterChange::Remove(name) => (CommandKind::RemoveMeter, name.to_string()),
-            };
-            with_request(kind, &command.request, &command.justification)
-                .with("account", &command.account)
-                .with("meter", meter)
-        }
+        .with("budget", &command.target)
+        .with("change", &command.action),
         Command::PutGuard(command) => {
             let text = with_request(CommandKind::PutGuards, &command.request, &command.justification);
             with_guard(text, &command.scope, &command.guard)

@@ -6,14 +6,17 @@
 //! treats a stop differently on purpose, it uses another method of [`Stops`], which gives the reason.
 
 use haltgate_decision::facts::{Mode, OutcomeBlock};
-use haltgate_decision::{Facts, Limit, NanoUsd, Reason, SessionId, Status, Timestamp, Verdict, decide};
+use haltgate_decision::{Attribute, Facts, GuardId, Reason, SessionId, Status, Timestamp, Verdict, decide};
 
 use crate::active_halts::ActiveHalts;
+use crate::budget::BalanceView;
+use crate::budget::matching::CallAttributes;
+use crate::budget::session_balances::{caller_balances, scope_balances};
 use crate::guard::applicable_guards::GuardPath;
-use crate::guard::charged_accounts::{charged_accounts, display_name, is_only_observed, latched_guards};
 use crate::guard::unresolved::check_allowed_call;
+use crate::row::budget::Unit;
 use crate::row::{Call, Fault, Hold, Phase, Read as _, Record, Rows, Run, Session, SessionStatus, Trip};
-use crate::scope::AccountId;
+use crate::scope::ScopeId;
 
 /// The stops of a session at one log time, including those of its ancestors and of their runs.
 #[derive(Debug, Clone)]
@@ -111,20 +114,21 @@ impl Stops {
             delegation_failed: self.failed_permission,
             ..Facts::default()
         };
+        let mut hold = None;
         if let Some(call) = call {
             // The timers for the hold and for the deadline may not have fired yet.
-            let hold = rows.get::<Hold>(&(session.id.clone(), call.reply.call_number))?;
+            hold = rows.get::<Hold>(&(session.id.clone(), call.reply.call_number))?;
             let deadline = call
                 .supervision
                 .as_ref()
                 .and_then(|supervision| supervision.deadline);
             // Reporting the nonce as used makes `decide` deny a call that is over.
             facts.nonce_seen =
-                call.phase != Phase::Allowed || hold.is_none_or(|hold| self.now >= hold.expires_at);
+                call.phase != Phase::Allowed || hold.as_ref().is_none_or(|hold| self.now >= hold.expires_at);
             if facts.nonce_seen {
                 return Ok(StartCheck {
                     facts,
-                    blocking_account: None,
+                    blockers: Blockers::default(),
                 });
             }
             facts.outcome_block = match deadline {
@@ -132,17 +136,8 @@ impl Stops {
                 Some(_) | None => check_allowed_call(rows, session, path, call)?,
             };
         }
-        let mut blocking_account = None;
-        for id in blocking_accounts(rows, session, path)? {
-            match id {
-                AccountId::Organization(_) => facts.organization_exceeded = true,
-                _ => blocking_account = blocking_account.or_else(|| Some(display_name(&id))),
-            }
-        }
-        Ok(StartCheck {
-            facts,
-            blocking_account,
-        })
+        let blockers = start_blockers(rows, session, path, hold.as_ref(), self.now)?;
+        Ok(StartCheck { facts, blockers })
     }
 
     /// Adds the stops to the facts of a call that has not been allowed. Such a call can wait for
@@ -200,17 +195,13 @@ impl Stops {
 /// The result of [`Stops::check_start`].
 pub(crate) struct StartCheck {
     facts: Facts<'static>,
-    /// The first account or guard below the organization that stops the call.
-    blocking_account: Option<String>,
+    blockers: Blockers,
 }
 
 impl StartCheck {
     /// Returns the result as facts, to which a caller can add its own reasons for a denial.
     pub fn facts(&self) -> Facts<'_> {
-        Facts {
-            ancestor_denied: self.blocking_account.as_deref(),
-            ..self.facts.clone()
-        }
+        self.blockers.restrict(self.facts.clone())
     }
 
     /// Returns whether the call has been reported or its hold has expired.
@@ -225,29 +216,123 @@ pub(crate) fn denial(facts: &Facts<'_>) -> Option<Reason> {
     (decision.verdict != Verdict::Allow).then_some(decision.reason)
 }
 
-/// Returns the accounts that stop even a call that has its hold, because they are suspended or
-/// overdrawn, or because their guard is latched.
-fn blocking_accounts(
+/// What blocks a call among the balances and guards that its session shares with others.
+#[derive(Clone, Default)]
+pub(crate) struct Blockers {
+    /// The first enforced guard or scope below the organization.
+    ancestor: Option<String>,
+    /// The first such guard or scope in observe mode.
+    observed_ancestor: Option<String>,
+    /// Whether the organization has no funds.
+    pub organization: bool,
+    budget: bool,
+}
+
+impl Blockers {
+    /// Records that a balance does not cover the call.
+    pub fn add_balance(&mut self, view: &BalanceView) {
+        match view.scope() {
+            None => self.budget |= view.is_enforced(),
+            Some(ScopeId::Organization(_)) => self.organization = true,
+            Some(scope) if view.is_enforced() => self.add_ancestor(Self::name(scope), Mode::Enforce),
+            Some(scope) => self.add_ancestor(Self::name(scope), Mode::Observe),
+        }
+    }
+
+    pub fn add_ancestor(&mut self, name: String, mode: Mode) {
+        match mode {
+            Mode::Enforce => self.ancestor.get_or_insert(name),
+            Mode::Observe => self.observed_ancestor.get_or_insert(name),
+        };
+    }
+
+    /// Returns a scope's name in a denial reason: the ID for a guard, and the full scope otherwise.
+    pub fn name(scope: &ScopeId) -> String {
+        match scope {
+            ScopeId::Guard(_, guard) => guard.to_string(),
+            scope => scope.to_string(),
+        }
+    }
+
+    /// Adds the blockers to the facts of a call.
+    pub fn restrict<'f>(&'f self, facts: Facts<'f>) -> Facts<'f> {
+        Facts {
+            ancestor_denied: self.ancestor.as_deref(),
+            ancestor_observed: self.observed_ancestor.as_deref(),
+            organization_exceeded: self.organization,
+            budget_exceeded: self.budget,
+            ..facts
+        }
+    }
+}
+
+/// Returns what stops even a call that has its hold: an overdraft of US dollars, or a latched guard.
+fn start_blockers(
     rows: &(impl Rows + ?Sized),
     session: &Record<Session>,
     path: &GuardPath,
-) -> Result<Vec<AccountId>, Fault> {
-    let mut blocking = Vec::new();
-    for (id, mode) in charged_accounts(session, path) {
-        let Some(account) = rows.account(&id)?.map(|account| Record::new(id, account)) else {
-            continue;
-        };
-        // An approver can permit a call to overdraw the session's own account.
-        let may_be_overdrawn = mode == Mode::Observe
-            || is_only_observed(&account, path)
-            || matches!(account.id, AccountId::Session(_));
-        if account.limit == Limit::Suspended || (!may_be_overdrawn && account.overdraft() > NanoUsd::ZERO) {
-            blocking.push(account.id);
+    hold: Option<&Hold>,
+    now: Timestamp,
+) -> Result<Blockers, Fault> {
+    let mut views = scope_balances(rows, session, path)?;
+    if let Some(hold) = hold {
+        for charge in hold.charges.iter().filter(|charge| charge.counts) {
+            let is_current =
+                |view: &BalanceView| view.budget().is_some() && view.resets_at().is_none_or(|end| now < end);
+            views.extend(BalanceView::load(rows, &charge.balance, now)?.filter(is_current));
+        }
+    } else {
+        views.extend(caller_balances(
+            rows,
+            &CallAttributes::new(session, path, None),
+            now,
+        )?);
+        let depends_on_call = |attribute: &Attribute| matches!(attribute, Attribute::Tool | Attribute::Model);
+        views.retain(|view| {
+            view.budget()
+                .is_none_or(|budget| !budget.filter.keys().any(depends_on_call))
+        });
+    }
+    let mut blockers = Blockers::default();
+    // An approver can permit a call to overdraw a session's balance.
+    for view in views
+        .iter()
+        .filter(|view| view.is_enforced() && !view.is_session() && !view.is_rate_limit())
+    {
+        if view.unit() == Unit::Usd && view.row.unused() < 0 {
+            blockers.add_balance(view);
         }
     }
-    let latched = latched_guards(rows, session, path)?.into_iter();
-    blocking.extend(latched.filter_map(|(id, mode)| (mode == Mode::Enforce).then_some(id)));
-    Ok(blocking)
+    for (id, mode) in latched_guards(rows, session, path)? {
+        if mode == Mode::Enforce {
+            blockers.add_ancestor(id.to_string(), mode);
+        }
+    }
+    Ok(blockers)
+}
+
+/// Returns the named guards whose latch blocks the session, innermost first, with their modes.
+///
+/// A named guard is latched if a session directly under it has tripped its circuit breaker and has
+/// not been reset. That blocks the sessions under the guard's descendants, but not the other
+/// sessions directly under the guard.
+pub(crate) fn latched_guards<'p>(
+    rows: &(impl Rows + ?Sized),
+    session: &Session,
+    path: &'p GuardPath,
+) -> Result<Vec<(&'p GuardId, Mode)>, Fault> {
+    let mut latched = Vec::new();
+    for (id, guard) in path
+        .named()
+        .rev()
+        .filter(|(id, _)| Some(*id) != session.guard.as_ref())
+    {
+        let scope = ScopeId::Guard(session.organization.clone(), id.clone());
+        if rows.scope_state(&scope)?.unwrap_or_default().is_latched() {
+            latched.push((id, guard.mode));
+        }
+    }
+    Ok(latched)
 }
 
 fn failed_permission(session: &Session, path: &GuardPath) -> Option<&'static str> {

@@ -4,7 +4,7 @@
 //! the kill switch. Work is counted in *steps*, each of which takes a few nanoseconds. There are
 //! three kinds of limit:
 //!
-//! 1. Guards, meters and calls that would take too many steps are refused.
+//! 1. Guards, budgets and calls that would take too many steps are refused.
 //! 2. Work that must not be refused, such as firing timers or ending a tree of sessions, stops at
 //!    [`COMMAND_STEPS_MAX`] and continues in a later command.
 //! 3. A caller that has used its share of a log entry must send its other commands again.
@@ -24,14 +24,13 @@ use crate::row::{Guard, Key, Row};
 
 /// The steps after which a command leaves the rest of its work to a later one.
 pub(crate) const COMMAND_STEPS_MAX: usize = 300_000;
-/// The most steps for the guards and meters from the root of a guard tree to a leaf, and for the
+/// The most steps for the guards from the root of a guard tree to a leaf, and for the
 /// limits of a run. A session has up to three such branches, and one run.
 pub(crate) const BRANCH_STEPS_MAX: usize = 150_000;
 /// The most steps for matching a call's tools, which is enough for an ordinary name on any path.
 pub(crate) const MATCH_STEPS_MAX: usize = 600_000;
-/// The most steps for a tenant's meters on one account. Up to 11 accounts of a call are outside
-/// the guard trees.
-pub(crate) const METER_STEPS_MAX: usize = 30_000;
+/// The most steps to match one budget against an ordinary call.
+pub(crate) const BUDGET_STEPS_MAX: usize = 30_000;
 /// The steps to encode and hash an audit entry, apart from its variable parts.
 pub(crate) const AUDIT_ENTRY_STEPS: usize = 1_000;
 /// The number of rows to scan at a time if they can be large.

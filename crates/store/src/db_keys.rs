@@ -13,12 +13,12 @@
 //! `state-machine` crate, which defines `Key`, documents what each table contains.
 
 use haltgate_decision::{
-    AgentId, ApprovalId, CredentialId, GuardId, IdError, OrganizationId, RequestId, SessionId, SessionKey,
-    Timestamp,
+    AgentId, ApprovalId, BudgetName, CredentialId, GuardId, IdError, OrganizationId, RequestId, SessionId,
+    SessionKey, Timestamp,
 };
 use haltgate_state_machine::row::usage::{Interval, Label, UsageName, UsageOwner};
-use haltgate_state_machine::row::{Key, PendingAction, Requester, Timer};
-use haltgate_state_machine::{AccountId, GuardScope, RunId, Scope};
+use haltgate_state_machine::row::{BalanceId, BalanceKey, BudgetId, Key, PendingAction, Requester, Timer};
+use haltgate_state_machine::{GuardScope, Owner, RunId, Scope, ScopeId};
 use smallvec::SmallVec;
 
 /// The table prefixes in `Keyspace::Rows`.
@@ -27,7 +27,7 @@ pub(crate) mod table {
     pub const CHAIN: u8 = 2;
     pub const GUARD: u8 = 3;
     pub const HALT: u8 = 4;
-    pub const ACCOUNT: u8 = 5;
+    pub const BALANCE: u8 = 5;
     pub const SESSION: u8 = 6;
     pub const SESSION_INDEX: u8 = 7;
     pub const CALL: u8 = 8;
@@ -66,6 +66,11 @@ pub(crate) mod table {
     pub const CONVERSATION: u8 = 173;
     pub const CONVERSATION_INDEX: u8 = 174;
     pub const PRICE_FILE: u8 = 180;
+    pub const BUDGET: u8 = 181;
+    pub const BUDGET_NUMBER: u8 = 182;
+    pub const BUDGET_INDEX: u8 = 183;
+    pub const OVERRIDE: u8 = 184;
+    pub const EXHAUSTED_BALANCE: u8 = 185;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -128,7 +133,20 @@ pub(crate) fn encode_inline(key: &Key) -> InlineKey {
         Key::Chain => writer.byte(table::CHAIN),
         Key::Guard(scope) => writer.byte(table::GUARD).guard_scope(scope),
         Key::Halt(scope) => writer.byte(table::HALT).scope(scope),
-        Key::Account(id) => writer.byte(table::ACCOUNT).account(id),
+        Key::Balance(BalanceId::Scope(id)) => writer.byte(table::BALANCE).byte(0).scope_id(id),
+        Key::Balance(BalanceId::Budget(key)) => writer.byte(table::BALANCE).byte(1).balance(key),
+        Key::Budget(number) => writer.byte(table::BUDGET).number(*number),
+        Key::BudgetNumber(id) => writer
+            .byte(table::BUDGET_NUMBER)
+            .optional_organization(id.organization.as_ref())
+            .owner(id.owner)
+            .text(id.name.as_str()),
+        Key::BudgetIndex(organization, term) => writer
+            .byte(table::BUDGET_INDEX)
+            .optional_organization(organization.as_ref())
+            .text(term),
+        Key::Override(key) => writer.byte(table::OVERRIDE).balance(key),
+        Key::ExhaustedBalance(key) => writer.byte(table::EXHAUSTED_BALANCE).balance(key),
         Key::Session(id) => writer.byte(table::SESSION).text(id.as_str()),
         Key::SessionIndex(organization, agent, id) => writer
             .byte(table::SESSION_INDEX)
@@ -152,7 +170,7 @@ pub(crate) fn encode_inline(key: &Key) -> InlineKey {
             .byte(table::APPROVAL_INDEX)
             .text(organization.as_str())
             .text(id.as_str()),
-        Key::ScopeState(account) => writer.byte(table::SCOPE_STATE).account(account),
+        Key::ScopeState(scope) => writer.byte(table::SCOPE_STATE).scope_id(scope),
         Key::Revoked(revocation_key) => writer.byte(table::REVOKED).text(revocation_key),
         Key::Run(id) => writer.byte(table::RUN).run(id),
         Key::TrackedCalls(organization, agent) => writer
@@ -219,7 +237,20 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::CHAIN => Key::Chain,
         table::GUARD => Key::Guard(reader.guard_scope()?),
         table::HALT => Key::Halt(reader.scope()?),
-        table::ACCOUNT => Key::Account(reader.account()?),
+        table::BALANCE => Key::Balance(match reader.byte()? {
+            0 => BalanceId::Scope(reader.scope_id()?),
+            1 => BalanceId::Budget(reader.balance()?),
+            _ => return Err(KeyError::Malformed),
+        }),
+        table::BUDGET => Key::Budget(reader.number()?),
+        table::BUDGET_NUMBER => Key::BudgetNumber(BudgetId {
+            organization: reader.optional_organization()?,
+            owner: reader.owner()?,
+            name: BudgetName::parse(&reader.text()?)?,
+        }),
+        table::BUDGET_INDEX => Key::BudgetIndex(reader.optional_organization()?, reader.text()?),
+        table::OVERRIDE => Key::Override(reader.balance()?),
+        table::EXHAUSTED_BALANCE => Key::ExhaustedBalance(reader.balance()?),
         table::SESSION => Key::Session(reader.session()?),
         table::SESSION_INDEX => Key::SessionIndex(reader.organization()?, reader.agent()?, reader.session()?),
         table::CALL => Key::Call(reader.session()?, reader.number()?),
@@ -233,7 +264,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::SEAL => Key::Seal(reader.number()?),
         table::APPROVAL => Key::Approval(reader.approval()?),
         table::APPROVAL_INDEX => Key::ApprovalIndex(reader.organization()?, reader.approval()?),
-        table::SCOPE_STATE => Key::ScopeState(reader.account()?),
+        table::SCOPE_STATE => Key::ScopeState(reader.scope_id()?),
         table::REVOKED => Key::Revoked(reader.text()?),
         table::RUN => Key::Run(reader.run()?),
         table::TRACKED_CALLS => Key::TrackedCalls(reader.organization()?, reader.agent()?),
@@ -344,13 +375,31 @@ impl Writer {
         }
     }
 
-    fn account(&mut self, account: &AccountId) -> &mut Self {
-        match account {
-            AccountId::Organization(id) => self.byte(0).text(id.as_str()),
-            AccountId::Agent(id, agent) => self.byte(1).text(id.as_str()).text(agent.as_str()),
-            AccountId::Session(id) => self.byte(2).text(id.as_str()),
-            AccountId::Guard(id, guard) => self.byte(3).text(id.as_str()).text(guard.as_str()),
+    fn scope_id(&mut self, scope: &ScopeId) -> &mut Self {
+        match scope {
+            ScopeId::Organization(id) => self.byte(0).text(id.as_str()),
+            ScopeId::Agent(id, agent) => self.byte(1).text(id.as_str()).text(agent.as_str()),
+            ScopeId::Session(id) => self.byte(2).text(id.as_str()),
+            ScopeId::Guard(id, guard) => self.byte(3).text(id.as_str()).text(guard.as_str()),
         }
+    }
+
+    fn balance(&mut self, key: &BalanceKey) -> &mut Self {
+        self.number(key.budget)
+            .number(key.start.nanos())
+            .text(key.organization.as_str())
+            .text(key.value.as_str())
+    }
+
+    fn optional_organization(&mut self, organization: Option<&OrganizationId>) -> &mut Self {
+        match organization {
+            None => self.byte(0),
+            Some(id) => self.byte(1).text(id.as_str()),
+        }
+    }
+
+    fn owner(&mut self, owner: Owner) -> &mut Self {
+        self.byte((owner == Owner::Cluster).into())
     }
 
     fn usage_owner(&mut self, owner: &UsageOwner) -> &mut Self {
@@ -388,7 +437,9 @@ impl Writer {
             }
             Timer::RunExpiry(id) => self.byte(10).run(id),
             Timer::RestoredGuards => self.byte(13),
-            Timer::PeriodEnd(id) => self.byte(14).account(id),
+            Timer::BalanceRemoval(key) => self.byte(14).balance(key),
+            Timer::OverrideRemoval(key) => self.byte(15).balance(key),
+            Timer::OverrideExpiry(key) => self.byte(16).balance(key),
             Timer::UsageHourEnd(owner) => self.byte(20).usage_owner(owner),
             Timer::UsageExpiry(interval, start) => self.byte(21).interval(*interval).number(start.nanos()),
             Timer::Revocation(key) => self.byte(170).text(key),
@@ -501,14 +552,38 @@ impl Reader<'_> {
         }
     }
 
-    fn account(&mut self) -> Result<AccountId, KeyError> {
+    fn scope_id(&mut self) -> Result<ScopeId, KeyError> {
         match self.byte()? {
-            0 => Ok(AccountId::Organization(self.organization()?)),
-            1 => Ok(AccountId::Agent(self.organization()?, self.agent()?)),
-            2 => Ok(AccountId::Session(self.session()?)),
-            3 => Ok(AccountId::Guard(self.organization()?, self.guard()?)),
+            0 => Ok(ScopeId::Organization(self.organization()?)),
+            1 => Ok(ScopeId::Agent(self.organization()?, self.agent()?)),
+            2 => Ok(ScopeId::Session(self.session()?)),
+            3 => Ok(ScopeId::Guard(self.organization()?, self.guard()?)),
             _ => Err(KeyError::Malformed),
         }
+    }
+
+    fn balance(&mut self) -> Result<BalanceKey, KeyError> {
+        Ok(BalanceKey {
+            budget: self.number()?,
+            start: Timestamp::from_nanos(self.number()?),
+            organization: Label::new(&self.text()?),
+            value: Label::new(&self.text()?),
+        })
+    }
+
+    fn optional_organization(&mut self) -> Result<Option<OrganizationId>, KeyError> {
+        match self.byte()? {
+            0 => Ok(None),
+            1 => self.organization().map(Some),
+            _ => Err(KeyError::Malformed),
+        }
+    }
+
+    fn owner(&mut self) -> Result<Owner, KeyError> {
+        Owner::ALL
+            .get(usize::from(self.byte()?))
+            .copied()
+            .ok_or(KeyError::Malformed)
     }
 
     fn usage_owner(&mut self) -> Result<UsageOwner, KeyError> {
@@ -556,7 +631,9 @@ impl Reader<'_> {
             9 => Ok(Timer::LabelsExpiry(self.organization()?, self.agent()?)),
             10 => Ok(Timer::RunExpiry(self.run()?)),
             13 => Ok(Timer::RestoredGuards),
-            14 => Ok(Timer::PeriodEnd(self.account()?)),
+            14 => Ok(Timer::BalanceRemoval(self.balance()?)),
+            15 => Ok(Timer::OverrideRemoval(self.balance()?)),
+            16 => Ok(Timer::OverrideExpiry(self.balance()?)),
             20 => Ok(Timer::UsageHourEnd(self.usage_owner()?)),
             21 => Ok(Timer::UsageExpiry(
                 self.interval()?,

@@ -38,7 +38,7 @@ use haltgate_state_machine::command::{
 use haltgate_state_machine::query::{AccountFilter, SessionFilter};
 use haltgate_state_machine::row::price::PriceFile;
 use haltgate_state_machine::row::{Account, Credential, Halt, HaltMode, REVOCATION_KEY_BYTES_MAX, Revoked};
-use haltgate_state_machine::{AccountId, Guard, GuardScope, Scope};
+use haltgate_state_machine::{ScopeId, Guard, GuardScope, Scope};
 
 use crate::agent::{labels, nanoseconds, session_id};
 use crate::enum_map::read_session_status;
@@ -163,7 +163,7 @@ pub fn set_budget(
     message: &proto::BudgetsSetRequest,
     caller: Principal,
 ) -> Result<SetBudget, ValidationError> {
-    let account: AccountId = parse_scope(&message.scope)?;
+    let account: ScopeId = parse_scope(&message.scope)?;
     let limit = match message.limit {
         Some(NewLimit::AmountNanos(nanos)) => Limit::Amount(above_zero("amount_nanos", nanos)?),
         Some(NewLimit::Unlimited(())) => Limit::Unlimited,
@@ -198,7 +198,7 @@ pub fn grant_budget(
     message: &proto::BudgetsGrantRequest,
     caller: Principal,
 ) -> Result<GrantBudget, ValidationError> {
-    let account: AccountId = parse_scope(&message.scope)?;
+    let account: ScopeId = parse_scope(&message.scope)?;
     let amount = above_zero("amount_nanos", message.amount_nanos)?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     let request = Fingerprint::new("grant_budget")
@@ -221,7 +221,7 @@ pub fn adjust_budget(
     message: &proto::BudgetsAdjustRequest,
     caller: Principal,
 ) -> Result<AdjustSpend, ValidationError> {
-    let account: AccountId = parse_scope(&message.scope)?;
+    let account: ScopeId = parse_scope(&message.scope)?;
     let size = money::exact("amount_nanos", message.amount_nanos.saturating_abs())
         .map_err(|_| ValidationError::new("amount_nanos", "must be between -9.2 and 9.2 billion USD"))?;
     if size == NanoUsd::ZERO {
@@ -324,7 +324,7 @@ fn account_request(
     rpc: &str,
     scope: &str,
     justification: &str,
-) -> Result<(AccountId, Fingerprint), ValidationError> {
+) -> Result<(ScopeId, Fingerprint), ValidationError> {
     bounded("justification", justification, 0, REASON_BYTES_MAX)?;
     let fingerprint = Fingerprint::new(rpc).text(scope).text(justification);
     Ok((parse_scope(scope)?, fingerprint))
@@ -341,7 +341,7 @@ pub fn account_filter(message: &proto::BudgetsListRequest) -> Result<AccountFilt
 }
 
 /// Converts an account to a message, with the usage of its meters at the time `now`.
-pub fn account(id: &AccountId, account: &Account, open_holds: u64, now: Timestamp) -> proto::Account {
+pub fn account(id: &ScopeId, account: &Account, open_holds: u64, now: Timestamp) -> proto::Account {
     use proto::account::Limit as ProtoLimit;
     let meters = account.meters().iter().map(|state| meter::state(state, now));
     let allocation = account.allocation.as_ref();
@@ -546,7 +546,7 @@ pub fn reset_latch(
     if !message.session_id.is_empty() {
         return reject("scope", "must be empty if session_id is set");
     }
-    let scope: AccountId = parse_scope(&message.scope)?;
+    let scope: ScopeId = parse_scope(&message.scope)?;
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
     let request = Fingerprint::new("reset_latch")
         .text(&scope.to_string())

@@ -23,7 +23,7 @@ use haltgate_state_machine::command::{
 };
 use haltgate_state_machine::row::outcome::{ReconciledOutcome, UnresolvedPolicy};
 use haltgate_state_machine::row::{HaltMode, Read as _};
-use haltgate_state_machine::{AccountId, Command, Guard, GuardPath, GuardScope, LatchScope, Reply, Scope};
+use haltgate_state_machine::{ScopeId, Command, Guard, GuardPath, GuardScope, LatchScope, Reply, Scope};
 use rand::{Rng as _, RngExt as _};
 use tests::sim::{Client, SimResult};
 
@@ -470,7 +470,7 @@ fn call_without_id(by: &Principal, session: &SessionId, number: u64) -> SimResul
 async fn fund(client: &mut Client, organization: &OrganizationId, limit: Limit) -> SimResult {
     let fund = Command::SetBudget(SetBudget {
         by: Principal::cluster_wide("cluster/admin/op"),
-        account: AccountId::Organization(organization.clone()),
+        account: ScopeId::Organization(organization.clone()),
         limit,
         request: request(client)?,
         justification: String::new(),

@@ -10,7 +10,7 @@ use haltgate_decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, Too
 use haltgate_state_machine::command::{
     AgentPattern, Limit, PreExec, Principal, Register, Request, SetBudget,
 };
-use haltgate_state_machine::{AccountId, Command, Reply};
+use haltgate_state_machine::{ScopeId, Command, Reply};
 use tests::invariants;
 use tests::sim::{Client, Sim, SimResult};
 
@@ -265,7 +265,7 @@ async fn agent(mut client: Client) -> SimResult {
             certificate_keys: None,
             proxy: None,
         },
-        account: AccountId::Organization(organization.clone()),
+        account: ScopeId::Organization(organization.clone()),
         limit: Limit::Amount(NanoUsd::new(3_000_000_000)),
         request: request("fund")?,
         justification: String::new(),

@@ -8,10 +8,10 @@ use crate::module_graph::{self, Graph, cycles};
 
 /// The layers of the state machine, lowest first. A module may not use one in a later layer.
 const LAYERS: &[&[&str]] = &[
-    &["encoding", "scope", "principal", "event"],
+    &["encoding", "scope", "principal", "owner", "event"],
     &["row", "row_steps"],
     &["command", "work_limit", "version", "signed_command"],
-    &["row_overlay", "session_tree", "guard"],
+    &["row_overlay", "session_tree", "guard", "budget"],
     &[
         "active_halts",
         "stops",

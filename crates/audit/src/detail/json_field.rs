@@ -1,6 +1,6 @@
 //! The JSON form of each type that a field of a detail can have.
 
-use haltgate_decision::{Digest, HaltMode, Limit, NanoUsd, Period, Timestamp, hex, unhex};
+use haltgate_decision::{Digest, HaltMode, NanoUsd, Timestamp, hex, unhex};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
@@ -92,16 +92,7 @@ macro_rules! converted {
 converted! {
     NanoUsd => |amount| amount.nanos(), |nanos: i64| Some(Self::new(nanos));
     Timestamp => |time| time.nanos(), |nanos: u64| Some(Self::from_nanos(nanos));
-    HaltMode, Period => |value| value.as_str(), |name: String| Self::from_name(&name);
+    HaltMode => |value| value.as_str(), |name: String| Self::from_name(&name);
     Digest => |digest| hex(digest.as_bytes()), |text: String| Self::from_hex(&text);
     [u8; 32], [u8; 64] => |bytes| hex(bytes), |text: String| unhex(&text).and_then(|bytes| bytes.try_into().ok());
-    Limit => |limit| match limit {
-        Self::Amount(amount) => json!(amount.nanos()),
-        Self::Unlimited => json!("unlimited"),
-        Self::Suspended => json!("suspended"),
-    }, |value: Value| match value.as_str() {
-        Some("unlimited") => Some(Self::Unlimited),
-        Some("suspended") => Some(Self::Suspended),
-        _ => value.as_i64().map(|nanos| Self::Amount(NanoUsd::new(nanos))),
-    };
 }

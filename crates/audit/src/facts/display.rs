@@ -14,7 +14,7 @@ use haltgate_decision::{
 };
 
 use super::{CostSource, Execution, ProposalSummary};
-use crate::detail::ExceededMeter;
+use crate::detail::BalanceReading;
 
 /// Formats a fact's value for display to a user.
 pub(super) trait Describe {
@@ -47,7 +47,7 @@ macro_rules! describe {
 
 describe! {
     &str, String, u32, u64, Digest, HaltScope, Shortfall, Terminal, Signals, Labels, Keyword => |value| value;
-    CostSource, Execution, OutcomeBlock, Box<ExceededMeter> => |value| value;
+    CostSource, Execution, OutcomeBlock, Box<BalanceReading> => |value| value;
     // The policy rules that matched, followed by those whose conditions could not be decided.
     Hits => |value| [(" not evaluated ", value.unevaluable), (" unresolved ", value.unresolved)]
         .into_iter()

@@ -13,7 +13,7 @@ use haltgate_decision::{
 use serde_json::{Value, json};
 
 use super::{CostSource, Execution, ProposalSummary};
-use crate::detail::ExceededMeter;
+use crate::detail::BalanceReading;
 
 /// Converts a fact's value to JSON without floating-point numbers.
 pub(super) trait ToJson {
@@ -45,7 +45,7 @@ macro_rules! to_json {
 }
 
 to_json! {
-    &str, String, bool, u32, u64, Box<ExceededMeter> => |value| json!(value);
+    &str, String, bool, u32, u64, Box<BalanceReading> => |value| json!(value);
     NanoUsd, Timestamp => |value| json!(value.nanos());
     PerBillion => |value| json!(value.parts());
     // These types display as the identifiers that the API and guard files use.

@@ -169,7 +169,7 @@ fn absent_facts_add_no_bytes_to_an_entry() {
 fn metadata_has_ascending_keys_and_a_typed_meter() {
     let mut inputs = DecisionInputs::default();
     inputs.metadata.unprefixed_model = Some("m");
-    inputs.metadata.exceeded_meter = Some(Box::new(ExceededMeter {
+    inputs.metadata.exceeded_budget = Some(Box::new(ExceededMeter {
         account: "a".to_owned(),
         meter: "b".to_owned(),
         usage: Box::new(MeterUsage {
@@ -185,7 +185,7 @@ fn metadata_has_ascending_keys_and_a_typed_meter() {
     let usage = json!({ "spent": "1", "held": "2", "limit": "3", "unit": "usd", "since_ns": 4 });
     assert_eq!(
         to_json(&entry(Kind::Verdict, bytes)),
-        json!({ "unprefixed_model": "m", "exceeded_meter": { "account": "a", "meter": "b", "usage": usage } })
+        json!({ "unprefixed_model": "m", "exceeded_budget": { "account": "a", "meter": "b", "usage": usage } })
     );
 }
 

@@ -1,4 +1,4 @@
-//! The values that a meter adds up from an argument. They are integers that count millionths.
+//! The values that a budget adds up from an argument. They are integers that count millionths.
 
 use crate::params::json::Value;
 use crate::policy::decimal::{Decimal, Exact};
@@ -21,7 +21,7 @@ pub fn from_argument(params: &Value<'_>, path: &str) -> Option<i64> {
     }
 }
 
-/// Converts a JSON number to millionths, rounding up so that small values cannot avoid a meter.
+/// Converts a JSON number to millionths, rounding up so that small values cannot avoid a budget.
 /// Returns `None` unless it is between 0 and one trillion.
 pub fn parse(text: &str) -> Option<i64> {
     let millionths = Exact::parse(Decimal::parse(text)?.as_str())?.to_fixed_point(DECIMALS)?;

@@ -1,4 +1,4 @@
-//! Calendar periods for meters, which limit usage per hour, day, week or month.
+//! Calendar periods for budgets.
 
 use crate::value::time::{DurationNs, Timestamp};
 use crate::value::time_zone::TimeZone;
@@ -7,18 +7,20 @@ const HOUR: i64 = 3_600;
 const DAY: i64 = 24 * HOUR;
 
 crate::string_enum! {
-    /// The calendar period after which a meter resets.
+    /// The calendar period after which a budget resets.
     pub enum Period {
-        /// The meter never resets.
+        /// The budget never resets.
         0 Total "total",
-        /// The meter resets at the start of each hour.
+        /// The budget resets at the start of each hour.
         1 Hour "hour",
-        /// The meter resets at midnight.
+        /// The budget resets at midnight.
         2 Day "day",
-        /// The meter resets at the start of each Monday.
+        /// The budget resets at the start of each Monday.
         3 Week "week",
-        /// The meter resets at the start of each month.
+        /// The budget resets at the start of each month.
         4 Month "month",
+        /// The budget resets at the start of each minute.
+        5 Minute "minute",
     }
 }
 
@@ -38,7 +40,7 @@ impl Period {
     /// Returns the same bounds as [`Self::bounds`] for a time zone whose offset can change. A day
     /// can then be shorter or longer than 24 hours, but an hour always has 60 minutes.
     pub fn bounds_in(self, now: Timestamp, zone: &TimeZone) -> (Timestamp, Option<Timestamp>) {
-        if self == Self::Hour {
+        if matches!(self, Self::Minute | Self::Hour) {
             return self.bounds(now, zone.initial_offset_minutes);
         }
         let now = now.since(Timestamp::ZERO).secs().cast_signed();
@@ -59,6 +61,7 @@ impl Period {
         let day = local.div_euclid(DAY);
         let (start, length) = match self {
             Self::Total => return None,
+            Self::Minute => (local - local.rem_euclid(60), 60),
             Self::Hour => (local - local.rem_euclid(HOUR), HOUR),
             Self::Day => (day * DAY, DAY),
             // Day 0 (January 1, 1970) was a Thursday.

@@ -170,9 +170,13 @@ id!(
     }, SpellingCache
 );
 id!(
-    /// Identifies a meter (a usage limit per calendar period) within its budget account.
-    MeterName, "meter", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot, and not `total`", |text| {
-        is_name(text) && text != "total"
+    /// The name of a budget.
+    BudgetName, "budget", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+);
+id!(
+    /// A team, a user or the value of a tag. An email address is valid.
+    AttributeValue, "value", 128, "1 to 128 visible ASCII characters other than `/`, `,`, `=` and `*`", |text| {
+        is_visible(text) && !text.contains(['/', ',', '=', '*'])
     }
 );
 id!(

@@ -165,27 +165,3 @@ impl PerBillion {
         self.0
     }
 }
-
-crate::stored! {
-    /// The spending limit of an account. Use `Suspended` instead of an amount of zero.
-    #[derive(Copy)]
-    pub enum Limit {
-        /// The account can spend up to this amount.
-        0 Amount(NanoUsd),
-        /// The account has no limit.
-        1 Unlimited,
-        /// The account cannot spend anything.
-        2 Suspended,
-    }
-}
-
-/// Formats the limit as an amount, `unlimited` or `suspended`.
-impl fmt::Display for Limit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Limit::Amount(amount) => amount.fmt(f),
-            Limit::Unlimited => f.write_str("unlimited"),
-            Limit::Suspended => f.write_str("suspended"),
-        }
-    }
-}

@@ -7,7 +7,7 @@
 use haltgate_cluster::Priority;
 use haltgate_decision::OrganizationId;
 use haltgate_state_machine::command::Principal;
-use haltgate_state_machine::{AccountId, GuardScope, Scope};
+use haltgate_state_machine::{ScopeId, GuardScope, Scope};
 use haltgate_wire::rpc::Rpc;
 
 use crate::identity::{Identity, Role};
@@ -176,7 +176,7 @@ pub fn scope_target(scope: &Scope) -> Target<'_> {
 }
 
 /// Returns the target of a request about a budget account.
-pub fn account_target(account: &AccountId) -> Target<'_> {
+pub fn account_target(account: &ScopeId) -> Target<'_> {
     organization_target(account.organization())
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_decision::{AgentId, GuardId, Limit, NanoUsd, OrganizationId, Period, Timestamp};
-use haltgate_state_machine::AccountId;
+use haltgate_state_machine::ScopeId;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::query::{self, Dimension, UsageFilter, UsageGroup};
 use haltgate_state_machine::row::usage::{Interval, OTHER};
@@ -217,14 +217,14 @@ fn visit_accounts(
     mut visit: impl FnMut(&OrganizationId, &str, &Account),
 ) -> Result<(), Fault> {
     // Each function returns the first and the last possible account of an organization.
-    type Bounds = fn(OrganizationId) -> [AccountId; 2];
+    type Bounds = fn(OrganizationId) -> [ScopeId; 2];
     let kinds: [(&str, Bounds); 3] = [
-        ("organization", |id| [id.clone(), id].map(AccountId::Organization)),
+        ("organization", |id| [id.clone(), id].map(ScopeId::Organization)),
         ("agent", |id| {
-            [AgentId::below_all(), AgentId::above_all()].map(|agent| AccountId::Agent(id.clone(), agent))
+            [AgentId::below_all(), AgentId::above_all()].map(|agent| ScopeId::Agent(id.clone(), agent))
         }),
         ("guard", |id| {
-            [GuardId::below_all(), GuardId::above_all()].map(|guard| AccountId::Guard(id.clone(), guard))
+            [GuardId::below_all(), GuardId::above_all()].map(|guard| ScopeId::Guard(id.clone(), guard))
         }),
     ];
     for (kind, bounds) in kinds {

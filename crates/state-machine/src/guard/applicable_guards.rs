@@ -21,11 +21,12 @@ use crate::guard::inheritance::{
     combine, conversation_settings, guard_limiting_subagents, limits_repeats, lowest_budget,
 };
 use crate::guard::run_limits;
+use crate::row::budget_hold::HoldCharge;
 use crate::row::guard::{LatchScope, Setting, SettingSet};
 use crate::row::session::SharedBy;
 use crate::row::shared_guard::{Combination, CombinationVariant};
-use crate::row::{Account, BudgetScope, Fault, Guard, Key, Read, Record, Rows, Session, SharedGuard, Window};
-use crate::scope::{AccountId, GuardScope};
+use crate::row::{BudgetScope, Fault, Guard, Key, Read, Record, Rows, Session, SharedGuard, Window};
+use crate::scope::GuardScope;
 use crate::session_tree;
 
 /// The maximum depth of a guard tree.
@@ -158,15 +159,11 @@ impl GuardPath {
         self.enforced().any(|(_, guard)| limits_repeats(guard))
     }
 
-    /// Returns whether the effective value of `setting` may reduce what is charged to `accounts`.
-    /// An account other than the session's can have a limit that the author of a tenant's guard
-    /// does not control, so only the ceiling and the default guard can permit that.
-    pub(crate) fn may_reduce_charges<'a>(
-        &self,
-        setting: &Setting,
-        mut accounts: impl Iterator<Item = &'a AccountId>,
-    ) -> bool {
-        accounts.all(|id| matches!(id, AccountId::Session(_)))
+    /// Returns whether the effective value of `setting` may reduce the charges of a hold. A balance
+    /// other than a session's can have an amount that the author of a tenant's guard does not
+    /// control, so only the ceiling and the default guard can permit that.
+    pub(crate) fn may_reduce_charges(&self, setting: &Setting, charges: &[HoldCharge]) -> bool {
+        charges.iter().all(|charge| charge.balance.is_session())
             || self.enforced().any(|(scope, guard)| {
                 scope.organization().is_none() && guard.explicit_settings().contains(setting)
             })
@@ -206,20 +203,20 @@ impl GuardPath {
         all.filter(move |guard| mode == Mode::Observe || guard.mode == Mode::Enforce)
     }
 
-    /// Returns the lowest budget that the guards set for one kind of account, and the mode in which
+    /// Returns the lowest budget that the guards set for one kind of scope, and the mode in which
     /// it applies. A budget in observe mode counts only if no enforced guard sets one.
-    pub fn budget(&self, account: BudgetScope) -> Option<(NanoUsd, Mode)> {
-        match lowest_budget(self.enforced(), account) {
+    pub fn budget(&self, kind: BudgetScope) -> Option<(NanoUsd, Mode)> {
+        match lowest_budget(self.enforced(), kind) {
             Some(budget) => Some((budget, Mode::Enforce)),
-            // An organization's account is always enforced, so observe mode cannot open it.
-            None if account == BudgetScope::Organization => None,
-            None => lowest_budget(highest_first(&self.guards), account).map(|budget| (budget, Mode::Observe)),
+            // An organization's balance is always enforced, so observe mode cannot set it.
+            None if kind == BudgetScope::Organization => None,
+            None => lowest_budget(highest_first(&self.guards), kind).map(|budget| (budget, Mode::Observe)),
         }
     }
 
-    /// Returns the highest enforced guard that sets a budget for one kind of account.
-    pub(crate) fn guard_with_budget(&self, account: BudgetScope) -> Option<&GuardScope> {
-        let sets_budget = |count| lowest_budget(self.enforced().take(count), account).is_some();
+    /// Returns the highest enforced guard that sets a budget for one kind of scope.
+    pub(crate) fn guard_with_budget(&self, kind: BudgetScope) -> Option<&GuardScope> {
+        let sets_budget = |count| lowest_budget(self.enforced().take(count), kind).is_some();
         let (_, (scope, _)) = (1..)
             .zip(self.enforced())
             .find(|(count, _)| sets_budget(*count))?;
@@ -319,28 +316,6 @@ impl GuardPath {
         self.guards
             .iter()
             .filter_map(|(scope, guard)| Some((scope.named()?, &**guard)))
-    }
-
-    /// Returns the account that is charged in place of the account `id`. If a guard on the path has
-    /// an allocation (a sub-budget) from `id`, that is the allocation. Otherwise it is `id` itself.
-    pub(crate) fn payer(
-        &self,
-        rows: &(impl Rows + ?Sized),
-        id: &AccountId,
-    ) -> Result<Option<Account>, Fault> {
-        let account = rows.account(id)?;
-        let has_allocations = account
-            .as_ref()
-            .is_some_and(|account| account.allocated.is_some());
-        if let Some(organization) = id.organization().filter(|_| has_allocations) {
-            for (guard, _) in self.named().rev() {
-                let candidate = rows.account(&AccountId::Guard(organization.clone(), guard.clone()))?;
-                if candidate.as_ref().and_then(Account::source) == Some(id) {
-                    return Ok(candidate);
-                }
-            }
-        }
-        Ok(account)
     }
 
     /// Returns whether the named guard is on the path.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use crate::guard::applicable_guards::{GUARD_DEPTH_MAX, ancestry};
 use crate::row::{Fault, Guard, Key, Read as _, Row, Rows, SharedGuard};
 use crate::row_overlay::{Overlay, RowsMut};
-use crate::scope::{AccountId, GuardScope};
+use crate::scope::GuardScope;
 
 /// Returns the rows of a state that has only these guards.
 pub fn rows_of(guards: impl IntoIterator<Item = (GuardScope, Guard)>) -> BTreeMap<Key, Row> {
@@ -25,13 +25,8 @@ pub fn rows_of(guards: impl IntoIterator<Item = (GuardScope, Guard)>) -> BTreeMa
 
 /// Writes a guard and updates the index.
 pub(crate) fn put(rows: &mut dyn RowsMut, scope: &GuardScope, guard: SharedGuard) -> Result<(), Fault> {
-    update(rows, scope, Key::Guard(scope.clone()), Row::SharedGuard(guard))
-}
-
-/// Writes the row of the guard `scope` or of its account, and updates the index.
-pub(crate) fn update(rows: &mut dyn RowsMut, scope: &GuardScope, key: Key, row: Row) -> Result<(), Fault> {
     let before = entries(rows, scope)?;
-    rows.put(key, row);
+    rows.put(Key::Guard(scope.clone()), Row::SharedGuard(guard));
     let after = entries(rows, scope)?;
     for (old, new) in before.into_iter().zip(after).filter(|(old, new)| old != new) {
         replace(rows, None, new)?;
@@ -66,7 +61,7 @@ pub(crate) fn entries(rows: &(impl Rows + ?Sized), scope: &GuardScope) -> Result
     let (Some(organization), Some(guard)) = (scope.organization(), rows.guard(scope)?) else {
         return Ok([None, None]);
     };
-    let steps = own_steps(rows, scope, &guard)? + steps_below(rows, scope)?;
+    let steps = guard.steps().total + steps_below(rows, scope)?;
     Ok(
         [(&guard.parent, steps), (&guard.required_guard, 0)].map(|(id, steps)| {
             let target = GuardScope::Named(organization.clone(), id.clone()?);
@@ -97,10 +92,10 @@ pub(crate) fn branch_steps(
     scope: &GuardScope,
     guard: &SharedGuard,
 ) -> Result<usize, Fault> {
-    let mut steps = own_steps(rows, scope, guard)? + steps_below(rows, scope)?;
+    let mut steps = guard.steps().total + steps_below(rows, scope)?;
     if let Some(organization) = scope.organization() {
-        for (scope, ancestor) in ancestry(rows, organization, guard.parent.as_ref())? {
-            steps += own_steps(rows, &scope, &ancestor)?;
+        for (_, ancestor) in ancestry(rows, organization, guard.parent.as_ref())? {
+            steps += ancestor.steps().total;
         }
     }
     Ok(steps)
@@ -108,15 +103,4 @@ pub(crate) fn branch_steps(
 
 fn steps_below(rows: &(impl Rows + ?Sized), scope: &GuardScope) -> Result<usize, Fault> {
     Ok(first_dependent(rows, scope)?.map_or(0, |(_, steps)| steps))
-}
-
-/// Returns the steps of a guard and of the meters on its account.
-fn own_steps(rows: &(impl Rows + ?Sized), scope: &GuardScope, guard: &SharedGuard) -> Result<usize, Fault> {
-    let account = match scope {
-        GuardScope::Named(organization, id) => {
-            rows.account(&AccountId::Guard(organization.clone(), id.clone()))?
-        }
-        _ => None,
-    };
-    Ok(guard.steps().total + account.map_or(0, |account| account.tenant_meter_steps()))
 }

@@ -1,13 +1,13 @@
 //! Invariants of delegated sessions (property I20 in `docs/internals/specification.md`).
 
-use haltgate_decision::{NanoUsd, SessionId};
+use haltgate_decision::SessionId;
 
 use super::Check;
-use crate::row::{Account, Key, Row, Session, Timer};
-use crate::scope::{AccountId, GuardScope};
+use crate::row::{BalanceId, Key, Row, Session, Timer};
+use crate::scope::{GuardScope, ScopeId};
 
 impl Check<'_> {
-    /// Checks the rows of delegated sessions, and adds their reservations to `self.held`.
+    /// Checks the rows of delegated sessions.
     pub(super) fn delegations(&mut self) {
         for (key, row) in self.rows {
             let is_valid = match (key, row) {
@@ -19,8 +19,8 @@ impl Check<'_> {
                     let session = credential.holder.delegated_session();
                     session.is_none_or(|id| self.find_session(id).is_some())
                 }
-                (Key::Account(AccountId::Session(id)), Row::Account(account)) => {
-                    self.reservation(id, account)
+                (Key::Balance(BalanceId::Scope(ScopeId::Session(id))), Row::Balance(balance)) => {
+                    balance.source.is_none() || self.find_open_session(id).is_some()
                 }
                 _ => true,
             };
@@ -63,22 +63,5 @@ impl Check<'_> {
                         .iter()
                         .all(|parent| parent.expires_at >= delegation.expires_at)
             })
-    }
-
-    /// Returns whether a reservation belongs to an open session, and equals what that session has
-    /// available plus what it has reserved for its own descendants.
-    fn reservation(&mut self, id: &SessionId, account: &Account) -> bool {
-        let Some(reservation) = &account.reservation else {
-            return true;
-        };
-        let held = self.held.entry(reservation.source.clone()).or_default();
-        *held = held.saturating_add(reservation.held());
-        let own_id = AccountId::Session(id.clone());
-        let nested = self.rows.values().filter_map(|row| match row {
-            Row::Account(nested) => nested.reserved_on(&own_id),
-            _ => None,
-        });
-        let unused = nested.fold(account.available().unwrap_or_default(), NanoUsd::saturating_add);
-        self.find_open_session(id).is_some() && reservation.unused == unused
     }
 }

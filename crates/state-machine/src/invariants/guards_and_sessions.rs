@@ -15,8 +15,8 @@ use haltgate_decision::{ApprovalId, GuardId, Labels, OrganizationId, SessionId, 
 
 use super::Check;
 use crate::guard::applicable_guards::{GUARD_DEPTH_MAX, ancestry};
-use crate::row::{Guard, Halt, HaltMode, Hold, Key, Row, ScopeState, Session, Timer};
-use crate::scope::{AccountId, GuardScope, Scope};
+use crate::row::{BalanceId, Guard, Halt, HaltMode, Hold, Key, Row, ScopeState, Session, Timer};
+use crate::scope::{GuardScope, Scope, ScopeId};
 
 impl Check<'_> {
     /// Checks that a guard has a version, and that its parents exist and lead to a root.
@@ -48,36 +48,25 @@ impl Check<'_> {
         });
     }
 
-    /// Checks that a hold's accounts belong to its session, are distinct, and are ordered from the
-    /// session outwards.
-    pub(super) fn hold_accounts(&mut self, id: &SessionId, number: u64, hold: &Hold) {
-        let Some(session) = self.find_session(id) else {
-            return self.require(false, || format!("hold {id}/{number} has no session"));
-        };
-        let (organization, agent) = (session.organization.clone(), session.agent.clone());
-        let ancestors = session.ancestors().to_vec();
-        // Number the kinds of account from the innermost (0) to the outermost (3).
-        let mut levels = Vec::new();
-        for account in &hold.accounts {
-            let level = match account {
-                AccountId::Session(owner) => (owner == id || ancestors.contains(owner)).then_some(0),
-                AccountId::Guard(owner, _) => (*owner == organization).then_some(1),
-                AccountId::Agent(owner, agent_id) => {
-                    (*owner == organization && *agent_id == agent).then_some(2)
+    /// Checks that a hold was taken once from each balance, and only from those of its session.
+    pub(super) fn hold_balances(&mut self, id: &SessionId, number: u64, hold: &Hold) {
+        let balances = BTreeSet::from_iter(hold.charges.iter().map(|charge| &charge.balance));
+        let are_related = self.find_session(id).is_some_and(|session| {
+            balances.iter().all(|balance| match balance {
+                BalanceId::Scope(ScopeId::Session(owner)) => {
+                    owner == id || session.ancestors().contains(owner)
                 }
-                AccountId::Organization(owner) => (*owner == organization).then_some(3),
-            };
-            self.require(level.is_some(), || {
-                format!("hold {id}/{number} was taken from the unrelated account {account}")
-            });
-            levels.extend(level);
-        }
-        let distinct: BTreeSet<_> = hold.accounts.iter().collect();
-        let is_distinct = distinct.len() == hold.accounts.len();
-        self.require(is_distinct && levels.is_sorted(), || {
+                BalanceId::Scope(scope @ ScopeId::Agent(..)) => *scope == session.agent_scope(),
+                BalanceId::Scope(scope) => scope.organization() == Some(&session.organization),
+                BalanceId::Budget(key) => {
+                    ["", session.organization.as_str()].contains(&key.organization.as_str())
+                }
+            })
+        });
+        self.require(are_related && balances.len() == hold.charges.len(), || {
             format!(
-                "hold {id}/{number} has duplicate or unordered accounts: {:?}",
-                hold.accounts
+                "hold {id}/{number} has duplicate or unrelated balances: {:?}",
+                hold.charges
             )
         });
     }
@@ -165,7 +154,7 @@ impl Check<'_> {
         for (key, row) in self.rows {
             let valid = match (key, row) {
                 (Key::Timer(_, Timer::LabelsExpiry(owner, agent)), _) => {
-                    scheduled.push(AccountId::Agent(owner.clone(), agent.clone()));
+                    scheduled.push(ScopeId::Agent(owner.clone(), agent.clone()));
                     true
                 }
                 (

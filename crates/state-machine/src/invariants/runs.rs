@@ -10,7 +10,7 @@ use super::Check;
 use crate::guard::run_limits::forbidden_setting;
 use crate::row::key::CallFingerprint;
 use crate::row::{Guard, Key, PendingAction, Row, Run, Session, Timer};
-use crate::scope::{AccountId, GuardScope, RunId, Scope};
+use crate::scope::{GuardScope, RunId, Scope, ScopeId};
 
 impl<'a> Check<'a> {
     fn find_run(&self, id: &RunId) -> Option<&'a Run> {
@@ -105,7 +105,7 @@ impl<'a> Check<'a> {
             Some(Row::SharedGuard(limits)) => limits.budget,
             _ => None,
         };
-        let account = self.find_account(&AccountId::Session(id.clone()));
+        let account = self.find_account(&ScopeId::Session(id.clone()));
         self.find_run(&run).is_some_and(|run| {
             run.session.as_ref() == Some(id)
                 && run.limit_layers() == session.limit_layers

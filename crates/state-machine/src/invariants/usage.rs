@@ -80,7 +80,7 @@ impl AuditedUsage {
             (Kind::Verdict, Some(Verdict::Hitl)) => totals.approval_requests = 1,
             (Kind::Adjustment, _) => {
                 let amount = Adjustment::from_entry(entry).ok_or_else(malformed)?.amount;
-                (totals.cost, totals.adjusted) = (amount, amount);
+                totals.adjusted = amount;
             }
             (Kind::Settlement | Kind::HoldExpired, _) => {
                 let (Detail::Settled { charged, .. } | Detail::Expired { charged, .. }) = entry.detail else {

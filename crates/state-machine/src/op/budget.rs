@@ -1,176 +1,395 @@
-//! The admin commands that change an account's limit or spend, or delete the account.
+//! Handles the changes to [budgets](Budget) and their balances (section 11 of the specification).
+
+mod index;
 
 use haltgate_audit::{Detail, Entry, Kind};
-use haltgate_decision::facts::Mode;
-use haltgate_decision::{AgentId, Limit, NanoUsd, OrganizationId};
+use haltgate_decision::{Attribute, DurationNs, NanoUsd, OrganizationId, Period, Timestamp};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::command::{AdjustSpend, DeleteBudget, GrantBudget, Principal, SetBudget};
-use crate::guard::applicable_guards::GuardPath;
-use crate::row::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
+use crate::budget::BalanceView;
+use crate::command::{BalanceSelector, BudgetAction, BudgetSettings, ChangeBudget, Principal};
+use crate::owner::Owner;
+use crate::row::budget::{AMOUNT_MAX, BudgetNumber, OVERRIDES_MAX, Override, UNLIMITED, Unit};
+use crate::row::refusal::{BudgetError, NotFoundError, PreconditionError};
 use crate::row::reply::Reply;
-use crate::row::{Account, BudgetScope, Fault, Key, Read as _, Row, Rows};
-use crate::row_overlay::SCAN_MAX;
-use crate::scope::{AccountId, GuardScope};
-use crate::step::accounts::{AccountCommand, account_command, audited_balance, fits, new_account};
+use crate::row::usage::Label;
+use crate::row::{
+    Balance, BalanceId, BalanceKey, Budget, BudgetId, BudgetTarget, Read as _, Record, Requester,
+    SharedBudget, Timer,
+};
+use crate::scope::{Scope, ScopeId};
+use crate::step::{balances, usage};
+use crate::work_limit::{self, BUDGET_STEPS_MAX};
 
-/// Sets an account's limit, and creates the account if necessary.
-pub(crate) fn set(ctx: &mut ApplyContext<'_>, set: &SetBudget) -> ApplyResult {
-    let command = account_command!(set, Kind::BudgetSet);
-    let new = new_account(ctx, set.limit);
-    command.update(ctx, |account| {
-        if matches!(set.limit, Limit::Amount(amount) if amount <= NanoUsd::ZERO) {
-            return Err(InvalidError::LimitNotPositive.into());
-        }
-        Ok(Account {
-            limit: set.limit,
-            ..account.unwrap_or(new)
-        })
-    })
-}
-
-/// Adds to an account's limit.
-pub(crate) fn grant(ctx: &mut ApplyContext<'_>, grant: &GrantBudget) -> ApplyResult {
-    let command = account_command!(grant, Kind::BudgetGranted);
-    command.update(ctx, |account| {
-        if grant.amount <= NanoUsd::ZERO {
-            return Err(InvalidError::NotPositive("the grant".to_owned()).into());
-        }
-        let mut account = account.ok_or_else(|| NotFoundError::Account(grant.account.clone()))?;
-        let Limit::Amount(amount) = account.limit else {
-            return Err(PreconditionError::NoLimitAmount(grant.account.clone()).into());
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &ChangeBudget) -> ApplyResult {
+    let ChangeBudget {
+        by,
+        target,
+        action,
+        request,
+        justification,
+    } = command;
+    let organization_id = check_access(ctx, by, target)?;
+    ctx.idempotent(Requester::identity(by), request, |ctx| {
+        let kind = match action {
+            BudgetAction::Set(_) | BudgetAction::Override { .. } | BudgetAction::Add(..) => Kind::BudgetSet,
+            BudgetAction::Delete => Kind::BudgetDeleted,
+            BudgetAction::Adjust(..) => Kind::Adjustment,
         };
-        let sum = amount.checked_add(grant.amount);
-        account.limit = Limit::Amount(sum.ok_or(InvalidError::GrantOverflow)?);
-        Ok(account)
-    })
-}
-
-/// Adjusts an account's spend. The original charge stays in the audit log, and a compensating entry
-/// is added.
-pub(crate) fn adjust_spend(ctx: &mut ApplyContext<'_>, adjust: &AdjustSpend) -> ApplyResult {
-    let command = account_command!(adjust, Kind::Adjustment);
-    command.update(ctx, |account| {
-        let account = account.ok_or_else(|| NotFoundError::Account(adjust.account.clone()))?;
-        let spent = account.spent.checked_add(adjust.amount);
-        match spent.filter(|spent| !spent.is_negative() && fits(&account, adjust.amount)) {
-            Some(spent) if adjust.amount != NanoUsd::ZERO => Ok(Account { spent, ..account }),
-            Some(_) => Err(InvalidError::ZeroAdjustment.into()),
-            None => Err(InvalidError::AdjustmentOutOfRange(adjust.account.clone()).into()),
-        }
-    })
-}
-
-/// Deletes an account. The reply has the account as it was.
-pub(crate) fn delete(ctx: &mut ApplyContext<'_>, delete: &DeleteBudget) -> ApplyResult {
-    let command = account_command!(delete, Kind::BudgetDeleted);
-    command.run_once(ctx, |ctx, entry| {
-        let account = command.find(ctx)?;
-        match check_deletion(&*ctx.rows, &delete.by, &account.id, &account)? {
-            Err(Refusal::PermissionDenied(error)) => return Err(ctx.permission_denied(&delete.by, error)),
-            result => result?,
-        }
-        let sequence = ctx.record(Entry {
-            budget_before: audited_balance(&account),
-            detail: Detail::AccountDeleted {
-                account: account.id.to_string(),
-                limit: account.limit,
-                spent: account.spent,
+        let mut entry = Entry {
+            organization_id,
+            detail: Detail::BudgetChanged {
+                budget: target.to_string(),
+                change: action.to_string(),
             },
-            ..entry
-        });
-        ctx.remove::<Account>(&account.id);
-        Ok(Reply::Account(account.row, ctx.position(sequence)))
+            ..ctx.admin_entry(kind, by, request, justification)
+        };
+        match (target, action) {
+            (BudgetTarget::Budget(id), BudgetAction::Set(settings)) => set(ctx, id, settings)?,
+            (BudgetTarget::Budget(id), BudgetAction::Delete) => delete(ctx, id)?,
+            (BudgetTarget::Budget(id), BudgetAction::Override { balance, amount, ttl }) => {
+                set_override(ctx, id, balance, amount.as_deref(), *ttl)?
+            }
+            (BudgetTarget::Budget(id), BudgetAction::Add(balance, amount)) => add(ctx, id, balance, amount)?,
+            (BudgetTarget::Scope(ScopeId::Session(_)), BudgetAction::Add(balance, amount)) => {
+                let mut view = find_balance(ctx, target, balance)?;
+                view.row.set_amount(Unit::Usd.add_text(view.row.amount, amount)?);
+                balances::save(ctx, &mut [view])?;
+            }
+            (_, BudgetAction::Adjust(balance, amount)) => adjust(ctx, target, balance, amount, &mut entry)?,
+            (BudgetTarget::Scope(scope), _) => return Err(PreconditionError::NotBudget(scope.clone()).into()),
+        }
+        let sequence = ctx.record(entry);
+        Ok(Reply::Done(ctx.position(sequence)))
     })
 }
 
-/// Checks that an account can be deleted.
-///
-/// Deleting an account discards its spend, which is equivalent to raising its limit. A tenant
-/// therefore cannot delete its organization's account. Nobody can delete an allocation, or an
-/// account that has meters or reserved funds. Nor can an account be deleted while a guard or a
-/// run's limits set its budget, because that budget would no longer be enforced.
-pub(crate) fn check_deletion(
-    rows: &(impl Rows + ?Sized),
-    by: &Principal,
-    id: &AccountId,
-    account: &Account,
-) -> Result<Result<(), Refusal>, Fault> {
-    let refusal = if matches!(id, AccountId::Organization(_)) && by.organization.is_some() {
-        Refusal::PermissionDenied(AccessError::DeletesBudget(id.clone()))
-    } else if account.allocation.is_some() {
-        PreconditionError::IsAllocation(id.clone()).into()
-    } else if account.reservation.is_some() {
-        PreconditionError::IsDelegatedBudget(id.clone()).into()
-    } else if !account.meters().is_empty() {
-        PreconditionError::AccountHasMeters(id.clone()).into()
-    } else if account.held != NanoUsd::ZERO {
-        PreconditionError::AccountHasHolds(id.clone(), account.held).into()
-    } else if account.run_budget.is_some() {
-        PreconditionError::AccountOfRun(id.clone()).into()
-    } else if let Some(guard) = guard_with_budget(rows, id)? {
-        PreconditionError::AccountHasGuard(id.clone(), guard).into()
-    } else if let AccountId::Organization(organization) = id {
-        return Ok(check_agent_guards(rows, organization)?.map_err(Refusal::from));
-    } else {
-        return Ok(Ok(()));
-    };
-    Ok(Err(refusal))
-}
-
-/// Checks that no enforced guard of an agent sets the budget of its organization's account.
-fn check_agent_guards(
-    rows: &(impl Rows + ?Sized),
-    organization: &OrganizationId,
-) -> Result<Result<(), PreconditionError>, Fault> {
-    let account = AccountId::Organization(organization.clone());
-    let key = |agent| Key::Guard(GuardScope::Agent(organization.clone(), agent));
-    let guards = rows.scan(
-        &key(AgentId::below_all()),
-        &key(AgentId::above_all()),
-        SCAN_MAX + 1,
-    )?;
-    if guards.len() > SCAN_MAX {
-        return Ok(Err(PreconditionError::TooManyAgentGuards(account, SCAN_MAX)));
-    }
-    for row in guards {
-        // The organization's account is never selected by inheritance, so the guard must name it.
-        if let (Key::Guard(scope), Row::SharedGuard(guard)) = row
-            && guard.budget_scope == BudgetScope::Organization
-            && guard.budget.is_some()
-            && guard.mode == Mode::Enforce
-        {
-            return Ok(Err(PreconditionError::AccountHasGuard(account, scope)));
-        }
-    }
-    Ok(Ok(()))
-}
-
-/// Returns an enforced guard on the path of an account's scope that sets its budget, if there is
-/// one.
-fn guard_with_budget(rows: &(impl Rows + ?Sized), id: &AccountId) -> Result<Option<GuardScope>, Fault> {
-    let (path, kind) = match id {
-        AccountId::Guard(organization, guard) => {
-            let scope = GuardScope::Named(organization.clone(), guard.clone());
-            let guard = rows.guard(&scope)?;
-            let has_budget = guard.is_some_and(|guard| guard.budget.is_some() && guard.mode == Mode::Enforce);
-            return Ok(has_budget.then_some(scope));
-        }
-        AccountId::Organization(organization) => {
-            let scope = GuardScope::Organization(organization.clone());
-            (
-                GuardPath::for_scope(rows, &scope, None)?,
-                BudgetScope::Organization,
-            )
-        }
-        AccountId::Agent(organization, agent) => (
-            GuardPath::for_agent(rows, organization, agent, None)?,
-            BudgetScope::Agent,
+/// Checks that the caller may change the target. Returns its organization for the audit entry.
+fn check_access(ctx: &mut ApplyContext<'_>, by: &Principal, target: &BudgetTarget) -> ApplyResult<String> {
+    let (scope, owner) = match target {
+        BudgetTarget::Budget(id) => (
+            id.organization.clone().map_or(Scope::Global, Scope::Organization),
+            id.owner,
         ),
-        AccountId::Session(id) => match rows.session(id)?.filter(|session| session.ended_at.is_none()) {
-            Some(session) => (GuardPath::for_session(rows, &session)?, BudgetScope::Session),
-            None => return Ok(None),
-        },
+        BudgetTarget::Scope(scope) => {
+            let balance = ctx.find_or_default::<Balance>(&BalanceId::Scope(scope.clone()))?;
+            (scope.clone().into(), balance.guard_owner)
+        }
     };
-    Ok(path.guard_with_budget(kind).cloned())
+    if scope == Scope::Global {
+        ctx.check_owner(by, Owner::Cluster, target)?;
+        if owner != Owner::Cluster {
+            return Err(BudgetError::Organization.into());
+        }
+    }
+    let organization = ctx.check_scope_access(by, &scope)?;
+    ctx.check_owner(by, owner, target)?;
+    Ok(organization)
+}
+
+/// Creates a budget, or changes the settings that the command mentions.
+fn set(ctx: &mut ApplyContext<'_>, id: &BudgetId, settings: &BudgetSettings) -> ApplyResult<()> {
+    let old = ctx.rows.budget(id)?;
+    let base = match &old {
+        Some(old) => Budget::clone(old),
+        None if settings.amount.is_none() => return Err(NotFoundError::Budget(id.clone()).into()),
+        None => Budget::new(
+            id.clone(),
+            ctx.cluster.unique_id(ctx.next_sequence()),
+            0,
+            ctx.now(),
+        ),
+    };
+    let budget = SharedBudget::from(with_settings(base, settings.clone())?);
+    if let Some(setting) = old
+        .as_ref()
+        .and_then(|old| changed_fixed_setting(old, &budget, ctx.now()))
+    {
+        return Err(PreconditionError::BudgetSettingFixed(id.clone(), setting.to_owned()).into());
+    }
+    budget.check()?;
+    work_limit::check("where", budget.match_steps(None, 1), BUDGET_STEPS_MAX)?;
+    let mut view = BalanceView::for_value(&*ctx.rows, &budget, None, Label::default(), ctx.now())?;
+    let source = reserve(ctx, &budget, &mut view)?;
+    index::replace(ctx, id, old.as_deref(), Some(&budget))?;
+
+    if let Some(mut source) = source.filter(|_| old.is_none()) {
+        source.reservations = source.reservations.saturating_add(1);
+        ctx.save(Record::new(source.number, source));
+    }
+    // The spend may already have reached an alert threshold of the new settings.
+    if budget.each.is_none() && (!view.is_new || view.row.source.is_some()) {
+        balances::save(ctx, &mut [view])?;
+    }
+    if budget.argument.is_some() {
+        ctx.cluster.has_argument_budgets = Some(true);
+    }
+    ctx.save(Record::new(
+        id.clone(),
+        BudgetNumber {
+            number: budget.number,
+        },
+    ));
+    ctx.save(Record::new(budget.number, budget));
+    Ok(())
+}
+
+fn with_settings(base: Budget, settings: BudgetSettings) -> Result<Budget, BudgetError> {
+    let unit = settings
+        .unit
+        .or(settings.argument.as_ref().map(|_| Unit::Argument))
+        .unwrap_or(base.unit);
+    Ok(Budget {
+        has_matched: base.has_matched
+            && settings
+                .filter
+                .as_ref()
+                .is_none_or(|filter| *filter == base.filter),
+        amount: settings
+            .amount
+            .map_or(Ok(base.amount), |text| unit.parse(&text))?,
+        unit,
+        argument: settings.argument.or(base.argument),
+        period: settings.period.unwrap_or(base.period),
+        time_zone: settings.time_zone.or(base.time_zone),
+        filter: settings.filter.unwrap_or(base.filter),
+        each: settings.each.or(base.each),
+        max_balances: settings.max_balances.unwrap_or(base.max_balances),
+        alerts: settings.alerts.unwrap_or(base.alerts),
+        reserve_from: settings.reserve_from.or(base.reserve_from),
+        ..base
+    })
+}
+
+/// Returns a setting that has changed although the stored balances depend on it.
+fn changed_fixed_setting(old: &Budget, new: &Budget, now: Timestamp) -> Option<&'static str> {
+    [
+        ("unit", old.unit != new.unit),
+        ("argument", old.argument != new.argument),
+        ("period", old.period != new.period),
+        // Moving the current period would reset its spend.
+        ("time_zone", old.bounds(now) != new.bounds(now)),
+        ("each", old.each != new.each),
+        ("reserve_from", old.reserve_from != new.reserve_from),
+        ("where", old.reservations > 0 && old.filter != new.filter),
+    ]
+    .into_iter()
+    .find_map(|(name, has_changed)| has_changed.then_some(name))
+}
+
+/// Links the balance of a reserved budget to its source, and checks that the source can set aside
+/// its amount. Returns the source, if the budget has one.
+fn reserve(
+    ctx: &ApplyContext<'_>,
+    budget: &Budget,
+    view: &mut BalanceView,
+) -> ApplyResult<Option<SharedBudget>> {
+    let Some(source) = source_of(ctx, budget)? else {
+        return Ok(None);
+    };
+    let counts_all_calls = source
+        .filter
+        .iter()
+        .all(|(attribute, patterns)| budget.filter.get(attribute) == Some(patterns));
+    if !counts_all_calls
+        || source.unit != budget.unit
+        || source.argument != budget.argument
+        || source.each.is_some()
+        || source.reserve_from.is_some()
+    {
+        return Err(BudgetError::Source.into());
+    }
+    view.row.source = Some(Box::new(BalanceId::Budget(BalanceKey::first(
+        source.number,
+        Timestamp::ZERO,
+    ))));
+    let balance = BalanceView::for_value(&*ctx.rows, &source, None, Label::default(), ctx.now())?;
+    let available = balance
+        .available()
+        .min(AMOUNT_MAX.saturating_sub(balance.reserved))
+        .max(0);
+    if view.row.reservation().saturating_sub(view.stored_reservation) > available {
+        return Err(
+            PreconditionError::InsufficientBudget(source.id.clone(), source.unit.format(available)).into(),
+        );
+    }
+    Ok(Some(source))
+}
+
+fn source_of(ctx: &ApplyContext<'_>, budget: &Budget) -> ApplyResult<Option<SharedBudget>> {
+    budget
+        .reserve_from
+        .clone()
+        .map(|name| {
+            find(
+                ctx,
+                &BudgetId {
+                    name,
+                    ..budget.id.clone()
+                },
+            )
+        })
+        .transpose()
+}
+
+/// Deletes a budget. Timers delete its balances and overrides, and open holds skip them.
+fn delete(ctx: &mut ApplyContext<'_>, id: &BudgetId) -> ApplyResult<()> {
+    let budget = find(ctx, id)?;
+    if budget.reservations > 0 {
+        return Err(PreconditionError::BudgetHasReservations(id.clone()).into());
+    }
+    let source = source_of(ctx, &budget)?;
+    index::replace(ctx, id, Some(&budget), None)?;
+    let first = BalanceKey::first(budget.number, Timestamp::ZERO);
+    if let Some(mut source) = source {
+        balances::release_reservation(ctx, &BalanceId::Budget(first.clone()))?;
+        source.reservations = source.reservations.saturating_sub(1);
+        ctx.save(Record::new(source.number, source));
+    }
+    // The balances of a period already have a timer.
+    ctx.schedule(ctx.now(), Timer::BalanceRemoval(first.clone()));
+    ctx.schedule(ctx.now(), Timer::OverrideRemoval(first));
+    ctx.remove::<BudgetNumber>(id);
+    ctx.remove::<SharedBudget>(&budget.number);
+    Ok(())
+}
+
+fn set_override(
+    ctx: &mut ApplyContext<'_>,
+    id: &BudgetId,
+    balance: &BalanceSelector,
+    amount: Option<&str>,
+    ttl: Option<DurationNs>,
+) -> ApplyResult<()> {
+    let budget = find(ctx, id)?;
+    let key = select(&budget, balance, ctx.now())?.without_period();
+    let amount = amount.map(|text| budget.unit.parse(text)).transpose()?;
+    if budget.reserve_from.is_some() {
+        return Err(BudgetError::ReservedBudget.into());
+    }
+    match (ctx.find::<Override>(&key)?, amount) {
+        (None, None) => return Err(NotFoundError::Override(id.clone()).into()),
+        (None, Some(_)) if budget.overrides >= OVERRIDES_MAX => {
+            return Err(PreconditionError::TooManyOverrides(OVERRIDES_MAX).into());
+        }
+        _ => {}
+    }
+    let expires_at = ttl.map(|ttl| ctx.now().plus(ttl));
+    Ok(balances::put_override(
+        ctx,
+        &key,
+        amount.map(|amount| Override { amount, expires_at }),
+    )?)
+}
+
+/// Adds to a prepaid total. For one value of a budget, the sum becomes an override.
+fn add(
+    ctx: &mut ApplyContext<'_>,
+    id: &BudgetId,
+    balance: &BalanceSelector,
+    amount: &str,
+) -> ApplyResult<()> {
+    let budget = find(ctx, id)?;
+    let view = BalanceView::of_budget(
+        &*ctx.rows,
+        budget.clone(),
+        select(&budget, balance, ctx.now())?,
+        ctx.now(),
+    )?;
+    let is_temporary = view
+        .active_override
+        .as_ref()
+        .is_some_and(|active| active.expires_at.is_some());
+    if budget.period != Period::Total || view.row.amount == UNLIMITED || is_temporary {
+        return Err(PreconditionError::NotPrepaid(id.clone()).into());
+    }
+    let sum = budget.unit.format(budget.unit.add_text(view.row.amount, amount)?);
+    match budget.each.is_some() || view.active_override.is_some() {
+        true => set_override(ctx, id, balance, Some(&sum), None),
+        false => set(
+            ctx,
+            id,
+            &BudgetSettings {
+                amount: Some(sum),
+                ..BudgetSettings::default()
+            },
+        ),
+    }
+}
+
+/// Changes the spend of one balance. Usage reports list the difference separately from the cost.
+fn adjust(
+    ctx: &mut ApplyContext<'_>,
+    target: &BudgetTarget,
+    balance: &BalanceSelector,
+    amount: &str,
+    entry: &mut Entry,
+) -> ApplyResult<()> {
+    let mut view = find_balance(ctx, target, balance)?;
+    let difference = view
+        .unit()
+        .add_text(view.row.spent, amount)?
+        .saturating_sub(view.row.spent);
+    view.row.charge(difference, 0);
+    if difference < 0 {
+        view.row.alerted = view.row.alerted.min(view.row.spent_percent());
+    }
+    if entry.organization_id.is_empty() {
+        view.organization().clone_into(&mut entry.organization_id);
+    }
+    if let (Unit::Usd, Ok(organization)) = (view.unit(), OrganizationId::parse(&entry.organization_id)) {
+        usage::count_adjustment(ctx, organization, NanoUsd::new(difference), entry)?;
+    }
+    Ok(balances::save(ctx, &mut [view])?)
+}
+
+fn find(ctx: &ApplyContext<'_>, id: &BudgetId) -> ApplyResult<SharedBudget> {
+    Ok(ctx
+        .rows
+        .budget(id)?
+        .ok_or_else(|| NotFoundError::Budget(id.clone()))?)
+}
+
+/// Loads a balance that an operator may change directly.
+fn find_balance(
+    ctx: &ApplyContext<'_>,
+    target: &BudgetTarget,
+    balance: &BalanceSelector,
+) -> ApplyResult<BalanceView> {
+    match target {
+        BudgetTarget::Budget(id) => {
+            let budget = find(ctx, id)?;
+            let key = select(&budget, balance, ctx.now())?;
+            if budget.separates_organizations() && key.organization.is_empty() {
+                return Err(BudgetError::Organization.into());
+            }
+            Ok(BalanceView::of_budget(&*ctx.rows, budget, key, ctx.now())?)
+        }
+        BudgetTarget::Scope(scope) => match BalanceView::of_scope(&*ctx.rows, scope.clone())? {
+            _ if !balance.value.is_empty() => Err(BudgetError::Value.into()),
+            view if view.is_new => Err(NotFoundError::Balance(scope.clone()).into()),
+            view if view.row.source.is_some() => {
+                Err(PreconditionError::IsDelegatedBudget(scope.clone()).into())
+            }
+            view => Ok(view),
+        },
+    }
+}
+
+/// Returns the key of the selected balance in the current period.
+fn select(budget: &Budget, balance: &BalanceSelector, now: Timestamp) -> Result<BalanceKey, BudgetError> {
+    let BalanceSelector {
+        mut organization,
+        mut value,
+    } = balance.clone();
+    match budget.each {
+        None if !value.is_empty() => return Err(BudgetError::Value),
+        Some(Attribute::Organization) => {
+            organization =
+                Some(OrganizationId::parse(value.as_str()).map_err(|_| BudgetError::Organization)?);
+        }
+        Some(Attribute::Tool | Attribute::Model) => value = Label::new(&value.as_str().to_ascii_lowercase()),
+        _ => {}
+    }
+    Ok(budget.balance_key(organization.as_ref(), value, now))
 }

@@ -45,7 +45,7 @@ pub(crate) fn init(ctx: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
         unrecorded_from: None,
         entries_before: None,
         erasures: None,
-        has_argument_meters: None,
+        has_argument_budgets: None,
         price_file: None,
     };
     ctx.chain = Chain::empty(&init.chain_id);

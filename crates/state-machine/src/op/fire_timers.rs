@@ -8,11 +8,12 @@ use haltgate_decision::Timestamp;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::row::reply::Reply;
-use crate::row::{Fault, Hold, IdempotencyRecord, Key, Timer};
+use crate::row::{Fault, IdempotencyRecord, Key, Timer};
 use crate::step::outcomes::enforce_deadline;
 use crate::step::session::{WORK_PER_COMMAND_MAX, check_idle, continue_ending, remove};
 use crate::step::{
-    approval, credential, detectors, guard_audit, halts, hold_expiry, labels, meters, revocation, runs, usage,
+    approval, balances, credential, detectors, guard_audit, halts, hold_expiry, labels, revocation, runs,
+    usage,
 };
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
@@ -45,16 +46,12 @@ fn fire(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Result<u
         Timer::SessionEnd(id) => return continue_ending(ctx, &id, row_budget),
         Timer::SessionRemoval(id) => return remove(ctx, id, row_budget),
         Timer::RestoredGuards => return guard_audit::record_restored(ctx),
-        Timer::PeriodEnd(id) => return meters::end_periods(ctx, &id),
+        Timer::BalanceRemoval(from) => return balances::remove_balances(ctx, &from, row_budget),
+        Timer::OverrideRemoval(from) => return balances::remove_overrides(ctx, &from, row_budget),
+        Timer::OverrideExpiry(key) => balances::put_override(ctx, &key, None)?,
         Timer::UsageHourEnd(owner) => return usage::end_hours(ctx, &owner),
         Timer::UsageExpiry(interval, start) => return usage::expire(ctx, interval, start, row_budget),
-        Timer::HoldExpiry(id, number) => {
-            let hold = ctx.find::<Hold>(&(id.clone(), number))?;
-            let metered = hold.and_then(|hold| hold.row.metered).unwrap_or_default();
-            hold_expiry::expire_hold(ctx, &id, number, "hold expired")?;
-            // Each meter of the hold may add an audit entry.
-            return Ok(metered.charges.iter().map(|(_, charges)| charges.len()).sum());
-        }
+        Timer::HoldExpiry(id, number) => _ = hold_expiry::expire_hold(ctx, &id, number, "hold expired")?,
         Timer::CallDeadline(id, number) => enforce_deadline(ctx, &id, number)?,
         Timer::ApprovalExpiry(id) => approval::expire(ctx, &id)?,
         Timer::ApprovalRemoval(id) => approval::remove(ctx, id)?,

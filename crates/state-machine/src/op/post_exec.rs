@@ -22,6 +22,7 @@ use haltgate_decision::session_labels::LABELS_MAX;
 use haltgate_decision::{Digest, Keyword, NanoUsd};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
+use crate::budget::session_balances::own_available;
 use crate::command::{Execution, PostExec};
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
@@ -34,14 +35,14 @@ use crate::row::usage::UsageName;
 use crate::row::{
     Call, Fault, Hold, IdempotencyRecord, LISTED_REPORTS_MAX, Phase, Record, Requester, Session, UsageTotals,
 };
-use crate::step::accounts::{Settle, exclusive_allowance, max_delegated_charge, own_available, settle};
 use crate::step::counters_and_breaker::{
     forget_incomplete_call, record_activity, record_outcome, trip_if_over_limit,
 };
 use crate::step::dedup::{check_owner, close_call, find_allowed_in_predecessors, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::run_limits::BeforeSettlement;
-use crate::step::{conversations, labels, meters, outcomes, tree_counters, usage};
+use crate::step::settlement::{Settlement, SettlementKind, exclusive_allowance, max_delegated_charge};
+use crate::step::{conversations, denied_usage, labels, outcomes, tree_counters, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
     let session = ctx.session_for_agent(&report.by, &report.session)?;
@@ -69,7 +70,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResul
         let path = GuardPath::for_session(&*ctx.rows, &session)?;
         let mut settled = match check_phase(&report, &call)? {
             Some(unchanged) => Settled {
-                remaining: own_available(ctx, &path, &session)?,
+                remaining: own_available(&*ctx.rows, &session, &path, ctx.now())?,
                 position: ctx.position(0),
                 ..unchanged
             },
@@ -136,6 +137,11 @@ fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
     let number = report.call_number;
     let unchanged = Settled::default();
     match call.phase {
+        _ if denied_usage::applies(report, call) => Ok(call.denied_cost.map(|charged| Settled {
+            charged,
+            replayed: true,
+            ..unchanged
+        })),
         // Nothing is held for a call that was never allowed, so there is nothing to release.
         Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval | Phase::Cancelled => {
             match report.execution {
@@ -169,7 +175,7 @@ fn is_release_by_other_attempt(report: &PostExec, call: &Call) -> bool {
     !report.execution.has_run() && report.attempt != call.attempt
 }
 
-/// Applies a report to its call. This charges the accounts and meters, updates the session, which
+/// Applies a report to its call. This charges the balances, updates the session, which
 /// can trip its circuit breaker, and writes the audit entry.
 fn settle_call(
     ctx: &mut ApplyContext<'_>,
@@ -179,20 +185,24 @@ fn settle_call(
     path: &GuardPath,
 ) -> ApplyResult<Settled> {
     let number = report.call_number;
-    let available_before = own_available(ctx, path, &session)?;
+    let was_allowed = call.phase.was_allowed();
+    if !was_allowed {
+        denied_usage::prepare(ctx, report, &mut session, &mut call, path)?;
+    }
+    let available_before = own_available(&*ctx.rows, &session, path, ctx.now())?;
     let mut hold = ctx.require::<Hold>(&call.id)?;
     let charge = Charge::new(report, path, &call, &hold);
     let before = BeforeSettlement::of(&hold);
     // The audit entry records the part of the cost that exceeds this limit as `uncharged`.
     let limit = max_charge(ctx, report, &session, path, &call, &hold)?;
-    let (amount, mut usage) = charge_accounts_and_meters(ctx, report, &mut hold, &charge, limit)?;
+    let (amount, mut usage) = charge_balances(ctx, report, &mut hold, &charge, limit)?;
     before.carry_over(ctx, &session, &hold, tokens(report))?;
-    let remaining = own_available(ctx, path, &session)?;
+    let remaining = own_available(&*ctx.rows, &session, path, ctx.now())?;
     update_session(ctx, report, path, &mut session, &call, amount)?;
     let (known_labels, unknown_labels) = partition_labels(report, path);
     labels::add_to_session(ctx, &mut session, path, known_labels.iter())?;
     usage.labels = known_labels.into_iter().take(LABELS_MAX).collect();
-    if let Some(succeeded) = usage.success {
+    if let Some(succeeded) = usage.success.filter(|_| was_allowed) {
         let guards = path.guards().iter().map(|(_, guard)| guard);
         session.update_successes(&call.tool, succeeded, ctx.now(), guards);
     }
@@ -227,6 +237,7 @@ fn settle_call(
             .max(NanoUsd::ZERO),
     };
     let kind = match (report.partial, charge.is_late, report.execution) {
+        _ if !was_allowed => "denied",
         (true, _, _) => "partial",
         (false, true, _) => "late",
         (false, false, execution) if execution.has_run() => "settled",
@@ -257,6 +268,14 @@ fn settle_call(
         position: ctx.position(sequence),
         warnings: warnings(&unknown_labels, charge.amount, amount),
     };
+    if let Some(max) = path.effective().max_call.filter(|max| hold.charged > *max)
+        && was_allowed
+        && call.tool.is_model_call()
+    {
+        settled
+            .warnings
+            .push(ReportWarning::CallLimitExceeded(hold.charged, max));
+    }
     // The verdict of a model call has already warned about the fallback price.
     if is_fallback && !call.tool.is_model_call() && !usage.model.is_empty() {
         settled.warnings.push(ReportWarning::FallbackPrice);
@@ -317,15 +336,13 @@ fn warnings(unknown_labels: &[Keyword], requested: NanoUsd, charged: NanoUsd) ->
     }
     if requested > charged {
         warnings.push(ReportWarning::Uncharged(requested.saturating_sub(charged)));
-    } else if requested < charged {
-        warnings.push(ReportWarning::NotRefunded(charged.saturating_sub(requested)));
     }
     warnings
 }
 
-/// Charges the accounts and meters. Returns the amount that was charged, and the usage facts for
+/// Charges the balances. Returns the amount that was charged, and the usage facts for
 /// the audit entry.
-fn charge_accounts_and_meters<'r>(
+fn charge_balances<'r>(
     ctx: &mut ApplyContext<'_>,
     report: &'r PostExec,
     hold: &mut Hold,
@@ -334,15 +351,15 @@ fn charge_accounts_and_meters<'r>(
 ) -> ApplyResult<(NanoUsd, Usage<'r>)> {
     let amount = charge.amount.min(limit);
     let failed_without_cost = !report.success && report.actual == Some(NanoUsd::ZERO);
-    let (account_settlement, meter_settlement) = match report.partial {
-        // The meters keep what they were charged at expiry until the final report replaces it.
-        true if charge.is_late => (Settle::Part(amount), meters::Settlement::Expired),
-        true => (Settle::Part(amount), meters::Settlement::Partial),
-        false if charge.is_released => (Settle::Close(amount), meters::Settlement::Released),
-        false if failed_without_cost => (Settle::Close(amount), meters::Settlement::WithoutUsage),
-        false => (Settle::Close(amount), meters::Settlement::Final),
+    let kind = match report.partial {
+        // The tokens that were charged at expiry stay until the final report replaces them.
+        true if charge.is_late => SettlementKind::Expired,
+        true => SettlementKind::Partial,
+        false if charge.is_released => SettlementKind::Released,
+        false if failed_without_cost => SettlementKind::WithoutUsage,
+        false => SettlementKind::Final,
     };
-    // Accounts track how much of their spend is only an estimate. An exact cost removes the
+    // Balances track how much of their spend is only an estimate. An exact cost removes the
     // estimate that it replaces.
     let usage = report.usage.as_ref();
     let usage_estimated = usage.is_some_and(|usage| usage.is_estimated);
@@ -356,7 +373,6 @@ fn charge_accounts_and_meters<'r>(
         true => NanoUsd::ZERO.saturating_sub(charge.replaced),
         false => amount,
     };
-    let amount = settle(ctx, hold, account_settlement, estimated)?;
     let quote = quote(report);
     let model = match usage.map_or("", |usage| &usage.model) {
         "" => quote
@@ -367,6 +383,13 @@ fn charge_accounts_and_meters<'r>(
     let model_names = usage
         .map(|usage| usage.model_aliases.restricted_names(model))
         .unwrap_or_default();
+    let settlement = Settlement {
+        kind,
+        cost: amount,
+        estimated,
+        tokens: tokens(report),
+        model: &model_names,
+    };
     let is_completed = report.execution == Execution::Completed;
     let usage = Usage {
         basis: Some(charge.source),
@@ -388,7 +411,7 @@ fn charge_accounts_and_meters<'r>(
         fee: fee(report),
         stated_cost: stated_cost(report),
         error_signal: report.success && report.error_signal,
-        closed_periods: meters::settle(ctx, hold, meter_settlement, &model_names, tokens(report))?,
+        closed_periods: settlement.apply(ctx, hold)?,
         execution: (!is_completed).then_some(report.execution),
     };
     Ok((amount, usage))
@@ -423,9 +446,13 @@ fn save_call_and_hold(
     }
     cancel_timer(ctx, &hold);
     ctx.remove::<Hold>(&hold.id);
-    call.phase = settled_phase(report, hold.charged);
-    call.allowed_under = None;
-    call.succeeded = (report.success && report.execution == Execution::Completed).then_some(true);
+    if call.phase.was_allowed() {
+        call.phase = settled_phase(report, hold.charged);
+        call.allowed_under = None;
+        call.succeeded = (report.success && report.execution == Execution::Completed).then_some(true);
+    } else {
+        call.denied_cost = Some(hold.charged);
+    }
     close_call(ctx, session, call);
 }
 
@@ -441,6 +468,10 @@ fn update_session(
     record_activity(session, ctx.now());
     session.cost = session.cost.saturating_add(amount);
     session.tokens = session.tokens.saturating_add(tokens(report));
+    if !call.phase.was_allowed() {
+        session.denied_cost = Some(session.denied_cost.unwrap_or_default().saturating_add(amount));
+        return Ok(());
+    }
     // A partial report does not tell whether the call succeeded.
     if report.partial {
         return Ok(());
@@ -640,7 +671,7 @@ fn max_charge(
         return Ok(NanoUsd::MAX);
     }
     let mut max_overdraft = path.effective().max_overdraft;
-    if !path.may_reduce_charges(&Setting::max_overdraft, hold.accounts.iter()) {
+    if !path.may_reduce_charges(&Setting::max_overdraft, &hold.charges) {
         max_overdraft = max_overdraft.max(DEFAULT_MAX_OVERDRAFT);
     }
     let remaining = hold
@@ -648,7 +679,8 @@ fn max_charge(
         .saturating_add(max_overdraft)
         .saturating_sub(hold.charged);
     let limit = match session.delegation {
-        Some(_) => remaining.min(max_delegated_charge(ctx, session, path, hold, max_overdraft)?),
+        _ if !call.phase.was_allowed() => denied_usage::max_charge(ctx, session, path, hold, max_overdraft)?,
+        Some(_) => remaining.min(max_delegated_charge(ctx, hold, max_overdraft)?),
         None if call.is_exclusive() => remaining.saturating_add(exclusive_allowance(ctx, path, hold)?),
         None => remaining,
     };

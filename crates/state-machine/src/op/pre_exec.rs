@@ -23,12 +23,15 @@ use haltgate_audit::Entry;
 use haltgate_audit::facts::Bytes;
 use haltgate_decision::facts::Mode;
 use haltgate_decision::policy::Denied;
-use haltgate_decision::{ApprovalId, Decision, DurationNs, NanoUsd, Reason, ReasonClass, Rule, Verdict};
+use haltgate_decision::{
+    ApprovalId, BudgetFacts, Decision, DurationNs, NanoUsd, Reason, ReasonClass, Rule, Verdict,
+};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
+use crate::budget::argument_amounts::has_amounts;
+use crate::budget::matching::CallAttributes;
 use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
-use crate::guard::argument_amounts::has_amounts;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
 use crate::guard::polling::is_polling;
 use crate::guard::unresolved::check_new_call;
@@ -37,10 +40,10 @@ use crate::row::key::CallFingerprint;
 use crate::row::refusal::Refusal;
 use crate::row::reply::{Reply, VerdictReply, Warning};
 use crate::row::{
-    Account, Approval, Authorization, Call, CallOwner, Fault, Nonces, PendingAction, Phase, Record, Session,
-    Ticket, TripPolicy,
+    Approval, Authorization, Call, CallOwner, Fault, Nonces, PendingAction, Phase, Record, Session,
+    SharedBudget, Ticket, TripPolicy,
 };
-use crate::step::accounts::{Accounts, Demand};
+use crate::step::budget_check::{BudgetCheck, Demand};
 use crate::step::conversations::{LoopScope, explain_stop};
 use crate::step::counters_and_breaker::{
     count_allowed_call, identical_last_call, record_activity, record_loop_denial, remember_call, retry_after,
@@ -74,15 +77,14 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let stops = &Stops::load(&*ctx.rows, &session.id, &session, &path, ctx.now())?;
     // A halt denies every call, so no patterns or rules are evaluated for a halted caller.
     let is_halted = stops.halts.halt.is_some();
-    if !is_halted {
-        ctx.rows
-            .steps()
-            .add(path.call_steps(&*ctx.rows, &session, call)??);
-    }
+    let budgets = match is_halted {
+        true => Vec::new(),
+        false => match_budgets(ctx, &session, &path, call)?,
+    };
     // The call's parameters are not in the Raft log, so the node that received the call has already
     // matched them against the policy rules. If a guard has changed since then, that node must
     // match them again. The sequence number 0 means that no audit entry was written.
-    if !is_halted && !is_up_to_date(ctx, &session, &path, call)? {
+    if !is_halted && !is_up_to_date(&path, &budgets, call) {
         return Ok(Reply::Reevaluate(ctx.position(0)));
     }
     if let Some(root) = path.root() {
@@ -104,9 +106,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     if let Some(id) = approval.granted().filter(|_| !is_halted) {
         pending_actions::check_not_revoked(ctx, &PendingAction::Approval(id.clone()))?;
     }
-    let (model, accounts) = match is_halted {
-        true => (None, Accounts::own_only(ctx, &session, &path)?),
-        false => load_accounts(ctx, call, &session, &path, evaluation, &approval)?,
+    let (model, balances) = match is_halted {
+        true => (None, BudgetCheck::own_only(ctx, call, &session, &path)?),
+        false => check_balances(ctx, call, &session, &path, &budgets, evaluation, &approval)?,
     };
     let shortage = model.as_ref().and_then(|plan| plan.shortage.as_ref());
     let mut nonces = nonces(ctx, &call.session, call.nonce)?;
@@ -122,7 +124,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         call,
         session: &session,
         path: &path,
-        accounts: shortage.map_or(&accounts, |shortage| &shortage.accounts),
+        balances: shortage.map_or(&balances, |shortage| &shortage.balances),
         model: model.as_ref(),
         approval: &approval,
         evaluation,
@@ -171,42 +173,51 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         loop_scope,
         same_number_call: same_number_call.map(|record| record.row),
     };
-    unapplied.execute(ctx, session, accounts, approval, nonces, inputs)
+    unapplied.execute(ctx, session, balances, approval, nonces, inputs)
 }
 
-/// Returns whether the receiving node evaluated the call for the current guards and meters.
-fn is_up_to_date(
+/// Returns the call's budgets, or refuses a call that is too expensive to match.
+fn match_budgets(
     ctx: &ApplyContext<'_>,
-    session: &Record<Session>,
+    session: &Session,
     path: &GuardPath,
     call: &PreExec,
-) -> Result<bool, Fault> {
-    Ok(is_evaluated(path, call)
-        && (ctx.cluster.has_argument_meters.is_none() || has_amounts(&*ctx.rows, session, path, call)?))
+) -> ApplyResult<Vec<SharedBudget>> {
+    ctx.rows.steps().add(path.call_steps(call)?);
+    let (budgets, steps) = CallAttributes::new(session, path, Some(call)).budgets(&*ctx.rows)??;
+    ctx.rows.steps().add(steps);
+    Ok(budgets)
 }
 
-/// Determines what the call would hold, and checks its accounts. For a model call, this also
+/// Returns whether the receiving node evaluated the call for the current guards and budgets.
+fn is_up_to_date(path: &GuardPath, budgets: &[SharedBudget], call: &PreExec) -> bool {
+    is_evaluated(path, call) && has_amounts(budgets, call)
+}
+
+/// Determines what the call would hold, and checks its balances. For a model call, this also
 /// chooses the output limit.
-fn load_accounts(
+fn check_balances<'c>(
     ctx: &ApplyContext<'_>,
-    call: &PreExec,
+    call: &'c PreExec,
     session: &Record<Session>,
     path: &GuardPath,
+    budgets: &[SharedBudget],
     evaluation: &RuleEvaluation,
     approval: &CallApproval,
-) -> Result<(Option<ModelPlan>, Accounts), Fault> {
+) -> Result<(Option<ModelPlan<'c>>, BudgetCheck<'c>), Fault> {
+    let balances = BudgetCheck::load(ctx, call, session, path, budgets)?;
     let min_cost = rule_cost(path, &evaluation.matched);
     if let Some(request) = call.model_call.as_deref() {
         let approval = approval.approval.as_deref();
-        let (plan, accounts) = ModelPlan::new(ctx, call, request, session, path, min_cost, approval)?;
-        return Ok((Some(plan), accounts));
+        let (plan, balances) = ModelPlan::new(balances, call, request, session, path, min_cost, approval);
+        return Ok((Some(plan), balances));
     }
     let demand = Demand {
         cost: path.price(&call.tool, call.estimate).max(min_cost),
         tokens: path.expected_tokens(call.tokens),
         ..Demand::default()
     };
-    Ok((None, Accounts::load(ctx, call, session, path, demand)?))
+    Ok((None, balances.check(demand)))
 }
 
 /// Determines whether the call is new or a retry.
@@ -238,8 +249,7 @@ fn look_up(
     }
     // A call that is refused or must be reevaluated must not change any state.
     let path = GuardPath::for_session(&*ctx.rows, session)?;
-    path.call_steps(&*ctx.rows, session, call)??;
-    if !is_up_to_date(ctx, session, &path, call)? {
+    if !is_up_to_date(&path, &match_budgets(ctx, session, &path, call)?, call) {
         return Ok(found);
     }
     approval::withdraw(ctx, session, obsolete)?;
@@ -264,7 +274,7 @@ struct UnappliedDecision<'d> {
     decision: Decision,
     evaluation: &'d RuleEvaluation,
     /// The output limit of a model call. It is `None` for a tool call.
-    model: Option<&'d ModelPlan>,
+    model: Option<&'d ModelPlan<'d>>,
     /// Whether an earlier attempt of this call already added the labels of its matching rules.
     had_labels: bool,
     loop_scope: LoopScope<'d>,
@@ -289,32 +299,32 @@ impl UnappliedDecision<'_> {
         mut self,
         ctx: &mut ApplyContext<'_>,
         mut session: Record<Session>,
-        mut accounts: Accounts,
+        mut balances: BudgetCheck<'_>,
         approval: CallApproval,
         nonces: Record<Nonces>,
         inputs: Bytes,
     ) -> ApplyResult {
         let (call, verdict) = (self.call, self.decision.verdict);
-        let budget_before = accounts.own_available().unwrap_or(NanoUsd::ZERO);
+        let budget_before = balances.own_available().unwrap_or(NanoUsd::ZERO);
         let pending_request_id = approval.pending.as_ref().and_then(|call| call.request.clone());
         let denying_approval = self.denying_approval(&approval);
         record_activity(&mut session, ctx.now());
         let labels_added = self.add_labels(ctx, &mut session)?;
         let outcome = match verdict {
-            Verdict::Allow => self.allow(ctx, &mut session, &mut accounts, approval, nonces)?,
-            Verdict::Deny => self.deny(ctx, &mut session, &accounts, approval)?,
-            Verdict::Hitl => self.require_approval(ctx, &mut session, &accounts, approval),
+            Verdict::Allow => self.allow(ctx, &mut session, &mut balances, approval, nonces)?,
+            Verdict::Deny => self.deny(ctx, &mut session, &balances, approval)?,
+            Verdict::Hitl => self.require_approval(ctx, &mut session, &balances, approval),
         };
         let approval_id = outcome.approval.as_ref();
         let entry = Entry {
             budget_before,
-            budget_after: accounts.own_available().unwrap_or(NanoUsd::ZERO),
+            budget_after: balances.own_available().unwrap_or(NanoUsd::ZERO),
             approval_id: approval_id.map_or(String::new(), ToString::to_string),
             ..verdict_audit::entry(ctx, &session, call, self.path, inputs)
         };
         let sequence = ctx.record(entry.decided(&self.decision));
         usage::count_verdict(ctx, &session, call, verdict)?;
-        let mut reply = self.reply(ctx, &session, &accounts, &outcome, sequence);
+        let mut reply = self.reply(ctx, &session, &balances, &outcome, sequence);
         reply.approval_id = reply.approval_id.or(denying_approval);
         reply.blocked_by =
             reply
@@ -364,6 +374,7 @@ impl UnappliedDecision<'_> {
                 attempt: call.attempt.clone().filter(|_| verdict == Verdict::Allow),
                 allowed_under: (verdict == Verdict::Allow).then(|| self.path.digest()),
                 succeeded: None,
+                denied_cost: None,
                 conversation,
                 supervision: match verdict {
                     Verdict::Allow => outcomes::supervise(ctx, &session, self.path, call)?,
@@ -432,15 +443,15 @@ impl UnappliedDecision<'_> {
         &mut self,
         ctx: &mut ApplyContext<'_>,
         session: &mut Record<Session>,
-        accounts: &mut Accounts,
+        balances: &mut BudgetCheck<'_>,
         approval: CallApproval,
         mut nonces: Record<Nonces>,
     ) -> Result<Outcome, Fault> {
         let (guard, observed) = (self.path.effective(), self.path.observed());
         session
             .held
-            .add(accounts.reserved(), self.model.map(|_| accounts.tokens()));
-        accounts.hold(ctx, self.call, self.path)?;
+            .add(balances.reserved(), self.model.map(|_| balances.tokens()));
+        balances.hold(ctx, self.path)?;
         nonces.add(self.call.nonce);
         ctx.save(nonces);
         count_allowed_call(session, self.call, self.path, ctx.now());
@@ -479,11 +490,14 @@ impl UnappliedDecision<'_> {
         &mut self,
         ctx: &mut ApplyContext<'_>,
         session: &mut Record<Session>,
-        accounts: &Accounts,
+        balances: &BudgetCheck<'_>,
         approval: CallApproval,
     ) -> Result<Outcome, Fault> {
         let number = self.call.call_number;
-        let is_transient = self.is_transient(accounts);
+        let is_transient = self.is_transient(balances);
+        if is_budget_rule(self.decision.rule) {
+            balances.record_denial(ctx)?;
+        }
         if self.warns_first() {
             let history = self.loop_scope.history_mut(session);
             let is_polling = is_polling(self.path, Mode::Enforce, self.call);
@@ -497,7 +511,8 @@ impl UnappliedDecision<'_> {
         }
         // R5 denies a call because no budget is available. That does not trip the circuit breaker
         // if some of the budget is only held by other calls.
-        let budget_is_held_but_not_spent = self.decision.rule == Rule::R5 && !accounts.own_is_spent();
+        let budget_is_held_but_not_spent =
+            self.decision.rule == Rule::R5 && balances.own().is_none_or(|own| own.unspent() > 0);
         let trips = !budget_is_held_but_not_spent && self.trips(session, is_transient);
         if trips && self.concerns_only_conversation() {
             self.loop_scope.stop(session, &self.decision.reason);
@@ -550,7 +565,7 @@ impl UnappliedDecision<'_> {
         &self,
         ctx: &mut ApplyContext<'_>,
         session: &mut Record<Session>,
-        accounts: &Accounts,
+        balances: &BudgetCheck<'_>,
         approval: CallApproval,
     ) -> Outcome {
         // A call that is already pending keeps its approval. A call that was approved also keeps
@@ -564,7 +579,7 @@ impl UnappliedDecision<'_> {
                 session,
                 self.call,
                 self.path,
-                accounts,
+                balances,
                 &self.decision.reason,
                 self.evaluation,
             ),
@@ -581,7 +596,7 @@ impl UnappliedDecision<'_> {
         &self,
         ctx: &ApplyContext<'_>,
         session: &Record<Session>,
-        accounts: &Accounts,
+        balances: &BudgetCheck<'_>,
         outcome: &Outcome,
         sequence: u64,
     ) -> VerdictReply {
@@ -590,21 +605,21 @@ impl UnappliedDecision<'_> {
         let history = self.loop_scope.history(session);
         let repeats = identical_last_call(&history, call).map_or(0, |last| last.repeats);
         let is_final = outcome.phase == Phase::Denied;
-        let meter = accounts.denying_meter(&decision.reason);
-        let retry_delay = || match meter {
-            Some(_) => accounts.meters_cover_at().map(|then| then.since(now)),
+        let denying = balances.denying_balance(&decision.reason);
+        let budget = denying.filter(|view| view.budget().is_some());
+        let retry_delay = || match budget {
+            Some(_) => balances.covered_at().map(|then| then.since(now)),
             None if decision.reason == Reason::OutcomePending => Some(DurationNs::from_secs(1)),
             None => retry_after(self.path, session, call, &decision.reason, now),
         };
         let is_allowed = decision.verdict == Verdict::Allow;
         // The call's margin is rarely spent, so it does not bring the budget near its limit.
-        let own = accounts.own().filter(|_| is_allowed).map(|own| Account {
-            spent: own.spent,
-            held: own.held.saturating_sub(accounts.margin),
-            ..Account::new(own.limit)
+        let own = balances.own().filter(|_| is_allowed).map(|own| BudgetFacts {
+            initial: NanoUsd::new(own.row.amount),
+            available: NanoUsd::new(own.available()).saturating_add(balances.demand.margin),
         });
         let mut warnings = match is_allowed {
-            true => warnings(guard, session, own.as_ref(), repeats, now),
+            true => warnings(guard, session, own, repeats, now),
             false => Vec::new(),
         };
         if self.model.is_some_and(|plan| plan.is_fallback_price) {
@@ -614,14 +629,18 @@ impl UnappliedDecision<'_> {
             session: call.session.clone(),
             call_number: call.call_number,
             verdict: decision.verdict,
-            blocked_by: meter.map(|meter| format!("{}#{}", meter.account, meter.name)),
+            blocked_by: budget.map(|view| view.target().to_string()),
+            // An agent must not be able to recognize a probabilistic denial by a missing balance.
+            balance: budget
+                .or_else(|| self.model.and(denying.or_else(|| balances.tightest())))
+                .map(|view| Box::new(view.status())),
             reason: decision.reason.clone(),
             also: decision.also.clone(),
             findings: self
                 .evaluation
                 .tested_findings(self.path, &decision.reason)
                 .map(Box::new),
-            remaining: accounts.own_available(),
+            remaining: balances.own_available(),
             repeats,
             warnings,
             hold_ttl: is_allowed.then_some(guard.hold_ttl),
@@ -638,7 +657,7 @@ impl UnappliedDecision<'_> {
             covered_input_tokens: self
                 .model
                 .filter(|_| is_allowed)
-                .and_then(|plan| plan.kind.covered_input_tokens()),
+                .and_then(|plan| plan.covered_input_tokens),
             explanation: match (&decision.reason, &self.stops.trip) {
                 (Reason::CircuitOpen, Some(trip)) => explain_open_circuit(&trip.reason),
                 (Reason::CircuitOpen, None) => self
@@ -648,15 +667,10 @@ impl UnappliedDecision<'_> {
                 (Reason::ToolNotAllowed, _) if call.model_call.is_none() => {
                     Some(format!("The guard does not allow the tool {}.", call.tool))
                 }
-                _ if call.model_call.is_none() => meter.map(|meter| {
-                    format!(
-                        "The call would exceed the meter {}#{}.",
-                        meter.account, meter.name
-                    )
-                }),
+                _ if budget.is_some() => budget.map(|view| balances.explain(view)),
                 _ => self
                     .model
-                    .and_then(|plan| plan.explain(decision, call, self.path, accounts.hold)),
+                    .and_then(|plan| plan.explain(decision, call, self.path, balances.demand.cost)),
             },
             retry_after: (!is_final).then(retry_delay).flatten(),
             authorization: outcome.ticket.clone().map(|ticket| {
@@ -687,25 +701,12 @@ impl UnappliedDecision<'_> {
 
     /// Returns whether the denial is transient, so that the same request may succeed after a halt
     /// or pause is lifted, a window or period ends, or another hold is settled.
-    fn is_transient(&self, accounts: &Accounts) -> bool {
+    fn is_transient(&self, balances: &BudgetCheck<'_>) -> bool {
         let reason = &self.decision.reason;
         match reason.class() {
             ReasonClass::Temporary => true,
             ReasonClass::Stopped => matches!(reason, Reason::RunHalted(_)),
-            // A lack of budget is transient only if a meter caused it, because a new period will
-            // begin, or if other calls' holds did, because they may cost less than estimated.
-            ReasonClass::Exhausted | ReasonClass::Unaffordable
-                if accounts.denying_meter(reason).is_some() =>
-            {
-                true
-            }
-            ReasonClass::Exhausted => {
-                *reason == Reason::BudgetExhausted && accounts.own_is_blocked_by_holds()
-            }
-            ReasonClass::Unaffordable if *reason == Reason::BudgetOverrun => {
-                accounts.own_is_blocked_by_holds()
-            }
-            ReasonClass::Unaffordable => accounts.is_blocked_only_by_holds(),
+            ReasonClass::Exhausted | ReasonClass::Unaffordable => balances.is_transient(reason),
             ReasonClass::Allowed
             | ReasonClass::Pending
             | ReasonClass::Duplicate

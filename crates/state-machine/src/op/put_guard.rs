@@ -23,7 +23,6 @@ use crate::command::{PutBundle, PutGuard};
 use crate::event::Event;
 use crate::guard::applicable_guards::{GUARD_DEPTH_MAX, ancestry};
 use crate::guard::{ancestors, owners, tree};
-use crate::row::guard::BudgetScope;
 use crate::row::level::{matches_user, needs_ownership};
 use crate::row::refusal::{
     AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal,
@@ -32,8 +31,8 @@ use crate::row::reply::Reply;
 use crate::row::steps::GuardSteps;
 use crate::row::{Fault, Guard, Key, Read as _, Requester, Row, Rows, SharedGuard};
 use crate::row_overlay::Overlay;
-use crate::scope::{AccountId, GuardScope, Scope};
-use crate::step::{accounts, guard_audit};
+use crate::scope::{GuardScope, Scope, ScopeId};
+use crate::step::guard_audit;
 use crate::work_limit::{self, BRANCH_STEPS_MAX, COMMAND_STEPS_MAX, PAGE_ROWS};
 
 /// The steps to verify an Ed25519 signature.
@@ -208,11 +207,8 @@ pub(crate) fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyR
     if put.scope == GuardScope::Ceiling && (put.guard.budget.is_some() || put.guard.mode == Mode::Observe) {
         return Err(InvalidError::CeilingSettings.into());
     }
-    if raises_organization_budget(put, earlier.as_deref()) {
-        return Err(Refusal::PermissionDenied(AccessError::GuardRaisesBudget(put.scope.clone())).into());
-    }
     check_parent(rows, put)?;
-    // Moving a named guard would change the limits and accounts of its whole subtree.
+    // Moving a named guard would change the limits and balances of its whole subtree.
     if let GuardScope::Named(organization, id) = &put.scope
         && stored.is_some_and(|stored| stored.parent != put.guard.parent)
     {
@@ -241,15 +237,8 @@ pub(crate) fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyR
 }
 
 /// Writes a guard, and returns the sequence number of its audit entry.
-/// This also creates the account of a named guard that has a budget.
 fn write(ctx: &mut ApplyContext<'_>, put: &PutGuard, guard: &SharedGuard) -> Result<u64, Fault> {
     let earlier = ctx.rows.guard_or_deletion(&put.scope)?;
-    // A named guard's budget only creates its shared account. Later changes to that account are
-    // made with the budget commands.
-    if let GuardScope::Named(organization, id) = &put.scope {
-        let account = AccountId::Guard(organization.clone(), id.clone());
-        accounts::open(ctx, account, guard.budget.map(|budget| (budget, Mode::Enforce)))?;
-    }
     // After a restore from a backup, the audit log may not contain the replaced guard yet.
     if let Some(earlier) = &earlier {
         guard_audit::record_replaced(ctx, &put.scope, earlier);
@@ -286,7 +275,7 @@ fn stored_form(put: &PutGuard, earlier: Option<&Guard>) -> Guard {
     }
 }
 
-/// Checks that nothing depends on a guard that is being deleted. The account, the meters and the
+/// Checks that nothing depends on a guard that is being deleted. The balance and the
 /// latch of a named guard are not deleted, so creating the guard again does not reset them.
 fn check_deletion(rows: &impl Rows, put: &PutGuard, earlier: &Guard) -> ApplyResult<()> {
     if put.guard != Guard::deletion(put.guard.version) {
@@ -302,16 +291,10 @@ fn check_deletion(rows: &impl Rows, put: &PutGuard, earlier: &Guard) -> ApplyRes
     if let Some(dependent) = find_dependent(rows, organization, id)? {
         return Err(PreconditionError::GuardHasDependent(scope(), dependent).into());
     }
-    let account = AccountId::Guard(organization.clone(), id.clone());
-    let open = rows.scope_state(&account)?.unwrap_or_default().open;
+    let scope_id = ScopeId::Guard(organization.clone(), id.clone());
+    let open = rows.scope_state(&scope_id)?.unwrap_or_default().open;
     if open > 0 {
         return Err(PreconditionError::GuardHasSessions(scope(), open).into());
-    }
-    if rows
-        .account(&account)?
-        .is_some_and(|account| account.allocation.is_some())
-    {
-        return Err(PreconditionError::GuardHasAllocation(scope()).into());
     }
     Ok(())
 }
@@ -337,7 +320,7 @@ fn find_dependent(
 /// Returns whether the cluster still stores a session, possibly an ended one, that registered under
 /// the guard `id` or below it.
 fn has_stored_sessions(rows: &impl Rows, organization: &OrganizationId, id: &GuardId) -> ApplyResult<bool> {
-    let agent = |agent| Key::ScopeState(AccountId::Agent(organization.clone(), agent));
+    let agent = |agent| Key::ScopeState(ScopeId::Agent(organization.clone(), agent));
     let (mut from, until) = (agent(AgentId::below_all()), agent(AgentId::above_all()));
     let (mut agents, mut steps) = (0, 0);
     while steps < COMMAND_STEPS_MAX {
@@ -374,17 +357,6 @@ fn check_label_count(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
         return Err(InvalidError::TooManyLabels(put.scope.clone(), LABELS_MAX).into());
     }
     Ok(())
-}
-
-/// Returns whether a tenant is raising a guard's organization-wide budget. Registering a session
-/// can create the organization's account with that budget, so the tenant could otherwise fund
-/// itself.
-fn raises_organization_budget(put: &PutGuard, earlier: Option<&Guard>) -> bool {
-    let organization_budget = |guard: &Guard| match guard.budget_scope {
-        BudgetScope::Organization => guard.budget,
-        BudgetScope::Session | BudgetScope::Agent => None,
-    };
-    put.by.organization.is_some() && organization_budget(&put.guard) > earlier.and_then(organization_budget)
 }
 
 /// Checks that the parent exists, and that the guard creates no cycle and does not exceed the

@@ -27,10 +27,10 @@ use crate::row::{
     Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Run, Session,
     SessionStatus, StoredReply, Timer,
 };
-use crate::scope::{AccountId, GuardScope, RunId, Scope};
+use crate::scope::{GuardScope, RunId, Scope, ScopeId};
 use crate::session_lookup;
 use crate::step::counters_and_breaker::trip;
-use crate::step::{accounts, run_limits, runs, session};
+use crate::step::{balances, run_limits, runs, session};
 
 /// Registers a session. `resume`, `reuse` and `open` each return the session's ID, its effective
 /// guard and the sequence number of the audit entry, which is 0 if none was written.
@@ -165,7 +165,7 @@ fn reuse(
     Ok((session.id, path.effective().clone(), 0))
 }
 
-/// Opens a new session and creates its budget account if necessary. If the agent has reached its
+/// Opens a new session and creates its balance if necessary. If the agent has reached its
 /// session limit, this ends one of its stale sessions to make room. `renewed` is the open session
 /// of the same run, if the new session replaces one.
 fn open(
@@ -206,7 +206,7 @@ fn open(
     }
     let mut session = Record::new(id.clone(), session);
     let previous = runs::enter(ctx, &mut session)?;
-    accounts::open_for_session(ctx, &session, &path)?;
+    balances::open_for_session(ctx, &id, &path);
     run_limits::enter(ctx, &mut session, &path)?;
     let opened = Detail::SessionOpened {
         guard: register.guard.as_ref().map_or(String::new(), ToString::to_string),
@@ -313,7 +313,7 @@ fn check_capacity(
             return Err(PreconditionError::TooManySessions(agent, open).into());
         }
     }
-    let organization = AccountId::Organization(session.organization.clone());
+    let organization = ScopeId::Organization(session.organization.clone());
     let open = ctx.rows.scope_state(&organization)?.unwrap_or_default().open;
     let max = guard
         .max_organization_sessions

@@ -20,7 +20,7 @@ use crate::row::reply::Reply;
 use crate::row::{
     Fault, Hold, Phase, Record, Requester, RunPause, ScopeState, Session, SessionStatus, Timer,
 };
-use crate::scope::AccountId;
+use crate::scope::ScopeId;
 use crate::step::approval::cancel_all;
 use crate::step::counters_and_breaker::{record_activity, update_scopes};
 use crate::step::dedup::{check_owner, find_call_by_request};
@@ -324,7 +324,7 @@ pub(crate) fn clear_labels(ctx: &mut ApplyContext<'_>, clear: &ClearLabels) -> A
     let mut target = Target::find(ctx, &clear.by, &clear.session)?;
     ctx.idempotent(Requester::identity(&clear.by), &clear.request, |ctx| {
         let is_cleared = |label: &Keyword| clear.labels.is_empty() || clear.labels.contains(label);
-        let agent = AccountId::Agent(target.organization.clone(), target.agent.clone());
+        let agent = ScopeId::Agent(target.organization.clone(), target.agent.clone());
         let mut state = ctx.find_or_default::<ScopeState>(&agent)?;
         let mut retained = state.labels.clone().unwrap_or_default();
         retained.expire(ctx.now());
@@ -377,7 +377,7 @@ pub(crate) fn clear_labels(ctx: &mut ApplyContext<'_>, clear: &ClearLabels) -> A
 /// guard. That block is called a latch. It lasts until an operator resets it, even if the session
 /// that tripped has been deleted.
 pub(crate) fn reset_latch(ctx: &mut ApplyContext<'_>, reset: &ResetLatch) -> ApplyResult {
-    if !matches!(reset.scope, AccountId::Agent(..) | AccountId::Guard(..)) {
+    if !matches!(reset.scope, ScopeId::Agent(..) | ScopeId::Guard(..)) {
         return Err(InvalidError::LatchScope.into());
     }
     let organization_id = ctx.check_scope_access(&reset.by, &reset.scope.clone().into())?;

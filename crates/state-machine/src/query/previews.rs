@@ -1,4 +1,4 @@
-//! Dry runs of the commands that change guards and delete accounts.
+//! Dry runs of the commands that change guards and budgets.
 //!
 //! A dry run performs the same checks as its command, except those of signatures, and writes
 //! nothing.
@@ -7,16 +7,16 @@ use std::collections::BTreeSet;
 
 use haltgate_decision::{AgentId, GuardId, OrganizationId};
 
-use crate::apply_context::ApplyError;
-use crate::command::{Principal, PutGuard};
+use crate::apply_context::{ApplyContext, ApplyError, Position};
+use crate::command::{ChangeBudget, PutGuard};
 use crate::guard::ancestors::lint_warnings;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::tree;
 use crate::op::{budget, put_guard};
-use crate::row::refusal::{NotFoundError, Refusal};
-use crate::row::{Account, Fault, Key, Read as _, Row, Rows};
+use crate::row::refusal::Refusal;
+use crate::row::{Fault, Key, Row, Rows};
 use crate::row_overlay::Overlay;
-use crate::scope::{AccountId, GuardScope};
+use crate::scope::GuardScope;
 
 /// The most guards of each kind (organization, agent or named) that a preview examines.
 const LOWER_GUARDS_MAX: usize = 256;
@@ -131,15 +131,17 @@ fn candidates<R: Rows>(rows: &R, scope: &GuardScope) -> Result<(Vec<GuardScope>,
     Ok((scopes, is_truncated))
 }
 
-/// Returns the account that would be deleted, or the reason why it cannot be. The caller must have
-/// access to the account.
-pub fn preview_budget_deletion<R: Rows>(
-    rows: &R,
-    by: &Principal,
-    id: &AccountId,
-) -> Result<Result<Account, Refusal>, Fault> {
-    let Some(account) = rows.account(id)? else {
-        return Ok(Err(NotFoundError::Account(id.clone()).into()));
-    };
-    Ok(budget::check_deletion(rows, by, id, &account)?.map(|()| account))
+/// Returns the reason why one of the changes would be refused if they were applied in order.
+/// Each change needs a different request ID.
+pub fn preview_budgets<R: Rows>(rows: &R, changes: &[ChangeBudget]) -> Result<Result<(), Refusal>, Fault> {
+    let mut overlay = Overlay::over(rows);
+    let mut ctx = ApplyContext::open(&mut overlay, Position { term: 0, index: 0 }.into())?;
+    for change in changes {
+        match budget::apply(&mut ctx, change) {
+            Ok(_) => {}
+            Err(ApplyError::Refused(refusal)) => return Ok(Err(refusal)),
+            Err(ApplyError::Fault(fault)) => return Err(fault),
+        }
+    }
+    Ok(Ok(()))
 }

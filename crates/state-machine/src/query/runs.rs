@@ -12,8 +12,8 @@ use crate::command::Register;
 use crate::guard::applicable_guards::GuardPath;
 use crate::principal::Principal;
 use crate::row::reply::{CommitPosition, Registered};
-use crate::row::{Account, Fault, Key, Limit, Read as _, Row, Rows, Run, Session, SessionStatus};
-use crate::scope::{AccountId, RunId, Scope};
+use crate::row::{Balance, BalanceId, Fault, Key, Read as _, Row, Rows, Run, Session, SessionStatus};
+use crate::scope::{RunId, Scope, ScopeId};
 use crate::session_lookup;
 
 /// Returns the latest session of the run that a registration names, even if it is stale or has
@@ -126,22 +126,22 @@ pub(super) fn with_run_state<R: Rows>(rows: &R, mut session: Session) -> Result<
     Ok(session)
 }
 
-/// Returns a session's account. If it has been deleted with the session, but the run has a budget,
-/// this returns an account with that budget and the run's spend.
-pub(super) fn session_account<R: Rows>(
+/// Returns a session's balance. If it has been deleted with the session, but the run has a budget,
+/// this returns a balance with that budget and the run's spend.
+pub(super) fn session_balance<R: Rows>(
     rows: &R,
     id: &SessionId,
     session: &Session,
     path: &GuardPath,
-) -> Result<Option<Account>, Fault> {
-    let account = rows.account(&AccountId::Session(id.clone()))?;
+) -> Result<Option<Balance>, Fault> {
+    let balance = rows.get::<Balance>(&BalanceId::session(id))?;
     let budget = path.run_limits().find_map(|limits| limits.budget);
-    let (None, Some(budget), Some(run)) = (&account, budget, session.run_id()) else {
-        return Ok(account);
+    let (None, Some(budget), Some(run)) = (&balance, budget, session.run_id()) else {
+        return Ok(balance);
     };
     let limits = rows.get::<Run>(&run)?.and_then(|run| run.limits);
-    Ok(limits.map(|limits| Account {
-        spent: limits.used.spent,
-        ..Account::new(Limit::Amount(budget))
+    Ok(limits.map(|limits| Balance {
+        spent: limits.used.spent.nanos(),
+        ..Balance::new(budget)
     }))
 }

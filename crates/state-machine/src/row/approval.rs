@@ -3,7 +3,7 @@
 //! A call that needs human approval is pending until an approver decides. The approver can also
 //! edit the call's parameters, and the edited call is called the successor.
 
-use haltgate_audit::detail::ExceededMeter;
+use haltgate_audit::detail::BalanceReading;
 use haltgate_decision::session_labels::Findings;
 use haltgate_decision::{
     AgentId, ApprovalId, Digest, HumanDecision, NanoUsd, OrganizationId, Reason, RequestId, SessionId,
@@ -54,7 +54,7 @@ haltgate_decision::stored! {
         17 successor: Option<Successor>,
         /// The call's signals, the session's labels and the rule's message, if there are any.
         18 findings: Option<Findings>,
-        /// What the call would add to meters.
+        /// What the call would add to budgets.
         19 metering: Box<Metering>,
         /// The number of calls that the session had been allowed when the approval was requested.
         20 calls_before: u64,
@@ -68,15 +68,15 @@ haltgate_decision::stored! {
         24 proposal: Option<Box<ReviewedProposal>>,
     }
 
-    /// What a pending call would add to meters.
+    /// What a pending call would add to budgets.
     #[derive(Default)]
     pub struct Metering {
         /// The model that the call uses, or an empty string.
         0 model: String,
         /// The number of tokens that the call would hold.
         1 tokens: u64,
-        /// The meter whose limit made the approval necessary.
-        2 exceeded_meter: Option<Box<ExceededMeter>>,
+        /// The budget whose limit made the approval necessary.
+        2 exceeded_budget: Option<Box<BalanceReading>>,
     }
 }
 
@@ -214,8 +214,8 @@ impl Approval {
         if *self.metering != Metering::default() {
             append(self.metering.model.as_bytes());
             append(&self.metering.tokens.to_be_bytes());
-            let meter = self.metering.exceeded_meter.as_ref().map(ToString::to_string);
-            append(meter.unwrap_or_default().as_bytes());
+            let budget = self.metering.exceeded_budget.as_ref().map(ToString::to_string);
+            append(budget.unwrap_or_default().as_bytes());
         }
         if let Some(message) = self.rule_message() {
             append(b"message");

@@ -1,15 +1,12 @@
 //! Holds, which reserve budget for allowed calls (section 11 of the specification).
 //!
 //! A hold is created when a call is allowed. It is settled, which means replaced by a charge, when
-//! the agent reports the actual cost or the hold expires. Returning an
-//! [allocation](crate::row::account::Allocation) gives its remaining budget and its holds back to
-//! its source account.
+//! the agent reports the actual cost or the hold expires.
 
 use haltgate_decision::{NanoUsd, Timestamp};
 
-use crate::row::account::{Account, Allocation};
+use crate::row::budget_id::BalanceId;
 use crate::row::guard::Unsettled;
-use crate::scope::AccountId;
 
 haltgate_decision::stored! {
     /// The budget that is reserved for one allowed call. The row remains after it expires, so that
@@ -17,12 +14,16 @@ haltgate_decision::stored! {
     pub struct Hold {
         /// The amount that was reserved when the call was allowed.
         0 amount: NanoUsd,
-        /// The part that is still reserved on the accounts.
+        /// The part that is still reserved.
         1 open: NanoUsd,
-        /// The amount that has been charged to the accounts so far.
+        /// The amount that has been charged so far.
         6 charged: NanoUsd,
-        /// The accounts on which it is reserved, innermost first.
-        2 accounts: Vec<AccountId>,
+        /// What the call holds on each of its balances.
+        2 charges: Vec<HoldCharge>,
+        /// The tokens that the call was expected to use.
+        7 tokens_held: i64,
+        /// The tokens that have been reported so far.
+        8 tokens_reported: i64,
         /// The log time at which the hold expires.
         3 expires_at: Timestamp,
         /// What happens if it expires.
@@ -31,13 +32,6 @@ haltgate_decision::stored! {
         5 at_least: bool,
         /// The model that the call requested, which prices a report whose own model has no price.
         13 model: Option<String>,
-        /// The call's use of meters, if any meter on its path counts its tool.
-        7 metered: Option<Box<Metered>>,
-        /// The accounts that were allocations when the call was allowed.
-        8 allocations: Option<Vec<(AccountId, Allocation)>>,
-        /// The position in the audit log at which the hold was taken. It does not apply to an
-        /// account that was [opened](Account::opened) later.
-        9 taken: u64,
         /// For a model call, the most tokens that it can use.
         12 model_tokens: Option<u64>,
         /// The *margin*, which is the part of `amount` that exceeds the estimate of a model call. It
@@ -46,35 +40,19 @@ haltgate_decision::stored! {
         14 margin: Option<NanoUsd>,
     }
 
-    /// A call's use of meters.
-    #[derive(Default)]
-    pub struct Metered {
-        /// The tokens that were reserved when the call was allowed.
-        0 tokens_held: i64,
-        /// The tokens that have been reported so far.
-        1 tokens_reported: i64,
-        /// The charges on each meter, grouped by account.
-        2 charges: Vec<(AccountId, Vec<MeterCharge>)>,
-    }
-
-    /// A call's use of one meter, in that meter's unit.
-    pub struct MeterCharge {
-        /// The meter's [`id`](crate::row::meter::MeterState::id).
-        0 meter: u64,
-        /// The start of the period in which the call was allowed. All of its use belongs to that
-        /// period.
-        1 start: Timestamp,
-        /// Whether the meter counts the call. If the meter is for other models, this is false until
-        /// a report names one of them.
-        2 counts: bool,
+    /// A call's use of one balance, in the unit of that balance.
+    pub struct HoldCharge {
+        /// The balance.
+        0 balance: BalanceId,
+        /// Whether the balance counts the call. If its budget is for other models, this is false
+        /// until a report names one of them.
+        1 counts: bool,
         /// The amount that is still reserved.
-        3 open: i64,
+        2 open: i64,
         /// The amount that has been charged so far.
-        4 charged: i64,
-        /// For a meter that adds up an argument, the call's value.
-        5 argument_value: Option<i64>,
-        /// The part of `open` that is the [margin](Hold::margin) of the hold.
-        6 margin: Option<i64>,
+        3 charged: i64,
+        /// For a budget that adds up an argument, the call's value.
+        4 argument_value: Option<i64>,
     }
 }
 
@@ -90,21 +68,6 @@ impl Hold {
             .filter(|_| self.unsettled == Unsettled::Charge)
             .unwrap_or(0)
     }
-
-    /// Returns whether the allocation already existed when the call was allowed.
-    pub(crate) fn has_allocation(&self, allocation: &Allocation) -> bool {
-        let mut allocations = self.allocations.iter().flatten();
-        allocations.any(|(_, recorded)| recorded == allocation)
-    }
-
-    /// If the account `id` was an allocation that has since been returned, returns the source
-    /// account that took over this hold.
-    pub fn returned_to(&self, id: &AccountId, account: Option<&Account>) -> Option<&AccountId> {
-        let allocations = self.allocations.as_ref()?;
-        let (_, allocation) = allocations.iter().find(|(account_id, _)| account_id == id)?;
-        (account.and_then(|account| account.allocation.as_deref()) != Some(allocation))
-            .then_some(&allocation.source)
-    }
 }
 
 haltgate_decision::stored! {
@@ -113,7 +76,7 @@ haltgate_decision::stored! {
     pub struct HeldTotals {
         /// The reserved cost in billionths of a US dollar, modulo 2^64.
         0 cost: u64,
-        /// The multiples of 2^64 in that sum. Estimates are unbounded if no account limits them.
+        /// The multiples of 2^64 in that sum. Estimates are unbounded if no balance limits them.
         1 cost_carry: u64,
         /// The tokens that open model calls reserve.
         2 tokens: u64,

@@ -21,7 +21,7 @@ haltgate_decision::stored! {
         1 now: Timestamp,
         /// The number of changes to halts and revocations so far.
         2 halt_epoch: u64,
-        /// Whether an organization without an account may spend without limit.
+        /// Whether an organization without a budget may spend without limit.
         3 allow_unbudgeted_organizations: bool,
         /// The active state machine version.
         5 version: u32,
@@ -41,9 +41,9 @@ haltgate_decision::stored! {
         10 entries_before: Option<u64>,
         /// The number of erasures of recorded arguments. Nodes poll it to detect new tombstones.
         11 erasures: Option<u64>,
-        /// Set when the first meter with an `argument` is created. Until then, calls skip the
-        /// search for such meters.
-        12 has_argument_meters: Option<bool>,
+        /// Set when the first budget with an `argument` is created. Until then, calls skip the
+        /// search for such budgets.
+        12 has_argument_budgets: Option<bool>,
         /// The unique ID of the loaded [`PriceFile`](crate::row::price::PriceFile), if there is
         /// one. Nodes compare it to detect a change without reading that large row.
         13 price_file: Option<u64>,

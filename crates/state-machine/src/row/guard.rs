@@ -262,7 +262,7 @@ guard! {
     43 label_hold: Option<DurationNs> = None, larger;
     /// Ed25519 public keys, one of which must sign any change to this guard or its descendants.
     44 policy_keys: Option<Vec<[u8; 32]>> = None, not_merged, bounded_optional_list;
-    /// The tokens that a call holds on token meters if it gives no estimate.
+    /// The tokens that a call holds on token budgets if it gives no estimate.
     45 default_tokens: Option<u64> = None, larger;
     /// The number of stopped runs at which an agent cannot start new runs.
     60 max_stopped_runs: u32 = DEFAULT_MAX_STOPPED_RUNS, smaller, not_zero;

@@ -5,10 +5,11 @@
 use haltgate_decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};
 
 use crate::principal::Principal;
+use crate::row::budget_id::{BalanceId, BalanceKey, BudgetId};
 use crate::row::detector::DetectorId;
 use crate::row::pending_action::PendingAction;
 use crate::row::usage::{Interval, Label, UsageName, UsageOwner};
-use crate::scope::{AccountId, GuardScope, RunId, Scope};
+use crate::scope::{GuardScope, RunId, Scope, ScopeId};
 
 /// A 128-bit hash of a run and of the request ID, tool and parameters of a call.
 pub type CallFingerprint = (u64, u64);
@@ -29,8 +30,8 @@ haltgate_decision::stored! {
         2 Guard(GuardScope),
         /// The halt of a scope.
         3 Halt(Scope),
-        /// A budget account.
-        4 Account(AccountId),
+        /// A balance.
+        4 Balance(BalanceId),
         /// A session.
         5 Session(SessionId),
         /// An index of sessions by organization and agent.
@@ -54,7 +55,7 @@ haltgate_decision::stored! {
         /// An index of approvals by organization.
         15 ApprovalIndex(OrganizationId, ApprovalId),
         /// The state that an organization, agent or named guard shares across its sessions.
-        16 ScopeState(AccountId),
+        16 ScopeState(ScopeId),
         /// A revocation, by its revocation key.
         17 Revoked(String),
         /// A run, by its agent and session key.
@@ -108,6 +109,16 @@ haltgate_decision::stored! {
         174 ConversationIndex(SessionId, u64),
         /// The price table that an admin has loaded.
         180 PriceFile,
+        /// A budget, by its number.
+        181 Budget(u64),
+        /// The number of a budget.
+        182 BudgetNumber(BudgetId),
+        /// The budgets of one or all organizations that are listed under a term.
+        183 BudgetIndex(Option<OrganizationId>, String),
+        /// An override. Its key has no period.
+        184 Override(BalanceKey),
+        /// An index of the balances that have run out.
+        185 ExhaustedBalance(BalanceKey),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
@@ -147,8 +158,12 @@ haltgate_decision::stored! {
         10 RunExpiry(RunId),
         /// Writes more guard bodies to the new audit chain after a restore.
         13 RestoredGuards,
-        /// Closes the periods of the account's meters that have ended.
-        14 PeriodEnd(AccountId),
+        /// Deletes the balances of an ended period or a deleted budget, from this key on.
+        14 BalanceRemoval(BalanceKey),
+        /// Deletes the overrides of a deleted budget, from this key on.
+        15 OverrideRemoval(BalanceKey),
+        /// Deletes an expired override.
+        16 OverrideExpiry(BalanceKey),
         /// Adds an agent's current usage to the rows for its hour and its day.
         20 UsageHourEnd(UsageOwner),
         /// Deletes the usage rows of the period that starts at this time.

@@ -9,13 +9,13 @@
 
 use haltgate_audit::signed_command::CommandKind;
 use haltgate_decision::{
-    ApprovalId, CredentialId, GuardId, Keyword, MeterName, NanoUsd, OrganizationId, RequestId, SessionId,
-    Timestamp,
+    ApprovalId, CredentialId, GuardId, Keyword, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp,
 };
 use minicbor::{Decode, Encode};
 
 use crate::row::approval::ApprovalStatus;
-use crate::scope::{AccountId, GuardScope, RunId, Scope};
+use crate::row::budget_id::BudgetId;
+use crate::scope::{GuardScope, RunId, Scope, ScopeId};
 
 /// The reason why a command was not executed. Each variant maps to one API error code.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]
@@ -116,18 +116,12 @@ haltgate_decision::stored! {
         12 SelfApproval(ApprovalId),
         #[error("guard {0}: the change must be signed with one of the policy_keys of {1}")]
         13 GuardSignatureMissing(GuardScope, GuardScope),
-        #[error("guard {0}: only a cluster operator can raise an organization's budget")]
-        14 GuardRaisesBudget(GuardScope),
-        #[error("{0}: only a cluster operator can raise an organization's budget")]
-        15 RaisesBudget(AccountId),
+        #[error("{0}: it belongs to the cluster, so only a cluster operator can change it")]
+        14 OwnedByCluster(String),
         #[error("{0}: a cluster operator engaged this halt, so only a cluster operator can release it")]
         16 HaltedByClusterOperator(Scope),
         #[error("session/{0}: a cluster operator paused it, so only a cluster operator can resume it")]
         17 PausedByClusterOperator(SessionId),
-        #[error("{0}: a cluster operator allocated it, so only a cluster operator can return it")]
-        18 AllocatedByClusterOperator(AccountId),
-        #[error("{0}#{1}: a cluster operator set this meter, so only a cluster operator can change it")]
-        19 MeterSetByClusterOperator(AccountId, MeterName),
         #[error("identity {0}: a cluster operator revoked it, so only a cluster operator can reinstate it")]
         20 RevokedByClusterOperator(String),
         #[error("{0}: the caller's role does not permit this command")]
@@ -136,8 +130,6 @@ haltgate_decision::stored! {
         22 Signature(CommandKind, ProofError),
         #[error("identity {0}: the caller's own certificate was revoked")]
         23 RevokedCaller(String),
-        #[error("{0}: only a cluster operator can delete an organization's budget")]
-        24 DeletesBudget(AccountId),
         #[error("the detector {0}: a cluster operator set its check-in requirement, so only a cluster operator can change it")]
         160 CheckInSetByClusterOperator(String),
         #[error("issuing the service token {0}: a token cannot have a permission that its issuer lacks; choose your own role and organization")]
@@ -241,20 +233,10 @@ haltgate_decision::stored! {
         7 SuccessorNonceUsed,
         #[error("failed to generate a unique session ID; retry the registration")]
         8 SessionIdCollision,
-        #[error("the budget limit must be `unlimited`, `suspended` or an amount greater than zero")]
-        9 LimitNotPositive,
-        #[error("the budget adjustment must not be zero")]
-        10 ZeroAdjustment,
-        #[error("the adjustment would make the spend of {0} negative or too large")]
-        11 AdjustmentOutOfRange(AccountId),
-        #[error("granting this amount would make the account's budget limit too large")]
-        12 GrantOverflow,
-        #[error("cannot allocate budget from {0}, because that account is not the organization or an ancestor of the guard {1}")]
-        14 SourceNotAncestor(AccountId, GuardId),
-        #[error("meter.{} {}", .0.field(), .0)]
-        15 Meter(MeterError),
-        #[error("an account cannot have more than {0} meters")]
-        16 TooManyMeters(usize),
+        #[error("{} {}", .0.field(), .0)]
+        15 Budget(BudgetError),
+        #[error("more than {0} budgets could apply to this call; an operator must delete some, or combine them with `each`")]
+        16 TooManyBudgetsForCall(usize),
         #[error("the guard has {0} bytes, but the limit is {1}; move some of its rules to a parent guard or a child guard")]
         17 GuardTooLarge(usize, usize),
         #[error("{0}: too expensive to evaluate ({1} steps together with what it is combined with, but the limit is {2}); use fewer or shorter items, and fewer patterns with several wildcards")]
@@ -329,41 +311,55 @@ haltgate_decision::stored! {
         131 Owners,
     }
 
-    /// An invalid meter setting. Each message follows the name of the invalid
-    /// [`field`](MeterError::field), as in "meter.amount must be greater than zero".
+    /// An invalid budget setting. Each message follows the name of the invalid
+    /// [`field`](BudgetError::field), as in "time_zone must be a valid time zone".
     #[derive(thiserror::Error)]
     #[expect(missing_docs, reason = "the message describes each variant")]
-    pub enum MeterError {
-        #[error("must be greater than zero")]
-        0 Amount,
-        #[error("must be within 14 hours of UTC")]
-        1 Offset,
-        #[error("must have at most {0} tool patterns, with a total length of at most {1} bytes")]
-        2 Tools(usize, usize),
-        #[error("must have at most {0} model patterns, with a total length of at most {1} bytes")]
-        3 Models(usize, usize),
+    pub enum BudgetError {
+        #[error("must be `unlimited` or a number from 0 to {1} in the unit `{0}`")]
+        0 Amount(String, String),
+        #[error("must change {0} to another amount from 0 to {1}")]
+        1 Difference(String, String),
+        #[error("must have a value for each attribute, and at most {0} values with a total length of at most {1} bytes")]
+        2 FilterSize(usize, usize),
+        #[error("cannot contain `org`; choose the organization with --org")]
+        3 FilterOrganization,
         #[error("must have at most {0} different percentages from 1 to 100")]
         4 Alerts(usize),
-        #[error("must be a valid time zone, and cannot be combined with a fixed offset")]
+        #[error("must be a valid time zone")]
         5 TimeZone,
-        #[error("is required with METER_UNIT_ARGUMENT, and cannot be combined with another unit")]
+        #[error("is required with the unit `units`, and cannot be combined with another unit")]
         6 ArgumentUnit,
         #[error("must be a path such as `payment.amount`, with at most {0} visible ASCII characters")]
         7 ArgumentPath(usize),
-        #[error("requires a list of the tools that have this argument, and cannot be combined with models")]
+        #[error("requires `tool` in `where`, to name the tools that have this argument, and cannot be combined with `model`")]
         8 ArgumentTools,
+        #[error("cannot be set on a budget per minute, because they would fire every minute")]
+        9 RateLimitAlerts,
+        #[error("must be from 1 to {0}")]
+        10 MaxBalances(u32),
+        #[error("requires a fixed amount without a period, `each` or overrides")]
+        11 ReservedBudget,
+        #[error("must name a budget with the same unit that has neither `each` nor `reserve_from`, and whose `where` this budget repeats")]
+        12 Source,
+        #[error("is required for this budget; name it with --org, or as the value if the budget has `each org`")]
+        13 Organization,
+        #[error("must be left out, because this budget has no `each`")]
+        14 Value,
     }
 
     /// Something that a command refers to and that does not exist.
     #[derive(thiserror::Error)]
     #[expect(missing_docs, reason = "the message describes each variant")]
     pub enum NotFoundError {
-        #[error("{0} has no budget account; create one with `haltgate budget set`")]
-        0 Account(AccountId),
+        #[error("{0} not found; run `haltgate budget list`, or create it with `haltgate budget set NAME AMOUNT`")]
+        0 Budget(BudgetId),
+        #[error("{0} has no balance; only `budget_usd` in a guard or the budget of a run creates one")]
+        2 Balance(ScopeId),
+        #[error("{0} has no override for this value; run `haltgate budget show` to see its overrides")]
+        8 Override(BudgetId),
         #[error("guard {0} not found")]
         1 Guard(GuardScope),
-        #[error("meter {0}#{1} not found")]
-        2 Meter(AccountId, MeterName),
         #[error("approval {0} not found")]
         3 Approval(ApprovalId),
         #[error("API key {0} not found")]
@@ -393,7 +389,7 @@ haltgate_decision::stored! {
         #[error("{0} accepts no new sessions, because its kill switch is engaged in drain mode")]
         2 Draining(String),
         #[error("cannot open a session: {0} has {1} open sessions, the most that its guard allows; end a session or raise the limit")]
-        3 TooManySessions(AccountId, u32),
+        3 TooManySessions(ScopeId, u32),
         #[error("cannot open a session with another guard: the sessions of one agent can use at most {0} different guards at once; end some sessions")]
         4 TooManyGuards(usize),
         #[error("the session has ended")]
@@ -409,29 +405,29 @@ haltgate_decision::stored! {
         #[error("the session has no label {0}")]
         10 LabelNotSet(Keyword),
         #[error("{0} is not blocked by a tripped circuit breaker, so there is nothing to reset")]
-        11 NotLatched(AccountId),
+        11 NotLatched(ScopeId),
         #[error("this session has no call with request_id {0}")]
         12 UnknownCallRequest(RequestId),
         #[error("cannot report the cost of call {0}, because no call with that number was allowed in this session")]
         13 CallNotAllowed(u64),
-        #[error("cannot check whether a guard sets the budget of account {0}, because the organization has more than {1} agent guards; suspend the account with `haltgate budget set` instead")]
-        15 TooManyAgentGuards(AccountId, usize),
-        #[error("this operation requires a budget amount, but account {0} is suspended or unlimited; set its budget to an amount first")]
-        16 NoLimitAmount(AccountId),
-        #[error("cannot change account {0}, because its budget was allocated from another account; return the allocated budget to that account first")]
-        17 IsAllocation(AccountId),
-        #[error("account {0} is not a budget allocation: its budget was not allocated from another account")]
-        18 NotAllocation(AccountId),
-        #[error("cannot allocate budget from {0}, because its own budget was allocated from another account")]
-        19 NestedAllocation(AccountId),
-        #[error("cannot allocate budget to {0}, because it already has an allocation, has spent money or has budget reserved for calls")]
-        20 AllocationTargetInUse(AccountId),
-        #[error("cannot allocate {1} USD, because account {0} does not have that much budget available")]
-        21 InsufficientBudget(AccountId, NanoUsd),
-        #[error("cannot return the allocation to {0}: its spending ({1} USD) would be added to that account's, and the sum exceeds the largest amount that can be stored; first reduce the account's recorded spending with `haltgate budget adjust`")]
-        22 ReturnOverflow(AccountId, NanoUsd),
-        #[error("a meter's unit, argument, period and time zone cannot be changed; create a meter with a new name and remove this one")]
-        23 MeterChanged,
+        #[error("the limit of {0} budgets has been reached; delete some, or combine them with `each`")]
+        15 TooManyBudgets(u32),
+        #[error("{0} budgets already select the same calls; delete one, or name an exact team, user, agent, guard or tag in `where`")]
+        16 TooManyOverlappingBudgets(usize),
+        #[error("budgets can use at most {0} different tags; delete the budgets for another tag first")]
+        17 TooManyBudgetTags(usize),
+        #[error("a budget can have at most {0} overrides; remove some first")]
+        18 TooManyOverrides(u32),
+        #[error("{0} is not a budget; give the budget a name, as in `haltgate budget set NAME AMOUNT --org ORG`, or change budget_usd in the guard")]
+        19 NotBudget(ScopeId),
+        #[error("cannot add to {0}, because it has a period, no limit or a temporary override; use `haltgate budget override` instead")]
+        20 NotPrepaid(BudgetId),
+        #[error("cannot reserve this amount, because {0} has only {1} available")]
+        21 InsufficientBudget(BudgetId, String),
+        #[error("cannot delete {0}, because other budgets are reserved from it; delete them first")]
+        22 BudgetHasReservations(BudgetId),
+        #[error("cannot change `{1}` of {0}, because its balances depend on it; create a budget with a new name and delete this one")]
+        23 BudgetSettingFixed(BudgetId, String),
         #[error("the parent of guard {0} cannot be changed; create a new guard under the new parent")]
         24 ParentChanged(GuardScope),
         #[error("cannot change the parent of the agent's guard: the agent would no longer be under {0}, which is halted; release the halt first")]
@@ -459,31 +455,21 @@ haltgate_decision::stored! {
         #[error("the cluster's members changed while a new state machine version was being activated (the members were {confirmed:?} and are now {members:?}); try again")]
         35 MembersChanged { 0 members: Vec<u64>, 1 confirmed: Vec<u64> },
         #[error("cannot start a new run: {0} has {1} stopped runs, the most that its guard allows (max_stopped_runs); an operator must review them with `haltgate session runs {0}` and clear them with `haltgate session clear-runs {0}`")]
-        36 TooManyStoppedRuns(AccountId, u32),
+        36 TooManyStoppedRuns(ScopeId, u32),
         #[error("cannot start a new run: {0} has {1} idle runs with labels, the most that its guard allows (max_labeled_runs); an operator must raise the limit or clear them with `haltgate session clear-runs {0} --labels`")]
-        37 TooManyLabeledRuns(AccountId, u32),
+        37 TooManyLabeledRuns(ScopeId, u32),
         #[error("cannot delete guard {0}, because its kill switch is engaged; release it first")]
         38 GuardHalted(GuardScope),
         #[error("cannot delete guard {0}, because guard {1} names it in parent_guard_id or required_guard; change or delete that guard first")]
         39 GuardHasDependent(GuardScope, GuardScope),
         #[error("cannot delete guard {0}, because it has open sessions ({1}); remove its `agents` key to keep new sessions out, and end the open ones with `haltgate session terminate`")]
         40 GuardHasSessions(GuardScope, u32),
-        #[error("cannot delete guard {0}, because budget is allocated to it; return the allocation with `haltgate budget return` first")]
-        41 GuardHasAllocation(GuardScope),
         #[error("cannot create guard {0} under a different parent yet, because the cluster still stores ended sessions of the deleted guard with that name; use another name, or wait until those sessions are removed")]
         42 DeletedGuardInUse(GuardScope),
         #[error("cannot check whether the guard is in use, because organization {0} has more than {1} agents; remove the guard's `agents` key to retire it, and use a new name for its replacement")]
         43 TooManyToCheck(OrganizationId, usize),
-        #[error("cannot delete account {0}, because {1} USD is reserved for running calls or allocations; suspend the account, wait for its calls to finish and return its allocations")]
-        44 AccountHasHolds(AccountId, NanoUsd),
-        #[error("cannot delete account {0}, because it has meters; remove them with `haltgate budget meter delete` first")]
-        45 AccountHasMeters(AccountId),
-        #[error("cannot delete account {0}, because guard {1} sets its budget; remove budget_usd from that guard first, or change the limit with `haltgate budget set`")]
-        46 AccountHasGuard(AccountId, GuardScope),
         #[error("cannot add these limits, because {0} has already been registered with {1} different sets of rules, tool lists or rates; register with limits that the run already has, or use a new session key")]
         60 TooManyLimitLayers(RunId, u8),
-        #[error("cannot delete account {0}, because it enforces the budget of a run; change its limit with `haltgate budget set`")]
-        61 AccountOfRun(AccountId),
         #[error("the organization already has {0} erasures of single agents and sessions; erase the older arguments of the whole organization with `haltgate session arguments erase org/ORG --older-than AGE`, which replaces the erasures that it covers")]
         70 TooManyErasures(usize),
         #[error("the limit of {0} service tokens has been reached; revoke some first")]
@@ -498,8 +484,8 @@ haltgate_decision::stored! {
         143 DelegationTreeSize(usize),
         #[error("budget: cannot delegate {0} USD, because the parent session has {1} USD available; delegate less, or end another child")]
         144 DelegatedBudget(NanoUsd, NanoUsd),
-        #[error("cannot change account {0}, because its budget was delegated; terminate the session to return the budget")]
-        145 IsDelegatedBudget(AccountId),
+        #[error("cannot change the budget of {0}, because it was delegated; terminate the session to return the budget")]
+        145 IsDelegatedBudget(ScopeId),
         #[error("cannot edit the call of approval {0}, because it needs several approvers; reject it with a note that tells the agent what to change")]
         130 EditNeedsSeveralApprovers(ApprovalId),
         #[error("cannot escalate approval {0}, because the guards permit no level above {1}; approve, reject or defer it")]
@@ -517,6 +503,7 @@ impl InvalidError {
         match self {
             Self::TooExpensive(field, ..) => Some(field),
             Self::CallNumberTooHigh { .. } | Self::CallNumberTooLow { .. } => Some("call_number"),
+            Self::Budget(error) => Some(error.field()),
             Self::CheckInScope => Some("scope"),
             Self::CheckInPeriod => Some("period_seconds"),
             _ => None,
@@ -524,17 +511,25 @@ impl InvalidError {
     }
 }
 
-impl MeterError {
-    /// Returns the name of the invalid field of the meter.
+impl From<BudgetError> for Refusal {
+    fn from(error: BudgetError) -> Self {
+        InvalidError::Budget(error).into()
+    }
+}
+
+impl BudgetError {
+    /// Returns the name of the invalid field.
     pub const fn field(&self) -> &'static str {
         match self {
-            Self::Amount => "amount",
-            Self::Offset => "offset_minutes",
+            Self::Amount(..) | Self::Difference(..) => "amount",
+            Self::FilterSize(..) | Self::FilterOrganization => "where",
             Self::TimeZone => "time_zone",
-            Self::Tools(..) => "tools",
-            Self::Models(..) => "models",
-            Self::Alerts(_) => "alerts",
+            Self::Alerts(_) | Self::RateLimitAlerts => "alerts",
             Self::ArgumentUnit | Self::ArgumentPath(_) | Self::ArgumentTools => "argument",
+            Self::MaxBalances(_) => "max_balances",
+            Self::ReservedBudget | Self::Source => "reserve_from",
+            Self::Organization => "organization",
+            Self::Value => "value",
         }
     }
 }

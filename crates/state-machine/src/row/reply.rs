@@ -6,18 +6,16 @@ use haltgate_decision::{
     Verdict,
 };
 
-use crate::row::account::Account;
 use crate::row::approval::{ApprovalStatus, Successor};
+use crate::row::balance::BalanceStatus;
 use crate::row::guard::Guard;
 use crate::row::halt::Halt;
 use crate::row::refusal::Refusal;
 use crate::row::session::SessionStatus;
 use crate::row::ticket::Authorization;
-use crate::scope::AccountId;
 
 /// The end of the text of [`ReportWarning::Uncharged`], by which a client recognizes that warning.
-pub const UNCHARGED_WARNING: &str = "USD was not charged, because it exceeds the guard's max_overdraft \
-    or the largest amount that an account can store";
+pub const UNCHARGED_WARNING: &str = "USD was not charged, because it exceeds the guard's max_overdraft";
 
 haltgate_decision::stored! {
     /// The reply to one command.
@@ -30,8 +28,6 @@ haltgate_decision::stored! {
         2 Verdict(VerdictReply),
         /// A report was settled.
         3 Settled(Settled),
-        /// An account was changed. This is its new state.
-        4 Account(Account, CommitPosition),
         /// A guard was written. This is the stored guard, with its new version.
         5 Guard(Box<Guard>, CommitPosition),
         /// A halt was engaged or released, or its release was requested.
@@ -59,10 +55,6 @@ haltgate_decision::stored! {
         15 Issued(Issued),
         /// A bundle was written. These are the new versions of its guards.
         16 Bundle(Vec<u64>, CommitPosition),
-        /// An allocation was created. The accounts are the source and the allocation.
-        20 Allocated(Account, Account, CommitPosition),
-        /// An allocation was returned. These are the ID and the new state of its source.
-        21 Returned(AccountId, Account, CommitPosition),
         /// The command ran out of steps. The heartbeats of these sessions must be proposed again.
         22 HeartbeatsLeft(Vec<SessionId>),
     }
@@ -132,14 +124,14 @@ haltgate_decision::stored! {
         /// The reasons of lower precedence that also applied. They are meant for operators, not
         /// agents.
         4 also: Vec<Reason>,
-        /// The amount that remains in the session's account after this call's hold, or `None` if
+        /// The amount that remains in the session's own balance after this call's hold, or `None` if
         /// there is no limit.
         5 remaining: Option<NanoUsd>,
         /// The number of identical consecutive calls, including this one if it was allowed.
         6 repeats: u32,
         /// The approval that the call is waiting for, used, or was denied by.
         7 approval_id: Option<ApprovalId>,
-        /// The scope or meter that blocked the call, in the notation of the CLI.
+        /// The scope or budget that blocked the call, in the notation of the CLI.
         8 blocked_by: Option<String>,
         /// Whether this is the stored reply to an earlier request.
         9 replayed: bool,
@@ -149,7 +141,7 @@ haltgate_decision::stored! {
         11 warnings: Vec<Warning>,
         /// The ticket for an allowed call, if the guard issues tickets.
         12 authorization: Option<Box<Authorization>>,
-        /// For an exhausted rate, window or meter, the time after which a retry may succeed.
+        /// For an exhausted rate, window or budget, the time after which a retry may succeed.
         13 retry_after: Option<DurationNs>,
         /// The message of the deciding policy rule, and the signals and labels that it tested.
         14 findings: Option<Box<Findings>>,
@@ -166,13 +158,15 @@ haltgate_decision::stored! {
         /// For an allowed model call whose hold does not cover its worst case, the input tokens
         /// that the hold pays for.
         20 covered_input_tokens: Option<u64>,
+        /// The balance that denied the call, or else the tightest balance of a model call.
+        21 balance: Option<Box<BalanceStatus>>,
     }
 }
 
 haltgate_decision::string_enum! {
     /// A limit whose use has reached the guard's `warn_at` fraction, or a missing price.
     pub enum Warning {
-        /// The budget of the session's account.
+        /// The budget of the session's own balance.
         0 Budget "budget",
         /// The guard's `max_total_calls`.
         1 TotalCalls "total_calls",
@@ -195,7 +189,7 @@ haltgate_decision::stored! {
     pub struct Settled {
         /// The total that has been charged for this call.
         0 charged: NanoUsd,
-        /// The amount that remains in the session's account, or `None` if there is no limit.
+        /// The amount that remains in the session's own balance, or `None` if there is no limit.
         1 remaining: Option<NanoUsd>,
         /// Whether this is the stored reply to an earlier request.
         2 replayed: bool,
@@ -205,7 +199,7 @@ haltgate_decision::stored! {
         4 warnings: Vec<ReportWarning>,
     }
 
-    /// A part of a report that was not applied as it was sent.
+    /// A part of a report that was not applied as it was sent, or that exceeds a limit.
     #[derive(thiserror::Error)]
     #[expect(missing_docs, reason = "the message describes each variant")]
     pub enum ReportWarning {
@@ -217,10 +211,10 @@ haltgate_decision::stored! {
         2 RequestIdReused,
         #[error("cost: {0} {text}", text = UNCHARGED_WARNING)]
         3 Uncharged(NanoUsd),
-        #[error("cost: {0} USD was not refunded, because an account has since been adjusted")]
-        4 NotRefunded(NanoUsd),
         #[error("model_used: charged at the fallback price, because neither the price table nor model_prices lists the model")]
         5 FallbackPrice,
+        #[error("max_call_usd: the model call cost {0} USD, which exceeds its estimate and the limit of {1} USD")]
+        6 CallLimitExceeded(NanoUsd, NanoUsd),
     }
 
     /// The state of a halt after a command.

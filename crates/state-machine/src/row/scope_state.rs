@@ -1,5 +1,5 @@
 //! The state that an organization, agent or named guard shares across its sessions. Each of these
-//! scopes is identified by the same `AccountId` as its budget account.
+//! scopes is identified by the same `ScopeId` as its budget account.
 //!
 //! When a session's circuit breaker trips, it can also block other sessions of its agent or guard
 //! until an operator resets it. Such a scope is called latched. An organization counts its tripped
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use haltgate_decision::{GuardId, Keyword, Labels, Reason, SessionId, Timestamp};
 
 use crate::row::session::Session;
-use crate::scope::AccountId;
+use crate::scope::ScopeId;
 
 haltgate_decision::stored! {
     /// The session counts, latch and labels of an organization, agent or named guard. A guard
@@ -174,11 +174,11 @@ impl ScopeState {
 
 impl Session {
     /// Returns the scopes whose [`ScopeState`] counts this session.
-    pub fn scopes(&self) -> Vec<AccountId> {
-        let organization = AccountId::Organization(self.organization.clone());
+    pub fn scopes(&self) -> Vec<ScopeId> {
+        let organization = ScopeId::Organization(self.organization.clone());
         let mut scopes = vec![organization, self.agent_scope()];
         if let Some(guard) = &self.guard {
-            scopes.push(AccountId::Guard(self.organization.clone(), guard.clone()));
+            scopes.push(ScopeId::Guard(self.organization.clone(), guard.clone()));
         }
         scopes
     }

@@ -24,7 +24,7 @@ use crate::row::delegation::Delegation;
 use crate::row::guard::BudgetScope;
 use crate::row::outcome::AbortedCall;
 use crate::row::shared_guard::SharedGuard;
-use crate::scope::AccountId;
+use crate::scope::ScopeId;
 
 /// The time without activity after which a session is stale: three heartbeats of 30 seconds (SP/1.0
 /// §4.5).
@@ -149,6 +149,8 @@ haltgate_decision::stored! {
         39 undeleted_from: Option<u64>,
         /// Set once the session tracks a conversation.
         42 conversations: Option<Conversations>,
+        /// The part of `cost` for model requests that were denied after they had been sent.
+        43 denied_cost: Option<NanoUsd>,
     }
 
     /// The source of the permission for a shared session. Such a session represents many runs, so
@@ -200,6 +202,7 @@ impl Session {
             successes: None,
             held: HeldTotals::default(),
             undeleted_from: None,
+            denied_cost: None,
             conversations: None,
             blocks_key: false,
             settled_below: None,
@@ -273,10 +276,10 @@ impl Session {
         self.trip.as_ref().filter(|trip| trip.origin.is_none())
     }
 
-    /// Returns the ID under which the account and the shared state of the session's agent are
+    /// Returns the ID under which the balance and the shared state of the session's agent are
     /// stored.
-    pub(crate) fn agent_scope(&self) -> AccountId {
-        AccountId::Agent(self.organization.clone(), self.agent.clone())
+    pub(crate) fn agent_scope(&self) -> ScopeId {
+        ScopeId::Agent(self.organization.clone(), self.agent.clone())
     }
 
     /// Updates the successes that the rules of `guards` look for with the outcome of a call.
@@ -343,21 +346,21 @@ impl Session {
             && (by.delegated_session().is_none() || self.is_usable_by(id, by))
     }
 
-    /// Returns the account that a budget scope selects for this session. A delegated session uses
-    /// the nearest delegated budget, or else the same account as its root.
-    pub fn account(&self, id: &SessionId, scope: BudgetScope) -> AccountId {
+    /// Returns the scope of the session's own balance. A delegated session uses
+    /// the nearest delegated budget, or else the same balance as its root.
+    pub fn own_scope(&self, id: &SessionId, scope: BudgetScope) -> ScopeId {
         if let Some(owner) = self
             .delegation
             .as_ref()
             .and_then(|delegation| delegation.budget_owner.as_ref())
         {
-            return AccountId::Session(owner.clone());
+            return ScopeId::Session(owner.clone());
         }
         let id = self.ancestors().last().unwrap_or(id);
         match scope {
-            BudgetScope::Session => AccountId::Session(id.clone()),
+            BudgetScope::Session => ScopeId::Session(id.clone()),
             BudgetScope::Agent => self.agent_scope(),
-            BudgetScope::Organization => AccountId::Organization(self.organization.clone()),
+            BudgetScope::Organization => ScopeId::Organization(self.organization.clone()),
         }
     }
 }

@@ -1,20 +1,19 @@
-//! Estimates the [steps](crate::work_limit) that guards and meters cost.
+//! Estimates the [steps](crate::work_limit) that guards and budgets cost.
 //!
 //! The weights are upper estimates, which `make bench SUITE=commands` checks. The weight of a list
 //! of patterns is the number of times that one command can match it.
 
-use haltgate_decision::{MatchCost, Pattern, ToolPattern};
+use haltgate_decision::{Attribute, AttributeValue, MatchCost, Pattern, ToolName, ToolPattern};
 
-use crate::row::account::Account;
+use crate::row::budget::Budget;
 use crate::row::guard::Guard;
-use crate::row::meter::Meter;
 
 /// The steps to read or write a small row.
 pub(crate) const ROW_STEPS: usize = 60;
 /// The most steps for the guards of a tenant's bundle, each of which is hashed several times.
 pub(crate) const BUNDLE_STEPS_MAX: usize = 250_000;
 /// The length of the longest ordinary tool name, in bytes. An ordinary name has at most two
-/// spellings. The limits on guards and meters ensure that such a name is never too expensive.
+/// spellings. The limits on guards and budgets ensure that such a name is never too expensive.
 pub(crate) const ORDINARY_NAME_BYTES: usize = 64;
 /// The lengths of the longest tool name and the longest model name, in bytes.
 const TOOL_BYTES_MAX: usize = 512;
@@ -165,27 +164,25 @@ pub(crate) fn user_pattern_steps(patterns: &[Pattern]) -> usize {
         .sum()
 }
 
-impl Meter {
-    /// Returns the cost for each spelling of a call's tool.
-    pub(crate) fn tool_cost(&self) -> MatchCost {
-        texts(&self.tools).times(3)
-    }
-
-    /// Returns the steps that the meter adds to a report, or to a call with an ordinary name. The
-    /// fixed part includes the audit entries for an alert and for the end of a period.
-    pub(crate) fn steps(&self) -> usize {
-        let transitions = self.time_zone.as_ref().map_or(0, |zone| zone.transitions.len());
-        2_000
-            + transitions * 64
-            + self.tool_cost().times(2).steps(ORDINARY_NAME_BYTES)
-            + texts(&self.models).times(8).steps(MODEL_BYTES_MAX)
-    }
-}
-
-impl Account {
-    /// Returns the steps of the meters that tenants have set.
-    pub(crate) fn tenant_meter_steps(&self) -> usize {
-        let meters = self.meters().iter().filter(|state| !state.by_cluster_operator);
-        meters.map(|state| state.meter.steps()).sum()
+impl Budget {
+    /// Returns the steps to match the filter against a call that has this tool, or else an ordinary
+    /// one, and this number of named guards.
+    pub(crate) fn match_steps(&self, tool: Option<&ToolName>, guards: usize) -> usize {
+        let steps = self.filter.iter().map(|(attribute, patterns)| {
+            let (values, bytes) = match attribute {
+                Attribute::Tool => tool.map_or((2, ORDINARY_NAME_BYTES), |tool| {
+                    (tool.spelling_count(), tool.as_str().len())
+                }),
+                Attribute::Model => (8, MODEL_BYTES_MAX),
+                Attribute::Guard => (guards, ORDINARY_NAME_BYTES),
+                _ => (1, AttributeValue::LEN_MAX),
+            };
+            texts(patterns).times(values).steps(bytes)
+        });
+        steps.sum::<usize>()
+            + self
+                .time_zone
+                .as_ref()
+                .map_or(0, |zone| zone.transitions.len() * 64)
     }
 }

@@ -46,7 +46,7 @@ haltgate_decision::stored! {
     pub struct UsageOwner {
         /// The agent's organization.
         0 organization: OrganizationId,
-        /// The agent's ID. It is empty for adjustments that belong to no agent.
+        /// The agent's ID. It is empty for adjustments.
         1 agent: Label,
     }
 
@@ -64,9 +64,9 @@ haltgate_decision::stored! {
     /// As a row, this is the usage of one agent and name in the hour of `last_activity`.
     #[derive(Copy, Default)]
     pub struct UsageTotals {
-        /// The charges minus the refunds, including adjustments.
+        /// The charges minus the refunds of late reports.
         0 cost: NanoUsd,
-        /// The part of `cost` that comes from adjustments.
+        /// The sum of the adjustments to balances, which is not part of `cost`.
         1 adjusted: NanoUsd,
         /// The reported input tokens, including cached ones.
         2 input_tokens: u64,

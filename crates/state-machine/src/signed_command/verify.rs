@@ -12,7 +12,7 @@ use haltgate_audit::signed_command::{
     AdminCommand, CommandKind, Proof, SignatureError, Statement, TOKEN_SEPARATOR, TrustStore, parse_user,
 };
 use haltgate_audit::{Detail, Entry, Kind};
-use haltgate_decision::{Digest, Limit, Pattern, hex};
+use haltgate_decision::{Digest, Pattern, hex};
 
 use crate::principal::PROBE_ORGANIZATION;
 use crate::row::Guard;
@@ -30,10 +30,7 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
     };
     // A missing scope matches no signed field.
     let scope = entry.detail.scope().unwrap_or("?");
-    let with_account = |verb| with_request(verb).with("account", scope);
     let with_session = |verb| with_request(verb).with("session", &entry.session_id);
-    // These are the account's available amounts before and after the command.
-    let (before, after) = (entry.budget_before, entry.budget_after);
     Some(match (entry.kind, &entry.detail) {
         (Kind::HaltReleased | Kind::ReleaseRequested, _)
             if is_drill(&entry.operator_id, &entry.organization_id) =>
@@ -43,43 +40,17 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
         (Kind::HaltReleased | Kind::ReleaseRequested, _) => {
             with_request(CommandKind::Release).with("scope", scope)
         }
-        (Kind::BudgetSet, Detail::AccountLimit { limit, .. }) => {
-            with_account(CommandKind::SetBudget).with("limit", limit)
+        (kind, Detail::BudgetChanged { budget, change }) => {
+            // The kind of the entry is not signed, so it must follow from the text.
+            let expected = match change.split(' ').next() {
+                Some("adjust") => Kind::Adjustment,
+                Some("delete") => Kind::BudgetDeleted,
+                _ => Kind::BudgetSet,
+            };
+            with_request(CommandKind::ChangeBudget)
+                .with("budget", budget)
+                .with("change", if kind == expected { change } else { "?" })
         }
-        (_, Detail::MeterRemoved { meter, .. }) => {
-            with_account(CommandKind::RemoveMeter).with("meter", meter)
-        }
-        (_, Detail::MeterSet { meter, settings, .. }) => {
-            with_account(CommandKind::SetMeter).with("meter", format!("{meter} {settings}"))
-        }
-        (Kind::BudgetGranted, _) => {
-            with_account(CommandKind::Grant).with("amount", after.saturating_sub(before))
-        }
-        // The entry of an unlimited account has no balances from which to derive the amount.
-        (
-            Kind::Adjustment,
-            Detail::AccountLimit {
-                limit: Limit::Unlimited,
-                ..
-            },
-        ) => with_account(CommandKind::Adjust),
-        (Kind::Adjustment, _) => {
-            with_account(CommandKind::Adjust).with("amount", before.saturating_sub(after))
-        }
-        (_, Detail::Returned { .. }) => with_account(CommandKind::Return),
-        // The account has the form "org/<organization>/guard/<guard>".
-        (
-            _,
-            Detail::Allocated {
-                account,
-                amount,
-                source,
-            },
-        ) => with_request(CommandKind::Allocate)
-            .with("account", source)
-            .with("amount", amount)
-            .with_each("guard", account.rsplit('/').next()),
-        (Kind::BudgetDeleted, _) => with_account(CommandKind::DeleteBudget),
         (Kind::GuardPut | Kind::GuardDeleted, _) => {
             let guard = entry.guard_body().and_then(Guard::from_body);
             with_request(CommandKind::PutGuards).with(
@@ -332,49 +303,4 @@ fn is_permitted(entry: &Entry, recorded: &AdminCommand) -> bool {
     let organization = parse_user(&entry.operator_id).and_then(|(organization, _)| organization);
     recorded.kind.is_permitted_for(&entry.operator_id)
         && organization.is_none_or(|organization| organization == entry.organization_id)
-}
-
-#[cfg(test)]
-mod tests {
-    use haltgate_audit::detail::MeterSettings;
-    use haltgate_decision::{Period, Timestamp};
-
-    use super::{Detail, Entry, Kind, Statement, from_entry, matches_entry};
-
-    fn meter_entry(argument: &str, tools: Vec<String>) -> Entry {
-        let settings = MeterSettings {
-            limit: "10".to_owned(),
-            unit: "units".to_owned(),
-            period: Period::Total,
-            argument: Some(argument.to_owned()),
-            offset_minutes: 0,
-            time_zone: None,
-            tools,
-            models: Vec::new(),
-            alerts: Vec::new(),
-        };
-        Entry {
-            detail: Detail::MeterSet {
-                account: "org/acme".to_owned(),
-                meter: "refunds".to_owned(),
-                settings: Box::new(settings),
-            },
-            ..Entry::blank(Kind::BudgetSet, Timestamp::ZERO)
-        }
-    }
-
-    #[test]
-    fn signature_does_not_cover_other_settings_with_the_same_text() {
-        let honest = meter_entry("amount", vec!["refund".to_owned()]);
-        let forged = meter_entry("amount tool \"refund\"", Vec::new());
-        assert_eq!(honest.detail.to_string(), forged.detail.to_string());
-        let signed = Statement {
-            cluster: honest.chain_id.clone(),
-            by: honest.operator_id.clone(),
-            at: Timestamp::ZERO,
-            command: from_entry(&honest).unwrap(),
-        };
-        assert!(matches_entry(&honest, &signed.command, &signed));
-        assert!(!matches_entry(&forged, &from_entry(&forged).unwrap(), &signed));
-    }
 }

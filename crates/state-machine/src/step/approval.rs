@@ -27,7 +27,7 @@ use crate::row::{
     Approval, ApprovalStatus, Call, Fault, Key, PauseScope, PendingAction, PendingCall, Phase, Record,
     SESSION_RETENTION, Session, SessionStatus, Timer,
 };
-use crate::step::accounts::Accounts;
+use crate::step::budget_check::BudgetCheck;
 use crate::step::dedup::{close_call, mark_nonce_used};
 use crate::step::pending_actions;
 
@@ -38,7 +38,7 @@ pub(crate) fn open(
     session: &mut Record<Session>,
     call: &PreExec,
     path: &GuardPath,
-    accounts: &Accounts,
+    balances: &BudgetCheck<'_>,
     reason: &Reason,
     evaluation: &RuleEvaluation,
 ) -> Option<ApprovalId> {
@@ -53,7 +53,7 @@ pub(crate) fn open(
         tool: call.tool.clone(),
         digest: call.digest,
         nonce: call.nonce,
-        estimate: accounts.hold,
+        estimate: balances.demand.cost,
         reason: reason.clone(),
         policy_digest: path.digest(),
         opened_at: ctx.now(),
@@ -75,10 +75,8 @@ pub(crate) fn open(
         findings: evaluation.approver_findings(path, reason).if_any(),
         metering: Box::new(Metering {
             model: call.model.clone().unwrap_or_default(),
-            tokens: accounts.tokens(),
-            exceeded_meter: accounts
-                .denying_meter(reason)
-                .map(|shortfall| shortfall.recorded.clone()),
+            tokens: balances.tokens(),
+            exceeded_budget: balances.exceeded_budget(),
         }),
     };
     approval.info_digest = Digest::sha256(&approval.review_bytes(&id));
@@ -263,7 +261,8 @@ pub(crate) fn cancel_void(ctx: &mut ApplyContext<'_>, id: &ApprovalId) -> Result
     cancel(ctx, id, "its guard or its level changed")
 }
 
-fn cancel(ctx: &mut ApplyContext<'_>, id: &ApprovalId, reason: &str) -> Result<(), Fault> {
+/// Cancels an approval and its call, and records the reason in the audit log.
+pub(crate) fn cancel(ctx: &mut ApplyContext<'_>, id: &ApprovalId, reason: &str) -> Result<(), Fault> {
     let approval = ctx.require::<Approval>(id)?;
     let mut session = ctx.require::<Session>(&approval.session)?;
     cancel_call(ctx, &mut session, &approval)?;

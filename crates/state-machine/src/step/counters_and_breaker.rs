@@ -18,7 +18,7 @@ use haltgate_decision::breaker::session_limits;
 use haltgate_decision::breaker::settings_and_detectors::{Candidate, Outcome};
 use haltgate_decision::facts::Mode;
 use haltgate_decision::{
-    Breakers, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Rule, Timestamp, ToolName,
+    Breakers, BudgetFacts, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Rule, Timestamp, ToolName,
 };
 
 use crate::apply_context::ApplyContext;
@@ -28,10 +28,10 @@ use crate::guard::applicable_guards::GuardPath;
 use crate::row::reply::Warning;
 use crate::row::session::{INCOMPLETE_CALLS_MAX, INCOMPLETE_CALLS_WITH_LIMIT_MAX};
 use crate::row::{
-    Account, Call, CallHistory, Fault, Guard, LastCall, Record, ScopeState, Session, SessionStatus, Trip,
-    WINDOWS_MAX, Window,
+    Call, CallHistory, Fault, Guard, LastCall, Record, ScopeState, Session, SessionStatus, Trip, WINDOWS_MAX,
+    Window,
 };
-use crate::scope::AccountId;
+use crate::scope::ScopeId;
 use crate::step::runs;
 
 /// Returns the subagent under which a call is counted, or `None` if it is counted with the
@@ -257,7 +257,7 @@ pub(crate) fn retry_after(
 pub(crate) fn warnings(
     guard: &Guard,
     session: &Session,
-    account: Option<&Account>,
+    budget: Option<BudgetFacts>,
     repeats: u32,
     now: Timestamp,
 ) -> Vec<Warning> {
@@ -273,9 +273,12 @@ pub(crate) fn warnings(
         }
     };
     let nanos = |amount: NanoUsd| u64::try_from(amount.nanos()).unwrap_or(0);
-    if let Some(account) = account {
-        let used = account.spent.saturating_add(account.held);
-        check(Warning::Budget, nanos(used), account.granted().map(nanos));
+    if let Some(BudgetFacts { initial, available }) = budget {
+        check(
+            Warning::Budget,
+            nanos(initial.saturating_sub(available)),
+            Some(nanos(initial)),
+        );
     }
     let calls = session.total_calls.saturating_sub(session.total_calls_base);
     check(Warning::TotalCalls, calls, guard.max_total_calls.map(u64::from));
@@ -488,7 +491,7 @@ fn record_trip(
 pub(crate) fn update_scopes(
     ctx: &mut ApplyContext<'_>,
     session: &Session,
-    change: impl Fn(&AccountId, &mut ScopeState),
+    change: impl Fn(&ScopeId, &mut ScopeState),
 ) -> Result<(), Fault> {
     for scope in session.scopes() {
         let mut state = ctx.find_or_default::<ScopeState>(&scope)?;

@@ -29,7 +29,7 @@ use crate::row::{
     Approval, ApprovalStatus, Call, CallHistory, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, PendingCall,
     Phase, Record, Session, SessionStatus,
 };
-use crate::step::accounts::Accounts;
+use crate::step::budget_check::BudgetCheck;
 use crate::step::conversations::LoopScope;
 use crate::step::counters_and_breaker::{candidate, current_call, identical_last_call, window_exceeded};
 use crate::step::model_call::ModelPlan;
@@ -200,10 +200,14 @@ impl CallApproval {
 
     /// Returns the digest that rule R4 compares. It is `None`, which never matches, if the call has
     /// another tool, model, subagent or tags, or a higher amount, than was approved.
-    fn digest(&self, call: &PreExec, accounts: &Accounts) -> Option<Digest> {
+    fn digest(&self, call: &PreExec, balances: &BudgetCheck<'_>) -> Option<Digest> {
         let model = call.model.as_deref().unwrap_or_default();
         match &self.approval {
-            Some(approval) if !approval.covers(&call.tool, accounts.hold, model, accounts.tokens()) => None,
+            Some(approval)
+                if !approval.covers(&call.tool, balances.demand.cost, model, balances.tokens()) =>
+            {
+                None
+            }
             Some(approval) if !applies_to_caller(approval, call) => None,
             Some(_) | None => call.digest,
         }
@@ -307,11 +311,11 @@ pub(crate) struct CallFacts<'a> {
     pub call: &'a PreExec,
     pub session: &'a Record<Session>,
     pub path: &'a GuardPath,
-    pub accounts: &'a Accounts,
+    pub balances: &'a BudgetCheck<'a>,
     pub approval: &'a CallApproval,
     pub evaluation: &'a RuleEvaluation,
     /// The output limit and the price of a model call.
-    pub model: Option<&'a ModelPlan>,
+    pub model: Option<&'a ModelPlan<'a>>,
     pub stops: &'a Stops,
     pub nonces: &'a Nonces,
     pub loop_scope: &'a LoopScope<'a>,
@@ -387,9 +391,9 @@ impl CallFacts<'_> {
                 .proposal
                 .as_ref()
                 .map(|proposal| evaluation.sources.summary(proposal)),
-            exceeded_meter: self.accounts.exceeded_meter(),
+            exceeded_budget: self.balances.exceeded_budget(),
             max_output_tokens: self.model.map(|plan| plan.output_tokens),
-            hold: self.model.map(|_| self.accounts.reserved()),
+            hold: self.model.map(|_| self.balances.reserved()),
             hold_kind: self.model.map(|plan| plan.kind.as_str()),
             fallback_price: self.model.is_some_and(|plan| plan.is_fallback_price),
             ..call_metadata(self.path, self.call)
@@ -399,7 +403,7 @@ impl CallFacts<'_> {
     /// Builds one set of facts from the limits in `guard`. With `Mode::Enforce`, the rules of
     /// guards in observe mode are left out, and so is a budget that only they set.
     fn facts(&self, guard: &Guard, mode: Mode) -> Facts<'_> {
-        let (call, session, accounts) = (self.call, self.session, self.accounts);
+        let (call, session, balances) = (self.call, self.session, self.balances);
         if self.stops.halts.halt.is_some() {
             return self.stops.restrict_new_call(Facts {
                 nonce: Some(call.nonce),
@@ -436,7 +440,7 @@ impl CallFacts<'_> {
             },
             malformed: call.params == Params::Malformed,
             nonce: Some(call.nonce),
-            digest: self.approval.digest(call, accounts),
+            digest: self.approval.digest(call, balances),
             nonce_seen: self.nonces.has(call.nonce),
             outcome_block: self.outcome_block,
             transition: self.approval.transition,
@@ -447,16 +451,13 @@ impl CallFacts<'_> {
             policy_denied: denied.map(|denied| denied.rule.as_str()),
             // A rule that denies without looking at the parameters takes precedence.
             params_missing: call.params == Params::HashOnly && needs_params && denied.is_none(),
-            call_limit_exceeded: guard.max_call.is_some_and(|max| accounts.hold > max),
+            call_limit_exceeded: guard.max_call.is_some_and(|max| balances.demand.cost > max),
             budget: self
                 .budget()
-                .filter(|_| mode == Mode::Observe || !accounts.own_is_observed()),
-            estimate: accounts.hold,
-            meter: accounts.own_meter,
-            invalid_amount: accounts.invalid_amount.as_deref(),
-            ancestor_denied: accounts.denied_ancestor.as_deref(),
-            ancestor_observed: accounts.observed_ancestor.as_deref(),
-            organization_exceeded: accounts.organization_exceeded,
+                .filter(|_| mode == Mode::Observe || balances.own().is_some_and(|own| own.is_enforced())),
+            estimate: balances.demand.cost,
+            limit_shortfall: balances.limit_shortfall,
+            invalid_amount: balances.invalid_amount.as_deref(),
             timed_out: guard
                 .timeout
                 .is_some_and(|limit| timed_out(session.first_call_at, self.now, limit)),
@@ -500,20 +501,19 @@ impl CallFacts<'_> {
         // A child starts with an unspent budget, so the threshold must also apply to the root's budget.
         if let Some(root) = self.path.root()
             && let HitlRule::OnThreshold(ratio) = facts.hitl
-            && accounts.is_at_threshold(&root.account(&root.id, guard.budget_scope), ratio)
+            && balances.is_at_threshold(&root.own_scope(&root.id, guard.budget_scope), ratio)
         {
             facts.hitl = HitlRule::OnThreshold(PerBillion::ONE);
         }
-        let mut facts = self.stops.restrict_new_call(facts);
+        let mut facts = self.stops.restrict_new_call(balances.blockers.restrict(facts));
         facts.circuit_tripped |= self.loop_scope.stopped_by().is_some();
         facts
     }
 
     fn budget(&self) -> Option<BudgetFacts> {
-        let account = self.accounts.own()?;
         Some(BudgetFacts {
-            initial: account.granted()?,
-            available: account.available()?,
+            initial: NanoUsd::new(self.balances.own()?.row.amount),
+            available: self.balances.own_available()?,
         })
     }
 }

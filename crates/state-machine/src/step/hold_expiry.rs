@@ -6,21 +6,22 @@ use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{DurationNs, NanoUsd, SessionId};
 
 use crate::apply_context::ApplyContext;
+use crate::budget::session_balances::own_available;
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::usage::UsageName;
 use crate::row::{Call, Fault, Hold, Phase, Record, Session, Timer, Unsettled, UsageTotals};
-use crate::step::accounts::{Settle, own_available, settle};
 use crate::step::counters_and_breaker::trip_if_over_limit;
 use crate::step::dedup::close_call;
 use crate::step::run_limits::BeforeSettlement;
-use crate::step::{meters, outcomes, tree_counters, usage};
+use crate::step::settlement::{Settlement, SettlementKind};
+use crate::step::{outcomes, tree_counters, usage};
 
 /// Settles a hold according to its `unsettled` policy, which either charges or releases the rest
 /// of the call's estimate. Returns `true` if it did so. Returns `false`, and changes nothing, if
 /// the hold was no longer open.
 ///
-/// This also updates the meters (the limits per calendar period), writes an audit entry and adds
+/// This also writes an audit entry and adds
 /// the charge to the session's cost, which can trip its circuit breaker.
 pub(crate) fn expire_hold(
     ctx: &mut ApplyContext<'_>,
@@ -37,7 +38,7 @@ pub(crate) fn expire_hold(
     }
     let mut hold = ctx.require::<Hold>(&id)?;
     let path = GuardPath::for_session(&*ctx.rows, &session)?;
-    let before = own_available(ctx, &path, &session)?;
+    let before = own_available(&*ctx.rows, &session, &path, ctx.now())?;
     let partial_charges = hold.charged;
     let charge = match hold.unsettled {
         Unsettled::Charge => hold
@@ -48,13 +49,20 @@ pub(crate) fn expire_hold(
         Unsettled::Release => NanoUsd::ZERO,
     };
     let unsettled = BeforeSettlement::of(&hold);
-    settle(ctx, &mut hold, Settle::Close(charge), charge)?;
+    // Without a report, there is no model name and no token count.
+    let settlement = Settlement {
+        kind: SettlementKind::Expired,
+        cost: charge,
+        estimated: charge,
+        tokens: 0,
+        model: &[],
+    };
+    let closed_periods = settlement.apply(ctx, &mut hold)?;
     unsettled.carry_over(ctx, &session, &hold, 0)?;
-    let after = own_available(ctx, &path, &session)?;
+    let after = own_available(&*ctx.rows, &session, &path, ctx.now())?;
     let usage = Usage {
         basis: Some(CostSource::Expired),
-        // Without a report, there is no model name and no token count.
-        closed_periods: meters::settle(ctx, &mut hold, meters::Settlement::Expired, &[], 0)?,
+        closed_periods,
         ..Usage::default()
     };
     let entry = Entry {

@@ -12,7 +12,7 @@ use haltgate_decision::{AgentId, DurationNs, Keyword, Labels, OrganizationId};
 use crate::apply_context::ApplyContext;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::{Fault, ScopeState, Session, Timer};
-use crate::scope::AccountId;
+use crate::scope::ScopeId;
 use crate::step::runs;
 
 /// Increments the count of each label. The agent gets the labels immediately rather than when the
@@ -117,7 +117,7 @@ pub(crate) fn expire(
     organization: OrganizationId,
     agent: AgentId,
 ) -> Result<(), Fault> {
-    let scope = AccountId::Agent(organization.clone(), agent.clone());
+    let scope = ScopeId::Agent(organization.clone(), agent.clone());
     let mut state = ctx.find_or_default::<ScopeState>(&scope)?;
     let retained = state.labels.as_ref();
     let last = retained.and_then(|labels| labels.until.values().max().copied());

@@ -19,22 +19,23 @@
 use haltgate_decision::facts::{Mode, Shortfall};
 use haltgate_decision::{Decision, NanoUsd, Reason, Rule};
 
-use crate::apply_context::ApplyContext;
 use crate::command::{ModelCall, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::model_cost::ModelCost;
-use crate::row::meter::Unit;
-use crate::row::{Approval, Fault, Guard, Record, Session};
-use crate::step::accounts::{Accounts, Balance, Demand};
+use crate::row::budget::Unit;
+use crate::row::{Approval, Guard, Record, Session};
+use crate::step::budget_check::{BudgetCheck, Demand, Headroom};
 
 /// The output limit with which a model call is decided.
-pub(crate) struct ModelPlan {
+pub(crate) struct ModelPlan<'c> {
     /// The limit that is granted if the call is allowed.
     pub output_tokens: u64,
     pub is_fallback_price: bool,
     pub kind: HoldKind,
+    /// The input tokens that the call can afford, if they are fewer than in its worst case.
+    pub covered_input_tokens: Option<u64>,
     /// Set if the call cannot be granted a limit now.
-    pub shortage: Option<Shortage>,
+    pub shortage: Option<Shortage<'c>>,
 }
 
 /// How the hold of a model call relates to what the call can cost.
@@ -44,8 +45,8 @@ pub(crate) enum HoldKind {
     Bound,
     /// The provider adds input, and the hold covers the worst case.
     WorstCase,
-    /// The hold does not cover the worst case, and pays for only this many input tokens.
-    Estimate(u64),
+    /// The hold does not cover the worst case.
+    Estimate,
 }
 
 impl HoldKind {
@@ -54,53 +55,47 @@ impl HoldKind {
         match self {
             Self::Bound => "bound",
             Self::WorstCase => "worst_case",
-            Self::Estimate(_) => "estimate",
-        }
-    }
-
-    pub const fn covered_input_tokens(self) -> Option<u64> {
-        match self {
-            Self::Bound | Self::WorstCase => None,
-            Self::Estimate(tokens) => Some(tokens),
+            Self::Estimate => "estimate",
         }
     }
 }
 
 /// The reason why a model call cannot be granted an output limit now.
-pub(crate) struct Shortage {
+pub(crate) struct Shortage<'c> {
     /// The name of the limit that is in the way.
     pub limit: String,
     /// The message for the user, if the call would not fit even without other calls' holds.
     explanation: Option<String>,
-    /// The accounts as they would be without those holds. The call is decided on these, so that a
+    /// The balances as they would be without those holds. The call is decided on these, so that a
     /// denial never has a cause that would disappear when other calls finish.
-    pub accounts: Accounts,
+    pub balances: BudgetCheck<'c>,
 }
 
-impl ModelPlan {
-    /// Chooses the output limit, and returns the call's accounts, checked for that limit.
+impl<'c> ModelPlan<'c> {
+    /// Chooses the output limit, and returns the call's balances, checked for that limit.
     /// `min_cost` is the least amount to hold, and `approval` is the approval that the call uses.
     pub fn new(
-        ctx: &ApplyContext<'_>,
+        loaded: BudgetCheck<'c>,
         call: &PreExec,
         request: &ModelCall,
         session: &Record<Session>,
         path: &GuardPath,
         min_cost: NanoUsd,
         approval: Option<&Approval>,
-    ) -> Result<(Self, Accounts), Fault> {
+    ) -> (Self, BudgetCheck<'c>) {
         let price = ModelCost::new(path, call, request);
         let demand = |output_tokens| Demand {
             cost: price.cost(output_tokens).max(min_cost),
             tokens: price.tokens(output_tokens),
             ..Demand::default()
         };
-        let load = |demand| Accounts::load(ctx, call, session, path, demand);
         let (min, max) = (request.min_output_tokens, request.max_output_tokens);
-        let at_max = load(demand(max))?;
+        // A rate limit never shortens an answer, so it is checked after the limit has been chosen.
+        let (rate_limits, budgets): (Vec<_>, Vec<_>) =
+            loaded.headrooms().partition(|limit| limit.is_rate_limit);
         let root = path.root().unwrap_or(session);
-        let session_limits = session_balances(root, path.effective());
-        let balances = || at_max.balances.iter().chain(&session_limits);
+        let session_limits = session_headrooms(root, path.effective());
+        let limits = || budgets.iter().chain(&session_limits);
 
         // These bounds apply to each call separately. If even `min` exceeds one, the decision
         // function denies the call.
@@ -115,7 +110,7 @@ impl ModelPlan {
             ignores_holds: true,
             ..demand(tokens)
         };
-        let blocking = |demand: Demand| balances().filter(move |balance| !balance.covers(demand));
+        let blocking = |demand: Demand| limits().filter(move |balance| !balance.covers(demand));
         let worst_case = price.worst_case(path);
         let worst_cost = |tokens| {
             worst_case
@@ -124,17 +119,17 @@ impl ModelPlan {
                 .cost(tokens)
                 .max(demand(tokens).cost)
         };
+        let worst_tokens = |tokens| worst_case.as_ref().unwrap_or(&price).tokens(tokens);
         let short_balances = |tokens| {
-            let cost = worst_cost(tokens);
             blocking(Demand {
-                cost,
-                ..demand(tokens)
+                cost: worst_cost(tokens),
+                tokens: worst_tokens(tokens),
+                ..Demand::default()
             })
-            .filter(|balance| balance.unit == Unit::Usd)
         };
         // A delegated budget is held until its session ends, so waiting for it would not help.
         let has_open_calls = root.held.total_cost() > NanoUsd::ZERO;
-        let is_shared = |balance: &&Balance| balance.held > 0 && (has_open_calls || !balance.can_delegate);
+        let is_shared = |balance: &&Headroom| balance.held > 0 && (has_open_calls || !balance.can_delegate);
         let first_blocking = |tokens| {
             blocking(demand(tokens))
                 .chain(short_balances(tokens).filter(is_shared))
@@ -154,32 +149,50 @@ impl ModelPlan {
             0 => HoldKind::Bound,
             _ => HoldKind::WorstCase,
         };
+        let mut covered_input_tokens = None;
         if let Some(worst_case) = &worst_case {
-            let hold = match short_balances(output_tokens).map(Balance::available).min() {
+            granted.token_margin = worst_tokens(output_tokens).saturating_sub(granted.tokens);
+            let short = short_balances(output_tokens).filter(|balance| balance.unit == Unit::Usd);
+            let hold = match short.map(Headroom::available).min() {
                 None => worst_cost(output_tokens),
                 // An empty balance would also deny free tool calls, so one nano-USD is left.
                 Some(available) => {
-                    let hold = NanoUsd::new(available.saturating_sub(1)).max(granted.cost);
-                    kind = HoldKind::Estimate(worst_case.covered_input_tokens(hold, output_tokens));
-                    hold
+                    kind = HoldKind::Estimate;
+                    NanoUsd::new(available.saturating_sub(1)).max(granted.cost)
                 }
             };
             granted.margin = hold.saturating_sub(granted.cost);
+            // Denying every call whose worst case exceeds `max_call` would deny most searches. The
+            // caller limits the uses of hosted tools instead.
+            let max_call = path
+                .effective()
+                .max_call
+                .filter(|_| !request.hosted_tools.is_empty());
+            let affordable = max_call.map_or(hold, |max| hold.min(max));
+            covered_input_tokens = (affordable < hold || matches!(kind, HoldKind::Estimate))
+                .then(|| worst_case.covered_input_tokens(affordable, output_tokens));
         }
-        let shortage = match exhausted.or_else(|| first_blocking(wanted)) {
+        // Holds are usually much higher than the usage, so a call waits for them instead of failing.
+        let fits_rates = rate_limits
+            .iter()
+            .all(|limit| limit.covers(without_holds(output_tokens)));
+        let held_rate_limit = rate_limits
+            .iter()
+            .find(|limit| fits_rates && !limit.covers(granted));
+        let shortage = match exhausted.or_else(|| first_blocking(wanted)).or(held_rate_limit) {
             None => None,
             Some(balance) => {
-                let mut accounts = load(without_holds(min))?;
+                let mut balances = loaded.clone().check(without_holds(min));
                 if !session_limits
                     .iter()
                     .all(|limit| limit.covers(without_holds(min)))
                 {
-                    accounts.own_meter = accounts.own_meter.max(Some(Shortfall::Overrun));
+                    balances.limit_shortfall = Some(Shortfall::Overrun);
                 }
                 Some(Shortage {
                     limit: format!("the {}", balance.name),
-                    explanation: exhausted.map(|balance| balance.explain(demand(min))),
-                    accounts,
+                    explanation: exhausted.map(|balance| balance.explain(demand(min).needed(balance.unit))),
+                    balances,
                 })
             }
         };
@@ -187,13 +200,10 @@ impl ModelPlan {
             output_tokens,
             is_fallback_price: price.is_fallback(),
             kind,
+            covered_input_tokens,
             shortage,
         };
-        let accounts = match output_tokens == max && granted.margin == NanoUsd::ZERO {
-            true => at_max,
-            false => load(granted)?,
-        };
-        Ok((plan, accounts))
+        (plan, loaded.check(granted))
     }
 
     /// Returns a message for a denial that says more than the general explanation of its reason.
@@ -224,8 +234,8 @@ impl ModelPlan {
     }
 }
 
-/// Returns whether the rule checks the session's own account (R5 and R5b), the accounts of its
-/// guards and agent (Q1), or its organization's account (Q2).
+/// Returns whether the rule checks the session's own balance (R5 and R5b), the balances of its
+/// guards and agent (Q1), or the budgets (Q2).
 pub(crate) fn is_budget_rule(rule: Rule) -> bool {
     matches!(rule, Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2)
 }
@@ -250,12 +260,12 @@ fn largest(mut low: u64, mut high: u64, fits: impl Fn(u64) -> bool) -> Option<u6
     Some(low)
 }
 
-/// Returns what is left of the guard's `max_cost` and `max_tokens`. They have no account, so this
+/// Returns what is left of the guard's `max_cost` and `max_tokens`. They have no balance, so this
 /// uses the totals of the root `session`.
-fn session_balances(session: &Session, guard: &Guard) -> Vec<Balance> {
+fn session_headrooms(session: &Session, guard: &Guard) -> Vec<Headroom> {
     let (cost_held, tokens_held) = (session.held.total_cost(), session.held.tokens);
     let tokens_spent = session.tokens.saturating_add(session.held.unreported_tokens);
-    let balance = |name: &str, unit, amount: i64, spent, held| Balance {
+    let balance = |name: &str, unit, amount: i64, spent, held| Headroom {
         name: name.to_owned(),
         unit,
         amount,
@@ -263,6 +273,7 @@ fn session_balances(session: &Session, guard: &Guard) -> Vec<Balance> {
         held,
         resets_at: None,
         can_delegate: false,
+        is_rate_limit: false,
     };
     let cost = guard.max_cost.map(|max| {
         let name = "cost limit of this run (max_cost_usd)";
@@ -289,47 +300,4 @@ fn session_balances(session: &Session, guard: &Guard) -> Vec<Balance> {
 
 fn signed(count: u64) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
-}
-
-impl Balance {
-    fn available(&self) -> i64 {
-        self.unspent.saturating_sub(self.held)
-    }
-
-    fn needed(&self, demand: Demand) -> i64 {
-        match self.unit {
-            Unit::Usd => demand.cost.nanos(),
-            Unit::Tokens => signed(demand.tokens),
-            Unit::Calls => 1,
-            Unit::Argument => 0,
-        }
-    }
-
-    fn covers(&self, demand: Demand) -> bool {
-        let held = if demand.ignores_holds { 0 } else { self.held };
-        Shortfall::check(self.unspent.saturating_sub(held), self.needed(demand)).is_none()
-    }
-
-    /// Says which limit is exhausted, how much of it is left, and when it resets. If the request
-    /// exceeds the whole limit, the message says that instead, because waiting would not help.
-    fn explain(&self, demand: Demand) -> String {
-        let unit = match self.unit {
-            Unit::Usd => "USD",
-            Unit::Tokens | Unit::Calls | Unit::Argument => self.unit.as_str(),
-        };
-        let [left, amount, needed] =
-            [self.unspent.max(0), self.amount, self.needed(demand)].map(|amount| self.unit.format(amount));
-        let name = &self.name;
-        if self.needed(demand) > self.amount {
-            return format!("This request needs {needed} {unit}, but the whole {name} is {amount} {unit}.");
-        }
-        let need = match self.unspent > 0 {
-            true => format!(", and this request needs {needed} {unit}"),
-            false => String::new(),
-        };
-        let reset = self
-            .resets_at
-            .map_or(String::new(), |end| format!(" It resets at {}.", end.utc()));
-        format!("The {name} is exhausted: {left} of {amount} {unit} are left{need}.{reset}")
-    }
 }

@@ -15,13 +15,13 @@ use haltgate_decision::facts::Mode;
 use haltgate_decision::{Facts, HitlRule, Reason, Rule, Terminal, Transition, Verdict};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
+use crate::budget::session_balances::own_available;
 use crate::command::{Params, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
 use crate::guard::levels;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session};
-use crate::step::accounts::own_available;
 use crate::step::facts::{UNBOUND_TRANSITION, call_metadata, decide_on, hitl_rule, select_denial, status};
 use crate::step::usage;
 use crate::step::verdict_audit::{self, blocked_by};
@@ -49,7 +49,7 @@ pub(crate) fn answer_retry(
         // Unchanged rules are not evaluated again, because the labels that the call itself added
         // could make them match.
         if !start.is_over() && stops.halts.halt.is_none() && earlier.allowed_under != Some(path.digest()) {
-            ctx.rows.steps().add(path.call_steps(&*ctx.rows, session, call)??);
+            ctx.rows.steps().add(path.call_steps(call)?);
             if !is_evaluated(&path, call) {
                 return Ok(Reply::Reevaluate(ctx.position(0)));
             }
@@ -94,7 +94,7 @@ pub(crate) fn answer_retry(
         }
         _ => {}
     }
-    let available = own_available(ctx, &path, session)?;
+    let available = own_available(&*ctx.rows, session, &path, ctx.now())?;
     let entry = Entry {
         budget_before: available.unwrap_or_default(),
         budget_after: available.unwrap_or_default(),

@@ -1,9 +1,9 @@
 //! Stores the limits that a caller supplies for its run, and carries what the run has used from one
 //! session to the next (section 14.1 of the specification).
 //!
-//! The run's budget is enforced by the account of its open session. That account starts with the
+//! The run's budget is enforced by the balance of its open session. That balance starts with the
 //! spend of the earlier sessions, including their open holds. If a call of an earlier session is
-//! settled later, the difference is added to that account, or to the run if no session is open.
+//! settled later, the difference is added to that balance, or to the run if no session is open.
 //!
 //! A layer is one of the [guards](crate::Guard) that store a run's limits.
 //!
@@ -12,16 +12,16 @@
 //! busy agent drop the limits of a run that has just ended.
 
 use haltgate_audit::Kind;
-use haltgate_decision::{Limit, NanoUsd};
+use haltgate_decision::NanoUsd;
 
 use crate::apply_context::ApplyContext;
+use crate::budget::session_balances::scope_balance;
 use crate::guard::applicable_guards::GuardPath;
-use crate::guard::charged_accounts::is_only_observed;
-use crate::row::account::RunBudget;
+use crate::row::balance::RunBudget;
 use crate::row::run::{LIMITED_RUNS_MAX, RunUsage};
-use crate::row::{Account, Fault, Guard, Hold, Read as _, Record, Run, Session, SharedGuard};
-use crate::scope::{AccountId, GuardScope, RunId};
-use crate::step::{accounts, guard_audit, runs};
+use crate::row::{Balance, BalanceId, Fault, Guard, Hold, Read as _, Record, Run, Session, SharedGuard};
+use crate::scope::{GuardScope, RunId, ScopeId};
+use crate::step::{guard_audit, runs};
 
 /// Writes new or tightened layers, and applies them to the run's open session.
 pub(crate) fn write(ctx: &mut ApplyContext<'_>, id: &RunId, layers: Vec<(u8, Guard)>) -> Result<(), Fault> {
@@ -48,14 +48,14 @@ pub(crate) fn write(ctx: &mut ApplyContext<'_>, id: &RunId, layers: Vec<(u8, Gua
         session.limit_layers = run.limit_layers();
         if let Some(budget) = budget {
             let path = GuardPath::for_session(&*ctx.rows, &session)?;
-            limit_account(ctx, &session, &path, budget, NanoUsd::ZERO)?;
+            limit_balance(ctx, &session, &path, budget, NanoUsd::ZERO)?;
         }
         ctx.save(session);
     }
     runs::save(ctx, run)
 }
 
-/// Gives a new session what its run has used of its limits. The accounts that the session's guards
+/// Gives a new session what its run has used of its limits. The balance that the session's guards
 /// open must already exist.
 pub(crate) fn enter(
     ctx: &mut ApplyContext<'_>,
@@ -68,7 +68,7 @@ pub(crate) fn enter(
     let run = runs::of_session(ctx, session)?;
     let used = run.and_then(|run| run.row.limits).unwrap_or_default().used;
     if let Some(budget) = path.run_limits().find_map(|limits| limits.budget) {
-        limit_account(ctx, session, path, budget, used.spent)?;
+        limit_balance(ctx, session, path, budget, used.spent)?;
     }
     // The guards use the same counters, so only those that the limits need are continued.
     let needs = |is_set: fn(&Guard) -> bool| path.run_limits().any(is_set);
@@ -99,13 +99,13 @@ pub(crate) fn leave(ctx: &mut ApplyContext<'_>, session: &Record<Session>) -> Re
     let Some(mut run) = limited_run(ctx, session)? else {
         return Ok(());
     };
-    let account = budget_account(ctx, session)?;
+    let balance = run_balance(ctx, session)?;
     let agent = ctx.rows.scope_state(&session.agent_scope())?.unwrap_or_default();
     let limits = run.limits.get_or_insert_default();
     limits.is_retained |= agent.limited_runs.unwrap_or(0) < LIMITED_RUNS_MAX;
     limits.used = RunUsage {
-        spent: account.map_or(NanoUsd::ZERO, |account| {
-            account.spent.saturating_add(account.held)
+        spent: balance.map_or(NanoUsd::ZERO, |balance| {
+            NanoUsd::new(balance.spent.saturating_add(balance.held))
         }),
         calls: session.total_calls.saturating_sub(session.total_calls_base),
         tokens: session.tokens,
@@ -154,8 +154,10 @@ impl BeforeSettlement {
         };
         let cost = hold.charged.saturating_sub(self.charged);
         // The run already counts the part of the hold that was open as spent.
-        let spent = match budget_account(ctx, session)? {
-            Some(account) if hold.accounts.contains(&account.id) => cost.saturating_sub(self.released(hold)),
+        let spent = match run_balance(ctx, session)? {
+            Some(balance) if hold.charges.iter().any(|charge| charge.balance == balance.id) => {
+                cost.saturating_sub(self.released(hold))
+            }
             Some(_) | None => NanoUsd::ZERO,
         };
         let add = |sum: NanoUsd, amount| sum.saturating_add(amount).max(NanoUsd::ZERO);
@@ -165,9 +167,9 @@ impl BeforeSettlement {
             used.tokens = used.tokens.saturating_add(tokens);
             return runs::save(ctx, run);
         };
-        if let Some(mut account) = budget_account(ctx, &open)? {
-            add_earlier_spend(&mut account, spent);
-            ctx.save(account);
+        if let Some(mut balance) = run_balance(ctx, &open)? {
+            add_earlier_spend(&mut balance, spent);
+            ctx.save(balance);
         }
         let path = GuardPath::for_session(&*ctx.rows, &open)?;
         if path.run_limits().any(|limits| limits.max_tokens.is_some()) {
@@ -189,69 +191,59 @@ fn limited_run(ctx: &ApplyContext<'_>, session: &Session) -> Result<Option<Recor
     Ok(runs::of_session(ctx, session)?.filter(|run| run.limits.is_some()))
 }
 
-/// Loads the session's account if it enforces the budget of a run.
-fn budget_account(
-    ctx: &ApplyContext<'_>,
-    session: &Record<Session>,
-) -> Result<Option<Record<Account>>, Fault> {
-    let account = ctx.find::<Account>(&AccountId::Session(session.id.clone()))?;
-    Ok(account.filter(|account| account.run_budget.is_some()))
+/// Loads the session's balance if it enforces the budget of a run.
+fn run_balance(ctx: &ApplyContext<'_>, session: &Record<Session>) -> Result<Option<Record<Balance>>, Fault> {
+    let balance = ctx.find::<Balance>(&BalanceId::session(&session.id))?;
+    Ok(balance.filter(|balance| balance.run_budget.is_some()))
 }
 
-/// Makes the session's account enforce the run's budget, and creates the account if necessary.
-/// `earlier` is the spend of the run's earlier sessions that the account does not have yet.
-fn limit_account(
+/// Makes the session's balance enforce the run's budget, and creates the balance if necessary.
+/// `earlier` is the spend of the run's earlier sessions that the balance does not have yet.
+fn limit_balance(
     ctx: &mut ApplyContext<'_>,
     session: &Record<Session>,
     path: &GuardPath,
     budget: NanoUsd,
     earlier: NanoUsd,
 ) -> Result<(), Fault> {
-    let id = AccountId::Session(session.id.clone());
-    let account = ctx.rows.account(&id)?.unwrap_or_else(|| Account {
-        spent: session.cost.max(NanoUsd::ZERO),
-        ..accounts::new_account(ctx, Limit::Unlimited)
+    let stored = scope_balance(&*ctx.rows, ScopeId::Session(session.id.clone()), path)?.map(|view| view.row);
+    // A balance has one amount, so an enforced budget replaces one that is only observed.
+    let enforced = stored
+        .as_ref()
+        .filter(|row| !row.is_observed)
+        .map(|row| NanoUsd::new(row.amount));
+    let mut balance = stored.unwrap_or_else(|| Balance {
+        spent: session.cost.nanos().max(0),
+        ..Balance::default()
     });
-    let mut account = Record::new(id, account);
-    // An account has one limit, so an enforced budget replaces one that is only observed.
-    if is_only_observed(&account, path) {
-        account.limit = Limit::Unlimited;
-    }
-    account.observed = None;
-    let session_limit = match account.run_budget {
+    balance.is_observed = false;
+    let session_limit = match balance.run_budget {
         // An operator may have raised the limit since, which the same budget must not undo.
         Some(known) if known.total <= budget => return Ok(()),
         Some(known) => known.session_limit,
-        None => account.granted(),
+        None => enforced,
     };
-    account.run_budget = Some(RunBudget {
+    balance.run_budget = Some(RunBudget {
         total: budget,
         session_limit,
     });
-    if account.limit != Limit::Suspended {
-        account.limit = Limit::Amount(account.granted().map_or(budget, |limit| limit.min(budget)));
-    }
-    add_earlier_spend(&mut account, earlier);
-    ctx.save(account);
+    balance.amount = enforced.map_or(budget, |limit| limit.min(budget)).nanos();
+    add_earlier_spend(&mut balance, earlier);
+    ctx.save(Record::new(BalanceId::session(&session.id), balance));
     Ok(())
 }
 
-/// Adds spend of the run's earlier sessions to the account. A negative amount is a refund. The
+/// Adds spend of the run's earlier sessions to the balance. A negative amount is a refund. The
 /// session's own limit moves by the same amount, because it covers only this session's calls.
-fn add_earlier_spend(account: &mut Account, amount: NanoUsd) {
-    let Some(budget) = &mut account.run_budget else {
+fn add_earlier_spend(balance: &mut Balance, amount: NanoUsd) {
+    let Some(budget) = &mut balance.run_budget else {
         return;
     };
-    let max = NanoUsd::MAX.saturating_sub(account.held);
-    let spent = account.spent.saturating_add(amount).max(NanoUsd::ZERO).min(max);
-    let amount = spent.saturating_sub(account.spent);
+    let amount = amount.max(NanoUsd::new(balance.spent.saturating_neg()));
     let before = budget.limit();
     budget.session_limit = budget.session_limit.map(|limit| limit.saturating_add(amount));
     // Applying only the difference preserves any change that an operator has made to the limit.
-    if let Limit::Amount(limit) = &mut account.limit {
-        let difference = budget.limit().saturating_sub(before);
-        *limit = limit.saturating_add(difference).max(NanoUsd::ZERO);
-    }
-    account.spent = spent;
-    account.add_estimated(NanoUsd::ZERO);
+    let difference = budget.limit().saturating_sub(before);
+    balance.amount = balance.amount.saturating_add(difference.nanos()).max(0);
+    balance.charge(amount.nanos(), 0);
 }

@@ -18,13 +18,13 @@ use crate::event::Event;
 use crate::guard::applicable_guards::{GuardPath, ancestry};
 use crate::row::delegation::credential_id;
 use crate::row::{
-    Account, Credential, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, Row,
+    Balance, BalanceId, Credential, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, Row,
     SESSION_RETENTION, SESSION_STALE_AFTER, ScopeState, Session, SessionStatus, SharedGuard, Timer, Trip,
 };
-use crate::scope::{AccountId, GuardScope, Scope};
+use crate::scope::{GuardScope, Scope, ScopeId};
 use crate::step::counters_and_breaker::update_scopes;
 use crate::step::hold_expiry::expire_hold;
-use crate::step::{approval, dedup, guard_audit, halts, labels, reservations, run_limits, runs};
+use crate::step::{approval, balances, dedup, guard_audit, halts, labels, run_limits, runs};
 use crate::work_limit::PAGE_ROWS;
 
 /// The approximate number of timers and rows that one command processes. The rest is left to the
@@ -61,7 +61,7 @@ fn update_memberships(
     }
     let named = ancestry(&*ctx.rows, &session.organization, session.guard.as_ref())?;
     update_scopes(ctx, session, |scope, state| {
-        if matches!(scope, AccountId::Agent(..)) {
+        if matches!(scope, ScopeId::Agent(..)) {
             for guard in named.iter().filter_map(|(scope, _)| scope.named()) {
                 change(state, guard);
             }
@@ -185,7 +185,7 @@ fn leave_parent(ctx: &mut ApplyContext<'_>, session: &Record<Session>) -> Result
     children.retain(|child| *child != session.id);
     parent.children = Some(children).filter(|children| !children.is_empty());
     ctx.save(parent);
-    reservations::release(ctx, &session.id)
+    balances::release_reservation(ctx, &BalanceId::session(&session.id))
 }
 
 /// Deletes the guard and the credential of a delegated session.
@@ -319,7 +319,7 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) ->
     if session.delegation.is_some() {
         remove_delegation(ctx, &session)?;
     }
-    ctx.remove::<Account>(&AccountId::Session(id.clone()));
+    ctx.remove::<Balance>(&BalanceId::session(&id));
     // A session has its own halt only if it had no key at the time, so no later session inherits it.
     halts::remove(ctx, &Scope::Session(id.clone()))?;
     ctx.delete_key(index_key(&session));
@@ -352,9 +352,9 @@ fn remove_tripped(ctx: &mut ApplyContext<'_>, session: &Record<Session>, trip: &
     let latches_agent = path.effective().latch_scope == LatchScope::Agent;
     update_scopes(ctx, session, |scope, state| {
         let latches = match scope {
-            AccountId::Guard(..) => true,
-            AccountId::Agent(..) => latches_agent,
-            AccountId::Organization(_) | AccountId::Session(_) => false,
+            ScopeId::Guard(..) => true,
+            ScopeId::Agent(..) => latches_agent,
+            ScopeId::Organization(_) | ScopeId::Session(_) => false,
         };
         if latches {
             state.remove_tripped(|| Latch {

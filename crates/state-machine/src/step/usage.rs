@@ -9,14 +9,13 @@
 
 use haltgate_audit::Entry;
 use haltgate_audit::facts::{Adjustment, Map as _};
-use haltgate_decision::{NanoUsd, Timestamp, Verdict};
+use haltgate_decision::{NanoUsd, OrganizationId, Timestamp, Verdict};
 
 use crate::apply_context::ApplyContext;
 use crate::command::PreExec;
 use crate::row::key::{current_usage_range, usage_period_range};
 use crate::row::usage::{AGENTS_MAX, Interval, Label, OTHER, UsageName, UsageOwner};
 use crate::row::{Fault, Key, Record, Row, Session, Timer, UsageAgents, UsagePeriod, UsageTotals};
-use crate::scope::AccountId;
 
 /// Counts a verdict.
 pub(crate) fn count_verdict(
@@ -49,31 +48,19 @@ pub(crate) fn count(
     add(ctx, (owner, name), totals)
 }
 
-/// Counts an adjustment to an account, and adds its amount and its agent to its audit entry.
+/// Counts an adjustment to a balance, which is not a cost, and adds its amount to its audit entry.
 pub(crate) fn count_adjustment(
     ctx: &mut ApplyContext<'_>,
-    account: &AccountId,
+    organization: OrganizationId,
     amount: NanoUsd,
     entry: &mut Entry,
 ) -> Result<(), Fault> {
-    let (organization, agent) = match account {
-        AccountId::Organization(organization) | AccountId::Guard(organization, _) => {
-            (organization.clone(), None)
-        }
-        AccountId::Agent(organization, agent) => (organization.clone(), Some(agent.clone())),
-        AccountId::Session(id) => {
-            let session = ctx.require::<Session>(id)?.row;
-            (session.organization, Some(session.agent))
-        }
-    };
-    entry.agent_id = agent.map(|agent| agent.to_string()).unwrap_or_default();
     entry.facts = Some(Adjustment { amount }.bytes());
     let owner = UsageOwner {
         organization,
-        agent: Label::new(&entry.agent_id),
+        agent: Label::default(),
     };
     let totals = UsageTotals {
-        cost: amount,
         adjusted: amount,
         ..UsageTotals::default()
     };

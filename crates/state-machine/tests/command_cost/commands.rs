@@ -10,7 +10,7 @@ use haltgate_state_machine::row::delegation::credential_id;
 use haltgate_state_machine::row::erasure::{ERASURES_PER_ORGANIZATION_MAX, Erasure, ErasureScope};
 use haltgate_state_machine::row::outcome::ReconciledOutcome;
 use haltgate_state_machine::row::{CREDENTIAL_TTL_MAX, CREDENTIALS_MAX, Key, Row, TOKENS_MAX, TokenAccess};
-use haltgate_state_machine::{AccountId, Command, Reply, Scope};
+use haltgate_state_machine::{ScopeId, Command, Reply, Scope};
 
 use crate::inputs::keywords;
 use crate::tenant::{Tenant, agent, agent_id, guard_id, organization, user};
@@ -209,7 +209,7 @@ impl Tenant {
 
     /// Changes the agent's account, and allocates a part of the organization's to a new guard.
     pub fn manage_budgets(&mut self, guard: usize) {
-        let (account, amount) = (AccountId::Agent(organization(), agent_id()), NanoUsd::new(1));
+        let (account, amount) = (ScopeId::Agent(organization(), agent_id()), NanoUsd::new(1));
         self.measure(&Command::AdjustSpend(AdjustSpend {
             by: user("operator"),
             account: account.clone(),
@@ -225,7 +225,7 @@ impl Tenant {
         }));
         self.send(Command::AllocateBudget(AllocateBudget {
             by: user("operator"),
-            account: AccountId::Organization(organization()),
+            account: ScopeId::Organization(organization()),
             guard: guard_id(guard),
             amount,
             request: self.request(),
@@ -233,7 +233,7 @@ impl Tenant {
         }));
         self.send(Command::ReturnAllocation(ReturnAllocation {
             by: user("operator"),
-            account: AccountId::Guard(organization(), guard_id(guard)),
+            account: ScopeId::Guard(organization(), guard_id(guard)),
             request: self.request(),
             justification: "test".into(),
         }));

@@ -5,7 +5,7 @@ use haltgate_state_machine::command::{PostExec, PreExec, PutBundle, RecordHeartb
 use haltgate_state_machine::reply::VerdictReply;
 use haltgate_state_machine::row::meter::Meter;
 use haltgate_state_machine::row::{Credential, Key, Read as _, TOKENS_MAX};
-use haltgate_state_machine::{AccountId, Command, Guard, Reply};
+use haltgate_state_machine::{ScopeId, Command, Guard, Reply};
 
 use crate::commands::key_id;
 use crate::inputs::{LISTS, guard_with, meter};
@@ -127,7 +127,7 @@ fn branch_has_one_limit_in_whichever_order_it_grows() {
 #[test]
 fn expensive_meters_and_bundles_are_refused() {
     let mut tenant = Tenant::start();
-    let account = AccountId::Organization(organization());
+    let account = ScopeId::Organization(organization());
     assert_refused(
         tenant.set_meter(&account, meter(0, &"*_".repeat(60), 64)),
         "meter: ",
@@ -171,8 +171,8 @@ fn names_that_multiply_the_matching_are_refused() {
             time_zone: None,
             ..meter(number, "*a*b*", 32)
         };
-        tenant.set_meter(&AccountId::Session(session.clone()), meter.clone());
-        tenant.set_meter(&AccountId::Organization(organization()), meter);
+        tenant.set_meter(&ScopeId::Session(session.clone()), meter.clone());
+        tenant.set_meter(&ScopeId::Organization(organization()), meter);
     }
     assert_refused(
         tenant.call(tenant.tool_call(&session, &ambiguous_name())),

@@ -22,7 +22,7 @@ use haltgate_state_machine::command::{
 use haltgate_state_machine::guard::run_limits::forbidden_setting;
 use haltgate_state_machine::row::conversation::{ConversationMarkers, PREVIOUS_MARKERS_MAX};
 use haltgate_state_machine::row::proposal::{Evidence, Proposal};
-use haltgate_state_machine::{AccountId, Command, Guard, GuardScope, Reply, Setting, SettingSet, Window};
+use haltgate_state_machine::{ScopeId, Command, Guard, GuardScope, Reply, Setting, SettingSet, Window};
 
 use crate::inputs::{LISTS, fill, keywords, meter};
 use crate::tenant::{Cost, Tenant, agent, agent_id, guard_id, named, organization, session_id, user};
@@ -348,13 +348,13 @@ impl Trial {
             shrink(self.guard_size, |size| {
                 tenant.put(scope.clone(), filled(guard.clone(), size, number))
             });
-            add_meters(tenant, AccountId::Guard(organization(), guard_id(number)));
+            add_meters(tenant, ScopeId::Guard(organization(), guard_id(number)));
         }
         let shared = [
-            AccountId::Organization(organization()),
-            AccountId::Agent(organization(), agent_id()),
+            ScopeId::Organization(organization()),
+            ScopeId::Agent(organization(), agent_id()),
         ];
-        for account in branch.iter().cloned().map(AccountId::Session).chain(shared) {
+        for account in branch.iter().cloned().map(ScopeId::Session).chain(shared) {
             add_meters(tenant, account);
         }
         for variant in 48..56 {

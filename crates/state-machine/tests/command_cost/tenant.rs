@@ -17,7 +17,7 @@ use haltgate_state_machine::command::{
 use haltgate_state_machine::row::meter::Meter;
 use haltgate_state_machine::row::{Fault, Key, Read as _, Row, Rows, bytes};
 use haltgate_state_machine::{
-    AccountId, Batch, Command, Guard, GuardPath, GuardScope, Overlay, Position, Quote, Reply, RowsMut as _,
+    ScopeId, Batch, Command, Guard, GuardPath, GuardScope, Overlay, Position, Quote, Reply, RowsMut as _,
     Scope, VERSION,
 };
 
@@ -233,7 +233,7 @@ impl Tenant {
         self.send(Command::PutGuard(put))
     }
 
-    pub fn set_meter(&mut self, account: &AccountId, meter: Meter) -> Reply {
+    pub fn set_meter(&mut self, account: &ScopeId, meter: Meter) -> Reply {
         if self.store.account(account).unwrap().is_none() {
             let set = SetBudget {
                 by: user("operator"),

@@ -14,7 +14,7 @@ use haltgate_state_machine::command::{
 };
 use haltgate_state_machine::row::{Fault, Key, Row, Rows, bytes};
 use haltgate_state_machine::{
-    AccountId, Batch, Change, Command, Guard, Overlay, Position, Reply, VERSION, apply,
+    ScopeId, Batch, Change, Command, Guard, Overlay, Position, Reply, VERSION, apply,
 };
 
 /// In-memory rows that count reads and scans.
@@ -107,7 +107,7 @@ impl CountingRows {
         let Reply::Registered(registered) = reply else {
             unreachable!("{reply:?}")
         };
-        self.apply(vec![fund(AccountId::Session(registered.session.clone()))]);
+        self.apply(vec![fund(ScopeId::Session(registered.session.clone()))]);
         registered.session
     }
 }
@@ -140,7 +140,7 @@ fn root() -> Principal {
     }
 }
 
-fn fund(account: AccountId) -> Command {
+fn fund(account: ScopeId) -> Command {
     Command::SetBudget(SetBudget {
         by: root(),
         request: Request {
@@ -176,8 +176,8 @@ fn funded_cluster() -> CountingRows {
         authorities: None,
     })]);
     rows.apply(vec![
-        fund(AccountId::Organization(acme())),
-        fund(AccountId::Agent(acme(), AgentId::parse("bot").unwrap())),
+        fund(ScopeId::Organization(acme())),
+        fund(ScopeId::Agent(acme(), AgentId::parse("bot").unwrap())),
     ]);
     rows
 }

@@ -17,7 +17,7 @@ use haltgate_state_machine::command::{
 use haltgate_state_machine::reply::Reply;
 use haltgate_state_machine::row::Approval;
 use haltgate_state_machine::row::{Key, Read as _, Row};
-use haltgate_state_machine::{AccountId, Command, GuardScope, Scope};
+use haltgate_state_machine::{ScopeId, Command, GuardScope, Scope};
 
 use super::sample_values::{
     ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, admin_request, agent_principal, allocation, digest, guard_at,
@@ -577,7 +577,7 @@ impl Generator {
                     (1, _) => Limit::Unlimited,
                     // Set the limit near the amount in use. An organization gets more, so that its
                     // budget lasts through the test.
-                    (_, AccountId::Organization(_)) => {
+                    (_, ScopeId::Organization(_)) => {
                         Limit::Amount(amount_in_use.saturating_add(NanoUsd::new(headroom * 50)))
                     }
                     _ => Limit::Amount(amount_in_use.saturating_add(NanoUsd::new(headroom - 6))),
@@ -694,10 +694,10 @@ impl Generator {
     }
 
     /// Returns one of `ACCOUNTS`, or a session's account if the index is past the end of that list.
-    fn account(&self, index: usize) -> Option<AccountId> {
+    fn account(&self, index: usize) -> Option<ScopeId> {
         match ACCOUNTS.get(index) {
             Some(account) => Some(account.parse().unwrap()),
-            None => Some(AccountId::Session(
+            None => Some(ScopeId::Session(
                 self.session_at(index - ACCOUNTS.len())?.0.clone(),
             )),
         }

@@ -19,7 +19,7 @@ use haltgate_state_machine::row::{
     Account, Approval, ApprovalStatus, Halt, HaltMode, Hold, Key, Latch, Revoked, Row, ScopeState, Session,
     SessionStatus,
 };
-use haltgate_state_machine::{AccountId, GuardScope, Scope, Unsettled};
+use haltgate_state_machine::{ScopeId, GuardScope, Scope, Unsettled};
 
 type Table = BTreeMap<Key, Row>;
 
@@ -109,7 +109,7 @@ fn sample_rows() -> Table {
         );
         rows.insert(Key::Session(id(name)), Row::Session(Box::new(row)));
         let account = Account::new(Limit::Amount(NanoUsd::new(5)));
-        rows.insert(Key::Account(AccountId::Session(id(name))), Row::Account(account));
+        rows.insert(Key::Account(ScopeId::Session(id(name))), Row::Account(account));
     }
     for account in ["org/acme", "org/globex", "org/acme/agent/bot-1"] {
         rows.insert(
@@ -420,7 +420,7 @@ fn approval_metering_encoding_is_stable() {
 #[test]
 fn lists_are_unaffected_by_other_tenants_rows() {
     let belongs_to_acme = |key: &Key| match key {
-        Key::Session(id) | Key::Account(AccountId::Session(id)) | Key::Halt(Scope::Session(id)) => {
+        Key::Session(id) | Key::Account(ScopeId::Session(id)) | Key::Halt(Scope::Session(id)) => {
             !["s4"].contains(&id.as_str())
         }
         Key::SessionIndex(owner, ..) | Key::ApprovalIndex(owner, _) => *owner == org("acme"),
@@ -460,7 +460,7 @@ fn lists_are_unaffected_by_other_tenants_rows() {
     for number in 0..8_000_u32 {
         for other in ["aaa", "acme-2", "zzz"] {
             let (other, name) = (org(other), id(&format!("s{number:04}")));
-            let account = AccountId::Agent(other.clone(), agent(&format!("b{number}")));
+            let account = ScopeId::Agent(other.clone(), agent(&format!("b{number}")));
             shared.insert(
                 Key::Account(account),
                 Row::Account(Account::new(Limit::Unlimited)),
@@ -487,7 +487,7 @@ fn lists_are_unaffected_by_other_tenants_rows() {
 fn long_list_is_paginated_without_gaps() {
     let mut rows = Table::new();
     for number in 0..1_234_u32 {
-        let key = Key::Account(AccountId::Session(id(&format!("s{number:04}"))));
+        let key = Key::Account(ScopeId::Session(id(&format!("s{number:04}"))));
         rows.insert(key, Row::Account(Account::new(Limit::Unlimited)));
     }
     let mut after = None;
@@ -553,7 +553,7 @@ fn open_holds_are_counted_on_every_account_of_their_path() {
             amount: NanoUsd::new(3),
             open: NanoUsd::new(open),
             charged: NanoUsd::ZERO,
-            accounts: vec![AccountId::Session(id("s1")), AccountId::Organization(org("acme"))],
+            accounts: vec![ScopeId::Session(id("s1")), ScopeId::Organization(org("acme"))],
             expires_at: Timestamp::ZERO,
             unsettled: Unsettled::Charge,
             at_least: false,

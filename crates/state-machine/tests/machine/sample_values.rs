@@ -22,7 +22,7 @@ use haltgate_state_machine::row::meter::{Meter, Unit};
 use haltgate_state_machine::row::outcome::UnresolvedPolicy;
 use haltgate_state_machine::row::proposal::{Evidence, Proposal};
 use haltgate_state_machine::{
-    AccountId, BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy,
+    ScopeId, BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy,
     Unsettled, Window,
 };
 
@@ -358,7 +358,7 @@ pub fn detector_command(kind: usize, scope: haltgate_state_machine::Scope, id: u
 }
 
 /// Returns a command that sets the Nth test meter or, if `amount` is zero, removes it.
-pub fn set_meter(account: AccountId, index: usize, amount: i64, id: u16) -> Command {
+pub fn set_meter(account: ScopeId, index: usize, amount: i64, id: u16) -> Command {
     let name = haltgate_decision::MeterName::parse(&format!("m{index}")).unwrap();
     let pattern_if_index = |wanted, text| {
         Vec::from_iter((index == wanted).then(|| haltgate_decision::Pattern::parse(text).unwrap()))

@@ -8,7 +8,7 @@ use haltgate_decision::{ApprovalId, Digest, NanoUsd, SessionId};
 use haltgate_state_machine::command::{ApprovalDecision, Decide, Params, PreExec, RuleFacts, Successor};
 use haltgate_state_machine::row::Approval;
 use haltgate_state_machine::row::{Key, Read as _, Row};
-use haltgate_state_machine::{AccountId, Command, Entries as _, GuardPath, Scope};
+use haltgate_state_machine::{ScopeId, Command, Entries as _, GuardPath, Scope};
 
 use super::generator::Rows;
 use super::sample_values::{admin_request, arguments, digest, user};
@@ -88,7 +88,7 @@ pub fn halted_scope(rows: &Rows, index: usize) -> Option<Scope> {
 }
 
 /// Returns the amount that an account has spent or reserved.
-pub fn amount_in_use(rows: &Rows, account: &AccountId) -> NanoUsd {
+pub fn amount_in_use(rows: &Rows, account: &ScopeId) -> NanoUsd {
     let account = rows.account(account).unwrap();
     account.map_or(NanoUsd::ZERO, |account| {
         account.spent.saturating_add(account.held)

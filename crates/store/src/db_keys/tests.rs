@@ -3,7 +3,7 @@
 use haltgate_decision::{AgentId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey, Timestamp};
 use haltgate_state_machine::row::usage::{Interval, Label, UsageName, UsageOwner};
 use haltgate_state_machine::row::{Key, PendingAction, Requester, Timer};
-use haltgate_state_machine::{AccountId, GuardScope, Scope};
+use haltgate_state_machine::{GuardScope, Scope, ScopeId};
 use proptest::prelude::*;
 
 use super::{decode, encode};
@@ -93,7 +93,7 @@ fn timer() -> impl Strategy<Value = Timer> {
         usage_owner().prop_map(Timer::UsageHourEnd),
         usage_period().prop_map(|(interval, start)| Timer::UsageExpiry(interval, start)),
         Just(Timer::RestoredGuards),
-        session().prop_map(|id| Timer::PeriodEnd(AccountId::Session(id))),
+        session().prop_map(|id| Timer::PeriodEnd(ScopeId::Session(id))),
     ]
 }
 
@@ -112,9 +112,9 @@ fn key() -> impl Strategy<Value = Key> {
         organization().prop_map(|org| Key::Halt(Scope::Organization(org))),
         (organization(), agent()).prop_map(|(org, agent)| Key::Halt(Scope::Agent(org, agent))),
         session().prop_map(|id| Key::Halt(Scope::Session(id))),
-        organization().prop_map(|org| Key::Account(AccountId::Organization(org))),
-        (organization(), agent()).prop_map(|(org, agent)| Key::Account(AccountId::Agent(org, agent))),
-        session().prop_map(|id| Key::Account(AccountId::Session(id))),
+        organization().prop_map(|org| Key::Account(ScopeId::Organization(org))),
+        (organization(), agent()).prop_map(|(org, agent)| Key::Account(ScopeId::Agent(org, agent))),
+        session().prop_map(|id| Key::Account(ScopeId::Session(id))),
         session().prop_map(Key::Session),
         (organization(), agent(), session()).prop_map(|(org, agent, id)| Key::SessionIndex(org, agent, id)),
         (session(), number()).prop_map(|(id, number)| Key::Call(id, number)),
@@ -184,7 +184,7 @@ fn encoding_is_stable() {
         (Key::Chain, "02"),
         (Key::Guard(GuardScope::Default), "0300"),
         (Key::Halt(Scope::Global), "0400"),
-        (Key::Account(AccountId::Session(session.clone())), "0502730000"),
+        (Key::Account(ScopeId::Session(session.clone())), "0502730000"),
         (Key::Session(session.clone()), "06730000"),
         (Key::Call(session.clone(), 258), "087300000000000000000102"),
         (Key::Hold(session.clone(), 1), "097300000000000000000001"),

@@ -16,7 +16,7 @@ use haltgate_state_machine::command::{
     SetBudget,
 };
 use haltgate_state_machine::row::HaltMode;
-use haltgate_state_machine::{AccountId, Batch, Command, Guard, Overlay, Position, Reply, Scope};
+use haltgate_state_machine::{ScopeId, Batch, Command, Guard, Overlay, Position, Reply, Scope};
 use haltgate_store::{Entry, LogId, Member, Membership, MemoryNode, Options, Payload, StateHash, Store};
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine, StorageHelper};
@@ -319,7 +319,7 @@ fn admin_command(index: u64) -> Command {
         }),
         _ => Command::SetBudget(SetBudget {
             by: operator_identity(),
-            account: AccountId::Organization(organization()),
+            account: ScopeId::Organization(organization()),
             limit: Limit::Amount(NanoUsd::new(1_000_000_000_000)),
             request: request(index),
             justification: String::new(),

@@ -31,7 +31,7 @@ use haltgate_state_machine::row::{
     Account, Call, CallHistories, Key, LastCall, Nonces, PendingCall, Phase, Row, Session, Trip,
 };
 use haltgate_state_machine::row::{Approval, ApprovalStatus};
-use haltgate_state_machine::{AccountId, Batch, Command, Guard, GuardScope, Position, VERSION, apply};
+use haltgate_state_machine::{ScopeId, Batch, Command, Guard, GuardScope, Position, VERSION, apply};
 use haltgate_state_machine::{Change, Overlay};
 
 type Rows = BTreeMap<Key, Row>;
@@ -205,7 +205,7 @@ fn rows_and_call(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(
     }
     if let Some(account) = account(facts)? {
         rows.insert(
-            Key::Account(AccountId::Session(session_id())),
+            Key::Account(ScopeId::Session(session_id())),
             Row::Account(account),
         );
     }

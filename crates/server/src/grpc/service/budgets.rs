@@ -5,7 +5,7 @@ use std::sync::Arc;
 use haltgate_decision::Timestamp;
 use haltgate_state_machine::reply::CommitPosition;
 use haltgate_state_machine::row::{Account, Fault, Read as _};
-use haltgate_state_machine::{AccountId, query};
+use haltgate_state_machine::{ScopeId, query};
 use haltgate_store::StateView;
 use haltgate_wire::proto::haltgate::admin::v1 as proto;
 use haltgate_wire::scope::parse_scope;
@@ -67,7 +67,7 @@ pub async fn allocate(
     let (account, log_index) = updated_account(&state.cluster, ctx, &id, &source, position).await?;
     let guard_account = id
         .organization()
-        .map(|organization| AccountId::Guard(organization.clone(), guard));
+        .map(|organization| ScopeId::Guard(organization.clone(), guard));
     // The allocation is reported with an open hold count of 0.
     let allocation = guard_account.map(|id| admin::account(&id, &allocation, 0, position.time));
     Ok(proto::BudgetsAllocateResponse {
@@ -106,7 +106,7 @@ pub async fn preview_delete(
     ctx: &RequestContext,
     message: proto::BudgetsPreviewDeleteRequest,
 ) -> Result<proto::BudgetsPreviewDeleteResponse, RpcError> {
-    let id: AccountId = parse_scope(&message.scope)?;
+    let id: ScopeId = parse_scope(&message.scope)?;
     // `get` checks that the caller may access the account.
     let account = get(state, ctx, proto::BudgetsGetRequest { scope: message.scope })
         .await?
@@ -121,7 +121,7 @@ pub async fn preview_delete(
     let ((deleted, allows_unbudgeted), log_index) = state.cluster.read_at(ctx, read).await?;
     let has_limit = deleted?.granted().is_some();
     let (less_strict, effect) = match id {
-        AccountId::Organization(_) if !allows_unbudgeted => {
+        ScopeId::Organization(_) if !allows_unbudgeted => {
             (false, "every call of the organization is denied")
         }
         _ => (has_limit, "calls are limited only by their other accounts"),
@@ -138,7 +138,7 @@ pub async fn preview_delete(
 async fn change(
     state: &ServerState,
     ctx: &RequestContext,
-    id: AccountId,
+    id: ScopeId,
     command: impl TargetedProposal<Output = (Account, CommitPosition)>,
 ) -> Result<(Option<proto::Account>, u64), RpcError> {
     let (account, position) = state.propose(ctx, command).await?;
@@ -150,7 +150,7 @@ async fn change(
 async fn updated_account(
     cluster: &ClusterAccess,
     ctx: &RequestContext,
-    id: &AccountId,
+    id: &ScopeId,
     account: &Account,
     position: CommitPosition,
 ) -> Result<(Option<proto::Account>, u64), RpcError> {
@@ -165,7 +165,7 @@ pub async fn get(
     ctx: &RequestContext,
     message: proto::BudgetsGetRequest,
 ) -> Result<proto::BudgetsGetResponse, RpcError> {
-    let id: AccountId = parse_scope(&message.scope)?;
+    let id: ScopeId = parse_scope(&message.scope)?;
     state.admission.check_role(ctx, rbac::account_target(&id))?;
     let principal = ctx.principal();
     let ((accessible, found), log_index) = state
@@ -219,12 +219,12 @@ pub async fn list(
 }
 
 /// Converts an account for a list response.
-fn list_item(view: &StateView<'_>, id: &AccountId, account: &Account) -> Result<proto::Account, Fault> {
+fn list_item(view: &StateView<'_>, id: &ScopeId, account: &Account) -> Result<proto::Account, Fault> {
     // Count open holds only if that takes a single lookup. `Get` counts them for the other
     // accounts.
     let open_holds = match id {
-        AccountId::Session(_) => query::open_holds(view, id, account)?,
-        AccountId::Organization(_) | AccountId::Agent(..) | AccountId::Guard(..) => 0,
+        ScopeId::Session(_) => query::open_holds(view, id, account)?,
+        ScopeId::Organization(_) | ScopeId::Agent(..) | ScopeId::Guard(..) => 0,
     };
     Ok(admin::account(id, account, open_holds, now(view)?))
 }

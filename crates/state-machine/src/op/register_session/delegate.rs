@@ -12,25 +12,25 @@
 use haltgate_audit::entry::delegation_reason;
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::tool_catalog::LEVEL_MAX;
-use haltgate_decision::{CredentialId, Digest, Limit, NanoUsd, Reason, SessionId, Timestamp, ToolName};
+use haltgate_decision::{CredentialId, Digest, NanoUsd, Reason, SessionId, Timestamp, ToolName};
 
 use super::{check_capacity, new_session_id};
 use crate::apply_context::{ApplyContext, ApplyResult};
+use crate::budget::BalanceView;
+use crate::budget::session_balances::scope_balance;
 use crate::command::{AgentPattern, Delegate, Principal};
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
-use crate::guard::charged_accounts::is_only_observed;
-use crate::row::account::Reservation;
 use crate::row::delegation::{DEFAULT_DELEGATION_TTL, Delegation, TREE_SESSIONS_MAX, credential_id};
 use crate::row::refusal::{InvalidError, PreconditionError};
 use crate::row::reply::{Registered, Reply};
 use crate::row::{
-    Account, Credential, Fault, Guard, Record, Requester, SESSION_RETENTION, Session, SharedGuard, Timer,
+    BalanceId, Credential, Fault, Guard, Record, Requester, SESSION_RETENTION, Session, SharedGuard, Timer,
 };
-use crate::scope::{AccountId, GuardScope};
+use crate::scope::{GuardScope, ScopeId};
 use crate::session_tree;
 use crate::step::counters_and_breaker::record_activity;
-use crate::step::{accounts, guard_audit, session};
+use crate::step::{balances, guard_audit, session};
 use crate::stops::{Stops, denial};
 use crate::work_limit::{self, BRANCH_STEPS_MAX};
 
@@ -69,7 +69,9 @@ fn open(ctx: &mut ApplyContext<'_>, command: &Delegate, mut parent: Record<Sessi
         )?;
     }
     if let Some(budget) = command.budget {
-        open_account(ctx, &id, budget, source);
+        let mut view = BalanceView::of_scope(&*ctx.rows, ScopeId::Session(id.clone()))?;
+        (view.row.amount, view.row.source) = (budget.nanos(), source.map(Box::new));
+        balances::save(ctx, &mut [view])?;
     }
     if let Some(secret) = command.secret {
         issue_credential(ctx, command, &id, key_id, secret, expires_at)?;
@@ -234,43 +236,25 @@ fn check_tree_size(ctx: &ApplyContext<'_>, parent: &Record<Session>, path: &Guar
     Ok(())
 }
 
-/// Returns the nearest enforced account of an ancestor, and checks that it covers the budget.
-/// Nothing is reserved on shared accounts, because one session could then block all others.
+/// Returns the nearest enforced balance of an ancestor, and checks that it covers the budget.
+/// Nothing is reserved on shared balances, because one session could then block all others.
 fn budget_source(
     ctx: &ApplyContext<'_>,
     ancestors: &[SessionId],
     path: &GuardPath,
     budget: NanoUsd,
-) -> ApplyResult<Option<Record<Account>>> {
+) -> ApplyResult<Option<BalanceId>> {
     for id in ancestors {
-        let account = ctx.find::<Account>(&AccountId::Session(id.clone()))?;
-        if let Some(account) = account.filter(|account| !is_only_observed(account, path)) {
-            if !accounts::covers(&account, budget) || !accounts::fits(&account, budget) {
-                let available = accounts::audited_balance(&account);
-                return Err(PreconditionError::DelegatedBudget(budget, available).into());
+        if let Some(view) =
+            scope_balance(&*ctx.rows, ScopeId::Session(id.clone()), path)?.filter(BalanceView::is_enforced)
+        {
+            if view.row.available() < budget {
+                return Err(PreconditionError::DelegatedBudget(budget, view.row.available()).into());
             }
-            return Ok(Some(account));
+            return Ok(Some(view.id()));
         }
     }
     Ok(None)
-}
-
-fn open_account(
-    ctx: &mut ApplyContext<'_>,
-    child: &SessionId,
-    budget: NanoUsd,
-    source: Option<Record<Account>>,
-) {
-    let mut account = accounts::new_account(ctx, Limit::Amount(budget));
-    if let Some(mut source) = source {
-        account.reservation = Some(Box::new(Reservation {
-            source: source.id.clone(),
-            unused: budget,
-        }));
-        source.held = source.held.saturating_add(budget);
-        ctx.save(source);
-    }
-    ctx.save(Record::new(AccountId::Session(child.clone()), account));
 }
 
 /// Stores the child's credential, which is deleted with the child's row. It remains valid after the

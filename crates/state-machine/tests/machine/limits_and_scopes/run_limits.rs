@@ -4,7 +4,7 @@ use haltgate_decision::{NanoUsd, SessionKey};
 use haltgate_state_machine::command::{EndSession, Register};
 use haltgate_state_machine::row::run::{LIMITED_RUNS_MAX, RUN_LIMITS_RETENTION, RUN_RETENTION};
 use haltgate_state_machine::row::{Key, Row};
-use haltgate_state_machine::{AccountId, Command, Guard, Reply};
+use haltgate_state_machine::{ScopeId, Command, Guard, Reply};
 
 use super::fixture::{World, register};
 use crate::log_batches::{batch, run};
@@ -13,7 +13,7 @@ use crate::log_batches::{batch, run};
 fn runs_beyond_the_bound_are_accepted_and_retained_for_a_day() {
     let mut rows = World::with_guard(Guard::default()).rows;
     for (key, row) in &mut rows {
-        if let (Key::ScopeState(AccountId::Agent(..)), Row::ScopeState(agent)) = (key, row) {
+        if let (Key::ScopeState(ScopeId::Agent(..)), Row::ScopeState(agent)) = (key, row) {
             agent.limited_runs = Some(LIMITED_RUNS_MAX - 1);
         }
     }

@@ -2,7 +2,7 @@
 
 use haltgate_decision::{AgentId, OrganizationId};
 use haltgate_state_machine::command::{AgentPattern, Principal};
-use haltgate_state_machine::{AccountId, GuardScope, Scope};
+use haltgate_state_machine::{ScopeId, GuardScope, Scope};
 
 #[test]
 fn principal_acts_only_as_listed_agents_of_its_organization() {
@@ -78,7 +78,7 @@ fn scope_account_and_guard_names_round_trip() {
     for (text, scope, account, guard) in rows {
         let parsed = text.parse::<Scope>().map(|scope| scope.to_string());
         assert_eq!(parsed.as_deref().ok(), scope.then_some(text), "scope {text}");
-        let parsed = text.parse::<AccountId>().map(|account| account.to_string());
+        let parsed = text.parse::<ScopeId>().map(|account| account.to_string());
         assert_eq!(parsed.as_deref().ok(), account.then_some(text), "account {text}");
         let parsed = text.parse::<GuardScope>().map(|guard| guard.to_string());
         assert_eq!(parsed.as_deref().ok(), guard.then_some(text), "guard {text}");

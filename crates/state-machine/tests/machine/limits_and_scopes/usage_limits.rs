@@ -8,7 +8,7 @@ use haltgate_state_machine::invariants::AuditedUsage;
 use haltgate_state_machine::query::{self, Dimension, UsageFilter};
 use haltgate_state_machine::row::usage::{AGENTS_MAX, NAMES_MAX, OTHER};
 use haltgate_state_machine::row::{Key, UsageTotals};
-use haltgate_state_machine::{AccountId, Command, Guard, Reply};
+use haltgate_state_machine::{ScopeId, Command, Guard, Reply};
 
 use super::fixture::{World, request, root};
 use crate::log_batches::{batch, run};
@@ -88,7 +88,7 @@ fn agents_beyond_the_daily_limit_are_counted_as_other_and_expire_in_steps() {
     let mut world = World::with_guard(Guard::default());
     let spend_once = |number: u32| {
         let agent = AgentId::parse(&format!("agent-{number}")).unwrap();
-        let account = AccountId::Agent(OrganizationId::parse("acme").unwrap(), agent);
+        let account = ScopeId::Agent(OrganizationId::parse("acme").unwrap(), agent);
         let set = SetBudget {
             by: root(),
             account: account.clone(),

@@ -6,7 +6,7 @@ use haltgate_audit::Entry;
 use haltgate_decision::{NanoUsd, SessionId};
 use haltgate_state_machine::command::{ControlSession, Release, ResetLatch, SessionAction};
 use haltgate_state_machine::row::{Key, Row, Session};
-use haltgate_state_machine::{AccountId, Applied, Batch, Command, Refusal, Reply, Scope, invariants};
+use haltgate_state_machine::{ScopeId, Applied, Batch, Command, Refusal, Reply, Scope, invariants};
 
 use super::oracle::{Checked, Oracle, ensure};
 use crate::generator::{Generator, Rows};
@@ -154,7 +154,7 @@ impl Harness {
                 {
                     return Err(format!("{id} still holds {}", account.held));
                 }
-                (Key::Account(AccountId::Session(_)) | Key::Halt(Scope::Session(_)), _)
+                (Key::Account(ScopeId::Session(_)) | Key::Halt(Scope::Session(_)), _)
                 | (Key::Session(_) | Key::SessionIndex(..) | Key::Call(..) | Key::Hold(..), _)
                 | (Key::Nonces(..) | Key::Request(..) | Key::Timer(..) | Key::ScopeState(_), _)
                 | (Key::Run(_) | Key::RunIndex(_) | Key::Halt(Scope::Run(_)) | Key::PendingAction(_), _)

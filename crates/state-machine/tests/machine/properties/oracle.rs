@@ -14,7 +14,7 @@ use haltgate_decision::{HaltMode, NanoUsd, Reason, SessionId, Verdict};
 use haltgate_state_machine::command::PreExec;
 use haltgate_state_machine::reply::{Reply, VerdictReply};
 use haltgate_state_machine::row::{Account, Approval, Hold, Key, Read as _, Row};
-use haltgate_state_machine::{AccountId, Applied, Batch, BudgetScope, Command, GuardPath};
+use haltgate_state_machine::{ScopeId, Applied, Batch, BudgetScope, Command, GuardPath};
 
 use super::harness::session;
 use super::run_oracle::RunOracle;
@@ -51,11 +51,11 @@ pub struct Oracle {
     /// Each call's hold, which lists the accounts to charge.
     holds: BTreeMap<CallKey, Hold>,
     /// The accounts that have ever received a budget allocation from another account.
-    allocated: BTreeSet<AccountId>,
+    allocated: BTreeSet<ScopeId>,
     /// The meter periods that have been closed, each as the meter's name and the period's start.
     closed: BTreeSet<(String, String, Option<haltgate_decision::Timestamp>)>,
     /// The sum of the adjustments to each account.
-    adjusted: BTreeMap<AccountId, i128>,
+    adjusted: BTreeMap<ScopeId, i128>,
 }
 
 /// The oracle's model of an approval request.
@@ -404,7 +404,7 @@ impl Oracle {
                 self.holds.insert(call, hold.clone());
             }
         }
-        let mut spent = BTreeMap::<&AccountId, i128>::new();
+        let mut spent = BTreeMap::<&ScopeId, i128>::new();
         for (call, charged) in &self.charged {
             // If a call was allowed and settled in one batch, the oracle never saw its hold.
             let Some(hold) = self.holds.get(call) else {
@@ -485,7 +485,7 @@ impl Oracle {
             let is_budget_account = Some(id) == budget_account_id.as_ref();
             let is_exempt_account = is_budget_account && approved
                 || account.observed.is_some()
-                || observed && matches!(id, AccountId::Guard(..));
+                || observed && matches!(id, ScopeId::Guard(..));
             // The call can also use what this account has reserved for its delegated budget.
             let reserved = hold
                 .accounts
@@ -499,8 +499,8 @@ impl Oracle {
             })?;
         }
         for (id, charges_to_meters) in hold.metered.iter().flat_map(|metered| &metered.charges) {
-            let is_exempt = approved && matches!(id, AccountId::Session(_))
-                || observed && matches!(id, AccountId::Guard(..));
+            let is_exempt = approved && matches!(id, ScopeId::Session(_))
+                || observed && matches!(id, ScopeId::Guard(..));
             for state in rows.account(id).unwrap().unwrap().meters() {
                 let counts = charges_to_meters
                     .iter()
@@ -516,13 +516,13 @@ impl Oracle {
 }
 
 /// Returns the account that the guard's `budget_scope` selects as the session's own account.
-fn budget_account(guard_path: &GuardPath, rows: &Rows, id: &SessionId) -> Option<AccountId> {
+fn budget_account(guard_path: &GuardPath, rows: &Rows, id: &SessionId) -> Option<ScopeId> {
     let session = session(rows, id)?;
     let organization = session.organization.clone();
     Some(match guard_path.effective().budget_scope {
-        BudgetScope::Session => AccountId::Session(id.clone()),
-        BudgetScope::Agent => AccountId::Agent(organization, session.agent.clone()),
-        BudgetScope::Organization => AccountId::Organization(organization),
+        BudgetScope::Session => ScopeId::Session(id.clone()),
+        BudgetScope::Agent => ScopeId::Agent(organization, session.agent.clone()),
+        BudgetScope::Organization => ScopeId::Organization(organization),
     })
 }
 

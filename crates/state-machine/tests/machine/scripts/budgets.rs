@@ -7,7 +7,7 @@ use haltgate_state_machine::command::{
     SetMeter,
 };
 use haltgate_state_machine::row::meter::{Meter, Unit};
-use haltgate_state_machine::{AccountId, Command};
+use haltgate_state_machine::{ScopeId, Command};
 
 use super::Script;
 use super::parse::{ScriptError, operator, request, required};
@@ -23,7 +23,7 @@ impl Script {
         let by = operator(args)?;
         let account = args.next_pos().ok_or("missing account")?;
         let account = match account.strip_prefix("session/") {
-            Some(session) => AccountId::Session(self.session(session)?),
+            Some(session) => ScopeId::Session(self.session(session)?),
             None => account.parse()?,
         };
         let request = required(request(args)?, &format!("{name}{}", self.index));

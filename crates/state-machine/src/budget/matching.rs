@@ -1,0 +1,161 @@
+//! Finds the budgets whose filter a call matches, through the [index](BudgetIndex).
+
+use std::borrow::Cow;
+
+use haltgate_decision::{AgentId, Attribute, AttributeValue, Attribution, GuardId, OrganizationId, Pattern};
+
+use crate::command::PreExec;
+use crate::guard::applicable_guards::GuardPath;
+use crate::row::budget::{BudgetIndex, SharedBudgetIndex};
+use crate::row::refusal::InvalidError;
+use crate::row::usage::Label;
+use crate::row::{Budget, Fault, Key, Read as _, Rows, Session, SharedBudget};
+use crate::work_limit::{self, MATCH_STEPS_MAX};
+
+/// The most budgets that a call examines. Its hold can list all of them.
+pub(crate) const CALL_BUDGETS_MAX: usize = 64;
+
+/// The attribute values of a call, or of a caller that has not made a call yet.
+pub(crate) struct CallAttributes<'a> {
+    pub organization: &'a OrganizationId,
+    pub agent: &'a AgentId,
+    pub attribution: Cow<'a, Attribution>,
+    /// The named guards, outermost first.
+    pub guards: Vec<&'a GuardId>,
+    pub call: Option<&'a PreExec>,
+}
+
+impl<'a> CallAttributes<'a> {
+    pub fn new(session: &'a Session, path: &'a GuardPath, call: Option<&'a PreExec>) -> Self {
+        Self {
+            organization: &session.organization,
+            agent: &session.agent,
+            attribution: session.attribution_with(call.and_then(|call| call.attribution.as_deref())),
+            guards: path.named().map(|(id, _)| id).collect(),
+            call,
+        }
+    }
+
+    /// Returns the budgets that match and the steps that they add to the call, or the refusal if
+    /// they are too many.
+    ///
+    /// A condition on the model is left to [`counts_model`], because a report can name another
+    /// model. Without a call, a condition on the tool is not checked either.
+    pub fn budgets(
+        &self,
+        rows: &(impl Rows + ?Sized),
+    ) -> Result<Result<(Vec<SharedBudget>, usize), InvalidError>, Fault> {
+        let numbers = self.indexed_budgets(rows)?;
+        if numbers.len() > CALL_BUDGETS_MAX {
+            return Ok(Err(InvalidError::TooManyBudgetsForCall(CALL_BUDGETS_MAX)));
+        }
+        let (mut budgets, mut steps) = (Vec::with_capacity(numbers.len()), 0);
+        for number in numbers {
+            let budget: SharedBudget = rows.get(&number)?.ok_or(Fault::Missing(Key::Budget(number)))?;
+            steps += budget.match_steps(self.call.map(|call| &call.tool), self.guards.len());
+            if let Err(error) = work_limit::check("budgets", steps, MATCH_STEPS_MAX) {
+                return Ok(Err(error));
+            }
+            if budget
+                .filter
+                .iter()
+                .all(|(attribute, patterns)| self.matches(attribute, patterns))
+            {
+                budgets.push(budget);
+            }
+        }
+        Ok(Ok((budgets, steps)))
+    }
+
+    /// Returns the numbers of the budgets that the index lists for these values, oldest first.
+    fn indexed_budgets(&self, rows: &(impl Rows + ?Sized)) -> Result<Vec<u64>, Fault> {
+        let mut numbers = Vec::new();
+        for organization in [None, Some(self.organization)] {
+            let read = |term| rows.get::<SharedBudgetIndex>(&(organization.cloned(), term));
+            let Some(root) = read(String::new())? else {
+                continue;
+            };
+            numbers.extend(root.budgets.keys());
+            for attribute in root.attributes.keys() {
+                for value in self.values(attribute) {
+                    if let Some(row) = read(BudgetIndex::term(attribute, value))? {
+                        numbers.extend(row.budgets.keys());
+                    }
+                }
+            }
+        }
+        numbers.sort_unstable();
+        numbers.dedup();
+        Ok(numbers)
+    }
+
+    fn matches(&self, attribute: &Attribute, patterns: &[Pattern]) -> bool {
+        match attribute {
+            Attribute::Model => true,
+            Attribute::Tool => self.call.is_none_or(|call| {
+                !call.tool.is_model_call() && matches_lowercase(patterns, call.tool.lowercase_spellings())
+            }),
+            _ => self
+                .values(attribute)
+                .any(|value| patterns.iter().any(|pattern| pattern.matches(value))),
+        }
+    }
+
+    /// Iterates over the values of an attribute other than the tool and the model.
+    fn values(&self, attribute: &Attribute) -> impl Iterator<Item = &str> {
+        let single = match attribute {
+            Attribute::Organization => Some(self.organization.as_str()),
+            Attribute::Agent => Some(self.agent.as_str()),
+            Attribute::Team => self.attribution.team.as_ref().map(AttributeValue::as_str),
+            Attribute::User => self.attribution.user.as_ref().map(AttributeValue::as_str),
+            Attribute::Tag(name) => self.attribution.tags.get(name).map(AttributeValue::as_str),
+            Attribute::Guard | Attribute::Tool | Attribute::Model => None,
+        };
+        let guards = if *attribute == Attribute::Guard {
+            self.guards.as_slice()
+        } else {
+            &[]
+        };
+        single.into_iter().chain(guards.iter().map(|id| id.as_str()))
+    }
+
+    /// Returns the value whose balance counts the call. It is empty for the shared balance.
+    pub fn balance_value(&self, budget: &Budget) -> Label {
+        let name = match &budget.each {
+            None => None,
+            Some(Attribute::Model) => self.call.and_then(resolved_model),
+            Some(Attribute::Tool) => self
+                .call
+                .filter(|call| !call.tool.is_model_call())
+                .map(|call| call.tool.as_str()),
+            Some(attribute) => return Label::new(self.values(attribute).last().unwrap_or_default()),
+        };
+        name.map_or_else(Label::default, |name| Label::new(&name.to_ascii_lowercase()))
+    }
+}
+
+/// Returns the model's name in the price table, so that an alias does not get another balance.
+fn resolved_model(call: &PreExec) -> Option<&str> {
+    let listed = call
+        .model_call
+        .as_ref()
+        .and_then(|call| call.quote.listed.as_ref());
+    let listed = listed.and_then(|listed| listed.model.rsplit('/').next());
+    listed
+        .or(call.model_aliases.unprefixed.as_deref())
+        .or(call.model.as_deref())
+}
+
+/// Returns whether a budget counts the model that has these lowercase names.
+pub(crate) fn counts_model(budget: &Budget, names: &[String]) -> bool {
+    budget
+        .filter
+        .get(&Attribute::Model)
+        .is_none_or(|patterns| matches_lowercase(patterns, names))
+}
+
+fn matches_lowercase(patterns: &[Pattern], names: &[String]) -> bool {
+    patterns
+        .iter()
+        .any(|pattern| names.iter().any(|name| pattern.matches_lowercase(name)))
+}

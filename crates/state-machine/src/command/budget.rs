@@ -1,0 +1,161 @@
+//! The changes that an operator can make to a [budget](crate::row::Budget).
+//!
+//! Amounts are decimal text or `unlimited`, because only the stored budget determines their unit.
+
+use std::fmt;
+
+use haltgate_decision::{Attribute, BudgetName, Digest, DurationNs, OrganizationId, Period, TimeZone};
+
+use crate::encoding::bytes;
+use crate::row::budget::{Filter, Unit};
+use crate::row::usage::Label;
+
+haltgate_decision::stored! {
+    /// A change to a budget or to one of its balances.
+    pub enum BudgetAction {
+        /// Creates the budget, or changes its settings.
+        0 Set(Box<BudgetSettings>),
+        /// Deletes the budget with its balances and overrides.
+        1 Delete,
+        /// Replaces the amount for one value.
+        2 Override {
+            /// The value.
+            0 balance: BalanceSelector,
+            /// The new amount, or `None` to remove the override.
+            1 amount: Option<String>,
+            /// The time after which the override expires.
+            2 ttl: Option<DurationNs>,
+        },
+        /// Adds to the amount of a session or of a budget without a period. It can be negative.
+        3 Add(BalanceSelector, String),
+        /// Adds to the spend of one balance in the current period. A negative amount is a refund.
+        4 Adjust(BalanceSelector, String),
+    }
+
+    /// The settings to give a [`Budget`](crate::row::Budget), which describes each of them. `None`
+    /// keeps the setting of an existing budget, and is the default for a new one.
+    #[derive(Default)]
+    #[expect(missing_docs, reason = "the fields are those of `Budget`")]
+    pub struct BudgetSettings {
+        0 amount: Option<String>,
+        1 unit: Option<Unit>,
+        2 argument: Option<String>,
+        3 period: Option<Period>,
+        4 time_zone: Option<TimeZone>,
+        5 filter: Option<Filter>,
+        6 each: Option<Attribute>,
+        7 max_balances: Option<u32>,
+        8 alerts: Option<Vec<u8>>,
+        9 reserve_from: Option<BudgetName>,
+    }
+
+    /// Selects one balance of a budget. The default is the shared balance.
+    #[derive(Default)]
+    pub struct BalanceSelector {
+        /// The organization, if the budget has separate balances for several. An override without
+        /// it applies to the value in all of them.
+        0 organization: Option<OrganizationId>,
+        /// The value of the budget's `each` attribute.
+        1 value: Label,
+    }
+}
+
+/// Describes the change unambiguously. This text is signed and written to the audit log.
+impl fmt::Display for BudgetAction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Set(settings) => write!(f, "set{settings}"),
+            Self::Delete => f.write_str("delete"),
+            Self::Override {
+                balance,
+                amount: None,
+                ..
+            } => write!(f, "remove override{balance}"),
+            Self::Override {
+                balance,
+                amount: Some(amount),
+                ttl,
+            } => {
+                write!(f, "override {}{balance}", word(amount))?;
+                option(f, "seconds", ttl.map(DurationNs::secs))
+            }
+            Self::Add(balance, amount) => write!(f, "add {}{balance}", word(amount)),
+            Self::Adjust(balance, amount) => write!(f, "adjust {}{balance}", word(amount)),
+        }
+    }
+}
+
+impl fmt::Display for BudgetSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            amount,
+            unit,
+            argument,
+            period,
+            time_zone,
+            filter,
+            each,
+            max_balances,
+            alerts,
+            reserve_from,
+        } = self;
+        option(f, "amount", amount.as_deref().map(word))?;
+        option(f, "unit", *unit)?;
+        option(f, "argument", argument.as_deref().map(word))?;
+        option(f, "period", *period)?;
+        if let Some(zone) = time_zone {
+            // The digest keeps a node from substituting other transitions in a signed command.
+            write!(
+                f,
+                " time_zone {} transitions {}",
+                word(&zone.name),
+                Digest::sha256(&bytes(zone))
+            )?;
+        }
+        if let Some(filter) = filter {
+            let conditions = filter.iter().flat_map(|(attribute, patterns)| {
+                patterns
+                    .iter()
+                    .map(move |pattern| format!("{attribute}={}", word(pattern.as_str())))
+            });
+            write!(f, " where [{}]", Vec::from_iter(conditions).join(" "))?;
+        }
+        option(f, "each", each.as_ref())?;
+        option(f, "max_balances", *max_balances)?;
+        if let Some(alerts) = alerts {
+            write!(
+                f,
+                " alerts [{}]",
+                Vec::from_iter(alerts.iter().map(u8::to_string)).join(" ")
+            )?;
+        }
+        option(f, "reserve_from", reserve_from.as_ref())
+    }
+}
+
+impl fmt::Display for BalanceSelector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        option(f, "org", self.organization.as_ref())?;
+        option(
+            f,
+            "value",
+            (!self.value.is_empty()).then(|| word(self.value.as_str())),
+        )
+    }
+}
+
+fn option(f: &mut fmt::Formatter<'_>, name: &str, value: Option<impl fmt::Display>) -> fmt::Result {
+    value.map_or(Ok(()), |value| write!(f, " {name} {value}"))
+}
+
+/// Quotes a text unless it is a single plain word.
+fn word(text: &str) -> String {
+    match !text.is_empty()
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_graphic() && !b"\"[]".contains(&byte))
+    {
+        true => text.to_owned(),
+        false => format!("\"{}\"", text.replace('"', "\"\"")),
+    }
+}

@@ -1,0 +1,193 @@
+//! Replaces a [hold](Hold) with what its call has used (section 11 of the specification).
+//!
+//! A hold is settled on the balances and in the period that it was taken from. Each balance is
+//! charged in full, whatever the state of the others is.
+
+use haltgate_decision::NanoUsd;
+
+use crate::apply_context::ApplyContext;
+use crate::budget::BalanceView;
+use crate::budget::matching::counts_model;
+use crate::budget::session_balances::use_reservations;
+use crate::guard::applicable_guards::GuardPath;
+use crate::row::budget::{CALL_TOKENS_MAX, Unit};
+use crate::row::{Fault, Hold, Unsettled};
+use crate::step::balances;
+
+/// The most charges to ended periods that one audit entry describes.
+const CLOSED_PERIODS_MAX: usize = 8;
+/// The limit of [`exclusive_allowance`], $1,000. It bounds a false report if no budget does.
+const EXCLUSIVE_ALLOWANCE_MAX: NanoUsd = NanoUsd::new(1_000_000_000_000);
+
+/// What a report or an expiry adds to the charges of a call.
+pub(crate) struct Settlement<'a> {
+    pub kind: SettlementKind,
+    /// The cost. It is negative if a late report is lower than the charge at expiry.
+    pub cost: NanoUsd,
+    /// The change of the [estimated spend](crate::row::Balance::estimated).
+    pub estimated: NanoUsd,
+    pub tokens: u64,
+    /// The lowercase names of the reported model.
+    pub model: &'a [String],
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SettlementKind {
+    /// A partial report, after which the rest stays held.
+    Partial,
+    /// A final report.
+    Final,
+    /// A final report of a call that probably used no tokens, because it failed and cost nothing.
+    WithoutUsage,
+    /// A final report that releases the hold, because the tool paused or never started.
+    Released,
+    /// The expiry of the hold, or a partial report after that.
+    Expired,
+}
+
+impl Settlement<'_> {
+    /// Updates the hold and its balances. Returns descriptions of the charges to periods that have
+    /// ended, whose balances may have been deleted.
+    pub fn apply(&self, ctx: &mut ApplyContext<'_>, hold: &mut Hold) -> Result<Vec<String>, Fault> {
+        hold.charged = hold.charged.saturating_add(self.cost);
+        hold.open = hold
+            .open
+            .saturating_sub(NanoUsd::new(self.released(self.cost.nanos(), hold.open.nanos())));
+        hold.tokens_reported = hold
+            .tokens_reported
+            .saturating_add_unsigned(self.tokens)
+            .min(CALL_TOKENS_MAX);
+        let (tokens, counts_argument) = (self.total_tokens(hold), self.counts_argument(hold));
+        let (mut changed, mut closed) = (Vec::with_capacity(hold.charges.len()), Vec::new());
+        for charge in &mut hold.charges {
+            let Some(mut view) = BalanceView::load(&*ctx.rows, &charge.balance, ctx.now())? else {
+                continue;
+            };
+            charge.counts = charge.counts
+                || view
+                    .budget()
+                    .is_some_and(|budget| counts_model(budget, self.model));
+            if !charge.counts {
+                continue;
+            }
+            let unit = view.unit();
+            let total = match unit {
+                Unit::Usd => hold.charged.nanos(),
+                Unit::Tokens => tokens,
+                Unit::Argument => charge.argument_value.filter(|_| counts_argument).unwrap_or(0),
+                Unit::Calls => 1,
+            };
+            let added = total.saturating_sub(charge.charged);
+            let released = self.released(added, charge.open);
+            (charge.charged, charge.open) = (total, charge.open.saturating_sub(released));
+            view.row.held = view.row.held.saturating_sub(released);
+            match unit {
+                // An adjustment may have removed the charge that a late report refunds.
+                Unit::Usd => view.row.charge(
+                    added.max(view.row.estimated.saturating_neg()),
+                    self.estimated.nanos(),
+                ),
+                Unit::Tokens | Unit::Argument | Unit::Calls => view.row.charge(added, 0),
+            }
+            let ended_at = view.resets_at().filter(|end| *end <= ctx.now());
+            if let Some(end) = ended_at.filter(|_| closed.len() < CLOSED_PERIODS_MAX && !view.is_rate_limit())
+            {
+                closed.push(format!(
+                    "{} {} {unit} until {}",
+                    view.target(),
+                    unit.format(added),
+                    end.utc()
+                ));
+            }
+            if !(view.is_new && ended_at.is_some()) {
+                changed.push(view);
+            }
+        }
+        use_reservations(&mut changed);
+        balances::save(ctx, &mut changed)?;
+        Ok(closed)
+    }
+
+    /// Returns the part of an open amount that is no longer held after `added` has been charged.
+    fn released(&self, added: i64, open: i64) -> i64 {
+        match self.kind {
+            SettlementKind::Partial => added.min(open).max(0),
+            _ => open,
+        }
+    }
+
+    /// Returns the tokens that the call is charged so far. As with money, the hold is charged if
+    /// the usage is unknown, or if a call must cost at least its hold.
+    fn total_tokens(&self, hold: &Hold) -> i64 {
+        let charges_hold = match self.kind {
+            SettlementKind::Final => hold.tokens_reported == 0 || hold.at_least,
+            SettlementKind::WithoutUsage => hold.at_least,
+            SettlementKind::Expired => hold.unsettled == Unsettled::Charge,
+            SettlementKind::Partial | SettlementKind::Released => false,
+        };
+        hold.tokens_reported
+            .max(if charges_hold { hold.tokens_held } else { 0 })
+    }
+
+    /// A failed call may have had its effect, so its argument counts too.
+    fn counts_argument(&self, hold: &Hold) -> bool {
+        match self.kind {
+            SettlementKind::Final | SettlementKind::WithoutUsage => true,
+            SettlementKind::Expired => hold.unsettled == Unsettled::Charge,
+            SettlementKind::Partial | SettlementKind::Released => false,
+        }
+    }
+}
+
+/// Returns the most that a report of a delegated session can charge without overdrawing an enforced
+/// balance by more than `max_overdraft`. A limit for each call would not bound a worker, which can
+/// open any number of free calls before it reports the first.
+pub(crate) fn max_delegated_charge(
+    ctx: &ApplyContext<'_>,
+    hold: &Hold,
+    max_overdraft: NanoUsd,
+) -> Result<NanoUsd, Fault> {
+    let available = enforced_dollars(ctx, hold)?
+        .iter()
+        .map(BalanceView::available)
+        .min();
+    let available = available.map_or(NanoUsd::MAX, NanoUsd::new);
+    Ok(available
+        .saturating_add(max_overdraft)
+        .max(NanoUsd::ZERO)
+        .saturating_add(hold.open))
+}
+
+/// Returns what an exclusive call may be charged beyond the default overdraft, so that a proxy
+/// without a certificate can record a large bill. Any agent can claim to be such a proxy, so the
+/// amount yields to every cost limit except a run's budget, which the agent chooses.
+pub(crate) fn exclusive_allowance(
+    ctx: &ApplyContext<'_>,
+    path: &GuardPath,
+    hold: &Hold,
+) -> Result<NanoUsd, Fault> {
+    if path.has_explicit_overdraft() || path.effective().max_cost.is_some() {
+        return Ok(NanoUsd::ZERO);
+    }
+    let views = enforced_dollars(ctx, hold)?;
+    let imposed = views.iter().filter(|view| {
+        view.row
+            .run_budget
+            .is_none_or(|budget| budget.session_limit.is_some())
+    });
+    Ok(imposed
+        .map(|view| NanoUsd::new(view.available()))
+        .fold(EXCLUSIVE_ALLOWANCE_MAX, Ord::min)
+        .max(NanoUsd::ZERO))
+}
+
+/// Loads the enforced balances of US dollars on which a hold was taken.
+fn enforced_dollars(ctx: &ApplyContext<'_>, hold: &Hold) -> Result<Vec<BalanceView>, Fault> {
+    let mut views = Vec::new();
+    for charge in hold.charges.iter().filter(|charge| charge.counts) {
+        views.extend(BalanceView::load(&*ctx.rows, &charge.balance, ctx.now())?);
+    }
+    use_reservations(&mut views);
+    views.retain(|view| view.is_enforced() && view.unit() == Unit::Usd);
+    Ok(views)
+}
