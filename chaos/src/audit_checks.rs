@@ -110,13 +110,13 @@ pub fn assert_no_breaker_tripped(chain: &[AuditEntry]) {
 /// The budget starts at `funds_nanos` and grows by the same amount with each grant. Each ALLOW
 /// reserves `cost_nanos` until the call's actual cost is charged.
 pub fn assert_within_budget(chain: &[AuditEntry], funds_nanos: i64, cost_nanos: i64) {
-    let mut limit_nanos = funds_nanos;
+    let mut limit_nanos = 0;
     // The current amount of each call, by session and call number: first its reservation, then its
     // charge.
     let mut amount_by_call: BTreeMap<(String, u64), i64> = BTreeMap::new();
     let mut used = 0;
     for entry in chain.iter().filter(|entry| entry["organization_id"] == "acme") {
-        if entry["kind"] == "budget_granted" {
+        if entry["kind"] == "budget_set" {
             limit_nanos += funds_nanos;
         }
         let amount = match (entry["kind"].as_str(), entry["verdict"].as_str()) {

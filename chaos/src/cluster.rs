@@ -266,9 +266,12 @@ impl Cluster {
         serde_json::from_slice(&output.stdout).expect("the output should be JSON")
     }
 
-    /// Sets a scope's budget as the admin.
+    /// Sets the budget `total` of a scope such as `org/acme`, as the admin.
     pub fn set_budget(&self, scope: &str, dollars: &str) {
-        self.cli_json("admin", &["budget", "set", scope, dollars]);
+        self.cli_json(
+            "admin",
+            &["budget", "set", &format!("{scope}/budget/total"), dollars],
+        );
     }
 
     /// Returns a node's local status, or `None` if the node does not respond. If `state_hash` is

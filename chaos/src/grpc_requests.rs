@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Creates or replaces a guard as the operator of `acme`.
+/// Creates or replaces one of the cluster's guards.
 pub async fn put_guard(cluster: &Cluster, scope: &str, config: sp::GuardConfig) {
     let request = admin::GuardsPutRequest {
         request_id: request_id(),
@@ -19,9 +19,10 @@ pub async fn put_guard(cluster: &Cluster, scope: &str, config: sp::GuardConfig) 
         config: Some(config),
         justification: "test".to_owned(),
         signature: Vec::new(),
+        source: String::new(),
     };
     cluster
-        .pool_on(0, "operator")
+        .pool_on(0, "cluster_operator")
         .call(&request, RPC_TIMEOUT)
         .await
         .expect("the guard should be stored");
@@ -107,12 +108,13 @@ pub fn large_guard(number: usize) -> admin::GuardsPutRequest {
     };
     admin::GuardsPutRequest {
         request_id: request_id(),
-        scope: format!("org/acme/guard/large-{number}"),
+        scope: format!("org/acme/own/guard/large-{number}"),
         config: Some(sp::GuardConfig {
             rules: (0..RULES).map(rule).collect(),
             ..sp::GuardConfig::default()
         }),
         justification: "large".to_owned(),
         signature: Vec::new(),
+        source: String::new(),
     }
 }

@@ -47,8 +47,9 @@ config: |
 # channels or an OIDC provider. Each key is mounted as a file next to the configuration file.
 configSecrets: []
 
-# The organizations, budgets, meters and guards that `haltgate apply` sets after each installation,
-# upgrade and rollback, such as { organizations: { acme: { budget: 100 } } }.
+# The organizations, budgets and guards that `haltgate apply` sets after each installation,
+# upgrade and rollback, such as
+# { organizations: { acme: { budgets: { total: { amount: 100/month } } } } }.
 provisioning: {}
 # Whether to run `haltgate apply` with --prune.
 provisioningPrune: false

@@ -1,8 +1,8 @@
 //! Compiles the files in `proto/` without needing `protoc`, and saves their descriptors for gRPC
 //! reflection.
 //!
-//! It also derives serde traits for the guard messages, so that guard files have the same structure
-//! as `GuardConfig`.
+//! It also derives serde traits for the guard messages, so that guard files have the same keys as
+//! `GuardConfig`.
 //!
 //! Users write guards in TOML or JSON files.
 
@@ -87,6 +87,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             }
         }
     }
+    let breakers = pool
+        .get_message_by_name("shackle.v1.Breakers")
+        .ok_or("Breakers")?;
+    let fields = Vec::from_iter(breakers.fields().map(|field| field.name().to_owned()));
+    println!("cargo::rustc-env=BREAKER_FIELDS={}", fields.join(","));
     builder.compile_fds(descriptors)?;
     Ok(())
 }

@@ -153,7 +153,7 @@ def status_tiles() -> list[list[Panel]]:
 def fullest_budget_tile(selector: str) -> Panel:
     return tile(
         "Fullest budget",
-        "The largest share of a budget or a meter that is spent or held. Above 100%, it is overdrawn.",
+        "The largest share of a budget that is spent or held. Above 100%, it is overdrawn.",
         f"max({selector})",
         unit="percentunit", decimals=0, thresholds=BUDGET, missing=("No limits", "text"),
     )
@@ -328,8 +328,8 @@ def spend() -> Dashboard:
     charged = f"haltgate_spend_usd_total{{{selected}}}"
     tokens = f"haltgate_tokens_total{{{selected}}}"
     budgets = f"haltgate_budget_used_ratio{{{selected}}}"
-    budget_legend = "{{organization}}: {{kind}}, {{period}}"
-    fullest_budgets = f"max by (organization, kind, period) ({budgets})"
+    budget_legend = "{{organization}}: {{budget}}, {{period}}"
+    fullest_budgets = f"max by (organization, budget, period) ({budgets})"
     no_model = "The model `(none)` stands for tool calls and adjustments."
     no_dollars, no_tokens = ("$0.00", "blue"), ("0", "blue")
     rows = {
@@ -393,13 +393,13 @@ def spend() -> Dashboard:
         "Budgets": [[
             graph(
                 "Budget use",
-                "The share of the limit that is spent or held, for each organization's fullest budget of each kind and period.",
+                "The share of the limit that is spent or held, for the fullest balance of each budget.",
                 {budget_legend: fullest_budgets},
                 unit="percentunit", thresholds=BUDGET, missing="No budget has a limit",
             ).axis_soft_max(1),
             ranking(
                 "Budgets closest to their limit",
-                "The current share of the limit that is spent or held. `haltgate budget list` names the agent or the guard.",
+                "The current share of the limit that is spent or held. `haltgate budget show NAME` lists the balances.",
                 budget_legend, fullest_budgets, unit="percentunit", thresholds=BUDGET, maximum=1, missing="No budget has a limit",
             ),
         ]],

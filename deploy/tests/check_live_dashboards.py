@@ -106,7 +106,7 @@ def check_spend(prometheus: "Prometheus", blue: "Cluster", green: "Cluster", pro
     counted = sum(prometheus.values(f'haltgate_spend_usd_total{{instance="{address}"}}'))
     expect(math.isclose(counted, 2), f"the restarted node counts {counted} USD instead of 2.00 USD")
 
-    blue.run("budget", "adjust", "org/acme", "-0.25", "--reason", "refund")
+    blue.run("budget", "adjust", "total", "-0.25", "--org=acme", "--reason", "refund")
     wait_until("the refund is shown", TIMEOUT, lambda: math.isclose(total("Refunds", blue), 0.25, rel_tol=SPEND_TOLERANCE))
 
 
@@ -114,7 +114,7 @@ def cause_rare_events(cluster: "Cluster") -> None:
     """Causes the events for which a series exists only after its first occurrence."""
     cluster.run("cluster", "backup", f"{workdir}/backup")
     cluster.run("kill", "drill")
-    cluster.run("budget", "set", "org/acme/agent/other", "5.00")
+    cluster.run("budget", "set", "other", "5.00", "--org=acme", "--where=agent=other")
     cluster.run("kill", "engage", "org/acme/agent/other", "--reason", "test")
     cluster.post("/v1/calls", {"session_key": next(unique), "tool": "refund", "params": {}})
     # Part of this cost is not charged, which fires an alert at once.
@@ -188,7 +188,7 @@ class Cluster(LocalCluster):
             self.start_with_log(node)
         self.initialize(TIMEOUT)
         self.wait_ready()
-        self.run("budget", "set", "org/acme", "1000.00")
+        self.run("budget", "set", "total", "1000.00", "--org=acme")
         rules = '{ id = "ask", effect = "ask", tools = ["refund"] }, { id = "deny", effect = "deny", tools = ["forbidden"] }'
         (self.directory / "guard.toml").write_text(f"rules = [{rules}]\n")
         self.run("guard", "set", "org/acme", f"{self.directory}/guard.toml")
@@ -221,7 +221,7 @@ class Cluster(LocalCluster):
 
     def spent(self) -> float:
         """Returns the amount in USD that the organization's budget has been charged."""
-        return float(json.loads(self.run("budget", "show", "org/acme", "--output=json"))["spent"])
+        return float(json.loads(self.run("budget", "show", "total", "--output=json"))["spent"])
 
     def run(self, *arguments: str, client: str = "admin") -> str:
         """Runs a CLI command, which uses gRPC, and returns its output."""

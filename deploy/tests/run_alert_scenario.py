@@ -476,7 +476,7 @@ try:
     for node in nodes:
         start(node)
     cluster.initialize()
-    run("haltgate budget set org/acme 1000.00")
+    run("haltgate budget set total 1000.00 --org acme")
     set_targets(*nodes)
     with (workdir / "prometheus.log").open("w") as log:
         processes["prometheus"] = subprocess.Popen(

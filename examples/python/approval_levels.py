@@ -14,8 +14,8 @@ from haltgate.testing import Node
 
 GUARD = """
 extends = ["risk"]
-max_level = 3
-ticket_ttl_seconds = 60
+risk.max_level = 3
+calls.ticket_ttl_seconds = 60
 
 [[tools]]
 tool = "isolate_host"
@@ -23,7 +23,7 @@ target = ["host"]
 blast_radius = "significant"
 irreversible = true
 
-[[levels]]
+[[risk.levels]]
 level = 3
 approvers = 2
 eligible = ["approver/lead-*"]

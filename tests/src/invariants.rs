@@ -21,7 +21,7 @@ mod violation;
 
 pub use at_most_once::{calls_without_id_are_not_resent, no_nonce_is_allowed_twice, retries_agree};
 pub use audit_chain::{ChainAgreement, chain, chain_verifies, verdicts_follow_from_facts};
-pub use budget::{account_is_within_limit, allows_fit_the_limit, usage_matches_the_chain};
+pub use budget::{allows_fit_the_limit, balances_match_the_chain, usage_matches_the_chain};
 pub use call_order::no_allow_before_its_prerequisite;
 pub use durability::verdicts_are_in_the_chain;
 pub use entry_size::entries_fit_in_a_peer_message;

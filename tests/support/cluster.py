@@ -28,8 +28,10 @@ DEFAULT_HOLD, ZERO = Decimal("0.01"), Decimal()
 """`DEFAULT_HOLD` is the cost that a `DevNode` charges for a call without an estimate."""
 NO_LOOP_DETECTION = (
     "max_repeat_calls = 0\n"
-    "breakers = { loop_repeats = 0, max_repeats_same_result = 0, max_repeats_any_result = 0, "
-    "max_polling_repeats = 0 }\n"
+    "breakers.loop_repeats = 0\n"
+    "breakers.max_repeats_same_result = 0\n"
+    "breakers.max_repeats_any_result = 0\n"
+    "breakers.max_polling_repeats = 0\n"
 )
 """A guard that disables loop detection, for agents that repeat the same call."""
 
@@ -66,12 +68,21 @@ class ClusterAdmin:
         """Returns the IDs of the pending approval requests."""
         return [approval["approval"] for approval in self.cli("approvals", "list", user="approver")]
 
-    def balance(self) -> tuple[Decimal, Decimal]:
-        """Returns the amounts that the organization has spent and has on hold."""
-        (account,) = (
-            account for account in self.cli("budget", "show") if account["scope"] == "org/acme"
-        )
-        return Decimal(account["spent"]), Decimal(account["held"])
+    def set_budget(self, scope: str, amount: str) -> None:
+        """Sets the total of an organization, or the budget that is named after one of its agents."""
+        agent = scope.partition("/agent/")[2]
+        conditions = [f"--where=agent={agent}"] if agent else []
+        self.cli("budget", "set", budget_id(scope), amount, *conditions)
+
+    def balance(self, scope: str = "org/acme") -> tuple[Decimal, Decimal]:
+        """Returns the amounts that are spent and held of the budget that `set_budget` sets."""
+        balance = self.cli("budget", "show", budget_id(scope))
+        return Decimal(balance["spent"]), Decimal(balance["held"])
+
+
+def budget_id(scope: str) -> str:
+    organization, _, agent = scope.partition("/agent/")
+    return f"{organization}/budget/{agent or 'total'}"
 
 
 class HttpResponse(NamedTuple):
@@ -109,7 +120,7 @@ class DevNode(DisposableNode, ClusterAdmin):
 
     def put_guard(self, text: str, scope: str = "org/acme") -> None:
         """Stores a guard that also prices every call, so that the balance shows what has run."""
-        super().put_guard(f"default_cost_usd = {DEFAULT_HOLD}\n{text}", scope)
+        super().put_guard(f"prices.default_cost_usd = {DEFAULT_HOLD}\n{text}", scope)
 
     def request(self, path: str, body: Any = None, **headers: str) -> HttpResponse:
         """Sends one HTTP request. It uses the agent's API key unless `authorization` is given."""
@@ -147,7 +158,7 @@ class ThreeNodeCluster(ClusterAdmin):
         for node in self.local.nodes:
             self.local.start(node)
         self.local.initialize()
-        self.cli("budget", "set", "org/acme", "5.00")
+        self.set_budget("org/acme", "5.00")
         self.api_key = self.cli("access", "api-key", "issue", "org/acme/agent/bot-1")["key"]
 
     @property

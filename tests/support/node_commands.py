@@ -23,11 +23,9 @@ def cli(node: Node, *args: str, user: str = "admin") -> Any:
 
 def spent(node: Node) -> Decimal:
     """Returns the organization's spending, after checking that no budget is on hold."""
-    (account,) = (
-        account for account in cli(node, "budget", "show") if account["scope"] == "org/acme"
-    )
-    assert account["held"] == "0.00"
-    return Decimal(account["spent"])
+    balance = cli(node, "budget", "show", "total", "--org=acme")
+    assert balance["held"] == "0.00"
+    return Decimal(balance["spent"])
 
 
 def put_guard(node: Node, scope: str, text: str) -> None:

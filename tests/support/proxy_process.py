@@ -87,7 +87,7 @@ class ProxyProcess:
 
 
 class Agent:
-    """An agent with an account of its own, which sends requests through the proxy."""
+    """An agent with a budget of its own, which sends requests through the proxy."""
 
     def __init__(self, node: DevNode, proxy: ProxyProcess, budget: str = "unlimited") -> None:
         name = uuid.uuid4().hex
@@ -102,8 +102,7 @@ class Agent:
 
     def balance(self) -> tuple[Decimal, Decimal]:
         """Returns the amounts that are spent and held."""
-        account = self.node.cli("budget", "show", self.scope)
-        return Decimal(account["spent"]), Decimal(account["held"])
+        return self.node.balance(self.scope)
 
     def settled_spend(self) -> Decimal:
         until(lambda: not self.balance()[1])
@@ -160,8 +159,8 @@ def model_request(
 
 
 def issue_key(admin: ClusterAdmin, agent: str, budget: str = "unlimited") -> str:
-    """Creates an account and an API key for a new agent, so that tests can share a cluster."""
-    admin.cli("budget", "set", f"org/acme/agent/{agent}", budget)
+    """Creates a budget and an API key for a new agent, so that tests can share a cluster."""
+    admin.set_budget(f"org/acme/agent/{agent}", budget)
     return str(admin.cli("access", "api-key", "issue", f"org/acme/agent/{agent}")["key"])
 
 

@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use haltgate_client::{Pool, request_id};
+use haltgate_decision::NanoUsd;
+use haltgate_wire::admin::budget;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::rpc::Unary;
 use tokio::task::JoinHandle;
@@ -181,15 +183,15 @@ async fn engage_and_release_halts(pool: Pool, stop: StopFlag) -> Vec<Range<Insta
 /// reach the limit repeatedly.
 async fn grant_budget(pool: Pool, stop: StopFlag) {
     while stop.continues_after(300).await {
-        let available = account(&pool, ACME)
+        if balance(&pool, ACME)
             .await
-            .and_then(|account| account.available_nanos);
-        if available.is_some_and(|nanos| nanos < COST_NANOS) {
-            let grant = admin::BudgetsGrantRequest {
+            .is_some_and(|balance| nanos(&balance.available) < COST_NANOS)
+        {
+            let grant = admin::BudgetsAddRequest {
                 request_id: request_id(),
-                scope: ACME.to_owned(),
-                amount_nanos: FUNDS_NANOS,
-                justification: "chaos".to_owned(),
+                budget: total_budget(ACME),
+                amount: NanoUsd::new(FUNDS_NANOS).to_string(),
+                ..Default::default()
             };
             send_until_success(&pool, &grant).await;
         }
@@ -209,8 +211,10 @@ async fn write_and_read(client_index: usize, pool: Pool, nodes: Vec<Pool>, stop:
         history.push((invoked..Instant::now(), Access::Write(number)));
         for node in nodes.by_ref().take(2) {
             let invoked = Instant::now();
-            let limit = account(node, REGISTER).await.and_then(|account| account.limit);
-            if let Some(admin::account::Limit::AmountNanos(number)) = limit {
+            if let Some(number) = balance(node, REGISTER)
+                .await
+                .map(|balance| nanos(&balance.amount))
+            {
                 history.push((invoked..Instant::now(), Access::Read(number)));
             }
         }
@@ -218,18 +222,29 @@ async fn write_and_read(client_index: usize, pool: Pool, nodes: Vec<Pool>, stop:
     history
 }
 
-fn set_budget_request(scope: &str, nanos: i64) -> admin::BudgetsSetRequest {
-    admin::BudgetsSetRequest {
-        request_id: request_id(),
-        scope: scope.to_owned(),
-        limit: Some(admin::budgets_set_request::Limit::AmountNanos(nanos)),
-        justification: "chaos".to_owned(),
-    }
+fn total_budget(scope: &str) -> String {
+    format!("{scope}/budget/total")
 }
 
-async fn account(pool: &Pool, scope: &str) -> Option<admin::Account> {
+fn nanos(dollars: &str) -> i64 {
+    dollars
+        .parse::<NanoUsd>()
+        .expect("the amount should be a number")
+        .nanos()
+}
+
+fn set_budget_request(scope: &str, nanos: i64) -> admin::BudgetsSetRequest {
+    budget::set_request(
+        request_id(),
+        &total_budget(scope),
+        &NanoUsd::new(nanos).to_string(),
+    )
+}
+
+async fn balance(pool: &Pool, scope: &str) -> Option<admin::Balance> {
     let request = admin::BudgetsGetRequest {
-        scope: scope.to_owned(),
+        budget: total_budget(scope),
+        ..Default::default()
     };
-    pool.call(&request, RPC_TIMEOUT / 2).await.ok()?.account
+    pool.call(&request, RPC_TIMEOUT / 2).await.ok()?.balances.pop()
 }

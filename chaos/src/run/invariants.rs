@@ -100,7 +100,7 @@ pub fn check(
 /// limit) expire and then verifies it.
 fn ticket_expires_on_idle_cluster(testbed: &Testbed) {
     let file = testbed.cluster.dir().join("tickets.toml");
-    std::fs::write(&file, "ticket_ttl_seconds = 1\n").expect("the guard file should be writable");
+    std::fs::write(&file, "calls.ticket_ttl_seconds = 1\n").expect("the guard file should be writable");
     testbed.run_admin_command(&[
         "guard",
         "set",

@@ -117,7 +117,7 @@ const CASES: &[Case] = &[
         forbidden_callers: NON_OPERATORS,
     },
     Case {
-        rpc: "Budgets.Grant",
+        rpc: "Budgets.Add",
         forbidden_callers: NON_OPERATORS,
     },
     Case {
@@ -185,7 +185,7 @@ async fn unauthorized_callers_are_rejected_on_every_rpc() {
     let victim_state = || {
         (
             cluster.cli_json("admin", &["session", "show", &session]),
-            cluster.cli_json("admin", &["budget", "show", "org/acme"]),
+            cluster.cli_json("admin", &["budget", "show", "org/acme/budget/total"]),
             cluster.cli_json("admin", &["guard", "show", "org/acme"]),
             cluster.cli_json("admin", &["kill", "list"]),
         )
@@ -466,38 +466,33 @@ async fn send_rpc(rpc: &str, channel: Channel, session: &str) -> Result<(), Stat
             };
             halts.release(release).await.map(drop)
         }
-        "Budgets.Set" => {
-            let limit = Some(admin::budgets_set_request::Limit::AmountNanos(1));
-            let scope = "org/acme".to_owned();
-            budgets
-                .set(admin::BudgetsSetRequest {
-                    request_id,
-                    scope,
-                    limit,
-                    justification,
-                })
-                .await
-                .map(drop)
-        }
-        "Budgets.Grant" => {
-            let scope = "org/acme".to_owned();
-            let grant = admin::BudgetsGrantRequest {
+        "Budgets.Set" => budgets
+            .set(haltgate_wire::admin::budget::set_request(
                 request_id,
-                scope,
-                amount_nanos: 1,
-                justification,
-            };
-            budgets.grant(grant).await.map(drop)
-        }
+                "org/acme/budget/total",
+                "1",
+            ))
+            .await
+            .map(drop),
+        "Budgets.Add" => budgets
+            .add(admin::BudgetsAddRequest {
+                request_id,
+                budget: "org/acme/budget/total".to_owned(),
+                amount: "1".to_owned(),
+                ..Default::default()
+            })
+            .await
+            .map(drop),
         "Guards.Put" => {
             let config = Some(sp::GuardConfig::default());
-            let scope = "org/acme".to_owned();
+            let scope = "org/acme/own".to_owned();
             let put = admin::GuardsPutRequest {
                 request_id,
                 scope,
                 config,
                 justification,
                 signature: Vec::new(),
+                source: String::new(),
             };
             GuardsClient::new(channel).put(put).await.map(drop)
         }

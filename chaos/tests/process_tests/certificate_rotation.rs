@@ -94,7 +94,7 @@ fn replace_ca_runbook_works() {
     });
     run_expecting(
         &cluster,
-        "haltgate budget set org/acme 5 --cert new/ada.crt --key new/ada.key",
+        "haltgate budget set total 5 --org acme --cert new/ada.crt --key new/ada.key",
         0,
     );
 }

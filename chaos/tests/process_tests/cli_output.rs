@@ -93,7 +93,7 @@ fn operator_commands_report_accurately_and_escape_output() {
         &["status"],
         &["cluster", "members"],
         &["session", "list"],
-        &["budget", "show"],
+        &["budget", "list"],
         &["access", "identity", "list"],
         &["audit", "key", "list"],
     ] {
@@ -124,10 +124,11 @@ fn operator_commands_report_accurately_and_escape_output() {
     // The output starts with the most severe problem.
     let summary = |output: &Output| Vec::from_iter(combined_output(output).lines().take(2)).join("\n");
     let status = cluster.cli_on(0, "admin", &["status"]);
-    assert_eq!(
-        summary(&status),
-        "node 1: needs attention\nproblem: the kill switch is engaged: org/acme (halt), org/amce (halt)"
+    assert!(
+        summary(&status).contains("; some calls are blocked"),
+        "{status:?}"
     );
+    assert!(combined_output(&status).contains("lift: haltgate kill release org/amce --reason TEXT"));
 
     // Revoke and reinstate an identity, and then retire a lost signing key.
     let operator_succeeds = |args: &[&str]| cluster.cli("operator", args).status.success();

@@ -155,6 +155,6 @@ async fn status_lists_latch_after_session_is_deleted() {
         let gone = !sessions.to_string().contains(&session);
         let status = cluster.cli("admin", &["status"]);
         let output = String::from_utf8_lossy(&status.stdout).into_owned();
-        (gone && output.contains("a tripped circuit breaker still blocks org/acme/agent/bot-1")).then_some(())
+        (gone && output.contains("blocked: org/acme/agent/bot-1\n")).then_some(())
     });
 }

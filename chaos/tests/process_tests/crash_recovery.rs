@@ -223,7 +223,7 @@ async fn former_leader_loses_only_uncommitted_entries_after_any_crash() {
     let chain = cluster.export_audit_chain(former_leader);
     let budget_changes = chain.iter().filter(|entry| entry["kind"] == "budget_set");
     let budget_changes = Vec::from_iter(budget_changes.map(|entry| entry["detail"].clone()));
-    let limit = |dollars: i64| serde_json::json!({ "type": "account_limit", "account": "org/acme", "limit_nanos": dollars * 1_000_000_000 });
+    let limit = |dollars: i64| serde_json::json!({ "type": "budget_changed", "budget": "org/acme/budget/total", "change": format!("set amount {dollars}.00") });
     assert_eq!(budget_changes, [limit(1000), limit(2000)]);
     assert!(chain.iter().all(|entry| entry["kind"] != "halt_engaged"));
 }

@@ -52,7 +52,14 @@ fn locked_or_foreign_data_directory_is_not_served() {
                 .is_some_and(|status| status["role"] == "leader")
         })
     });
-    let shown = cluster.cli_on(1, "admin", &["budget", "show", "org/acme", "--output", "json"]);
+    let shown = cluster.cli_on(
+        1,
+        "admin",
+        &["budget", "show", "org/acme/budget/total", "--output", "json"],
+    );
     let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).expect("the output should be JSON");
-    assert_eq!(shown["limit"], "5.00", "the other two nodes should be unaffected");
+    assert_eq!(
+        shown["amount"], "5.00",
+        "the other two nodes should be unaffected"
+    );
 }

@@ -85,7 +85,15 @@ async fn guard_tree_shares_root_budget_and_halt() {
 
     // With more budget, all agents are allowed again. After the root is halted, every node denies
     // them.
-    cluster.cli_json("operator", &["budget", "set", "org/acme/guard/root", "100.00"]);
+    put_guard(
+        &cluster,
+        "org/acme/guard/root",
+        sp::GuardConfig {
+            budget_usd: Some(100.0),
+            ..guard("")
+        },
+    )
+    .await;
     let call = |index: usize, node: usize, number: u64| {
         let client = cluster.client_on(node, "agent").timeout(Duration::from_secs(10));
         let request = one_cent_call(&sessions[index], number);

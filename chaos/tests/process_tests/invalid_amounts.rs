@@ -74,6 +74,7 @@ async fn invalid_amounts_are_rejected_without_writes() {
                     config: Some(config),
                     justification: "test".to_owned(),
                     signature: Vec::new(),
+                    source: String::new(),
                 };
                 assert_invalid(GuardsClient::new(admin.channel()).put(put).await, usd);
             }
@@ -88,22 +89,17 @@ async fn invalid_amounts_are_rejected_without_writes() {
                 nanos,
             );
         }
-        // A budget of zero is also invalid. It must be expressed as `unlimited` or `suspended`.
-        for nanos in INVALID_NANOS.into_iter().chain([0]) {
-            let set = admin::BudgetsSetRequest {
+        for amount in ["NaN", "inf", "1e308", "--1"] {
+            let set =
+                haltgate_wire::admin::budget::set_request(request_id(), "org/acme/budget/total", amount);
+            assert_invalid(BudgetsClient::new(admin.channel()).set(set).await, amount);
+            let add = admin::BudgetsAddRequest {
                 request_id: request_id(),
-                scope: "org/acme".to_owned(),
-                limit: Some(admin::budgets_set_request::Limit::AmountNanos(nanos)),
-                justification: "test".to_owned(),
+                budget: "org/acme/budget/total".to_owned(),
+                amount: amount.to_owned(),
+                ..Default::default()
             };
-            assert_invalid(BudgetsClient::new(admin.channel()).set(set).await, nanos);
-            let grant = admin::BudgetsGrantRequest {
-                request_id: request_id(),
-                scope: "org/acme".to_owned(),
-                amount_nanos: nanos,
-                justification: "test".to_owned(),
-            };
-            assert_invalid(BudgetsClient::new(admin.channel()).grant(grant).await, nanos);
+            assert_invalid(BudgetsClient::new(admin.channel()).add(add).await, amount);
         }
     }
 

@@ -4,11 +4,16 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+use std::sync::mpsc;
 
-use chaos::cluster::Cluster;
+use chaos::cluster::{Cluster, WAIT_TIMEOUT};
 use chaos::grpc_requests::{put_guard, register};
 use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::Value;
+
+use crate::runbook_helpers::run_expecting;
 
 /// The channel in this test is a shell command. It appends each message to a file. On the first
 /// approval request, it also kills the leader before the leader can record the delivery.
@@ -96,4 +101,80 @@ fn new_leader_resends_unrecorded_notification() {
         "a recorded delivery should not be repeated"
     );
     fs::remove_dir_all(inbox).unwrap();
+}
+
+#[test]
+fn applied_channel_survives_failover_and_its_url_stays_secret() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let origin = format!("http://{}", listener.local_addr().unwrap());
+    let (sender, requests) = mpsc::channel();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let (mut reader, mut request) = (BufReader::new(stream.try_clone().unwrap()), Vec::new());
+            reader.read_until(b'}', &mut request).unwrap();
+            stream.write_all(b"HTTP/1.1 204 OK\r\n\r\n").unwrap();
+            let _reset = std::io::copy(&mut reader, &mut request);
+            sender.send(String::from_utf8(request).unwrap()).unwrap();
+        }
+    });
+    let mut cluster = Cluster::launch(
+        3,
+        &format!(
+            "[cluster]\nrequire_signed_commands = true\n[notifications]\nprivate_origins = ['{origin}']\n"
+        ),
+    );
+    let apply =
+        |path| format!("echo 'channels.chat.url_env = \"URL\"' | URL={origin}/{path} haltgate apply -f -");
+    for (line, expected) in [
+        (
+            format!("echo {origin}/hunter1 | haltgate budget channel set chat -").as_str(),
+            "all organizations",
+        ),
+        (&apply("hunter1"), "no changes"),
+        (&apply("hunter2"), "changes: 1"),
+        (&(apply("hunter3") + " --dry-run"), "changes: 1"),
+        ("haltgate apply --export", "[channels.chat]"),
+        (
+            "haltgate apply --export | haltgate apply -f - --prune",
+            "no changes",
+        ),
+        (
+            "haltgate budget channel set old https://a.example/hunter4",
+            "channel/old",
+        ),
+        (&(apply("hunter2") + " --prune"), "removals: 1"),
+        ("haltgate budget channel list --output json", &origin),
+        ("haltgate budget channel test chat", "accepted"),
+    ] {
+        let output = run_expecting(&cluster, line, 0);
+        assert!(
+            output.contains(expected) && !output.contains("hunter"),
+            "{line}: {output}"
+        );
+    }
+    assert!(
+        requests
+            .recv_timeout(WAIT_TIMEOUT)
+            .unwrap()
+            .contains("channel.test")
+    );
+
+    cluster.kill(cluster.wait_for_leader());
+    let leader = cluster.wait_for_leader();
+    cluster.cli_on(
+        leader,
+        "admin",
+        &["kill", "engage", "global", "--reason", "runaway"],
+    );
+    let request = requests.recv_timeout(WAIT_TIMEOUT).unwrap();
+    assert!(
+        request.starts_with("POST /hunter2 ") && request.contains("halt.engaged"),
+        "{request}"
+    );
+    let records = format!(
+        "{:?} {}",
+        cluster.export_audit_chain(leader),
+        cluster.log_tail(leader)
+    );
+    assert!(records.contains("change_channel") && !records.contains("hunter"));
 }

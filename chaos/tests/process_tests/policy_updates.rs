@@ -40,10 +40,11 @@ async fn calls_never_use_replaced_policy_rules() {
         // The rule's ID contains the round, so the denial reason reveals a stale rule.
         let put = admin::GuardsPutRequest {
             request_id: format!("put-{round}"),
-            scope: "org/acme".to_owned(),
+            scope: "org/acme/own".to_owned(),
             config: Some(denying_guard(round)),
             justification: "test".to_owned(),
             signature: Vec::new(),
+            source: String::new(),
         };
         operators[put_node]
             .call(&put, WAIT_TIMEOUT)

@@ -116,7 +116,7 @@ async fn edited_refund_is_found_a_week_later_without_its_node_and_then_expires()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn erasure_reaches_a_stopped_node_and_is_not_undone_by_replication() {
-    let mut cluster = launch("[guard]\nrecord_arguments = 'all'\n");
+    let mut cluster = launch("[guard]\naudit.record_arguments = 'all'\n");
     let [erased, kept, late] = [(); 3].map(|()| unique_marker());
     let erased_session = call(&cluster, 0, &json!({ "text": erased })).await.session_id;
     let kept_session = call(&cluster, 1, &json!({ "text": kept })).await.session_id;

@@ -23,10 +23,10 @@ async fn concurrent_calls_use_exactly_the_organization_budget() {
         // count, either as spent or as held (reserved).
         cluster.set_budget("org/acme", "unlimited");
         let clients = open_sessions(&cluster).await;
-        let spent = cluster.cli_json("admin", &["budget", "show", "org/acme"])["spent_nanos"]
+        let spent = cluster.cli_json("admin", &["budget", "show", "org/acme/budget/total"])["spent_nanos"]
             .as_i64()
             .unwrap();
-        let held = cluster.cli_json("admin", &["budget", "show", "org/acme"])["held_nanos"]
+        let held = cluster.cli_json("admin", &["budget", "show", "org/acme/budget/total"])["held_nanos"]
             .as_i64()
             .unwrap();
         let limit = haltgate_decision::NanoUsd::new(spent + held + 1_000_000_000).to_string();
@@ -57,7 +57,7 @@ async fn concurrent_calls_use_exactly_the_organization_budget() {
             let response = call.await.unwrap();
             match response.verdict() {
                 sp::Verdict::Allow => allowed += 1,
-                _ => assert_eq!(response.reason, "organization_quota_exceeded"),
+                _ => assert_eq!(response.reason, "budget_exceeded"),
             }
         }
         assert_eq!(

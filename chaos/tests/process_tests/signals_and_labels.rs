@@ -49,7 +49,7 @@ fn shell(cluster: &Cluster, line: &str) -> (i32, String) {
 fn put_flow_guard(cluster: &Cluster, text: &str) {
     std::fs::write(
         cluster.dir().join("flow.toml"),
-        format!("pause_scope = 'call'\n{text}\n"),
+        format!("approvals.pause_scope = 'call'\n{text}\n"),
     )
     .unwrap();
     let (code, output) = shell(
@@ -85,7 +85,7 @@ async fn label_survives_failover_restart_and_wipe() {
     );
     put_flow_guard(
         &cluster,
-        "label_hold_seconds = 3600\ntools = [{ tool = 'read', adds_labels = ['untrusted'] }, { tool = 'send', sinks = ['egress'] }]",
+        "risk.label_hold_seconds = 3600\ntools = [{ tool = 'read', adds_labels = ['untrusted'] }, { tool = 'send', sinks = ['egress'] }]",
     );
     let agent = cluster.client("agent").timeout(WAIT_TIMEOUT);
     let session = register(&cluster, 0, "agent", "bot-1", None).await;

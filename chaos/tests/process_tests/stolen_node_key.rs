@@ -16,10 +16,10 @@ use chaos::cluster::{Cluster, WAIT_TIMEOUT, haltgate};
 use chaos::grpc_requests::{put_guard, register, search_call};
 use haltgate_audit::signed_command::{Proof, Signature, Statement};
 use haltgate_client::{Credentials, request_id};
-use haltgate_decision::{Digest, Limit, OrganizationId, RequestId};
+use haltgate_decision::{Digest, OrganizationId, RequestId};
 use haltgate_state_machine::command::{
-    ApprovalDecision, Decide, Engage, HaltMode, Principal, PutGuard, RecordMembership, Release, Request,
-    SetAuthorities, SetBudget,
+    ApprovalDecision, BudgetAction, BudgetSettings, ChangeBudget, Decide, Engage, HaltMode, Principal,
+    PutGuard, RecordMembership, Release, Request, SetAuthorities,
 };
 use haltgate_state_machine::{Command, Guard, Reply};
 use haltgate_wire::proto::haltgate::peer::v1 as peer;
@@ -120,10 +120,13 @@ fn forgeries(
             request: request(),
             incident_id: String::new(),
         }),
-        Command::SetBudget(SetBudget {
+        Command::ChangeBudget(ChangeBudget {
             by: root(),
-            account: "org/acme".parse().unwrap(),
-            limit: Limit::Unlimited,
+            target: "org/acme/budget/total".parse().unwrap(),
+            action: BudgetAction::Set(Box::new(BudgetSettings {
+                amount: Some("unlimited".to_owned()),
+                ..Default::default()
+            })),
             request: request(),
             justification: reason(),
         }),

@@ -157,7 +157,7 @@ async fn no_read_is_stale_while_leadership_moves() {
                     &[
                         "budget",
                         "show",
-                        "org/acme",
+                        "org/acme/budget/total",
                         "--output",
                         "json",
                         "--timeout",
@@ -172,7 +172,7 @@ async fn no_read_is_stale_while_leadership_moves() {
                 let shown: serde_json::Value =
                     serde_json::from_slice(&shown.stdout).expect("the output should be JSON");
                 assert_eq!(
-                    shown["limit"],
+                    shown["amount"],
                     limit.as_str(),
                     "node {} in round {round}",
                     node + 1

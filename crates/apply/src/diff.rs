@@ -1,28 +1,31 @@
 //! Describes the differences between two configurations.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
+use haltgate_state_machine::Scope;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::file::{FormatError, MeterTable};
+use crate::budget_table::BudgetTable;
+use crate::channels::Channel;
+use crate::file::FormatError;
 use crate::state::{Settings, State};
 
-/// A budget, a meter or a guard that differs.
+/// A budget, a channel, a suspension or a guard that differs.
 #[derive(Debug, Serialize)]
 pub struct Change {
     pub action: Action,
-    /// `budget`, `meter` or `guard`.
+    /// `budget`, `channel`, `suspension` or `guard`.
     pub kind: &'static str,
     pub name: String,
     pub before: Value,
     pub after: Value,
-    /// The old and the new settings as TOML. Both are empty for a budget.
+    /// The old and the new settings as TOML. Both are empty for a suspension.
     #[serde(skip)]
     pub texts: [String; 2],
 }
 
-/// What happens to a budget, a meter or a guard.
+/// What happens to a budget, a channel, a suspension or a guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
@@ -40,19 +43,29 @@ pub fn changes(current: &State, target: &State) -> Result<Vec<Change>, FormatErr
     let mut scopes = Vec::from_iter(target);
     scopes.sort_by_key(|&(scope, _)| scope.organization());
     for (scope, new) in scopes {
-        let old = current.get(scope).unwrap_or(&absent).without_replaced_meters(new);
-        let sides = [&old, new];
-        let limits = sides.map(|side| side.limit.map(|limit| limit.to_string()));
-        changes.extend(Change::new("budget", scope.to_string(), limits)?);
-        for name in BTreeSet::from_iter(sides.iter().flat_map(|side| side.meters.keys())) {
-            let meters = sides.map(|side| side.meters.get(name).map(MeterTable::new));
-            changes.extend(Change::new("meter", format!("{scope}#{name}"), meters)?);
-        }
+        let sides = [current.get(scope).unwrap_or(&absent), new];
+        let suspensions = sides.map(|side| side.is_suspended().then_some(true));
         changes.extend(Change::new(
-            "guard",
-            scope.to_string(),
-            sides.map(Settings::guard_config),
+            "suspension",
+            Scope::from(scope.clone()).to_string(),
+            suspensions,
         )?);
+        for (name, budget) in BTreeMap::from_iter(sides.iter().flat_map(|side| &side.budgets)) {
+            let tables = sides.map(|side| side.budgets.get(name).map(BudgetTable::new));
+            changes.extend(Change::new("budget", budget.id.to_string(), tables)?);
+        }
+        for (name, channel) in BTreeMap::from_iter(sides.iter().flat_map(|side| &side.channels)) {
+            let summaries = sides.map(|side| side.channels.get(name).map(Channel::summary));
+            changes.extend(Change::new("channel", channel.id.to_string(), summaries)?);
+        }
+        let [old_guard, new_guard] = sides.map(Settings::guard_config);
+        if old_guard != new_guard {
+            changes.extend(Change::new(
+                "guard",
+                scope.to_string(),
+                sides.map(Settings::guard_file),
+            )?);
+        }
     }
     Ok(changes)
 }

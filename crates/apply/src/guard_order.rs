@@ -13,7 +13,7 @@ use haltgate_decision::{GuardId, OrganizationId};
 use haltgate_state_machine::command::{BUNDLE_GUARDS_MAX, Principal, PutBundle, PutGuard};
 use haltgate_state_machine::guard::applicable_guards::GUARD_DEPTH_MAX;
 use haltgate_state_machine::row::{Key, Read as _, Row, Rows};
-use haltgate_state_machine::{Guard, GuardPath, GuardScope, Overlay, query};
+use haltgate_state_machine::{Guard, GuardPath, GuardScope, Overlay, Owner, query};
 use haltgate_wire::ValidationError;
 use haltgate_wire::admin::effective_guard::is_at_least_as_strict;
 use haltgate_wire::proto::haltgate::admin::v1::GuardsPutRequest;
@@ -40,12 +40,13 @@ pub fn stages(
     for scope in target.keys() {
         if let Some(id) = scope.organization().filter(|id| !suspended.contains(*id)) {
             let scopes = scopes.entry(id.clone()).or_default();
-            scopes.insert(GuardScope::Organization(id.clone()));
+            scopes.insert(GuardScope::Organization(id.clone(), Owner::Cluster));
             if [current, target]
                 .iter()
                 .any(|state| guard_of(state, scope).is_some())
             {
-                scopes.insert(scope.clone());
+                // A path contains the guards of both owners.
+                scopes.insert(scope.clone().with_owner(Owner::Cluster));
             }
         }
     }
@@ -69,9 +70,16 @@ pub fn stages(
             return Err(invalid(&first.scope, "guard", reason));
         }
     }
-    if !pending.is_empty() {
-        stages.push(vec![vec![pending]]);
+    // Separate bundles keep one organization's failure from stopping the others.
+    let is_cluster_wide = pending.iter().any(|put| put.scope.organization().is_none());
+    let mut bundles = BTreeMap::<_, Bundle>::new();
+    for put in pending {
+        bundles
+            .entry(put.scope.organization().filter(|_| !is_cluster_wide).cloned())
+            .or_default()
+            .push(put);
     }
+    stages.push(bundles.into_values().map(|bundle| vec![bundle]).collect());
     Ok(stages)
 }
 
@@ -98,13 +106,8 @@ fn changes(current: &State, target: &State) -> Result<Vec<PutGuard>, ValidationE
 /// Returns a number that is higher for a guard than for its possible parents.
 fn depth(state: &State, scope: &GuardScope) -> usize {
     match scope {
-        GuardScope::Named(organization, _) => {
-            let parent = |scope: &GuardScope| {
-                Some(GuardScope::Named(
-                    organization.clone(),
-                    guard_of(state, scope)?.parent.clone()?,
-                ))
-            };
+        GuardScope::Named(..) => {
+            let parent = |scope: &GuardScope| scope.with_name(guard_of(state, scope)?.parent.as_ref()?);
             std::iter::successors(Some(scope.clone()), parent)
                 .take(GUARD_DEPTH_MAX)
                 .count()
@@ -121,10 +124,9 @@ fn guard_of<'a>(state: &'a State, scope: &GuardScope) -> Option<&'a Guard> {
 /// Returns the guard whose policy keys must sign a change to `scope`, if there is one.
 pub fn required_signer(rows: &GuardRows, scope: &GuardScope) -> Result<Option<GuardScope>, ValidationError> {
     let path = path(rows, scope, None)?;
-    let mut above = path
-        .guards()
-        .iter()
-        .filter(|(other, _)| *scope != GuardScope::Ceiling || other == scope);
+    let mut above = path.guards().iter().filter(|(other, _)| {
+        other.owner() >= scope.owner() && (*scope != GuardScope::Ceiling || other == scope)
+    });
     let signer = above.find(|(_, guard)| guard.policy_keys.is_some());
     Ok(signer.map(|(signer, _)| signer.clone()))
 }
@@ -198,7 +200,7 @@ impl Simulation<'_> {
         Ok(true)
     }
 
-    /// Checks the path of each agent, both alone and with each named guard that it could select.
+    /// Checks the path of each agent, both alone and with each team and named guard.
     fn is_organization_safe(
         &self,
         candidate: &impl Rows,
@@ -206,10 +208,15 @@ impl Simulation<'_> {
         bundle: &[PutGuard],
     ) -> Result<bool, ValidationError> {
         let is_agent = |scope: &GuardScope| matches!(scope, GuardScope::Agent(..));
+        let teams = Vec::from_iter(
+            scopes
+                .iter()
+                .filter(|scope| matches!(scope, GuardScope::Team(..))),
+        );
         for scope in scopes.iter().filter(|scope| scope.named().is_none()) {
             if bundle
                 .iter()
-                .all(|put| is_agent(&put.scope) && put.scope != *scope)
+                .all(|put| is_agent(&put.scope) && put.scope.clone().with_owner(Owner::Cluster) != *scope)
             {
                 continue;
             }
@@ -219,8 +226,16 @@ impl Simulation<'_> {
                 .map(Some)
                 .chain([None])
             {
-                if !self.is_path_safe(candidate, scope, named)? {
-                    return Ok(false);
+                for team in teams
+                    .iter()
+                    .copied()
+                    .filter(|_| is_agent(scope))
+                    .map(Some)
+                    .chain([None])
+                {
+                    if !self.is_path_safe(candidate, scope, team, named)? {
+                        return Ok(false);
+                    }
                 }
             }
         }
@@ -231,16 +246,17 @@ impl Simulation<'_> {
         &self,
         candidate: &impl Rows,
         scope: &GuardScope,
+        team: Option<&GuardScope>,
         named: Option<&GuardId>,
     ) -> Result<bool, ValidationError> {
-        let Some(interim) = selectable_path(candidate, scope, named)? else {
+        let Some(interim) = selectable_path(candidate, scope, team, named)? else {
             return Ok(true);
         };
         let old_and_new = [
-            selectable_path(self.old, scope, named)?,
-            selectable_path(&self.new, scope, named)?,
+            selectable_path(self.old, scope, team, named)?,
+            selectable_path(&self.new, scope, team, named)?,
         ];
-        let previous = selectable_path(&self.scheduled, scope, named)?;
+        let previous = selectable_path(&self.scheduled, scope, team, named)?;
         // Comparing digests is much faster than comparing settings, and is usually sufficient.
         Ok(old_and_new
             .iter()
@@ -258,15 +274,18 @@ impl Simulation<'_> {
 fn selectable_path(
     rows: &impl Rows,
     scope: &GuardScope,
+    team: Option<&GuardScope>,
     named: Option<&GuardId>,
 ) -> Result<Option<GuardPath>, ValidationError> {
     if let (Some(organization), Some(named)) = (scope.organization(), named) {
-        let guard = rows.guard(&GuardScope::Named(organization.clone(), named.clone()));
+        let guard = rows.named_guard(organization, named);
         if matches!(guard, Ok(None)) {
             return Ok(None);
         }
     }
-    path(rows, scope, named).map(Some)
+    GuardPath::for_scope_in_team(rows, scope, team, named)
+        .map(Some)
+        .map_err(|fault| invalid(scope, "guard", fault))
 }
 
 /// Returns the guards that apply to a scope if a session selects the guard `named`.

@@ -1,25 +1,27 @@
 //! Computes the commands that turn the current configuration into the declared one.
 //!
-//! After every command, each agent must be at least as restricted as under the old configuration, or
-//! at least as restricted as under the new one. A plan therefore has three parts:
+//! After every command, each agent should be at least as restricted as under the old configuration,
+//! or at least as restricted as under the new one. A plan therefore has three parts:
 //!
-//! 1. Every budget and meter gets the stricter of its old and new settings. A new organization
-//!    starts out suspended.
+//! 1. Scopes are suspended, and every budget gets the stricter of its old and new settings.
 //! 2. The guards change, in the order that `guard_order` finds.
-//! 3. The budgets and meters get their new settings.
+//! 3. The budgets get their new settings, and suspensions are lifted.
+//!
+//! Channels restrict nothing, so they change last, where a failure cannot hold up a restriction.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use haltgate_decision::facts::Mode;
-use haltgate_decision::{Limit, NanoUsd, OrganizationId, Pattern};
-use haltgate_state_machine::row::meter::{METERS_MAX, Meter};
-use haltgate_state_machine::row::{Key, Row};
-use haltgate_state_machine::{BudgetScope, GuardScope};
+use haltgate_decision::OrganizationId;
+use haltgate_state_machine::row::BudgetId;
+use haltgate_state_machine::row::channel::ChannelId;
+use haltgate_state_machine::{GuardScope, Owner, Scope};
 use haltgate_wire::ValidationError;
+use haltgate_wire::proto::haltgate::admin::v1::{BudgetSettings, ChannelsSetRequest};
 
-use crate::file::missing_budget;
+use crate::budget_order;
+use crate::channels::Channels;
 use crate::guard_order::{self, Bundle};
-use crate::state::{Settings, State, guard_rows, invalid};
+use crate::state::{Budgets, Settings, State, guard_rows, invalid};
 
 /// The commands that apply a configuration, in a safe order.
 #[derive(Debug)]
@@ -28,9 +30,11 @@ pub struct Plan {
     pub target: State,
     /// The stages, each of which must finish before the next one starts.
     pub stages: Vec<Stage>,
-    /// The changes that an organization's own policy keys prevent. The plan only tightens the
-    /// accounts of those organizations.
+    /// The changes that an organization's policy keys prevent. The plan only tightens the budgets
+    /// and suspensions of those organizations.
     pub blocked: Vec<ValidationError>,
+    /// The scopes that the file would resume, but that someone else has halted.
+    pub kept_halts: Vec<Scope>,
 }
 
 /// Sequences of steps that can run concurrently with each other.
@@ -39,50 +43,228 @@ pub type Stage = Vec<Vec<Step>>;
 /// One admin command.
 #[derive(Debug)]
 pub enum Step {
-    SetLimit(GuardScope, Limit),
-    SetMeter(GuardScope, Meter),
-    RemoveMeter(GuardScope, String),
+    Suspend(Scope),
+    Resume(Scope),
+    SetBudget(BudgetId, Box<BudgetSettings>),
+    DeleteBudget(BudgetId),
+    SetChannel(ChannelId, Box<ChannelsSetRequest>),
+    DeleteChannel(ChannelId),
     WriteGuards(Bundle),
 }
 
+impl Step {
+    /// Returns the organization, unless the step affects all of them.
+    pub fn organization(&self) -> Option<&OrganizationId> {
+        match self {
+            Self::Suspend(scope) | Self::Resume(scope) => scope.organization(),
+            Self::SetBudget(id, _) | Self::DeleteBudget(id) => id.organization.as_ref(),
+            Self::SetChannel(id, _) | Self::DeleteChannel(id) => id.organization.as_ref(),
+            Self::WriteGuards(bundle) => bundle.iter().map(|put| put.scope.organization()).min()?,
+        }
+    }
+}
+
 impl Plan {
-    /// Plans the change from `current` to `declared`. `prune` also resets what `declared` omits.
+    /// Plans the change from `current` to `declared`. `prune` also removes the objects of `owner`
+    /// that `declared` omits.
     ///
     /// # Errors
     /// Fails if the result would be invalid, or if no safe order is found.
-    pub fn new(current: &State, declared: &State, prune: bool) -> Result<Self, ValidationError> {
-        let mut target = target(current, declared, prune)?;
+    pub fn new(
+        current: &State,
+        declared: &State,
+        owner: Owner,
+        prune: bool,
+    ) -> Result<Self, ValidationError> {
+        let mut target = if prune {
+            pruned(current, declared, owner)?
+        } else {
+            current.clone()
+        };
+        let kept_halts = merge(&mut target, declared, prune);
         let blocked = skip_blocked_organizations(current, &mut target)?;
-        let (rows, absent) = (guard_rows(current), Settings::default());
-        let (mut tighten, mut loosen, mut suspended) = (Stage::new(), Stage::new(), BTreeSet::new());
+        // Each array has the stages for single organizations and for all organizations.
+        let (mut tighten, mut loosen, mut channels) = <([Stage; 2], [Stage; 2], [Stage; 2])>::default();
+        let (mut suspend, mut resume, mut stopped) = (Stage::new(), Stage::new(), BTreeSet::new());
+        let absent = Settings::default();
         for (scope, new) in &target {
-            let stored = current.get(scope).unwrap_or(&absent);
-            let old = &stored.without_replaced_meters(new);
-            let interim = strictest(&rows, scope, old, new)?;
-            if let (GuardScope::Organization(id), Some(Limit::Suspended)) = (scope, interim.limit) {
-                suspended.insert(id.clone());
+            let old = current.get(scope).unwrap_or(&absent);
+            match (old.is_suspended(), new.is_suspended()) {
+                (false, true) => suspend.push(vec![Step::Suspend(scope.clone().into())]),
+                (true, false) => resume.push(vec![Step::Resume(scope.clone().into())]),
+                _ => {}
             }
-            let mut steps = remove_incompatible_meters(scope, stored, new);
-            steps.extend(account_steps(scope, old, &interim));
-            tighten.push(steps);
-            loosen.push(account_steps(scope, &interim, new));
+            let [single, all] = &mut channels;
+            scope
+                .organization()
+                .map_or(all, |_| single)
+                .push(channel_steps(&old.channels, &new.channels));
+            let interim = budget_order::strictest(current, scope, &new.budgets)?;
+            let has_no_funds = interim.iter().any(|(name, budget)| {
+                budget.amount == 0 && budget.filter.is_empty() && !old.budgets.contains_key(name)
+            });
+            if let GuardScope::Organization(id, _) = scope
+                && (old.is_suspended() || new.is_suspended() || has_no_funds)
+            {
+                stopped.insert(id.clone());
+            }
+            if old.budgets == new.budgets {
+                continue;
+            }
+            for ([single, all], from, to) in [
+                (&mut tighten, &old.budgets, &interim),
+                (&mut loosen, &interim, &new.budgets),
+            ] {
+                budget_order::check(scope, to)?;
+                scope
+                    .organization()
+                    .map_or(all, |_| single)
+                    .push(budget_steps(from, to));
+            }
         }
-        let mut stages = vec![tighten];
-        for stage in guard_order::stages(current, &target, &suspended)? {
+        let mut stages = Vec::from_iter([suspend].into_iter().chain(tighten));
+        for stage in guard_order::stages(current, &target, &stopped)? {
             let steps = |bundles: Vec<Bundle>| Vec::from_iter(bundles.into_iter().map(Step::WriteGuards));
             stages.push(stage.into_iter().map(steps).collect());
         }
-        stages.push(loosen);
+        stages.extend(loosen.into_iter().chain([resume]).chain(channels));
         Ok(Self {
             target,
             stages,
             blocked,
+            kept_halts,
         })
     }
 }
 
+fn budget_steps(from: &Budgets, to: &Budgets) -> Vec<Step> {
+    let writes = budget_order::writes(from, to)
+        .into_iter()
+        .map(|(id, settings)| Step::SetBudget(id, Box::new(settings)));
+    writes
+        .chain(
+            budget_order::deletions(from, to)
+                .into_iter()
+                .map(Step::DeleteBudget),
+        )
+        .collect()
+}
+
+/// Deletions come first, to make room for the new channels.
+fn channel_steps(from: &Channels, to: &Channels) -> Vec<Step> {
+    let deleted = from.iter().filter(|(name, _)| !to.contains_key(*name));
+    let writes = to
+        .values()
+        .filter_map(|channel| Some(Step::SetChannel(channel.id.clone(), channel.write.clone()?)));
+    deleted
+        .map(|(_, channel)| Step::DeleteChannel(channel.id.clone()))
+        .chain(writes)
+        .collect()
+}
+
+/// Adds the declared objects to `target`, and returns the scopes that must stay halted.
+fn merge(target: &mut State, declared: &State, prune: bool) -> Vec<Scope> {
+    let mut kept_halts = Vec::new();
+    for (scope, new) in declared {
+        let settings = target.entry(scope.clone()).or_default();
+        settings.guard = new.guard.clone().or(settings.guard.take());
+        settings.budgets.extend(new.budgets.clone());
+        settings.channels.extend(new.channels.clone());
+        match new
+            .suspended
+            .or((prune && settings.is_suspended()).then_some(false))
+        {
+            Some(false) if settings.has_other_halt => kept_halts.push(scope.clone().into()),
+            wanted => settings.suspended = wanted.or(settings.suspended),
+        }
+    }
+    kept_halts
+}
+
+/// Returns what remains of `current` unless it is declared again. The cluster suspends an omitted
+/// organization and keeps its budgets, so that adding it again does not reset its spend.
+fn pruned(current: &State, declared: &State, owner: Owner) -> Result<State, ValidationError> {
+    let (mut target, mut omitted) = (current.clone(), BTreeSet::new());
+    for (scope, settings) in &mut target {
+        if scope.owner() != owner || settings.is_empty() {
+            continue;
+        }
+        match scope
+            .organization()
+            .map(|id| GuardScope::Organization(id.clone(), owner))
+        {
+            None => {
+                settings.budgets.clear();
+                settings.channels.clear();
+            }
+            Some(organization) if declared.contains_key(&organization) => {
+                settings.budgets.clear();
+                settings.channels.clear();
+                settings.guard = None;
+            }
+            Some(organization) if owner == Owner::Cluster => {
+                settings.guard = None;
+                omitted.insert(organization);
+            }
+            Some(_) => {}
+        }
+    }
+    if !omitted.is_empty() && declared.keys().all(|scope| scope.organization().is_none()) {
+        let reason = "is empty, so --prune would suspend every organization; list at least one";
+        return Err(ValidationError::new("organizations", reason));
+    }
+    for scope in omitted {
+        target.entry(scope).or_default().suspended = Some(true);
+    }
+    Ok(target)
+}
+
+/// Rejects a file with objects that the user cannot manage for `owner`. `organization` is the
+/// user's, or `None` for a cluster-wide role.
+///
+/// # Errors
+/// Fails with the path of the first such object.
+pub fn check_access(
+    declared: &State,
+    owner: Owner,
+    organization: Option<&OrganizationId>,
+) -> Result<(), ValidationError> {
+    for (scope, settings) in declared {
+        let key = match (settings.budgets.is_empty(), settings.channels.is_empty()) {
+            (false, _) => "budgets",
+            (true, false) => "channels",
+            (true, true) => "",
+        };
+        match organization {
+            Some(own) if scope.organization() != Some(own) => {
+                return Err(invalid(
+                    scope,
+                    key,
+                    format!("your role is limited to the organization {own}"),
+                ));
+            }
+            _ if scope.owner() != owner => {
+                return Err(invalid(
+                    scope,
+                    key,
+                    "only the cluster can own this; remove --owner",
+                ));
+            }
+            None if owner == Owner::Organization && settings.suspended.is_some() => {
+                return Err(invalid(
+                    scope,
+                    "suspended",
+                    "your halts belong to the cluster; remove --owner",
+                ));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
 /// Keeps one tenant's policy keys from blocking the changes to all others. In `target`, such an
-/// organization keeps its guards and gets the stricter of its old and new accounts.
+/// organization keeps its guards and gets the stricter of its old and new budgets.
 ///
 /// If `default` or `ceiling` changes, a restriction may be moving to the organization's guards. The
 /// whole plan then fails, unless the organization is suspended.
@@ -107,8 +289,8 @@ fn skip_blocked_organizations(
         );
         let error = invalid(scope, "guard", reason);
         let is_suspended = |id: &OrganizationId| {
-            let settings = target.get(&GuardScope::Organization(id.clone()));
-            settings.is_some_and(|settings| settings.limit == Some(Limit::Suspended))
+            let settings = target.get(&GuardScope::Organization(id.clone(), scope.owner()));
+            settings.is_some_and(Settings::is_suspended)
         };
         match signer.organization() {
             Some(id) if !is_cluster_wide_change || is_suspended(id) => {
@@ -119,255 +301,10 @@ fn skip_blocked_organizations(
     }
     for (scope, new) in target {
         if scope.organization().is_some_and(|id| blocked.contains_key(id)) {
-            let old = old(scope).without_replaced_meters(new);
-            let Settings { limit, meters, .. } = strictest(&rows, scope, &old, new)?;
-            (new.limit, new.meters, new.guard) = (limit, meters, old.guard);
+            new.budgets = budget_order::strictest(current, scope, &new.budgets)?;
+            new.suspended = new.suspended.max(old(scope).suspended);
+            new.guard.clone_from(&old(scope).guard);
         }
     }
     Ok(blocked.into_values().collect())
-}
-
-/// Returns the commands that remove a tenant's meter if the file redefines it with another unit,
-/// period or time zone.
-fn remove_incompatible_meters(scope: &GuardScope, old: &Settings, new: &Settings) -> Vec<Step> {
-    let is_incompatible = |name: &&String| {
-        let [old, new] = [old, new].map(|side| side.meters.get(*name).map(Meter::fixed_settings));
-        old != new
-    };
-    let replaced = old.tenant_meters.difference(&new.tenant_meters);
-    let remove = |name: &String| Step::RemoveMeter(scope.clone(), name.clone());
-    replaced.filter(is_incompatible).map(remove).collect()
-}
-
-/// Rejects a file that needs a cluster-wide role, for a user who belongs to `organization`.
-///
-/// # Errors
-/// Fails if the file has a scope outside the organization, or creates or raises its budget.
-pub fn check_tenant(
-    current: &State,
-    declared: &State,
-    organization: &OrganizationId,
-) -> Result<(), ValidationError> {
-    for (scope, settings) in declared {
-        if scope.organization() != Some(organization) {
-            return Err(invalid(
-                scope,
-                "",
-                format!("your role is limited to the organization {organization}"),
-            ));
-        }
-        if let (GuardScope::Organization(_), Some(new)) = (scope, settings.limit) {
-            let old = current.get(scope).and_then(|old| old.limit);
-            if lower(old.unwrap_or(Limit::Suspended), new) != new {
-                return Err(invalid(
-                    scope,
-                    "budget",
-                    "only a cluster-wide role can create or raise this budget",
-                ));
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Returns the configuration that results from applying `declared`.
-fn target(current: &State, declared: &State, prune: bool) -> Result<State, ValidationError> {
-    let mut target = current.clone();
-    for (scope, settings) in &mut target {
-        if prune && scope.organization().is_some() {
-            settings.guard = None;
-            settings.meters.clear();
-        }
-    }
-    for (scope, new) in declared {
-        let settings = target.entry(scope.clone()).or_default();
-        if settings.is_allocation && new.limit.is_some() {
-            let reason = "the account is an allocation; remove this key, or run `haltgate budget return`";
-            return Err(invalid(scope, "budget", reason));
-        }
-        settings.limit = new.limit.or(settings.limit);
-        settings.guard = new.guard.clone().or(settings.guard.take());
-        settings.meters.extend(new.meters.clone());
-        settings
-            .tenant_meters
-            .retain(|name| !new.meters.contains_key(name));
-        if !settings.meters.is_empty() && settings.limit.is_none() && !settings.is_allocation {
-            return Err(missing_budget(scope));
-        }
-    }
-    set_limits_from_guards(&mut target, declared)?;
-    if prune {
-        prune_limits(&mut target, declared)?;
-    }
-    Ok(target)
-}
-
-/// Sets the limit of each account for which the file has a guard with `budget_usd`, but no `budget`.
-/// The cluster uses `budget_usd` only to open an account, so a changed value would have no effect.
-fn set_limits_from_guards(target: &mut State, declared: &State) -> Result<(), ValidationError> {
-    let rows = guard_rows(target);
-    for (scope, settings) in target {
-        let new = declared.get(scope).filter(|new| new.limit.is_none());
-        let Some(guard) = new.and_then(|new| new.guard.as_ref()) else {
-            continue;
-        };
-        if guard.budget.is_none() || settings.limit.is_none_or(|limit| limit == Limit::Suspended) {
-            continue;
-        }
-        let budget = match (scope, guard.budget_scope) {
-            (GuardScope::Named(..), _) => guard.budget,
-            (GuardScope::Agent(..), BudgetScope::Agent)
-            | (GuardScope::Organization(_), BudgetScope::Organization) => {
-                enforced_budget(&rows, scope, guard.budget_scope)?
-            }
-            _ => None,
-        };
-        settings.limit = budget.map(Limit::Amount).or(settings.limit);
-    }
-    Ok(())
-}
-
-/// Resets the limits that the file omits. No account is deleted, because that would discard its
-/// spending.
-fn prune_limits(target: &mut State, declared: &State) -> Result<(), ValidationError> {
-    let organizations = BTreeSet::from_iter(target.keys().filter_map(|scope| scope.organization().cloned()));
-    if !organizations.is_empty() && declared.keys().all(|scope| scope.organization().is_none()) {
-        let reason = "is empty, so --prune would suspend every organization; list at least one";
-        return Err(ValidationError::new("organizations", reason));
-    }
-    for scope in organizations.into_iter().map(GuardScope::Organization) {
-        if !declared.contains_key(&scope) {
-            target.entry(scope).or_default().limit = Some(Limit::Suspended);
-        }
-    }
-    let rows = guard_rows(target);
-    for (scope, settings) in target {
-        if matches!(scope, GuardScope::Agent(..) | GuardScope::Named(..))
-            && settings.limit.is_some_and(|limit| limit != Limit::Suspended)
-            && declared.get(scope).is_none_or(|new| new.limit.is_none())
-        {
-            settings.limit = Some(implicit_limit(&rows, scope, settings)?);
-        }
-    }
-    Ok(())
-}
-
-/// Returns the limit that applies to a scope if no operator has set one.
-fn implicit_limit(
-    rows: &BTreeMap<Key, Row>,
-    scope: &GuardScope,
-    settings: &Settings,
-) -> Result<Limit, ValidationError> {
-    let budget = match scope {
-        GuardScope::Named(..) => settings.guard.as_ref().and_then(|guard| guard.budget),
-        GuardScope::Agent(..) => enforced_budget(rows, scope, BudgetScope::Agent)?,
-        _ => return Ok(Limit::Suspended),
-    };
-    Ok(budget.map_or(Limit::Unlimited, Limit::Amount))
-}
-
-/// Returns the `budget_usd` with which the guards of a scope would open one kind of account.
-fn enforced_budget(
-    rows: &BTreeMap<Key, Row>,
-    scope: &GuardScope,
-    account: BudgetScope,
-) -> Result<Option<NanoUsd>, ValidationError> {
-    let budget = guard_order::path(rows, scope, None)?.budget(account);
-    Ok(budget.and_then(|(amount, mode)| (mode == Mode::Enforce).then_some(amount)))
-}
-
-/// Returns a limit and meters that are at least as strict as both the old and the new ones.
-fn strictest(
-    rows: &BTreeMap<Key, Row>,
-    scope: &GuardScope,
-    old: &Settings,
-    new: &Settings,
-) -> Result<Settings, ValidationError> {
-    let limit = match (old.limit, new.limit) {
-        (Some(old), Some(new)) => Some(lower(old, new)),
-        (None, Some(new)) => Some(lower(implicit_limit(rows, scope, old)?, new)),
-        (old, None) => old,
-    };
-    let mut meters = old.meters.clone();
-    for (name, meter) in &new.meters {
-        let key = format!("meters.{name}");
-        let old = old.meters.get(name).unwrap_or(meter);
-        if old.fixed_settings() != meter.fixed_settings() {
-            let reason = "the unit, period and time zone cannot be changed; give the meter a new name";
-            return Err(invalid(scope, &key, reason));
-        }
-        let interim = Meter {
-            amount: old.amount.min(meter.amount),
-            tools: union(&old.tools, &meter.tools),
-            models: union(&old.models, &meter.models),
-            // New thresholds would fire too early if they applied to the old, lower amount.
-            alerts: if old.amount < meter.amount {
-                old.alerts.clone()
-            } else {
-                meter.alerts.clone()
-            },
-            ..meter.clone()
-        };
-        interim.check().map_err(|error| {
-            invalid(
-                scope,
-                &key,
-                format!(
-                    "the combination of the old and new lists is invalid ({error}); change it in two steps"
-                ),
-            )
-        })?;
-        meters.insert(name.clone(), interim);
-    }
-    // The tenant's meters have a separate limit.
-    let count = |meters: &BTreeMap<String, Meter>| {
-        meters
-            .keys()
-            .filter(|name| !new.tenant_meters.contains(*name))
-            .count()
-    };
-    if count(&meters) > METERS_MAX.max(count(&old.meters)) {
-        let reason = format!(
-            "the existing and new meters together exceed the limit of {METERS_MAX}; remove some first"
-        );
-        return Err(invalid(scope, "meters", reason));
-    }
-    Ok(Settings {
-        limit,
-        meters,
-        ..Settings::default()
-    })
-}
-
-fn lower(first: Limit, second: Limit) -> Limit {
-    match (first, second) {
-        (Limit::Suspended, _) | (_, Limit::Suspended) => Limit::Suspended,
-        (Limit::Unlimited, other) | (other, Limit::Unlimited) => other,
-        (Limit::Amount(first), Limit::Amount(second)) => Limit::Amount(first.min(second)),
-    }
-}
-
-/// Returns patterns that match everything that either list matches. An empty list matches all names.
-fn union(old: &[Pattern], new: &[Pattern]) -> Vec<Pattern> {
-    if old.is_empty() || new.is_empty() {
-        return Vec::new();
-    }
-    new.iter()
-        .chain(old.iter().filter(|pattern| !new.contains(pattern)))
-        .cloned()
-        .collect()
-}
-
-/// Returns the commands that change one account. The limit is first, because it creates the account.
-fn account_steps(scope: &GuardScope, from: &Settings, to: &Settings) -> Vec<Step> {
-    let limit = to.limit.filter(|_| from.limit != to.limit);
-    let mut steps = Vec::from_iter(limit.map(|limit| Step::SetLimit(scope.clone(), limit)));
-    let changed = to
-        .meters
-        .iter()
-        .filter(|(name, meter)| from.meters.get(*name) != Some(*meter));
-    steps.extend(changed.map(|(_, meter)| Step::SetMeter(scope.clone(), meter.clone())));
-    let removed = from.meters.keys().filter(|name| !to.meters.contains_key(*name));
-    steps.extend(removed.map(|name| Step::RemoveMeter(scope.clone(), name.clone())));
-    steps
 }

@@ -1,48 +1,59 @@
 //! The validated form of a configuration, which comes from a file or from a cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use haltgate_decision::{Limit, NanoUsd};
-use haltgate_state_machine::row::meter::Meter;
-use haltgate_state_machine::row::{Key, Row};
-use haltgate_state_machine::{Guard, GuardScope};
+use haltgate_decision::BudgetName;
+use haltgate_state_machine::row::halt::SUSPENSION_INCIDENT;
+use haltgate_state_machine::row::{Budget, Key, Row};
+use haltgate_state_machine::{Guard, GuardScope, Owner};
 use haltgate_wire::ValidationError;
-use haltgate_wire::admin::meter;
-use haltgate_wire::guard_config::{self, guard_config};
-use haltgate_wire::proto::haltgate::admin::v1::{self as admin, account};
+use haltgate_wire::admin::budget::budget_id;
+use haltgate_wire::guard_config::file::GuardFile;
+use haltgate_wire::guard_config::{self, guard_config, source};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1::GuardConfig;
 use haltgate_wire::scope::parse_scope;
 
-/// The settings of every scope. An account has the same name as the guard of its owner.
-pub type State = BTreeMap<GuardScope, Settings>;
+use crate::budget_table;
+use crate::channels::Channels;
 
-/// The budget, the meters and the guard of one scope.
+/// The settings of every scope. What covers all organizations is under [`GuardScope::Default`].
+pub type State = BTreeMap<GuardScope, Settings>;
+pub(crate) type Budgets = BTreeMap<BudgetName, Budget>;
+
+/// The objects of one scope and owner.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
-    pub(crate) limit: Option<Limit>,
-    /// Whether the account is an allocation. It then has no `limit`, because that cannot be set.
-    pub(crate) is_allocation: bool,
-    pub(crate) meters: BTreeMap<String, Meter>,
-    /// The names of the meters that the tenant (the organization) set itself, and could therefore
-    /// remove. It is empty unless a cluster-wide user has read the state.
-    pub(crate) tenant_meters: BTreeSet<String>,
+    pub(crate) budgets: Budgets,
+    pub(crate) channels: Channels,
     pub(crate) guard: Option<Guard>,
+    /// Whether `apply` halts the scope, or `None` if a file does not say.
+    pub(crate) suspended: Option<bool>,
+    /// Whether a person, a detector or the other owner has halted the scope.
+    pub(crate) has_other_halt: bool,
 }
 
 impl Settings {
-    /// Returns these settings without the tenant's meters that `new` replaces. The plan must write
-    /// those even if they are unchanged, because the tenant can remove a meter until a cluster-wide
-    /// user has written it.
-    pub(crate) fn without_replaced_meters(&self, new: &Self) -> Self {
-        let mut settings = self.clone();
-        for name in self.tenant_meters.difference(&new.tenant_meters) {
-            settings.meters.remove(name);
-        }
-        settings
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.suspended == Some(true)
     }
 
-    /// Returns the guard without its version, for comparison and display.
+    /// Returns whether the scope has nothing that a file manages.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.budgets.is_empty() && self.channels.is_empty() && self.guard.is_none() && !self.is_suspended()
+    }
+
+    /// Returns the guard for display, with its presets in `extends` if it was written that way.
+    pub(crate) fn guard_file(&self) -> Option<GuardFile> {
+        let authored = source::verified(self.guard.as_ref()?).map(|(_, config)| config);
+        authored
+            .filter(|config| !config.extends.is_empty())
+            .or_else(|| self.guard_config())
+            .map(GuardFile)
+    }
+
+    /// Returns the resolved guard without its version, for comparison.
     pub(crate) fn guard_config(&self) -> Option<GuardConfig> {
         self.guard.as_ref().map(|guard| GuardConfig {
             version: 0,
@@ -51,43 +62,48 @@ impl Settings {
     }
 }
 
-/// Converts the lists that a cluster returned. Accounts that are only observed are left out, because
-/// they limit nothing until a limit is set.
+/// Converts the lists that a cluster returned. `caller` is the owner of the user's own halts.
 ///
 /// # Errors
-/// Fails if a scope, a meter or a guard is invalid.
+/// Fails if a scope, a budget or a guard is invalid.
 pub fn from_messages(
-    accounts: &[admin::Account],
+    budgets: &[admin::Budget],
     guards: &[admin::Guard],
-    is_cluster_wide: bool,
+    halts: &[admin::Halt],
+    caller: Owner,
 ) -> Result<State, ValidationError> {
     let mut state = State::new();
-    for account in accounts {
-        if account.observed || account.scope.starts_with("session/") {
+    for message in budgets {
+        let id = budget_id(&message.id)?;
+        let scope = id
+            .organization
+            .clone()
+            .map_or(GuardScope::Default, |organization| {
+                GuardScope::Organization(organization, id.owner)
+            });
+        let budget = budget_table::from_settings(id.clone(), &message.settings.clone().unwrap_or_default())
+            .map_err(|error| error.nested_in(&message.id))?;
+        state.entry(scope).or_default().budgets.insert(id.name, budget);
+    }
+    for halt in halts {
+        let scope = GuardScope::from_scope(parse_scope(&halt.scope)?);
+        let Some(scope) = scope.filter(|scope| scope.organization().is_some()) else {
             continue;
-        }
-        let scope = parse_scope(&account.scope)?;
-        let tracks_tenant_meters = is_cluster_wide && matches!(scope, GuardScope::Organization(_));
-        let settings = state.entry(scope).or_default();
-        settings.is_allocation = !account.allocated_from.is_empty();
-        settings.limit = (!settings.is_allocation).then_some(match account.limit {
-            Some(account::Limit::AmountNanos(nanos)) => Limit::Amount(NanoUsd::new(nanos)),
-            Some(account::Limit::Unlimited(())) => Limit::Unlimited,
-            Some(account::Limit::Suspended(())) | None => Limit::Suspended,
-        });
-        for state in &account.meters {
-            let Some(message) = &state.meter else { continue };
-            if tracks_tenant_meters && !state.by_cluster_operator {
-                settings.tenant_meters.insert(message.name.clone());
+        };
+        let settings = state.entry(scope.with_owner(caller)).or_default();
+        for event in halt.history.iter().rev().take_while(|event| event.engaged) {
+            match event.incident_id == SUSPENSION_INCIDENT && Owner::of_identity(&event.by) == caller {
+                true => settings.suspended = Some(true),
+                false => settings.has_other_halt = true,
             }
-            let meter = meter::read(message).map_err(|error| error.nested_in(&account.scope))?;
-            settings.meters.insert(message.name.clone(), meter);
         }
     }
     for message in guards {
         let guard = message.config.as_ref().map(guard_config::guard).transpose();
+        let guard = guard.map_err(|error| error.nested_in(&message.scope))?;
+        let source = (!message.source.is_empty()).then(|| message.source.as_str().into());
         state.entry(parse_scope(&message.scope)?).or_default().guard =
-            guard.map_err(|error| error.nested_in(&message.scope))?;
+            guard.map(|guard| Guard { source, ..guard });
     }
     Ok(state)
 }
@@ -104,12 +120,14 @@ pub(crate) fn guard_rows(state: &State) -> BTreeMap<Key, Row> {
     )
 }
 
-/// Returns a path such as `organizations.acme.budget`. An empty `key` gives the scope's table.
+/// Returns a path such as `organizations.acme.guard`. An empty `key` gives the scope's table.
 pub(crate) fn field_path(scope: &GuardScope, key: &str) -> String {
     let table = match scope {
-        GuardScope::Organization(organization) => format!("organizations.{organization}"),
-        GuardScope::Agent(organization, agent) => format!("organizations.{organization}.agents.{agent}"),
-        GuardScope::Named(organization, guard) => format!("organizations.{organization}.guards.{guard}"),
+        GuardScope::Organization(organization, _) => format!("organizations.{organization}"),
+        GuardScope::Agent(organization, agent, _) => format!("organizations.{organization}.agents.{agent}"),
+        GuardScope::Team(organization, team, _) => format!("organizations.{organization}.teams.{team}"),
+        GuardScope::Named(organization, guard, _) => format!("organizations.{organization}.guards.{guard}"),
+        GuardScope::Default if !matches!(key, "" | "guard") => return key.to_owned(),
         GuardScope::Default | GuardScope::Ceiling | GuardScope::Run(..) | GuardScope::Delegation(..) => {
             return scope.to_string();
         }

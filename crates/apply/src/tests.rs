@@ -1,4 +1,6 @@
 use haltgate_state_machine::GuardScope;
+use haltgate_state_machine::Owner::Cluster;
+use haltgate_wire::admin::budget::format_filter;
 use proptest::prelude::{ProptestConfig, proptest};
 
 use crate::file::Syntax;
@@ -7,19 +9,24 @@ use crate::state::{State, guard_rows};
 use crate::{diff, file, guard_order};
 
 fn parse(text: &str) -> State {
-    file::parse(text).unwrap()
+    file::parse(text, Cluster).unwrap()
 }
 
 /// Describes the commands that apply `new` with pruning, in order.
 fn commands(old: &str, new: &str) -> Vec<String> {
-    describe_plan(&Plan::new(&parse(old), &parse(new), true).unwrap())
+    describe_plan(&Plan::new(&parse(old), &parse(new), Cluster, true).unwrap())
 }
 
 fn describe_plan(plan: &Plan) -> Vec<String> {
     let describe = |step: &Step| match step {
-        Step::SetLimit(scope, limit) => format!("{scope} {limit}"),
-        Step::SetMeter(scope, meter) => format!("{scope}#{} {meter}", meter.name),
-        Step::RemoveMeter(scope, name) => format!("remove {scope}#{name}"),
+        Step::Suspend(scope) => format!("suspend {scope}"),
+        Step::Resume(scope) => format!("resume {scope}"),
+        Step::SetBudget(id, settings) => format!("{id} {} {}", settings.amount, format_filter(settings))
+            .trim_end()
+            .to_owned(),
+        Step::DeleteBudget(id) => format!("delete {id}"),
+        Step::SetChannel(id, _) => format!("set {id}"),
+        Step::DeleteChannel(id) => format!("delete {id}"),
         Step::WriteGuards(bundle) => {
             let verb = |is_deletion| if is_deletion { "delete" } else { "put" };
             Vec::from_iter(
@@ -42,50 +49,43 @@ fn many(default: &str, each: &str) -> String {
 
 #[test]
 fn invalid_file_is_rejected_with_the_path_of_the_field() {
-    let current = parse("[organizations.a]\nbudget = 1\nmeters.m = { amount = 1, period = 'day' }");
+    let current = parse("[organizations.a]\nbudget = 1\nbudgets.m = { amount = '1/day' }");
     for (text, field) in [
         ("budgets = 1", "budgets"),
-        ("budget = 0", "budget"),
-        ("budget = nan", "budget"),
-        ("budget = true", "budget"),
+        ("budgets.n.amount = -1", "budgets.n.amount"),
+        ("budgets.n.amount = nan", "budgets.n.amount"),
+        ("budgets.n.amount = ''", "budgets.n.amount"),
+        ("budgets.m.amount = '1/week'", "budgets.m.period"),
+        ("budgets.n = { amount = 1, where.group = 'x' }", "budgets.n.where"),
+        ("budgets.n = { amount = 1, alerts = [336] }", "budgets.n.alerts"),
+        ("budgets.n = { amount = 1, reserve_from = 'x' }", "budgets"),
+        ("channels.c.events = ['spend']", "channels.c.events"),
+        ("channels.c.url_env = 'https://a.example'", "channels.c.url_env"),
+        ("channels.c.command = ['sh']", "channels.c.command"),
+        ("agents.b.channels.c = {}", "agents.b.channels"),
         ("agents.'b/c' = {}", "agents.b/c"),
         ("agents.b.agents.c = {}", "agents.b"),
-        (
-            "agents.b.meters.m = { amount = 1, period = 'day' }",
-            "agents.b.budget",
-        ),
-        (
-            "guards.g.meters.m = { amount = 1, period = 'day' }",
-            "guards.g.budget",
-        ),
-        (
-            "budget = 1\nmeters.m = { amount = 1, period = 'week' }",
-            "meters.m",
-        ),
-        (
-            "budget = 1\nmeters.n = { amount = 1, period = 'day', time_zone = 'Berlin' }",
-            "meters.n.time_zone",
-        ),
+        ("agents.b.budgets.m.amount = 1", "agents.b.budgets"),
         ("guard.max_total_calls = 'many'", "guard.max_total_calls"),
         (
             "guard.rules = [{ id = 'r', expr = '1 +' }]",
             "guard.rules[0].expr",
         ),
-        ("guard.parent_guard_id = 'missing'", "guard"),
-        ("guards.g.guard.parent_guard_id = 'g'", "guards.g.guard"),
+        ("guard.access.parent_guard_id = 'missing'", "guard"),
+        ("guards.g.guard.access.parent_guard_id = 'g'", "guards.g.guard"),
     ] {
-        let plan = file::parse(&format!("[organizations.a]\n{text}"))
-            .and_then(|new| Plan::new(&current, &new, false));
+        let plan = file::parse(&format!("[organizations.a]\n{text}"), Cluster)
+            .and_then(|new| Plan::new(&current, &new, Cluster, false));
         assert_eq!(
             plan.unwrap_err().field,
             format!("organizations.a.{field}"),
             "{text}"
         );
     }
-    let duplicate = file::parse(r#"{"organizations": {"a": {}, "a": {}}}"#).unwrap_err();
+    let duplicate = file::parse(r#"{"organizations": {"a": {}, "a": {}}}"#, Cluster).unwrap_err();
     assert!(duplicate.reason.contains("duplicate key `a`"));
     assert_eq!(
-        Plan::new(&current, &parse(""), true).unwrap_err().field,
+        Plan::new(&current, &parse(""), Cluster, true).unwrap_err().field,
         "organizations"
     );
 }
@@ -95,15 +95,21 @@ fn exported_file_has_no_differences() {
     let state = parse(
         "ceiling.max_total_calls = 9
          [organizations.a]
-         budget = 0.1
+         budgets.total.amount = 0.1
          guard.extends = ['team']
-         meters.m = { amount = 5, unit = 'calls', period = 'day', time_zone = '-00:30' }
-         meters.n = { amount = 2.5, period = 'week', time_zone = 'Europe/Berlin', alerts = [80] }
-         agents.b.budget = 'suspended'
+         budgets.m = { amount = '5/day', unit = 'calls', time_zone = '-00:30' }
+         budgets.n = { amount = '2.5/week', time_zone = 'Europe/Berlin', alerts = [80] }
+         teams.t.suspended = true
          guards.g.guard = {}",
     );
     for syntax in [Syntax::Toml, Syntax::Json] {
-        let plan = Plan::new(&state, &parse(&file::format(&state, syntax).unwrap()), true).unwrap();
+        let plan = Plan::new(
+            &state,
+            &parse(&file::format(&state, Cluster, syntax).unwrap()),
+            Cluster,
+            true,
+        )
+        .unwrap();
         assert!(diff::changes(&state, &plan.target).unwrap().is_empty());
         assert_eq!(plan.stages.iter().flatten().flatten().count(), 0);
     }
@@ -112,88 +118,77 @@ fn exported_file_has_no_differences() {
 #[test]
 fn new_organization_is_funded_after_its_restrictions_exist() {
     let new = "[organizations.a]
-        budget = 5
-        meters.m = { amount = 1, period = 'day' }
-        guards.child.guard.parent_guard_id = 'root'
+        budgets.total.amount = 5
+        budgets.m = { amount = '1/day' }
+        guards.child.guard.access.parent_guard_id = 'root'
         guards.root.guard = {}";
     let expected = [
-        "org/a suspended",
-        "org/a#m 1.00 usd period day",
+        "org/a/budget/m 0.00",
+        "org/a/budget/total 0.00",
         "put org/a/guard/root, put org/a/guard/child",
-        "org/a 5.00",
+        "org/a/budget/m 1.00",
+        "org/a/budget/total 5.00",
     ];
     assert_eq!(commands("", new), expected);
 }
 
 #[test]
-fn accounts_are_tightened_before_guards_change_and_loosened_afterward() {
+fn budgets_are_tightened_before_guards_change_and_loosened_afterward() {
     let old = "[organizations.a]
-        budget = 5
-        meters.m = { amount = 1, period = 'day', tools = ['x'] }
-        meters.n = { amount = 1, period = 'day' }
+        budgets.total.amount = 5
+        budgets.m = { amount = '1/day', where.tool = ['x'] }
+        budgets.n = { amount = '1/day' }
         guard.max_total_calls = 5";
     let new = "[organizations.a]
-        budget = 50
-        meters.m = { amount = 2, period = 'day', tools = ['y'] }
-        agents.b = { budget = 5, guard.max_total_calls = 5 }";
+        budgets.total.amount = 50
+        budgets.m = { amount = '2/day', where.tool = ['y'] }
+        budgets.b = { amount = 5, where.agent = 'b' }
+        agents.b = { guard.max_total_calls = 5 }";
     let expected = [
-        r#"org/a#m 1.00 usd period day tool "y" tool "x""#,
-        "org/a/agent/b 5.00",
+        "org/a/budget/m 1.00 tool=y,x",
+        "org/a/budget/b 5.00 agent=b",
         "put org/a/agent/b, delete org/a",
-        "org/a 50.00",
-        r#"org/a#m 2.00 usd period day tool "y""#,
-        "remove org/a#n",
+        "org/a/budget/m 2.00 tool=y",
+        "org/a/budget/total 50.00",
+        "delete org/a/budget/n",
     ];
     assert_eq!(commands(old, new), expected);
 }
 
 #[test]
-fn pruning_keeps_suspensions_and_the_budgets_that_guards_set() {
-    let new = "[organizations.a]\nguard = { budget_usd = 2, budget_scope = 'per_agent' }";
-    let old = format!(
-        "default.max_total_calls = 5
-         {new}
-         budget = 9
-         agents = {{ opened.budget = 2, raised.budget = 7, stopped.budget = 'suspended' }}
-         guards.g.budget = 1
+fn pruning_suspends_an_omitted_organization_and_keeps_its_budgets() {
+    let old = "budgets.all.amount = 9
+         [organizations.a]
+         agents = { omitted.suspended = true, listed.suspended = true }
          [organizations.gone]
-         guard.max_total_calls = 1"
-    );
+         budgets.total.amount = 1
+         guard.max_total_calls = 1";
     let expected = [
-        "org/gone suspended",
-        "org/a/agent/raised 2.00",
+        "suspend org/gone",
         "delete org/gone",
-        "org/a/guard/g unlimited",
+        "delete budget/all",
+        "resume org/a/agent/listed",
     ];
-    assert_eq!(commands(&old, new), expected);
+    assert_eq!(commands(old, "[organizations.a.agents.listed]"), expected);
 }
 
 #[test]
-fn changed_budget_of_a_guard_reaches_its_existing_account_without_pruning() {
-    let old = parse(
-        "[organizations.a]
-         budget = 50
-         guards.g.budget = 'unlimited'
-         guards.stopped.budget = 'suspended'
-         agents.b.budget = 50",
+fn reservation_waits_for_its_source_and_is_deleted_before_it() {
+    let both = "budgets = { a = { amount = 5, reserve_from = 'z' }, z.amount = 9 }";
+    assert_eq!(
+        commands("budgets.z.amount = 1", both),
+        ["budget/a 0.00", "budget/z 9.00", "budget/a 5.00"]
     );
-    let new = parse(
-        "[organizations.a]
-         guard = { budget_usd = 3, budget_scope = 'per_organization' }
-         guards.g.guard.budget_usd = 1
-         guards.stopped.guard.budget_usd = 1
-         agents.b.guard = { budget_usd = 2, budget_scope = 'per_agent' }",
+    assert_eq!(
+        commands(&both.replace('z', "A"), ""),
+        ["delete budget/a", "delete budget/A"]
     );
-    let mut limits = describe_plan(&Plan::new(&old, &new, false).unwrap());
-    limits.retain(|command| !command.starts_with("put"));
-    limits.sort();
-    assert_eq!(limits, ["org/a 3.00", "org/a/agent/b 2.00", "org/a/guard/g 1.00"]);
 }
 
 #[test]
 fn policy_key_of_a_tenant_blocks_neither_its_suspension_nor_other_tenants() {
     let key = format!(
-        "guard.policy_keys = ['{}']",
+        "guard.access.policy_keys = ['{}']",
         haltgate_decision::hex(&haltgate_audit::Signer::from_seed(&[7; 32]).public())
     );
     let old = parse(&format!(
@@ -202,41 +197,26 @@ fn policy_key_of_a_tenant_blocks_neither_its_suspension_nor_other_tenants() {
     for (new, expected) in [
         (
             "default.max_total_calls = 9",
-            &["org/a suspended", "put default", "org/b 9.00"][..],
+            &["suspend org/a", "put default", "org/b/budget/total 9.00"][..],
         ),
-        ("organizations.a = { budget = 9, guard = {} }", &["org/b 9.00"]),
+        (
+            "organizations.a = { budgets.total.amount = 9, guard = {} }",
+            &["org/b/budget/total 9.00"],
+        ),
     ] {
-        let plan = Plan::new(&old, &parse(&format!("{new}\norganizations.b.budget = 9")), true).unwrap();
+        let plan = Plan::new(
+            &old,
+            &parse(&format!("{new}\norganizations.b.budgets.total.amount = 9")),
+            Cluster,
+            true,
+        )
+        .unwrap();
         assert_eq!(describe_plan(&plan), expected);
         assert_eq!(plan.blocked[0].field, "organizations.a.guard");
     }
     // A restriction could be moving from the default guard to the one that cannot be changed.
     let new = parse("default = {}\norganizations.a.guard.max_total_calls = 9");
-    assert!(Plan::new(&old, &new, false).is_err());
-}
-
-#[test]
-fn declared_meters_replace_those_that_the_tenant_set() {
-    let file = |period| {
-        parse(&format!(
-            "[organizations.a]
-             budget = 5
-             meters.same = {{ amount = 1, period = 'day' }}
-             meters.other = {{ amount = 1, period = '{period}' }}"
-        ))
-    };
-    let mut old = file("week");
-    for settings in old.values_mut() {
-        settings.tenant_meters = settings.meters.keys().cloned().collect();
-    }
-    let plan = Plan::new(&old, &file("day"), false).unwrap();
-    let expected = [
-        "remove org/a#other",
-        "org/a#other 1.00 usd period day",
-        "org/a#same 1.00 usd period day",
-    ];
-    assert_eq!(describe_plan(&plan), expected);
-    assert_eq!(diff::changes(&old, &plan.target).unwrap().len(), 2);
+    assert!(Plan::new(&old, &new, Cluster, false).is_err());
 }
 
 #[test]
@@ -247,9 +227,23 @@ fn limit_that_moves_between_guards_is_added_before_it_is_removed() {
 }
 
 #[test]
+fn export_has_the_names_of_presets_and_the_tables_of_a_guard_file() {
+    let guard = "[default]\nextends = [\"team\"]\n\n[default.approvals]\nhitl_mode = \"always\"\n";
+    let export = |syntax| file::format(&parse(guard), Cluster, syntax).unwrap();
+    assert!(export(Syntax::Toml).starts_with(guard));
+    assert!(commands(guard, &export(Syntax::Json)).is_empty());
+}
+
+#[test]
 fn change_without_a_safe_order_is_rejected() {
-    let (calls, tokens) = ("max_total_calls = 5", "max_tokens = 5");
-    let error = Plan::new(&parse(&many(calls, tokens)), &parse(&many(tokens, calls)), false).unwrap_err();
+    let (calls, tokens) = ("max_total_calls = 5", "usage.max_tokens = 5");
+    let error = Plan::new(
+        &parse(&many(calls, tokens)),
+        &parse(&many(tokens, calls)),
+        Cluster,
+        false,
+    )
+    .unwrap_err();
     assert!(
         error
             .to_string()
@@ -271,7 +265,7 @@ const LEVELS: [&str; 4] = [
 fn with_limits(limits: [(u8, u8); 4], filler: u8) -> State {
     let mut text = String::new();
     for (table, (calls, tokens)) in LEVELS.iter().zip(limits) {
-        text += &format!("{table} = {{ max_total_calls = {calls}, max_tokens = {tokens} }}\n");
+        text += &format!("{table} = {{ max_total_calls = {calls}, usage.max_tokens = {tokens} }}\n");
     }
     for number in 0..17 {
         text += &format!("organizations.a.agents.x{number}.guard.timeout_seconds = {filler}\n");
@@ -294,7 +288,7 @@ proptest! {
 fn check_intermediate_states(old: &State, new: &State) {
     let [agent, named] = ["org/a/agent/b", "org/a/guard/g"].map(|scope| scope.parse::<GuardScope>().unwrap());
     let mut state = old.clone();
-    for step in Plan::new(old, new, true)
+    for step in Plan::new(old, new, Cluster, true)
         .unwrap()
         .stages
         .into_iter()

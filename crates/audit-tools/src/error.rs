@@ -63,6 +63,8 @@ pub enum ToolError {
     InvalidKeyList { path: PathBuf, reason: String },
     #[error("this certificate can read only its own organization's audit entries")]
     OwnOrganizationOnly,
+    #[error("audit entry {sequence} has no valid signature")]
+    InvalidEntrySignature { sequence: u64 },
     #[error("cannot export from entry {first}, because the audit log ends at entry {size}")]
     ExportBeyondEnd { first: u64, size: u64 },
     #[error("the node closed the stream before all entries were signed")]
@@ -341,7 +343,9 @@ impl Diagnostic for ToolError {
                 "check the location, its permissions and its free space, and for a bucket the AWS_* variables"
             }
             Self::InvalidKeyList { .. } => "create this file with `haltgate audit key list --output json`",
-            Self::OwnOrganizationOnly => "use a cluster auditor's certificate to read the entire log",
+            Self::OwnOrganizationOnly => {
+                "use a cluster auditor's certificate to read the entire log; `haltgate audit report` also works without an export"
+            }
             Self::NotSealed { .. } => "check the signing keys with `haltgate audit key list`",
             Self::MissingSegment { .. } => "copy the segment from another node's archive or from a backup",
             Self::NotAuthenticated(_) => {

@@ -66,6 +66,10 @@ pub struct Sample {
 #[derive(Debug, Clone, Default)]
 pub struct Collector {
     period: Range<i64>,
+    /// The only organization whose entries are evidence, if the report is limited to one.
+    pub organization: Option<String>,
+    /// The number of verdicts of that organization, or else of all, including those outside the period.
+    pub verdicts: u64,
     /// Each query with its result so far and the entries for its samples.
     queries: Vec<(Query, Evidence, Vec<Entry>)>,
     /// The times of the first and the last entry, including those outside the period.
@@ -95,13 +99,21 @@ impl Collector {
         Ok(Self {
             period,
             queries,
-            log_times: None,
+            ..Self::default()
         })
     }
 
     pub fn push(&mut self, entry: &Entry) {
         let time = nanoseconds(entry.timestamp);
         self.log_times.get_or_insert((time, time)).1 = time;
+        if self
+            .organization
+            .as_ref()
+            .is_some_and(|id| *id != entry.organization_id)
+        {
+            return;
+        }
+        self.verdicts += u64::from(entry.kind == Kind::Verdict);
         for (query, evidence, samples) in &mut self.queries {
             if self.period.contains(&time) && query.matches(entry) {
                 evidence.count += 1;

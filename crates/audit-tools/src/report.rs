@@ -6,9 +6,11 @@
 //! Redaction leaves out all free text instead of searching it for names.
 
 mod html;
+mod live;
 
 use std::path::PathBuf;
 
+use haltgate_client::remote::Remote;
 use haltgate_store::Location;
 use haltgate_terminal::output;
 use serde::{Deserialize, Serialize};
@@ -20,6 +22,11 @@ use crate::verify::{self, Verification};
 const DISCLAIMER: &str = "This report lists audit log entries that may serve as evidence for selected controls. It \
     does not state that any control is met, or that an organization or system is compliant. It covers only the \
     activity that Haltgate recorded. The control titles are summaries, and not the official text.";
+
+const NOT_VERIFIED_WITHOUT_EXPORT: &str = "Only the signature of each entry was verified. It covers the time, the \
+    organization, the agent, the operator, the tool and the verdict. The kind, sequence number, reason and details \
+    of an entry were not verified, and neither was the completeness of the entries. Those checks need the whole \
+    audit log, so ask the cluster's auditor for a report if you need them.";
 
 /// The contents of a framework's data file.
 #[derive(Debug, Deserialize, Serialize)]
@@ -48,6 +55,8 @@ pub struct Report {
     disclaimer: &'static str,
     from: String,
     to: String,
+    /// The organization to which the report is limited, if any.
+    organization: Option<String>,
     redacted: bool,
     warnings: Vec<String>,
     verification: Verification,
@@ -84,6 +93,7 @@ pub struct Options {
     pub export: Option<PathBuf>,
     pub from: Option<i64>,
     pub to: Option<i64>,
+    pub organization: Option<String>,
     pub redact: bool,
     pub keys: Option<PathBuf>,
     pub checkpoint: Option<PathBuf>,
@@ -92,8 +102,9 @@ pub struct Options {
     pub first_entry: Option<u64>,
 }
 
-/// Verifies a log, and builds its report only if it is valid.
-pub async fn build(options: &Options) -> Result<Report, ToolError> {
+/// Verifies a log, and builds its report only if it is valid. With `remote`, the entries come from
+/// the cluster instead of an export.
+pub async fn build(options: &Options, remote: Option<&Remote>) -> Result<Report, ToolError> {
     let controls = controls(options.framework)?;
     let is_used = |id: &String| {
         controls
@@ -101,7 +112,8 @@ pub async fn build(options: &Options) -> Result<Report, ToolError> {
             .iter()
             .any(|control| control.evidence.contains(id))
     };
-    let collector = Collector::new(is_used, options.from.unwrap_or(0)..options.to.unwrap_or(i64::MAX))?;
+    let mut collector = Collector::new(is_used, options.from.unwrap_or(0)..options.to.unwrap_or(i64::MAX))?;
+    collector.organization.clone_from(&options.organization);
     let inputs = verify::Options {
         file: options.export.clone(),
         archive: options.archive.clone(),
@@ -112,13 +124,19 @@ pub async fn build(options: &Options) -> Result<Report, ToolError> {
         replay: options.first_entry.is_none(),
         ..verify::Options::default()
     };
-    let verified = verify::collect_evidence(&inputs, collector).await;
-    let (verification, collector) = verified.map_err(|error| ToolError::NoReport {
+    let verified = match remote {
+        Some(remote) => live::collect_evidence(remote, &inputs, collector).await,
+        None => verify::collect_evidence(&inputs, collector).await,
+    };
+    let (mut verification, collector) = verified.map_err(|error| ToolError::NoReport {
         error: Box::new(error),
     })?;
 
     let (first, last) = collector.log_times.unwrap_or_default();
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(remote.map(|_| NOT_VERIFIED_WITHOUT_EXPORT.to_owned()));
+    if options.organization.is_some() {
+        verification.replayed_verdicts = verification.replayed_verdicts.map(|_| collector.verdicts);
+    }
     if !verification.authenticated {
         warnings.push(
             "No trusted key or checkpoint authenticates the whole export, so it could be forged.".to_owned(),
@@ -153,6 +171,13 @@ pub async fn build(options: &Options) -> Result<Report, ToolError> {
         disclaimer: DISCLAIMER,
         from: output::utc(options.from.unwrap_or(first)),
         to: output::utc(options.to.unwrap_or(last)),
+        organization: options.organization.as_ref().map(|id| {
+            if options.redact {
+                "(redacted)".to_owned()
+            } else {
+                id.clone()
+            }
+        }),
         redacted: options.redact,
         warnings,
         verification,

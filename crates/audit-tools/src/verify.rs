@@ -122,13 +122,22 @@ pub async fn run(options: &Options, show: impl FnOnce(Summary)) -> Result<(), To
     Ok(())
 }
 
+/// How the entries of a compliance report were verified.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Method {
+    HashChain,
+    EntrySignatures,
+}
+
 /// What a compliance report states about the verification of its export.
 #[derive(Debug, serde::Serialize)]
 pub(crate) struct Verification {
+    pub method: Method,
     pub chain_id: String,
     pub first: u64,
     pub last: u64,
-    pub head_hash: String,
+    pub head_hash: Option<String>,
     pub authenticated: bool,
     pub replayed_verdicts: Option<u64>,
 }
@@ -147,7 +156,8 @@ pub(crate) async fn collect_evidence(
         )?;
     }
     let verification = Verification {
-        head_hash: hex(&report.verified.head.hash),
+        method: Method::HashChain,
+        head_hash: Some(hex(&report.verified.head.hash)),
         chain_id: report.verified.head.chain_id,
         first: report.verified.first,
         last: report.verified.last,
@@ -185,7 +195,7 @@ async fn check(
 }
 
 /// Reports entries that no trust anchor covers. This is an error unless the user has accepted it.
-fn warn_or_fail(is_accepted: bool, error: ToolError) -> Result<(), ToolError> {
+pub(crate) fn warn_or_fail(is_accepted: bool, error: ToolError) -> Result<(), ToolError> {
     if !is_accepted {
         return Err(error);
     }

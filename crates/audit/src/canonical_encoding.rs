@@ -66,6 +66,7 @@ pub fn canonical_bytes(entry: &Entry) -> Vec<u8> {
         credential_id,
         facts,
         signed_command,
+        attribution,
     } = entry;
     let mut fields = Fields::starting_with(ENTRY_LABEL);
     fields.signed_fields(entry);
@@ -99,6 +100,9 @@ pub fn canonical_bytes(entry: &Entry) -> Vec<u8> {
     }
     if let Some(signed_command) = signed_command {
         fields.bytes(122, signed_command.as_bytes());
+    }
+    if let Some(attribution) = attribution {
+        fields.bytes(123, attribution.as_bytes());
     }
     fields.0
 }

@@ -162,6 +162,8 @@ details! {
     /// The guard with the scope `guard` was written.
     27 GuardVersion for GuardPut | GuardDeleted | GuardRecorded | LimitsSet { 0 guard: String, 1 version: u64 }
         => format!("{guard} version {version}");
+    /// An operator changed a notification channel. Users sign both fields.
+    29 ChannelChanged for ChannelChanged { 0 channel: String, 1 change: String } => format!("{channel} {change}");
 
     /// A request was refused. The entry also stands for `repeats` identical failures, and for
     /// `others` different ones that have no entry of their own.
@@ -251,6 +253,7 @@ impl Detail {
             | Self::ArgumentsErased { scope, .. } => Some(scope),
             Self::BudgetChanged { budget, .. } => Some(budget),
             Self::Balance { balance } => Some(&balance.budget),
+            Self::ChannelChanged { channel, .. } => Some(channel),
             Self::GuardVersion { guard, .. } => Some(guard),
             Self::Identity { revocation_key } => Some(revocation_key),
             _ => None,

@@ -100,6 +100,9 @@ haltgate_decision::stored! {
         /// The [`Proof`](crate::signed_command::Proof) that a user signed the command. In the
         /// genesis entry, this field contains the initial command-signing CAs.
         30 signed_command: Option<String>,
+        /// The team, the user and the tags of the call, the session or the new API key, in the text
+        /// form of [`Attribution`](haltgate_decision::Attribution).
+        31 attribution: Option<String>,
     }
 }
 
@@ -138,6 +141,7 @@ impl Entry {
             credential_id: String::new(),
             facts: None,
             signed_command: None,
+            attribution: None,
         }
     }
 
@@ -188,6 +192,7 @@ pub fn truncate_to_bytes(mut entries: Vec<Entry>, mut remaining: usize) -> Vec<E
         let signed_command = entry.signed_command.as_ref().map_or(0, String::len);
         remaining = remaining
             .saturating_sub(entry.facts().len())
+            .saturating_sub(entry.attribution.as_ref().map_or(0, String::len))
             .saturating_sub(signed_command);
         fits
     });

@@ -135,5 +135,7 @@ haltgate_decision::string_enum! {
         /// A detector's check-in requirement was set or removed. `detail` contains the scope, the
         /// detector, and the period, if any.
         141 CheckInChanged "check_in_changed",
+        /// A notification channel was created, changed or deleted.
+        193 ChannelChanged "channel_changed",
     }
 }

@@ -74,6 +74,8 @@ haltgate_decision::string_enum! {
         150 ReconcileCall "reconcile_call",
         /// Sets or removes a detector's check-in requirement.
         160 RequireCheckIn "require_check_in",
+        /// Changes a notification channel.
+        193 ChangeChannel "change_channel",
     }
 }
 
@@ -98,6 +100,7 @@ impl CommandKind {
             }
             Self::ActivateVersion | Self::ChangeMembers => is_operator && organization.is_none(),
             Self::ChangeBudget
+            | Self::ChangeChannel
             | Self::ResetCircuit
             | Self::ResetLatch
             | Self::ReconcileCall

@@ -18,6 +18,7 @@ mod arguments;
 mod audit;
 mod budget;
 mod call;
+mod channel;
 mod cluster;
 mod coding_agents;
 mod configuration;
@@ -51,6 +52,7 @@ pub use arguments::*;
 pub use audit::*;
 pub use budget::*;
 pub use call::*;
+pub use channel::*;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 pub use cluster::*;
 pub use coding_agents::*;
@@ -59,6 +61,7 @@ pub use context::*;
 pub use detector::*;
 pub use development::*;
 pub use guards::*;
+use haltgate_state_machine::Owner;
 pub use hook::*;
 pub use kill_switch::*;
 pub use kubernetes::*;
@@ -263,9 +266,9 @@ pub enum Command {
     ])]
     Check(Check),
     /// Manage budgets and the prices of models.
-    #[command(subcommand, after_help = examples!["haltgate budget show", "haltgate budget set org/acme 100.00"])]
+    #[command(subcommand, after_help = examples!["haltgate budget list", "haltgate budget set developers 10/day --each user"])]
     Budget(BudgetCommand),
-    /// Make organizations, budgets, meters and guards match a file, or export them.
+    /// Make organizations, budgets and guards match a file, or export them.
     ///
     /// This validates the whole file, prints the differences and applies them. It never resets
     /// spending, and a second run changes nothing. See docs/how-to/apply-a-configuration.md.
@@ -315,8 +318,9 @@ pub enum Command {
     Server(Server),
     /// Show the status of the cluster, or of your organization.
     ///
-    /// With a cluster-wide role, this shows the state of a node and its cluster. If you belong to an
-    /// organization, it shows that organization's halts, budget, sessions and pending approvals.
+    /// This lists everything that is blocked now, with the command that lifts it. With a cluster-wide
+    /// role, it also shows the state of a node and its cluster. If you belong to an organization, it
+    /// counts that organization's sessions and pending approvals.
     ///
     /// With a cluster-wide role, it exits with status 7 if a member is unreachable or not ready, or
     /// if there is no leader. With `--local`, only the readiness of the queried node counts. Halts
@@ -424,7 +428,14 @@ impl RemoteArgs {
     }
 }
 
-// The properties of a call, other than its cost, that meters count.
+#[derive(Debug, Args)]
+pub struct OwnerArgs {
+    /// Owner of the objects: `cluster` or `organization`. The default is the one that you belong to.
+    #[arg(long, value_parser = |text: &str| Owner::from_name(text).ok_or(FormatError("cluster or organization")))]
+    pub owner: Option<Owner>,
+}
+
+// The properties of a call, other than its cost, that budgets count.
 #[derive(Debug, Args)]
 pub struct MeterArgs {
     /// Name of the model that the call uses.

@@ -4,10 +4,12 @@ use std::path::PathBuf;
 
 use haltgate_client::remote::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote, RemoteOptions};
 use haltgate_client::{Client, Credentials};
-use haltgate_decision::NanoUsd;
+use haltgate_decision::{NanoUsd, OrganizationId};
 use haltgate_local_node::local_node;
+use haltgate_server::identity::Identity;
+use haltgate_state_machine::Owner;
 
-use crate::args::RemoteArgs;
+use crate::args::{OwnerArgs, RemoteArgs};
 use crate::error::CliError;
 
 impl RemoteArgs {
@@ -56,12 +58,29 @@ impl RemoteArgs {
         }
     }
 
+    /// Returns the user's organization, or `None` for a cluster-wide role.
+    pub fn own_organization(&self) -> Option<OrganizationId> {
+        let (_, user) = self.credentials().name().ok()?;
+        Identity::parse_user(&user).ok()?.organization().cloned()
+    }
+
     pub fn credentials(&self) -> Credentials {
         Credentials {
             ca: self.ca.clone(),
             cert: self.cert.clone(),
             key: self.key.clone(),
         }
+    }
+}
+
+impl OwnerArgs {
+    /// Returns the owner that `--owner` names, or else that of the user.
+    pub fn resolve(&self, remote: &RemoteArgs) -> Owner {
+        self.owner.unwrap_or_else(|| {
+            remote
+                .own_organization()
+                .map_or(Owner::Cluster, |_| Owner::Organization)
+        })
     }
 }
 

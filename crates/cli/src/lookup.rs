@@ -19,6 +19,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use haltgate_client::remote::Remote;
+use haltgate_decision::AttributeValue;
+use haltgate_state_machine::SessionOwner;
 use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::audit::v1::{AuditFindSessionsRequest, AuditFindSessionsResponse};
@@ -144,7 +146,7 @@ pub async fn approval(remote: &Remote, argument: &str) -> Result<String, CliErro
                 let (id, tool) = (&found.approval_id, &found.tool_name);
                 format!(
                     "{id}  {}  {tool}",
-                    agent_scope(&found.organization_id, &found.agent_id)
+                    agent_path(&found.organization_id, None, &found.agent_id)
                 )
             });
             Err(ambiguous(argument, "approval requests", lines))
@@ -173,7 +175,7 @@ struct Candidate {
     id: String,
     /// The session key, or an empty string.
     name: String,
-    /// The scope of the agent.
+    /// The result of [`agent_path`].
     agent: String,
     recency: Recency,
 }
@@ -211,6 +213,11 @@ impl Candidate {
     }
 }
 
+/// Returns the part of a run's scope that precedes its name.
+fn agent_path(organization: &str, owner: Option<Box<SessionOwner>>, agent: &str) -> String {
+    format!("org/{organization}{}/agent/{agent}", owner.unwrap_or_default())
+}
+
 /// Returns the sessions in the replicated state, and the latest session of each run that is stopped
 /// or has labels. Such a run outlives its sessions.
 async fn current_sessions(remote: &Remote) -> Result<Vec<Candidate>, CliError> {
@@ -225,7 +232,14 @@ async fn current_sessions(remote: &Remote) -> Result<Vec<Candidate>, CliError> {
             SessionStatus::Terminated => Recency::Ended(session.last_activity_ns),
             SessionStatus::Active | SessionStatus::Paused | SessionStatus::Stale => Recency::Open,
         },
-        agent: agent_scope(&session.organization_id, &session.agent_id),
+        agent: agent_path(
+            &session.organization_id,
+            SessionOwner::new(
+                AttributeValue::parse(&session.team).ok(),
+                AttributeValue::parse(&session.user).ok(),
+            ),
+            &session.agent_id,
+        ),
         id: session.session_id,
         name: session.session_key,
     });
@@ -234,7 +248,7 @@ async fn current_sessions(remote: &Remote) -> Result<Vec<Candidate>, CliError> {
         Some(Candidate {
             id: run.session_id,
             name: id.key.to_string(),
-            agent: agent_scope(id.organization.as_str(), id.agent.as_str()),
+            agent: agent_path(id.organization.as_str(), id.owner, id.agent.as_str()),
             recency: if run.open {
                 Recency::Open
             } else {
@@ -276,7 +290,11 @@ async fn earlier_sessions(remote: &Remote, argument: &str, among: Among) -> Resu
             }
         };
         found.extend(page.sessions.into_iter().map(|session| Candidate {
-            agent: agent_scope(&session.organization_id, &session.agent_id),
+            agent: agent_path(
+                &session.organization_id,
+                SessionOwner::of(&session.attribution.parse().unwrap_or_default()),
+                &session.agent_id,
+            ),
             // Only the replicated state says reliably that a session is open.
             recency: Recency::Ended(session.last_activity_ns),
             id: session.session_id,
@@ -382,10 +400,6 @@ fn ambiguous(argument: &str, kind: &str, candidates: impl ExactSizeIterator<Item
         message += &format!("\n  and {} more", count - CANDIDATES_SHOWN_MAX);
     }
     CliError::usage(message).with_hint("nothing was changed; repeat the command with the complete ID")
-}
-
-fn agent_scope(organization: &str, agent: &str) -> String {
-    format!("org/{organization}/agent/{agent}")
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use clap::error::{ContextKind, ErrorKind};
 use crate::args::help_page;
 
 /// Names that users guess, and what to use instead.
-const COMMANDS: [(&[&str], &str); 14] = [
+const COMMANDS: [(&[&str], &str); 15] = [
     (&["stop", "halt", "panic"], "kill engage global --reason TEXT"),
     (&["reset", "unpause", "continue"], "resume"),
     (&["local"], "--context local COMMAND"),
@@ -21,6 +21,17 @@ const COMMANDS: [(&[&str], &str); 14] = [
     (&["policy", "rules"], "guard"),
     (&["breakers"], "guard simulate-breakers"),
     (&["config", "export-config"], "apply --export"),
+    (
+        &[
+            "alerts",
+            "channels",
+            "notify",
+            "notifications",
+            "slack",
+            "webhook",
+        ],
+        "budget channel",
+    ),
     (&["cost", "spend"], "usage"),
     (&["log", "logs"], "audit tail"),
     (&["key", "keys"], "access api-key"),

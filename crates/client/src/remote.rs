@@ -81,14 +81,10 @@ impl Remote {
         self.call(admin::ClusterStatusRequest::default()).await
     }
 
-    /// Sets the spending limit of an account to an amount in nano-USD.
-    pub async fn set_budget(&self, scope: &str, nanos: i64, justification: &str) -> Result<(), RequestError> {
-        let request = admin::BudgetsSetRequest {
-            request_id: request_id(),
-            scope: scope.to_owned(),
-            limit: Some(admin::budgets_set_request::Limit::AmountNanos(nanos)),
-            justification: justification.to_owned(),
-        };
+    /// Funds an organization with a budget named `total`, which the cluster owns.
+    pub async fn set_total_budget(&self, organization: &str, amount: &str) -> Result<(), RequestError> {
+        let id = format!("org/{organization}/budget/total");
+        let request = haltgate_wire::admin::budget::set_request(request_id(), &id, amount);
         self.call(request).await.map(drop)
     }
 
@@ -204,7 +200,10 @@ macro_rules! paginated {
 
 paginated! {
     ApprovalsListRequest: approvals of admin::Approval;
-    BudgetsListRequest: accounts of admin::Account;
+    BudgetsListRequest: budgets of admin::Budget;
+    BudgetsGetRequest: balances of admin::Balance;
+    BudgetsListOverridesRequest: overrides of admin::BudgetOverride;
+    ChannelsListRequest: channels of admin::Channel;
     CredentialsListRequest: credentials of admin::Credential;
     DetectorsListRequest: requirements of admin::CheckInRequirement;
     TokensListRequest: tokens of admin::ServiceToken;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_decision::{DurationNs, SessionId};
+use haltgate_decision::{DurationNs, SessionId, Timestamp};
 use haltgate_state_machine::{Command, Reply};
 use haltgate_store::{DiskSpace, Member, Progress, StateReader, StateView};
 use tokio::sync::watch;
@@ -151,6 +151,18 @@ impl Node {
     /// the median of the voters' clocks. Returns `None` until a majority has reported its clock.
     pub fn clock_skew(&self) -> Option<i64> {
         self.0.clock.skew()
+    }
+
+    /// Returns the current time. The applied log time is not enough, because it stands still in an
+    /// idle cluster.
+    pub fn now(&self) -> Timestamp {
+        let local = self.0.clock.clocks.local();
+        let agreed = self
+            .0
+            .clock
+            .median(local)
+            .map_or(local, |median| median.clamp_clock(local));
+        agreed.max(self.progress().log_time)
     }
 
     /// Returns how far log time is ahead of the voters' clocks. Returns zero if it is not ahead or

@@ -62,7 +62,7 @@ pub struct Installation {
     pub changes: Vec<FileChange>,
     /// A description of any effect other than those changes.
     pub note: Option<String>,
-    guard: Option<sp::GuardConfig>,
+    guard: Option<(sp::GuardConfig, String)>,
     cluster: Option<Cluster>,
     command: HookCommand,
     is_local: bool,
@@ -107,8 +107,12 @@ impl Target {
         })
     }
 
-    /// Plans to add the hooks, and to replace the local guard with `guard`. This changes nothing.
-    pub fn plan_installation(&self, guard: Option<sp::GuardConfig>) -> Result<Installation, SetupError> {
+    /// Plans to add the hooks, and to replace the local guard with `guard`, which consists of the
+    /// settings and the text of their file. This changes nothing.
+    pub fn plan_installation(
+        &self,
+        guard: Option<(sp::GuardConfig, String)>,
+    ) -> Result<Installation, SetupError> {
         let agent = self.options.agent.0;
         let previous = self.previous_command()?;
         let cluster = Cluster::configured(&self.options.connection)?;
@@ -390,12 +394,12 @@ impl Target {
 
 /// Starts the local node and gives its agent a guard. Returns a description of that guard.
 async fn prepare_local_node(
-    guard: Option<sp::GuardConfig>,
+    guard: Option<(sp::GuardConfig, String)>,
     on_replaced: OnGuardReplaced,
 ) -> Result<String, SetupError> {
     let connection = AgentConnection::connect(None, None).await?;
     let presets = match (guard, &connection.local_node) {
-        (Some(config), Some(node)) => {
+        (Some((config, source)), Some(node)) => {
             let presets = config.extends.join(", ");
             let pool = node.admin_pool()?;
             let current = admin::GuardsGetRequest {
@@ -413,6 +417,7 @@ async fn prepare_local_node(
                 request_id: request_id(),
                 scope: AGENT_SCOPE.to_owned(),
                 config: Some(config),
+                source,
                 justification: "haltgate setup".to_owned(),
                 ..admin::GuardsPutRequest::default()
             };

@@ -44,7 +44,7 @@ pub async fn security_headers(request: Request, next: Next) -> Response {
 
 /// The sections of the sidebar: the title, the path, the icon, and the RPC that a user must be
 /// permitted to call to see the link.
-const SECTIONS: [(&str, &str, &str, Rpc); 9] = [
+const SECTIONS: [(&str, &str, &str, Rpc); 10] = [
     ("Overview", "/console", icons::OVERVIEW, Rpc::UsageGet),
     ("Agents", "/console/agents", icons::AGENT, Rpc::UsageGet),
     ("Sessions", "/console/sessions", icons::SESSION, Rpc::SessionsList),
@@ -54,6 +54,7 @@ const SECTIONS: [(&str, &str, &str, Rpc); 9] = [
         icons::APPROVAL,
         Rpc::ApprovalsList,
     ),
+    ("Spend", "/console/spend", icons::SPEND, Rpc::UsageGet),
     ("Budgets", "/console/budgets", icons::BUDGET, Rpc::BudgetsList),
     ("Guards", "/console/guards", icons::GUARD, Rpc::GuardsList),
     ("Audit", "/console/audit", icons::AUDIT, Rpc::AuditSearch),

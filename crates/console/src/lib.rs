@@ -36,9 +36,11 @@ pub use pages::sign_in::{
     OIDC_PATH, SIGN_IN_PATH, continue_sign_in, link_secret, reload_cross_site, sign_in_page,
 };
 
-use crate::pages::{agents, api_keys, approval_detail, approvals, audit, audit_entry, budgets, cluster};
 use crate::pages::{
-    guard_editor, guards, kill_switch, open_calls, overview, session_detail, sessions, sign_in,
+    agents, api_keys, approval_detail, approvals, audit, audit_entry, budget_detail, budgets, cluster,
+};
+use crate::pages::{
+    guard_editor, guards, kill_switch, open_calls, overview, session_detail, sessions, sign_in, spend,
 };
 
 /// The size limit of a form. It leaves space for edited arguments after percent-encoding.
@@ -76,13 +78,16 @@ pub fn router(client: RpcClient) -> Router {
             get(approval_detail::show).post(approval_detail::decide),
         )
         .route("/console/stop", get(kill_switch::show).post(kill_switch::submit))
+        .route("/console/stop/choose", get(kill_switch::picker::show))
         .route("/console/sessions", get(sessions::list))
         .route("/console/unresolved", get(open_calls::list).post(open_calls::reconcile))
         .route(
             "/console/sessions/{id}",
             get(session_detail::show).post(session_detail::submit),
         )
-        .route("/console/budgets", get(budgets::list).post(budgets::change))
+        .route("/console/budgets", get(budgets::list).post(budgets::submit))
+        .route("/console/budgets/show", get(budget_detail::show).post(budget_detail::submit))
+        .route("/console/spend", get(spend::show))
         .route("/console/guards", get(guards::list))
         .route("/console/guards/edit", get(guard_editor::show).post(guard_editor::submit))
         .route("/console/audit", get(audit::list).post(audit::verify))

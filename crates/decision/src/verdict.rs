@@ -87,6 +87,10 @@ crate::stored! {
         0 Global,
         /// All sessions of one organization.
         1 Organization,
+        /// All sessions of one team.
+        5 Team,
+        /// All sessions of one user.
+        6 User,
         /// All sessions of one agent.
         2 Agent,
         /// All sessions under the guard with this ID, including its descendants.
@@ -96,12 +100,14 @@ crate::stored! {
     }
 }
 
-/// Formats the scope as `global`, `organization`, `agent`, `guard:<id>` or `session`.
+/// Formats the scope as `global`, `organization`, `team`, `user`, `agent`, `guard:<id>` or `session`.
 impl fmt::Display for HaltScope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             HaltScope::Global => f.write_str("global"),
             HaltScope::Organization => f.write_str("organization"),
+            HaltScope::Team => f.write_str("team"),
+            HaltScope::User => f.write_str("user"),
             HaltScope::Agent => f.write_str("agent"),
             HaltScope::Guard(id) => write!(f, "guard:{id}"),
             HaltScope::Session => f.write_str("session"),
@@ -111,7 +117,7 @@ impl fmt::Display for HaltScope {
 
 /// A string is not the name of a [`HaltScope`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("invalid halt scope: expected global, organization, agent, guard:<id> or session")]
+#[error("invalid halt scope: expected global, organization, team, user, agent, guard:<id> or session")]
 pub struct HaltScopeError;
 
 impl FromStr for HaltScope {
@@ -121,6 +127,8 @@ impl FromStr for HaltScope {
         Ok(match text {
             "global" => HaltScope::Global,
             "organization" => HaltScope::Organization,
+            "team" => HaltScope::Team,
+            "user" => HaltScope::User,
             "agent" => HaltScope::Agent,
             "session" => HaltScope::Session,
             _ => HaltScope::Guard(text.strip_prefix("guard:").ok_or(HaltScopeError)?.to_owned()),

@@ -41,7 +41,7 @@ node = { id = 1, data_dir = "data", min_free_disk_mib = 128 }
 listen.socket = "agent.sock"
 tls = { ca = "ca.crt", cert = "node.crt", key = "node.key" }
 cluster = { bootstrap = true, members = [{ id = 1, grpc = "127.0.0.1:0", peer = "127.0.0.1:0" }] }
-guard.record_arguments = "all"
+guard.audit.record_arguments = "all"
 log.level = "error,openraft=off"
 
 [limits]

@@ -1,4 +1,4 @@
-//! The simulated company of `haltgate demo --console`: five agents, and the users who manage them.
+//! The simulated company of `haltgate demo --console`: five agents in three teams, and their users.
 //!
 //! Agents and users send ordinary requests to the node, which computes every verdict and cost. Only
 //! the node's clock is special: it starts a week ago and skips the time between the requests. The
@@ -17,13 +17,12 @@ use std::sync::Arc;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::{Client, request_id};
-use haltgate_decision::DurationNs;
+use haltgate_decision::{DurationNs, NanoUsd};
 use haltgate_server::Clock as _;
 use haltgate_terminal::{output, progress};
+use haltgate_wire::admin::budget::set_request;
 use haltgate_wire::guard_config::file;
-use haltgate_wire::proto::haltgate::admin::v1::{
-    self as admin, ApprovalDecision, budgets_set_request::Limit,
-};
+use haltgate_wire::proto::haltgate::admin::v1::{self as admin, ApprovalDecision};
 use tokio::task::JoinSet;
 
 use self::clock::DemoClock;
@@ -33,8 +32,17 @@ use self::tasks::{Agent, CENT, GPT_MINI, Generator, MARIA, Review, TOM, Task};
 use crate::error::DemoError;
 
 const ORGANIZATION: &str = "org/acme";
-/// The organization's total budget and its daily limit, in nano-USD.
-const ORGANIZATION_LIMITS: (i64, i64) = (50_000 * CENT, 10_000 * CENT);
+const AGENTS_BUDGET: &str = "org/acme/budget/agents";
+/// A budget without a period, which counts only the coding agent.
+const PROJECT_BUDGET: &str = "org/acme/budget/migration";
+/// The ID, the amount and the `each` attribute of every budget.
+const BUDGETS: [(&str, &str, &str); 5] = [
+    ("org/acme/budget/company", "2000/month", ""),
+    ("org/acme/budget/teams", "800/month", "team"),
+    ("org/acme/budget/cost-centers", "1000/month", "tag:cost_center"),
+    (AGENTS_BUDGET, "10/day", "agent"),
+    (PROJECT_BUDGET, "100", ""),
+];
 /// The user who sets the budgets and guards, and uses the kill switch.
 const ADMIN: &str = "cluster/admin/priya.nair";
 /// The identities of the simulated users.
@@ -83,14 +91,19 @@ impl Simulation {
     /// Creates the budgets, guards and API keys. The agents use `client` with their own keys.
     pub async fn set_up(&mut self, client: &Client) -> Result<(), DemoError> {
         let guard = include_str!("simulation/guards/organization.toml");
-        self.configure(ORGANIZATION, guard, ORGANIZATION_LIMITS).await?;
+        self.put_guard(ORGANIZATION, guard).await?;
+        self.create_budgets().await?;
         for agent in Agent::ALL {
-            self.configure(agent.scope(), agent.guard(), agent.limits())
-                .await?;
+            self.put_guard(agent.scope(), agent.guard()).await?;
+            let [label, team, user, cost_center] = agent.key_details().map(str::to_owned);
             let issue = admin::CredentialsIssueRequest {
                 request_id: request_id(),
                 identity: agent.scope().to_owned(),
                 ttl_seconds: API_KEY_LIFETIME_SECONDS,
+                label,
+                team,
+                user,
+                tags: [("cost_center".to_owned(), cost_center)].into(),
                 ..admin::CredentialsIssueRequest::default()
             };
             let key = self.user(ADMIN)?.call(issue).await?.key;
@@ -135,33 +148,46 @@ impl Simulation {
         }
     }
 
-    async fn configure(&self, scope: &str, guard: &str, (total, daily): (i64, i64)) -> Result<(), DemoError> {
+    async fn create_budgets(&self) -> Result<(), DemoError> {
         let remote = self.user(ADMIN)?;
-        remote.set_budget(scope, total, "Initial budget").await?;
-        let meter = admin::Meter {
-            name: "daily".to_owned(),
-            unit: admin::MeterUnit::Usd.into(),
-            period: admin::MeterPeriod::Day.into(),
-            offset_minutes: self.calendar.offset_minutes(),
-            amount: daily,
-            alerts: vec![80],
-            ..admin::Meter::default()
-        };
-        let set_meter = admin::BudgetsSetRequest {
-            request_id: request_id(),
-            scope: scope.to_owned(),
-            limit: Some(Limit::Meter(meter)),
-            justification: "Initial daily limit".to_owned(),
-        };
-        remote.call(set_meter).await?;
+        for (id, amount, each) in BUDGETS {
+            let mut request = set_request(request_id(), id, amount);
+            let settings = request.settings.get_or_insert_default();
+            each.clone_into(&mut settings.each);
+            settings.alerts = Some(admin::BudgetAlerts {
+                percentages: vec![80],
+            });
+            if id == PROJECT_BUDGET {
+                settings.filter = Some(agent_filter(Agent::Coding.name()));
+            } else {
+                settings.time_zone = format!("{:+03}:00", self.calendar.offset_minutes() / 60);
+            }
+            remote.call(request).await?;
+        }
+        for agent in [Agent::Coding, Agent::Research] {
+            let request = admin::BudgetsOverrideRequest {
+                request_id: request_id(),
+                budget: AGENTS_BUDGET.to_owned(),
+                value: agent.name().to_owned(),
+                amount: agent.daily_limit().to_string(),
+                justification: "This agent uses larger models".to_owned(),
+                ..Default::default()
+            };
+            remote.call(request).await?;
+        }
+        Ok(())
+    }
+
+    async fn put_guard(&self, scope: &str, guard: &str) -> Result<(), DemoError> {
         let put = admin::GuardsPutRequest {
             request_id: request_id(),
             scope: scope.to_owned(),
             config: Some(file::parse_and_validate(guard)?),
+            source: guard.to_owned(),
             justification: "Initial guard".to_owned(),
             ..admin::GuardsPutRequest::default()
         };
-        remote.call(put).await?;
+        self.user(ADMIN)?.call(put).await?;
         Ok(())
     }
 
@@ -208,12 +234,13 @@ impl Simulation {
                 self.user(ADMIN)?.call(request).await?;
                 Ok(())
             }
-            Event::Grant(agent, amount_nanos, justification) => {
-                let request = admin::BudgetsGrantRequest {
+            Event::AddToProject(dollars, justification) => {
+                let request = admin::BudgetsAddRequest {
                     request_id: request_id(),
-                    scope: agent.scope().to_owned(),
-                    amount_nanos,
+                    budget: PROJECT_BUDGET.to_owned(),
+                    amount: dollars.to_string(),
                     justification: justification.to_owned(),
+                    ..Default::default()
                 };
                 self.user(ADMIN)?.call(request).await?;
                 Ok(())
@@ -268,20 +295,30 @@ impl Simulation {
 
     /// Returns how many nano-USD an agent must still spend to reach a percentage of its daily limit.
     async fn remaining_until(&self, agent: Agent, percent: i64) -> Result<i64, DemoError> {
-        let scope = agent.scope().to_owned();
-        let account = self
-            .user(ADMIN)?
-            .call(admin::BudgetsGetRequest { scope })
-            .await?
-            .account;
-        let spent = account.and_then(|account| Some(account.meters.first()?.spent));
-        let (_, daily) = agent.limits();
-        Ok(daily / 100 * percent - spent.unwrap_or_default())
+        let request = admin::BudgetsGetRequest {
+            budget: AGENTS_BUDGET.to_owned(),
+            search: agent.name().to_owned(),
+            ..Default::default()
+        };
+        let balances = self.user(ADMIN)?.call(request).await?.balances;
+        let spent = balances.first().and_then(|balance| balance.spent.parse().ok());
+        Ok(agent.daily_limit() * CENT * percent - spent.map_or(0, NanoUsd::nanos))
     }
 
     fn user(&self, identity: &str) -> Result<&Remote, DemoError> {
         let missing = || DemoError::NoConnection(identity.to_owned());
         self.users.get(identity).ok_or_else(missing)
+    }
+}
+
+/// Returns the filter of a budget that counts the calls of one agent.
+pub fn agent_filter(agent: &str) -> admin::BudgetFilter {
+    let condition = admin::BudgetCondition {
+        attribute: "agent".to_owned(),
+        values: vec![agent.to_owned()],
+    };
+    admin::BudgetFilter {
+        conditions: vec![condition],
     }
 }
 

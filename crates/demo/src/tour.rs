@@ -11,11 +11,13 @@ use haltgate_client::{Call, Client, GuardedSession, Registration, RunError, Tool
 use haltgate_decision::NanoUsd;
 use haltgate_local_node::process_cluster::{CLUSTER_READY_TIMEOUT, ProcessCluster};
 use haltgate_terminal::{file_error, input_file};
+use haltgate_wire::admin::budget::set_request;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
 use crate::error::{DemoError, FailedCheck};
 use crate::model::{MODEL, ProxiedModel, error_message};
+use crate::simulation::agent_filter;
 
 /// Runs the tour and prints each step.
 pub async fn run() -> Result<(), DemoError> {
@@ -69,8 +71,7 @@ impl Demo {
         }
         self.cluster.bootstrap().await?;
         step("cluster initialized; the organization acme gets a budget of $5.00");
-        let budget = usd("5.00")?.nanos();
-        Ok(self.operator.set_budget("org/acme", budget, "demo").await?)
+        Ok(self.operator.set_total_budget("acme", "5.00").await?)
     }
 
     async fn cap_model_spend(&self) -> Result<(), DemoError> {
@@ -170,8 +171,9 @@ impl Demo {
 
     async fn enforce_budget(&self) -> Result<(), DemoError> {
         section("Enforcing a budget exactly");
-        let (scope, budget) = ("org/acme/agent/bot-2", usd("0.500000001")?.nanos());
-        self.operator.set_budget(scope, budget, "demo").await?;
+        let mut request = set_request(request_id(), "org/acme/budget/bot-2", "0.500000001");
+        request.settings.get_or_insert_default().filter = Some(agent_filter("bot-2"));
+        self.operator.call(request).await?;
         step("agent bot-2 gets a budget of $0.500000001");
         let agent = self.agent("agent2", "bot-2").await?;
         let calls = [

@@ -217,7 +217,7 @@ async fn check_guards(remote: &Remote) -> Vec<Problem> {
             format!("guard {} is in observe mode, so it is not enforced", guard.scope),
             format!(
                 "enforce it with \
-                 `haltgate guard show {0} | sed '/^mode /s/observe/enforce/' | haltgate guard set {0} /dev/stdin`",
+                 `haltgate guard show {0} | sed '/^ *mode *=/s/observe/enforce/' | haltgate guard set {0} /dev/stdin`",
                 guard.scope
             ),
         )

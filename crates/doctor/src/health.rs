@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use haltgate_client::remote::{Remote, RemoteOptions, RequestError};
-use haltgate_wire::admin::halt_text::mode_name;
+use haltgate_client::remote::{Remote, RemoteOptions};
+use haltgate_wire::admin::block::title;
 use haltgate_wire::proto::haltgate::admin::v1::{self as admin, ClusterStatusRequest, ClusterStatusResponse};
 
 use crate::error::QueryError;
@@ -16,8 +16,8 @@ use crate::problem::Problem;
 
 /// The timeout of the supplementary queries, so that a slow node does not delay the report.
 const SUPPLEMENTARY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of halts that are named. Any others are only counted.
-const HALTS_SHOWN_MAX: usize = 3;
+/// The number of blocks that are named. Any others are only counted.
+const BLOCKS_SHOWN_MAX: usize = 3;
 /// Log time is the cluster's monotonic time, which is stored in the Raft log. It may be this many
 /// seconds ahead of the nodes' clocks before that is reported as a problem.
 const LOG_TIME_TOLERANCE_SECONDS: u64 = 5;
@@ -35,7 +35,7 @@ const DISK_FIX: &str = "enlarge the disk or free space outside the data director
 const FIXES_BY_KEYWORD: [(&str, &str); 6] = [
     (
         "channel",
-        "repair the receiver, or correct the [[channel]] section on each node and run `systemctl restart haltgate`",
+        "repair the receiver, or correct the channel with `haltgate budget channel set` or in the [[channel]] section of each node",
     ),
     (
         "tls.ca",
@@ -76,7 +76,9 @@ pub fn degraded_reason(
 /// Returns the problems of all nodes and of the cluster as a whole.
 pub(crate) async fn all_problems(cluster: &RemoteOptions) -> Result<Vec<Problem>, QueryError> {
     let (status, mut problems) = query_node(cluster, false).await?;
-    problems.extend(query_cluster(cluster, &status).await?);
+    let (found, blocked) = query_cluster(cluster, &status).await?;
+    problems.extend(found);
+    problems.extend(block_problem(&blocked.blocks));
     Ok(problems)
 }
 
@@ -92,41 +94,29 @@ pub async fn query_node(
     Ok((status, problems))
 }
 
-/// Returns the problems that the other nodes report, the active halts and the tripped breakers.
+/// Returns the problems that the other nodes report, and what is blocked now.
 pub async fn query_cluster(
     cluster: &RemoteOptions,
     status: &ClusterStatusResponse,
-) -> Result<Vec<Problem>, QueryError> {
+) -> Result<(Vec<Problem>, admin::SessionsListBlockedResponse), QueryError> {
     let mut problems = match status.ready {
         true => peer_problems(cluster, status).await,
         false => Vec::from_iter(suggest_ready_nodes(cluster, status).await),
     };
     if status.leader_id != 0 {
-        let remote = with_short_timeout(cluster.connect()?);
-        let halts = remote.list(admin::HaltsListRequest::default());
-        match tokio::join!(halts, latched_scopes(&remote)) {
-            (Ok(halts), Ok(latched)) => {
-                problems.extend(halt_problem(&halts));
-                problems.extend(latch_problem(&latched));
-            }
-            (Err(_), _) | (_, Err(_)) => problems.push(Problem::new(
-                "could not read the active halts and tripped circuit breakers in time",
+        let remote = match status.ready {
+            true => cluster.connect()?,
+            false => with_short_timeout(cluster.connect()?),
+        };
+        match remote.call(admin::SessionsListBlockedRequest {}).await {
+            Ok(blocked) => return Ok((problems, blocked)),
+            Err(_) => problems.push(Problem::new(
+                "could not read what is blocked now",
                 "run `haltgate kill list`",
             )),
         }
     }
-    Ok(problems)
-}
-
-/// Returns the agents and guards that are still blocked by a circuit breaker that an earlier
-/// session tripped.
-async fn latched_scopes(remote: &Remote) -> Result<Vec<String>, RequestError> {
-    // The first page of the session list contains these scopes, so request the smallest page.
-    let request = admin::SessionsListRequest {
-        page_size: 1,
-        ..admin::SessionsListRequest::default()
-    };
-    Ok(remote.call(request).await?.latched)
+    Ok((problems, admin::SessionsListBlockedResponse::default()))
 }
 
 /// Names the other endpoints that are ready. The queried node is not ready and may not even be a
@@ -233,24 +223,18 @@ fn not_ready(status: &ClusterStatusResponse) -> Problem {
     }
 }
 
-/// Reports active halts. They are intentional, but an operator may have forgotten to release one.
-pub fn halt_problem(halts: &[admin::Halt]) -> Option<Problem> {
-    let describe = |halt: &admin::Halt| format!("{} ({})", halt.scope, mode_name(halt.mode()));
-    let shown = Vec::from_iter(halts.iter().take(HALTS_SHOWN_MAX).map(describe)).join(", ");
-    let more = and_more(halts.len().saturating_sub(HALTS_SHOWN_MAX));
-    let problem = format!("the kill switch is engaged: {shown}{more}");
-    (!halts.is_empty()).then(|| Problem::new(problem, "review the halts with `haltgate kill list`"))
-}
-
-/// Reports agents and guards whose circuit breaker is latched, which means that it is still open
-/// after the session that tripped it has ended.
-pub fn latch_problem(scopes: &[String]) -> Option<Problem> {
-    let (first, others) = scopes.split_first()?;
-    let more = and_more(others.len());
-    Some(Problem::new(
-        format!("a tripped circuit breaker still blocks {first}{more}"),
-        "see how to reset it with `haltgate session list`",
-    ))
+/// Reports the halts, and the trips that block a whole agent or guard. An operator may have
+/// forgotten to lift one.
+fn block_problem(blocks: &[admin::Block]) -> Option<Problem> {
+    let is_one_run =
+        |block: &admin::Block| block.scope.starts_with("session/") || block.scope.split('/').count() > 4;
+    let mut lasting = blocks.iter().filter(|block| {
+        block.kind() == admin::BlockKind::Halt || block.kind() == admin::BlockKind::Trip && !is_one_run(block)
+    });
+    let describe = |block: &admin::Block| format!("{} ({})", block.scope, title(block));
+    let shown = Vec::from_iter(lasting.by_ref().take(BLOCKS_SHOWN_MAX).map(describe)).join(", ");
+    let problem = format!("calls are blocked: {shown}{}", and_more(lasting.count()));
+    (!shown.is_empty()).then(|| Problem::new(problem, "see how to lift each block with `haltgate status`"))
 }
 
 fn and_more(count: usize) -> String {
@@ -344,8 +328,8 @@ fn quorum_problem(status: &ClusterStatusResponse, revoked: &[u64]) -> Option<Pro
 #[cfg(test)]
 mod tests {
     use super::{
-        ClusterStatusResponse, DISK_FIX, LOG_FIX, Problem, RESTART_FIX, admin, degraded_reason, halt_problem,
-        latch_problem, node_problems, reported_problem,
+        ClusterStatusResponse, DISK_FIX, LOG_FIX, Problem, RESTART_FIX, admin, block_problem,
+        degraded_reason, node_problems, reported_problem,
     };
 
     /// Returns node 1's status in a cluster of voters with the given reachability.
@@ -389,32 +373,21 @@ mod tests {
     }
 
     #[test]
-    fn active_halts_are_reported() {
-        let halt = |scope: &str, mode: admin::HaltMode| admin::Halt {
+    fn halts_and_latches_are_problems_but_the_trip_of_one_run_is_not() {
+        let block = |kind: admin::BlockKind, scope: &str| admin::Block {
+            kind: kind.into(),
             scope: scope.to_owned(),
-            mode: mode.into(),
+            halt_mode: "halt".to_owned(),
             ..Default::default()
         };
-        let mut halts = vec![halt("org/acme", admin::HaltMode::Halt)];
-        assert_eq!(halt_problem(&[]), None);
+        let mut blocks = vec![block(admin::BlockKind::Trip, "org/a/agent/x/run/job")];
+        assert_eq!(block_problem(&blocks), None);
+        blocks.push(block(admin::BlockKind::Trip, "org/a/agent/x"));
+        blocks.extend(["org/b", "org/c", "org/d"].map(|scope| block(admin::BlockKind::Halt, scope)));
         assert_eq!(
-            halt_problem(&halts).unwrap().problem,
-            "the kill switch is engaged: org/acme (halt)"
-        );
-        halts.extend(["org/b", "org/c", "org/d"].map(|scope| halt(scope, admin::HaltMode::Drain)));
-        assert_eq!(
-            halt_problem(&halts).unwrap().problem,
-            "the kill switch is engaged: org/acme (halt), org/b (drain), org/c (drain) and 1 more"
-        );
-    }
-
-    #[test]
-    fn latched_scopes_are_reported() {
-        let scopes = ["org/acme/agent/bot-1", "org/acme/guard/team"].map(str::to_owned);
-        assert_eq!(latch_problem(&[]), None);
-        assert_eq!(
-            latch_problem(&scopes).unwrap().problem,
-            "a tripped circuit breaker still blocks org/acme/agent/bot-1 and 1 more"
+            block_problem(&blocks).unwrap().problem,
+            "calls are blocked: org/a/agent/x (circuit breaker tripped), org/b (kill switch engaged), \
+             org/c (kill switch engaged) and 1 more"
         );
     }
 

@@ -225,8 +225,8 @@ fn load_guard(
         ));
     }
     config.max_sessions_per_agent.get_or_insert(SESSIONS_DEFAULT);
-    // Budget denials and the approval threshold use the account that `budget_scope` selects. If the
-    // guard has no budget of its own, that should be the account with the shared budget.
+    // Budget denials and the approval threshold use the balance that `budget_scope` selects. If the
+    // guard has no budget of its own, that should be the balance with the shared budget.
     if has_shared_budget && config.budget_usd.is_none() && config.budget_scope.is_none() {
         config.set_budget_scope(BudgetScope::PerOrganization);
     }

@@ -10,14 +10,15 @@ use std::sync::mpsc::SyncSender;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use haltgate_decision::params::secret::MarkedParams;
-use haltgate_decision::{ApprovalId, Digest, DurationNs, NanoUsd, OrganizationId, SessionId, Timestamp};
+use haltgate_decision::{ApprovalId, DurationNs, NanoUsd, OrganizationId, SessionId, Timestamp};
 use haltgate_pipeline::MemoryNode;
 use haltgate_pipeline::control::SessionControlState;
 use haltgate_session::{Stop, request_id};
-use haltgate_state_machine::command::{AgentPattern, Limit, Principal, RecordHeartbeats, Request, SetBudget};
+use haltgate_state_machine::command::{AgentPattern, Principal, RecordHeartbeats};
 use haltgate_state_machine::row::{ApprovalStatus, Read as _};
-use haltgate_state_machine::{ScopeId, Command, Event, Refusal, query};
+use haltgate_state_machine::{Command, Event, Refusal, query};
 use haltgate_wire::admin::approval::{self, ApprovalParams};
+use haltgate_wire::admin::budget;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1 as proto;
 use haltgate_wire::{Code, RpcError, ValidationError};
@@ -259,7 +260,7 @@ impl State {
         Ok(self.node.propose(register)?.session)
     }
 
-    /// Creates the only organization, whose account has the shared budget.
+    /// Creates the only organization and its shared budget.
     fn open_organization(&mut self, name: &str) -> Result<(), RpcError> {
         let name = if name.is_empty() {
             DEFAULT_ORGANIZATION
@@ -268,17 +269,13 @@ impl State {
         };
         let organization = OrganizationId::parse(name)
             .map_err(|error| ValidationError::new("organization_id", error.to_string()))?;
-        if let Some(budget) = self.budget {
-            self.node.propose(SetBudget {
-                by: admin_principal(),
-                account: ScopeId::Organization(organization.clone()),
-                limit: Limit::Amount(budget),
-                request: Request {
-                    id: haltgate_wire::request_id(&request_id())?,
-                    payload: Digest::sha256(&budget.nanos().to_be_bytes()),
-                },
-                justification: "the budget of the embedded library".to_owned(),
-            })?;
+        if let Some(amount) = self.budget {
+            let request = budget::set_request(
+                request_id(),
+                &format!("org/{organization}/budget/total"),
+                &amount.to_string(),
+            );
+            self.node.propose(budget::set(&request, admin_principal())?)?;
         }
         self.caller = Some(Principal {
             organization: Some(organization),

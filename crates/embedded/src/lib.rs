@@ -42,7 +42,7 @@ pub use haltgate_session::{
 };
 pub use haltgate_wire::RpcError;
 pub use haltgate_wire::proto::haltgate::admin::v1::{
-    UsageGetRequest, UsageGetResponse, UsageGroup, UsageInterval, UsageRow,
+    UsageGetRequest, UsageGetResponse, UsageInterval, UsageRow,
 };
 /// The messages of the agent API, which the low-level methods of [`Haltgate`] use.
 pub use haltgate_wire::proto::shackle::v1 as proto;

@@ -12,7 +12,7 @@ use utoipa::OpenApi as _;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::routes::{approvals, calls, events, outcomes, sessions, tickets};
+use crate::routes::{approvals, budgets, calls, events, outcomes, sessions, tickets};
 use crate::rpc_client::RpcClient;
 
 #[derive(utoipa::OpenApi)]
@@ -29,7 +29,7 @@ const NAME: &str = "[A-Za-z0-9_-][A-Za-z0-9._-]{0,63}";
 const REQUEST_ID: &str = "[!-~]{1,64}";
 /// The patterns of string fields and parameters, by name. The server also accepts non-ASCII tool
 /// names (docs/internals/specification.md, section 18).
-const PATTERNS: [(&str, &str); 13] = [
+const PATTERNS: [(&str, &str); 15] = [
     ("Idempotency-Key", REQUEST_ID),
     ("agent", NAME),
     ("approval", NAME),
@@ -46,7 +46,10 @@ const PATTERNS: [(&str, &str); 13] = [
         "([A-Za-z0-9+/]{4})+([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?",
     ),
     ("tool", "[!-~]([ -~]{0,126}[!-~])?"),
+    ("team", ATTRIBUTE_VALUE),
+    ("user", ATTRIBUTE_VALUE),
 ];
+const ATTRIBUTE_VALUE: &str = "[!-)+.0-<>-~-]{1,128}";
 
 /// The request schema of one path, derived from a body type that two paths share.
 ///
@@ -66,6 +69,8 @@ const SESSION_FIELDS: &[&str] = &[
     "session_key",
     "shared_session",
     "agent",
+    "team",
+    "user",
     "guard",
     "framework",
     "metadata",
@@ -96,7 +101,7 @@ const BODY_VARIANTS: [BodyVariant; 4] = [
         path: "/v1/sessions/{session}/calls/{call}/outcome",
         body: "Outcome",
         schema_name: "Outcome",
-        removed_fields: &["session_key", "agent", "call"],
+        removed_fields: &["session_key", "agent", "team", "user", "call"],
         required: &[],
     },
 ];
@@ -225,6 +230,7 @@ pub fn documented_routes() -> OpenApiRouter<RpcClient> {
         .routes(routes!(sessions::delegate))
         .routes(routes!(events::watch_session))
         .routes(routes!(approvals::get_approval))
+        .routes(routes!(budgets::list_balances))
         .routes(routes!(tickets::redeem_ticket))
         .routes(routes!(tickets::verify_ticket))
 }

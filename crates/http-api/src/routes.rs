@@ -4,6 +4,7 @@
 //! in the OpenAPI document, so they are written for API users.
 
 pub(crate) mod approvals;
+pub(crate) mod budgets;
 pub(crate) mod calls;
 pub(crate) mod events;
 pub(crate) mod outcomes;

@@ -48,6 +48,7 @@ pub fn response_headers(received: &HeaderMap) -> HeaderMap {
 /// other functions, this keeps cookies, redirects, the length and an upgrade to another protocol.
 pub fn relayed_headers(received: &HeaderMap) -> HeaderMap {
     let mut headers = received.clone();
+    headers.remove("x-haltgate-tags");
     for name in CONNECTION_HEADERS {
         if !["content-length", "upgrade"].contains(&name) {
             headers.remove(name);

@@ -126,7 +126,10 @@ impl HttpClient {
     }
 
     /// Converts a request, and rejects the hosts that the resolver would never see.
-    fn check(&self, mut request: Request<Vec<u8>>) -> Result<reqwest::Request, HttpError> {
+    ///
+    /// # Errors
+    /// Fails if the URL is malformed or not allowed.
+    pub fn check(&self, mut request: Request<Vec<u8>>) -> Result<reqwest::Request, HttpError> {
         request.headers_mut().remove(HOST);
         let uri = request.uri().clone();
         let invalid_url = || {

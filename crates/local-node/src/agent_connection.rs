@@ -155,6 +155,7 @@ impl AgentConnection {
             config: Some(preset_guard(DEFAULT_PRESET)?),
             justification: "the default guard for coding agents".to_owned(),
             signature: Vec::new(),
+            source: String::new(),
         };
         pool.call(&put, AGENT_RPC_TIMEOUT).await?;
         Ok(true)

@@ -24,7 +24,7 @@ pub const ORGANIZATION: &str = "acme";
 /// The agent that receives an API key.
 pub const AGENT: &str = "bot-1";
 /// The organization's initial budget, which is $5.
-const INITIAL_BUDGET_NANOS: i64 = 5_000_000_000;
+const INITIAL_BUDGET_USD: &str = "5";
 const API_KEY_LIFETIME_DAYS: u32 = 365;
 /// The HTTPS port that the documentation and the clients' defaults assume.
 const DEFAULT_HTTPS_PORT: u16 = 8443;
@@ -296,10 +296,7 @@ impl DevNode {
             }
         }
         if saved_env.is_none() {
-            let scope = format!("org/{ORGANIZATION}");
-            remote
-                .set_budget(&scope, INITIAL_BUDGET_NANOS, "haltgate dev")
-                .await?;
+            remote.set_total_budget(ORGANIZATION, INITIAL_BUDGET_USD).await?;
         }
         let issue = admin::CredentialsIssueRequest {
             request_id: request_id(),
@@ -307,6 +304,7 @@ impl DevNode {
             agents: Vec::new(),
             ttl_seconds: API_KEY_LIFETIME_DAYS * 86_400,
             shared_sessions: false,
+            ..Default::default()
         };
         let issued = remote.call(issue).await?;
         // Replace the agent's environment file. `write_private_file` fails if the file exists.

@@ -24,7 +24,7 @@ pub const CERTIFICATE_LIFETIME: Duration = Duration::days(365);
 /// the arguments of all calls, because its only user wants to see what an agent did.
 pub(crate) const DEV_SETTINGS: &str = r#"
 [guard]
-record_arguments = "all"
+audit.record_arguments = "all"
 
 [log]
 level = "warn,openraft::replication=error,openraft::core::heartbeat=error"

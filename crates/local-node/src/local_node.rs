@@ -325,20 +325,17 @@ impl LocalNode {
     }
 }
 
-/// Gives the organization an unlimited account, unless it has an account already.
+/// Gives the organization an unlimited budget named `total`, unless that budget exists.
 async fn fund_organization(pool: &Pool) -> Result<(), Status> {
-    let scope = ORGANIZATION_SCOPE.to_owned();
-    let get = admin::BudgetsGetRequest { scope: scope.clone() };
+    let get = admin::BudgetsGetRequest {
+        budget: format!("{ORGANIZATION_SCOPE}/budget/total"),
+        ..Default::default()
+    };
     match pool.call(&get, POLL_INTERVAL * 2).await {
         Err(status) if status.code() == Code::NotFound => {}
         result => return result.map(drop),
     }
-    let set = admin::BudgetsSetRequest {
-        request_id: request_id(),
-        scope,
-        limit: Some(admin::budgets_set_request::Limit::Unlimited(())),
-        justification: "haltgate run".to_owned(),
-    };
+    let set = haltgate_wire::admin::budget::set_request(request_id(), &get.budget, "unlimited");
     pool.call(&set, STARTUP_TIMEOUT).await.map(drop)
 }
 

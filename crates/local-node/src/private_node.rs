@@ -56,7 +56,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 const DATA_DIR_TIMEOUT: Duration = Duration::from_secs(2);
 const DATA_DIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The only variable that overrides the configuration. It selects the calls that are recorded.
-const RECORDING_VARIABLE: &str = "HALTGATE_GUARD_RECORD_ARGUMENTS";
+const RECORDING_VARIABLE: &str = "HALTGATE_GUARD_AUDIT_RECORD_ARGUMENTS";
 
 /// The configuration, with paths that are relative to the temporary directory. The rate limits and
 /// quotas protect tenants from each other, so a node with one tenant disables them.
@@ -64,8 +64,8 @@ const SETTINGS: &str = r#"
 node = { id = 1, data_dir = "data", min_free_disk_mib = 128 }
 listen.socket = "agent.sock"
 tls = { ca = "ca.crt", cert = "node.crt", key = "node.key" }
-guard.max_sessions_per_agent = 100_000
-guard.record_arguments = "all"
+guard.sessions.max_sessions_per_agent = 100_000
+guard.audit.record_arguments = "all"
 raft = { snapshot_every = 50_000, retained_entries = 1_000, log_mib = 64 }
 # The command itself reports an error that stops Raft.
 log.level = "error,openraft=off"
@@ -207,6 +207,7 @@ async fn replace_api_key(remote: &Remote) -> Result<String, NodeError> {
         agents: Vec::new(),
         ttl_seconds: CREDENTIAL_DAYS * 86_400,
         shared_sessions: false,
+        ..Default::default()
     };
     Ok(remote.call(issue).await?.key)
 }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_http_client::{BuildError, is_loopback, trusted_client};
+use haltgate_wire::attribution::{TAGS_HEADER, parse_tags_header};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::HeaderValue;
@@ -233,6 +234,13 @@ impl Listener {
             let response = json_rpc::error(id.as_ref(), HEADER_MISMATCH, &problem);
             return responder.reject(StatusCode::BAD_REQUEST, response).await;
         }
+        let message = match parse_tags_header(head.headers.get_all(TAGS_HEADER)) {
+            Ok(tags) => ClientMessage { tags, ..message },
+            Err(error) => {
+                let response = json_rpc::error(id.as_ref(), json_rpc::INVALID_REQUEST, &error.to_string());
+                return responder.reject(StatusCode::BAD_REQUEST, response).await;
+            }
+        };
         upstream.uses_handshake = message.revision().is_none();
         upstream.declares_links = message.handshake_allows_links() == Some(true);
         if let Action::Cancel(id) = &message.action {

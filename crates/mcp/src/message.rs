@@ -9,6 +9,7 @@
 
 use haltgate_model_api::{InvalidJson, Json};
 use serde_json::Value;
+use std::collections::HashMap;
 
 use crate::id_scanner::IdScanner;
 use crate::json_rpc::{self, INVALID_PARAMS, INVALID_REQUEST, Id, PARSE_ERROR};
@@ -43,6 +44,8 @@ pub struct ClientMessage {
     pub text: String,
     pub json: Json<'static>,
     pub action: Action,
+    /// The tags in the headers of the HTTP request.
+    pub tags: HashMap<String, String>,
 }
 
 /// What the proxy does with a message from the client.
@@ -111,6 +114,7 @@ impl ClientMessage {
         })?;
         let action = decide(&json).map_err(|error| reject(error.code(), &error.to_string()))?;
         Ok(Self {
+            tags: HashMap::new(),
             text: single_line(bytes),
             json: json.to_static(),
             action,

@@ -125,7 +125,7 @@ impl Proxy {
         sp::PreExecRequest {
             tool_name: format!("mcp.{}.{tool}", self.config.name),
             params_json: params.into_bytes(),
-            tags,
+            tags: request.tags.clone().into_iter().chain(tags).collect(),
             subagent,
             // A client repeats a call with a new ID.
             follow_approval: true,

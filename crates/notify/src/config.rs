@@ -1,18 +1,18 @@
 //! The `[[channel]]` sections of the node configuration, and the filters that they define.
-//!
-//! A channel notifies people about three kinds of audit entries: calls that need approval and their
-//! outcomes, halts, and alerts from meters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_audit::{Entry, Kind};
-use haltgate_decision::{NanoUsd, Pattern, Verdict};
+use haltgate_decision::{NanoUsd, Pattern, Reason, Verdict};
 use haltgate_http_client::{HttpClient, HttpProxy};
+use haltgate_state_machine::row::channel::{ChannelEvent, StoredChannel};
 use serde::Deserialize;
 
 use crate::error::ChannelError;
+use crate::network::Network;
 use crate::secret_file;
 
 /// A destination for notifications. Only the leader sends notifications, so every node should have
@@ -41,9 +41,12 @@ pub struct ChannelConfig {
     /// Whether to notify about kill switch changes. Default: true.
     #[serde(default = "default_true")]
     halts: bool,
-    /// Whether to notify when a meter reaches an alert threshold. Default: true.
+    /// Whether to notify about budget alerts. Default: true.
     #[serde(default = "default_true")]
     budget_alert: bool,
+    /// Whether to notify when a circuit breaker trips. Default: true.
+    #[serde(default = "default_true")]
+    circuits: bool,
     /// Whether notifications include the call's arguments. Default: false, because arguments can
     /// contain secrets and the receiver retains them.
     #[serde(default)]
@@ -64,6 +67,9 @@ pub enum Transport {
     Slack(Slack),
     /// A local program and its arguments. The program receives the notification on standard input.
     Command(Vec<String>),
+    /// An HTTP POST to the URL of a stored channel.
+    #[serde(skip)]
+    Stored(StoredChannel, Arc<Network>),
 }
 
 /// The settings of a webhook channel.
@@ -126,7 +132,7 @@ impl Transport {
         let (url, allow_http) = match self {
             Self::Webhook(webhook) => (&webhook.url, webhook.allow_private_addresses),
             Self::Slack(slack) => (&slack.url, slack.allow_private_addresses),
-            Self::Command(_) => return true,
+            Self::Command(_) | Self::Stored(..) => return true,
         };
         let has_allowed_scheme = url.starts_with("https://") || (allow_http && url.starts_with("http://"));
         has_allowed_scheme && url.parse::<hyper::Uri>().is_ok()
@@ -142,6 +148,22 @@ pub struct InvalidChannelError {
 }
 
 impl ChannelConfig {
+    pub(crate) fn for_stored(row: StoredChannel, network: Arc<Network>) -> Self {
+        Self {
+            name: row.id.to_string(),
+            organization: row.id.organization.as_ref().map(ToString::to_string),
+            tools: (!row.events.contains(&ChannelEvent::Approvals)).then(Vec::new),
+            min_cost_usd: None,
+            notify_after_seconds: 0,
+            halts: row.events.contains(&ChannelEvent::Halts),
+            budget_alert: row.events.contains(&ChannelEvent::Budgets),
+            circuits: row.events.contains(&ChannelEvent::Circuits),
+            // Operators add these channels, and they may not read arguments.
+            show_params: false,
+            to: Transport::Stored(row, network),
+        }
+    }
+
     /// Resolves relative file paths against `base_dir`.
     pub fn resolve_paths(&mut self, base_dir: &Path) {
         let files: Vec<&mut PathBuf> = match &mut self.to {
@@ -150,7 +172,7 @@ impl ChannelConfig {
                 let signing = slack.decide.as_mut().map(|decide| &mut decide.signing_secret);
                 signing.into_iter().chain([&mut slack.token]).collect()
             }
-            Transport::Command(_) => Vec::new(),
+            Transport::Command(_) | Transport::Stored(..) => Vec::new(),
         };
         for file in files {
             *file = base_dir.join(&*file);
@@ -221,7 +243,7 @@ impl ChannelConfig {
                     secret_file::read(&decide.signing_secret)?;
                 }
             }
-            Transport::Command(_) => {}
+            Transport::Command(_) | Transport::Stored(..) => {}
         }
         Ok(())
     }
@@ -229,34 +251,24 @@ impl ChannelConfig {
     /// Returns how long to wait before notifying about an audit entry, or `None` if the channel's
     /// filters exclude the entry.
     pub fn notification_delay(&self, entry: &Entry) -> Option<Duration> {
-        let is_about_call = match entry.kind {
-            Kind::Verdict if entry.verdict == Some(Verdict::Hitl) && !entry.approval_id.is_empty() => true,
-            Kind::ApprovalDecided | Kind::ApprovalExpired => true,
-            Kind::HaltEngaged | Kind::HaltReleased | Kind::HaltExpired | Kind::BudgetAlert => false,
-            _ => return None,
-        };
-        // A halt or an alert also concerns the organization if its scope is global or lies within
-        // the organization.
-        let matches_organization = |organization: &String| {
-            let scope = format!("org/{organization}");
-            let halt_scope = entry.detail.scope().unwrap_or_default();
-            entry.organization_id == *organization
-                || !is_about_call
-                    && (halt_scope == "global"
-                        || halt_scope == scope
-                        || halt_scope.starts_with(&format!("{scope}/")))
-        };
-        let is_in_scope = self.organization.as_ref().is_none_or(matches_organization);
-        let passes_filters = match is_about_call {
-            true => self.tools.as_ref().is_none_or(|tools| {
+        let event = event_of(entry)?;
+        // A global halt also stops the organization's agents, and its users can already read it.
+        let is_global_halt = event == ChannelEvent::Halts && entry.detail.scope() == Some("global");
+        let is_in_scope = is_global_halt
+            || self
+                .organization
+                .as_ref()
+                .is_none_or(|own| *own == entry.organization_id);
+        let passes_filters = match event {
+            ChannelEvent::Approvals => self.tools.as_ref().is_none_or(|tools| {
                 let mut patterns = tools.iter().filter_map(|tool| Pattern::parse(tool).ok());
                 haltgate_decision::ToolName::parse(&entry.tool_name).is_ok_and(|tool| {
                     patterns.any(|pattern| tool.any_spelling(|spelling| pattern.matches(spelling)))
                 })
             }),
-            false if entry.kind == Kind::BudgetAlert => self.budget_alert,
-            // Kill switch drills do not affect real agents, so they are not reported.
-            false => self.halts && entry.organization_id != haltgate_cluster::PROBE_ORGANIZATION,
+            ChannelEvent::Budgets => self.budget_alert,
+            ChannelEvent::Circuits => self.circuits,
+            ChannelEvent::Halts => self.halts,
         };
         let delay = match entry.kind {
             Kind::Verdict => self.notify_after(),
@@ -275,6 +287,23 @@ impl ChannelConfig {
     pub const fn notify_after(&self) -> Duration {
         Duration::from_secs(self.notify_after_seconds)
     }
+}
+
+/// Returns the type of event that an audit entry records, or `None` if no channel is notified of it.
+pub fn event_of(entry: &Entry) -> Option<ChannelEvent> {
+    Some(match entry.kind {
+        // Kill switch drills do not affect real agents.
+        _ if entry.organization_id == haltgate_cluster::PROBE_ORGANIZATION => return None,
+        Kind::Verdict if entry.verdict == Some(Verdict::Hitl) && !entry.approval_id.is_empty() => {
+            ChannelEvent::Approvals
+        }
+        Kind::ApprovalDecided | Kind::ApprovalExpired => ChannelEvent::Approvals,
+        Kind::HaltEngaged | Kind::HaltReleased | Kind::HaltExpired => ChannelEvent::Halts,
+        Kind::BudgetAlert => ChannelEvent::Budgets,
+        // An open circuit trips each new session of its agent, but has already been reported.
+        Kind::CircuitTripped if entry.reason != Reason::CircuitOpen.to_string() => ChannelEvent::Circuits,
+        _ => return None,
+    })
 }
 
 #[cfg(test)]

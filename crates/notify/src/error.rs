@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use haltgate_http_client::HttpError;
+
 /// The reason why a channel cannot deliver a notification. Failed deliveries are retried.
 #[derive(Debug, thiserror::Error)]
 pub enum ChannelError {
@@ -15,8 +17,8 @@ pub enum ChannelError {
     #[error("the secret file {} is empty", .0.display())]
     EmptySecret(PathBuf),
     /// A webhook secret is not in the Standard Webhooks format.
-    #[error("invalid webhook secret in {}: expected `whsec_` followed by 24 to 64 bytes in Base64", .0.display())]
-    InvalidSecret(PathBuf),
+    #[error("invalid webhook secret in {0}: expected `whsec_` followed by 24 to 64 bytes in Base64")]
+    InvalidSecret(String),
     /// The CA file cannot be used.
     #[error(transparent)]
     Ca(#[from] haltgate_http_client::CaError),
@@ -25,7 +27,18 @@ pub enum ChannelError {
     Request(#[from] hyper::http::Error),
     /// The HTTP request failed without a response.
     #[error(transparent)]
-    Http(#[from] haltgate_http_client::HttpError),
+    Http(#[from] HttpError),
+    /// SSRF protection blocks the origin of a stored channel.
+    #[error(
+        "{0} is not a public HTTPS address; to allow it, add it to `notifications.private_origins` in the configuration of each node"
+    )]
+    ForbiddenOrigin(String),
+    /// The deadline of a test has passed.
+    #[error("the receiver did not respond in time")]
+    Timeout,
+    /// The caller has used up its share of the concurrent tests.
+    #[error("too many tests are in progress; try again later")]
+    TooManyTests,
     /// The receiver returned a status other than 2xx.
     #[error("the receiver returned HTTP {0}")]
     Status(hyper::StatusCode),
@@ -52,4 +65,16 @@ pub enum ChannelError {
     /// The audit entry has a malformed approval ID.
     #[error("the audit entry has an invalid approval ID: {0}")]
     ApprovalId(String),
+}
+
+impl ChannelError {
+    /// Replaces the advice for configured channels with that for a stored channel.
+    pub(crate) fn for_origin(self, origin: &str) -> Self {
+        match self {
+            Self::Http(HttpError::PrivateAddress(_) | HttpError::InvalidUrl(_)) => {
+                Self::ForbiddenOrigin(origin.to_owned())
+            }
+            other => other,
+        }
+    }
 }

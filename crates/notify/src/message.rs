@@ -1,12 +1,6 @@
 //! Builds a notification from an audit entry. All transports use the same text and fields.
-//!
-//! There are notifications for three subjects:
-//! - An approval request asks a person to decide one tool call. It is opened by a HITL (human in
-//!   the loop) verdict.
-//! - A [halt](haltgate_state_machine::row::Halt) notification reports a change to the kill switch.
-//! - A budget alert reports the usage of a [meter](haltgate_state_machine::row::meter::Meter).
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_cluster::Node;
@@ -20,10 +14,13 @@ use serde_json::{Value, json};
 
 use crate::config::ChannelConfig;
 use crate::error::ChannelError;
+use crate::notification::Notification;
 
 /// The delay before each attempt to fetch a call's arguments. The arguments are stored after the
 /// audit entry is committed, so the first attempt can be too early.
 const PARAMS_FETCH_DELAYS_MS: [u64; 4] = [0, 50, 250, 1_000];
+/// The most events that a summary describes. A longer list is hard to read.
+const SUMMARIZED_MAX: usize = 5;
 
 /// A notification that is ready to be sent.
 #[derive(Debug)]
@@ -46,20 +43,22 @@ pub struct Message {
 }
 
 impl Message {
-    /// Builds the notification for an audit entry from the current state. Returns `None` if it is
+    /// Builds the message for a notification from the current state. Returns `None` if it is
     /// obsolete or the channel's filters exclude it.
-    pub async fn for_entry(
-        entry: &Entry,
+    pub async fn build(
+        notification: &Notification,
         config: &ChannelConfig,
         console: Option<&str>,
         node: &Node,
     ) -> Result<Option<Self>, ChannelError> {
-        if entry.kind == Kind::BudgetAlert {
-            return Ok(Some(Self::for_budget_alert(entry, console)));
-        }
-        // The channel queues only the three subjects, so an entry without an approval is a halt.
-        if entry.approval_id.is_empty() {
-            return Ok(Some(Self::for_halt(entry, console)));
+        let entry = &notification.first;
+        match entry.kind {
+            Kind::BudgetAlert => return Ok(Some(Self::for_budget_alerts(notification, console))),
+            Kind::CircuitTripped => return Ok(Some(Self::for_trips(notification, console))),
+            Kind::HaltEngaged | Kind::HaltReleased | Kind::HaltExpired => {
+                return Ok(Some(Self::for_halt(entry, console)));
+            }
+            _ => {}
         }
         let id = ApprovalId::parse(&entry.approval_id)
             .map_err(|error| ChannelError::ApprovalId(error.to_string()))?;
@@ -212,24 +211,75 @@ impl Message {
         Self::new(entry, kind, summary, url, data)
     }
 
-    fn for_budget_alert(entry: &Entry, console: Option<&str>) -> Self {
-        let (scope, meter, usage) = match &entry.detail {
-            Detail::MeterReading {
-                account,
-                meter,
-                usage,
-            } => (account.as_str(), meter.as_str(), usage.to_string()),
-            _ => ("", "", String::new()),
-        };
-        // The reason is a percentage.
+    fn for_budget_alerts(notification: &Notification, console: Option<&str>) -> Self {
+        let budget = notification.first.detail.scope().unwrap_or_default();
+        let (texts, alerts): (Vec<_>, Vec<_>) = notification.listed().filter_map(describe_alert).unzip();
         let summary = format!(
-            "Budget alert: the meter {meter} of {scope} has reached {}: {usage}.",
-            entry.reason
+            "Budget alert for {budget}: {}.",
+            list(notification, "alerts", &texts)
         );
-        let percent = entry.reason.trim_end_matches('%').parse::<u8>().ok();
-        let data = json!({ "scope": scope, "meter": meter, "percent": percent, "detail": entry.detail });
-        let url = console.map(|console| format!("{console}/console/budgets?scope={scope}"));
-        Self::new(entry, "budget.alert", summary, url, data)
+        let data = json!({
+            "budget": budget, "count": notification.count(), "reasons": notification.reasons, "alerts": alerts,
+        });
+        let url = console.map(|console| format!("{console}/console/budgets"));
+        Self::new(&notification.first, "budget.alert", summary, url, data).with_count(notification)
+    }
+
+    fn for_trips(notification: &Notification, console: Option<&str>) -> Self {
+        let entry = &notification.first;
+        let (organization, agent, session) = (&entry.organization_id, &entry.agent_id, &entry.session_id);
+        let describe = |trip: &Entry| {
+            let text = format!("{} in session {}", trip.reason, trip.session_id);
+            (
+                text,
+                json!({ "session_id": trip.session_id, "reason": trip.reason }),
+            )
+        };
+        let (texts, trips): (Vec<_>, Vec<_>) = notification.listed().map(describe).unzip();
+        let summary = format!(
+            "The circuit breaker of {agent} ({organization}) tripped: {}. Run `haltgate status` to see what is \
+             blocked and how to resume it.",
+            list(notification, "trips", &texts)
+        );
+        let data = json!({
+            "organization_id": organization, "agent_id": agent, "count": notification.count(),
+            "reasons": notification.reasons, "trips": trips,
+        });
+        let url = console.map(|console| format!("{console}/console/sessions/{session}"));
+        Self::new(entry, "circuit.opened", summary, url, data).with_count(notification)
+    }
+
+    /// Makes the ID depend on the number of events. A new leader may combine more of them, and the
+    /// receiver must not discard that notification as a duplicate.
+    fn with_count(self, notification: &Notification) -> Self {
+        Self {
+            id: format!("{}_{}", self.id, notification.count()),
+            ..self
+        }
+    }
+
+    /// Builds a test notification. It has no audit entry, so its sequence number is zero.
+    pub fn for_test(channel: &str, operator: &str) -> Self {
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_nanos();
+        let entry = Entry {
+            entry_id: now.to_be_bytes(),
+            operator_id: operator.to_owned(),
+            ..Entry::blank(
+                Kind::ChannelChanged,
+                Timestamp::from_nanos(now.try_into().unwrap_or_default()),
+            )
+        };
+        let summary = format!("{operator} sent this test notification from Haltgate to {channel}.");
+        Self::new(
+            &entry,
+            "channel.test",
+            summary,
+            None,
+            json!({ "channel": channel }),
+        )
     }
 
     /// Builds a notification of the type `kind`, and adds the fields that all types share to
@@ -250,6 +300,61 @@ impl Message {
             body: json!({ "type": kind, "timestamp": format_time(entry.timestamp), "data": data }),
         }
     }
+}
+
+/// Returns the text and the JSON of one budget alert.
+fn describe_alert(entry: &Entry) -> Option<(String, Value)> {
+    let Detail::Balance { balance } = &entry.detail else {
+        return None;
+    };
+    let (organization, value) = (&entry.organization_id, &balance.value);
+    let mut subject = if value.is_empty() { "the balance" } else { value }.to_owned();
+    if !organization.is_empty() && organization != value && !balance.budget.starts_with("org/") {
+        subject = format!("{subject} in {organization}");
+    }
+    let unit = match balance.unit.as_str() {
+        "usd" => " USD".to_owned(),
+        "argument" => String::new(),
+        unit => format!(" {unit}"),
+    };
+    let resets_at = balance.until.map(format_time);
+    let reset = resets_at
+        .as_ref()
+        .map_or(String::new(), |at| format!(", resets at {at}"));
+    let usage = format!("{} of {}{unit} spent{reset}", balance.spent, balance.amount);
+    let text = match entry.reason.as_str() {
+        "exhausted" => format!("{subject} is exhausted ({usage})"),
+        "too many balances" => {
+            "it has too many balances, so new values share one; raise --max-balances".to_owned()
+        }
+        percent => format!("{subject} has reached {percent} ({usage})"),
+    };
+    let json = json!({
+        "organization_id": organization, "value": value, "reason": entry.reason, "spent": balance.spent,
+        "amount": balance.amount, "unit": balance.unit, "resets_at": resets_at,
+    });
+    Some((text, json))
+}
+
+/// Joins the first descriptions of a notification's events, after the totals if there are several.
+fn list(notification: &Notification, noun: &str, texts: &[String]) -> String {
+    let shown = texts.get(..SUMMARIZED_MAX).unwrap_or(texts);
+    let (count, text) = (notification.count(), shown.join("; "));
+    if count == 1 {
+        return text;
+    }
+    let totals = notification
+        .reasons
+        .iter()
+        .map(|(reason, count)| format!("{reason}: {count}"));
+    let more = match count - shown.len() {
+        0 => String::new(),
+        more => format!("; and {more} more"),
+    };
+    format!(
+        "{count} {noun} ({}): {text}{more}",
+        Vec::from_iter(totals).join(", ")
+    )
 }
 
 /// Returns whether a HITL verdict needs no notification, because its approval request was opened by
@@ -274,7 +379,7 @@ fn opens(entry: &Entry, approval: &Approval) -> bool {
         && approval.session.as_str() == entry.session_id
 }
 
-/// Describes the findings, subagent, model, tokens and exceeded meter of an approval request. The
+/// Describes the findings, subagent, model, tokens and exceeded budget of an approval request. The
 /// message must display these details, because approving with a Slack button also confirms them. A
 /// nonempty result starts with a period, because it is appended to a sentence.
 fn approval_details(approval: &Approval) -> String {
@@ -300,9 +405,9 @@ fn approval_details(approval: &Approval) -> String {
         (!metering.model.is_empty()).then(|| format!("Model (from the agent): {:?}.", metering.model)),
         (metering.tokens > 0).then(|| format!("Estimated tokens: {}.", metering.tokens)),
         metering
-            .exceeded_meter
+            .exceeded_budget
             .as_ref()
-            .map(|meter| format!("Meter exceeded: {meter}.")),
+            .map(|budget| format!("Budget exceeded: {budget}.")),
     ];
     let details = Vec::from_iter(sentences.into_iter().flatten()).join(" ");
     if details.is_empty() {
@@ -357,7 +462,46 @@ pub mod tests {
     use haltgate_audit::{Detail, Entry, Kind};
     use haltgate_decision::Timestamp;
 
-    use super::Message;
+    use super::{Message, Notification};
+
+    pub fn alert(sequence: u64, budget: &str, value: &str) -> Entry {
+        let balance = Box::new(haltgate_audit::detail::BalanceReading {
+            budget: budget.to_owned(),
+            value: value.to_owned(),
+            spent: "8.00".to_owned(),
+            held: "0.00".to_owned(),
+            amount: "10.00".to_owned(),
+            unit: "usd".to_owned(),
+            until: None,
+        });
+        Entry {
+            sequence,
+            organization_id: "acme".to_owned(),
+            reason: "80%".to_owned(),
+            detail: Detail::Balance { balance },
+            ..Entry::blank(Kind::BudgetAlert, Timestamp::ZERO)
+        }
+    }
+
+    #[test]
+    fn combined_alerts_have_their_own_id_and_count_the_unlisted_ones() {
+        let first = alert(1, "budget/users", "ada");
+        let mut notification = Notification::new(&first);
+        let single = Message::for_budget_alerts(&notification, None);
+        assert_eq!(
+            single.summary,
+            "Budget alert for budget/users: ada in acme has reached 80% (8.00 of 10.00 USD spent)."
+        );
+        (0..30).for_each(|_| notification.add(&first));
+        notification.add(&Entry {
+            reason: "exhausted".to_owned(),
+            ..first
+        });
+        let Message { id, summary, .. } = Message::for_budget_alerts(&notification, None);
+        assert_ne!(id, single.id);
+        assert!(summary.contains("32 alerts (80%: 31, exhausted: 1)"), "{summary}");
+        assert!(summary.ends_with("; and 27 more."), "{summary}");
+    }
 
     pub fn halt_message() -> Message {
         let entry = Entry {

@@ -17,6 +17,9 @@ use std::time::{Duration, Instant};
 
 use haltgate_audit::{Entry, Kind};
 
+use crate::event_log::Page;
+use crate::notification::{self, Notification};
+
 /// The maximum number of notifications in one lane.
 const LANE_MAX: usize = 256;
 /// When this many notifications are queued, only an empty lane accepts another.
@@ -28,6 +31,10 @@ const CONSECUTIVE_HALTS_MAX: u32 = 8;
 /// approval request stays open for only a few minutes.
 const BACKOFF_INITIAL: Duration = Duration::from_secs(2);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// How long the first event of a [group](notification::group) waits for others.
+const GROUP_DELAY: Duration = Duration::from_secs(3);
+/// The minimum time between two notifications of one group.
+const GROUP_INTERVAL: Duration = Duration::from_secs(60);
 /// A notification is abandoned after failing for this long.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
@@ -44,6 +51,8 @@ pub struct Queue {
     consecutive_halts: u32,
     /// The end of the last pause that the receiver requested.
     paused_until: Option<Instant>,
+    /// When each recently notified group may have its next notification.
+    quiet_until: BTreeMap<String, Instant>,
 }
 
 /// The kind of a lane's notifications, and their organization.
@@ -71,7 +80,9 @@ struct Lane {
 
 #[derive(Debug)]
 struct Delivery {
-    entry: Entry,
+    notification: Notification,
+    /// The group whose events are added. The first attempt clears it, so retries are identical.
+    group: Option<String>,
     /// The time of the next delivery attempt.
     due_at: Instant,
     /// The delay that follows the next failure.
@@ -90,6 +101,7 @@ impl Queue {
             turns: 0,
             consecutive_halts: 0,
             paused_until: None,
+            quiet_until: BTreeMap::new(),
         }
     }
 
@@ -114,7 +126,7 @@ impl Queue {
             sent_at: self.turns,
             ..Lane::default()
         });
-        if lane.skipped_from.is_some() || !lane.push(entry, delay, &mut self.len) {
+        if lane.skipped_from.is_some() || !lane.push(entry, delay, &self.quiet_until, &mut self.len) {
             lane.skipped_from.get_or_insert(entry.sequence);
         }
     }
@@ -122,11 +134,11 @@ impl Queue {
     /// Lets one lane that has room again queue the notifications that it skipped. Returns whether
     /// it made progress.
     ///
-    /// `read_page` returns consecutive audit entries from a sequence number, and `delay` returns
+    /// `read_page` returns the page that starts at a sequence number, and `delay` returns
     /// the time until an entry's notification is due, or `None` if the entry needs none.
-    pub fn refill(
+    pub async fn refill<F: Future<Output = Page>>(
         &mut self,
-        read_page: impl FnOnce(u64) -> Vec<Entry>,
+        read_page: impl FnOnce(u64) -> F,
         delay: impl Fn(&Entry) -> Option<Duration>,
     ) -> bool {
         let len = self.len;
@@ -142,10 +154,11 @@ impl Queue {
         self.turns = self.turns.saturating_add(1);
         lane.refilled_at = self.turns;
         let before = lane.skipped_from;
-        for entry in before.map(read_page).unwrap_or_default() {
-            if lane_id(&entry) == *id
+        for entry in read_page(before.unwrap_or_default()).await {
+            if entry.sequence <= self.read_to
+                && lane_id(&entry) == *id
                 && let Some(delay) = delay(&entry)
-                && !lane.push(&entry, delay, &mut self.len)
+                && !lane.push(&entry, delay, &self.quiet_until, &mut self.len)
             {
                 break;
             }
@@ -159,9 +172,9 @@ impl Queue {
         has_progressed
     }
 
-    /// Returns the next entry that is due, and counts that as its lane's turn. Within a lane, first
+    /// Returns the next due notification, and counts that as its lane's turn. Within a lane, first
     /// attempts precede retries, so a notification that always fails does not block the others.
-    pub fn next(&mut self, now: Instant) -> Option<Entry> {
+    pub fn next(&mut self, now: Instant) -> Option<Notification> {
         if self.paused_until.is_some_and(|end| now < end) {
             return None;
         }
@@ -177,9 +190,13 @@ impl Queue {
             Class::GlobalHalt | Class::Halt => self.consecutive_halts.saturating_add(1),
             Class::Other => 0,
         };
-        let due = lane.pending.values().filter(|pending| pending.due_at <= now);
-        let next = due.min_by_key(|pending| (pending.failing_since.is_some(), pending.due_at));
-        next.map(|pending| pending.entry.clone())
+        let due = lane.pending.values_mut().filter(|pending| pending.due_at <= now);
+        let next = due.min_by_key(|pending| (pending.failing_since.is_some(), pending.due_at))?;
+        if let Some(group) = next.group.take() {
+            self.quiet_until.retain(|_, end| now < *end);
+            self.quiet_until.insert(group, now + GROUP_INTERVAL);
+        }
+        Some(next.notification.clone())
     }
 
     /// Delays all notifications, because a receiver's rate limit applies to the whole channel.
@@ -230,15 +247,38 @@ impl Queue {
 }
 
 impl Lane {
-    /// Queues a notification and increments `queue_len`, unless there is no room. Returns whether
-    /// the notification was queued.
-    fn push(&mut self, entry: &Entry, delay: Duration, queue_len: &mut usize) -> bool {
+    /// Adds an entry to its group's notification, or else queues a new one and increments
+    /// `queue_len`. Returns false if there is no room.
+    fn push(
+        &mut self,
+        entry: &Entry,
+        delay: Duration,
+        quiet_until: &BTreeMap<String, Instant>,
+        queue_len: &mut usize,
+    ) -> bool {
+        let group = notification::group(entry);
+        if group.is_some()
+            && let Some(pending) = self.pending.values_mut().find(|pending| pending.group == group)
+        {
+            pending.notification.add(entry);
+            return true;
+        }
         if !self.has_room(*queue_len) {
             return false;
         }
+        let now = Instant::now();
+        let due_at = match &group {
+            Some(group) => quiet_until
+                .get(group)
+                .copied()
+                .unwrap_or(now)
+                .max(now + GROUP_DELAY),
+            None => now.checked_add(delay).unwrap_or(now),
+        };
         let delivery = Delivery {
-            entry: entry.clone(),
-            due_at: Instant::now().checked_add(delay).unwrap_or_else(Instant::now),
+            notification: Notification::new(entry),
+            group,
+            due_at,
             backoff: BACKOFF_INITIAL,
             failing_since: None,
         };
@@ -264,7 +304,7 @@ fn lane_id(entry: &Entry) -> LaneId {
         Kind::HaltEngaged | Kind::HaltReleased | Kind::HaltExpired => Class::Halt,
         _ => Class::Other,
     };
-    (class, entry.organization_id.clone())
+    (class, notification::organization(entry).to_owned())
 }
 
 #[cfg(test)]
@@ -274,7 +314,8 @@ mod tests {
     use haltgate_audit::{Entry, Kind};
     use haltgate_decision::Timestamp;
 
-    use super::{BACKOFF_MAX, DELIVERY_TIMEOUT, LANE_MAX, Queue};
+    use super::{BACKOFF_MAX, DELIVERY_TIMEOUT, GROUP_DELAY, GROUP_INTERVAL, LANE_MAX, Queue};
+    use crate::message::tests::alert;
 
     const NOW: Option<Duration> = Some(Duration::ZERO);
 
@@ -292,23 +333,20 @@ mod tests {
 
     /// Reads all of `log`, whose sequence numbers start at 1, and delivers every notification.
     /// Returns the sequence numbers in the order of delivery.
-    fn deliver_all(log: &[Entry]) -> Vec<u64> {
+    async fn deliver_all(log: &[Entry]) -> Vec<u64> {
         let mut queue = Queue::after(0);
         for entry in log {
             queue.read(entry, NOW);
         }
         let page = |from: u64| {
-            log[usize::try_from(from).unwrap() - 1..]
-                .iter()
-                .take(100)
-                .cloned()
-                .collect()
+            let rest = log[usize::try_from(from).unwrap() - 1..].iter();
+            std::future::ready(rest.take(100).cloned().map(Into::into).collect())
         };
         let mut delivered = Vec::new();
         loop {
-            let has_refilled = queue.refill(page, |_| NOW);
+            let has_refilled = queue.refill(page, |_| NOW).await;
             assert!(queue.lanes.values().all(|lane| lane.pending.len() <= LANE_MAX));
-            if let Some(entry) = queue.next(Instant::now()) {
+            if let Some(entry) = queue.next(Instant::now()).map(|next| next.first) {
                 assert!(queue.cursor() < entry.sequence);
                 queue.done(&entry);
                 delivered.push(entry.sequence);
@@ -328,17 +366,45 @@ mod tests {
         queue.read(&entry(14), None);
         let start = Instant::now();
         assert_eq!((queue.read_to(), queue.cursor()), (14, 11));
-        assert_eq!(queue.next(start).unwrap().sequence, 12);
+        assert_eq!(queue.next(start).unwrap().first.sequence, 12);
         assert!(!queue.failed(&entry(12), start));
-        assert_eq!(queue.next(start).unwrap().sequence, 13);
+        assert_eq!(queue.next(start).unwrap().first.sequence, 13);
         queue.done(&entry(13));
         // The cursor stays before the failed entry, so a new leader would retry it.
         assert_eq!((queue.next(start), queue.cursor()), (None, 11));
         assert_eq!(queue.failing_since(), Some(start));
         let later = start + Duration::from_secs(3);
-        assert_eq!(queue.next(later).unwrap().sequence, 12);
+        assert_eq!(queue.next(later).unwrap().first.sequence, 12);
         queue.done(&entry(12));
         assert_eq!((queue.cursor(), queue.failing_since()), (14, None));
+    }
+
+    #[test]
+    fn alerts_of_one_budget_are_combined_and_sent_at_most_once_a_minute() {
+        let mut queue = Queue::after(0);
+        for sequence in 1..=5_000 {
+            let organization_id = format!("org-{}", sequence % 3);
+            queue.read(
+                &Entry {
+                    organization_id,
+                    ..alert(sequence, "budget/users", "ada")
+                },
+                NOW,
+            );
+        }
+        queue.read(&alert(5_001, "org/acme/budget/total", ""), NOW);
+        let attempt = queue.next(Instant::now() + GROUP_DELAY).unwrap();
+        assert_eq!((attempt.count(), queue.len, queue.cursor()), (5_000, 2, 0));
+        queue.done(&alert(5_001, "org/acme/budget/total", ""));
+
+        // The first attempt has been made, so a later alert must not change the notification.
+        queue.read(&alert(5_002, "budget/users", "bob"), NOW);
+        let now = Instant::now() + GROUP_DELAY;
+        let combined = queue.next(now).unwrap();
+        assert_eq!((combined.count(), combined.listed().count()), (5_000, 20));
+        queue.done(&combined.first);
+        assert_eq!((queue.next(now), queue.cursor()), (None, 5_001));
+        assert_eq!(queue.next(now + GROUP_INTERVAL).unwrap().first.sequence, 5_002);
     }
 
     #[test]
@@ -356,13 +422,13 @@ mod tests {
         assert_eq!(queue.cursor(), 1);
     }
 
-    #[test]
-    fn backlog_of_one_organization_delays_neither_halts_nor_other_organizations() {
+    #[tokio::test]
+    async fn backlog_of_one_organization_delays_neither_halts_nor_other_organizations() {
         let mut log = Vec::from_iter((1..=2_400).map(|sequence| entry_of(sequence, Kind::Verdict, "acme")));
         log.push(entry_of(2_401, Kind::Verdict, "globex"));
         log.push(entry_of(2_402, Kind::HaltEngaged, "acme"));
         log.push(entry(2_403));
-        let delivered = deliver_all(&log);
+        let delivered = deliver_all(&log).await;
         assert_eq!(delivered[..4], [2_403, 2_402, 1, 2_401]);
         assert_eq!(
             delivered[4..],
@@ -371,11 +437,11 @@ mod tests {
         );
     }
 
-    #[test]
-    fn flood_of_halts_does_not_block_other_notifications() {
+    #[tokio::test]
+    async fn flood_of_halts_does_not_block_other_notifications() {
         let mut log =
             Vec::from_iter((1..=1_000).map(|sequence| entry_of(sequence, Kind::HaltEngaged, "acme")));
         log.push(entry_of(1_001, Kind::Verdict, "globex"));
-        assert!(deliver_all(&log)[..10].contains(&1_001));
+        assert!(deliver_all(&log).await[..10].contains(&1_001));
     }
 }

@@ -21,12 +21,15 @@ pub fn read(file: &Path) -> Result<String, ChannelError> {
     }
 }
 
-/// Returns an HMAC that is keyed with the Standard Webhooks secret (`whsec_…`) in a file. Keys
-/// shorter than 24 bytes are rejected because they could be guessed.
+/// Returns an HMAC that is keyed with the Standard Webhooks secret in a file.
 pub fn webhook_hmac(file: &Path) -> Result<Hmac<Sha256>, ChannelError> {
-    let secret = read(file)?;
-    let key = Base64::decode_vec(secret.strip_prefix("whsec_").unwrap_or(&secret)).ok();
+    parse_webhook_secret(&read(file)?).ok_or_else(|| ChannelError::InvalidSecret(file.display().to_string()))
+}
+
+/// Returns an HMAC that is keyed with a Standard Webhooks secret (`whsec_…`). Keys shorter than 24
+/// bytes are rejected because they could be guessed.
+pub fn parse_webhook_secret(secret: &str) -> Option<Hmac<Sha256>> {
+    let key = Base64::decode_vec(secret.strip_prefix("whsec_").unwrap_or(secret)).ok();
     key.filter(|key| (24..=64).contains(&key.len()))
         .and_then(|key| Hmac::new_from_slice(&key).ok())
-        .ok_or_else(|| ChannelError::InvalidSecret(file.to_owned()))
 }

@@ -96,23 +96,13 @@ impl Slack {
         Ok(serde_json::from_slice(&response).unwrap_or_default())
     }
 
-    /// Builds the `chat.postMessage` payload. Untrusted text goes into `plain_text` blocks, because
-    /// in `mrkdwn` it could mention a channel or disguise a link.
+    /// Builds the `chat.postMessage` payload.
     fn render(&self, message: &Message) -> Value {
-        let text_block = |text: &str| json!({ "type": "section", "text": { "type": "plain_text", "text": truncate(text), "emoji": false } });
-        let link = message.url.as_ref().map(|url| {
-            json!({ "type": "section", "text": { "type": "mrkdwn", "text": format!("<{url}|Open in the console>") } })
-        });
-        let params = display_params(message).as_deref().map(text_block);
-        let blocks = [
-            Some(text_block(&message.summary)),
-            params,
-            message.has_secrets.then(|| text_block(SECRETS_NOTE)),
-            self.buttons(message),
-            link,
-        ];
-        let blocks: Vec<Value> = blocks.into_iter().flatten().collect();
-        json!({ "channel": self.channel, "text": escape_mrkdwn(&message.summary), "blocks": blocks, "unfurl_links": false })
+        let mut payload = render(message, self.buttons(message));
+        if let Some(fields) = payload.as_object_mut() {
+            fields.insert("channel".to_owned(), self.channel.as_str().into());
+        }
+        payload
     }
 
     /// Builds the decision buttons. The approve button appears only if the message displays the
@@ -191,6 +181,25 @@ impl Slack {
             tracing::warn!(%error, approval = action.approval, "failed to report the result of a button click to Slack");
         }
     }
+}
+
+/// Builds a Slack message. Untrusted text goes into `plain_text` blocks, because in `mrkdwn` it
+/// could mention a channel or disguise a link.
+pub fn render(message: &Message, buttons: Option<Value>) -> Value {
+    let text_block = |text: &str| json!({ "type": "section", "text": { "type": "plain_text", "text": truncate(text), "emoji": false } });
+    let link = message.url.as_ref().map(|url| {
+        json!({ "type": "section", "text": { "type": "mrkdwn", "text": format!("<{url}|Open in the console>") } })
+    });
+    let params = display_params(message).as_deref().map(text_block);
+    let blocks = [
+        Some(text_block(&message.summary)),
+        params,
+        message.has_secrets.then(|| text_block(SECRETS_NOTE)),
+        buttons,
+        link,
+    ];
+    let blocks: Vec<Value> = blocks.into_iter().flatten().collect();
+    json!({ "text": escape_mrkdwn(&message.summary), "blocks": blocks, "unfurl_links": false })
 }
 
 /// Formats the arguments for display. Invisible characters, and sequences that Slack would decode

@@ -1,23 +1,25 @@
 //! Delivers a notification through a webhook, Slack or a local command.
 
 use std::io;
-use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64ct::{Base64, Encoding as _};
 use haltgate_http_client::HttpClient;
-use hmac::Mac as _;
+use haltgate_state_machine::row::channel::{ChannelFormat, Destination};
+use hmac::{Hmac, Mac as _};
 use hyper::Request;
 use hyper::header::CONTENT_TYPE;
-use serde_json::json;
+use serde_json::{Value, json};
+use sha2::Sha256;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
 use crate::config::{Transport, Webhook};
 use crate::error::ChannelError;
 use crate::message::Message;
-use crate::{http, secret_file};
+use crate::network::Network;
+use crate::{http, secret_file, slack};
 
 /// A command that runs for longer than this is killed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,37 +31,73 @@ impl Transport {
             Self::Webhook(webhook) => webhook.send(message).await,
             Self::Slack(slack) => slack.send(message).await,
             Self::Command(command) => run(command, message).await,
+            Self::Stored(row, network) => send_to(&row.destination, network, message).await,
         }
     }
 }
 
 impl Webhook {
     async fn send(&self, message: &Message) -> Result<(), ChannelError> {
-        let body = message.body.to_string();
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let timestamp = now.as_secs().to_string();
-        let sign = |file: &std::path::PathBuf| signature(file, &message.id, &timestamp, &body);
-        let signatures: Vec<String> = self.secrets.iter().map(sign).collect::<Result<_, _>>()?;
-        let request = Request::post(&self.url)
-            .header(CONTENT_TYPE, "application/json")
-            .header("webhook-id", &message.id)
-            .header("webhook-timestamp", timestamp)
-            .header("webhook-signature", signatures.join(" "));
+        let keys = self.secrets.iter().map(|file| secret_file::webhook_hmac(file));
+        let keys: Vec<_> = keys.collect::<Result<_, _>>()?;
         let client = HttpClient::new(
             self.ca.as_deref(),
             self.allow_private_addresses,
             self.proxy.as_ref(),
         )?;
-        http::send(&client, request, body).await.map(drop)
+        post(&client, &self.url, &keys, &message.id, &message.body).await
     }
+}
+
+/// Makes one attempt to deliver a message to a stored channel.
+pub async fn send_to(
+    destination: &Destination,
+    network: &Network,
+    message: &Message,
+) -> Result<(), ChannelError> {
+    let secret = destination.signing_secret.as_ref();
+    let key = secret.map(|secret| {
+        secret_file::parse_webhook_secret(secret.expose())
+            .ok_or_else(|| ChannelError::InvalidSecret("the channel".to_owned()))
+    });
+    let key = key.transpose()?;
+    let body = match destination.format {
+        ChannelFormat::Json => message.body.clone(),
+        ChannelFormat::Slack => slack::render(message, None),
+    };
+    let (url, origin) = (destination.url.expose(), destination.origin());
+    let result = post(network.client(origin)?, url, key.as_slice(), &message.id, &body).await;
+    result.map_err(|error| error.for_origin(origin))
+}
+
+/// Sends a Standard Webhooks request with one signature for each key.
+async fn post(
+    client: &HttpClient,
+    url: &str,
+    keys: &[Hmac<Sha256>],
+    id: &str,
+    body: &Value,
+) -> Result<(), ChannelError> {
+    let body = body.to_string();
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let timestamp = now.as_secs().to_string();
+    let signatures = Vec::from_iter(keys.iter().map(|key| signature(key, id, &timestamp, &body)));
+    let mut request = Request::post(url)
+        .header(CONTENT_TYPE, "application/json")
+        .header("webhook-id", id)
+        .header("webhook-timestamp", timestamp);
+    if !signatures.is_empty() {
+        request = request.header("webhook-signature", signatures.join(" "));
+    }
+    http::send(client, request, body).await.map(drop)
 }
 
 /// Returns a Standard Webhooks signature: `v1,` followed by the HMAC-SHA256 of the ID, the
 /// timestamp and the body. The timestamp lets the receiver enforce a replay window.
-fn signature(secret_file: &Path, id: &str, timestamp: &str, body: &str) -> Result<String, ChannelError> {
-    let mac = secret_file::webhook_hmac(secret_file)?.chain_update(format!("{id}.{timestamp}.{body}"));
+fn signature(key: &Hmac<Sha256>, id: &str, timestamp: &str, body: &str) -> String {
+    let mac = key.clone().chain_update(format!("{id}.{timestamp}.{body}"));
     let digest = Base64::encode_string(&mac.finalize().into_bytes());
-    Ok(format!("v1,{digest}"))
+    format!("v1,{digest}")
 }
 
 /// Runs a command with the notification as one line of JSON on its standard input.
@@ -102,12 +140,14 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let sign = |secret: &str| {
             std::fs::write(&file, secret).unwrap();
-            signature(
-                file.path(),
-                "msg_p5jXN8AQM9LWM0D4loKWxJek",
-                "1614265330",
-                r#"{"test": 2432232314}"#,
-            )
+            crate::secret_file::webhook_hmac(file.path()).map(|key| {
+                signature(
+                    &key,
+                    "msg_p5jXN8AQM9LWM0D4loKWxJek",
+                    "1614265330",
+                    r#"{"test": 2432232314}"#,
+                )
+            })
         };
         let signed = sign("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
         assert_eq!(signed.unwrap(), "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=");

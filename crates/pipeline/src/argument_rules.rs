@@ -25,7 +25,7 @@ use haltgate_decision::policy::{CallContext, CallInput, Hits, Matched, Rule};
 use haltgate_decision::tool_catalog::Tool;
 use haltgate_decision::value::normalized_path::can_be_workspace;
 use haltgate_decision::work_limit::Fuel;
-use haltgate_decision::{GuardId, Signal, Signals};
+use haltgate_decision::{AttributeValue, GuardId, Signal, Signals};
 use haltgate_inspect::{Context, INSPECTORS_VERSION, Inspectors};
 use haltgate_state_machine::GuardPath;
 use haltgate_state_machine::command::{Inspected, PreExec, RuleFacts};
@@ -59,6 +59,19 @@ impl Surroundings<'_> {
     }
 }
 
+/// Returns the tags that rules read: those that a call supplies, without any hashing, and those of
+/// its session and its credential, which take precedence.
+pub fn rule_tags(
+    mut supplied: BTreeMap<String, String>,
+    session: &Session,
+    call: &PreExec,
+) -> BTreeMap<String, String> {
+    for attribution in session.attribution.iter().chain(&call.by.attribution) {
+        supplied.extend(attribution.tag_texts());
+    }
+    supplied
+}
+
 /// Runs the first phase, which evaluates the rules' conditions on the call. Returns `None` if no
 /// guard on the path has rules or a tool catalog.
 pub fn evaluate_arguments(
@@ -86,6 +99,8 @@ pub fn evaluate_arguments(
             model_aliases: Some(&call.model_aliases),
             estimate: estimated_cost(path, call),
             agent: session.agent.as_str(),
+            team: session.team().map_or("", AttributeValue::as_str),
+            user: session.user().map_or("", AttributeValue::as_str),
             organization: session.organization.as_str(),
             guard: session.guard.as_ref().map_or("", GuardId::as_str),
             ..CallContext::default()

@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 
 use haltgate_decision::{AgentId, OrganizationId, Reason, Verdict};
 use haltgate_inspect::Inspectors;
-use haltgate_state_machine::command::{PreExec, Principal, Register, RuleFacts};
 use haltgate_state_machine::budget::argument_amounts::add_amounts;
+use haltgate_state_machine::command::{PreExec, Principal, Register, RuleFacts};
 use haltgate_state_machine::reply::VerdictReply;
 use haltgate_state_machine::row::{Fault, Read as _, Record, Rows, Session};
 use haltgate_state_machine::{GuardPath, Overlay};
 use haltgate_wire::RpcError;
 use haltgate_wire::agent::RuleInput;
 
-use crate::argument_rules::{Surroundings, evaluate_arguments};
+use crate::argument_rules::{Surroundings, evaluate_arguments, rule_tags};
 use crate::proposal::{PreExecOutcome, Proposal, parse_reply, simulate};
 
 /// Decides a call against the current state without changing it.
@@ -88,7 +88,7 @@ pub struct Protected {
 }
 
 /// Evaluates the policy rules of all guards that apply to the session against the call's
-/// parameters, and reads the arguments that meters add up. Returns `None` if there is nothing to
+/// parameters, and reads the arguments that budgets add up. Returns `None` if there is nothing to
 /// evaluate or the session does not exist.
 pub fn evaluate_call<R: Rows>(
     rows: &R,
@@ -100,7 +100,7 @@ pub fn evaluate_call<R: Rows>(
     let Some(session) = rows.get::<Session>(&call.session)? else {
         return Ok(None);
     };
-    let tags = BTreeMap::from_iter(input.tags.clone());
+    let tags = rule_tags(BTreeMap::from_iter(input.tags.clone()), &session, call);
     let path = GuardPath::for_session(rows, &session)?;
     let session = Record::new(call.session.clone(), session);
     // The state machine refuses such a call without the results.
@@ -134,6 +134,7 @@ pub fn new_session(organization: &OrganizationId, agent: &AgentId) -> Register {
         renew_daily: false,
         limits: None,
         software: None,
+        attribution: None,
     }
 }
 

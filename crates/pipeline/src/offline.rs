@@ -23,11 +23,23 @@ impl OfflineSession {
     /// Opens a session under a guard, ignoring the guard's parent. There are no approvers, so a
     /// pending call does not block later calls.
     pub fn new(config: &proto::GuardConfig, organization: &str, agent: &str) -> Result<Self, RpcError> {
+        Self::for_user(config, organization, agent, "", "")
+    }
+
+    /// Opens a session like [`new`](Self::new), for a team and a user. Each may be empty.
+    pub fn for_user(
+        config: &proto::GuardConfig,
+        organization: &str,
+        agent: &str,
+        team: &str,
+        user: &str,
+    ) -> Result<Self, RpcError> {
         let invalid = |error: haltgate_decision::IdError| ValidationError::new(error.kind, error.to_string());
-        let by = Principal::agent(
+        let mut by = Principal::agent(
             &OrganizationId::parse(organization).map_err(invalid)?,
             &AgentId::parse(agent).map_err(invalid)?,
         );
+        by.attribution = haltgate_wire::attribution::parse(team, user, [])?.into_stored();
         let guard = Guard {
             parent: None,
             required_guard: None,

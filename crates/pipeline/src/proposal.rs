@@ -2,17 +2,17 @@
 
 use haltgate_state_machine::command::{AbortCall, ReconcileCall};
 use haltgate_state_machine::command::{
-    AdjustSpend, AllocateBudget, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DeleteBudget,
-    DetectorReport, EndConsole, EndSession, Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken,
-    OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds,
-    RequireCheckIn, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential, RevokeToken,
-    SetAuthorities, SetBudget, SetMeter, SetPriceTable, SetRevocation, ViewArguments,
+    ChangeBudget, ChangeChannel, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DetectorReport,
+    EndConsole, EndSession, Engage, EraseArguments, IssueCredential, IssueToken, OpenConsole, PostExec,
+    PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, RequireCheckIn, ResetLatch,
+    RetireKey, RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetPriceTable, SetRevocation,
+    ViewArguments,
 };
 use haltgate_state_machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
 };
-use haltgate_state_machine::row::{Account, Fault, Read as _, Rows, SessionStatus};
-use haltgate_state_machine::{ScopeId, Applied, Batch, Command, Guard, Overlay, Position, Reply};
+use haltgate_state_machine::row::{Fault, Read as _, Rows, SessionStatus};
+use haltgate_state_machine::{Applied, Batch, Command, Guard, Overlay, Position, Reply};
 use haltgate_wire::RpcError;
 
 /// A command that is proposed on behalf of a caller.
@@ -63,8 +63,7 @@ macro_rules! proposals {
 
 // In the reply patterns, `at` is the position at which the command was committed. The output of
 // `PutBundle` contains the new version of each guard, and that of `SetRevocation` says whether a
-// second approver is needed. `AllocateBudget` returns the account from which the money came,
-// followed by the account that received it.
+// second approver is needed.
 proposals! {
     Register    => Register    { Reply::Registered(value) => *value } -> Registered;
     Delegate    => Delegate    { Reply::Registered(value) => *value } -> Registered;
@@ -79,14 +78,9 @@ proposals! {
     Release     => Release     { Reply::Halt(value) => value } -> HaltReply;
     DetectorReport => DetectorReport { Reply::Halt(value) => (value.position, Some(value)), Reply::Done(at) => (at, None) } -> (CommitPosition, Option<HaltReply>);
     CheckIn     => CheckIn     { Reply::Done(value) => value } -> CommitPosition;
+    ChangeChannel => ChangeChannel { Reply::Done(value) => value } -> CommitPosition;
     RequireCheckIn => RequireCheckIn { Reply::Done(value) => value } -> CommitPosition;
-    SetBudget   => SetBudget   { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition);
-    GrantBudget => GrantBudget { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition);
-    AdjustSpend     => AdjustSpend     { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition);
-    SetMeter    => SetMeter    { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition);
-    AllocateBudget       => AllocateBudget       { Reply::Allocated(source, value, at) => (source, value, at) } -> (Account, Account, CommitPosition);
-    ReturnAllocation => ReturnAllocation { Reply::Returned(id, value, at) => (id, value, at) } -> (ScopeId, Account, CommitPosition);
-    DeleteBudget => DeleteBudget { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition);
+    ChangeBudget => ChangeBudget { Reply::Done(value) => value } -> CommitPosition;
     ResetLatch  => ResetLatch  { Reply::Done(value) => value } -> CommitPosition;
     AbortCall   => AbortCall   { Reply::Done(value) => value } -> CommitPosition;
     ReconcileCall => ReconcileCall { Reply::Done(value) => value } -> CommitPosition;

@@ -2,6 +2,8 @@
 //!
 //! The state machine does not read the price table, so each command carries the quote that it needs.
 
+use haltgate_decision::AttributeValue;
+use haltgate_inspect::redact::has_secret;
 use haltgate_state_machine::command::{PostExec, Principal};
 use haltgate_state_machine::row::Hold;
 use haltgate_wire::RpcError;
@@ -22,6 +24,19 @@ pub fn parse_call<'m>(
 ) -> Result<ParsedPreExec<'m>, RpcError> {
     haltgate_wire::agent::check_params_size(&message.params_json)?;
     let mut request = haltgate_wire::agent::pre_exec(message, caller)?;
+    // Nothing can be erased from the audit log, so it gets only the digest of an apparent secret.
+    for (name, value) in request
+        .call
+        .attribution
+        .iter_mut()
+        .flat_map(|supplied| &mut supplied.tags)
+    {
+        if has_secret(name.as_str(), value.as_str())
+            && let Some(hashed) = AttributeValue::hashed(value.as_str())
+        {
+            *value = hashed;
+        }
+    }
     if let (Some(parsed), Some(model_call)) = (&mut request.call.model_call, &message.model_call) {
         parsed.quote = prices.quote(&message.model, model_call);
         request.call.model_aliases = parsed.quote.aliases.clone();

@@ -7,7 +7,9 @@ use haltgate_audit::facts::DecisionInputs;
 use haltgate_decision::facts::Mode;
 use haltgate_decision::params::json::Value;
 use haltgate_decision::policy::{Effect, Rule};
-use haltgate_decision::{Digest, ModelAliases, NanoUsd, SessionId, ToolName, params};
+use haltgate_decision::{
+    AttributeValue, Attribution, Digest, ModelAliases, NanoUsd, SessionId, ToolName, params,
+};
 use haltgate_state_machine::command::{ModelCall, Params, PreExec, Principal};
 use haltgate_state_machine::recorded_call::{CallAttributes, RecordedCall};
 use haltgate_state_machine::replay::Sources;
@@ -54,7 +56,7 @@ impl Paths {
         });
         let changes_labels = old_labels != new_labels;
         drop((old_labels, new_labels));
-        // Another parent would bring its own halts and accounts, whose state was not recorded.
+        // Another parent would bring its own halts and balances, whose state was not recorded.
         let is_supported = old.named().map(|(id, _)| id).eq(new.named().map(|(id, _)| id))
             && support::supports_guard(candidate)
             && old.enforced().all(|(_, guard)| support::supports_guard(guard));
@@ -121,6 +123,16 @@ impl<'c> PastCall<'c> {
         let attributes = record
             .filter(|record| record.called_at == entry.timestamp)
             .and_then(|record| record.attributes.as_ref());
+        // The entry's tags that the call did not supply came from its credential or its session.
+        let mut imposed: Attribution = entry.attribution.as_deref().unwrap_or_default().parse().ok()?;
+        imposed.tags.retain(|name, value| {
+            let supplied = attributes.and_then(|attributes| attributes.tags.get(name.as_str()));
+            supplied
+                .and_then(|text| AttributeValue::from_free_text(text))
+                .as_ref()
+                != Some(value)
+        });
+        command.by.attribution = imposed.into_stored();
         let were_required = paths.old.effective().require_params && facts.policy_denied.is_none();
         let sent_params = match facts.params_missing {
             true => Some(false),

@@ -59,8 +59,7 @@ fn policy_facts<'f>(call: &PastCall<'f>, evaluation: &'f RuleEvaluation, is_stri
     let denied = select_denial(matched()).map(|denied| denied.rule.as_str());
     let denied = denied.or_else(|| recorded.policy_denied.filter(|_| keeps_plain_rules(call)));
     let needs_params = guard.require_params || matched().any(|found| found.params_needed);
-    let own_guard = path.named().find(|(id, _)| Some(*id) == session.guard.as_ref());
-    let is_refused = own_guard.is_some_and(|(_, guard)| !guard.permits_agent(&session.agent));
+    let is_refused = !path.permits_agent(session);
     let risk = &evaluation.risk;
     let unknown_number = if is_strict { 0 } else { u32::MAX };
     Facts {
@@ -155,7 +154,11 @@ fn update_budgets(facts: &mut Facts<'_>, call: &PastCall<'_>, evaluation: &RuleE
         facts.invalid_amount = None;
     }
     if facts.estimate < recorded.estimate || tokens < old_tokens {
-        (facts.limit_shortfall, facts.ancestor_denied, facts.organization_exceeded) = (None, None, false);
+        (
+            facts.limit_shortfall,
+            facts.ancestor_denied,
+            facts.organization_exceeded,
+        ) = (None, None, false);
         facts.budget_exceeded = false;
     }
 }
@@ -180,7 +183,7 @@ fn update_counters(facts: &mut Facts<'_>, call: &PastCall<'_>, is_strict: bool) 
         facts.timed_out = path
             .effective()
             .timeout
-            .is_some_and(|limit| if_known(timed_out(session.first_call_at, now, limit)));
+            .is_some_and(|limit| if_known(timed_out(session.counters.first_call_at, now, limit)));
     }
     if !paths.have_same(|path| path.effective().max_total_calls) {
         facts.total_calls_reached = path
@@ -191,7 +194,7 @@ fn update_counters(facts: &mut Facts<'_>, call: &PastCall<'_>, is_strict: bool) 
     if !paths.old.rates(Mode::Enforce).eq(path.rates(Mode::Enforce)) {
         facts.rate_exceeded = path
             .rates(Mode::Enforce)
-            .any(|rate| if_known(session.rate.is_full(now, rate)));
+            .any(|rate| if_known(session.counters.rate.is_full(now, rate)));
     }
     if !paths
         .old

@@ -37,11 +37,12 @@ use haltgate_audit::facts::{DecisionInputs, Map as _, Usage};
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{Decision, Digest, Keyword, Rule, Status, ToolName, Verdict};
 use haltgate_pipeline::argument_rules::Surroundings;
+use haltgate_state_machine::Owner;
 use haltgate_state_machine::recorded_call::RecordedCall;
 use haltgate_state_machine::replay::count_allowed_call;
 use haltgate_state_machine::row::guard::SettingSet;
+use haltgate_state_machine::row::guard::SharedBy;
 use haltgate_state_machine::row::outcome::UnresolvedPolicy;
-use haltgate_state_machine::row::session::SharedBy;
 use haltgate_state_machine::row::{Guard, Key, Row, Session, SharedGuard};
 use haltgate_state_machine::{GuardPath, GuardScope, Overlay, RowsMut as _};
 use haltgate_wire::admin::policy_simulation::Undecidable;
@@ -102,6 +103,8 @@ pub struct PolicySimulator {
     pub indirect_changes: SettingSet,
     /// Whether the candidate adds other labels than the guard that it replaces.
     pub changes_labels: bool,
+    /// The IDs of the API keys that are known to have been issued by the cluster.
+    pub cluster_keys: BTreeSet<String>,
 }
 
 impl PolicySimulator {
@@ -122,6 +125,7 @@ impl PolicySimulator {
             paths: BTreeMap::new(),
             indirect_changes: SettingSet::EMPTY,
             changes_labels: false,
+            cluster_keys: BTreeSet::new(),
         }
     }
 
@@ -251,6 +255,11 @@ impl PolicySimulator {
         let Some(mut session) = PastSession::new(entry) else {
             return;
         };
+        if let Some(SharedBy::ApiKey(issuer)) = &mut session.row.shared_by
+            && self.cluster_keys.contains(&entry.credential_id)
+        {
+            *issuer = Owner::Cluster;
+        }
         if let Detail::SessionOpened { parent_session, .. } = &entry.detail
             && !parent_session.is_empty()
         {
@@ -365,9 +374,15 @@ impl PolicySimulator {
             Row::SharedGuard(self.candidate.clone()),
         );
         let new = GuardPath::for_call(&rows, &session, in_conversation).ok()?;
-        // The log does not show whether the API key or the guard permitted a shared session.
-        if session.shared_by == Some(SharedBy::ApiKey) && old.effective().shared_session == Some(true) {
-            session.shared_by = Some(SharedBy::Guard);
+        // The permission may also have come from the guard, or from a deleted key of the cluster.
+        let has_key = matches!(session.shared_by, Some(SharedBy::ApiKey(_)));
+        let by_guard = (old.effective().shared_session == Some(true)).then_some(SharedBy::Guard);
+        for alternative in by_guard
+            .into_iter()
+            .chain([SharedBy::ApiKey(Owner::Cluster)])
+            .filter(|_| has_key)
+        {
+            session.shared_by = Some(alternative);
             if GuardPath::for_call(&rows, &session, in_conversation)
                 .ok()?
                 .effective()

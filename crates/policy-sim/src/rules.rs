@@ -14,7 +14,7 @@ use haltgate_decision::policy::{CallContext, CallInput, Effect, Hits, Rule};
 use haltgate_decision::work_limit::Fuel;
 use haltgate_decision::{Keyword, Labels, Signals};
 use haltgate_inspect::{INSPECTORS_VERSION, Inspectors};
-use haltgate_pipeline::argument_rules::{Surroundings, evaluate_arguments};
+use haltgate_pipeline::argument_rules::{Surroundings, evaluate_arguments, rule_tags};
 use haltgate_state_machine::command::Inspected;
 use haltgate_state_machine::guard::evaluate::RuleEvaluation;
 use haltgate_state_machine::row::SharedGuard;
@@ -146,8 +146,11 @@ fn has_expression(call: &PastCall<'_>, rule: &Rule) -> bool {
 
 /// Runs the first phase of the evaluation, and returns the results for each guard.
 fn evaluate_known_inputs(call: &PastCall<'_>, node: Surroundings<'_>) -> Vec<Hits> {
-    let (path, no_tags) = (&call.paths.new, BTreeMap::new());
-    let tags = call.attributes.map_or(&no_tags, |attributes| &attributes.tags);
+    let path = &call.paths.new;
+    let supplied = call
+        .attributes
+        .map_or_else(BTreeMap::new, |attributes| attributes.tags.clone());
+    let tags = &rule_tags(supplied, &call.session.row, &call.command);
     let params = call.params.as_ref();
     let surroundings = Surroundings {
         cwd: call.attributes.and_then(|attributes| attributes.cwd.as_deref()),

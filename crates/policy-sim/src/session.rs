@@ -7,11 +7,12 @@ use haltgate_audit::facts::{DecisionInputs, Map as _, Usage};
 use haltgate_audit::{Detail, Entry};
 use haltgate_decision::facts::Mode;
 use haltgate_decision::{AgentId, Digest, GuardId, OrganizationId, Rule, SessionId, SessionKey, Verdict};
+use haltgate_state_machine::Owner;
 use haltgate_state_machine::command::PreExec;
 use haltgate_state_machine::replay::{
     is_polling, record_loop_denial, record_outcome, remember_call, subagent,
 };
-use haltgate_state_machine::row::session::SharedBy;
+use haltgate_state_machine::row::guard::SharedBy;
 use haltgate_state_machine::row::{Session, SharedGuard};
 use haltgate_state_machine::{GuardPath, GuardScope};
 
@@ -48,6 +49,11 @@ impl PastSession {
         let organization = OrganizationId::parse(&entry.organization_id).ok()?;
         let agent = AgentId::parse(&entry.agent_id).ok()?;
         let mut row = Session::new(organization, agent, BTreeMap::new(), entry.timestamp);
+        row.attribution = entry
+            .attribution
+            .as_ref()
+            .and_then(|text| text.parse().ok())
+            .map(Box::new);
         let mut continues_run = false;
         if let Detail::SessionOpened {
             guard,
@@ -62,7 +68,7 @@ impl PastSession {
             row.key = SessionKey::parse(session_key).ok();
             row.shared_by = shared_session.then_some(match entry.credential_id.is_empty() {
                 true => SharedBy::Guard,
-                false => SharedBy::ApiKey,
+                false => SharedBy::ApiKey(Owner::Organization),
             });
         }
         Some(Self {

@@ -26,6 +26,8 @@ pub struct Failure {
     pub retry_after: Option<Duration>,
     /// Who is responsible if this failure cuts a response. It is the caller unless that is ruled out.
     pub ended_by: EndedBy,
+    /// The balance that the cluster named in its denial.
+    pub balance: Option<Box<sp::BalanceStatus>>,
 }
 
 impl Failure {
@@ -38,6 +40,7 @@ impl Failure {
             message: message.into(),
             retry_after: is_temporary.then_some(RETRY_AFTER),
             ended_by: EndedBy::Caller,
+            balance: None,
         }
     }
 
@@ -91,13 +94,18 @@ impl Failure {
         if !wait.is_zero() && !message.contains(" resets at ") {
             message += &format!(" The limit resets in {}.", humantime::format_duration(wait));
         }
+        let balance = verdict.balance.clone().map(Box::new);
         if verdict.reason_class() == sp::ReasonClass::Temporary {
             return Self {
+                balance,
                 retry_after: Some(wait.max(RETRY_AFTER)),
                 ..Self::new(StatusCode::TOO_MANY_REQUESTS, reason, message)
             };
         }
-        Self::new(StatusCode::PAYMENT_REQUIRED, reason, message)
+        Self {
+            balance,
+            ..Self::new(StatusCode::PAYMENT_REQUIRED, reason, message)
+        }
     }
 
     /// Describes a halt, an open circuit breaker or the end of a session. `note` is the reason that
@@ -154,7 +162,7 @@ mod tests {
     #[test]
     fn reset_time_is_stated_once() {
         let failure = Failure::denied(&PreExecResponse {
-            human_readable_reason: "The meter is used up. It resets at 2030-01-01T00:00:00Z.".to_owned(),
+            human_readable_reason: "The budget is used up. It resets at 2030-01-01T00:00:00Z.".to_owned(),
             retry_after_ms: 1_000,
             ..PreExecResponse::default()
         });
@@ -164,19 +172,14 @@ mod tests {
     #[test]
     fn only_denials_that_end_soon_invite_a_retry() {
         for (reason, class, status, retry_seconds) in [
-            (
-                "organization_quota_exceeded",
-                ReasonClass::Unaffordable,
-                402,
-                None,
-            ),
+            ("budget_exceeded", ReasonClass::Unaffordable, 402, None),
             ("run_halted:global", ReasonClass::Stopped, 402, None),
             ("rate_exceeded", ReasonClass::Temporary, 429, Some(90)),
         ] {
             let failure = Failure::denied(&PreExecResponse {
                 reason: reason.to_owned(),
                 reason_class: class.into(),
-                blocked_by_scope: "org/acme#daily".to_owned(),
+                blocked_by_scope: "org/acme/budget/daily".to_owned(),
                 retry_after_ms: 89_001,
                 ..PreExecResponse::default()
             });
@@ -185,7 +188,7 @@ mod tests {
             assert!(
                 failure
                     .message
-                    .ends_with("org/acme#daily. The limit resets in 1m 30s.")
+                    .ends_with("org/acme/budget/daily. The limit resets in 1m 30s.")
             );
         }
     }

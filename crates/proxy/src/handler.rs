@@ -190,6 +190,7 @@ async fn forward<'a>(
         target: &target,
         signature: forwarder.credential.signature(&head.headers).await,
         caller: &caller,
+        tags: caller.tags.clone(),
         headers: state.delegation.as_ref().map(|_| head.headers.clone()),
         reply,
         interrupts,

@@ -9,8 +9,9 @@
 //! would be charged when it expires.
 //!
 //! INVARIANT: a request that may have reached the provider is free only if the provider rejected
-//! it.
+//! it. A timeout is not a rejection.
 
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use haltgate_client::Settlement;
 use haltgate_model_api::{
-    Api, EndedBy, Endpoint, InvalidRequest, Request, RequestHead, ResponseFilter, ToolCall, ToolVerdict,
+    Api, EndedBy, Endpoint, InvalidRequest, Request, RequestHead, ResponseFilter, TIMEOUT_STATUSES, ToolCall,
+    ToolVerdict,
 };
 use hyper::StatusCode;
 use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
@@ -41,6 +43,7 @@ use crate::http::reply::Reply;
 use crate::http::target::Target;
 use crate::state::State;
 use crate::telemetry::spans::Span;
+use crate::telemetry::totals::Totals;
 
 /// The interval between keep-alives while the proxy holds back a tool call.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -65,6 +68,8 @@ pub struct ModelCall<'a> {
     pub target: &'a Target,
     pub signature: Signature,
     pub caller: &'a Caller,
+    /// The caller's tags, to which the end user is added once the body has been read.
+    pub tags: HashMap<String, String>,
     /// The request's headers. They are kept only if `State::delegation` needs them.
     pub headers: Option<hyper::HeaderMap>,
     pub reply: &'a mut Reply,
@@ -112,12 +117,19 @@ impl<'a> ModelCall<'a> {
             organization.check_stored_objects(&upstream.name, &request.stored_objects)?;
         }
         let hold = Box::pin(self.reserve(session, &mut request)).await?;
-        if let Some(model) = &request.second_model
-            && let Err(failure) =
-                verdicts::check_model(&hold.session, model, request.provider.price_provider()).await
-        {
-            self.release(&hold).await;
-            return Err(failure);
+        for model in &request.other_models {
+            let provider = request.provider.price_provider();
+            if let Err(failure) =
+                verdicts::check_model(&hold.session, model, provider, self.tags.clone()).await
+            {
+                self.release(&hold).await;
+                return Err(failure);
+            }
+        }
+        for &warning in &request.warnings {
+            if self.state.totals.record_warning(warning) {
+                tracing::warn!(upstream = upstream.name, "{warning}");
+            }
         }
 
         let (grant, original) = (hold.grant, request.clone());
@@ -143,17 +155,7 @@ impl<'a> ModelCall<'a> {
             .and_then(|value| value.to_str().ok());
         let is_event_stream = request.is_event_stream(content_type);
         let mut filter = self.new_filter(&hold, &request, is_event_stream);
-        self.reply
-            .headers
-            .insert("x-haltgate-max-output-tokens", grant.max_output_tokens.into());
-        let kind = if request.context_reads == 0 && grant.input_tokens.is_none() {
-            "bound"
-        } else {
-            "estimate"
-        };
-        self.reply
-            .headers
-            .insert("x-haltgate-hold", HeaderValue::from_static(kind));
+        self.describe_hold(&hold, &request);
         let mut memory = self.state.response_memory(&hold.session);
         let relay = Box::pin(relay(
             self.forwarder,
@@ -186,9 +188,24 @@ impl<'a> ModelCall<'a> {
         body: &RequestBody,
         threads: &Arc<Semaphore>,
     ) -> Result<Request, Failure> {
-        let (upstream, path) = (&self.forwarder.upstream, self.target.path.clone());
+        let upstream = &self.forwarder.upstream;
+        let bedrock_headers = head
+            .headers
+            .iter()
+            .filter(|(name, _)| {
+                name.as_str().starts_with("x-amzn-bedrock-") && self.forwarder.permits_header(name.as_str())
+            })
+            .map(|(name, value)| {
+                (
+                    name.to_string(),
+                    String::from_utf8_lossy(value.as_bytes()).into_owned(),
+                )
+            })
+            .collect();
         let head = RequestHead {
             endpoint,
+            path: self.target.path.clone(),
+            bedrock_headers,
             query: head.uri.query().unwrap_or_default().to_owned(),
             // Repeated headers become one, which is not a valid type for a form.
             content_type: Vec::from_iter(
@@ -206,7 +223,7 @@ impl<'a> ModelCall<'a> {
             let metered = (head.endpoint.api != Api::FixedPrice).then(|| Request::parse(&head, &bytes));
             Ok(match (metered, price) {
                 (None | Some(Err(InvalidRequest::Unsupported(_))), Some(price)) => {
-                    Request::with_fixed_price(&head, &bytes, &path, price, checks_tool_calls)
+                    Request::with_fixed_price(&head, &bytes, &head.path, price, checks_tool_calls)
                 }
                 (metered, _) => metered.unwrap_or(Err(InvalidRequest::Unsupported("its format is unknown"))),
             })
@@ -226,6 +243,11 @@ impl<'a> ModelCall<'a> {
     async fn reserve(&mut self, session: Arc<Session>, request: &mut Request) -> Result<Hold, Failure> {
         let state = self.state;
         self.conversation = Conversation::new(self.caller, state.path_secret.is_some(), request);
+        if let Some(end_user) = &request.end_user {
+            self.tags
+                .entry("end_user".to_owned())
+                .or_insert_with(|| end_user.to_string());
+        }
         let results = std::mem::take(&mut request.tool_results);
         if state.config.check_tool_calls {
             let _pending = state
@@ -242,6 +264,7 @@ impl<'a> ModelCall<'a> {
             reporter: &state.reporter,
             halt_watch: &state.halt_watch,
             conversation: &self.conversation,
+            tags: &self.tags,
             verdict_duration: &state.metrics.verdict_duration,
         };
         let result = holds
@@ -257,7 +280,10 @@ impl<'a> ModelCall<'a> {
                 if [StatusCode::PAYMENT_REQUIRED, StatusCode::TOO_MANY_REQUESTS]
                     .contains(&failure.status) =>
             {
-                state.totals.record_denial(&request.model, &failure.code);
+                state.totals.record_denial(
+                    &request.model,
+                    Totals::counted_reason(&failure.code, failure.retry_after.is_some()),
+                );
                 self.is_denied = true;
             }
             Err(_) => {}
@@ -301,6 +327,7 @@ impl<'a> ModelCall<'a> {
             };
             drop(pending);
             self.forwarder.copy_head(&response, self.reply);
+            self.reply.describe_balance(hold.balance.as_deref());
             if response.status().is_success() {
                 return Ok(Some(response));
             }
@@ -334,10 +361,30 @@ impl<'a> ModelCall<'a> {
                     continue;
                 }
             }
-            self.release(hold).await;
+            if TIMEOUT_STATUSES.contains(&self.reply.status.as_u16()) {
+                let reason = "it timed out, and is charged because the provider may bill it";
+                let failure = Failure::upstream(&self.forwarder.upstream.name, "upstream_timeout", reason);
+                let filter = self.new_filter(hold, request, request.is_streamed);
+                self.describe_hold(hold, request);
+                self.settle(hold, &filter, Some(&failure)).await;
+            } else {
+                self.release(hold).await;
+            }
             self.reply.finish(error?);
             return Ok(None);
         }
+    }
+
+    /// Adds the headers that describe the hold. They also tell an SDK that the request is charged.
+    fn describe_hold(&mut self, hold: &Hold, request: &Request) {
+        let is_bound = request.context_reads == 0 && hold.grant.input_tokens.is_none();
+        let kind = if is_bound { "bound" } else { "estimate" };
+        let headers = &mut self.reply.headers;
+        headers.insert(
+            "x-haltgate-max-output-tokens",
+            hold.grant.max_output_tokens.into(),
+        );
+        headers.insert("x-haltgate-hold", HeaderValue::from_static(kind));
     }
 
     fn new_filter(&self, hold: &Hold, request: &Request, is_event_stream: bool) -> ResponseFilter {
@@ -434,12 +481,16 @@ impl<'a> ModelCall<'a> {
         let (state, upstream) = (Arc::clone(self.state), self.forwarder.upstream.name.clone());
         let has_fallback_price = hold.has_fallback_price;
         let record = move |settlement: Option<Settlement>| {
-            let mut warnings = settlement.iter().flat_map(|settlement| &settlement.warnings);
-            if let Some(warning) =
-                warnings.find(|warning| warning.ends_with(haltgate_wire::UNCHARGED_WARNING))
-            {
-                tracing::warn!(%upstream, %warning, "the recorded spend is below the provider's bill");
-                state.totals.record_undercharged();
+            for warning in settlement.iter().flat_map(|settlement| &settlement.warnings) {
+                if warning.ends_with(haltgate_wire::UNCHARGED_WARNING) {
+                    tracing::warn!(%upstream, %warning, "the recorded spend is below the provider's bill");
+                    state.totals.record_undercharged();
+                } else if warning.starts_with("max_call_usd:") {
+                    tracing::warn!(%upstream, "{warning}");
+                    state.totals.record_warning(
+                        "a model call cost more than max_call_usd, because it exceeded its estimate",
+                    );
+                }
             }
             let cost = settlement
                 .and_then(|settlement| settlement.charged)
@@ -468,6 +519,7 @@ impl<'a> ModelCall<'a> {
             reporter: &self.state.reporter,
             session,
             subagent: &self.caller.subagent,
+            tags: self.tags.clone(),
             conversation: self.conversation.clone(),
             project_dir: &self.state.project_dir,
         }

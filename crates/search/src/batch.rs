@@ -25,7 +25,7 @@ const APPEND_POSTINGS: &str = "
     INSERT INTO postings VALUES (?1, ?2, ?3, ?4)
     ON CONFLICT DO UPDATE SET offsets = CAST(offsets || excluded.offsets AS BLOB)";
 const SAVE_SESSION: &str = "
-    INSERT INTO sessions VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12)
+    INSERT INTO sessions VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13)
     ON CONFLICT DO UPDATE SET
         last_sequence = ?2, last_time = ?8, ended = ?9, allowed = ?10, denied = ?11, cost = ?12";
 const SAVE_CALL: &str = "REPLACE INTO calls VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
@@ -199,6 +199,7 @@ fn new_session(entry: &Entry) -> Session {
             name,
             organization_id: entry.organization_id.clone(),
             agent_id: entry.agent_id.clone(),
+            attribution: entry.attribution.clone().unwrap_or_default(),
             first_activity_ns: nanoseconds(entry.timestamp),
             last_activity_ns: nanoseconds(entry.timestamp),
             ..AuditSession::default()
@@ -242,6 +243,7 @@ fn save_sessions(connection: &Connection, sessions: Sessions<'_>) -> Result<(), 
             summary.allowed.cast_signed(),
             summary.denied.cast_signed(),
             summary.cost_nanos,
+            summary.attribution,
         ])?;
     }
     Ok(())

@@ -18,7 +18,7 @@ use crate::IndexError;
 use crate::postings::BLOCK_ENTRIES;
 
 /// The version of the schema and of its contents. An index with another version is rebuilt.
-const VERSION: i64 = 2;
+const VERSION: i64 = 3;
 const FILE_NAME: &str = "index.db";
 
 /// In exclusive mode, SQLite needs no memory-mapped file, whose I/O errors would be fatal signals.
@@ -45,7 +45,7 @@ const SCHEMA: &str = "
     CREATE TABLE sessions (
         first_sequence INTEGER PRIMARY KEY, last_sequence INTEGER, id TEXT, name TEXT,
         organization TEXT, agent TEXT, first_time INTEGER, last_time INTEGER, ended INTEGER,
-        allowed INTEGER, denied INTEGER, cost INTEGER
+        allowed INTEGER, denied INTEGER, cost INTEGER, attribution TEXT
     );
     CREATE INDEX sessions_by_id ON sessions (id, organization, agent);
     CREATE INDEX sessions_by_name ON sessions (name, organization, agent);
@@ -167,6 +167,7 @@ impl Session {
                 allowed: unsigned(row, 9)?,
                 denied: unsigned(row, 10)?,
                 cost_nanos: row.get(11)?,
+                attribution: row.get(12)?,
             },
         })
     }

@@ -45,6 +45,8 @@ impl Field {
     pub const HAS_SESSION: Self = Self(10);
     /// The complete reason of a DENY verdict.
     pub const DENIAL: Self = Self(11);
+    /// The team, the user or one tag, such as `team=data`.
+    pub const ATTRIBUTE: Self = Self(12);
 }
 
 const YES: &str = "yes";
@@ -79,7 +81,11 @@ pub fn entry_terms(entry: &Entry) -> impl Iterator<Item = Term<'_>> {
         ),
         (Field::DENIAL, if is_denial { &entry.reason } else { "" }),
     ];
-    terms.into_iter().filter(|(_, value)| !value.is_empty())
+    let attributes = entry.attribution.iter().flat_map(|text| text.split(','));
+    terms
+        .into_iter()
+        .chain(attributes.map(|pair| (Field::ATTRIBUTE, pair)))
+        .filter(|(_, value)| !value.is_empty())
 }
 
 /// Returns the terms of a filter, except for its session. Those that usually match the fewest
@@ -102,7 +108,11 @@ pub fn filter_terms(filter: &Filter) -> Vec<Term<'_>> {
     let present = terms
         .into_iter()
         .filter_map(|(field, value)| Some((field, value?)));
-    present.collect()
+    let attributes = filter
+        .attributes
+        .iter()
+        .map(|pair| (Field::ATTRIBUTE, pair.as_str()));
+    attributes.chain(present).collect()
 }
 
 /// Returns the model that an entry names, or an empty string.

@@ -298,7 +298,9 @@ fn find_sessions(
         true => query.to_owned(),
         false => format!("{query}\x7f"),
     });
-    let mut select = database.connection.prepare(&find_sessions_sql(query.is_some()))?;
+    let mut select = database
+        .connection
+        .prepare(&find_sessions_sql(query.is_some(), request.anywhere))?;
     let parameters = params![
         before.unwrap_or(i64::MAX),
         request.organization.as_ref().map(|id| id.as_str()),
@@ -324,8 +326,10 @@ fn find_sessions(
 }
 
 /// Returns the statement that lists sessions. With a query, the ID or the name must be between the
-/// parameters 4 and 5.
-pub fn find_sessions_sql(has_query: bool) -> String {
+/// parameters 4 and 5. With `anywhere`, the name can instead contain parameter 4.
+pub fn find_sessions_sql(has_query: bool, anywhere: bool) -> String {
+    /// No index can find a part of a name, so only this many sessions are examined.
+    const EXAMINED_MAX: u32 = 100_000;
     const NEWEST: &str = "ORDER BY first_sequence DESC LIMIT ?6";
     let matching = |column: &str| {
         format!(
@@ -334,9 +338,18 @@ pub fn find_sessions_sql(has_query: bool) -> String {
                 WHERE {column} BETWEEN ?4 AND ?5 AND {SESSION_FILTERS} {NEWEST})"
         )
     };
+    let containing = match anywhere {
+        true => format!(
+            " UNION ALL SELECT first_sequence FROM (
+                SELECT first_sequence, name FROM sessions WHERE {SESSION_FILTERS}
+                ORDER BY first_sequence DESC LIMIT {EXAMINED_MAX})
+            WHERE instr(lower(name), lower(?4))"
+        ),
+        false => String::new(),
+    };
     let condition = match has_query {
         true => format!(
-            "first_sequence IN ({} UNION ALL {})",
+            "first_sequence IN ({} UNION ALL {}{containing})",
             matching("id"),
             matching("name")
         ),

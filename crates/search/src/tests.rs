@@ -395,8 +395,8 @@ fn statements_scan_no_tables() {
     let built = [
         session_range_sql("id"),
         session_range_sql("name"),
-        find_sessions_sql(true),
-        find_sessions_sql(false),
+        find_sessions_sql(true, false),
+        find_sessions_sql(false, false),
     ];
     let fixed = [
         SELECT_POSTINGS,

@@ -45,9 +45,9 @@ pub struct Config {
     #[serde(default)]
     pub cluster: ClusterSection,
     /// The default guard of a new cluster. It is read only at bootstrap; afterward the replicated
-    /// guard applies. The keys are those of `GuardConfig` in shackle.proto, and the defaults are
+    /// guard applies. The keys are those of a guard file, and the defaults are
     /// those of `haltgate_state_machine::Guard`.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "guard_config::file::deserialize")]
     pub guard: GuardConfig,
     /// Resource and rate limits.
     #[serde(default)]
@@ -74,6 +74,9 @@ pub struct Config {
     /// (docs/how-to/send-notifications.md).
     #[serde(default)]
     pub channel: Vec<haltgate_notify::ChannelConfig>,
+    /// The network access of the channels that users add through the API.
+    #[serde(default)]
+    pub notifications: NotificationsSection,
 }
 
 /// Declares a section of the file. Each row has a key and its type. Either every row of a section
@@ -103,7 +106,7 @@ macro_rules! section {
 
 /// The sections that environment variables can override. If one name is a prefix of another, the
 /// longer one must come first.
-const SECTIONS: [Keys; 13] = [
+const SECTIONS: [Keys; 14] = [
     NodeSection::KEYS,
     ListenSection::KEYS,
     TlsSection::KEYS,
@@ -117,6 +120,7 @@ const SECTIONS: [Keys; 13] = [
     TracesSection::KEYS,
     OidcSection::KEYS,
     ConsoleSection::KEYS,
+    NotificationsSection::KEYS,
 ];
 
 /// Whether an environment variable for this type contains plain text or a TOML literal.
@@ -334,6 +338,16 @@ section! { "traces" TracesSection
     /// The fraction of requests without a `traceparent` header that are traced. The default is
     /// enough to analyze latency.
     ratio: f64 = 0.01;
+}
+
+section! { "notifications" NotificationsSection
+    /// The origins that may have a private address or use HTTP, such as
+    /// `["http://alerts.internal:8080"]`. The operators of every organization can post to them.
+    private_origins: Vec<String> = Vec::new();
+    /// The HTTP proxy for `proxy_origins`, such as `http://proxy.example:3128`.
+    proxy: Option<HttpProxy> = None;
+    /// The origins that are reached through `proxy`. The node connects to all others directly.
+    proxy_origins: Vec<String> = vec![haltgate_wire::admin::channel::SLACK_ORIGIN.to_owned()];
 }
 
 section! { "console" ConsoleSection
@@ -587,6 +601,23 @@ impl Config {
                     "console.oidc.role_mappings" "each identity must be a user path such as org/acme/approver/ada, in which only the name may be *";
             }
         }
+        for (key, origins) in [
+            (
+                "notifications.private_origins",
+                &self.notifications.private_origins,
+            ),
+            ("notifications.proxy_origins", &self.notifications.proxy_origins),
+        ] {
+            if origins
+                .iter()
+                .any(|text| haltgate_state_machine::row::channel::origin(text) != Some(text))
+            {
+                return Err(ConfigError::invalid(
+                    key,
+                    "each origin must have the form SCHEME://HOST[:PORT], without a path",
+                ));
+            }
+        }
         haltgate_notify::ChannelConfig::check(&self.channel)
             .map_err(|error| ConfigError::invalid("channel", error))?;
         self.default_guard().map(drop)
@@ -609,7 +640,8 @@ impl Config {
                 "can be set only on a named guard; remove it",
             ))
         } else {
-            guard_config::guard(&self.guard)
+            guard_config::file::validate(&self.guard)
+                .map(|guard| guard_config::source::with_config(guard, &self.guard))
         };
         let guard = guard.map_err(|error| ConfigError::invalid("guard", error))?;
         guard

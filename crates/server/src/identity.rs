@@ -344,6 +344,7 @@ impl Identity {
             signature: None,
             certificate_keys: None,
             proxy: matches!(self, Self::Proxy { .. }).then(|| self.to_string()),
+            attribution: None,
         }
     }
 }

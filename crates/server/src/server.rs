@@ -482,9 +482,8 @@ impl Running {
         // The node does not require the search index, so this task is not supervised.
         self.tasks
             .spawn(Arc::clone(&state.indexer).run(self.node.clone()));
-        for channel in &state.channels {
-            self.tasks.spawn(Arc::clone(channel).run(self.node.clone()));
-        }
+        self.tasks
+            .spawn(Arc::clone(&state.notifier).run(self.node.clone()));
         self.spawn_task("the cluster discovery task", find_cluster(state));
     }
 }

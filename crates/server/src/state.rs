@@ -21,7 +21,7 @@ use std::time::Duration;
 use haltgate_audit::signed_command::{Signature, Statement};
 use haltgate_cluster::{Clock as _, Node, Priority, QuotaPool, SystemClock};
 use haltgate_decision::SessionId;
-use haltgate_notify::Channel;
+use haltgate_notify::{Network, Notifier};
 use haltgate_pipeline::evaluate::Protected;
 use haltgate_pipeline::prices::PriceTable;
 use haltgate_pipeline::proposal::{parse_reply, simulate};
@@ -74,7 +74,7 @@ pub struct ServerState {
     pub health: Health,
     pub emergency: Arc<EmergencyStop>,
     /// The notification channels. Only the leader sends to them.
-    pub channels: Vec<Arc<Channel>>,
+    pub notifier: Arc<Notifier>,
     /// Whether this node has seen a call to which policy rules apply. Until then, it proposes calls
     /// without looking up any rules, which saves time in a cluster that has none. The flag is set
     /// when the state machine first asks for a call's rules to be evaluated.
@@ -92,6 +92,8 @@ impl ServerState {
         tls: Arc<Tls>,
         audit_index: AuditIndex,
     ) -> Self {
+        let section = config.notifications.clone();
+        let network = Network::new(section.private_origins, section.proxy, section.proxy_origins);
         Self {
             admission: Admission {
                 node: node.clone(),
@@ -113,11 +115,7 @@ impl ServerState {
             usage_queries: Arc::new(Semaphore::new(USAGE_QUERIES_MAX)),
             health,
             emergency: Arc::new(EmergencyStop::open(&config.node.data_dir)),
-            channels: config
-                .channel
-                .iter()
-                .map(|setting| Arc::new(Channel::new(setting.clone(), config.console_url())))
-                .collect(),
+            notifier: Arc::new(Notifier::new(&config.channel, network, config.console_url())),
             protected: config.protected(),
             rules_in_use: AtomicBool::new(false),
             session_owners: BoundedSet::default(),
@@ -178,7 +176,7 @@ impl ServerState {
     /// Checks that the session exists and belongs to the caller. The state machine also checks this,
     /// but rejecting the request here saves a log entry.
     pub async fn check_session_owner(&self, ctx: &RequestContext, id: &SessionId) -> Result<(), RpcError> {
-        // The name of an authenticated caller's quota key is its identity path, already formatted.
+        // The name of an authenticated caller's quota key has its identity, its team and its user.
         // A worker has the identity of its agent but fewer rights, so it needs its own cache entries.
         let key = match &ctx.caller.credential {
             PresentedCredential::Delegation(key_id, _) => (key_id.as_str().into(), id.clone()),

@@ -83,14 +83,14 @@ impl Call {
         }
     }
 
-    /// Adds an attribute that policy rules can test. A call can have up to 32 tags.
+    /// Adds a tag for rules, budgets and the audit log. A call can have up to 32 tags.
     #[must_use]
     pub fn tag(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.tags.insert(key.into(), value.into());
         self
     }
 
-    /// Names the model that the tool uses, which policy rules and meters can match.
+    /// Names the model that the tool uses, which policy rules and budgets can match.
     #[must_use]
     pub fn model(self, model: impl Into<String>) -> Self {
         Self {

@@ -13,6 +13,12 @@ pub struct Registration {
     pub organization: String,
     /// The agent's ID. It may be empty if the credential names exactly one agent.
     pub agent: String,
+    /// The team, which only a sidecar may supply. It may be empty.
+    pub team: String,
+    /// The user, which only a sidecar may supply. It may be empty.
+    pub user: String,
+    /// Tags for all calls of the session and its children, such as a customer's ID.
+    pub tags: HashMap<String, String>,
     /// A named guard to run under. The guard must list this agent.
     pub guard: Option<String>,
     /// The ID of an existing session to resume.
@@ -47,6 +53,9 @@ impl Registration {
             agent_id: self.agent.clone(),
             organization_id: self.organization.clone(),
             session_id: self.resume.clone().unwrap_or_default(),
+            team: self.team.clone(),
+            user: self.user.clone(),
+            tags: self.tags.clone(),
             metadata: self.metadata.clone(),
             framework: framework.to_owned(),
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use haltgate_decision::AgentId;
 use haltgate_terminal::input_file;
+use haltgate_wire::proto::shackle::v1::RegisterRequest;
 use haltgate_wire::{Code, RpcError};
 use ring::hmac;
 use serde::Deserialize;
@@ -55,6 +56,12 @@ struct ConfigFile {
 struct AgentConfig {
     id: String,
     #[serde(default)]
+    team: String,
+    #[serde(default)]
+    user: String,
+    #[serde(default)]
+    tags: HashMap<String, String>,
+    #[serde(default)]
     uids: Vec<u32>,
     #[serde(default)]
     gids: Vec<u32>,
@@ -67,7 +74,7 @@ impl Agents {
         let Some(path) = path else {
             let own_user = (
                 rustix::process::geteuid().as_raw(),
-                Agent::new(String::new(), None),
+                Agent::new(RegisterRequest::default(), None),
             );
             return Ok(Self {
                 by_uid: [own_user].into(),
@@ -85,7 +92,7 @@ impl Agents {
         }
         let (mut agents, mut names) = (Self::default(), HashSet::new());
         for (index, config) in file.agents.into_iter().enumerate() {
-            if !names.insert(config.id.clone()) {
+            if !names.insert((config.id.clone(), config.team.clone(), config.user.clone())) {
                 return Err(ConfigError::Entry(index, EntryError::DuplicateId));
             }
             agents
@@ -101,7 +108,16 @@ impl Agents {
             return Err(EntryError::NoUsers);
         }
         let key = config.hmac_key_file.map(|file| read_key(&dir.join(file)));
-        let agent = Agent::new(config.id, key.transpose()?);
+        haltgate_wire::attribution::parse(&config.team, &config.user, &config.tags)
+            .map_err(EntryError::Attribution)?;
+        let identity = RegisterRequest {
+            agent_id: config.id,
+            team: config.team,
+            user: config.user,
+            tags: config.tags,
+            ..RegisterRequest::default()
+        };
+        let agent = Agent::new(identity, key.transpose()?);
         for (field, ids, map) in [
             ("uids", config.uids, &mut self.by_uid),
             ("gids", config.gids, &mut self.by_gid),
@@ -148,10 +164,10 @@ fn read_key(path: &Path) -> Result<hmac::Key, EntryError> {
 }
 
 impl Agent {
-    fn new(id: String, hmac_key: Option<hmac::Key>) -> Arc<Self> {
+    fn new(identity: RegisterRequest, hmac_key: Option<hmac::Key>) -> Arc<Self> {
         Arc::new(Self {
-            calls: Calls::new(id.clone()),
-            id,
+            id: identity.agent_id.clone(),
+            calls: Calls::new(identity),
             hmac_key,
             memory: Arc::new(Semaphore::new(MEMORY_BYTES_MAX)),
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),

@@ -33,7 +33,8 @@ const RETRY_AFTER_MS_MAX: u64 = 1_000;
 
 /// The calls of one agent that are waiting for approval or running.
 pub struct Calls {
-    agent: String,
+    /// The agent with its team, user and tags.
+    identity: sp::RegisterRequest,
     /// The calls that need approval, by their `hitl_token`.
     pending: Mutex<HashMap<String, PendingCall>>,
     /// The allowed calls that have not been reported, oldest first.
@@ -84,9 +85,9 @@ struct OpenCall {
 }
 
 impl Calls {
-    pub fn new(agent: String) -> Self {
+    pub fn new(identity: sp::RegisterRequest) -> Self {
         Self {
-            agent,
+            identity,
             pending: Mutex::default(),
             open: Mutex::default(),
         }
@@ -103,11 +104,10 @@ impl Calls {
         haltgate_wire::money::dollars("estimated_cost", estimated_cost_usd)?;
         haltgate_wire::agent::check_params_size(call.parameters.get().as_bytes())?;
         let register = sp::RegisterRequest {
-            agent_id: self.agent.clone(),
             session_key: session_key(&call.session_id)?,
             framework: "shackle".to_owned(),
             request_id: request_id(),
-            ..Default::default()
+            ..self.identity.clone()
         };
         let session_id = open_session(sidecar, &register).await?;
         // The cluster allows each ID once, also across restarts of the sidecar.
@@ -273,10 +273,9 @@ impl Calls {
             RpcError::new(Code::NotFound, reason)
         })?;
         let lookup = sp::RegisterRequest {
-            agent_id: self.agent.clone(),
             session_key: session_key(&outcome.session_id)?,
             lookup_only: true,
-            ..Default::default()
+            ..self.identity.clone()
         };
         Ok(sp::PostExecNotification {
             session_id: open_session(sidecar, &lookup).await?,

@@ -85,6 +85,9 @@ pub enum EntryError {
     /// The ID breaks this rule.
     #[error("id must be {0}")]
     InvalidId(&'static str),
+    /// The team, the user or a tag is invalid.
+    #[error(transparent)]
+    Attribution(haltgate_wire::ValidationError),
     /// The entry has neither users nor groups.
     #[error("uids must list at least one user ID, unless gids is set")]
     NoUsers,

@@ -1,7 +1,7 @@
 //! Finds the [halts](crate::row::Halt) that apply to a session.
 //!
 //! A halt applies to a session if it is engaged globally, or for the session's organization, its
-//! agent, one of its named guards, or the session's run.
+//! team, its user, its agent, one of its named guards, or the session's run.
 //!
 //! Halting a named guard also halts the agents that run under it, including their sessions under
 //! unrelated guards. An agent therefore cannot escape the halt by opening a new session.
@@ -32,7 +32,7 @@ pub struct ActiveHalts {
 
 impl ActiveHalts {
     /// Loads the halts that apply to a session. Scopes are checked in this order: global,
-    /// organization, agent, named guards from the root down, and session.
+    /// organization, team, user, agent, named guards from the root down, and session.
     ///
     /// # Errors
     /// Fails if the rows cannot be read.
@@ -53,9 +53,18 @@ impl ActiveHalts {
         path: &GuardPath,
     ) -> Result<Self, Fault> {
         let mut halts = Self::default();
-        let outer = [HaltScope::Global, HaltScope::Organization, HaltScope::Agent];
+        let outer: &[HaltScope] = match session.attribution {
+            None => &[HaltScope::Global, HaltScope::Organization, HaltScope::Agent],
+            Some(_) => &[
+                HaltScope::Global,
+                HaltScope::Organization,
+                HaltScope::Team,
+                HaltScope::User,
+                HaltScope::Agent,
+            ],
+        };
         let guards = path.named().map(|(guard, _)| HaltScope::Guard(guard.to_string()));
-        for kind in outer.into_iter().chain(guards) {
+        for kind in outer.iter().cloned().chain(guards) {
             if let Some(scope) = full_scope(&kind, session, id)
                 && let Some(halt) = rows.halt(&scope)?
             {
@@ -200,10 +209,11 @@ fn is_new_session_halted(rows: &(impl Rows + ?Sized), register: &Register) -> Re
     let (organization, agent) = (register.organization.clone(), register.agent.clone());
     let mut session = Session::new(organization, agent, BTreeMap::new(), Timestamp::ZERO);
     session.key.clone_from(&register.session_key);
+    session.attribution.clone_from(&register.attribution);
     // The request has not been validated, so its guard may be missing or closed to the agent.
     if let Some(named) = &register.guard {
-        let guard = rows.guard(&GuardScope::Named(register.organization.clone(), named.clone()))?;
-        let is_permitted = guard.is_some_and(|guard| guard.permits_agent(&register.agent));
+        let guard = rows.named_guard(&register.organization, named)?;
+        let is_permitted = guard.is_some_and(|(_, guard)| guard.permits_agent(&register.agent));
         session.guard = is_permitted.then(|| named.clone());
     }
     Ok(ActiveHalts::load(rows, &session, None)?.halt.is_some())
@@ -231,6 +241,8 @@ pub fn full_scope(kind: &HaltScope, session: &Session, id: Option<&SessionId>) -
     match kind {
         HaltScope::Global => Some(Scope::Global),
         HaltScope::Organization => Some(Scope::Organization(organization)),
+        HaltScope::Team => Some(Scope::Team(organization, session.team()?.clone())),
+        HaltScope::User => Some(Scope::User(organization, session.user()?.clone())),
         HaltScope::Agent => Some(Scope::Agent(organization, session.agent.clone())),
         HaltScope::Guard(guard) => Some(Scope::Guard(organization, GuardId::parse(guard).ok()?)),
         HaltScope::Session => match id {

@@ -76,6 +76,11 @@ pub fn apply<'c, R: Rows>(
             Err(ApplyError::Refused(refusal)) => Reply::Refused(refusal),
             Err(ApplyError::Fault(fault)) => return Err(fault),
         };
+        if std::mem::take(&mut ctx.is_last_use_outdated)
+            && matches!(reply, Reply::Verdict(_) | Reply::Registered(_))
+        {
+            credential::record_use(&mut ctx, command)?;
+        }
         ctx.end();
         usage.count(&ctx, command, &reply)?;
         shares.count(command, ctx.rows.steps().get().saturating_sub(steps_before));
@@ -176,6 +181,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::OpenConsole(command) => op::console_session::open(ctx, command),
         Command::TouchConsoleSession(touch) => op::console_session::touch(ctx, touch),
         Command::EndConsole(command) => op::console_session::end(ctx, command),
+        Command::ChangeChannel(change) => op::channel::apply(ctx, change),
         Command::AdvanceChannelCursor(advance) => op::audit_log::advance_cursor(ctx, advance),
     }
 }

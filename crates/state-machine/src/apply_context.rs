@@ -122,6 +122,8 @@ pub(crate) struct ApplyContext<'t> {
     authenticated_by_node: Option<&'t String>,
     /// The API key or console token that the caller presented, if any.
     credential: Option<&'t CredentialId>,
+    /// Whether that credential's last use is old enough to be updated.
+    pub is_last_use_outdated: bool,
     /// The proof that the user signed the current command, if it has a valid one.
     pub proof: Option<String>,
     /// The real time according to the Raft voters. See [`Batch::clock`].
@@ -159,6 +161,7 @@ impl<'t> ApplyContext<'t> {
             seed: Digest::sha256(&[]),
             authenticated_by_node: None,
             credential: None,
+            is_last_use_outdated: false,
             proof: None,
             clock: None,
             random_count: 0,
@@ -490,6 +493,7 @@ impl<'t> ApplyContext<'t> {
             session_id: session.id.as_str().to_owned(),
             agent_id: session.agent.as_str().to_owned(),
             organization_id: session.organization.as_str().to_owned(),
+            attribution: session.attribution.as_ref().map(ToString::to_string),
             ..self.entry(kind)
         }
     }
@@ -498,7 +502,10 @@ impl<'t> ApplyContext<'t> {
     /// completed with the log position and with how the caller was authenticated.
     pub fn record(&mut self, mut entry: Entry) -> u64 {
         self.rows.steps().add(
-            AUDIT_ENTRY_STEPS + entry.tool_name.len() + entry.facts.as_ref().map_or(0, |facts| facts.len()),
+            AUDIT_ENTRY_STEPS
+                + entry.attribution.as_ref().map_or(0, String::len)
+                + entry.tool_name.len()
+                + entry.facts.as_ref().map_or(0, |facts| facts.len()),
         );
         entry.log_term = self.input.at.term;
         entry.log_index = self.input.at.index;

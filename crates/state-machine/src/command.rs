@@ -7,10 +7,12 @@
 //! The command-signing CAs are the certificate authorities whose users can sign admin commands.
 
 mod budget;
+mod channel;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use budget::{BalanceSelector, BudgetAction, BudgetSettings};
+pub use channel::ChannelAction;
 use haltgate_audit::Detail;
 use haltgate_audit::Seal;
 pub use haltgate_audit::facts::Execution;
@@ -20,15 +22,16 @@ use haltgate_audit::signed_command::TrustStore;
 pub use haltgate_decision::HaltMode;
 use haltgate_decision::policy::{Hits, Matched};
 use haltgate_decision::{
-    AgentId, ApprovalId, AttemptToken, CredentialId, Digest, DurationNs, GuardId, Keyword, ModelAliases,
-    NanoUsd, Number, OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName,
-    ToolPattern,
+    AgentId, ApprovalId, AttemptToken, Attribution, CredentialId, Digest, DurationNs, GuardId, Keyword,
+    ModelAliases, NanoUsd, Number, OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp,
+    ToolName, ToolPattern,
 };
 use minicbor::bytes::ByteArray;
 
 pub use crate::principal::{AgentPattern, PROBE_ORGANIZATION, Principal};
 pub use crate::row::Successor;
 use crate::row::budget_id::BudgetTarget;
+use crate::row::channel::ChannelId;
 use crate::row::conversation::ConversationMarkers;
 use crate::row::credential::TokenAccess;
 use crate::row::detector::Severity;
@@ -158,6 +161,8 @@ haltgate_decision::stored! {
         161 CheckIn(CheckIn),
         /// Sets or removes a detector's check-in requirement.
         162 RequireCheckIn(RequireCheckIn),
+        /// Changes a notification channel.
+        193 ChangeChannel(ChangeChannel),
     }
 }
 
@@ -188,7 +193,7 @@ macro_rules! impl_caller {
 impl_caller! {
     Delegate
     AbortCall ReconcileCall
-    DetectorReport CheckIn RequireCheckIn
+    DetectorReport CheckIn RequireCheckIn ChangeChannel
     Register PreExec PostExec EndSession ChangeBudget
     PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
     ActivateVersion ResetLatch RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole
@@ -197,6 +202,18 @@ impl_caller! {
     Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_)
         | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
         | Self::RecordRetention(_)
+}
+
+impl Register {
+    /// Returns the team, the user and the tags of the session.
+    pub fn attribution(&self) -> &Attribution {
+        self.attribution.as_deref().unwrap_or(Attribution::EMPTY)
+    }
+
+    /// Returns whether the caller may act as the agent, and for the team and the user.
+    pub fn is_permitted(&self) -> bool {
+        self.by.may_act_as(&self.organization, &self.agent) && self.by.may_act_for(self.attribution())
+    }
 }
 
 impl RequireCheckIn {
@@ -287,6 +304,20 @@ haltgate_decision::stored! {
         5 request: Request,
     }
 
+    /// Changes a notification channel.
+    pub struct ChangeChannel {
+        /// The authenticated caller.
+        0 by: Principal,
+        /// The channel.
+        1 id: ChannelId,
+        /// The change.
+        2 action: ChannelAction,
+        /// The justification for the audit log.
+        3 justification: String,
+        /// The idempotency key.
+        4 request: Request,
+    }
+
     /// Opens or resumes a session.
     pub struct Register {
         /// The authenticated caller.
@@ -316,6 +347,8 @@ haltgate_decision::stored! {
         10 renew_daily: bool,
         /// Limits that the caller imposes on its own run. They require a session key.
         11 limits: Option<Box<Guard>>,
+        /// The session's team and user, and the tags that the caller supplies for it.
+        12 attribution: Option<Box<Attribution>>,
     }
 
     /// Opens a child session with a part of its parent's rights.
@@ -392,8 +425,7 @@ haltgate_decision::stored! {
         17 tokens: Option<u64>,
         /// Whether the parameters contain an error marker such as `401` (SP/1.0 §3.6).
         18 has_error_signal: bool,
-        /// The digest of the call's tags and directories, or `None` if it has none. They never
-        /// enter the log.
+        /// The digest of the call's tags and directories, or `None` if it has none.
         19 tags: Option<Digest>,
         /// The details of a model call. It is `None` for a tool call.
         20 model_call: Option<Box<ModelCall>>,
@@ -405,6 +437,8 @@ haltgate_decision::stored! {
         23 conversation: Option<Box<ConversationMarkers>>,
         /// `Some(true)` if the tool's annotation or name suggests that it only reads.
         24 appears_read_only: Option<bool>,
+        /// The tags that the caller supplies for this call. A team or a user is ignored.
+        25 attribution: Option<Box<Attribution>>,
     }
 
     /// A request to a language model. The output limits apply to each candidate, and are in
@@ -488,6 +522,7 @@ impl PreExec {
             has_error_signal: false,
             model_call: None,
             tags: None,
+            attribution: None,
             proposal: None,
             model_aliases: ModelAliases::default(),
         }
@@ -1049,6 +1084,8 @@ haltgate_decision::stored! {
         5 request: Request,
         /// Whether the key permits its holder to open shared sessions.
         6 shared_sessions: bool,
+        /// A description of the key.
+        7 label: Option<String>,
     }
 
     /// Revokes an API key.
@@ -1212,7 +1249,7 @@ impl EraseArguments {
             Scope::Organization(id) => ErasureScope::Organization(id),
             Scope::Agent(id, agent) => ErasureScope::Agent(id, agent),
             Scope::Session(id) => ErasureScope::Session(self.session_organization.clone()?, id),
-            Scope::Guard(..) | Scope::Run(_) => return None,
+            Scope::Guard(..) | Scope::Run(_) | Scope::Team(..) | Scope::User(..) => return None,
         })
     }
 }

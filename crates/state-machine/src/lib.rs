@@ -40,6 +40,7 @@
 mod active_halts;
 mod apply;
 mod apply_context;
+mod attribution;
 pub mod budget;
 pub mod command;
 mod encoding;
@@ -83,7 +84,7 @@ pub use row::refusal::{self, Refusal};
 pub use row::reply::{self, Reply};
 pub use row::{BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window};
 pub use row_overlay::{Change, Overlay, RowsMut};
-pub use scope::{GuardScope, InvalidScope, RunId, Scope, ScopeId};
+pub use scope::{GuardScope, InvalidScope, RunId, Scope, ScopeId, SessionOwner};
 pub use session_lookup::joins_worker_run;
 pub use stops::Stops;
 pub use version::VERSION;

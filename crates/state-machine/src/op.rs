@@ -4,6 +4,7 @@
 pub(crate) mod api_key;
 pub(crate) mod audit_log;
 pub(crate) mod budget;
+pub(crate) mod channel;
 pub(crate) mod cluster;
 pub(crate) mod console_session;
 pub(crate) mod decide_approval;

@@ -16,11 +16,22 @@ haltgate_decision::string_enum! {
 }
 
 impl Owner {
+    /// Both owners, in the order of their rank.
+    pub const HIGHEST_FIRST: [Self; 2] = [Self::Cluster, Self::Organization];
+
     /// Returns the owner of what a caller creates.
     pub fn of(by: &Principal) -> Self {
         match by.organization {
             Some(_) => Self::Organization,
             None => Self::Cluster,
+        }
+    }
+
+    /// Returns the owner of what the user with this identity has created.
+    pub fn of_identity(identity: &str) -> Self {
+        match identity.starts_with("cluster/") {
+            true => Self::Cluster,
+            false => Self::Organization,
         }
     }
 

@@ -3,7 +3,9 @@
 use std::fmt;
 
 use haltgate_audit::signed_command::{Signature, TOKEN_SEPARATOR, parse_user};
-use haltgate_decision::{AgentId, CredentialId, OrganizationId, SessionId};
+use haltgate_decision::{AgentId, Attribution, CredentialId, OrganizationId, SessionId};
+
+use crate::scope::SessionOwner;
 
 /// The reserved organization in which kill switch drills run. No certificate belongs to it.
 pub const PROBE_ORGANIZATION: &str = "haltgate.probe";
@@ -30,6 +32,8 @@ haltgate_decision::stored! {
         /// The identity of the LLM proxy that sent the command. It equals `name` if the proxy acts
         /// for itself, and not for the holder of an API key.
         6 proxy: Option<String>,
+        /// The team, the user and the tags that the credential sets.
+        7 attribution: Option<Box<Attribution>>,
     }
 
     /// A set of agents within one organization.
@@ -77,6 +81,7 @@ impl Principal {
             signature: None,
             certificate_keys: None,
             proxy: None,
+            attribution: None,
         }
     }
 
@@ -90,6 +95,7 @@ impl Principal {
             signature: None,
             certificate_keys: None,
             proxy: None,
+            attribution: None,
         }
     }
 
@@ -125,6 +131,31 @@ impl Principal {
     pub fn may_act_as(&self, organization: &OrganizationId, agent: &AgentId) -> bool {
         self.organization.as_ref() == Some(organization)
             && self.agents.iter().any(|pattern| pattern.matches(agent))
+    }
+
+    /// Returns the team, the user and the tags that the credential sets.
+    pub fn attribution(&self) -> &Attribution {
+        self.attribution.as_deref().unwrap_or(Attribution::EMPTY)
+    }
+
+    /// Returns the name followed by a team and a user, such as `org/acme/agent/bot-1/user/ada`.
+    pub fn name_for(&self, attribution: &Attribution) -> String {
+        SessionOwner::of(attribution)
+            .map_or_else(|| self.name.clone(), |owner| format!("{}{owner}", self.name))
+    }
+
+    /// Returns whether the caller is a sidecar.
+    pub fn is_sidecar(&self) -> bool {
+        self.name.split('/').nth(2) == Some("sidecar")
+    }
+
+    /// Returns whether this principal may act for the team and the user. Each must be that of the
+    /// credential, except that a sidecar chooses what its credential omits.
+    pub fn may_act_for(&self, other: &Attribution) -> bool {
+        let own = self.attribution();
+        [(&own.team, &other.team), (&own.user, &other.user)]
+            .into_iter()
+            .all(|(own, other)| own == other || own.is_none() && self.is_sidecar())
     }
 
     /// Returns whether this principal may access the organization. A cluster-wide role may access

@@ -5,7 +5,9 @@
 //! their timing reveals anything about those rows.
 
 mod api_keys;
+mod blocked;
 mod budgets;
+mod channels;
 mod detectors;
 mod open_calls;
 mod previews;
@@ -18,26 +20,28 @@ use std::ops::ControlFlow;
 use std::str::FromStr;
 
 pub use api_keys::{CredentialCursor, TokenCursor, credential, credentials, tokens};
+pub use blocked::{Block, BlockCause, Blocked, blocked};
 pub use budgets::{
-    BalanceFilter, balances, budgets, caller_balances, exhausted_balances, may_read_budget, overrides,
-    reported_hold, scope_balance,
+    BalanceFilter, balances, balances_of_session, budgets, caller_balances, exhausted_balances,
+    may_read_budget, overrides, reported_hold, scope_balance, selected_balance,
 };
+pub use channels::channels;
 pub use detectors::{check_in_requirements, detector_mode};
 use haltgate_decision::{
-    AgentId, ApprovalId, Attribute, GuardId, HaltScope, NanoUsd, OrganizationId, SessionId, Timestamp,
+    AgentId, ApprovalId, Attribute, AttributeValue, GuardId, HaltScope, NanoUsd, OrganizationId, SessionId,
+    Timestamp,
 };
 pub use open_calls::{CallCursor, CallFilter, open_calls};
 pub use previews::{GuardPreview, PathChange, overlay_guards, preview_budgets, preview_guards};
 pub use runs::{latest_session, runs, session_or_run_view};
-pub use usage::{
-    Dimension, UsageFilter, UsageGroup, UsageLimitError, UsageReport, organizations_with_usage, usage,
-};
+pub use usage::{UsageFilter, UsageGroup, UsageLimitError, UsageReport, organizations_with_usage, usage};
 
 use crate::active_halts::ActiveHalts;
 use crate::budget::session_balances::own_balance;
 use crate::command::Register;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::levels;
+use crate::owner::Owner;
 use crate::principal::Principal;
 use crate::row::budget::BudgetIndex;
 use crate::row::key::{revocation_range, session_index_range};
@@ -258,8 +262,13 @@ pub fn exists<R: Rows>(rows: &R, scope: &Scope) -> Result<bool, Fault> {
         Scope::Session(id) => return Ok(rows.session(id)?.is_some() || rows.get::<RunId>(id)?.is_some()),
         Scope::Run(id) => return Ok(rows.get::<Run>(id)?.is_some_and(|run| run.session.is_some())),
         Scope::Guard(organization, guard) => {
-            let scope = GuardScope::Named(organization.clone(), guard.clone());
-            return Ok(rows.guard(&scope)?.is_some());
+            return Ok(rows.named_guard(organization, guard)?.is_some());
+        }
+        Scope::Team(organization, team) => {
+            return usage::is_known(rows, organization, &Attribute::Team, team);
+        }
+        Scope::User(organization, user) => {
+            return usage::is_known(rows, organization, &Attribute::User, user);
         }
         Scope::Organization(organization) => (organization, None),
         Scope::Agent(organization, agent) => (organization, Some(agent)),
@@ -268,8 +277,12 @@ pub fn exists<R: Rows>(rows: &R, scope: &Scope) -> Result<bool, Fault> {
         BudgetIndex::term(&Attribute::Agent, agent.as_str())
     });
     let budgets = Key::BudgetIndex(Some(organization.clone()), term);
-    let guard = GuardScope::from_scope(scope.clone()).map(Key::Guard);
-    for key in guard.iter().chain([&budgets]) {
+    let guards = Owner::HIGHEST_FIRST.map(|owner| {
+        Some(Key::Guard(
+            GuardScope::from_scope(scope.clone())?.with_owner(owner),
+        ))
+    });
+    for key in guards.iter().flatten().chain([&budgets]) {
         if rows.read(key)?.is_some() {
             return Ok(true);
         }
@@ -354,6 +367,7 @@ pub fn find_by_session_key<R: Rows>(
     };
     if session.status == SessionStatus::Stale
         || register.guard.is_some() && register.guard != session.guard
+        || session_lookup::changes_tags(register, &session)
         || session_lookup::needs_renewal(rows, register, &session, cluster.now)?
         || !session_lookup::new_limits(rows, register)?.is_ok_and(|layers| layers.is_empty())
     {
@@ -431,7 +445,17 @@ pub fn halts<R: Rows>(
     };
     let mut ranges = accessible_ranges(by);
     let (first, last) = RunId::range(by.organization.as_ref(), None);
-    ranges.push(ScopeRange::Range(Scope::Run(first), Scope::Run(last)));
+    let [teams, users] = [Scope::Team, Scope::User].map(|scope| {
+        ScopeRange::Range(
+            scope(first.organization.clone(), AttributeValue::below_all()),
+            scope(last.organization.clone(), AttributeValue::above_all()),
+        )
+    });
+    ranges.extend([
+        ScopeRange::Range(Scope::Run(first), Scope::Run(last)),
+        teams,
+        users,
+    ]);
     let mut listed = list_by_scope(rows, ranges, page, |scope| Some(Key::Halt(scope)), item)?;
     for (scope, _) in &mut listed.items {
         if let Scope::Run(id) = scope
@@ -448,18 +472,36 @@ pub fn halts<R: Rows>(
 pub fn guards<R: Rows>(
     rows: &R,
     by: &Principal,
-    page: Page<ScopeCursor>,
-) -> Result<Listed<(GuardScope, SharedGuard), ScopeCursor>, Fault> {
-    let item = |scope: &Scope, row| match (GuardScope::from_scope(scope.clone()), row) {
-        (Some(scope), Row::SharedGuard(guard)) if !guard.deleted || scope == GuardScope::Default => {
-            Some((scope, guard))
+    Page { limit, after }: Page<GuardScope>,
+) -> Result<Listed<(GuardScope, SharedGuard), GuardScope>, Fault> {
+    let mut list = List::new(limit);
+    let default = (GuardScope::Default, GuardScope::Default);
+    for (first, last) in [default]
+        .into_iter()
+        .chain(GuardScope::ranges(by.organization.as_ref()))
+    {
+        if list.next.is_some() || after.as_ref() >= Some(&last) {
+            continue;
         }
-        _ => None,
-    };
-    let key = |scope| GuardScope::from_scope(scope).map(Key::Guard);
-    let is_first = page.after.is_none();
-    let mut listed = list_by_scope(rows, accessible_ranges(by), page, key, item)?;
-    if is_first && let Some(ceiling) = rows.guard(&GuardScope::Ceiling)? {
+        let first = after.clone().map_or(first.clone(), |after| after.max(first));
+        scan(rows, Key::Guard(first), &Key::Guard(last.clone()), |key, row| {
+            let (Key::Guard(scope), Row::SharedGuard(guard)) = (key, row) else {
+                return Ok(ControlFlow::Continue(()));
+            };
+            let is_listed = !guard.deleted && after.as_ref() != Some(&scope);
+            Ok(list.push(is_listed.then(|| (scope.clone(), guard)), scope))
+        })?;
+        // A scan excludes its upper bound.
+        if list.next.is_none()
+            && let Some(guard) = rows.guard(&last)?
+        {
+            let _more = list.push(Some((last.clone(), guard)), last);
+        }
+    }
+    let mut listed = list.listed();
+    if after.is_none()
+        && let Some(ceiling) = rows.guard(&GuardScope::Ceiling)?
+    {
         listed.items.insert(0, (GuardScope::Ceiling, ceiling));
     }
     Ok(listed)
@@ -521,7 +563,18 @@ pub fn sessions<R: Rows>(
         (Some(Scope::Organization(organization)), _) | (None, Some(organization)) => {
             session_index_range(organization, None)
         }
-        (Some(Scope::Global | Scope::Session(_) | Scope::Guard(..) | Scope::Run(_)) | None, _) => (
+        (
+            Some(
+                Scope::Global
+                | Scope::Session(_)
+                | Scope::Guard(..)
+                | Scope::Run(_)
+                | Scope::Team(..)
+                | Scope::User(..),
+            )
+            | None,
+            _,
+        ) => (
             session_index_range(&OrganizationId::below_all(), None).0,
             session_index_range(&OrganizationId::above_all(), None).1,
         ),
@@ -634,7 +687,6 @@ fn list_by_scope<R: Rows, T>(
                     let scope = match key {
                         Key::Halt(scope) => scope,
                         Key::ScopeState(id) => id.into(),
-                        Key::Guard(scope) => scope.into(),
                         _ => return Ok(ControlFlow::Continue(())),
                     };
                     let found = item(&scope, row).filter(|_| after.as_ref() != Some(&scope));
@@ -648,7 +700,9 @@ fn list_by_scope<R: Rows, T>(
                 match &page.after {
                     Some(ScopeCursor::Session(at)) => first = first.max(at.key()),
                     // These scopes sort after sessions, so all sessions have already been listed.
-                    Some(ScopeCursor::Named(Scope::Guard(..) | Scope::Run(_))) => continue,
+                    Some(ScopeCursor::Named(
+                        Scope::Guard(..) | Scope::Run(_) | Scope::Team(..) | Scope::User(..),
+                    )) => continue,
                     Some(ScopeCursor::Named(_)) | None => {}
                 }
                 scan(rows, first, &last, |index, _| {

@@ -13,10 +13,12 @@ pub mod budget_hold;
 pub mod budget_id;
 pub mod call;
 mod call_history;
+pub mod channel;
 pub mod channel_cursor;
 pub mod cluster;
 pub mod conversation;
 pub mod copy_on_write;
+pub mod counters;
 pub mod credential;
 pub mod delegation;
 pub mod detector;
@@ -54,6 +56,7 @@ pub use budget_hold::Hold;
 pub use budget_id::{BalanceId, BalanceKey, BudgetId, BudgetTarget};
 pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, CallOwner, LISTED_REPORTS_MAX, Phase};
 pub use call_history::{CallHistories, CallHistory, LastCall, SUBAGENTS_MAX};
+pub use channel::StoredChannel;
 pub use channel_cursor::ChannelCursor;
 pub use cluster::{Chain, Cluster, LeaderTerm, Retention};
 use conversation::{Conversation, ConversationIndex};
@@ -70,6 +73,7 @@ pub use guard::{
 pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, PendingRelease, SECOND_APPROVAL_TIMEOUT};
 use haltgate_audit::signed_command::TrustStore;
 use haltgate_audit::{KeyRing, Seal};
+use haltgate_decision::GuardId;
 pub use haltgate_decision::HaltMode;
 use haltgate_decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};
 pub use idempotency::{IdempotencyRecord, REQUEST_RETENTION, StoredReply};
@@ -82,8 +86,8 @@ pub use revocation::{REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZA
 pub use run::{Run, RunHalt, RunPause};
 pub use scope_state::{GuardMembership, Latch, ScopeState};
 pub use session::{
-    PendingCall, REJECTED_MAX, SESSION_RETENTION, SESSION_STALE_AFTER, SESSION_TTL, Session, SessionStatus,
-    Trip, WINDOWS_MAX,
+    Pause, PendingCall, REJECTED_MAX, SESSION_RETENTION, SESSION_STALE_AFTER, SESSION_TTL, Session,
+    SessionStatus, Trip, WINDOWS_MAX,
 };
 pub use shared_guard::SharedGuard;
 pub use ticket::{Authorization, Ticket};
@@ -91,6 +95,7 @@ use usage::{Interval, UsageName, UsageOwner};
 pub use usage::{UsageAgents, UsagePeriod, UsageTotals};
 
 pub use crate::encoding::{append, bytes};
+use crate::owner::Owner;
 use crate::scope::{GuardScope, RunId, Scope, ScopeId};
 
 haltgate_decision::stored! {
@@ -170,6 +175,8 @@ haltgate_decision::stored! {
         183 SharedBudgetIndex(SharedBudgetIndex),
         /// An override of a budget's amount.
         184 Override(Override),
+        /// A notification channel that was added through the API.
+        193 StoredChannel(Box<StoredChannel>),
     }
 }
 
@@ -341,6 +348,7 @@ tables! {
     RunId() by SessionId: |id| Key::RunIndex(id.clone());
     Actor() by PendingAction: |action| Key::PendingAction(action.clone());
     Credential() by CredentialId: |id| Key::Credential(id.clone());
+    StoredChannel(boxed) by String: |id| Key::StoredChannel(id.clone());
     ChannelCursor() by String: |name| Key::Channel(name.clone());
     CheckInRequirement() by DetectorId: |id| Key::CheckIn(id.clone());
     UsageTotals() by (UsageOwner, UsageName): |(owner, name)| Key::CurrentUsage(owner.clone(), name.clone());
@@ -384,6 +392,21 @@ pub trait Read: Rows {
     fn guard(&self, scope: &GuardScope) -> Result<Option<SharedGuard>, Fault> {
         let guard = self.guard_or_deletion(scope)?;
         Ok(guard.filter(|guard| !guard.deleted || *scope == GuardScope::Default))
+    }
+
+    /// Reads the highest named guard with this ID: the cluster's, or else the organization's own.
+    fn named_guard(
+        &self,
+        organization: &OrganizationId,
+        id: &GuardId,
+    ) -> Result<Option<(GuardScope, SharedGuard)>, Fault> {
+        for owner in Owner::HIGHEST_FIRST {
+            let scope = GuardScope::Named(organization.clone(), id.clone(), owner);
+            if let Some(guard) = self.guard(&scope)? {
+                return Ok(Some((scope, guard)));
+            }
+        }
+        Ok(None)
     }
 
     /// Reads the guard of a scope, or the row that records its deletion.

@@ -52,9 +52,10 @@ fn findings_steps(findings: &Findings) -> usize {
 fn session_steps(session: &Session) -> usize {
     let subagents = session.histories.subagents.iter().map(|(_, history)| history);
     let histories = subagents.chain([&session.histories.main]);
-    let names = session.windows.keys().map(|(tool, _)| tool);
+    let names = session.counters.windows.keys().map(|(tool, _)| tool);
     let items = session.metadata.len()
         + session.waiting.len()
+        + session.guard_ancestors.iter().flatten().count()
         + session.children().len()
         + session.aborted_calls.as_ref().map_or(0, Vec::len)
         + session
@@ -63,7 +64,7 @@ fn session_steps(session: &Session) -> usize {
             .map_or(0, |successes| successes.reports.len());
     histories.map(history_steps).sum::<usize>()
         + items * 2 * ITEM_STEPS
-        + session.rate.slot_count() * 4
+        + session.counters.rate.slot_count() * 4
         + names
             .map(|tool| 2 * ITEM_STEPS + tool.as_str().len() / 4)
             .sum::<usize>()

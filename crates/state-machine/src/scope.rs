@@ -4,7 +4,9 @@ use std::fmt;
 use std::str::FromStr;
 
 use haltgate_decision::value::id::GuardId;
-use haltgate_decision::{AgentId, OrganizationId, SessionId, SessionKey};
+use haltgate_decision::{AgentId, AttributeValue, Attribution, OrganizationId, SessionId, SessionKey};
+
+use crate::owner::Owner;
 
 haltgate_decision::stored! {
     /// The scope of a halt. Its text form is `global`, `org/acme`, `org/acme/agent/bot-1`,
@@ -23,9 +25,24 @@ haltgate_decision::stored! {
         4 Guard(OrganizationId, GuardId),
         /// The sessions that an agent opens with one session key.
         5 Run(RunId),
+        /// The sessions of a team, written as `org/acme/team/data`.
+        6 Team(OrganizationId, AttributeValue),
+        /// The sessions of a user in any team, written as `org/acme/user/ada`.
+        7 User(OrganizationId, AttributeValue),
     }
 
-    /// Identifies a run. Its text form is `org/acme/agent/bot-1/run/job-7`.
+    /// The team and the user whose sessions, runs and request IDs are separate from those of others
+    /// with the same agent name. Its text form is the part of a path, such as `/team/data/user/ada`.
+    #[derive(Default, PartialOrd, Ord, Hash)]
+    pub struct SessionOwner {
+        /// The team.
+        0 team: Option<AttributeValue>,
+        /// The user.
+        1 user: Option<AttributeValue>,
+    }
+
+    /// Identifies a run. Its text form is `org/acme/agent/bot-1/run/job-7`, or with an owner
+    /// `org/acme/team/data/user/ada/agent/bot-1/run/job-7`.
     #[derive(PartialOrd, Ord, Hash)]
     pub struct RunId {
         /// The agent's organization.
@@ -34,6 +51,8 @@ haltgate_decision::stored! {
         1 agent: AgentId,
         /// The session key that the agent chose for the run.
         2 key: SessionKey,
+        /// The team and the user, or `None` if the run has neither.
+        3 owner: Option<Box<SessionOwner>>,
     }
 
     /// A [`Scope`] that can have a balance and count its sessions.
@@ -50,17 +69,20 @@ haltgate_decision::stored! {
     }
 
     /// The scope under which a guard is stored. Its text form is `ceiling`, `default`, `org/acme`,
-    /// `org/acme/agent/bot-1` or `org/acme/guard/research`.
+    /// `org/acme/team/data`, `org/acme/agent/bot-1` or `org/acme/guard/research`. An organization's
+    /// own guards have `org/acme/own` in place of `org/acme`.
     #[derive(PartialOrd, Ord, Hash)]
     pub enum GuardScope {
-        /// The guard for agents that have neither their own nor an organization's guard.
+        /// The guard that every other guard inherits from, except the ceiling.
         0 Default,
-        /// The guard for an organization's agents that have none of their own.
-        1 Organization(OrganizationId),
+        /// The guard of an organization's agents.
+        1 Organization(OrganizationId, Owner),
+        /// The guard of the sessions that are attributed to a team.
+        6 Team(OrganizationId, AttributeValue, Owner),
         /// The guard of one agent.
-        2 Agent(OrganizationId, AgentId),
-        /// A guard in a tree, which sessions register under by name.
-        3 Named(OrganizationId, GuardId),
+        2 Agent(OrganizationId, AgentId, Owner),
+        /// A guard in a tree, which sessions register under by name. Each owner has separate trees.
+        3 Named(OrganizationId, GuardId, Owner),
         /// One of the guards that store the limits that a caller supplied for its run, by its
         /// index. Only a registration writes these, so no text is parsed as this scope.
         5 Run(RunId, u8),
@@ -87,6 +109,8 @@ impl Scope {
         match self {
             Self::Organization(organization)
             | Self::Agent(organization, _)
+            | Self::Team(organization, _)
+            | Self::User(organization, _)
             | Self::Guard(organization, _) => Some(organization),
             Self::Run(run) => Some(&run.organization),
             Self::Global | Self::Session(_) => None,
@@ -94,7 +118,56 @@ impl Scope {
     }
 }
 
+impl SessionOwner {
+    /// Returns the team and the user of an attribution, or `None` if it has neither.
+    pub fn of(attribution: &Attribution) -> Option<Box<Self>> {
+        Self::new(attribution.team.clone(), attribution.user.clone())
+    }
+
+    /// Creates an owner, unless both the team and the user are missing.
+    pub fn new(team: Option<AttributeValue>, user: Option<AttributeValue>) -> Option<Box<Self>> {
+        (team.is_some() || user.is_some()).then(|| Box::new(Self { team, user }))
+    }
+}
+
+impl fmt::Display for SessionOwner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.team.iter().try_for_each(|team| write!(f, "/team/{team}"))?;
+        self.user.iter().try_for_each(|user| write!(f, "/user/{user}"))
+    }
+}
+
 impl RunId {
+    fn parse(text: &str) -> Option<Self> {
+        let mut rest = text;
+        let mut take = |prefix: &str| {
+            let (value, after) = rest.strip_prefix(prefix)?.split_once('/')?;
+            rest = after;
+            Some(value)
+        };
+        let organization = OrganizationId::parse(take("org/")?).ok()?;
+        let team = take("team/").map(AttributeValue::parse).transpose().ok()?;
+        let user = take("user/").map(AttributeValue::parse).transpose().ok()?;
+        Some(Self {
+            organization,
+            agent: AgentId::parse(take("agent/")?).ok()?,
+            // A session key can contain slashes.
+            key: SessionKey::parse(rest.strip_prefix("run/")?).ok()?,
+            owner: SessionOwner::new(team, user),
+        })
+    }
+
+    /// Returns the attribution that all sessions of the run have.
+    pub(crate) fn attribution(&self) -> Option<Box<Attribution>> {
+        let SessionOwner { team, user } = self.owner.as_deref()?.clone();
+        Attribution {
+            team,
+            user,
+            ..Attribution::default()
+        }
+        .into_stored()
+    }
+
     /// Returns the bounds for scanning the runs of one agent, of one organization, or of all
     /// organizations.
     pub(crate) fn range(organization: Option<&OrganizationId>, agent: Option<&AgentId>) -> (Self, Self) {
@@ -102,11 +175,13 @@ impl RunId {
             organization: organization.cloned().unwrap_or_else(OrganizationId::below_all),
             agent: agent.cloned().unwrap_or_else(AgentId::below_all),
             key: SessionKey::below_all(),
+            owner: None,
         };
         let last = Self {
             organization: organization.cloned().unwrap_or_else(OrganizationId::above_all),
             agent: agent.cloned().unwrap_or_else(AgentId::above_all),
             key: SessionKey::above_all(),
+            owner: None,
         };
         (first, last)
     }
@@ -118,10 +193,10 @@ impl RunId {
 }
 
 impl ScopeId {
-    /// Returns the ID of a scope. The global scope and runs have none.
+    /// Returns the ID of a scope. The global scope, runs, teams and users have none.
     pub fn from_scope(scope: Scope) -> Option<Self> {
         match scope {
-            Scope::Global | Scope::Run(_) => None,
+            Scope::Global | Scope::Run(_) | Scope::Team(..) | Scope::User(..) => None,
             Scope::Organization(organization) => Some(Self::Organization(organization)),
             Scope::Agent(organization, agent) => Some(Self::Agent(organization, agent)),
             Scope::Session(id) => Some(Self::Session(id)),
@@ -156,9 +231,10 @@ impl From<GuardScope> for Scope {
     fn from(scope: GuardScope) -> Self {
         match scope {
             GuardScope::Ceiling | GuardScope::Default => Self::Global,
-            GuardScope::Organization(organization) => Self::Organization(organization),
-            GuardScope::Agent(organization, agent) => Self::Agent(organization, agent),
-            GuardScope::Named(organization, guard) => Self::Guard(organization, guard),
+            GuardScope::Organization(organization, _) => Self::Organization(organization),
+            GuardScope::Team(organization, team, _) => Self::Team(organization, team),
+            GuardScope::Agent(organization, agent, _) => Self::Agent(organization, agent),
+            GuardScope::Named(organization, guard, _) => Self::Guard(organization, guard),
             GuardScope::Run(run, _) => Self::Run(run),
             GuardScope::Delegation(_, session) => Self::Session(session),
         }
@@ -166,15 +242,51 @@ impl From<GuardScope> for Scope {
 }
 
 impl GuardScope {
-    /// Returns the guard scope for a scope. Sessions and runs have none.
+    /// Returns the scope of the cluster's guard for a scope. Users, sessions and runs have none.
     pub fn from_scope(scope: Scope) -> Option<Self> {
         match scope {
             Scope::Global => Some(Self::Default),
-            Scope::Organization(organization) => Some(Self::Organization(organization)),
-            Scope::Agent(organization, agent) => Some(Self::Agent(organization, agent)),
-            Scope::Session(_) | Scope::Run(_) => None,
-            Scope::Guard(organization, guard) => Some(Self::Named(organization, guard)),
+            Scope::Organization(organization) => Some(Self::Organization(organization, Owner::Cluster)),
+            Scope::Team(organization, team) => Some(Self::Team(organization, team, Owner::Cluster)),
+            Scope::Agent(organization, agent) => Some(Self::Agent(organization, agent, Owner::Cluster)),
+            Scope::Guard(organization, guard) => Some(Self::Named(organization, guard, Owner::Cluster)),
+            Scope::User(..) | Scope::Session(_) | Scope::Run(_) => None,
         }
+    }
+
+    /// Returns the party that the guard belongs to.
+    pub fn owner(&self) -> Owner {
+        match self {
+            Self::Default | Self::Ceiling => Owner::Cluster,
+            Self::Organization(_, owner)
+            | Self::Team(.., owner)
+            | Self::Agent(.., owner)
+            | Self::Named(.., owner) => *owner,
+            Self::Run(..) | Self::Delegation(..) => Owner::Organization,
+        }
+    }
+
+    /// Returns the scope of the guard that `new` has for the same sessions. A scope that has only
+    /// one possible owner is returned unchanged.
+    #[must_use]
+    pub fn with_owner(mut self, new: Owner) -> Self {
+        if let Self::Organization(_, owner)
+        | Self::Team(.., owner)
+        | Self::Agent(.., owner)
+        | Self::Named(.., owner) = &mut self
+        {
+            *owner = new;
+        }
+        self
+    }
+
+    /// Returns the scope of the named guard `id` that has the same organization and owner.
+    pub fn with_name(&self, id: &GuardId) -> Option<Self> {
+        Some(Self::Named(
+            self.organization()?.clone(),
+            id.clone(),
+            self.owner(),
+        ))
     }
 
     /// Returns the guard's organization. It is `None` for the default guard and the ceiling.
@@ -182,24 +294,43 @@ impl GuardScope {
         match self {
             Self::Default | Self::Ceiling => None,
             Self::Run(run, _) => Some(&run.organization),
-            Self::Organization(organization)
-            | Self::Agent(organization, _)
+            Self::Organization(organization, _)
+            | Self::Team(organization, ..)
+            | Self::Agent(organization, ..)
             | Self::Delegation(organization, _)
-            | Self::Named(organization, _) => Some(organization),
+            | Self::Named(organization, ..) => Some(organization),
         }
     }
 
     /// Returns the ID of a named guard, or `None` for any other scope.
     pub fn named(&self) -> Option<&GuardId> {
         match self {
-            Self::Named(_, id) => Some(id),
-            Self::Ceiling
-            | Self::Default
-            | Self::Organization(_)
-            | Self::Agent(..)
-            | Self::Run(..)
-            | Self::Delegation(..) => None,
+            Self::Named(_, id, _) => Some(id),
+            _ => None,
         }
+    }
+
+    /// Returns the inclusive bounds of each kind of guard that users write for one organization, or
+    /// for all organizations, in key order.
+    pub(crate) fn ranges(organization: Option<&OrganizationId>) -> [(Self, Self); 4] {
+        let first = || organization.cloned().unwrap_or_else(OrganizationId::below_all);
+        let last = || organization.cloned().unwrap_or_else(OrganizationId::above_all);
+        let [high, low] = Owner::HIGHEST_FIRST;
+        [
+            (Self::Organization(first(), low), Self::Organization(last(), high)),
+            (
+                Self::Team(first(), AttributeValue::below_all(), low),
+                Self::Team(last(), AttributeValue::above_all(), high),
+            ),
+            (
+                Self::Agent(first(), AgentId::below_all(), low),
+                Self::Agent(last(), AgentId::above_all(), high),
+            ),
+            (
+                Self::Named(first(), GuardId::below_all(), low),
+                Self::Named(last(), GuardId::above_all(), high),
+            ),
+        ]
     }
 
     /// Returns whether this is the scope of limits that a caller supplied for its run, or for a
@@ -209,11 +340,11 @@ impl GuardScope {
     }
 }
 
-const SCOPES: &str =
-    "global, org/ORG, org/ORG/agent/AGENT, org/ORG/agent/AGENT/run/KEY, org/ORG/guard/GUARD, session/SESSION";
-const RUNS: &str = "org/ORG/agent/AGENT/run/KEY";
+const SCOPES: &str = "global, org/ORG, org/ORG/team/TEAM, org/ORG/user/USER, \
+    org/ORG/agent/AGENT, org/ORG/agent/AGENT/run/KEY, org/ORG/guard/GUARD, session/SESSION";
+const RUNS: &str = "org/ORG[/team/TEAM][/user/USER]/agent/AGENT/run/KEY";
 const SCOPE_IDS: &str = "org/ORG, org/ORG/agent/AGENT, org/ORG/guard/GUARD, session/SESSION";
-const GUARDS: &str = "ceiling, default, org/ORG, org/ORG/agent/AGENT, org/ORG/guard/GUARD";
+const GUARDS: &str = "ceiling, default, org/ORG, org/ORG/team/TEAM, org/ORG/agent/AGENT, org/ORG/guard/GUARD";
 
 impl InvalidScope {
     pub(crate) fn new(given: &str, expected: &'static str) -> Self {
@@ -232,8 +363,7 @@ impl FromStr for Scope {
 
 impl Scope {
     fn parse(text: &str) -> Option<Self> {
-        // The sixth part is a session key, which can contain slashes.
-        let parts: Vec<&str> = text.splitn(6, '/').collect();
+        let parts: Vec<&str> = text.splitn(5, '/').collect();
         let organization = |name| OrganizationId::parse(name).ok();
         Some(match parts.as_slice() {
             ["global"] => Self::Global,
@@ -241,12 +371,9 @@ impl Scope {
             ["org", org] => Self::Organization(organization(org)?),
             ["org", org, "agent", agent] => Self::Agent(organization(org)?, AgentId::parse(agent).ok()?),
             ["org", org, "guard", guard] => Self::Guard(organization(org)?, GuardId::parse(guard).ok()?),
-            ["org", org, "agent", agent, "run", key] => Self::Run(RunId {
-                organization: organization(org)?,
-                agent: AgentId::parse(agent).ok()?,
-                key: SessionKey::parse(key).ok()?,
-            }),
-            _ => return None,
+            ["org", org, "team", team] => Self::Team(organization(org)?, AttributeValue::parse(team).ok()?),
+            ["org", org, "user", user] => Self::User(organization(org)?, AttributeValue::parse(user).ok()?),
+            _ => Self::Run(RunId::parse(text)?),
         })
     }
 }
@@ -255,10 +382,7 @@ impl FromStr for RunId {
     type Err = InvalidScope;
 
     fn from_str(text: &str) -> Result<Self, InvalidScope> {
-        match Scope::parse(text) {
-            Some(Scope::Run(run)) => Ok(run),
-            Some(_) | None => Err(InvalidScope::new(text, RUNS)),
-        }
+        Self::parse(text).ok_or_else(|| InvalidScope::new(text, RUNS))
     }
 }
 
@@ -275,11 +399,18 @@ impl FromStr for GuardScope {
     type Err = InvalidScope;
 
     fn from_str(text: &str) -> Result<Self, InvalidScope> {
-        let parsed = match text {
-            "ceiling" => Some(Self::Ceiling),
-            "default" => Some(Self::Default),
-            "global" => None,
-            _ => Scope::parse(text).and_then(Self::from_scope),
+        let parse = |text: &str| Scope::parse(text).and_then(Self::from_scope);
+        let parsed = match Vec::from_iter(text.splitn(4, '/')).as_slice() {
+            ["ceiling"] => Some(Self::Ceiling),
+            ["default"] => Some(Self::Default),
+            ["global"] => None,
+            ["org", org, "own"] => {
+                parse(&format!("org/{org}")).map(|scope| scope.with_owner(Owner::Organization))
+            }
+            ["org", org, "own", rest] => {
+                parse(&format!("org/{org}/{rest}")).map(|scope| scope.with_owner(Owner::Organization))
+            }
+            _ => parse(text),
         };
         parsed.ok_or_else(|| InvalidScope::new(text, GUARDS))
     }
@@ -294,17 +425,17 @@ impl fmt::Display for Scope {
             Self::Guard(org, guard) => write!(f, "org/{org}/guard/{guard}"),
             Self::Session(id) => write!(f, "session/{id}"),
             Self::Run(run) => run.fmt(f),
+            Self::Team(org, team) => write!(f, "org/{org}/team/{team}"),
+            Self::User(org, user) => write!(f, "org/{org}/user/{user}"),
         }
     }
 }
 
 impl fmt::Display for RunId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "org/{}/agent/{}/run/{}",
-            self.organization, self.agent, self.key
-        )
+        write!(f, "org/{}", self.organization)?;
+        self.owner.iter().try_for_each(|owner| owner.fmt(f))?;
+        write!(f, "/agent/{}/run/{}", self.agent, self.key)
     }
 }
 
@@ -319,7 +450,11 @@ impl fmt::Display for GuardScope {
         match self {
             Self::Ceiling => f.write_str("ceiling"),
             Self::Default => f.write_str("default"),
-            named => Scope::from(named.clone()).fmt(f),
+            Self::Organization(org, Owner::Organization) => write!(f, "org/{org}/own"),
+            Self::Team(org, team, Owner::Organization) => write!(f, "org/{org}/own/team/{team}"),
+            Self::Agent(org, agent, Owner::Organization) => write!(f, "org/{org}/own/agent/{agent}"),
+            Self::Named(org, guard, Owner::Organization) => write!(f, "org/{org}/own/guard/{guard}"),
+            other => Scope::from(other.clone()).fmt(f),
         }
     }
 }

@@ -9,10 +9,11 @@ use haltgate_decision::{DurationNs, SessionId, Timestamp};
 use crate::command::Register;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::run_limits;
+use crate::owner::Owner;
+use crate::row::guard::SharedBy;
 use crate::row::refusal::{InvalidError, Refusal};
-use crate::row::session::SharedBy;
 use crate::row::{Credential, Fault, Guard, Read as _, Rows, Run, Session};
-use crate::scope::RunId;
+use crate::scope::{RunId, SessionOwner};
 
 const DAY: DurationNs = DurationNs::from_secs(24 * 3600);
 
@@ -42,7 +43,14 @@ pub(crate) fn run_id(register: &Register) -> Option<RunId> {
         organization: register.organization.clone(),
         agent: register.agent.clone(),
         key: register.session_key.clone()?,
+        owner: SessionOwner::of(register.attribution()),
     })
+}
+
+/// Returns whether a registration replaces the tags of an open session.
+pub(crate) fn changes_tags(register: &Register, session: &Session) -> bool {
+    let tags = &register.attribution().tags;
+    !tags.is_empty() && *tags != session.attribution().tags && session.ended_at.is_none()
 }
 
 /// Returns whether a worker's registration adds its delegated session to a worker run. Only the first
@@ -103,9 +111,9 @@ pub(crate) fn shared_by(
         return Ok(None);
     }
     if let Some(id) = &register.by.credential
-        && rows.get::<Credential>(id)?.is_some_and(|key| key.shared_sessions)
+        && let Some(key) = rows.get::<Credential>(id)?.filter(|key| key.shared_sessions)
     {
-        return Ok(Some(SharedBy::ApiKey));
+        return Ok(Some(SharedBy::ApiKey(Owner::of_identity(&key.issued_by))));
     }
     Ok(setting.map(|_| SharedBy::Guard))
 }

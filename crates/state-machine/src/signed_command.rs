@@ -9,7 +9,7 @@
 mod verify;
 
 use haltgate_audit::signed_command::{AdminCommand, CommandKind};
-use haltgate_decision::{DurationNs, hex};
+use haltgate_decision::{Attribution, DurationNs, hex};
 pub(crate) use verify::from_entry;
 pub use verify::{SignedCommandError, SignedCommandVerifier};
 
@@ -48,6 +48,14 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         )
         .with("budget", &command.target)
         .with("change", &command.action),
+        Command::ChangeChannel(command) => with_request(
+            CommandKind::ChangeChannel,
+            &command.request,
+            &command.justification,
+        )
+        .with("channel", &command.id)
+        .with("change", &command.action)
+        .with_each("secrets", command.action.secrets_digest()),
         Command::PutGuard(command) => {
             let text = with_request(CommandKind::PutGuards, &command.request, &command.justification);
             with_guard(text, &command.scope, &command.guard)
@@ -106,6 +114,8 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
                 agents,
                 command.valid_for,
                 command.shared_sessions,
+                holder.attribution(),
+                command.label.as_deref().unwrap_or_default(),
             )
         }
         Command::IssueToken(command) => with_request(CommandKind::IssueToken, &command.request, "")
@@ -178,6 +188,8 @@ pub fn issue_key(
     agents: impl IntoIterator<Item: std::fmt::Display>,
     valid_for: DurationNs,
     shared_sessions: bool,
+    attribution: &Attribution,
+    label: &str,
 ) -> AdminCommand {
     AdminCommand::new(CommandKind::IssueKey)
         .with("request", request)
@@ -185,6 +197,8 @@ pub fn issue_key(
         .with_each("agent", agents)
         .with("valid_ns", valid_for.nanos())
         .with_each("shared_sessions", shared_sessions.then_some(true))
+        .with("attribution", attribution)
+        .with("label", label)
 }
 
 /// Returns the text to sign for activating a state machine version.

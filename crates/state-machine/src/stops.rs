@@ -62,13 +62,13 @@ impl Stops {
                 SessionStatus::Stale => Status::Stale,
                 SessionStatus::Active | SessionStatus::Paused => Status::Active,
             },
-            is_paused_by_operator: session.paused_by_operator,
+            is_paused_by_operator: session.pause.is_some(),
             is_ancestor_paused: false,
             now,
         };
         stops.add_worker_run(rows, session)?;
         for ancestor in path.ancestors() {
-            stops.is_paused_by_operator |= ancestor.paused_by_operator;
+            stops.is_paused_by_operator |= ancestor.pause.is_some();
             stops.is_ancestor_paused |= ancestor.status == SessionStatus::Paused;
             if let Some(trip) = &ancestor.trip {
                 stops.trip = Some(Trip {
@@ -287,10 +287,12 @@ fn start_blockers(
             &CallAttributes::new(session, path, None),
             now,
         )?);
-        let depends_on_call = |attribute: &Attribute| matches!(attribute, Attribute::Tool | Attribute::Model);
+        let depends_on_call = |attribute: &Attribute| {
+            matches!(attribute, Attribute::Tool | Attribute::Model | Attribute::Tag(_))
+        };
         views.retain(|view| {
             view.budget()
-                .is_none_or(|budget| !budget.filter.keys().any(depends_on_call))
+                .is_none_or(|budget| !budget.filter.keys().chain(&budget.each).any(depends_on_call))
         });
     }
     let mut blockers = Blockers::default();
@@ -339,7 +341,5 @@ fn failed_permission(session: &Session, path: &GuardPath) -> Option<&'static str
     if session.depth() > path.effective().max_delegation_depth {
         return Some("depth_exceeded");
     }
-    let named = session.guard.as_ref()?;
-    let (_, guard) = path.named().find(|(id, _)| *id == named)?;
-    (!guard.permits_agent(&session.agent)).then_some("guard_not_permitted")
+    (!path.permits_agent(session)).then_some("guard_not_permitted")
 }

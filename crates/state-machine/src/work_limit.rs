@@ -25,7 +25,7 @@ use crate::row::{Guard, Key, Row};
 /// The steps after which a command leaves the rest of its work to a later one.
 pub(crate) const COMMAND_STEPS_MAX: usize = 300_000;
 /// The most steps for the guards from the root of a guard tree to a leaf, and for the
-/// limits of a run. A session has up to three such branches, and one run.
+/// limits of a run. A session has up to four such branches of each owner, and one run.
 pub(crate) const BRANCH_STEPS_MAX: usize = 150_000;
 /// The most steps for matching a call's tools, which is enough for an ordinary name on any path.
 pub(crate) const MATCH_STEPS_MAX: usize = 600_000;

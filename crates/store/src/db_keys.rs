@@ -13,12 +13,12 @@
 //! `state-machine` crate, which defines `Key`, documents what each table contains.
 
 use haltgate_decision::{
-    AgentId, ApprovalId, BudgetName, CredentialId, GuardId, IdError, OrganizationId, RequestId, SessionId,
-    SessionKey, Timestamp,
+    AgentId, ApprovalId, AttributeValue, BudgetName, CredentialId, GuardId, IdError, OrganizationId,
+    RequestId, SessionId, SessionKey, Timestamp,
 };
 use haltgate_state_machine::row::usage::{Interval, Label, UsageName, UsageOwner};
 use haltgate_state_machine::row::{BalanceId, BalanceKey, BudgetId, Key, PendingAction, Requester, Timer};
-use haltgate_state_machine::{GuardScope, Owner, RunId, Scope, ScopeId};
+use haltgate_state_machine::{GuardScope, Owner, RunId, Scope, ScopeId, SessionOwner};
 use smallvec::SmallVec;
 
 /// The table prefixes in `Keyspace::Rows`.
@@ -71,6 +71,7 @@ pub(crate) mod table {
     pub const BUDGET_INDEX: u8 = 183;
     pub const OVERRIDE: u8 = 184;
     pub const EXHAUSTED_BALANCE: u8 = 185;
+    pub const STORED_CHANNEL: u8 = 193;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -190,6 +191,7 @@ pub(crate) fn encode_inline(key: &Key) -> InlineKey {
             .text(organization.as_str())
             .text(id.as_str()),
         Key::ConsoleIndex(name, id) => writer.byte(table::CONSOLE_INDEX).text(name).text(id.as_str()),
+        Key::StoredChannel(id) => writer.byte(table::STORED_CHANNEL).text(id),
         Key::Channel(name) => writer.byte(table::CHANNEL).text(name),
         Key::CheckIn((organization, name)) => writer
             .byte(table::CHECK_IN)
@@ -275,6 +277,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::CREDENTIAL => Key::Credential(reader.credential()?),
         table::CREDENTIAL_INDEX => Key::CredentialIndex(reader.organization()?, reader.credential()?),
         table::CONSOLE_INDEX => Key::ConsoleIndex(reader.text()?, reader.credential()?),
+        table::STORED_CHANNEL => Key::StoredChannel(reader.text()?),
         table::CHANNEL => Key::Channel(reader.text()?),
         table::CHECK_IN => Key::CheckIn((reader.organization()?, reader.agent()?)),
         table::CURRENT_USAGE => Key::CurrentUsage(reader.usage_owner()?, reader.usage_name()?),
@@ -339,12 +342,19 @@ impl Writer {
     fn guard_scope(&mut self, scope: &GuardScope) -> &mut Self {
         match scope {
             GuardScope::Default => self.byte(0),
-            GuardScope::Organization(id) => self.byte(1).text(id.as_str()),
-            GuardScope::Agent(id, agent) => self.byte(2).text(id.as_str()).text(agent.as_str()),
-            GuardScope::Named(id, guard) => self.byte(3).text(id.as_str()).text(guard.as_str()),
-            GuardScope::Run(id, layer) => self.byte(4).run(id).byte(*layer),
-            GuardScope::Delegation(id, session) => self.byte(5).text(id.as_str()).text(session.as_str()),
-            GuardScope::Ceiling => self.byte(6),
+            GuardScope::Organization(id, owner) => self.byte(1).text(id.as_str()).owner(*owner),
+            GuardScope::Team(id, team, owner) => {
+                self.byte(2).text(id.as_str()).text(team.as_str()).owner(*owner)
+            }
+            GuardScope::Agent(id, agent, owner) => {
+                self.byte(3).text(id.as_str()).text(agent.as_str()).owner(*owner)
+            }
+            GuardScope::Named(id, guard, owner) => {
+                self.byte(4).text(id.as_str()).text(guard.as_str()).owner(*owner)
+            }
+            GuardScope::Run(id, layer) => self.byte(5).run(id).byte(*layer),
+            GuardScope::Delegation(id, session) => self.byte(6).text(id.as_str()).text(session.as_str()),
+            GuardScope::Ceiling => self.byte(7),
         }
     }
 
@@ -356,13 +366,18 @@ impl Writer {
             Scope::Session(id) => self.byte(3).text(id.as_str()),
             Scope::Guard(id, guard) => self.byte(4).text(id.as_str()).text(guard.as_str()),
             Scope::Run(id) => self.byte(5).run(id),
+            Scope::Team(id, team) => self.byte(6).text(id.as_str()).text(team.as_str()),
+            Scope::User(id, user) => self.byte(7).text(id.as_str()).text(user.as_str()),
         }
     }
 
     fn run(&mut self, id: &RunId) -> &mut Self {
+        let SessionOwner { team, user } = id.owner.as_deref().cloned().unwrap_or_default();
         self.text(id.organization.as_str())
             .text(id.agent.as_str())
             .text(id.key.as_str())
+            .text(team.as_ref().map_or("", AttributeValue::as_str))
+            .text(user.as_ref().map_or("", AttributeValue::as_str))
     }
 
     fn pending_action(&mut self, action: &PendingAction) -> &mut Self {
@@ -403,7 +418,9 @@ impl Writer {
     }
 
     fn usage_owner(&mut self, owner: &UsageOwner) -> &mut Self {
-        self.text(owner.organization.as_str()).text(owner.agent.as_str())
+        self.text(owner.organization.as_str())
+            .text(owner.agent.as_str())
+            .text(owner.attribution.as_deref().unwrap_or_default())
     }
 
     fn interval(&mut self, interval: Interval) -> &mut Self {
@@ -511,12 +528,25 @@ impl Reader<'_> {
     fn guard_scope(&mut self) -> Result<GuardScope, KeyError> {
         match self.byte()? {
             0 => Ok(GuardScope::Default),
-            1 => Ok(GuardScope::Organization(self.organization()?)),
-            2 => Ok(GuardScope::Agent(self.organization()?, self.agent()?)),
-            3 => Ok(GuardScope::Named(self.organization()?, self.guard()?)),
-            4 => Ok(GuardScope::Run(self.run()?, self.byte()?)),
-            5 => Ok(GuardScope::Delegation(self.organization()?, self.session()?)),
-            6 => Ok(GuardScope::Ceiling),
+            1 => Ok(GuardScope::Organization(self.organization()?, self.owner()?)),
+            2 => Ok(GuardScope::Team(
+                self.organization()?,
+                AttributeValue::parse(&self.text()?)?,
+                self.owner()?,
+            )),
+            3 => Ok(GuardScope::Agent(
+                self.organization()?,
+                self.agent()?,
+                self.owner()?,
+            )),
+            4 => Ok(GuardScope::Named(
+                self.organization()?,
+                self.guard()?,
+                self.owner()?,
+            )),
+            5 => Ok(GuardScope::Run(self.run()?, self.byte()?)),
+            6 => Ok(GuardScope::Delegation(self.organization()?, self.session()?)),
+            7 => Ok(GuardScope::Ceiling),
             _ => Err(KeyError::Malformed),
         }
     }
@@ -529,6 +559,14 @@ impl Reader<'_> {
             3 => Ok(Scope::Session(self.session()?)),
             4 => Ok(Scope::Guard(self.organization()?, self.guard()?)),
             5 => Ok(Scope::Run(self.run()?)),
+            6 => Ok(Scope::Team(
+                self.organization()?,
+                AttributeValue::parse(&self.text()?)?,
+            )),
+            7 => Ok(Scope::User(
+                self.organization()?,
+                AttributeValue::parse(&self.text()?)?,
+            )),
             _ => Err(KeyError::Malformed),
         }
     }
@@ -538,7 +576,15 @@ impl Reader<'_> {
             organization: self.organization()?,
             agent: self.agent()?,
             key: SessionKey::parse(&self.text()?)?,
+            owner: SessionOwner::new(self.optional_value()?, self.optional_value()?),
         })
+    }
+
+    fn optional_value(&mut self) -> Result<Option<AttributeValue>, KeyError> {
+        let text = self.text()?;
+        Ok((!text.is_empty())
+            .then(|| AttributeValue::parse(&text))
+            .transpose()?)
     }
 
     fn pending_action(&mut self) -> Result<PendingAction, KeyError> {
@@ -590,6 +636,7 @@ impl Reader<'_> {
         Ok(UsageOwner {
             organization: self.organization()?,
             agent: Label::new(&self.text()?),
+            attribution: Some(self.text()?.into_boxed_str()).filter(|text| !text.is_empty()),
         })
     }
 

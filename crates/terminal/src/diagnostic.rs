@@ -34,7 +34,7 @@ pub enum ExitStatus {
     /// 5: an audit export is internally consistent, but no trusted key, checkpoint or witness
     /// covers all of it.
     NotAuthenticated,
-    /// 6: a halt was engaged for a scope that matches no session, account or guard.
+    /// 6: a halt was engaged for a scope that matches no session, budget or guard.
     ScopeNotFound,
     /// 7: a member of the cluster is unreachable or not ready, or there is no leader.
     Degraded,

@@ -13,12 +13,14 @@
 
 pub mod approval;
 mod ballot;
+pub mod block;
+pub mod budget;
+pub mod channel;
 pub mod detector;
 pub mod dry_run;
 pub mod effective_guard;
 pub mod guard_bundle;
 pub mod halt_text;
-pub mod meter;
 pub mod open_call;
 pub mod policy_simulation;
 pub mod recorded_arguments;
@@ -29,28 +31,25 @@ pub mod signed_command;
 mod time_zone;
 pub mod usage;
 
-use haltgate_decision::{CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Timestamp};
+use haltgate_decision::{CredentialId, Digest, DurationNs, GuardId, Timestamp};
 use haltgate_state_machine::command::{
-    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, DeleteBudget, EndConsole, Engage, GrantBudget,
-    IssueCredential, Limit, MeterChange, Principal, PutGuard, Release, ResetLatch, RetireKey,
-    ReturnAllocation, RevokeCredential, SessionAction, SetBudget, SetMeter, SetPriceTable, SetRevocation,
+    ClearLabels, ControlSession, EndConsole, Engage, IssueCredential, Principal, PutGuard, Release,
+    ResetLatch, RetireKey, RevokeCredential, SessionAction, SetPriceTable, SetRevocation,
 };
-use haltgate_state_machine::query::{AccountFilter, SessionFilter};
+use haltgate_state_machine::query::SessionFilter;
 use haltgate_state_machine::row::price::PriceFile;
-use haltgate_state_machine::row::{Account, Credential, Halt, HaltMode, REVOCATION_KEY_BYTES_MAX, Revoked};
-use haltgate_state_machine::{ScopeId, Guard, GuardScope, Scope};
+use haltgate_state_machine::row::{Credential, Halt, HaltMode, REVOCATION_KEY_BYTES_MAX, Revoked};
+use haltgate_state_machine::{Guard, GuardScope, Scope, ScopeId};
 
 use crate::agent::{labels, nanoseconds, session_id};
 use crate::enum_map::read_session_status;
-use crate::guard_config::{guard, guard_config};
-use crate::money;
+use crate::guard_config::{guard, guard_config, source};
 use crate::pagination::page;
 use crate::proto::haltgate::admin::v1 as proto;
-use crate::proto::haltgate::admin::v1::budgets_set_request::Limit as NewLimit;
 use crate::proto::shackle::v1::GuardConfig;
 use crate::request_fingerprint::Fingerprint;
 use crate::scope::{owner_scope, parse_scope};
-use crate::validate::{ValidationError, bounded, id, parse_enum, reject, visible_name};
+use crate::validate::{ValidationError, bounded, id, parse_enum, reject, text_or_empty, visible_name};
 
 /// The maximum length of a reason, justification or note, in bytes.
 pub const REASON_BYTES_MAX: usize = 1_024;
@@ -155,235 +154,12 @@ fn halt_mode(mode: HaltMode) -> proto::HaltMode {
     }
 }
 
-// --- Accounts ---
-
-/// Parses a `Budgets.Set` request that changes the account's limit. A limit of 0 is rejected,
-/// because it could mean either `unlimited` or `suspended`.
-pub fn set_budget(
-    message: &proto::BudgetsSetRequest,
-    caller: Principal,
-) -> Result<SetBudget, ValidationError> {
-    let account: ScopeId = parse_scope(&message.scope)?;
-    let limit = match message.limit {
-        Some(NewLimit::AmountNanos(nanos)) => Limit::Amount(above_zero("amount_nanos", nanos)?),
-        Some(NewLimit::Unlimited(())) => Limit::Unlimited,
-        Some(NewLimit::Suspended(())) => Limit::Suspended,
-        Some(NewLimit::Meter(_) | NewLimit::RemoveMeter(_)) | None => {
-            return reject(
-                "limit",
-                "must set one of the fields `amount_nanos`, `unlimited` or `suspended`",
-            );
-        }
-    };
-    bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
-    let fingerprint = Fingerprint::new("set_budget")
-        .text(&account.to_string())
-        .text(&message.justification);
-    let fingerprint = match limit {
-        Limit::Amount(amount) => fingerprint.text("amount").amount(Some(amount)),
-        Limit::Unlimited => fingerprint.text("unlimited"),
-        Limit::Suspended => fingerprint.text("suspended"),
-    };
-    Ok(SetBudget {
-        by: caller,
-        account,
-        limit,
-        request: fingerprint.finish(&message.request_id)?,
-        justification: message.justification.clone(),
-    })
-}
-
-/// Parses a `Budgets.Grant` request.
-pub fn grant_budget(
-    message: &proto::BudgetsGrantRequest,
-    caller: Principal,
-) -> Result<GrantBudget, ValidationError> {
-    let account: ScopeId = parse_scope(&message.scope)?;
-    let amount = above_zero("amount_nanos", message.amount_nanos)?;
-    bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
-    let request = Fingerprint::new("grant_budget")
-        .text(&account.to_string())
-        .amount(Some(amount))
-        .text(&message.justification)
-        .finish(&message.request_id)?;
-    Ok(GrantBudget {
-        by: caller,
-        account,
-        amount,
-        request,
-        justification: message.justification.clone(),
-    })
-}
-
-/// Parses a `Budgets.Adjust` request, which corrects an account's spending by a positive or
-/// negative amount.
-pub fn adjust_budget(
-    message: &proto::BudgetsAdjustRequest,
-    caller: Principal,
-) -> Result<AdjustSpend, ValidationError> {
-    let account: ScopeId = parse_scope(&message.scope)?;
-    let size = money::exact("amount_nanos", message.amount_nanos.saturating_abs())
-        .map_err(|_| ValidationError::new("amount_nanos", "must be between -9.2 and 9.2 billion USD"))?;
-    if size == NanoUsd::ZERO {
-        return reject("amount_nanos", "must not be 0");
-    }
-    bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
-    let request = Fingerprint::new("adjust_budget")
-        .text(&account.to_string())
-        .text(&message.amount_nanos.to_string())
-        .text(&message.justification)
-        .finish(&message.request_id)?;
-    Ok(AdjustSpend {
-        by: caller,
-        account,
-        amount: NanoUsd::new(message.amount_nanos),
-        request,
-        justification: message.justification.clone(),
-    })
-}
-
-/// Parses a `Budgets.Set` request that sets or removes a meter, which is a usage limit per calendar
-/// period. Returns `None` for other requests, which [`set_budget`] handles.
-pub fn set_meter(
-    message: &proto::BudgetsSetRequest,
-    caller: Principal,
-) -> Result<Option<SetMeter>, ValidationError> {
-    let change = match &message.limit {
-        Some(NewLimit::Meter(input)) => {
-            MeterChange::Put(meter::read(input).map_err(|error| error.nested_in("meter"))?)
-        }
-        Some(NewLimit::RemoveMeter(name)) => MeterChange::Remove(id("remove_meter", MeterName::parse(name))?),
-        Some(NewLimit::AmountNanos(_) | NewLimit::Unlimited(()) | NewLimit::Suspended(())) | None => {
-            return Ok(None);
-        }
-    };
-    let (account, fingerprint) = account_request("set_meter", &message.scope, &message.justification)?;
-    let fingerprint = fingerprint.bytes(&haltgate_state_machine::row::bytes(&change));
-    Ok(Some(SetMeter {
-        by: caller,
-        account,
-        change,
-        request: fingerprint.finish(&message.request_id)?,
-        justification: message.justification.clone(),
-    }))
-}
-
-/// Parses a `Budgets.Allocate` request, which reserves a part of an account's budget (an
-/// allocation) for one named guard.
-pub fn allocate(
-    message: &proto::BudgetsAllocateRequest,
-    caller: Principal,
-) -> Result<AllocateBudget, ValidationError> {
-    let (account, fingerprint) = account_request("allocate", &message.scope, &message.justification)?;
-    let guard = id("guard_id", GuardId::parse(&message.guard_id))?;
-    let amount = above_zero("amount_nanos", message.amount_nanos)
-        .map_err(|_| ValidationError::new("amount_nanos", "must be above 0 and at most 9.2 billion USD"))?;
-    let fingerprint = fingerprint.text(guard.as_str()).amount(Some(amount));
-    Ok(AllocateBudget {
-        by: caller,
-        account,
-        guard,
-        amount,
-        request: fingerprint.finish(&message.request_id)?,
-        justification: message.justification.clone(),
-    })
-}
-
-/// Parses a `Budgets.Return` request, which gives an allocation back to the account that it came
-/// from.
-pub fn return_allocation(
-    message: &proto::BudgetsReturnRequest,
-    caller: Principal,
-) -> Result<ReturnAllocation, ValidationError> {
-    let (account, fingerprint) = account_request("return", &message.scope, &message.justification)?;
-    Ok(ReturnAllocation {
-        by: caller,
-        account,
-        request: fingerprint.finish(&message.request_id)?,
-        justification: message.justification.clone(),
-    })
-}
-
-/// Parses a `Budgets.Delete` request.
-pub fn delete_budget(
-    message: &proto::BudgetsDeleteRequest,
-    caller: Principal,
-) -> Result<DeleteBudget, ValidationError> {
-    let (account, fingerprint) = account_request("delete_budget", &message.scope, &message.justification)?;
-    Ok(DeleteBudget {
-        by: caller,
-        account,
-        request: fingerprint.finish(&message.request_id)?,
-        justification: message.justification.clone(),
-    })
-}
-
-/// Validates the scope and justification of a budget request. Returns the account and a request
-/// fingerprint that covers both fields, to which the caller adds the remaining ones.
-fn account_request(
-    rpc: &str,
-    scope: &str,
-    justification: &str,
-) -> Result<(ScopeId, Fingerprint), ValidationError> {
-    bounded("justification", justification, 0, REASON_BYTES_MAX)?;
-    let fingerprint = Fingerprint::new(rpc).text(scope).text(justification);
-    Ok((parse_scope(scope)?, fingerprint))
-}
-
-/// Parses a `Budgets.List` request.
-pub fn account_filter(message: &proto::BudgetsListRequest) -> Result<AccountFilter, ValidationError> {
-    let below = match message.scope.as_str() {
-        "" => None,
-        text => Some(parse_scope(text)?),
-    };
-    let page = page(message.page_size, &message.page_token)?;
-    Ok(AccountFilter { below, page })
-}
-
-/// Converts an account to a message, with the usage of its meters at the time `now`.
-pub fn account(id: &ScopeId, account: &Account, open_holds: u64, now: Timestamp) -> proto::Account {
-    use proto::account::Limit as ProtoLimit;
-    let meters = account.meters().iter().map(|state| meter::state(state, now));
-    let allocation = account.allocation.as_ref();
-    proto::Account {
-        scope: id.to_string(),
-        limit: Some(match account.limit {
-            Limit::Amount(amount) => ProtoLimit::AmountNanos(amount.nanos()),
-            Limit::Unlimited => ProtoLimit::Unlimited(()),
-            Limit::Suspended => ProtoLimit::Suspended(()),
-        }),
-        spent_nanos: account.spent.nanos(),
-        held_nanos: account.held.nanos(),
-        available_nanos: match account.limit {
-            Limit::Amount(_) => account.available().map(NanoUsd::nanos),
-            Limit::Unlimited | Limit::Suspended => None,
-        },
-        overdraft_nanos: account.overdraft().nanos(),
-        open_holds,
-        meters: meters.collect(),
-        estimated_nanos: account.estimated.map_or(0, NanoUsd::nanos),
-        allocated_nanos: account.allocated.map_or(0, NanoUsd::nanos),
-        observed: account.observed.is_some() && account.meters().is_empty(),
-        allocated_from: allocation.map_or(String::new(), |allocation| allocation.source.to_string()),
-    }
-}
-
-fn above_zero(field: &'static str, nanos: i64) -> Result<NanoUsd, ValidationError> {
-    match money::exact(field, nanos)? {
-        NanoUsd::ZERO => reject(
-            field,
-            "must be above 0; use `unlimited` to remove the limit, or `suspended` to block spending",
-        ),
-        amount => Ok(amount),
-    }
-}
-
 // --- Guards ---
 
 /// Parses an unsigned `Guards.Put` request. The server converts a signed one with
 /// [`guard_bundle::from_single_put`] instead, so this function ignores `signature`.
 pub fn put_guard(message: &proto::GuardsPutRequest, caller: Principal) -> Result<PutGuard, ValidationError> {
-    let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref())?;
+    let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref(), &message.source)?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     let request = Fingerprint::new("put_guard")
         .text(&scope.to_string())
@@ -406,7 +182,7 @@ pub fn preview_guards(
     caller: Principal,
 ) -> Result<Vec<PutGuard>, ValidationError> {
     let guards = match (&message.config, message.guards.as_slice()) {
-        (Some(config), []) => vec![scoped_guard(&message.scope, Some(config))?],
+        (Some(config), []) => vec![scoped_guard(&message.scope, Some(config), "")?],
         (None, []) => vec![(parse_scope(&message.scope)?, Guard::deletion(0))],
         (None, guards) if message.scope.is_empty() => guard_bundle::guards(guards)?,
         _ => return reject("guards", "must be empty if `scope` or `config` is set"),
@@ -441,15 +217,16 @@ pub fn get_guard(
     Ok((scope, named))
 }
 
-/// Parses the `scope` and `config` fields of a request that writes a guard.
+/// Parses the `scope`, `config` and `source` fields of a request that writes a guard.
 pub(crate) fn scoped_guard(
     scope: &str,
     config: Option<&GuardConfig>,
+    text: &str,
 ) -> Result<(GuardScope, Guard), ValidationError> {
     let scope = parse_scope(scope)?;
     let config = config.ok_or_else(|| ValidationError::new("config", "is required"))?;
     let guard = guard(config).map_err(|invalid| invalid.nested_in("config"))?;
-    Ok((scope, guard))
+    Ok((scope, source::with_text(guard, config, text)?))
 }
 
 /// Converts a stored guard to a message.
@@ -457,6 +234,9 @@ pub fn stored_guard(scope: &GuardScope, guard: &Guard) -> proto::Guard {
     proto::Guard {
         scope: scope.to_string(),
         config: Some(guard_config(guard)),
+        source: source::verified(guard)
+            .map(|(text, _)| text.to_owned())
+            .unwrap_or_default(),
     }
 }
 
@@ -659,17 +439,27 @@ pub fn issue_credential(
     holder: Principal,
     (id, secret): (CredentialId, Digest),
 ) -> Result<IssueCredential, ValidationError> {
+    const LABEL_BYTES_MAX: usize = 128;
+
+    let attribution = crate::attribution::parse(&message.team, &message.user, &message.tags)?;
+    visible_name("label", &message.label, 0, LABEL_BYTES_MAX)?;
     let mut fingerprint = Fingerprint::new("issue_credential").text(&message.identity);
     for agent in &message.agents {
         fingerprint = fingerprint.text(agent);
     }
     let fingerprint = fingerprint
         .number(u64::from(message.ttl_seconds))
-        .flag(message.shared_sessions);
+        .flag(message.shared_sessions)
+        .optional_text("attribution", &attribution.to_string())
+        .optional_text("label", &message.label);
     Ok(IssueCredential {
         by: caller,
         id,
-        holder,
+        holder: Principal {
+            attribution: attribution.into_stored(),
+            ..holder
+        },
+        label: Some(message.label.clone()).filter(|label| !label.is_empty()),
         secret,
         valid_for: DurationNs::from_secs(u64::from(message.ttl_seconds)),
         shared_sessions: message.shared_sessions,
@@ -716,7 +506,7 @@ pub fn end_console(
 pub fn credential(id: &CredentialId, credential: &Credential) -> proto::Credential {
     let holder = &credential.holder;
     // Only a sidecar's key acts for a list of agents.
-    let agents = holder.agents.iter().filter(|_| holder.name.contains("/sidecar/"));
+    let agents = holder.agents.iter().filter(|_| holder.is_sidecar());
     proto::Credential {
         key_id: id.as_str().to_owned(),
         identity: holder.name.clone(),
@@ -725,6 +515,11 @@ pub fn credential(id: &CredentialId, credential: &Credential) -> proto::Credenti
         issued_at_ns: nanoseconds(credential.issued_at),
         expires_at_ns: nanoseconds(credential.expires_at),
         shared_sessions: credential.shared_sessions,
+        team: text_or_empty(holder.attribution().team.as_ref()),
+        user: text_or_empty(holder.attribution().user.as_ref()),
+        tags: holder.attribution().tag_texts().collect(),
+        label: credential.label.clone().unwrap_or_default(),
+        last_used_at_ns: credential.last_used_at.map_or(0, nanoseconds),
     }
 }
 

@@ -31,11 +31,13 @@ pub use haltgate_decision::params::PARAMS_BYTES_MAX;
 use haltgate_decision::params::json::Value;
 use haltgate_decision::params::secret::{self, POINTER_BYTES_MAX, POINTERS_MAX};
 use haltgate_decision::{
-    AgentId, ApprovalId, AttemptToken, Digest, DurationNs, GuardId, NanoUsd, Number, OrganizationId, Reason,
-    RequestId, SessionId, SessionKey, Timestamp, ToolName, Verdict, params,
+    AgentId, ApprovalId, AttemptToken, Digest, DurationNs, GuardId, NanoUsd, Number, OrganizationId, Period,
+    Reason, ReasonClass, RequestId, SessionId, SessionKey, Timestamp, ToolName, Verdict, params,
 };
 use haltgate_state_machine::command::{AgentPattern, EndSession, Params, PreExec, Principal, Register};
 use haltgate_state_machine::reply::{Registered, VerdictReply};
+use haltgate_state_machine::row::balance::BalanceStatus;
+use haltgate_state_machine::row::budget::UNLIMITED;
 pub use haltgate_state_machine::row::conversation::PREVIOUS_MARKERS_MAX;
 use unicode_normalization::is_nfkc;
 use unicode_security::{MixedScript as _, skeleton};
@@ -59,7 +61,7 @@ pub const RENEWED_HOLDS_MAX: usize = 256;
 
 /// Parses a Register request and negotiates the protocol version.
 ///
-/// An empty `organization_id` or `agent_id` is taken from the caller's identity. This
+/// An empty organization, agent, team or user is taken from the caller's identity. This
 /// function does not check that the caller may act as the agent.
 ///
 /// # Errors
@@ -70,14 +72,7 @@ pub fn register(
     caller: Principal,
 ) -> Result<(Register, Version), RpcError> {
     let version = negotiate(&message.protocol_version)?;
-    let organization = match (message.organization_id.as_str(), caller.organization.as_ref()) {
-        ("", Some(caller_organization)) => caller_organization.clone(),
-        (text, _) => id("organization_id", OrganizationId::parse(text))?,
-    };
-    let agent = match (message.agent_id.as_str(), caller.agents.as_slice()) {
-        ("", [AgentPattern::Exact(caller_agent)]) => caller_agent.clone(),
-        (text, _) => id("agent_id", AgentId::parse(text))?,
-    };
+    let (organization, agent) = named_agent(&message.organization_id, &message.agent_id, &caller)?;
     let resume = optional("session_id", &message.session_id, SessionId::parse)?;
     let session_key = optional("session_key", &message.session_key, SessionKey::parse)?;
     if resume.is_some() && session_key.is_some() {
@@ -99,6 +94,9 @@ pub fn register(
     let software = software(message)?;
     bounded_pairs("metadata", &message.metadata)?;
     let guard = optional("guard_id", &message.guard_id, GuardId::parse)?;
+    let mut attribution = crate::attribution::parse(&message.team, &message.user, &message.tags)?;
+    attribution.team = attribution.team.or_else(|| caller.attribution().team.clone());
+    attribution.user = attribution.user.or_else(|| caller.attribution().user.clone());
     let request = optional_request(&message.request_id, || {
         let mut fingerprint = Fingerprint::new("register")
             .text(organization.as_str())
@@ -109,7 +107,8 @@ pub fn register(
             .text(&message.framework)
             .text(&message.runtime)
             .text(&version.to_string())
-            .pairs(&message.metadata);
+            .pairs(&message.metadata)
+            .optional_text("attribution", &attribution.to_string());
         // The remaining fields are part of the fingerprint only if they are set.
         if let Some(key) = &session_key {
             fingerprint = fingerprint.text(key.as_str());
@@ -138,6 +137,7 @@ pub fn register(
         renew_daily: message.renew_daily,
         limits: limits.map(Box::new),
         software,
+        attribution: attribution.into_stored(),
     };
     Ok((command, version))
 }
@@ -263,6 +263,7 @@ pub fn pre_exec(
         has_error_signal: has_error_signal(&String::from_utf8_lossy(&message.params_json)),
         subagent: optional_name("subagent", &message.subagent)?,
         tags: attributes_digest(message),
+        attribution: crate::attribution::of_call(&message.tags),
         conversation: loops::conversation(message)?,
         appears_read_only: loops::appears_read_only(message).then_some(true),
         attempt: optional("attempt", &message.attempt, AttemptToken::parse)?,
@@ -543,6 +544,19 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
     } else {
         Some(NanoUsd::ZERO)
     };
+    let mut balance = reply.balance.clone();
+    if let Some(balance) = balance.as_mut().filter(|_| agent_reason != reply.reason) {
+        balance.remaining = 0;
+    }
+    // A rate limit has no retry time if the call can never fit.
+    let is_rate_limited = reply.retry_after.is_some()
+        && balance
+            .as_ref()
+            .is_some_and(|balance| balance.period == Period::Minute);
+    let class = match agent_reason.class() {
+        ReasonClass::Unaffordable | ReasonClass::Exhausted if is_rate_limited => ReasonClass::Temporary,
+        class => class,
+    };
     let reason = agent_reason.code().into_owned();
     proto::PreExecResponse {
         session_id: reply.session.as_str().to_owned(),
@@ -553,21 +567,18 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
             Verdict::Allow | Verdict::Hitl => proto::DenyReason::Unspecified,
         }
         .into(),
-        human_readable_reason: match &reply.blocked_by {
-            _ if let Some(explanation) = &reply.explanation => explanation.clone(),
-            // A meter is a usage limit per calendar period. Only the name of a meter contains `#`.
-            Some(meter) if meter.contains('#') => {
-                format!("This call would exceed the limit of the meter {meter}.")
-            }
-            _ if let Some(findings) = &reply.findings => findings.explain(agent_reason.explanation()),
-            Some(_) | None => agent_reason.explanation().to_owned(),
+        human_readable_reason: match (&reply.explanation, &reply.findings) {
+            (Some(explanation), _) => explanation.clone(),
+            (None, Some(findings)) => findings.explain(agent_reason.explanation()),
+            (None, None) => agent_reason.explanation().to_owned(),
         },
+        balance: balance.as_deref().map(balance_status),
         budget_remaining_usd: remaining.map_or(0.0, money::to_dollars),
         repeat_count: i32::try_from(reply.repeats).unwrap_or(i32::MAX),
         daemon_time_ns: nanoseconds(reply.position.time),
         probabilistic_deny: false,
         all_reasons: vec![reason.clone()],
-        reason_class: enum_map::reason_class(agent_reason.class()).into(),
+        reason_class: enum_map::reason_class(class).into(),
         reason,
         approval_id: text_or_empty(reply.approval_id.as_ref()),
         authorization: Vec::new(),
@@ -597,6 +608,41 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
                 .and_then(|findings| findings.message.as_ref()),
         ),
     }
+}
+
+/// Converts what a caller may know about a balance to a message.
+pub fn balance_status(status: &BalanceStatus) -> proto::BalanceStatus {
+    let remaining = if status.amount == UNLIMITED {
+        UNLIMITED
+    } else {
+        status.remaining
+    };
+    proto::BalanceStatus {
+        budget: status.budget.to_string(),
+        value: status.value.clone(),
+        unit: status.unit.to_string(),
+        period: status.period.to_string(),
+        amount: status.unit.format(status.amount),
+        remaining: status.unit.format(remaining),
+        resets_at_ns: status.resets_at.map_or(0, nanoseconds),
+    }
+}
+
+/// Parses the organization and the agent of a request, which default to those of the caller.
+pub fn named_agent(
+    organization_id: &str,
+    agent_id: &str,
+    caller: &Principal,
+) -> Result<(OrganizationId, AgentId), ValidationError> {
+    let organization = match (organization_id, caller.organization.as_ref()) {
+        ("", Some(caller_organization)) => caller_organization.clone(),
+        (text, _) => id("organization_id", OrganizationId::parse(text))?,
+    };
+    let agent = match (agent_id, caller.agents.as_slice()) {
+        ("", [AgentPattern::Exact(caller_agent)]) => caller_agent.clone(),
+        (text, _) => id("agent_id", AgentId::parse(text))?,
+    };
+    Ok((organization, agent))
 }
 
 /// Returns the reason to report to the agent. A guard can deny calls at random when the budget is

@@ -101,6 +101,7 @@ pub fn entry_message(entry: &Entry, signature: Option<&EntrySignature>) -> shack
         facts: entry.facts().to_vec(),
         authenticated_by_node: entry.authenticated_by_node.clone(),
         credential_id: entry.credential_id.clone(),
+        attribution: entry.attribution.clone().unwrap_or_default(),
         signed_command: entry.signed_command.clone().unwrap_or_default(),
     }
 }
@@ -191,6 +192,7 @@ pub fn entry(message: &shackle::AuditEntry) -> Result<Entry, ValidationError> {
         facts: (!message.facts.is_empty()).then(|| message.facts.clone().into()),
         authenticated_by_node: message.authenticated_by_node.clone(),
         credential_id: message.credential_id.clone(),
+        attribution: (!message.attribution.is_empty()).then(|| message.attribution.clone()),
         signed_command: (!message.signed_command.is_empty()).then(|| message.signed_command.clone()),
     })
 }

@@ -113,6 +113,8 @@ entry_line! {
     credential_id: String = credential_id;
     #[serde(default, skip_serializing_if = "Option::is_none")]
     signed_command: Option<String> = signed_command;
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    attribution: Option<String> = attribution;
 }
 
 /// Writes the fields of a detail in the order in which they are hashed. A `Value` would sort them.

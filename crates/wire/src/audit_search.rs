@@ -1,14 +1,16 @@
 //! Parsing of the requests that search the audit log.
 
 use haltgate_audit::Kind;
-use haltgate_decision::{AgentId, ApprovalId, OrganizationId, SessionKey, Timestamp, ToolName, Verdict};
+use haltgate_decision::{
+    AgentId, ApprovalId, Attribution, OrganizationId, SessionKey, Timestamp, ToolName, Verdict,
+};
 use haltgate_state_machine::Scope;
 
 use crate::audit::parse_verdict;
 use crate::pagination::{Page, page};
 use crate::proto::haltgate::audit::v1 as proto;
 use crate::scope::owner_scope;
-use crate::validate::{ValidationError, bounded, optional, reject};
+use crate::validate::{ValidationError, bounded, max_items, optional, reject};
 
 /// The maximum length in bytes of a model or a reason that can be searched for.
 pub const VALUE_BYTES_MAX: usize = 256;
@@ -42,6 +44,8 @@ pub struct Filter {
     pub kind: Option<Kind>,
     /// The approval request.
     pub approval: Option<ApprovalId>,
+    /// Attributes such as `team=data`, all of which an entry must have.
+    pub attributes: Vec<String>,
     /// Whether only entries about a session match. The server sets this from the caller's role.
     pub sessions_only: bool,
 }
@@ -73,6 +77,8 @@ pub struct FindSessions {
     pub query: Option<SessionKey>,
     /// Whether `query` must be the complete name or ID.
     pub exact: bool,
+    /// Whether `query` can also be any part of the name of a recent session, ignoring case.
+    pub anywhere: bool,
     /// The organization.
     pub organization: Option<OrganizationId>,
     /// The agent.
@@ -96,6 +102,7 @@ pub fn search(message: &proto::AuditSearchRequest) -> Result<Search, ValidationE
         reason: text("reason", &message.reason)?,
         kind: kind(&message.kind)?,
         approval: optional("approval_id", &message.approval_id, ApprovalId::parse)?,
+        attributes: attributes(&message.attributes)?,
         ..time_range(message.since_ns, message.until_ns)?
     };
     Ok(Search {
@@ -141,6 +148,7 @@ pub fn find_sessions(message: &proto::AuditFindSessionsRequest) -> Result<FindSe
     Ok(FindSessions {
         query: optional("query", &message.query, SessionKey::parse)?,
         exact: message.exact,
+        anywhere: message.anywhere && !message.exact,
         organization: optional("organization_id", &message.organization_id, OrganizationId::parse)?,
         agent: optional("agent_id", &message.agent_id, AgentId::parse)?,
         page: page(message.page_size, &message.page_token)?,
@@ -167,6 +175,16 @@ pub(crate) fn time_range(since_ns: i64, until_ns: i64) -> Result<Filter, Validat
 fn text(field: &'static str, value: &str) -> Result<Option<String>, ValidationError> {
     bounded(field, value, 0, VALUE_BYTES_MAX)?;
     Ok((!value.is_empty()).then(|| value.to_owned()))
+}
+
+fn attributes(pairs: &[String]) -> Result<Vec<String>, ValidationError> {
+    max_items("attributes", pairs.len(), crate::attribution::TAGS_MAX)?;
+    let is_valid =
+        |pair: &String| !pair.is_empty() && !pair.contains(',') && pair.parse::<Attribution>().is_ok();
+    match pairs.iter().all(is_valid) {
+        true => Ok(pairs.to_vec()),
+        false => reject("attributes", "must be team=VALUE, user=VALUE or tag:NAME=VALUE"),
+    }
 }
 
 fn kind(name: &str) -> Result<Option<Kind>, ValidationError> {

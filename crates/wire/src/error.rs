@@ -49,7 +49,7 @@ pub enum Code {
     RequestConflict,
     /// The request is malformed.
     InvalidRequest,
-    /// The account, guard, halt, member or audit entry does not exist.
+    /// The budget, guard, halt, member or audit entry does not exist.
     NotFound,
     /// The current state does not permit the request.
     FailedPrecondition,
@@ -324,7 +324,7 @@ mod tests {
             ),
             (Refusal::Invalid(too_high), Code::InvalidRequest, "call_number"),
             (
-                Refusal::Invalid(InvalidError::GrantOverflow),
+                Refusal::Invalid(InvalidError::TtlWithoutDrain),
                 Code::InvalidRequest,
                 "",
             ),

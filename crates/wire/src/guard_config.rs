@@ -2,7 +2,7 @@
 //!
 //! In a message, 0 usually disables a limit. In a `Guard`, a disabled limit is `None`.
 //!
-//! Guard files in TOML and JSON are deserialized directly into `GuardConfig`, using serde
+//! [Guard files](mod@file) and the flat JSON of the APIs are deserialized into `GuardConfig`, using
 //! attributes that `build.rs` adds. A key that a file omits is absent from the message, and the
 //! [guard](haltgate_state_machine::Guard) does not set it.
 //!
@@ -20,6 +20,7 @@ pub mod presets;
 mod prices;
 mod rules;
 pub(crate) mod setting;
+pub mod source;
 
 use std::collections::BTreeMap;
 
@@ -203,7 +204,7 @@ settings! {
 /// The keys that apply only to an organization's guards, and not to the default guard.
 const TENANT_ONLY_KEYS: [&str; 4] = ["version", "parent_guard_id", "agents", "owners"];
 
-/// Returns the keys that the default guard can have in a node's configuration. The map's value is
+/// Returns the fields that the default guard can have in a node's configuration. The map's value is
 /// `true` for keys that take a string.
 pub fn keys() -> BTreeMap<String, bool> {
     #[expect(

@@ -29,6 +29,7 @@
 
 pub mod admin;
 pub mod agent;
+pub mod attribution;
 pub mod audit;
 pub mod audit_export;
 pub mod audit_search;

@@ -41,6 +41,7 @@ macro_rules! rpcs {
                 PostExec              PostExec            post_exec(PostExecNotification)                  Empty                         SETTLE          one
                 Heartbeat             Heartbeat           heartbeat(Heartbeat)                             HeartbeatAck                  SETTLE          one
                 GetSessionState       GetSessionState     get_session_state(GetSessionStateRequest)        SessionState                  AGENTS          one
+                ListBalances          ListBalances        list_balances(ListBalancesRequest)               ListBalancesResponse          AGENTS          one
                 EndSession            EndSession          end_session(EndSessionRequest)                   EndSessionResponse            AGENTS          one
                 Delegate              Delegate            delegate(DelegateRequest)                        DelegateResponse              AGENTS          one
                 WaitApproval          WaitApproval        wait_approval(WaitApprovalRequest)               WaitApprovalResponse          AGENTS          many(WaitApprovalStream)
@@ -63,17 +64,22 @@ macro_rules! rpcs {
             }
             "haltgate.admin.v1.Budgets" = admin_v1::budgets_server::{Budgets, BudgetsServer}, budgets, Urgent {
                 BudgetsSet            Set                 set(BudgetsSetRequest)                           BudgetsSetResponse            OPERATE         one
-                BudgetsGrant          Grant               grant(BudgetsGrantRequest)                       BudgetsGrantResponse          OPERATE         one
                 BudgetsGet            Get                 get(BudgetsGetRequest)                           BudgetsGetResponse            READ            one
                 BudgetsList           List                list(BudgetsListRequest)                         BudgetsListResponse           READ            one
-                BudgetsAdjust        Adjust              adjust(BudgetsAdjustRequest)                   BudgetsAdjustResponse        OPERATE         one
-                BudgetsAllocate          Allocate            allocate(BudgetsAllocateRequest)                       BudgetsAllocateResponse          OPERATE         one
-                BudgetsReturn         Return              r#return(BudgetsReturnRequest)                   BudgetsReturnResponse         OPERATE         one
                 BudgetsDelete         Delete              delete(BudgetsDeleteRequest)                     BudgetsDeleteResponse         OPERATE         one
-                BudgetsPreviewDelete  PreviewDelete       preview_delete(BudgetsPreviewDeleteRequest)      BudgetsPreviewDeleteResponse  READ            one
+                BudgetsOverride       Override            r#override(BudgetsOverrideRequest)               BudgetsOverrideResponse       OPERATE         one
+                BudgetsListOverrides  ListOverrides       list_overrides(BudgetsListOverridesRequest)      BudgetsListOverridesResponse  READ            one
+                BudgetsAdd            Add                 add(BudgetsAddRequest)                           BudgetsAddResponse            OPERATE         one
+                BudgetsAdjust         Adjust              adjust(BudgetsAdjustRequest)                     BudgetsAdjustResponse         OPERATE         one
             }
             "haltgate.admin.v1.Usage" = admin_v1::usage_server::{Usage, UsageServer}, usage, Urgent {
                 UsageGet              Get                 get(UsageGetRequest)                             UsageGetResponse              READ            one
+            }
+            "haltgate.admin.v1.Channels" = admin_v1::channels_server::{Channels, ChannelsServer}, channels, Urgent {
+                ChannelsSet           Set                 set(ChannelsSetRequest)                          ChannelsSetResponse           OPERATE         one
+                ChannelsList          List                list(ChannelsListRequest)                        ChannelsListResponse          READ            one
+                ChannelsTest          Test                test(ChannelsTestRequest)                        ChannelsTestResponse          OPERATE         one
+                ChannelsDelete        Delete              delete(ChannelsDeleteRequest)                    ChannelsDeleteResponse        OPERATE         one
             }
             "haltgate.admin.v1.Guards" = admin_v1::guards_server::{Guards, GuardsServer}, guards, Urgent {
                 GuardsPut             Put                 put(GuardsPutRequest)                            GuardsPutResponse             PUT_GUARD       one
@@ -97,6 +103,7 @@ macro_rules! rpcs {
             }
             "haltgate.admin.v1.Sessions" = admin_v1::sessions_server::{Sessions, SessionsServer}, sessions, Urgent {
                 SessionsList          List                list(SessionsListRequest)                        SessionsListResponse          READ            one
+                SessionsListBlocked   ListBlocked         list_blocked(SessionsListBlockedRequest)         SessionsListBlockedResponse   READ            one
                 SessionsListRuns      ListRuns            list_runs(SessionsListRunsRequest)               SessionsListRunsResponse      READ            one
                 SessionsGet           Get                 get(SessionsGetRequest)                          SessionsGetResponse           READ            one
                 SessionsResetCircuit  ResetCircuit        reset_circuit(SessionsResetCircuitRequest)       SessionsResetCircuitResponse  OPERATE         one

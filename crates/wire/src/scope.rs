@@ -6,7 +6,7 @@ use haltgate_state_machine::{InvalidScope, Scope};
 
 use crate::validate::{ValidationError, reject};
 
-/// Parses the `scope` field of a request as a halt scope, a guard scope or an account ID.
+/// Parses the `scope` field of a request as a halt scope, a guard scope or a scope ID.
 pub fn parse_scope<T: FromStr<Err = InvalidScope>>(text: &str) -> Result<T, ValidationError> {
     T::from_str(text).map_err(|error| ValidationError::new("scope", error.to_string()))
 }
@@ -18,8 +18,11 @@ pub fn owner_scope(text: &str) -> Result<Option<Scope>, ValidationError> {
     }
     match parse_scope(text)? {
         scope @ (Scope::Organization(_) | Scope::Agent(..)) => Ok(Some(scope)),
-        Scope::Global | Scope::Session(_) | Scope::Guard(..) | Scope::Run(_) => {
-            reject("scope", "must be org/ORG, org/ORG/agent/AGENT, or empty")
-        }
+        Scope::Global
+        | Scope::Session(_)
+        | Scope::Guard(..)
+        | Scope::Run(_)
+        | Scope::Team(..)
+        | Scope::User(..) => reject("scope", "must be org/ORG, org/ORG/agent/AGENT, or empty"),
     }
 }

@@ -134,7 +134,7 @@ class Release:
         return path
 
     def issue_key(self):
-        self.admin("budget set org/acme 1000")
+        self.admin("budget set total 1000 --org acme")
         return self.admin("access api-key issue org/acme/agent/bot-1")
 
     @contextmanager

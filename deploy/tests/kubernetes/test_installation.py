@@ -87,7 +87,7 @@ def test_custom_values_with_provisioning_and_the_proxy(release):
         serviceAccount={"create": False, "name": "ours"},
         extraEnv=[{"name": "HALTGATE_NODE_NAME", "value": "custom-name"}],
         podSecurityContext={"runAsUser": 1234, "runAsGroup": 1234, "fsGroup": 1234},
-        provisioning={"organizations": {"acme": {"budget": 123}}},
+        provisioning={"organizations": {"acme": {"budgets": {"total": {"amount": "123"}}}}},
         proxy={
             "enabled": True,
             "config": '[[upstreams]]\nname = "openai"\napi = "openai"\nurl = "http://127.0.0.1:1"\napi_key_env = "KEY"',
@@ -99,7 +99,7 @@ def test_custom_values_with_provisioning_and_the_proxy(release):
     assert (pod["spec"]["priority"], pod["spec"]["serviceAccountName"], pod["spec"]["securityContext"]["runAsUser"]) == (1, "ours", 1234)
     assert pod["spec"]["affinity"] == release.values["affinity"]
     release.wait_for_log("gate-1", "custom-name")
-    assert "123.00" in release.run("kubectl exec deploy/gate-controller -- haltgate budget show org/acme")
+    assert "123.00" in release.run("kubectl exec deploy/gate-controller -- haltgate budget show total --org acme")
     release.run(f"curl -fsS http://{release.address('gate-proxy')}:4000/readyz")
     # The proxy tries its upstream only after the cluster has accepted its certificate and the key.
     key = "$(kubectl exec deploy/gate-controller -- haltgate access api-key issue org/acme/agent/a)"

@@ -20,7 +20,7 @@ def lose_all_volumes(release):
 def test_restore_from_s3_keeps_halts_and_revocations(release, bucket, ca):
     release.helm()
     key, old = release.issue_key(), release.secret("haltgate-ca")
-    release.admin("budget set org/globex 1")
+    release.admin("budget set total 1 --org globex")
     release.admin("kill engage org/globex --reason runaway")
     release.admin("access identity revoke cluster/admin/mallory --reason stolen")
     release.run_cron_job("backup")
@@ -48,7 +48,7 @@ def test_backup_on_a_volume_can_be_checked_and_restored(release):
     claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "backups"}, "spec": spec}
     release.run("kubectl create -f -", json.dumps(claim))
     release.helm(backup={"claim": "backups"})
-    release.admin("budget set org/globex 1")
+    release.admin("budget set total 1 --org globex")
     release.admin("kill engage org/globex --reason runaway")
     release.follow("docs/runbooks/backup.md", "On Kubernetes")
     assert "verified from entry 1" in release.follow("docs/operations/kubernetes.md", "Check a backup")

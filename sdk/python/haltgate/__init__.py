@@ -17,6 +17,7 @@ from haltgate.client import Call, Haltgate, Session
 from haltgate.verdict import (
     Approval,
     ApprovalPending,
+    Balance,
     Denied,
     RunStopped,
     Successor,
@@ -46,6 +47,7 @@ __all__ = [
     "AsyncHaltgate",
     "AsyncSession",
     "AuditResult",
+    "Balance",
     "Call",
     "Denied",
     "Evaluation",

@@ -45,6 +45,7 @@ from haltgate._outcome import (
 )
 from haltgate._params import EncodedParams, dump_json, encode_params, has_path
 from haltgate._proposal import Proposal, proposal_fields
+from haltgate._tags import session_tags
 from haltgate._trace import Span
 from haltgate._transport.blocking import Transport
 from haltgate._transport.client_logic import (
@@ -112,8 +113,9 @@ class BaseSession(Generic[CallType]):
         self._reports_first = False
         # This placeholder is never started, so `_is_open` is false until `_open` replaces it.
         self._watcher = Watcher(transport, "", self)
+        self._tags = session_tags(options.get("tags"))
         # The request always has a session key, so that repeating it finds the same session.
-        body = encode_json({"session_key": key or new_id(), **options})
+        body = encode_json({"session_key": key or new_id(), **options, "tags": self._tags or None})
         self._register_request = Request("POST", "/v1/sessions", body=body)
         self._has_caller_key = bool(key)
         # One lock for each process, because a fork can copy a lock while it is held.
@@ -131,6 +133,9 @@ class BaseSession(Generic[CallType]):
         self._open_streams = OpenStreams()
         self._halt_listeners.append(self._open_streams.cut)
         self._exit_listeners.append(self._open_streams.cut)
+        # These outlive the session, because a late report corrects the charge of an expired hold.
+        self._background_requests = OpenStreams()
+        self._halt_listeners.append(self._background_requests.cut)
         if (options.get("limits") or {}).get("budget_usd") and proxy_url():
             log.warning(
                 "the budget of this session does not apply to the model requests that the enclosing "
@@ -187,8 +192,9 @@ class BaseSession(Generic[CallType]):
                 outcome is reported. If it is omitted, the guard determines the amount.
             wait: How long to wait for an approver if the call needs approval. The default is not
                 to wait.
-            tags: Up to 32 key-value pairs that policy rules can match.
-            model: The name of the model that the call uses, for policy rules and meters.
+            tags: Up to 32 key-value pairs for rules, budgets and reports. They are written to the
+                audit log, and cannot override the session's tags.
+            model: The name of the model that the call uses, for policy rules and budgets.
             estimated_tokens: The number of tokens that the call is expected to use.
             follow_approval: Whether an approval of the same tool, parameters, subagent and tags in
                 this session also authorizes this call, once. Set it if a retry cannot use the same
@@ -253,7 +259,7 @@ class BaseSession(Generic[CallType]):
             "secret": os.urandom(22).hex()[:43],
         }
         child = self._new_delegate()
-        child._parent = self
+        child._parent, child._tags = self, self._tags
         # The path is known only once this session is open.
         child._register_request = Request("POST", "", new_id(), encode_json(fields))
         # A label restricts the whole tree, so every session must wait for its delivery.
@@ -339,7 +345,8 @@ class BaseSession(Generic[CallType]):
             context_reads: If `input_tokens` is not an upper bound, because the provider adds input
                 such as search results, how often the model may read its whole context window.
             fee: A further cost in US dollars that the price table lacks.
-            tags: Up to 32 key-value pairs that policy rules can match.
+            tags: Up to 32 key-value pairs for rules, budgets and reports. They are written to the
+                audit log, and cannot override the session's tags.
             wait: How long to wait for an approver if the call needs approval.
 
         Raises:

@@ -91,6 +91,9 @@ class AsyncHaltgate:
         limits: Mapping[str, Any] | None = None,
         framework: str | None = None,
         metadata: Mapping[str, str] | None = None,
+        tags: Mapping[str, str] | None = None,
+        team: str | None = None,
+        user: str | None = None,
     ) -> AsyncSession:
         """Returns a session for one run of an agent. See `Haltgate.session`."""
         options = {
@@ -99,6 +102,9 @@ class AsyncHaltgate:
             "limits": run_limits(budget, limits),
             "framework": framework,
             "metadata": metadata,
+            "tags": tags,
+            "team": team,
+            "user": user,
         }
         return AsyncSession(self, key, options)
 

@@ -105,6 +105,9 @@ class Haltgate(Transport):
         limits: Mapping[str, Any] | None = None,
         framework: str | None = None,
         metadata: Mapping[str, str] | None = None,
+        tags: Mapping[str, str] | None = None,
+        team: str | None = None,
+        user: str | None = None,
     ) -> Session:
         """Returns a session for one run of an agent, without contacting the cluster.
 
@@ -121,9 +124,14 @@ class Haltgate(Transport):
                 could loosen a guard, opening the session fails with an error that names it.
             framework: The name of the agent framework. It is informational only.
             metadata: Up to 32 key-value pairs to store with the session.
+            tags: Up to 16 tags for all calls of the session, such as `{"customer": "c-1042"}`.
+                Budgets, reports and rules can use them, and they are written to the audit log.
+            team: The session's team. Only a sidecar's credentials may set it.
+            user: The session's user. Only a sidecar's credentials may set it.
 
         Raises:
-            ValueError: `budget` is not a positive amount, or `limits` also has `budget_usd`.
+            ValueError: `budget` is not a positive amount, `limits` also has `budget_usd`, or a
+                tag is invalid.
         """
         options = {
             "agent": agent,
@@ -131,6 +139,9 @@ class Haltgate(Transport):
             "limits": run_limits(budget, limits),
             "framework": framework,
             "metadata": metadata,
+            "tags": tags,
+            "team": team,
+            "user": user,
         }
         return Session(self, key, options)
 

@@ -41,7 +41,7 @@ class Verdict:
     warnings: tuple[str, ...] = ()
     """Warnings for the agent, such as the names of limits that are nearly exhausted."""
     blocked_by: str | None = None
-    """The scope of the halt, guard or budget that denied the call, such as `org/acme`."""
+    """The scope of the halt or guard that denied the call, or the ID of the budget."""
     ticket: str | None = field(default=None, repr=False)
     """A signed, single-use authorization to execute the call, if the guard issues tickets."""
     audit_sequence: str | None = None
@@ -58,6 +58,8 @@ class Verdict:
     """Whether a rule depends on the call's success, so that later calls wait for its report."""
     reason_class: str = "refused"
     """What `reason` means for the agent, such as `stopped`, `exhausted` or `temporary`."""
+    balance: Balance | None = None
+    """The balance that denied the call, or else the tightest balance of a model call."""
 
     @property
     def allowed(self) -> bool:
@@ -66,6 +68,26 @@ class Verdict:
 
     def __bool__(self) -> NoReturn:
         raise TypeError("a Verdict cannot be used as a boolean; test verdict.allowed instead")
+
+
+@dataclass(frozen=True, slots=True)
+class Balance:
+    """What is left of a budget for the caller. The amounts are decimal text."""
+
+    budget: str
+    """The budget's ID, such as `org/acme/budget/teams`, or the scope of a `budget_usd`."""
+    value: str | None
+    """The team, user or other value that has this balance, or `None` if the balance is shared."""
+    unit: str
+    """`usd`, `tokens`, `calls`, or `units` for the total of an argument."""
+    period: str
+    """`total`, `minute`, `hour`, `day`, `week` or `month`."""
+    amount: str
+    """The limit, or `unlimited`."""
+    remaining: str
+    """What has not been spent, or `unlimited`. This includes what running calls have reserved."""
+    resets_at: str | None
+    """The end of the period in RFC 3339 format, or `None` if the budget never resets."""
 
 
 @dataclass(frozen=True, slots=True)

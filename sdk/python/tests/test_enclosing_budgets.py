@@ -24,7 +24,7 @@ from haltgate._transport.client_logic import Cluster
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[DevNode]:
     with DevNode() as node:
-        node.cli("budget", "set", "org/acme", "unlimited")
+        node.set_budget("org/acme", "unlimited")
         yield node
 
 

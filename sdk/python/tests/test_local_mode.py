@@ -170,7 +170,7 @@ def test_preset_is_accepted(preset: str, tmp_path: Path) -> None:
 
 def test_guard_file_with_prices_keeps_spending_and_default_rules(tmp_path: Path) -> None:
     file, data = tmp_path / "guard.toml", tmp_path / "data"
-    file.write_text("version = 7\nbudget_usd = 3\ndefault_cost_usd = 1")
+    file.write_text("version = 7\nbudget_usd = 3\nprices.default_cost_usd = 1")
     haltgate.init(guard_file=file, data_dir=data)
     assert outcome(pay, 0) == "ran"
     assert outcome(call_tool, "sh", {"command": "rm -rf /"}) == "policy:shell.delete_root"
@@ -434,8 +434,8 @@ def test_local_approver_sees_the_proposal_and_has_one_vote(
         return True
 
     (tmp_path / "guard.toml").write_text(
-        'max_level = 2\ntools = [{ tool = "deploy", level = 2 }]\n'
-        f"levels = [{{ level = 2, approvers = {approvers}, evidence = 1 }}]"
+        'risk.max_level = 2\ntools = [{ tool = "deploy", level = 2 }]\n'
+        f"risk.levels = [{{ level = 2, approvers = {approvers}, evidence = 1 }}]"
     )
     haltgate.init(guard_file=tmp_path / "guard.toml", approvals=approve)
 
@@ -452,7 +452,9 @@ def test_local_approver_sees_the_proposal_and_has_one_vote(
 
 
 def test_deadline_aborts_a_generator_and_blocks_later_calls(tmp_path: Path) -> None:
-    (tmp_path / "guard.toml").write_text('call_deadline_seconds = 1\nunresolved = "block"')
+    (tmp_path / "guard.toml").write_text(
+        'calls.call_deadline_seconds = 1\ncalls.unresolved = "block"'
+    )
     haltgate.init(guard_file=tmp_path / "guard.toml")
 
     @haltgate.guard

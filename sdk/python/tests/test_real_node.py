@@ -118,10 +118,11 @@ def test_budgets_and_guards_deny(real_node: Node, client: Haltgate) -> None:
     ):
         raise AssertionError("the tool ran")
     assert (
-        denied.value.reason == "organization_quota_exceeded"
-        and "Tell the user" in denied.value.model_message
+        denied.value.reason == "budget_exceeded" and "Tell the user" in denied.value.model_message
     )
-    put_guard(real_node, "org/acme/guard/readers", 'agents = ["*"]\nallowed_tools = ["search"]\n')
+    put_guard(
+        real_node, "org/acme/guard/readers", 'access.agents = ["*"]\nallowed_tools = ["search"]\n'
+    )
     with client.session(guard="readers") as session:
         assert session.ask("search", {}).allowed
         assert session.ask("pay", {}).reason == "escalation:tool_not_allowed"
@@ -136,9 +137,9 @@ def test_reported_labels_apply_to_the_next_call(
     put_guard(
         real_node,
         "org/acme/guard/no-untrusted",
-        """agents = ["*"]
+        """access.agents = ["*"]
         rules = [{ id = "no-untrusted", tools = ["send"], given.labels = [{ label = "untrusted" }] }]
-        model_prices = [{ model = "m", price = { input_usd = 1.0, output_usd = 1.0, cached_input_usd = 0.1 } }]""",
+        prices.model_prices = [{ model = "m", price = { input_usd = 1.0, output_usd = 1.0, cached_input_usd = 0.1 } }]""",
     )
     # Disable background delivery, to show that the labels do not depend on it.
     monkeypatch.setattr(client._outbox, "put", lambda *_: None)
@@ -195,7 +196,9 @@ def test_call_does_not_run_again_after_a_crash(real_node: Node, tmp_path: Path) 
         client.close(timeout=60)
 
 
-APPROVAL_GUARD = 'agents = ["*"]\nrules = [{ id = "pay", effect = "ask", tools = ["pay"] }]\n'
+APPROVAL_GUARD = (
+    'access.agents = ["*"]\nrules = [{ id = "pay", effect = "ask", tools = ["pay"] }]\n'
+)
 
 
 def decide(node: Node, *command: str) -> None:
@@ -367,7 +370,7 @@ def test_rule_compares_a_decimal_and_its_approval_covers_every_digit(
     real_node: Node, client: Haltgate
 ) -> None:
     rule = '{ id = "large", effect = "ask", tools = ["pay"], expr = "args.amount > 100" }'
-    put_guard(real_node, "org/acme/guard/decimals", f'agents = ["*"]\nrules = [{rule}]\n')
+    put_guard(real_node, "org/acme/guard/decimals", f'access.agents = ["*"]\nrules = [{rule}]\n')
     # The nearest float to both amounts is 101.0.
     first, second = Decimal("101.000000000000000001"), Decimal("101.000000000000000002")
     with client.session(guard="decimals") as session:

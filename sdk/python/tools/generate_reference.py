@@ -36,7 +36,7 @@ uses the following terms:
 - A [guard](../concepts/guards.md) is the set of limits and policy rules that the cluster applies.
   The functions named `guard` on this page do not define one. They make a tool request a verdict.
 - A [halt](../concepts/kill-switch.md) is an engaged kill switch, which stops agents.
-- A [meter](../concepts/budgets.md#meters) limits cost, tokens or calls per calendar period.
+- A [budget](../concepts/budgets.md) limits cost, tokens or calls per calendar period.
 - A [label](../concepts/guards.md#labels) records that a session has read a kind of data.
 - A *successor* is the replacement call that an [approver](../concepts/approvals.md) creates by
   editing the parameters of a call."""

@@ -111,11 +111,10 @@ export class Authorizer {
     } catch (error) {
       if (!(error instanceof Denied)) throw error;
       if (!(error instanceof RunStopped)) return error;
-      // The money may only be held by other calls, or a meter may cover only this tool. If the
-      // agent really cannot continue, its next model call ends the run.
+      // The money may only be held by other calls. If the agent really cannot continue, its next
+      // model call ends the run.
       const { message, reason, modelMessage, verdict } = error;
-      const isTransient = verdict?.retryAfterMs || verdict?.blockedBy?.includes("#");
-      if (verdict?.reasonClass !== "exhausted" || !isTransient) throw error;
+      if (verdict?.reasonClass !== "exhausted" || !verdict.retryAfterMs) throw error;
       return new Denied(message, { reason, modelMessage, verdict });
     }
   }

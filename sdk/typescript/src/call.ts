@@ -23,9 +23,12 @@ export interface CallOptions {
   estimate?: Money | undefined;
   /** How long to wait for an approver. The default is the session's `wait`. */
   wait?: Wait | undefined;
-  /** Up to 32 key-value pairs that policy rules can match. */
+  /**
+   * Up to 32 key-value pairs for rules, budgets and reports. They are written to the audit log, and
+   * cannot override the session's tags.
+   */
   tags?: Readonly<Record<string, string>> | undefined;
-  /** The name of the model that the call uses, for policy rules and meters. */
+  /** The name of the model that the call uses, for policy rules and budgets. */
   model?: string | undefined;
   /** The number of tokens that the call is expected to use. */
   estimatedTokens?: number | undefined;

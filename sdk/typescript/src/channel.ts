@@ -473,6 +473,7 @@ function overrun(verdict: Verdict): Verdict {
     message,
     modelMessage: `${message} It did not run.`,
     blockedBy: ENCLOSING_RUN,
+    balance: undefined,
     ticket: undefined,
   };
 }

@@ -15,7 +15,7 @@ export {
   type SessionState,
 } from "./session.js";
 export type { Money, Wait } from "./units.js";
-export type { Approval, PendingApproval, Successor, Verdict } from "./verdict.js";
+export type { Approval, Balance, PendingApproval, Successor, Verdict } from "./verdict.js";
 export { currentSession } from "./local/current.js";
 export type { ApprovalRequest } from "./local/approval-request.js";
 export type { ApprovalCallback, Approvals } from "./local/approvals.js";

@@ -5,18 +5,19 @@ import { Channel, type ClientState, newId } from "./channel.js";
 import { checkOptions, notify } from "./errors.js";
 import { guardFunction, type GuardOptions } from "./guard.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";
-import { beginModelCall, checkToolModel } from "./models/holds.js";
+import { beginModelCall, checkOtherModel } from "./models/holds.js";
 import { providerById } from "./models/routes.js";
 import { wrapClient } from "./models/wrap.js";
 import { buildOutcome, type Outcome } from "./outcome.js";
 import { encodeParams } from "./params.js";
+import { sessionTags, type Tags } from "./tags.js";
 import { sessionPath } from "./transport.js";
 import { formatDollars, type Money, parseWait, type Wait } from "./units.js";
 import type { PendingApproval, Verdict } from "./verdict.js";
 
 const OPTIONS = [
   ...["key", "agent", "guard", "budget", "limits", "framework", "metadata"],
-  ...["wait", "onApproval"],
+  ...["tags", "team", "user", "wait", "onApproval"],
 ];
 const CALL_OPTIONS = [
   ...["id", "estimate", "wait", "tags", "model", "estimatedTokens", "followApproval"],
@@ -42,6 +43,15 @@ export interface SessionOptions {
   framework?: string | undefined;
   /** Up to 32 key-value pairs to store with the session. */
   metadata?: Readonly<Record<string, string>> | undefined;
+  /**
+   * Up to 16 tags for all calls of the session, such as `{ customer: "c-1042" }`. Budgets, reports
+   * and rules can use them, and they are written to the audit log.
+   */
+  tags?: Tags | undefined;
+  /** The session's team. Only a sidecar's credentials may set it. */
+  team?: string | undefined;
+  /** The session's user. Only a sidecar's credentials may set it. */
+  user?: string | undefined;
   /** How long a call waits for an approver unless it has its own `wait`. The default is 0. */
   wait?: Wait | undefined;
   /** Called when a call starts to wait for an approver. Its errors are logged and ignored. */
@@ -84,21 +94,33 @@ export class Session {
    * @internal
    */
   readonly waitMs: number;
+  /** @internal */
+  readonly tags: Tags | undefined;
   readonly #hasKey: boolean;
   readonly #newChild: () => Session;
 
   /** @internal */
   constructor(client: ClientState, options: SessionOptions) {
     checkOptions("session", options, OPTIONS);
-    const { key, agent, guard, framework, metadata } = options;
-    const fields = { agent, guard, limits: runLimits(options), framework, metadata };
+    const { key, agent, guard, framework, metadata, team, user } = options;
+    const tags = (this.tags = sessionTags(options.tags));
+    const fields = {
+      agent,
+      guard,
+      limits: runLimits(options),
+      framework,
+      metadata,
+      tags,
+      team,
+      user,
+    };
     this.channel = new Channel(client, key || newId(), fields, options.onApproval);
     // The channel leads to the API key, which must not appear when a session is logged.
     Object.defineProperty(this, "channel", { enumerable: false });
     this.waitMs = parseWait(options.wait);
     this.#hasKey = Boolean(key);
     this.#newChild = () =>
-      new Session(client, { wait: options.wait, onApproval: options.onApproval });
+      new Session(client, { tags, wait: options.wait, onApproval: options.onApproval });
   }
 
   /** The session ID that the cluster assigned. Empty until the session is open. */
@@ -264,8 +286,8 @@ export class Session {
   }
 
   /** @internal */
-  checkToolModel(model: string, options: ModelCallOptions): Promise<void> {
-    return checkToolModel(this.channel, model, options);
+  checkOtherModel(model: string, options: ModelCallOptions): Promise<void> {
+    return checkOtherModel(this.channel, model, options);
   }
 
   /**

@@ -30,7 +30,7 @@ export interface Verdict {
   readonly retryAfterMs: number;
   /** Warnings for the agent, such as the names of limits that are nearly exhausted. */
   readonly warnings: readonly string[];
-  /** The scope of the halt, guard or budget that denied the call, such as `org/acme`. */
+  /** The scope of the halt or guard that denied the call, or the ID of the budget. */
   readonly blockedBy: string | undefined;
   /** A signed, single-use authorization to execute the call, if the guard issues tickets. */
   readonly ticket: string | undefined;
@@ -46,6 +46,26 @@ export interface Verdict {
   readonly holdTtlMs: number;
   /** Whether a rule depends on the call's success, so that later calls wait for its report. */
   readonly awaitReport: boolean;
+  /** The balance that denied the call, or else the tightest balance of a model call. */
+  readonly balance: Balance | undefined;
+}
+
+/** What is left of a budget for the caller. The amounts are decimal text. */
+export interface Balance {
+  /** The budget's ID, such as `org/acme/budget/teams`, or the scope of a `budget_usd`. */
+  readonly budget: string;
+  /** The team, user or other value that has this balance, unless the balance is shared. */
+  readonly value: string | undefined;
+  /** `usd`, `tokens`, `calls`, or `units` for the total of an argument. */
+  readonly unit: string;
+  /** `total`, `minute`, `hour`, `day`, `week` or `month`. */
+  readonly period: string;
+  /** The limit, or `unlimited`. */
+  readonly amount: string;
+  /** What has not been spent, or `unlimited`. This includes what running calls have reserved. */
+  readonly remaining: string;
+  /** The end of the period in RFC 3339 format, unless the budget never resets. */
+  readonly resetsAt: string | undefined;
 }
 
 /** A request for a human approver to decide whether a call may run. */
@@ -90,6 +110,7 @@ export function parseVerdict(body: JsonObject, requestId: string): Verdict {
   const approval = optional(body, "approval", record);
   const successor = optional(body, "successor", record);
   const budget = optional(body, "budget", record);
+  const balance = optional(body, "balance", record);
   if (successor && verdict === "ALLOW") throw malformed("successor");
   return {
     allowed: verdict === "ALLOW" && !replayed,
@@ -121,6 +142,15 @@ export function parseVerdict(body: JsonObject, requestId: string): Verdict {
     coveredInputTokens: optional(body, "covered_input_tokens", count) ?? 0,
     holdTtlMs: optional(body, "hold_ttl_ms", count) ?? 0,
     awaitReport: body.await_report === true,
+    balance: balance && {
+      budget: text(balance, "budget"),
+      value: optional(balance, "value", text) || undefined,
+      unit: text(balance, "unit"),
+      period: text(balance, "period"),
+      amount: text(balance, "amount"),
+      remaining: text(balance, "remaining"),
+      resetsAt: optional(balance, "resets_at", text),
+    },
   };
 }
 

@@ -194,7 +194,7 @@ function haltReason(scope: string): string {
   const [root, , kind, ...rest] = scope.split("/");
   if (root === "global") return "run_halted:global";
   if (root === "org" && kind === undefined) return "run_halted:organization";
-  if (kind === "agent" && rest.length === 1) return "run_halted:agent";
+  if (["agent", "team", "user"].includes(kind!) && rest.length === 1) return `run_halted:${kind}`;
   if (kind === "guard") return `run_halted:guard:${rest.join("/")}`;
   return "run_halted:session";
 }

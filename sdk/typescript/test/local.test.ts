@@ -41,7 +41,7 @@ async function affordable(): Promise<number> {
   for (let count = 0; ; count++) {
     const result = await buy().catch((error: haltgate.Denied) => error);
     if (result === true) continue;
-    assert.match(String(result), /budget_|parent_guard_denied/);
+    assert.match(String(result), /budget_/);
     return count;
   }
 }
@@ -117,7 +117,10 @@ test("the presets for operators are accepted", async () => {
 });
 
 test("a guard file with prices keeps the spending and the default rules", async () => {
-  const guardFile = write("prices.toml", "version = 7\nbudget_usd = 3\ndefault_cost_usd = 1");
+  const guardFile = write(
+    "prices.toml",
+    "version = 7\nbudget_usd = 3\nprices.default_cost_usd = 1",
+  );
   const options = { guardFile, dataDir: join(directory, "prices") };
   await haltgate.init(options);
   await search({ query: "a" });
@@ -365,12 +368,6 @@ test("on a cluster, the limits apply and the callback decides nothing", async (t
   await haltgate.init({ budgetUsd: "3" });
   await haltgate.run(buy);
   assert.deepEqual([await haltgate.run(affordable), await affordable()], [2, 0]);
-  process.env.HALTGATE_RUN = write("run.json", '{"session_key": "outer", "cluster": {}}\n');
-  await haltgate.init({ budgetUsd: "1" });
-  await haltgate.init({ key: "outer" });
-  assert.equal(await affordable(), 1);
-  process.env.HALTGATE_RUN = write("run.json", '{"session_key": "outer"}\n');
-  await assert.rejects(haltgate.init({ budgetUsd: "1" }), /cannot add the budget of init/);
   await haltgate.shutdown();
 });
 
@@ -508,9 +505,9 @@ test("an exported audit log verifies only with its keys and without changes", as
 test("guarded tools and dispatchers compute proposals, which the approver sees", async () => {
   const guardFile = write(
     "levels.toml",
-    `max_level = 2
+    `risk.max_level = 2
     tools = [{ tool = "deploy", level = 2 }]
-    levels = [{ level = 2, approvers = 1, evidence = 1 }]`,
+    risk.levels = [{ level = 2, approvers = 1, evidence = 1 }]`,
   );
   const messages: string[] = [];
   await haltgate.init({ guardFile, approvals: ({ message }) => messages.push(message) > 0 });

@@ -86,7 +86,7 @@ describe("modelCall", () => {
   });
 
   test("renews its hold", async () => {
-    await fixture.putGuard("short-holds", "hold_ttl_seconds = 8");
+    await fixture.putGuard("short-holds", "calls.hold_ttl_seconds = 8");
     const session = fixture.session({ guard: "short-holds" });
     const call = await session.modelCall(SONNET, OPTIONS);
     // This later hold is not renewed, so it expires. The first must outlast it.

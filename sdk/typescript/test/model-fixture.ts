@@ -25,6 +25,7 @@ const SERVER = fileURLToPath(new URL("../../../tests/support/model_server.py", i
 // Each request states its own reply in a header. A reply with `above` rejects higher output limits.
 // One with `after_tool` calls a tool, and uses those fields for the next request.
 // One with `attempts` uses the fields of each item for one request, in order.
+// One with `subagent` starts a subagent.
 const SCRIPT = `
 import json
 remaining = {}
@@ -38,6 +39,9 @@ def script(request):
         reply.update(later)
     elif later:
         reply["tool_calls"] = [ToolCall("Glob", {"pattern": "*"})]
+    if reply.pop("subagent", False):
+        task = {"description": "Help", "prompt": "Help.", "run_in_background": False}
+        reply["tool_calls"] = [ToolCall("Agent", task)]
     return Reply(**{"text": "A good name.", **reply})
 `;
 
@@ -107,8 +111,8 @@ export class Fixture {
   /** Stores a named guard, which a session can select with its option `guard`. */
   async putGuard(name: string, text: string): Promise<void> {
     const file = join(this.directory, `${name}.toml`);
-    await writeFile(file, `agents = ["*"]\n${text}`);
-    await this.#cli("guard", "set", `org/acme/guard/${name}`, file);
+    await writeFile(file, `access.agents = ["*"]\n${text}`);
+    await this.cli("guard", "set", `org/acme/guard/${name}`, file);
   }
 
   /** Returns the amount that the organization has on hold, in nano-USD. */
@@ -116,10 +120,9 @@ export class Fixture {
     return this.amount("held");
   }
 
-  /** Returns an amount of the organization's account, in nano-USD. */
+  /** Returns an amount of the organization's budget, in nano-USD. */
   async amount(name: "held" | "spent"): Promise<bigint> {
-    const accounts: Record<"scope" | typeof name, string>[] = await this.#cli("budget", "show");
-    return toNanos(accounts.find(({ scope }) => scope === "org/acme")![name]);
+    return toNanos((await this.cli("budget", "show", "total"))[name]);
   }
 
   /** Runs a module that can reach the cluster and the model server, and returns its output. */
@@ -145,7 +148,7 @@ export class Fixture {
   }
 
   /** Runs a command as the administrator, and returns its JSON output. */
-  async #cli(...args: string[]): Promise<any> {
+  async cli(...args: string[]): Promise<any> {
     const script = ['. "$0/env" && "$@" --output json', this.cluster["directory"], BINARY, ...args];
     return JSON.parse((await promisify(execFile)("sh", ["-c", ...script])).stdout);
   }

@@ -198,7 +198,7 @@ test("a restarted worker runs a call once", async () => {
 
 test("an abort cancels one call, whose outcome must then be reconciled", async () => {
   const file = join(dirname(cluster.socket), "payments.toml");
-  writeFileSync(file, 'agents = ["*"]\nunresolved = "block"');
+  writeFileSync(file, 'access.agents = ["*"]\ncalls.unresolved = "block"');
   await cluster.cli("admin", "guard", "set", "org/acme/guard/payments", file);
   await using session = client.session({ guard: "payments" });
   const operate = (command: string, ...args: string[]) =>
@@ -219,7 +219,7 @@ test("an abort cancels one call, whose outcome must then be reconciled", async (
 
 test("a ticket is redeemed once, and only for its tool and parameters", async () => {
   const file = join(dirname(cluster.socket), "tickets.toml");
-  writeFileSync(file, 'agents = ["*"]\nticket_ttl_seconds = 300');
+  writeFileSync(file, 'access.agents = ["*"]\ncalls.ticket_ttl_seconds = 300');
   await cluster.cli("admin", "guard", "set", "org/acme/guard/tickets", file);
   // An export waits until the node has registered the key with which it also signs tickets.
   await cluster.cli("admin", "audit", "export", `--to=${file}.jsonl`);

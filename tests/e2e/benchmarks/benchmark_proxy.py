@@ -125,7 +125,7 @@ async def main(stack: ExitStack, litellm: str) -> None:
     model_server = ROOT / "tests/support/model_server.py"
     upstream = start(sys.executable, model_server, "--script", directory / "script.py")
     node = start(BINARY, "dev", directory / "node", "--base-port=0", "--output=json")
-    unlimited = '. ./env; "$0" budget set org/acme unlimited >/dev/null'
+    unlimited = '. ./env; "$0" budget set total unlimited --org acme >/dev/null'
     await asyncio.to_thread(
         subprocess.run, ["sh", "-c", unlimited, BINARY], cwd=directory / "node", check=True
     )

@@ -64,8 +64,8 @@ def test_halt_returns_within_one_second_during_a_flood() -> None:
 
     pool = ThreadPoolExecutor(CONNECTIONS)
     try:
-        cluster.put_guard(f'trip_policy = "never"\n{NO_LOOP_DETECTION}')
-        cluster.cli("budget", "set", "org/other", "1")
+        cluster.put_guard(f'breakers.trip_policy = "never"\n{NO_LOOP_DETECTION}')
+        cluster.set_budget("org/other", "1")
         runs = []
         for number in range(AGENTS):
             key = cluster.cli("access", "api-key", "issue", f"org/acme/agent/flood-{number}")["key"]

@@ -35,7 +35,7 @@ def test_repeated_command_fails_once_its_call_was_allowed() -> None:
 def test_waiting_command_fails_if_the_approver_edits_the_call(tmp_path: Path) -> None:
     with DisposableNode.dev() as node:
         guard = tmp_path / "guard.toml"
-        guard.write_text('hitl_mode = "always"')
+        guard.write_text('approvals.hitl_mode = "always"')
         put = command_line(node, "admin", "guard", "set", "org/acme", str(guard))
         subprocess.run(put, check=True)
         command = [*call_command(node), '{"amount": 250}', "--wait=1m"]

@@ -99,6 +99,19 @@ def test_flags_and_variables_take_precedence_over_the_selected_context(user: Use
     assert role(*connection, **operator) == "operator"
 
 
+def test_context_supplies_the_default_organization(user: User) -> None:
+    connection = [f"--endpoints={user.node.info['grpc']}", f"--ca={user.node.ca}"]
+    user.run("context", "set", "admin", "--org=globex", *connection, *user.certificate("admin"))
+    for options, expected in [
+        ([], "org/globex/budget/spare"),
+        (["--org=initech"], "org/initech/budget/spare"),
+        (["--all-orgs"], "budget/spare"),
+        (user.certificate("operator"), "org/acme/own/budget/spare"),
+    ]:
+        assert user.json("budget", "set", "spare", "9", *options)["budget"] == expected
+        user.run("budget", "delete", "spare", *options)
+
+
 def test_invalid_context_is_not_saved(user: User) -> None:
     before = user.json("context", "list")
     options = [f"--ca={user.node.ca}", *user.certificate("operator")]
@@ -131,7 +144,7 @@ def test_agent_cannot_divert_a_command_with_its_session_name(user: User) -> None
     assert user.json("session", "show", victim[:12])["session"] == victim
 
     # Another organization's names are invisible to the operator.
-    user.run("budget", "set", "org/globex", "1.00")
+    user.run("budget", "set", "total", "1.00", "--org=globex")
     user.call("org/globex/agent/a", "ticket-1", "search")
     operator = "--context=operator"
     assert user.json("session", "show", "ticket-1", operator)["session"] == victim
@@ -145,12 +158,11 @@ def test_agent_cannot_divert_a_command_with_its_session_name(user: User) -> None
 
     halt = user.json("kill", "engage", f"session/{victim[:12]}", "--reason=test", operator)
     assert halt["scope"] == f"session/{victim}"
-    problems = user.json("status", operator)["problems"]
-    assert [victim in problem["problem"] for problem in problems] == [True]
+    assert [block["session"] for block in user.json("status", operator)["blocked"]] == [victim]
 
 
 def test_approver_sees_the_command_and_its_directory(user: User) -> None:
-    user.put_guard('hitl_mode = "always"')
+    user.put_guard('approvals.hitl_mode = "always"')
     params = '{"command":"rm -r build"}'
     approval = user.call(VICTIM, "job", "bash", params, "--cwd=/srv/app", status=3)["approval_id"]
     assert params in user.run("approvals", "list").stdout
@@ -171,22 +183,17 @@ def test_denial_names_the_tool_that_is_not_allowed(user: User) -> None:
     assert "does not allow the tool wipe" in denied.stderr
 
 
-def test_overdrawn_budget_and_meter_are_reported(user: User) -> None:
-    user.run("budget", "set", "org/acme", "20.00")
-    meter = ["budget", "meter", "set", "org/acme", "cap"]
-    user.run(*meter, "20.00", "--period=total")
+def test_overdrawn_budget_is_reported(user: User) -> None:
+    user.run("budget", "set", "total", "20.00", "--org=acme")
     user.call(VICTIM, "job", "pay", "--cost=13.20")
     # Ending the session charges the amount that its call holds.
     user.run("session", "terminate", "job", "--reason=test")
-    assert user.run("budget", "show").stderr == ""
-    user.run(*meter, "10.00", "--period=total")
-    user.run("budget", "set", "org/acme", "12.00")
-    for text in (
-        user.run("budget", "show").stderr,
-        user.run("status", "--context=operator").stdout,
-    ):
-        assert "meter cap of org/acme is OVERDRAWN by 3.20 USD: 13.20 of 10.00 USD spent" in text
-        assert "budget of org/acme is OVERDRAWN by 1.20 USD: 13.20 of 12.00 USD spent" in text
+    assert user.run("budget", "list").stderr == ""
+    for command in ["set", "total", "12.00", "--org=acme"], ["list"], ["show", "total"]:
+        warning = user.run("budget", *command).stderr
+        assert "org/acme/budget/total is OVERDRAWN by 1.20 USD" in warning
+    status = user.run("status", "--context=operator").stdout
+    assert "org/acme/budget/total" in status and "13.20 of 12.00" in status
 
 
 def test_progress_is_shown_only_on_a_terminal(user: User) -> None:
@@ -258,7 +265,7 @@ def test_resume_lifts_a_pause_and_a_trip_but_not_a_halt(user: User) -> None:
 def test_local_is_a_context_like_the_others(user: User) -> None:
     try:
         user.run("context", "use", "local")
-        assert [account["scope"] for account in user.json("budget", "list")] == ["org/local"]
+        assert [budget["org"] for budget in user.json("budget", "list")] == ["local"]
         user.run("local-node", "stop")
         result = user.run("kill", "engage", "global", "--all-contexts", "--reason=test")
         assert "does not stop programs that call haltgate.init()" in result.stderr

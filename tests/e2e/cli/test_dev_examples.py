@@ -54,7 +54,7 @@ def test_printed_commands_request_verdicts_and_find_the_node(printed: list[str])
     assert (first["verdict"], second["verdict"], second["reason"]) == (
         "ALLOW",
         "DENY",
-        "organization_quota_exceeded",
+        "budget_exceeded",
     )
 
 

@@ -393,7 +393,9 @@ def test_unsafe_prompt_is_not_used(user: User, agent: str, fields: dict[str, str
 
 def test_prompt_cannot_replace_the_approvers_of_a_level(tmp_path: Path) -> None:
     with new_user(tmp_path) as user:
-        user.put_guard('tools = [{tool = "pay", level = 1}]\nlevels = [{level = 1, approvers = 2}]')
+        user.put_guard(
+            'tools = [{tool = "pay", level = 1}]\nrisk.levels = [{level = 1, approvers = 2}]'
+        )
         reply = Conversation(user, "claude-code", "--approvals=client").call("pay")
         assert reply.decision == "deny" and "approvals approve" in reply.reason
 

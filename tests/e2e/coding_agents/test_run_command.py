@@ -157,7 +157,7 @@ def test_hints_lead_to_the_local_node(user: User) -> None:
     )
     assert "/console/enter?link=" in user.haltgate("--context=local", "console", "--link").stdout
     (user.home / "prices.toml").write_text(
-        'model_prices = [{model = "my-model", price = {input_usd = 0.1, output_usd = 0.4}}]'
+        'prices.model_prices = [{model = "my-model", price = {input_usd = 0.1, output_usd = 0.4}}]'
     )
     rejected = user.run("pass", "--guard", "prices.toml")
     assert "`haltgate --context local guard set org/local FILE`" in rejected.stderr
@@ -352,6 +352,13 @@ def test_exit_status_shows_that_the_budget_stopped_the_work(user: User) -> None:
     result = user.run("while ask()[0] == 200: pass", "--budget", "0.03")
     assert result.returncode == 8
     assert "error: the budget did not cover all of the command's work" in result.stderr
+
+
+def test_rate_limit_is_not_an_exhausted_budget(user: User) -> None:
+    budget = ["--context=local", "budget"]
+    assert user.haltgate(*budget, "set", "rate", "1/minute", "--unit=calls").returncode == 0
+    result = user.run("print([ask()[0] for _ in range(3)])")
+    assert ("429" in result.stdout, result.returncode) == (True, 0), result.stderr
 
 
 def test_command_that_keeps_retrying_is_ended_with_its_children(user: User) -> None:
@@ -560,7 +567,7 @@ def test_local_node_replaces_taken_ports_and_unusable_certificates(user: User) -
             stack.enter_context(socket.create_server(("127.0.0.1", int(port))))
         result = user.run(ASK_ONCE)
         assert result.stdout == "200\n", result.stderr
-        assert "0.025" in user.haltgate("--context=local", "budget", "show", "org/local").stdout
+        assert "0.025" in user.haltgate("--context=local", "budget", "show", "total").stdout
         halt = user.haltgate("--context=local", "kill", "engage", "global", "--reason", "test")
         assert halt.returncode == 0, halt.stderr
 
@@ -584,7 +591,7 @@ def test_configured_cluster_is_used_with_agent_credentials_only(user: User) -> N
         result = run(URL=f"https://{node.info['https']}", API_KEY=node.api_key)
         inherited = [f"HALTGATE_{name}" for name in ("API_KEY", "CA", "PROXY_URL", "RUN", "URL")]
         assert json.loads(result.stdout) == [200, inherited], result.stderr
-        assert "0.025" in user.haltgate("budget", "show", "org/acme").stdout
+        assert "0.025" in user.haltgate("budget", "show", "total").stdout
         result = run(API_KEY="hg_wrong")
         assert (result.returncode, result.stdout) == (1, "")
     assert {path.name for path in user.state.rglob("*")} == {"node-proxy.cjs", "runs"}

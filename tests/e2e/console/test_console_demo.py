@@ -36,9 +36,9 @@ class Demo:
     def search(self, *filters: str) -> Any:
         return self.json("audit", "search", "--limit=1000", *filters)
 
-    def daily_meter(self, agent: str) -> tuple[Decimal, Decimal]:
-        [meter] = self.json("budget", "show", f"org/acme/agent/{agent}")["meters"]
-        return Decimal(meter["spent"]), Decimal(meter["amount"])
+    def daily_balance(self, agent: str) -> tuple[Decimal, Decimal]:
+        [balance] = self.json("budget", "show", "agents", agent, "--org=acme")["balances"]
+        return Decimal(balance["spent"]), Decimal(balance["amount"])
 
 
 @pytest.fixture(scope="module")
@@ -69,9 +69,12 @@ def test_usage_covers_a_week_of_five_agents_and_six_models(demo: Demo) -> None:
     agents = demo.json("usage", "--by=agent")
     assert (len(agents), agents[0]["agent"]) == (5, "coding-agent")
     assert len([row for row in demo.json("usage", "--by=model") if row["model"]]) == 6
-    assert len(demo.json("usage", "--by=organization", "--per=day")) >= 8
+    assert len(demo.json("usage", "--by=org", "--per=day")) >= 8
     # A model that the price table no longer lists would be charged an estimate.
-    assert Decimal(demo.json("budget", "show", "org/acme")["estimated"]) == 0
+    [company] = demo.json("budget", "show", "company", "--org=acme")["balances"]
+    assert Decimal(company["estimated"]) == 0
+    teams = [row["team"] for row in demo.json("usage", "--by=team")]
+    assert teams == ["engineering", "data", "support"]
 
 
 def test_refund_has_its_approver_and_its_amount(demo: Demo) -> None:
@@ -94,7 +97,7 @@ def test_refund_has_its_approver_and_its_amount(demo: Demo) -> None:
         ("archive-cleanup", "policy:sql.drop_table"),
         ("supplier-prices", "circuit_open"),
         ("campaign-report", "loop_detected"),
-        ("attribution-backfill", "parent_guard_denied:org/acme/agent/data-analyst#daily"),
+        ("attribution-backfill", "budget_exceeded"),
     ],
 )
 def test_incident_is_denied_for_its_reason(demo: Demo, session: str, reason: str) -> None:
@@ -109,8 +112,8 @@ def test_halt_denied_calls_until_it_was_released(demo: Demo) -> None:
 
 
 def test_one_daily_limit_is_overdrawn_and_one_is_nearly_used_up(demo: Demo) -> None:
-    assert demo.daily_meter("data-analyst") == (Decimal("13.20"), Decimal("10.00"))
-    spent, limit = demo.daily_meter("research-agent")
+    assert demo.daily_balance("data-analyst") == (Decimal("13.20"), Decimal("10.00"))
+    spent, limit = demo.daily_balance("research-agent")
     assert Decimal("0.9") <= spent / limit < 1
 
 

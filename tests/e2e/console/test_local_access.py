@@ -152,14 +152,14 @@ def user(tmp_path: Path) -> Iterator[User]:
 
 @pytest.mark.parametrize("cwd", [".", "elsewhere"])
 def test_command_finds_the_development_node_and_names_it(developer: User, cwd: str) -> None:
-    shown = developer.haltgate("budget", "show", "org/acme", cwd=cwd)
+    shown = developer.haltgate("budget", "show", "total", "--org=acme", cwd=cwd)
     assert "5.00" in shown.stdout, shown
     assert f"using the development node in {developer.home}/haltgate-dev" in shown.stderr
 
 
 def test_certificate_of_the_development_node_replaces_the_admin(developer: User) -> None:
     files = ["--cert=haltgate-dev/clients/auditor.crt", "--key=haltgate-dev/clients/auditor.key"]
-    denied = developer.haltgate("budget", "set", "org/acme", "9", *files)
+    denied = developer.haltgate("budget", "set", "total", "--org=acme", "9", *files)
     assert denied.returncode == 1 and "org/acme/auditor/aki" in denied.stderr, denied
 
 
@@ -168,7 +168,7 @@ def test_certificate_of_the_development_node_replaces_the_admin(developer: User)
     ["ENDPOINTS", "CA", "CERT", "KEY", "URL", "API_KEY", "API_KEY_FILE", "CONTEXT"],
 )
 def test_any_setting_for_another_cluster_prevents_discovery(developer: User, name: str) -> None:
-    result = developer.haltgate("budget", "show", "org/acme", **{f"HALTGATE_{name}": "/etc/hosts"})
+    result = developer.haltgate("budget", "show", "total", "--org=acme", **{f"HALTGATE_{name}": "/etc/hosts"})
     assert result.returncode == 2 and "using the" not in result.stderr, result
 
 
@@ -238,7 +238,7 @@ def test_dev_reports_that_a_selected_context_takes_precedence(user: User) -> Non
 def test_command_finds_a_development_node_with_json_output(user: User) -> None:
     with user.terminal("dev", "--memory", "--base-port=0", "--output=json") as terminal:
         terminal.wait_for('"grpc"')
-        shown = user.haltgate("budget", "show", "org/acme")
+        shown = user.haltgate("budget", "show", "total", "--org=acme")
         assert "5.00" in shown.stdout, shown
 
 

@@ -48,7 +48,8 @@ class CallPath(ABC):
         self.cleanup, self.directory = cleanup, directory
         self.name = uuid4().hex
         self.scope = f"org/acme/agent/{self.name}"
-        self.key = self.node.cli("access", "api-key", "issue", self.scope)["key"]
+        attributes = [f"--{option}={self.name}" for option in ("team", "user", "tag=project")]
+        self.key = self.node.cli("access", "api-key", "issue", self.scope, *attributes)["key"]
         self.environment = {"HALTGATE_URL": self.node.local_url, "HALTGATE_API_KEY": self.key}
         self.connect()
 
@@ -87,13 +88,13 @@ class CallPath(ABC):
         calls = self.node.cli("session", "unresolved")
         return [call for call in calls if self.name in call["agent"]]
 
-    def open_account(self, limit: str = "unlimited") -> None:
-        self.node.cli("budget", "set", self.scope, limit)
+    def track_spend(self) -> None:
+        self.node.set_budget(self.scope, "unlimited")
 
     def balance(self) -> tuple[Decimal, Decimal]:
         """Returns what is spent and held. Rounding removes the cost of the proxy's model calls."""
-        account = self.node.cli("budget", "show", self.scope)
-        return round(Decimal(account["spent"]), 3), round(Decimal(account["held"]), 3)
+        spent, held = self.node.balance(self.scope)
+        return round(spent, 3), round(held, 3)
 
     def post(self, path: str, body: Any, id: str = "", key: str = "") -> Any:
         headers = {"authorization": f"Bearer {key or self.key}"}

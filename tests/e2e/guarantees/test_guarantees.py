@@ -29,8 +29,8 @@ pytestmark = pytest.mark.starts_first
 Action = Callable[[CallPath], object]
 REASON = "--reason=test"
 GUARD = """
-ticket_ttl_seconds = 300
-pause_scope = "call"
+calls.ticket_ttl_seconds = 300
+approvals.pause_scope = "call"
 rules = [
   { id = "ask", tools = ["mail"], effect = "ask" },
   { id = "trip", tools = ["trip"], effect = "deny", trips = true },
@@ -63,7 +63,7 @@ def halt(path: CallPath, scope: str, mode: str = "halt") -> None:
 
 def halt_guard(path: CallPath) -> None:
     scope = f"org/acme/guard/{path.name}"
-    path.node.put_guard(f'agents = ["{path.name}"]', scope)
+    path.node.put_guard(f'access.agents = ["{path.name}"]', scope)
     assert path.post("/v1/sessions", {"session_key": "other", "guard": path.name})["session"]
     halt(path, scope)
 
@@ -82,7 +82,7 @@ def revoke_key(path: CallPath) -> None:
 
 
 def track_outcomes(path: CallPath) -> None:
-    path.node.put_guard('unresolved = "block"', path.scope)
+    path.node.put_guard('calls.unresolved = "block"', path.scope)
 
 
 def lose_outcome(path: CallPath) -> None:
@@ -112,20 +112,28 @@ def reconciled_call_does_not_start(path: CallPath) -> None:
 def one_execution_per_allow(path: CallPath) -> None:
     # These paths cannot trust the IDs that a model gives its calls, so a repeat needs a new ALLOW.
     is_new_call = isinstance(path, (paths.LlmProxy, paths.LiteLlm))
-    path.open_account()
+    path.track_spend()
     started = path.run_twice()
     assert started == [True, is_new_call]
     assert sum(path.balance()) == sum(started) * DEFAULT_HOLD
 
 
 def one_charge_per_call(path: CallPath) -> None:
-    path.open_account()
+    path.track_spend()
     assert path.run("order-7")
     for _ in range(2):
         path.report("order-7")
         until(lambda: not path.balance()[1])
     on_session("terminate")(path)
     assert path.balance() == (DEFAULT_HOLD, 0)
+
+
+def charge_is_attributed(path: CallPath) -> None:
+    assert path.run("order-7")
+    on_session("terminate")(path)
+    (row,) = path.node.cli("usage", path.scope, "--by=team,user,tag:project")
+    assert [row["team"], row["user"], row["tag:project"]] == [path.name] * 3
+    assert float(row["cost"]) > 0
 
 
 def late_report_resolves(path: CallPath) -> None:
@@ -143,6 +151,8 @@ GUARANTEES: dict[str, Action] = {
     "no_stop": starts_without_a_stop,
     "global_halt": stops_run(lambda path: halt(path, "global")),
     "organization_halt": stops_run(lambda path: halt(path, "org/acme")),
+    "team_halt": stops_run(lambda path: halt(path, f"org/acme/team/{path.name}")),
+    "user_halt": stops_run(lambda path: halt(path, f"org/acme/user/{path.name}")),
     "guard_halt": stops_run(halt_guard),
     "agent_halt": stops_run(lambda path: halt(path, path.scope)),
     "run_halt": stops_run(lambda path: halt(path, f"session/{path.session()}")),
@@ -150,7 +160,6 @@ GUARANTEES: dict[str, Action] = {
     "session_pause": stops_run(on_session("pause")),
     "termination": stops_run(on_session("terminate")),
     "circuit_breaker": stops_run(trip_breaker),
-    "suspension": stops_run(lambda path: path.open_account("suspended")),
     "unknown_outcome": unknown_outcome_blocks,
     "abort": aborted_call_does_not_start,
     "reconciliation": reconciled_call_does_not_start,
@@ -160,6 +169,7 @@ GUARANTEES: dict[str, Action] = {
     ),
     "one_execution": one_execution_per_allow,
     "one_charge": one_charge_per_call,
+    "attribution": charge_is_attributed,
     "late_report": late_report_resolves,
 }
 PATHS: dict[str, type[CallPath]] = {
@@ -194,7 +204,7 @@ def services() -> Iterator[Services]:
         patch.setenv("HALTGATE_LIMITS_REGISTERS_PER_SECOND_PER_ADDRESS", "0")
         node = DevNode()
     with ThreadPoolExecutor() as threads, node, ModelServer() as model:
-        node.cli("budget", "set", "org/acme", "unlimited")
+        node.set_budget("org/acme", "unlimited")
         node.put_guard(GUARD)
         # A new node rejects its own tickets until it has registered its signing key.
         until(lambda: node.cli("audit", "key", "list"))
@@ -214,7 +224,7 @@ def test_guarantee_holds(services: Services, tmp_path: Path, guarantee: str, pat
 def test_report_survives_a_restart_of_the_sidecar(services: Services, tmp_path: Path) -> None:
     with ExitStack() as cleanup:
         path = paths.Sidecar(services, cleanup, tmp_path)
-        path.open_account()
+        path.track_spend()
         track_outcomes(path)
         assert path.run("slow")
         path.node.cli("session", "abort", *path.open_call(), REASON)
@@ -229,7 +239,7 @@ def test_report_survives_a_restart_of_the_sidecar(services: Services, tmp_path: 
 def test_calls_are_free_if_litellm_hangs_up(services: Services, tmp_path: Path) -> None:
     with ExitStack() as cleanup:
         path = paths.LiteLlm(services, cleanup, tmp_path)
-        path.open_account()
+        path.track_spend()
         calls = [{"function": {"name": tool}} for tool in ("pay", "mail")]
         body = json.dumps({"input_type": "response", "tool_calls": calls})
         headers = {"authorization": f"Bearer {path.key}"}

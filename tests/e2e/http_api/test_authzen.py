@@ -24,7 +24,7 @@ pytestmark = pytest.mark.suite("frameworks", environment="contract")
 
 EVALUATION_PATH, BATCH_PATH = "/access/v1/evaluation", "/access/v1/evaluations"
 RULES = """
-shared_session = true
+sessions.shared_session = true
 rules = [
   { id = "denied", effect = "deny", tools = ["denied"] },
   { id = "asked", effect = "ask", tools = ["asked"] },

@@ -33,7 +33,7 @@ LITELLM = Path(sys.executable).with_name("litellm")
 PAGE = ROOT / "docs/integrations/litellm.md"
 
 RULES = """
-shared_session = true
+sessions.shared_session = true
 rules = [
   { id = "denied", effect = "deny", tools = ["denied"] },
   { id = "asked", effect = "ask", tools = ["asked*"] },

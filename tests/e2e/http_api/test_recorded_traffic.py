@@ -22,7 +22,7 @@ from support.node_commands import cli, put_guard
 from haltgate.testing import Node
 
 RULES = """
-default_cost_usd = 0.01
+prices.default_cost_usd = 0.01
 rules = [
   { id = "denied", effect = "deny", tools = ["denied"] },
   { id = "asked", effect = "ask", tools = ["asked"] },
@@ -45,10 +45,8 @@ def replay(node: Node, paragraph: str) -> str:
         connection.request("POST", request.split()[1], body.encode(), {"x-api-key": node.api_key})
         response = connection.getresponse()
         normalized = APPROVAL_ID.sub("*", json.dumps(json.load(response), sort_keys=True))
-    (account,) = (
-        account for account in cli(node, "budget", "show") if account["scope"] == "org/acme"
-    )
-    return f"{request}\n{body}\n{response.status} {normalized}\nspent {account['spent']}, held {account['held']}\n"
+    balance = cli(node, "budget", "show", "total", "--org=acme")
+    return f"{request}\n{body}\n{response.status} {normalized}\nspent {balance['spent']}, held {balance['held']}\n"
 
 
 @pytest.mark.parametrize(

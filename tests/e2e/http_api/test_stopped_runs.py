@@ -64,7 +64,7 @@ def test_stop_survives_a_restart_and_is_lifted_by_the_name_of_the_run(
 
 
 def test_new_runs_are_refused_until_stopped_runs_are_cleared(dev_node: DevNode) -> None:
-    dev_node.put_guard("max_stopped_runs = 2\nmax_repeat_calls = 1", AGENT)
+    dev_node.put_guard("sessions.max_stopped_runs = 2\nmax_repeat_calls = 1", AGENT)
     for key in ["first", "second"]:
         assert start(dev_node, key, calls=2)[1] == "max_repeat_exceeded"
     refused = dev_node.request("/v1/sessions", {"session_key": "third"})

@@ -106,7 +106,7 @@ def test_client_is_stopped_at_its_budget(
     agent: Agent, server: ModelServer, client: str, stream: bool
 ) -> None:
     budget = Decimal("0.30")
-    agent.node.cli("budget", "set", agent.scope, str(budget))
+    agent.node.set_budget(agent.scope, str(budget))
     server.script = Reply("One two three.", output_tokens=LIMIT)
     with pytest.raises(Exception, match="Haltgate refused this request .* budget .* is exhausted"):
         for _ in range(20):
@@ -143,7 +143,7 @@ def test_botocore_computes_the_same_signature(
     agent: Agent, server: ModelServer, client: str, stream: bool
 ) -> None:
     # The budget lowers the output limit, so the signature has to cover a changed body.
-    agent.node.cli("budget", "set", agent.scope, "0.05")
+    agent.node.set_budget(agent.scope, "0.05")
     text, _ = collect(CLIENTS[client].ask(f"{agent.proxy.url}/signed-{client}", agent.key, stream))
     assert text == "Hello."
     assert (server.requests[-1].max_output_tokens or LIMIT) < LIMIT
@@ -246,7 +246,7 @@ def running() -> Iterator[ModelServer]:
 
 @pytest.fixture(scope="module")
 def proxy(dev_node: DevNode, running: ModelServer) -> Iterator[ProxyProcess]:
-    dev_node.cli("budget", "set", "org/acme", "unlimited")
+    dev_node.set_budget("org/acme", "unlimited")
     # The node's own method would give tool calls a price, which the provider does not bill.
     ClusterAdmin.put_guard(dev_node, GUARD)
     settings = ""

@@ -35,7 +35,7 @@ class Team:
 
 @pytest.fixture(scope="module")
 def running(dev_node: DevNode) -> Iterator[Team]:
-    dev_node.cli("budget", "set", "org/acme", "unlimited")
+    dev_node.set_budget("org/acme", "unlimited")
     with (
         ModelServer() as server,
         ProxyProcess(dev_node.url, dev_node.ca, server.url) as first,
@@ -269,7 +269,7 @@ def test_stored_conversation_continues_across_text_responses(team: Team, field: 
     [
         ("", ["--shared-sessions"]),
         ("max_repeat_calls = 4", []),
-        ('latch_scope = "agent"\ntrip_policy = "every_denial"', []),
+        ('breakers.latch_scope = "agent"\nbreakers.trip_policy = "every_denial"', []),
     ],
 )
 def test_stop_affects_one_conversation_until_a_reset(

@@ -52,7 +52,7 @@ FILE_PARTS = {
 }
 FILE_REPLY = Reply("One two three.", input_tokens=900_000, output_tokens=1000)
 # These are the settings that are most favorable to a cheater.
-LENIENT_GUARD = 'unsettled_policy = "release"\nmax_overdraft_usd = 0.01'
+LENIENT_GUARD = 'calls.unsettled_policy = "release"\ncalls.max_overdraft_usd = 0.01'
 FILE_COST = Decimal("1.808")
 NOT_THE_OWNER = "only the party that made the call"
 BOTH_ORGANIZATIONS = 'organizations = ["acme", "globex"]'
@@ -77,19 +77,19 @@ def server() -> Iterator[ModelServer]:
 @pytest.fixture(scope="module")
 def proxy(dev_node: DevNode, server: ModelServer) -> Iterator[ProxyProcess]:
     for organization in "acme", "globex":
-        dev_node.cli("budget", "set", f"org/{organization}", "unlimited")
+        dev_node.set_budget(f"org/{organization}", "unlimited")
     dev_node.put_guard(LENIENT_GUARD)
     with ProxyProcess(dev_node.url, dev_node.ca, server.url) as proxy:
         yield proxy
 
 
 class Holder:
-    """An agent with its own account, which sends its key to both the proxy and the node."""
+    """An agent with its own budget, which sends its key to both the proxy and the node."""
 
     def __init__(self, node: DevNode, server: ModelServer, organization: str = "acme") -> None:
         self.node, self.server = node, server
         self.scope = f"org/{organization}/agent/{uuid.uuid4().hex}"
-        node.cli("budget", "set", self.scope, "unlimited")
+        node.set_budget(self.scope, "unlimited")
         self.key: str = node.cli("access", "api-key", "issue", self.scope)["key"]
         self.gate = threading.Event()
 
@@ -136,8 +136,7 @@ class Holder:
         return response
 
     def balance(self) -> tuple[Decimal, Decimal]:
-        account = self.node.cli("budget", "show", self.scope)
-        return Decimal(account["spent"]), Decimal(account["held"])
+        return self.node.balance(self.scope)
 
     def settled_spend(self) -> Decimal:
         until(lambda: not self.balance()[1], 20)
@@ -194,12 +193,20 @@ def test_haltgate_run_records_the_bill_or_warns(
 ) -> None:
     holder.node.put_guard("")
     request.addfinalizer(lambda: holder.node.put_guard(LENIENT_GUARD))
-    holder.node.cli("budget", "set", holder.scope, limit)
+    holder.node.set_budget(holder.scope, limit)
     holder.server.script = replace(FILE_REPLY, input_tokens=90_000_000)
     command, variables = run_command(holder, tmp_path)
     result = subprocess.run(command, env=variables, capture_output=True, text=True, check=True)
     assert holder.settled_spend() == Decimal(spent)
     assert ("below the provider's bill" in result.stderr) == (limit != "unlimited")
+
+
+def test_haltgate_run_warns_if_a_call_exceeds_its_limit(holder: Holder, tmp_path: Any) -> None:
+    holder.node.put_guard("max_call_usd = 0.1", holder.scope)
+    holder.server.script = replace(FILE_REPLY, input_tokens=100_000)
+    command, variables = run_command(holder, tmp_path)
+    result = subprocess.run(command, env=variables, capture_output=True, text=True, check=True)
+    assert "cost more than max_call_usd" in result.stderr
 
 
 def test_command_cannot_settle_the_calls_of_haltgate_run(holder: Holder, tmp_path: Any) -> None:

@@ -73,7 +73,7 @@ def test_parallel_searches_are_limited_to_the_budget(
         metrics = agent.proxy.send("", "/metrics")[1]
         return int(re.findall(r"(?m)^haltgate_proxy_open_requests (\d+)", metrics)[0])
 
-    agent.node.cli("budget", "set", agent.scope, "1.00")
+    agent.node.set_budget(agent.scope, "1.00")
     gate = threading.Event()
     # These are the counts of a recorded response of Claude.
     counts = {"web_searches": 10, "tokens_per_search": 40_000, "output_tokens": 792}
@@ -94,7 +94,7 @@ def test_parallel_searches_are_limited_to_the_budget(
 def test_search_is_not_limited_if_the_budget_is_large(
     agent: Agent, server: ModelServer, api: str
 ) -> None:
-    agent.node.cli("budget", "set", agent.scope, "1000")
+    agent.node.set_budget(agent.scope, "1000")
     path, body = search_request(api)
     with agent.proxy.open(agent.key, path, body) as response:
         assert (response.status, response.headers["x-haltgate-hold"]) == (200, "estimate")
@@ -105,7 +105,7 @@ def test_search_is_not_limited_if_the_budget_is_large(
 
 @each_mode
 def test_stated_cost_is_charged(agent: Agent, server: ModelServer, stream: bool) -> None:
-    agent.node.cli("budget", "set", agent.scope, "0.02")
+    agent.node.set_budget(agent.scope, "0.02")
     server.script = Reply("Hello.", input_tokens=100, output_tokens=10, stated_prices=("90", "200"))
     body = model_request("chat", stream, model="openai/gpt-4o-mini")[1]
     path = "/openrouter/v1/chat/completions"
@@ -113,8 +113,79 @@ def test_stated_cost_is_charged(agent: Agent, server: ModelServer, stream: bool)
     assert agent.balance() == (Decimal("0.022"), 0)
 
 
+@each_mode
+@pytest.mark.parametrize(("status", "is_charged"), [(504, True), (408, True), (503, False)])
+def test_gateway_timeout_is_charged(
+    agent: Agent, server: ModelServer, stream: bool, status: int, is_charged: bool
+) -> None:
+    server.script = Reply("It failed.", status=status)
+    with agent.open("chat", stream) as response:
+        assert (response.status, "x-haltgate-hold" in response.headers) == (status, is_charged)
+        assert "It failed." in read_rest(response)
+    spent, held = agent.balance()
+    assert (spent > 0, held) == (is_charged, 0)
+
+
+def test_paid_options_of_bedrock_are_charged_or_cause_a_warning(
+    agent: Agent, server: ModelServer
+) -> None:
+    messages = [{"role": "user", "content": CONTENT["parts"]}]
+    body = json.dumps({"messages": messages, "performanceConfig": {"latency": "optimized"}})
+    fields = {
+        **headers(agent.key),
+        "X-Amzn-Bedrock-GuardrailIdentifier": "g",
+        # The proxy does not forward this header with its own key, so it must not charge for it.
+        "X-Amzn-Bedrock-Service-Tier": "priority",
+    }
+    path = "/bedrock/model/amazon.nova-pro-v1:0/converse"
+    with agent.proxy.request("POST", path, body.encode(), fields) as response:
+        assert response.status == 200
+    assert agent.balance() == (server.bill.cost("1", "4"), 0)
+    until(lambda: "Bedrock's guardrails" in agent.proxy.log.read_text())
+
+
+def test_limit_per_call_limits_searches_and_warns_if_it_is_exceeded(
+    agent: Agent, server: ModelServer
+) -> None:
+    agent.node.put_guard("max_call_usd = 0.7", agent.scope)
+    server.script = Reply("Found it.", web_searches=10, tokens_per_search=40_000)
+    assert agent.proxy.send(agent.key, *search_request("messages"))[0] == 200
+    assert agent.settled_spend() <= Decimal("0.7")
+    assert "max_call_usd" not in agent.proxy.log.read_text()
+    server.script = Reply("Found it.", web_searches=1, tokens_per_search=300_000)
+    assert agent.proxy.send(agent.key, *search_request("messages"))[0] == 200
+    until(lambda: "max_call_usd" in agent.proxy.log.read_text())
+
+
+def test_worst_case_of_grok_has_the_output_price_of_a_guard(
+    agent: Agent, server: ModelServer
+) -> None:
+    price = "price = { input_usd = 0.1, output_usd = 20 }"
+    agent.node.put_guard(f'[[prices.model_prices]]\nmodel = "*grok*"\n{price}', agent.scope)
+    gate = threading.Event()
+    server.script = Reply("Hello there.", gate=gate)
+    body = model_request("chat", True, limit=100, model="x-ai/grok-code-fast-1")[1]
+    with agent.proxy.open(agent.key, "/openrouter/v1/chat/completions", body) as response:
+        held = agent.balance()[1]
+        gate.set()
+        read_rest(response)
+    # Reasoning can fill the context window, which has at least 250,000 tokens.
+    assert held > 5
+
+
+@pytest.mark.parametrize(("field", "prefix"), [("preset", ""), ("model", "openai/gpt-4o@preset/")])
+def test_preset_must_be_allowed(agent: Agent, server: ModelServer, field: str, prefix: str) -> None:
+    agent.node.set_budget(agent.scope, "1")
+    agent.node.put_guard('allowed_models = ["openai/gpt-4o*", "@preset/reviewed"]', agent.scope)
+    for preset, expected in [("other", 402), ("reviewed", 200)]:
+        body = {**model_request("chat", model="openai/gpt-4o")[1], field: prefix + preset}
+        status, text = agent.proxy.send(agent.key, "/openrouter/v1/chat/completions", body)
+        assert status == expected, text
+    assert (server.bill.requests, agent.balance()[1]) == (1, 0)
+
+
 def test_second_model_of_a_router_must_be_allowed(agent: Agent, server: ModelServer) -> None:
-    agent.node.cli("budget", "set", agent.scope, "0.02")
+    agent.node.set_budget(agent.scope, "0.02")
     agent.node.put_guard('allowed_models = ["openai/gpt-4o*"]', agent.scope)
     for model, expected in [("openai/gpt-5-pro", 402), ("openai/gpt-4o", 200)]:
         body = model_request("chat", model="openai/gpt-4o-mini")[1]
@@ -218,7 +289,7 @@ def test_other_endpoint_is_charged_what_is_billed(
     status, text = agent.proxy.send(agent.key, path, body)
     assert status == 200, text
     assert agent.balance() == (server.bill.cost(*prices.split()), 0)
-    agent.node.cli("budget", "set", agent.scope, f"{agent.balance()[0]:f}")
+    agent.node.set_budget(agent.scope, f"{agent.balance()[0]:f}")
     assert agent.proxy.send(agent.key, path, body)[0] == 402
     assert server.bill.requests == 1
 
@@ -261,7 +332,7 @@ def test_transcription_is_charged_by_second_or_by_token(
 
 
 def test_fixed_price_allows_a_path_within_the_budget(agent: Agent, server: ModelServer) -> None:
-    agent.node.cli("budget", "set", agent.scope, "1.20")
+    agent.node.set_budget(agent.scope, "1.20")
     before, body = len(server.other_requests), {"input_file_id": "file-1"}
     statuses = [agent.proxy.send(agent.key, "/fixed/v1/batches", body)[0] for _ in range(3)]
     assert statuses == [200, 200, 402]
@@ -297,7 +368,7 @@ def test_fixed_price_applies_only_to_requests_that_cannot_be_metered(
 def test_free_path_needs_no_budget_but_is_refused_during_a_halt(
     agent: Agent, server: ModelServer, path: str
 ) -> None:
-    agent.node.cli("budget", "set", agent.scope, "0.000001")
+    agent.node.set_budget(agent.scope, "0.000001")
     assert agent.send("chat")[0] == 402
     before, body = len(server.other_requests), b'{ "input": "Hello." }'
     status, text = agent.proxy.send(agent.key, path, body)
@@ -447,7 +518,7 @@ def running() -> Iterator[ModelServer]:
 
 @pytest.fixture(scope="module")
 def proxy(dev_node: DevNode, running: ModelServer) -> Iterator[ProxyProcess]:
-    dev_node.cli("budget", "set", "org/acme", "unlimited")
+    dev_node.set_budget("org/acme", "unlimited")
     upstreams = {
         **{name: {"url": url} for name, url in URLS.items()},
         "fixed": {

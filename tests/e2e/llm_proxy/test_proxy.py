@@ -17,7 +17,7 @@ from pathlib import Path
 from urllib.request import Request, urlopen
 
 import pytest
-from support.cluster import DevNode
+from support.cluster import DevNode, budget_id
 from support.model_server import Fault, ModelRequest, ModelServer, Reply, ToolCall
 from support.paths import BINARY
 from support.polling import until
@@ -66,7 +66,7 @@ def server(running: ModelServer) -> ModelServer:
 
 @pytest.fixture(scope="module")
 def proxy(dev_node: DevNode, running: ModelServer) -> Iterator[ProxyProcess]:
-    dev_node.cli("budget", "set", "org/acme", "unlimited")
+    dev_node.set_budget("org/acme", "unlimited")
     dev_node.put_guard(GUARD)
     with ProxyProcess(
         dev_node.url, dev_node.ca, running.url, "max_request_bytes = 100000"
@@ -97,18 +97,18 @@ def test_usage_is_charged_before_the_response_ends(
 def test_output_limit_is_lowered_and_then_the_request_is_refused(
     agent: Agent, server: ModelServer, api: str
 ) -> None:
-    agent.node.cli("budget", "set", agent.scope, "0.05")
+    agent.node.set_budget(agent.scope, "0.05")
     server.script = Reply("Hello.", input_tokens=5, output_tokens=20_000)
     assert agent.send(api, limit=20_000)[0] == 200
     forwarded = server.requests[-1]
     assert (forwarded.max_output_tokens or 0) in range(3000, 5000)
     status, body = agent.send(api, limit=20_000)
     assert status == 402
-    assert agent.scope in json.loads(body)["error"]["message"]
+    assert budget_id(agent.scope) in json.loads(body)["error"]["message"]
     assert server.requests[-1] is forwarded
     assert Decimal("0.045") < agent.settled_spend() <= Decimal("0.05")
 
-    agent.node.cli("budget", "grant", agent.scope, "1.00")
+    agent.node.cli("budget", "add", budget_id(agent.scope), "1.00")
     assert agent.send(api)[0] == 200
 
 
@@ -174,7 +174,7 @@ def test_repeated_tool_call_follows_the_approval_of_the_first(
             counts = re.findall(r'verdicts_total.*"HITL".* (\d+)', metrics.read().decode())
         return sum(map(int, counts))
 
-    agent.node.put_guard('pause_scope = "call"', agent.scope)
+    agent.node.put_guard('approvals.pause_scope = "call"', agent.scope)
     server.script = Reply("Paying.", [ToolCall("pay", {"to": "QQQQQQQQ"})])
     before = waiting_calls()
     with agent.open("chat", stream=True):
@@ -378,3 +378,28 @@ def receive_spans(collector: socket.socket, last: bytes) -> bytes:
             while last not in data and (chunk := connection.recv(65536)):
                 data += chunk
     return data
+
+
+def test_headers_name_the_tightest_budget_and_rate_limits_invite_a_retry(
+    agent: Agent, server: ModelServer
+) -> None:
+    def send(limit: int = 1000) -> tuple[int, dict[str, str]]:
+        response = agent.open("chat", limit=limit)
+        read_rest(response)
+        return response.status, dict(response.headers)
+
+    where = f"--where=agent={agent.scope.rpartition('/')[2]}"
+    agent.node.cli("budget", "set", "monthly", "2/month", where)
+    status, fields = send()
+    assert (status, fields["x-haltgate-budget"]) == (200, "budget/monthly")
+    assert fields["x-haltgate-budget-remaining"] == "2.00"
+    assert fields["x-haltgate-budget-reset"].endswith("-01T00:00:00Z")
+
+    agent.node.cli("budget", "set", "rate", "1500/minute", "--unit=tokens", where)
+    status, fields = send(limit=2000)
+    assert (status, fields["x-should-retry"]) == (402, "false")
+    server.script = Reply("Hello.", input_tokens=5, output_tokens=900)
+    # One of three requests is refused even if a new minute begins between them.
+    fields = dict(send() for _ in range(3))[429]
+    assert 1 <= int(fields["retry-after"]) <= 60
+    assert fields["x-haltgate-budget"] == "budget/rate"

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.suite("llama")
 
 # With these prices, the groups of digits in a cost are the three token counts.
 GUARD = """
-[[model_prices]]
+[[prices.model_prices]]
 model = "*"
 price = { input_usd = 1000.0, cached_input_usd = 1.0, output_usd = 0.001 }
 """
@@ -54,7 +54,7 @@ def proxy(dev_node: DevNode) -> Iterator[ProxyProcess]:
 
     try:
         until(is_ready)
-        dev_node.cli("budget", "set", "org/acme", "unlimited")
+        dev_node.set_budget("org/acme", "unlimited")
         dev_node.put_guard(GUARD)
         with ProxyProcess(dev_node.url, dev_node.ca, url) as proxy:
             yield proxy
@@ -93,7 +93,7 @@ def test_recorded_tokens_equal_the_reported_usage(
         status, body = proxy.send(key, path, request)
         assert status == 200, body
         uncached, cached, output = reported_tokens(api, body)
-        total = Decimal(dev_node.cli("budget", "show", f"org/acme/agent/{name}")["spent"])
+        total = dev_node.balance(f"org/acme/agent/{name}")[0]
         assert total - spent == Decimal(f"0.{uncached:03}{cached:03}{output:03}")
         spent = total
     assert cached > uncached

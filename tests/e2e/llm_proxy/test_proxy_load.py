@@ -69,7 +69,7 @@ def varied_reply(request: ModelRequest) -> Reply:
 
 
 def test_concurrent_clients_spend_nearly_all_of_a_budget(deployment: Deployment) -> None:
-    deployment.cluster.cli("budget", "set", "org/acme", "1.00")
+    deployment.cluster.set_budget("org/acme", "1.00")
     deployment.server.script = varied_reply
     with ThreadPoolExecutor(CLIENTS) as pool:
         list(pool.map(deployment.spend_until_refused, range(CLIENTS)))
@@ -81,8 +81,8 @@ def test_concurrent_clients_spend_nearly_all_of_a_budget(deployment: Deployment)
 
 def test_no_overspend_when_the_leader_and_a_proxy_are_killed(deployment: Deployment) -> None:
     cluster, server = deployment.cluster, deployment.server
-    cluster.cli("budget", "set", "org/acme", "1.00")
-    cluster.put_guard("hold_ttl_seconds = 10")
+    cluster.set_budget("org/acme", "1.00")
+    cluster.put_guard("calls.hold_ttl_seconds = 10")
     server.script = varied_reply
     with ThreadPoolExecutor(CLIENTS) as pool:
         clients = pool.map(deployment.spend_until_refused, range(CLIENTS))
@@ -99,7 +99,7 @@ def test_no_overspend_when_the_leader_and_a_proxy_are_killed(deployment: Deploym
 
 def test_hold_is_renewed_while_a_stream_is_open(deployment: Deployment) -> None:
     cluster = deployment.cluster
-    cluster.put_guard("hold_ttl_seconds = 6")
+    cluster.put_guard("calls.hold_ttl_seconds = 6")
     gate = threading.Event()
     deployment.server.script = Reply("One two.", gate=gate)
     response = deployment.proxies[0].open(cluster.api_key, *model_request("chat", stream=True))

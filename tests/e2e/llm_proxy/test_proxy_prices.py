@@ -48,8 +48,8 @@ APIS = {
 @pytest.fixture(scope="module")
 def shared_node() -> Iterator[DevNode]:
     with DevNode() as node:
-        node.cli("budget", "set", "org/acme", "unlimited")
-        node.put_guard("budget_usd = 1000000\nmax_overdraft_usd = 1000")
+        node.set_budget("org/acme", "unlimited")
+        node.put_guard("budget_usd = 1000000\ncalls.max_overdraft_usd = 1000")
         yield node
 
 
@@ -133,7 +133,7 @@ def random_reply(rng: random.Random, api: str) -> Reply:
 
 @pytest.mark.parametrize("api", MODELS)
 def test_cost_matches_the_python_package(dev_node: DevNode, api: str) -> None:
-    dev_node.cli("budget", "set", "org/acme", "unlimited")
+    dev_node.set_budget("org/acme", "unlimited")
     key, rng, spent = issue_key(dev_node, api), random.Random(api), Decimal()
     provider, flavor, models = APIS[api]
     mismatches = []
@@ -143,7 +143,7 @@ def test_cost_matches_the_python_package(dev_node: DevNode, api: str) -> None:
             model = rng.choice(models)
             request = model_request(api, rng.random() < 0.5, limit=8000, model=model)
             assert proxy.send(key, *request)[0] == 200
-            total = Decimal(dev_node.cli("budget", "show", f"org/acme/agent/{api}")["spent"])
+            total = dev_node.balance(f"org/acme/agent/{api}")[0]
             charged, spent = total - spent, total
 
             # The package reads the usage from the provider's response by itself.

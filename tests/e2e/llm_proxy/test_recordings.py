@@ -91,7 +91,7 @@ def results() -> list[Result]:
 
 def replay_all(node: DevNode, recordings: list[Recording]) -> list[dict[str, Exchange]]:
     """Sends each request as it was recorded, with a tight output limit and with tools denied."""
-    node.cli("budget", "set", "org/acme", "unlimited")
+    node.set_budget("org/acme", "unlimited")
     node.cli("guard", "delete", "org/acme")
     node.put_guard(DENY_ALL_TOOLS, "org/acme/agent/denied")
     denied_key = issue_key(node, "denied")

@@ -102,9 +102,9 @@ def results_by_sdk() -> dict[str, list[Result]]:
     with pytest.MonkeyPatch.context() as patch:
         # Each request has its own session, by which its entries in the audit log are found.
         patch.setenv("HALTGATE_LIMITS_REGISTERS_PER_SECOND_PER_ADDRESS", "0")
-        patch.setenv("HALTGATE_GUARD_MAX_SESSIONS_PER_AGENT", "100000")
+        patch.setenv("HALTGATE_GUARD_SESSIONS_MAX_SESSIONS_PER_AGENT", "100000")
         with DevNode() as node:
-            node.cli("budget", "set", "org/acme", "unlimited")
+            node.set_budget("org/acme", "unlimited")
             node.cli("guard", "delete", "org/acme")
             key = issue_key(node, "replay")
             for name, value in ("URL", node.url), ("CA", node.ca), ("API_KEY", key):

@@ -285,7 +285,7 @@ def test_halt_cancels_calls_and_tasks(start: Start, home: Home) -> None:
 @pytest.mark.parametrize("tool", ["hang", "die"])
 def test_call_without_a_response_is_unresolved(tmp_path: Path, tool: str) -> None:
     with closing(Home(tmp_path)) as home:
-        home.put_guard('unresolved = "block"')
+        home.put_guard('calls.unresolved = "block"')
         with closing(Proxy(home, tmp_path)) as proxy:
             proxy.call("fail")
             request = proxy.send("tools/call", name=tool)

@@ -22,9 +22,9 @@ from haltgate import Denied, Haltgate, Proposal, Session, SignedEvidence, Unavai
 
 ADMIN, ADA = "clients/admin", "clients/approver"
 LEVELS = """
-trip_policy = "every_denial"
+breakers.trip_policy = "every_denial"
 max_repeat_calls = 0
-max_level = 4
+risk.max_level = 4
 tools = [
   { tool = "restart", level = 2 },
   { tool = "deploy", level = 3 },
@@ -36,7 +36,7 @@ rules = [
   { id = "push", effect = "note", signals = ["shell.force_push"], points = 50 },
   { id = "wide", effect = "note", given = { blast_radius_at_least = "critical" }, level = 5 },
 ]
-levels = [
+risk.levels = [
   { level = 2, approvers = 1 },
   { level = 3, points = 50, approvers = 2, eligible = ["approver/lead-*"] },
   { level = 4, approvers = 2, eligible = ["approver/lead-*"], evidence = 2 },
@@ -51,7 +51,7 @@ class Cluster:
         self.nodes = ThreeNodeCluster()
         stack.callback(self.nodes.stop)
         self.directory = directory = self.nodes.directory
-        self.cli(ADMIN, "budget set org/acme unlimited")
+        self.cli(ADMIN, "budget set total unlimited --org acme")
         for number in range(8):
             self.issue(f"lead-{number}", f"org/acme/approver/lead-{number}")
         self.files: dict[str, Any] = {
@@ -83,7 +83,7 @@ class Cluster:
         self.cli(ADMIN, f"access pki issue {identity} --dir . --name {name}")
 
     def put(self, name: str, text: str, user: str = ADMIN) -> None:
-        (self.directory / "guard.toml").write_text(f'agents = ["*"]\n{text}')
+        (self.directory / "guard.toml").write_text(f'access.agents = ["*"]\n{text}')
         self.cli(user, f"guard set org/acme/guard/{name} guard.toml")
 
     def session(self, text: str = LEVELS, name: str = "") -> Session:
@@ -169,7 +169,7 @@ def test_unresolved_command_gets_the_points_of_the_risks_that_it_may_hide(cluste
 
 
 def test_only_successful_calls_of_the_same_session_are_evidence(cluster: Cluster) -> None:
-    session = cluster.session(f'evidence_tools = ["scan", "read", "deploy"]{LEVELS}')
+    session = cluster.session(f'risk.evidence_tools = ["scan", "read", "deploy"]{LEVELS}')
     scan, unrelated = finish(session, "scan"), finish(cluster.session(), "read")
     worthless: list[Verdict | str] = [
         finish(session, "read", ok=False),
@@ -204,13 +204,13 @@ def test_signed_evidence_counts_for_its_session_tool_and_guard(cluster: Cluster)
 
     openssl("genpkey -algorithm ed25519 -out scanner.pem")
     key = openssl("pkey -in scanner.pem -pubout -outform DER")[-32:].hex()
-    session = cluster.session(f'evidence_keys = ["{key}"]{LEVELS}')
+    session = cluster.session(f'risk.evidence_keys = ["{key}"]{LEVELS}')
     assert cluster.decide("lead-0", "approve", ask(session)) == "pending"
     assert ask(session, "ses_other").reason == "evidence_missing"
     assert ask(session, tool="deploy").reason == "evidence_missing"
     assert ask(session, host="b").reason == "evidence_missing"
     cluster.put("keyless", LEVELS)
-    child = cluster.session(f'parent_guard_id = "keyless"\nevidence_keys = ["{key}"]')
+    child = cluster.session(f'access.parent_guard_id = "keyless"\nrisk.evidence_keys = ["{key}"]')
     assert ask(child).reason == "evidence_missing"
 
 
@@ -227,15 +227,17 @@ def test_only_eligible_approvers_decide_and_one_rejection_is_final(cluster: Clus
 
 def test_each_guard_needs_its_own_approvers(cluster: Cluster) -> None:
     cluster.put("parent", LEVELS)
-    own = 'levels = [{ level = 1, approvers = 1, eligible = ["approver/ada"] }]'
-    pending = cluster.session(f'parent_guard_id = "parent"\n{own}').ask("deploy", {})
+    own = 'risk.levels = [{ level = 1, approvers = 1, eligible = ["approver/ada"] }]'
+    pending = cluster.session(f'access.parent_guard_id = "parent"\n{own}').ask("deploy", {})
     statuses = [cluster.decide(user, "approve", pending) for user in (ADA, "lead-0", "lead-1")]
     assert statuses == ["pending", "pending", "approved"]
 
 
 def test_request_with_another_reason_needs_the_approvers_of_its_level(cluster: Cluster) -> None:
-    cluster.put("overrun", f'hitl_mode = "on_deny"\non_deny_rules = ["Q5"]\n{LEVELS}')
-    session = cluster.session('parent_guard_id = "overrun"\nmax_total_calls = 1')
+    cluster.put(
+        "overrun", f'approvals.hitl_mode = "on_deny"\napprovals.on_deny_rules = ["Q5"]\n{LEVELS}'
+    )
+    session = cluster.session('access.parent_guard_id = "overrun"\nmax_total_calls = 1')
     finish(session, "read")
     pending = session.ask("deploy", {})
     assert pending.reason == "global_limit"
@@ -323,7 +325,7 @@ def test_changing_the_guard_voids_its_approvals(cluster: Cluster) -> None:
 
 
 def test_approval_ticket_and_receipt_are_bound_to_the_proposal(cluster: Cluster) -> None:
-    session = cluster.session(f"ticket_ttl_seconds = 60{LEVELS}")
+    session = cluster.session(f"calls.ticket_ttl_seconds = 60{LEVELS}")
 
     def ask(purpose: str) -> Verdict:
         params = {"name": "confidential-argument"}
@@ -348,7 +350,7 @@ def test_invalid_proposal_is_rejected_with_the_name_of_its_field(cluster: Cluste
 
 
 def test_owner_can_only_tighten_and_only_the_owned_guard(cluster: Cluster) -> None:
-    owners = 'owners = ["approver/ada"]\n'
+    owners = 'access.owners = ["approver/ada"]\n'
     session = cluster.session(owners, "owned")
     cluster.put("owned", f'{owners}allowed_tools = ["read"]\nmax_repeat_calls = 0', ADA)
     assert session.ask("write", {}).reason == "escalation:tool_not_allowed"
@@ -356,7 +358,7 @@ def test_owner_can_only_tighten_and_only_the_owned_guard(cluster: Cluster) -> No
     for name, text, user, error in [
         ("owned", owners, "lead-0", "one of the guard's owners"),
         ("new", owners, ADA, "one of the guard's owners"),
-        ("owned", 'owners = ["approver/*"]', ADA, "an owner can change only"),
+        ("owned", 'access.owners = ["approver/*"]', ADA, "an owner can change only"),
         ("owned", f'{owners}workspace = ["/srv"]', ADA, "an owner can change only"),
         ("owned", f'{owners}mode = "observe"', ADA, "mode.* cannot be set"),
     ]:
@@ -370,7 +372,7 @@ def test_higher_level_cannot_omit_the_eligible_approvers(cluster: Cluster) -> No
 
 
 def test_delegating_does_not_make_excluded_evidence_look_verified(cluster: Cluster) -> None:
-    with cluster.session(f'evidence_tools = ["scan"]{LEVELS}').delegate() as child:
+    with cluster.session(f'risk.evidence_tools = ["scan"]{LEVELS}').delegate() as child:
         proposal = Proposal(evidence=[finish(child, "scan"), finish(child, "invented")])
         approval = child.ask("restart", {}, proposal=proposal).approval
         assert approval

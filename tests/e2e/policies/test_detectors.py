@@ -47,7 +47,7 @@ def test_no_node_allows_a_call_after_a_high_severity_report(
 def test_example_detector_stops_only_the_runaway_agent(
     cluster: ThreeNodeCluster, token: str
 ) -> None:
-    cluster.cli("budget", "set", "org/acme", "unlimited")
+    cluster.set_budget("org/acme", "unlimited")
     cluster.cli("kill", "detector", "set", "spend-rate", "org/acme", "--every=1h")
     other_key = cluster.cli("access", "api-key", "issue", "org/acme/agent/bot-2")["key"]
     spend(cluster, "0.25", api_key=other_key)

@@ -23,11 +23,11 @@ def test_concurrent_refunds_fill_the_total_exactly() -> None:
     try:
         # This time zone keeps the test away from the end of a day.
         zone = f"--time-zone={12 - time.gmtime().tm_hour:+03}:00"
-        options = ["--period=day", zone, "--tool=refund", "--argument=amount"]
-        cluster.cli("budget", "meter", "set", "org/acme", "refunds", "1000", *options)
+        options = ["--org=acme", zone, "--where=tool=refund", "--argument=amount"]
+        cluster.cli("budget", "set", "refunds", "1000/day", *options)
         with ThreadPoolExecutor(64) as pool:
             reasons = Counter(pool.map(refund, range(64)))
-        assert reasons == {"within_thresholds": 10, "organization_quota_exceeded": 54}
+        assert reasons == {"within_thresholds": 10, "budget_exceeded": 54}
     finally:
         cluster.stop()
 
@@ -73,14 +73,14 @@ def model_reasons(dev: DevNode, names: list[str]) -> list[str]:
 
 
 @pytest.mark.parametrize("reported", SONNET_NAMES[:2])
-def test_meters_see_the_model_that_the_price_table_resolves(reported: str) -> None:
+def test_budgets_see_the_model_that_the_price_table_resolves(reported: str) -> None:
     with DevNode() as dev:
-        options = ["--period=month", "--model=claude-sonnet-*"]
-        dev.cli("budget", "meter", "set", "org/acme", "sonnet", "0.10", *options)
+        options = ["--org=acme", "--where=model=claude-sonnet-*"]
+        dev.cli("budget", "set", "sonnet", "0.10/month", *options)
         post(dev, "/v1/calls", "a", session_key="run", tool="summarize", params={})
         outcome = {"call": "a", "ok": True, "cost": "0.10", "model": reported}
         post(dev, "/v1/calls/outcome", session_key="run", **outcome)
-        exceeded = "organization_quota_exceeded"
+        exceeded = "budget_exceeded"
         assert model_reasons(dev, SONNET_NAMES) == [exceeded] * 5
         call = post(dev, "/v1/calls", tool="summarize", params={}, model=SONNET_NAMES[1])
         assert call["reason"] == exceeded

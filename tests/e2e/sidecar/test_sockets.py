@@ -147,7 +147,9 @@ def test_approved_call_is_allowed_when_it_is_sent_again(node: Node, connect: Con
 
 
 def test_late_report_resolves_its_call(node: Node, key: str) -> None:
-    put_guard(node, "org/acme/agent/bot-4", 'unresolved = "block"\nhold_ttl_seconds = 1')
+    put_guard(
+        node, "org/acme/agent/bot-4", 'calls.unresolved = "block"\ncalls.hold_ttl_seconds = 1'
+    )
     with start(node.local_url, key, agent("bot-4")) as sidecar, sidecar.frames() as client:
         session = register(client)
         assert client.request("pre_exec", sp1_call(session, 1))["verdict"] == "ALLOW"

@@ -7,31 +7,57 @@ use std::collections::BTreeMap;
 
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{NanoUsd, Verdict};
+use haltgate_state_machine::row::{BalanceId, Key, Row};
 use haltgate_store::StateReader;
 
 use crate::invariants::violation::violated;
 use crate::sim::SimResult;
 
-/// Checks that the organization's spent and held amounts are within its limit, and that the stored
-/// rows are consistent with each other.
-pub fn account_is_within_limit(reader: &StateReader, limit: NanoUsd, organization: &str) -> SimResult {
-    use haltgate_state_machine::row::Read as _;
-    let id = format!("org/{organization}").parse()?;
-    let (account, inconsistencies) =
-        reader.at(|view| (view.account(&id), haltgate_state_machine::invariants::check(view)))?;
-    let inconsistencies = inconsistencies?;
+/// Checks that the rows are consistent, and that each balance of the organization is within its
+/// amount and equals its holds and charges in the audit chain. Its budgets must count all of its
+/// calls, together or for each agent. Returns the number of balances.
+pub fn balances_match_the_chain(
+    reader: &StateReader,
+    chain: &[Entry],
+    organization: &str,
+    price: NanoUsd,
+) -> SimResult<usize> {
+    let rows = reader.at(|view| haltgate_state_machine::invariants::read_rows(view))??;
+    let inconsistencies = haltgate_state_machine::invariants::violations(&rows);
     if !inconsistencies.is_empty() {
         return violated("I2", format!("the rows are inconsistent: {inconsistencies:?}"));
     }
-    let account = account?.ok_or("the organization has no account")?;
-    let used = account.spent.saturating_add(account.held);
-    if used > limit {
-        return violated(
-            "I2",
-            format!("{organization} has spent or reserved {used}, but its limit is {limit}"),
+    let mut calls = BTreeMap::new();
+    for (entry, amount) in call_amounts(chain, organization, price) {
+        calls.insert(
+            (&entry.session_id, entry.call_number),
+            (&entry.agent_id, amount.nanos()),
         );
     }
-    Ok(())
+    let mut checked = 0;
+    for row in &rows {
+        if let (Key::Balance(BalanceId::Budget(key)), Row::Balance(balance)) = row
+            && let Some(Row::SharedBudget(budget)) = rows.get(&Key::Budget(key.budget))
+            && budget
+                .id
+                .organization
+                .as_ref()
+                .is_some_and(|id| id.as_str() == organization)
+        {
+            let counted = calls
+                .values()
+                .filter(|(agent, _)| budget.each.is_none() || *agent == key.value.as_str());
+            let used: i64 = counted.map(|(_, amount)| amount).sum();
+            if used != balance.spent + balance.held || used > budget.amount {
+                return violated(
+                    "I2",
+                    format!("the calls of {key:?} have used {used}, but it is {balance:?}"),
+                );
+            }
+            checked += 1;
+        }
+    }
+    Ok(checked)
 }
 
 /// Checks that a node's usage totals equal the sums over the audit chain, for every agent, hour and
@@ -63,18 +89,8 @@ pub fn allows_fit_the_limit(
     let mut amounts: BTreeMap<(&str, u64), NanoUsd> = BTreeMap::new();
     let mut used = NanoUsd::ZERO;
     let mut allowed = 0;
-    for entry in chain.iter().filter(|entry| entry.organization_id == organization) {
-        let amount = match (entry.kind, entry.verdict) {
-            (Kind::Verdict, Some(Verdict::Allow)) => {
-                allowed += 1;
-                price
-            }
-            (Kind::Settlement | Kind::HoldExpired, _) => match entry.detail {
-                Detail::Settled { charged, .. } | Detail::Expired { charged, .. } => charged,
-                _ => continue,
-            },
-            _ => continue,
-        };
+    for (entry, amount) in call_amounts(chain, organization, price) {
+        allowed += usize::from(entry.kind == Kind::Verdict);
         let before = amounts
             .insert((&entry.session_id, entry.call_number), amount)
             .unwrap_or_default();
@@ -90,4 +106,19 @@ pub fn allows_fit_the_limit(
         }
     }
     Ok(allowed)
+}
+
+/// Iterates over the entries that set what a call uses: first its hold, and then its charge.
+fn call_amounts<'c>(
+    chain: &'c [Entry],
+    organization: &str,
+    price: NanoUsd,
+) -> impl Iterator<Item = (&'c Entry, NanoUsd)> {
+    let entries = chain
+        .iter()
+        .filter(move |entry| entry.organization_id == organization);
+    entries.filter_map(move |entry| match entry.detail {
+        Detail::Settled { charged, .. } | Detail::Expired { charged, .. } => Some((entry, charged)),
+        _ => (entry.kind == Kind::Verdict && entry.verdict == Some(Verdict::Allow)).then_some((entry, price)),
+    })
 }

@@ -9,7 +9,7 @@ use haltgate_decision::Verdict;
 use crate::invariants::violation::violated;
 use crate::sim::SimResult;
 
-/// Checks an organization whose only agent runs under `unresolved = "block"` and has no read-only
+/// Checks an organization whose only agent runs under `calls.unresolved = "block"` and has no read-only
 /// tools. Returns the number of calls that it made while a call was unresolved.
 pub fn no_allow_while_unresolved(chain: &[Entry], organization: &str) -> SimResult<usize> {
     let (mut unresolved, mut blocked) = (BTreeSet::new(), 0);

@@ -246,7 +246,14 @@ impl Run {
         if !counts.contains_key("clock") && !counts.contains_key("time-jump") {
             invariants::reads_use_current_time(history)?;
         }
-        invariants::account_is_within_limit(members[0].reader(), LIMIT, ORGANIZATION)?;
+        counts.insert(
+            "balances",
+            invariants::balances_match_the_chain(members[0].reader(), chain, ORGANIZATION, PRICE)?,
+        );
+        let model_calls = chain
+            .iter()
+            .filter(|entry| entry.kind == Kind::Settlement && entry.tool_name.starts_with("(model)"));
+        counts.insert("model-calls", model_calls.count());
         invariants::no_nonce_is_allowed_twice(chain)?;
         invariants::calls_without_id_are_not_resent(history, ORGANIZATION)?;
         invariants::calls_without_id_are_not_resent(history, BUSY_ORGANIZATION)?;

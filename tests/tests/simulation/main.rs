@@ -17,6 +17,8 @@ mod harness;
 mod random_client;
 #[path = "../../../crates/state-machine/tests/machine/rare_commands.rs"]
 mod rare_commands;
+#[path = "../../../crates/state-machine/tests/machine/sample_budgets.rs"]
+mod sample_budgets;
 #[path = "../../../crates/state-machine/tests/machine/sample_values.rs"]
 mod sample_values;
 mod scripted_clients;

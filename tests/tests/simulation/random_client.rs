@@ -87,6 +87,7 @@ fn may_send(command: &Command) -> bool {
             *scope != Scope::Global
         }
         Command::PutGuard(PutGuard { scope, .. }) => *scope != GuardScope::Default,
+        Command::ChangeBudget(change) => !change.target.to_string().starts_with("budget/"),
         Command::Init(_) | Command::RegisterKey(_) | Command::Seal(_) => false,
         Command::FireTimers | Command::RecordMembership(_) | Command::ActivateVersion(_) => false,
         _ => true,

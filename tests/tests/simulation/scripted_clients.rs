@@ -17,15 +17,19 @@ use haltgate_decision::{
     ToolPattern, Verdict,
 };
 use haltgate_pipeline::argument_rules::evaluate_arguments;
+use haltgate_state_machine::Owner;
 use haltgate_state_machine::command::{
-    ControlSession, EndSession, Engage, Limit, PostExec, PreExec, Principal, PutGuard, ReconcileCall,
-    Register, Release, Request, RuleFacts, SessionAction, SetBudget,
+    ControlSession, EndSession, Engage, PostExec, PreExec, Principal, PutGuard, ReconcileCall, Register,
+    Release, Request, RuleFacts, SessionAction,
 };
 use haltgate_state_machine::row::outcome::{ReconciledOutcome, UnresolvedPolicy};
 use haltgate_state_machine::row::{HaltMode, Read as _};
-use haltgate_state_machine::{ScopeId, Command, Guard, GuardPath, GuardScope, LatchScope, Reply, Scope};
+use haltgate_state_machine::{Command, Guard, GuardPath, GuardScope, LatchScope, Reply, Scope};
 use rand::{Rng as _, RngExt as _};
 use tests::sim::{Client, SimResult};
+
+use crate::sample_budgets::set_budget;
+use crate::sample_values::model_call;
 
 /// The organization of the regular agents and of the operator's halts.
 pub const ORGANIZATION: &str = "initech";
@@ -108,7 +112,7 @@ pub async fn agent(mut client: Client) -> SimResult {
                 new_nonce
             };
             // A call number and nonce of 0 ask the cluster to assign them.
-            let call = PreExec {
+            let mut call = PreExec {
                 call_number: if client_assigns_number { number } else { 0 },
                 // There are only a few distinct digests, so that loop detection triggers too.
                 digest: Some(Digest::sha256(&[client.rng.random_range(0..4)])),
@@ -116,6 +120,10 @@ pub async fn agent(mut client: Client) -> SimResult {
                 request,
                 ..call_without_id(&by, &registered.session, number)?
             };
+            if client.rng.random_bool(0.3) {
+                (call.tool, call.model) = (ToolName::for_model_call("gpt"), Some("gpt".to_owned()));
+                (call.estimate, call.model_call) = (None, Some(model_call(PRICE.nanos() - 1, 1)));
+            }
             let command = Command::PreExec(call);
             let response = match has_request_id {
                 true => client.send_with_retry(&command, FAULT_PHASE).await,
@@ -150,7 +158,7 @@ pub async fn agent(mut client: Client) -> SimResult {
 pub async fn busy_agent(mut client: Client) -> SimResult {
     let (organization, agent) = (OrganizationId::parse(BUSY_ORGANIZATION)?, AgentId::parse("bot")?);
     let by = Principal::agent(&organization, &agent);
-    fund(&mut client, &organization, Limit::Unlimited).await?;
+    fund(&mut client, &organization, "unlimited").await?;
     loop {
         let register = Command::Register(registration(&mut client, &organization, &agent)?);
         let Some(Reply::Registered(registered)) = client.send_with_retry(&register, FAULT_PHASE).await else {
@@ -176,10 +184,10 @@ pub async fn breaker_evading_agent(mut client: Client) -> SimResult {
         AgentId::parse("bot")?,
     );
     let by = Principal::agent(&organization, &agent);
-    fund(&mut client, &organization, Limit::Unlimited).await?;
+    fund(&mut client, &organization, "unlimited").await?;
     let put = Command::PutGuard(PutGuard {
         by: Principal::cluster_wide("cluster/admin/op"),
-        scope: GuardScope::Organization(organization.clone()),
+        scope: GuardScope::Organization(organization.clone(), Owner::Cluster),
         guard: Guard {
             latch_scope: LatchScope::Agent,
             max_total_calls: Some(1),
@@ -215,7 +223,7 @@ pub async fn breaker_evading_agent(mut client: Client) -> SimResult {
 pub async fn restarting_agent(mut client: Client) -> SimResult {
     let (organization, agent) = (OrganizationId::parse("wayne")?, AgentId::parse("bot")?);
     let by = Principal::agent(&organization, &agent);
-    fund(&mut client, &organization, Limit::Unlimited).await?;
+    fund(&mut client, &organization, "unlimited").await?;
     // The command that will lift the current stop, and the number of restarts until then.
     let mut lift: Option<(Command, u32)> = None;
     loop {
@@ -260,10 +268,10 @@ pub async fn crashing_agent(mut client: Client) -> SimResult {
         Principal::agent(&organization, &agent),
         Principal::cluster_wide("cluster/admin/op"),
     );
-    fund(&mut client, &organization, Limit::Unlimited).await?;
+    fund(&mut client, &organization, "unlimited").await?;
     let put = Command::PutGuard(PutGuard {
         by: operator.clone(),
-        scope: GuardScope::Organization(organization.clone()),
+        scope: GuardScope::Organization(organization.clone(), Owner::Cluster),
         guard: Guard {
             unresolved: UnresolvedPolicy::Block,
             call_deadline: Some(haltgate_decision::DurationNs::from_secs(1)),
@@ -314,7 +322,7 @@ pub async fn deploying_agent(mut client: Client) -> SimResult {
     let organization = OrganizationId::parse(DEPLOYING_ORGANIZATION)?;
     let agent = AgentId::parse("bot")?;
     let by = Principal::agent(&organization, &agent);
-    fund(&mut client, &organization, Limit::Unlimited).await?;
+    fund(&mut client, &organization, "unlimited").await?;
     let rule = Rule {
         tools: vec![ToolPattern::parse("deploy")?],
         given: Some(StateCondition {
@@ -328,7 +336,7 @@ pub async fn deploying_agent(mut client: Client) -> SimResult {
     };
     let put = Command::PutGuard(PutGuard {
         by: Principal::cluster_wide("cluster/admin/op"),
-        scope: GuardScope::Organization(organization.clone()),
+        scope: GuardScope::Organization(organization.clone(), Owner::Cluster),
         guard: Guard {
             rules: vec![rule],
             ..Guard::default()
@@ -449,6 +457,7 @@ fn registration(client: &mut Client, organization: &OrganizationId, agent: &Agen
         renew_daily: false,
         limits: None,
         software: None,
+        attribution: None,
     })
 }
 
@@ -466,18 +475,16 @@ fn call_without_id(by: &Principal, session: &SessionId, number: u64) -> SimResul
     })
 }
 
-/// Sets an organization's budget, retrying until that succeeds or the fault phase ends.
-async fn fund(client: &mut Client, organization: &OrganizationId, limit: Limit) -> SimResult {
-    let fund = Command::SetBudget(SetBudget {
-        by: Principal::cluster_wide("cluster/admin/op"),
-        account: ScopeId::Organization(organization.clone()),
-        limit,
-        request: request(client)?,
-        justification: String::new(),
-    });
+async fn fund(client: &mut Client, organization: &OrganizationId, amount: &str) -> SimResult {
+    create_budget(client, &format!("org/{organization}/budget/total"), amount).await
+}
+
+/// Creates a budget, retrying until that succeeds or the fault phase ends.
+async fn create_budget(client: &mut Client, name: &str, settings: &str) -> SimResult {
+    let command = set_budget(name, settings, request(client)?.id.as_str());
     while !matches!(
-        client.send_with_retry(&fund, FAULT_PHASE).await,
-        Some(Reply::Account(..)) | None
+        client.send_with_retry(&command, FAULT_PHASE).await,
+        Some(Reply::Done(_)) | None
     ) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
@@ -516,7 +523,10 @@ async fn settle(client: &mut Client, by: &Principal, session: &SessionId, number
 pub async fn operator(mut client: Client) -> SimResult {
     let by = Principal::cluster_wide("cluster/admin/op");
     let organization = OrganizationId::parse(ORGANIZATION)?;
-    fund(&mut client, &organization, Limit::Amount(LIMIT)).await?;
+    // No call is allowed before the organization has funds, so this budget counts all of them.
+    let agents = format!("org/{organization}/own/budget/agents");
+    create_budget(&mut client, &agents, "0.60 each=agent alert=50").await?;
+    fund(&mut client, &organization, &LIMIT.to_string()).await?;
     let scope = Scope::Organization(organization);
     while turmoil::sim_elapsed().unwrap_or_default() + Duration::from_secs(6) < FAULT_PHASE {
         let pause = client.rng.random_range(1_000..6_000);

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use haltgate_decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, ToolName, Verdict};
 use haltgate_state_machine::command::{
-    AgentPattern, Limit, PreExec, Principal, Register, Request, SetBudget,
+    AgentPattern, BudgetAction, BudgetSettings, ChangeBudget, PreExec, Principal, Register, Request,
 };
-use haltgate_state_machine::{ScopeId, Command, Reply};
+use haltgate_state_machine::{Command, Reply};
 use tests::invariants;
 use tests::sim::{Client, Sim, SimResult};
 
@@ -254,8 +254,9 @@ async fn agent(mut client: Client) -> SimResult {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     };
-    let fund = Command::SetBudget(SetBudget {
+    let fund = Command::ChangeBudget(ChangeBudget {
         by: Principal {
             name: "cluster/admin/op".to_owned(),
             organization: None,
@@ -264,15 +265,19 @@ async fn agent(mut client: Client) -> SimResult {
             signature: None,
             certificate_keys: None,
             proxy: None,
+            attribution: None,
         },
-        account: ScopeId::Organization(organization.clone()),
-        limit: Limit::Amount(NanoUsd::new(3_000_000_000)),
+        target: "org/acme/budget/total".parse()?,
+        action: BudgetAction::Set(Box::new(BudgetSettings {
+            amount: Some("3".to_owned()),
+            ..Default::default()
+        })),
         request: request("fund")?,
         justification: String::new(),
     });
     while !matches!(
         client.send_with_retry(&fund, TEST_DURATION).await,
-        Some(Reply::Account(..)) | None
+        Some(Reply::Done(..)) | None
     ) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
@@ -289,6 +294,7 @@ async fn agent(mut client: Client) -> SimResult {
         renew_daily: false,
         limits: None,
         software: None,
+        attribution: None,
     });
     let Some(Reply::Registered(registered)) = client.send_with_retry(&register, TEST_DURATION).await else {
         return Err("failed to register a session".into());

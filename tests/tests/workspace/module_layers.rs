@@ -11,7 +11,7 @@ const LAYERS: &[&[&str]] = &[
     &["encoding", "scope", "principal", "owner", "event"],
     &["row", "row_steps"],
     &["command", "work_limit", "version", "signed_command"],
-    &["row_overlay", "session_tree", "guard", "budget"],
+    &["row_overlay", "session_tree", "attribution", "guard", "budget"],
     &[
         "active_halts",
         "stops",

@@ -13,6 +13,7 @@ use futures::future::join_all;
 use haltgate_cluster::{Options, Priority};
 use haltgate_decision::policy::{CHOICES_MAX, Effect, Predicate, Rule, Scalar, TEXT_MAX, Test};
 use haltgate_decision::{Digest, GuardId, OrganizationId, RequestId, RuleId};
+use haltgate_state_machine::Owner;
 use haltgate_state_machine::command::{Engage, Principal, PutGuard, RecordAuthFailure, Request};
 use haltgate_state_machine::row::HaltMode;
 use haltgate_state_machine::{Command, Guard, GuardScope, Refusal, Reply, Scope};
@@ -235,6 +236,7 @@ fn principal(name: &str) -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 
@@ -263,7 +265,11 @@ async fn put_large_guard(client: &mut Client) -> SimResult {
     let rules: SimResult<Vec<Rule>> = (0..RULES).map(large_rule).collect();
     let put = Command::PutGuard(PutGuard {
         by: principal("cluster/operator/op"),
-        scope: GuardScope::Named(organization, GuardId::parse(&format!("large-{}", client.number))?),
+        scope: GuardScope::Named(
+            organization,
+            GuardId::parse(&format!("large-{}", client.number))?,
+            Owner::Cluster,
+        ),
         guard: Guard {
             rules: rules?,
             ..Guard::default()

@@ -77,7 +77,10 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("http-api", &["session", "wire", "decision"]),
-    ("console", &["http-api", "wire", "audit", "decision"]),
+    (
+        "console",
+        &["http-api", "wire", "state-machine", "audit", "decision"],
+    ),
     (
         "server",
         &[

@@ -302,8 +302,9 @@ pub async fn large_guards(cluster: Arc<Cluster>, node: usize) {
     let bundle = |number| admin::GuardsPutBundleRequest {
         request_id: request_id(),
         guards: Vec::from_iter((0..16).map(|agent| admin::Guard {
-            scope: format!("org/acme/agent/big-{}-{agent}", number % 8),
+            scope: format!("org/acme/own/agent/big-{}-{agent}", number % 8),
             config: Some(config.clone()),
+            source: String::new(),
         })),
         ..Default::default()
     };

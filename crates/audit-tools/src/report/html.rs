@@ -4,6 +4,7 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::{Control, Report};
 use crate::evidence::Evidence;
+use crate::verify::Method;
 
 /// The number of sequence numbers that a line cites before it skips to the last one.
 const CITATIONS_SHOWN_MAX: usize = 6;
@@ -70,9 +71,19 @@ fn source(report: &Report) -> Markup {
         h2 { "Source" }
         dl {
             dt { "Audit log" } dd { code { (verified.chain_id) } }
-            dt { "Head hash" } dd { code { (verified.head_hash) } }
+            @if let Some(id) = &report.organization {
+                dt { "Organization" }
+                dd { b { (id) } ". Entries of the cluster itself, such as drills and global halts, are not included." }
+            }
+            @if let Some(hash) = &verified.head_hash { dt { "Head hash" } dd { code { (hash) } } }
             dt { "Integrity" }
-            dd { "The hashes, links and signatures of entries " (verified.first) " to " (verified.last) " are valid." }
+            dd {
+                @match verified.method {
+                    Method::HashChain => "The hashes, links and signatures of entries ",
+                    Method::EntrySignatures => "The individual signatures of the organization's entries among entries ",
+                }
+                (verified.first) " to " (verified.last) " are valid."
+            }
             dt { "Authenticity" }
             dd {
                 @if verified.authenticated { "The keys or the checkpoint that the author of this report supplied cover all entries." }
@@ -80,8 +91,8 @@ fn source(report: &Report) -> Markup {
             }
             dt { "Verdicts" }
             dd {
-                @if let Some(count) = verified.replayed_verdicts { "Each verdict follows from its recorded facts (" (count) " recomputed, including drills)." }
-                @else { "Verdicts and signed commands were not checked, because the export lacks the start of the log." }
+                @if let Some(count) = verified.replayed_verdicts { "Each verdict follows from its recorded facts (" (count) " recomputed" @if report.organization.is_none() { ", including drills" } ")." }
+                @else { "Verdicts and signed commands were not checked, because that requires the whole log." }
             }
             @if report.redacted { dt { "Redaction" } dd { "Identities are pseudonyms, and free text is omitted." } }
         }

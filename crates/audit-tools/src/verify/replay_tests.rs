@@ -13,6 +13,8 @@ mod extreme_amounts;
 mod generator;
 #[path = "../../../state-machine/tests/machine/log_batches.rs"]
 mod log_batches;
+#[path = "../../../state-machine/tests/machine/sample_budgets.rs"]
+mod sample_budgets;
 #[path = "../../../state-machine/tests/machine/sample_values.rs"]
 mod sample_values;
 #[path = "../../../state-machine/tests/machine/state_lookup.rs"]
@@ -107,12 +109,20 @@ fn verdicts_of_random_commands_replay_from_the_export() {
         "the detector",
         "policy:order",
         "invalid_amount:",
+        "budget_exceeded",
+        "exhausted",
+        "too many balances",
     ] {
         assert!(
             chain.iter().any(|entry| entry.reason.starts_with(reason)),
             "{reason}"
         );
     }
+    assert!(
+        verdicts
+            .iter()
+            .any(|entry| entry.tool_name.starts_with("(model)") && entry.reason == "budget_exceeded")
+    );
     for kind in [
         Kind::ApprovalVoted,
         Kind::CallAborted,
@@ -200,7 +210,7 @@ fn accepted_commands_with_extreme_amounts_give_an_export_that_verifies() {
     };
     let rng = proptest::test_runner::TestRng::deterministic_rng(config.rng_algorithm);
     let steps = vec((extreme_amounts::step_with_amounts(), any::<u64>()), 1..150);
-    let full_accounts = std::cell::Cell::new(0);
+    let full_balances = std::cell::Cell::new(0);
     let check = |(guard, steps): (usize, Vec<(step::Step, u64)>)| {
         let mut cluster = SigningCluster::new(&authority, guard);
         for (step, seed) in steps {
@@ -220,7 +230,7 @@ fn accepted_commands_with_extreme_amounts_give_an_export_that_verifies() {
                 [""; 0]
             );
         }
-        full_accounts.set(full_accounts.get() + extreme_amounts::full_accounts(&cluster.rows));
+        full_balances.set(full_balances.get() + extreme_amounts::full_balances(&cluster.rows));
         let verified = verify_export(&cluster.chain, true);
         verified
             .map(drop)
@@ -229,8 +239,8 @@ fn accepted_commands_with_extreme_amounts_give_an_export_that_verifies() {
     let mut runner = TestRunner::new_with_rng(config, rng);
     runner.run(&(0..sample_values::GUARDS, steps), check).unwrap();
     assert!(
-        full_accounts.get() >= 10,
-        "too few accounts reached the largest amount"
+        full_balances.get() >= 10,
+        "too few balances reached the largest amount"
     );
 }
 

@@ -3,7 +3,7 @@
 use haltgate_decision::{Digest, HaltMode, NanoUsd, Timestamp, hex, unhex};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 /// The type of a field. `#[serde(with = "JsonField")]` calls the first two functions.
 pub(super) trait JsonField: Sized {

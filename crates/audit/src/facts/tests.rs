@@ -17,7 +17,7 @@ use super::{
     Software, Usage, lines, to_json,
 };
 use crate::canonical_encoding::canonical_bytes;
-use crate::detail::{ExceededMeter, MeterUsage};
+use crate::detail::BalanceReading;
 use crate::entry::Entry;
 use crate::kind::Kind;
 
@@ -166,26 +166,26 @@ fn absent_facts_add_no_bytes_to_an_entry() {
 }
 
 #[test]
-fn metadata_has_ascending_keys_and_a_typed_meter() {
+fn metadata_has_ascending_keys_and_a_typed_balance() {
     let mut inputs = DecisionInputs::default();
     inputs.metadata.unprefixed_model = Some("m");
-    inputs.metadata.exceeded_budget = Some(Box::new(ExceededMeter {
-        account: "a".to_owned(),
-        meter: "b".to_owned(),
-        usage: Box::new(MeterUsage {
-            spent: "1".to_owned(),
-            held: "2".to_owned(),
-            limit: "3".to_owned(),
-            unit: "usd".to_owned(),
-            since: Some(Timestamp::from_nanos(4)),
-        }),
+    inputs.metadata.exceeded_budget = Some(Box::new(BalanceReading {
+        budget: "a".to_owned(),
+        value: "b".to_owned(),
+        spent: "1".to_owned(),
+        held: "2".to_owned(),
+        amount: "3".to_owned(),
+        unit: "usd".to_owned(),
+        until: Some(Timestamp::from_nanos(4)),
     }));
-    let bytes = from_hex("01 bf 09616d 108361616162856131613261336375736404 ff bfff");
+    let bytes = from_hex("01 bf 09616d 1087616161626131613261336375736404 ff bfff");
     assert_eq!(inputs.bytes(None, None), bytes);
-    let usage = json!({ "spent": "1", "held": "2", "limit": "3", "unit": "usd", "since_ns": 4 });
+    let balance = json!({
+        "budget": "a", "value": "b", "spent": "1", "held": "2", "amount": "3", "unit": "usd", "until_ns": 4
+    });
     assert_eq!(
         to_json(&entry(Kind::Verdict, bytes)),
-        json!({ "unprefixed_model": "m", "exceeded_budget": { "account": "a", "meter": "b", "usage": usage } })
+        json!({ "unprefixed_model": "m", "exceeded_budget": balance })
     );
 }
 

@@ -26,6 +26,7 @@ pub async fn issue_api_key(cluster: &ProcessCluster) -> Result<String, BenchErro
         agents: vec!["agt-*".to_owned()],
         ttl_seconds: API_KEY_TTL_SECONDS,
         shared_sessions: false,
+        ..Default::default()
     };
     Ok(cluster.remote("admin")?.call(request).await?.key)
 }

@@ -20,8 +20,7 @@ use crate::Pool;
 
 const ORGANIZATION: &str = "org-0001";
 const NANOS_PER_USD: i64 = 1_000_000_000;
-/// The organization's budget in nano-USD.
-const ORGANIZATION_BUDGET: i64 = 1_000_000_000 * NANOS_PER_USD;
+const ORGANIZATION_BUDGET_USD: &str = "1000000000";
 /// Each session's budget.
 const SESSION_BUDGET_USD: f64 = 1_000_000.0;
 /// The number of sessions that are set up concurrently.
@@ -65,7 +64,9 @@ pub async fn open(cluster: &ProcessCluster, options: &Options) -> Result<Arc<Ses
         guard.extends.clone_from(&options.presets);
     }
     let (admin, scope) = (cluster.remote("admin")?, format!("org/{ORGANIZATION}"));
-    admin.set_budget(&scope, ORGANIZATION_BUDGET, "").await?;
+    admin
+        .set_total_budget(ORGANIZATION, ORGANIZATION_BUDGET_USD)
+        .await?;
     let put = admin::GuardsPutRequest {
         request_id: request_id(),
         scope,
@@ -76,6 +77,7 @@ pub async fn open(cluster: &ProcessCluster, options: &Options) -> Result<Arc<Ses
         }),
         justification: String::new(),
         signature: Vec::new(),
+        source: String::new(),
     };
     admin.call(put).await?;
     open_pool(cluster, Pool::Healthy, options.idle).await?;
@@ -145,8 +147,13 @@ async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> R
         Pool::Healthy => {}
         // Give the session a budget of one dollar, and spend all of it on one call.
         Pool::Exhausted => {
-            let scope = format!("session/{session}");
-            admin.set_budget(&scope, NANOS_PER_USD, "").await?;
+            let lower = admin::BudgetsAddRequest {
+                request_id: request_id(),
+                budget: format!("session/{session}"),
+                amount: (1.0 - SESSION_BUDGET_USD).to_string(),
+                ..Default::default()
+            };
+            admin.call(lower).await?;
             client.pre_exec(call(1, 1.0, nonce())).await?;
             let report = sp::PostExecNotification {
                 session_id: session.clone(),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use super::{RemoteArgs, parse_duration};
+use super::{RemoteArgs, parse_duration, parse_pair};
 
 #[derive(Debug, Subcommand)]
 pub enum Access {
@@ -73,6 +73,18 @@ pub struct IssueApiKey {
     /// Comma-separated agents that a sidecar may act as. A trailing `*` matches any suffix.
     #[arg(long, value_delimiter = ',')]
     pub agents: Vec<String>,
+    /// Team to which the key's calls are attributed.
+    #[arg(long)]
+    pub team: Option<String>,
+    /// User to whom the key's calls are attributed, such as an email address.
+    #[arg(long)]
+    pub user: Option<String>,
+    /// Tag for all of the key's calls, which a caller cannot override. Can be repeated.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
+    pub tag: Vec<(String, String)>,
+    /// Description to show in the list of keys.
+    #[arg(long, value_name = "TEXT")]
+    pub label: Option<String>,
     /// Lifetime of the key, from one hour to 400 days.
     #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = parse_duration)]
     pub ttl: Duration,

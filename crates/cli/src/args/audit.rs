@@ -57,7 +57,7 @@ pub enum Audit {
         "haltgate audit verify recent.jsonl --archive s3://acme-audit/haltgate --keys keys.json",
     ])]
     Verify(Box<VerifyAudit>),
-    /// Write a compliance evidence report from an exported audit log.
+    /// Write a compliance evidence report from the audit log.
     ///
     /// The report cites the audit entries that are evidence for each control, and lists controls
     /// without evidence as gaps. It does not claim compliance. It is HTML unless you pass `--output
@@ -116,7 +116,7 @@ pub struct SearchAudit {
     /// End of the time range, which is not included. It has the same forms as `--since`.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub until: Option<i64>,
-    /// Organization. The default is every organization that you may read.
+    /// Organization. The default is that of your context, or else every one that you may read.
     #[arg(long, value_name = "ORG")]
     pub org: Option<String>,
     /// Agent.
@@ -131,6 +131,9 @@ pub struct SearchAudit {
     /// Model that a call requested or reported.
     #[arg(long)]
     pub model: Option<String>,
+    /// Team, user or tag, such as `team=data` or `tag:customer=42`. Can be repeated.
+    #[arg(long = "where", value_name = "ATTRIBUTE=VALUE")]
+    pub attributes: Vec<String>,
     /// Verdict.
     #[arg(long, ignore_case = true)]
     pub verdict: Option<VerdictFilter>,
@@ -265,12 +268,16 @@ pub enum Framework {
 }
 
 #[derive(Debug, Args)]
+#[command(mut_args = make_credentials_optional_with(&["export", "archive"]))]
 pub struct ReportAudit {
     /// Standard or regulation whose controls are listed.
     pub framework: Framework,
-    /// File created by `haltgate audit export`.
-    #[arg(required_unless_present = "archive")]
+    /// File created by `haltgate audit export`. An organization's auditor omits it, and the entries
+    /// are then read from the cluster.
     pub export: Option<PathBuf>,
+    /// Cite only the entries of this organization.
+    #[arg(long = "org", value_name = "ORG")]
+    pub only_organization: Option<String>,
     /// Start of the period: a date, an RFC 3339 time or an age such as `90d`. Dates and times are
     /// in UTC. The default is the start of the export.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
@@ -300,6 +307,8 @@ pub struct ReportAudit {
     /// Expect the log to start at this entry, because the earlier ones were discarded.
     #[arg(long, value_name = "SEQUENCE", requires = "keys", value_parser = clap::value_parser!(u64).range(2..))]
     pub first_entry: Option<u64>,
+    #[command(flatten)]
+    pub remote: Option<RemoteArgs>,
 }
 
 #[derive(Debug, Default, Args)]
@@ -408,7 +417,7 @@ pub struct ServeWitness {
 }
 
 #[derive(Debug, Args)]
-#[command(mut_args = make_credentials_optional_with_file)]
+#[command(mut_args = make_credentials_optional_with(&["file"]))]
 pub struct Explain {
     /// Sequence number of the entry, from a response's `audit_sequence` or `haltgate audit tail`.
     pub sequence: u64,
@@ -419,10 +428,12 @@ pub struct Explain {
     pub remote: Option<RemoteArgs>,
 }
 
-/// Makes the certificate options unnecessary with `--file`, which needs no connection.
-fn make_credentials_optional_with_file(arg: Arg) -> Arg {
-    match arg.get_id().as_str() {
-        "ca" | "cert" | "key" => arg.required(false).required_unless_present("file"),
+/// Makes the certificate options unnecessary with any of `inputs`, which need no connection.
+fn make_credentials_optional_with(inputs: &'static [&'static str]) -> impl Fn(Arg) -> Arg {
+    move |arg| match arg.get_id().as_str() {
+        "ca" | "cert" | "key" => arg
+            .required(false)
+            .required_unless_present_any(inputs.iter().copied()),
         _ => arg,
     }
 }

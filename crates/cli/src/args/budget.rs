@@ -1,16 +1,21 @@
 //! Arguments of `budget`.
 
-use clap::{Args, Subcommand};
-use haltgate_decision::Period;
-use haltgate_state_machine::row::meter::Unit;
+use std::time::Duration;
 
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, Subcommand};
+
+use super::channel::ChannelCommand;
 use super::prices::Prices;
-use super::{FormatError, RemoteArgs};
+use super::{OwnerArgs, RemoteArgs, parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum BudgetCommand {
     #[command(flatten)]
-    Account(Budget),
+    Budget(Budget),
+    /// Send budget alerts and other notifications to Slack or a webhook.
+    #[command(subcommand, after_help = examples!["haltgate budget channel set finance https://hooks.slack.com/services/T0/B0/XXXX", "haltgate budget channel test finance"])]
+    Channel(Box<ChannelCommand>),
     /// Look up the prices of language models, and load newer ones.
     #[command(subcommand, after_help = examples!["haltgate budget prices show claude-sonnet-4-5", "haltgate budget prices load data.json"])]
     Prices(Prices),
@@ -18,170 +23,144 @@ pub enum BudgetCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum Budget {
-    /// Show one budget account, or list all accounts that you may access.
-    #[command(after_help = examples!["haltgate budget show", "haltgate budget show org/acme"])]
-    Show {
-        #[command(flatten)]
-        remote: RemoteArgs,
-        /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
-        scope: Option<String>,
-    },
-    /// List the budget accounts that you may access.
-    #[command(after_help = examples!["haltgate budget list", "haltgate budget list org/acme"])]
+    /// Create a budget, or change it.
+    ///
+    /// Every budget that matches a call applies. A change keeps what was spent, and the options
+    /// that you do not give.
+    #[command(after_help = examples![
+        "haltgate budget set company 20000/month --alert 50,80",
+        "haltgate budget set developers 10/day --each user",
+        "haltgate budget set customers 5/month --each tag:customer --where agent=support",
+        "haltgate budget set requests 60/minute --each user --unit calls",
+    ])]
+    Set(Box<SetBudget>),
+    /// List the budgets.
+    #[command(after_help = examples!["haltgate budget list", "haltgate budget list --org acme"])]
     List {
         #[command(flatten)]
         remote: RemoteArgs,
-        /// List only the accounts within this scope, such as `org/ORG`.
-        scope: Option<String>,
-    },
-    /// Delete an account, including its limit and its recorded spending.
-    ///
-    /// The account must have no meters, allocations or running calls, and no guard may set its
-    /// budget. Only a cluster-wide role can delete the account of an organization.
-    #[command(after_help = examples!["haltgate budget delete org/acme/agent/bot-1 --dry-run"])]
-    Delete {
         #[command(flatten)]
-        account: AccountArgs,
-        /// Print the effect of the deletion without changing anything.
-        #[arg(long)]
-        dry_run: bool,
+        selection: BudgetSelection,
     },
-    /// Set an account's spending limit.
-    #[command(after_help = examples![
-        "haltgate budget set org/acme 100.00",
-        "haltgate budget set org/acme/agent/bot-1 suspended",
-    ])]
-    Set {
-        #[command(flatten)]
-        account: AccountArgs,
-        /// An amount in US dollars such as `5.00`, or `unlimited` or `suspended`.
-        limit: String,
-    },
-    /// Raise an account's spending limit by an amount.
-    #[command(after_help = examples!["haltgate budget grant org/acme 2.50"])]
-    Grant {
-        #[command(flatten)]
-        account: AccountArgs,
-        /// Amount in US dollars, such as `2.50`.
-        amount: String,
-    },
-    /// Correct the amount that an account has spent.
-    ///
-    /// The adjustment is recorded as a separate audit entry.
-    #[command(after_help = examples!["haltgate budget adjust org/acme -0.25 --reason refund"])]
-    Adjust(AdjustBudget),
-    /// Manage meters, which limit cost, tokens or calls per calendar period.
-    #[command(subcommand, after_help = examples!["haltgate budget meter set org/acme daily 10.00 --period day"])]
-    Meter(Meter),
-    /// Reserve part of an account's budget for a guard below it.
-    ///
-    /// Only sessions under that guard can spend the allocation, and they cannot spend more.
-    #[command(after_help = examples!["haltgate budget allocate org/acme research 25.00"])]
-    Allocate(AllocateBudget),
-    /// Return the unspent part of a guard's allocation to the parent account.
-    ///
-    /// Specify the guard's scope, `org/ORG/guard/GUARD`. Calls under the guard are then denied
-    /// until it receives a new budget.
-    #[command(after_help = examples!["haltgate budget return org/acme/guard/research"])]
-    Return(AccountArgs),
-}
-
-#[derive(Debug, Args)]
-pub struct AdjustBudget {
-    #[command(flatten)]
-    pub remote: RemoteArgs,
-    /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
-    pub scope: String,
-    /// US dollars to add to the amount spent. A negative amount, such as `-0.25`, reduces it.
-    #[arg(allow_negative_numbers = true)]
-    pub amount: String,
-    /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT")]
-    pub reason: String,
-}
-
-#[derive(Debug, Args)]
-pub struct AllocateBudget {
-    #[command(flatten)]
-    pub account: AccountArgs,
-    /// ID of the guard that receives the allocation.
-    pub guard: String,
-    /// Amount in US dollars, such as `2.50`.
-    pub amount: String,
-}
-
-#[derive(Debug, Args)]
-pub struct AccountArgs {
-    #[command(flatten)]
-    pub remote: RemoteArgs,
-    /// Scope of the account, such as `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or
-    /// `session/SESSION`.
-    pub scope: String,
-    /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT")]
-    #[arg(default_value = "", hide_default_value = true)]
-    pub reason: String,
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Meter {
-    /// Create or replace a meter on an account.
-    ///
-    /// If a meter with this name exists, all of its settings are replaced and its usage is kept.
-    #[command(after_help = examples![
-        "haltgate budget meter set org/acme daily 10.00 --period day --alert 80,100",
-        "haltgate budget meter set org/acme emails 50 --period hour --unit calls --tool 'mail.*'",
-        "haltgate budget meter set org/acme refunds 1000 --period day --tool refund --argument amount",
-    ])]
-    Set(SetMeter),
-    /// Show meters and their usage in the current period.
-    #[command(after_help = examples!["haltgate budget meter show org/acme"])]
+    /// Show a budget with its balances and overrides.
+    #[command(after_help = examples!["haltgate budget show developers", "haltgate budget show developers ada@example.com"])]
     Show {
         #[command(flatten)]
-        remote: RemoteArgs,
-        /// Show only this account and the accounts below it.
-        scope: Option<String>,
+        budget: NamedBudget,
+        /// Show only the balance of this team, user or other value.
+        value: Option<String>,
     },
-    /// Delete a meter from an account.
-    #[command(after_help = examples!["haltgate budget meter delete org/acme daily"])]
-    Delete {
+    /// Delete a budget with its balances and overrides.
+    #[command(after_help = examples!["haltgate budget delete migration"])]
+    Delete(BudgetChange),
+    /// Replace the amount for one team, user or other value, or for a limited time.
+    #[command(after_help = examples![
+        "haltgate budget override developers ada@example.com 50 --for 2d",
+        "haltgate budget override company 25000 --for 7d",
+        "haltgate budget override developers ada@example.com --remove",
+    ])]
+    #[command(override_usage = "haltgate budget override [OPTIONS] <NAME> [VALUE] <AMOUNT|--remove>")]
+    Override {
         #[command(flatten)]
-        account: AccountArgs,
-        /// Name of the meter.
-        name: String,
+        change: BalanceChange,
+        /// Time after which the budget's amount applies again, such as `2d`.
+        #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
+        duration: Option<Duration>,
+        /// Remove the override.
+        #[arg(long, conflicts_with_all = ["duration", "amount"])]
+        remove: bool,
     },
+    /// Add to the amount of a session, or of a budget without a period.
+    #[command(after_help = examples!["haltgate budget add total 2.50 --org acme", "haltgate budget add session/SESSION 1"])]
+    #[command(override_usage = "haltgate budget add [OPTIONS] <NAME> [VALUE] <AMOUNT>")]
+    Add(BalanceChange),
+    /// Correct the spend of one balance. A negative amount is a refund.
+    ///
+    /// Usage reports list the adjustment separately from the cost.
+    #[command(after_help = examples!["haltgate budget adjust teams data -0.25 --reason refund"])]
+    #[command(override_usage = "haltgate budget adjust [OPTIONS] --reason <TEXT> <NAME> [VALUE] <AMOUNT>")]
+    #[command(mut_arg("reason", |reason| reason.required(true)))]
+    Adjust(BalanceChange),
 }
 
 #[derive(Debug, Args)]
-pub struct SetMeter {
+pub struct BudgetSelection {
+    /// Organization. The default is that of your certificate or context, or else all organizations.
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    pub org: Option<String>,
+    /// Select all organizations, even if your context has an organization.
+    #[arg(long, conflicts_with = "org")]
+    pub all_orgs: bool,
     #[command(flatten)]
-    pub account: AccountArgs,
-    /// Name of the meter, such as `daily`.
+    pub owner: OwnerArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct NamedBudget {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Name or ID of the budget. `show`, `add` and `adjust` also accept a scope such as
+    /// `session/SESSION`.
     pub name: String,
-    /// Limit per period: US dollars such as `10.00`, a number of tokens or calls, or the total of
-    /// `--argument`.
-    pub amount: String,
-    /// `hour`, `day`, `week` (starting on Monday), `month`, or `total` (which never resets).
-    #[arg(long, value_parser = |text: &str| Period::from_name(text).ok_or(FormatError("hour, day, week, month or total")))]
-    pub period: Period,
-    /// `usd`, `tokens` or `calls`.
-    #[arg(long, default_value = "usd", value_parser = |text: &str| Unit::from_name(text).ok_or(FormatError("usd, tokens or calls")))]
-    pub unit: Unit,
-    /// Add up this numeric argument of the tool, such as `amount` or `payment.amount`.
-    #[arg(long, value_name = "PATH", conflicts_with_all = ["unit", "model"], requires = "tool")]
+    #[command(flatten)]
+    pub selection: BudgetSelection,
+}
+
+#[derive(Debug, Args)]
+pub struct BudgetChange {
+    #[command(flatten)]
+    pub budget: NamedBudget,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT")]
+    pub reason: Option<String>,
+}
+
+// If the value is left out, clap puts the amount in `value`.
+#[derive(Debug, Args)]
+pub struct BalanceChange {
+    #[command(flatten)]
+    pub change: BudgetChange,
+    /// Team, user or other value. Leave it out if the budget has no `--each`.
+    #[arg(allow_negative_numbers = true)]
+    pub value: Option<String>,
+    /// Amount in the budget's unit, such as `2.50`.
+    #[arg(allow_negative_numbers = true)]
+    pub amount: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct SetBudget {
+    #[command(flatten)]
+    pub change: BudgetChange,
+    /// Limit, such as `500`, `10/day` or `unlimited`. The periods are `minute`, `hour`, `day`, `week`
+    /// and `month`.
+    #[arg(value_parser = NonEmptyStringValueParser::new(), allow_negative_numbers = true)]
+    pub amount: Option<String>,
+    /// Give every value of this attribute its own balance: `org`, `team`, `user`, `agent`, `guard`,
+    /// `model`, `tool` or `tag:NAME`.
+    #[arg(long, value_name = "ATTRIBUTE")]
+    pub each: Option<String>,
+    /// Count only calls with one of these values, such as `team=data,search`. `*` is a wildcard. Can
+    /// be repeated. `none` removes the filter.
+    #[arg(long = "where", value_name = "ATTRIBUTE=VALUES")]
+    pub conditions: Vec<String>,
+    /// `usd` (the default), `tokens` or `calls`.
+    #[arg(long)]
+    pub unit: Option<String>,
+    /// Add up this numeric argument, such as `payment.amount`. It requires `--where tool=TOOL`.
+    #[arg(long, value_name = "PATH", conflicts_with = "unit")]
     pub argument: Option<String>,
-    /// Time zone in which periods start: a name such as `Europe/Berlin`, which follows daylight
-    /// saving time, or a fixed offset such as `-08:00`.
-    #[arg(long, value_name = "ZONE", default_value = "UTC", allow_hyphen_values = true)]
-    pub time_zone: String,
-    /// Count only calls to this tool. `*` is a wildcard. Can be repeated.
-    #[arg(long)]
-    pub tool: Vec<String>,
-    /// Count only calls that use this model. Can be repeated.
-    #[arg(long)]
-    pub model: Vec<String>,
-    /// Send a notification, once per period, when usage reaches each of these percentages, such as
-    /// `80,100`.
+    /// Send a notification when the spend reaches each of these percentages, such as `50,80`. `none`
+    /// removes them.
     #[arg(long, value_name = "PERCENT", value_delimiter = ',')]
-    pub alert: Vec<u32>,
+    pub alert: Vec<String>,
+    /// Time zone in which periods start, such as `Europe/Berlin` or `-08:00`. The default is UTC.
+    #[arg(long, value_name = "ZONE", allow_hyphen_values = true)]
+    pub time_zone: Option<String>,
+    /// Set the amount aside in this budget, so that other calls cannot spend it.
+    #[arg(long, value_name = "NAME")]
+    pub reserve_from: Option<String>,
+    /// Most balances for `--each` in one period. Further values share one. The default is 1,000,000.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub max_balances: Option<u32>,
 }

@@ -26,7 +26,7 @@ pub struct Call {
     /// Named guard to apply to the new session.
     #[arg(long)]
     pub guard: Option<String>,
-    /// Tag that policy rules can match. Can be repeated.
+    /// Tag for rules, budgets and usage reports. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     pub tag: Vec<(String, String)>,
     /// Parameters of the call, as a JSON object.

@@ -4,13 +4,15 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{RemoteArgs, credentials_optional_with};
+use super::{OwnerArgs, RemoteArgs, credentials_optional_with};
 
 #[derive(Debug, Args)]
 #[command(mut_args(credentials_optional_with("check")))]
 pub struct Apply {
     #[command(flatten)]
     pub remote: RemoteArgs,
+    #[command(flatten)]
+    pub owner: OwnerArgs,
     /// Configuration file in TOML or JSON, or `-` for standard input.
     #[arg(short, long, required_unless_present = "export")]
     pub file: Option<PathBuf>,
@@ -23,7 +25,7 @@ pub struct Apply {
     /// Only validate the file. This needs no cluster or certificate.
     #[arg(long, conflicts_with = "dry_run")]
     pub check: bool,
-    /// Also remove the guards, meters and limits that the file omits, and suspend the organizations
+    /// Also remove the budgets and guards that the file omits, and suspend the organizations
     /// that it omits.
     #[arg(long)]
     pub prune: bool,

@@ -53,4 +53,7 @@ pub struct SetContext {
     /// Private key of your client certificate (PEM).
     #[arg(long, env = "HALTGATE_KEY", value_name = "FILE")]
     pub key: PathBuf,
+    /// Default for the option `--org` of other commands, if your role is cluster-wide.
+    #[arg(long, value_parser = haltgate_decision::OrganizationId::parse)]
+    pub org: Option<haltgate_decision::OrganizationId>,
 }

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::time::parse_time;
-use super::{MeterArgs, RemoteArgs, parse_pair};
+use super::{MeterArgs, OwnerArgs, RemoteArgs, parse_pair};
 
 #[derive(Debug, Subcommand)]
 pub enum GuardCommand {
@@ -34,13 +34,13 @@ pub enum Guard {
     /// Delete the guard of a scope.
     ///
     /// The scope then has only the settings that it inherits. A named guard cannot be deleted while
-    /// another guard refers to it, or while it has open sessions, an allocation or a halt.
+    /// another guard refers to it, or while it has open sessions or a halt.
     #[command(after_help = examples![
         "haltgate guard delete org/acme/agent/bot-1 --dry-run",
         "haltgate guard delete org/acme/agent/bot-1 --reason 'agent retired'",
     ])]
     Delete(ChangeGuard),
-    /// Print the settings of a guard, in the format that `set` accepts.
+    /// Print a guard as its author wrote it, in the format that `set` accepts.
     #[command(after_help = examples![
         "haltgate guard show org/acme > guard.toml",
         "haltgate guard show --effective org/acme/agent/bot-1",
@@ -48,9 +48,16 @@ pub enum Guard {
     Show {
         #[command(flatten)]
         remote: RemoteArgs,
-        /// `default`, `ceiling`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
+        /// `default`, `ceiling`, `org/ORG`, `org/ORG/team/TEAM`, `org/ORG/agent/AGENT` or
+        /// `org/ORG/guard/GUARD`.
         #[arg(default_value = "default")]
         scope: String,
+        #[command(flatten)]
+        owner: OwnerArgs,
+        /// Print the rules and settings of the guard's presets in place of `extends`. JSON output
+        /// is always resolved.
+        #[arg(long, conflicts_with = "effective")]
+        resolved: bool,
         /// List every setting that applies to the scope, and the guard that it comes from.
         #[arg(long)]
         effective: bool,
@@ -107,8 +114,11 @@ pub struct SetGuard {
 pub struct ChangeGuard {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// `default`, `ceiling`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
+    /// `default`, `ceiling`, `org/ORG`, `org/ORG/team/TEAM`, `org/ORG/agent/AGENT` or
+    /// `org/ORG/guard/GUARD`.
     pub scope: String,
+    #[command(flatten)]
+    pub owner: OwnerArgs,
     /// Print how the effective settings would change, and mark those that become less strict,
     /// without changing anything.
     #[arg(long)]
@@ -193,7 +203,8 @@ pub enum Bundle {
     Set(SetBundle),
     /// Sign guard files offline and print the signature.
     ///
-    /// The `version` key in each file must be the version of the guard that it replaces.
+    /// The `version` key in each file must be the version of the guard that it replaces. For an
+    /// organization's own guard, give the full scope, such as `org/acme/own`.
     #[command(after_help = examples!["haltgate guard bundle sign --with policy.key org/acme=acme.toml"])]
     Sign {
         /// Private key file created by `haltgate guard bundle key`.
@@ -223,6 +234,8 @@ pub struct SetBundle {
     /// Scopes and their guard files. List parents before their children.
     #[arg(value_name = "SCOPE=FILE", value_parser = parse_pair, required = true)]
     pub guards: Vec<(String, String)>,
+    #[command(flatten)]
+    pub owner: OwnerArgs,
     /// Print how the effective settings would change, and mark those that become less strict,
     /// without changing anything.
     #[arg(long)]
@@ -310,6 +323,8 @@ pub struct SimulatePolicy {
     /// organization, or `default` if you have a cluster-wide role.
     #[arg(long)]
     pub scope: Option<String>,
+    #[command(flatten)]
+    pub owner: OwnerArgs,
     /// Start of the time range: an age such as `2h`, `today`, `yesterday`, a date, or an RFC 3339
     /// time. Dates and times are in UTC.
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_time)]
@@ -352,6 +367,12 @@ pub struct CheckPolicy {
     /// Tag that policy rules can match. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     pub tag: Vec<(String, String)>,
+    /// Team of the session that the agent would open.
+    #[arg(long, conflicts_with = "session")]
+    pub team: Option<String>,
+    /// User of the session that the agent would open.
+    #[arg(long, conflicts_with = "session")]
+    pub user: Option<String>,
 }
 
 #[derive(Debug, Args)]

@@ -15,7 +15,7 @@ use super::{RemoteArgs, credentials_optional_with, parse_duration};
 pub enum Kill {
     /// Stop all agents in a scope.
     ///
-    /// If the scope matches no session, account or guard, the halt is still recorded, but the
+    /// If the scope matches no session, budget or guard, the halt is still recorded, but the
     /// command exits with status 6 because the name may be misspelled.
     ///
     /// A halt of a session applies to its run, which includes later sessions with the same session
@@ -65,8 +65,8 @@ pub enum Kill {
 pub struct EngageKill {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// `global`, `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD`, `session/SESSION` or
-    /// `org/ORG/agent/AGENT/run/KEY`.
+    /// `global`, `org/ORG`, `org/ORG/team/TEAM`, `org/ORG/user/USER`, `org/ORG/agent/AGENT`,
+    /// `org/ORG/guard/GUARD`, `session/SESSION` or `org/ORG/agent/AGENT/run/KEY`.
     pub scope: String,
     /// Reason to send to the agents and record in the audit log.
     #[arg(long, value_name = "TEXT")]
@@ -94,8 +94,8 @@ pub struct EngageKill {
 pub struct ReleaseKill {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// `global`, `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD`, `session/SESSION` or
-    /// `org/ORG/agent/AGENT/run/KEY`.
+    /// `global`, `org/ORG`, `org/ORG/team/TEAM`, `org/ORG/user/USER`, `org/ORG/agent/AGENT`,
+    /// `org/ORG/guard/GUARD`, `session/SESSION` or `org/ORG/agent/AGENT/run/KEY`.
     pub scope: String,
     /// Reason to record in the audit log.
     #[arg(long, value_name = "TEXT")]

@@ -22,7 +22,7 @@ stand for values that other commands print.
 
 The descriptions use terms that the concept pages explain:
 [verdicts and sessions](../concepts/verdicts-and-sessions.md), [guards](../concepts/guards.md),
-[budgets, holds and meters](../concepts/budgets.md), [approvals](../concepts/approvals.md),
+[budgets and holds](../concepts/budgets.md), [approvals](../concepts/approvals.md),
 [circuit breakers](../concepts/circuit-breakers.md), [halts](../concepts/kill-switch.md),
 [identities and roles](../concepts/identities-and-roles.md) and the
 [audit log](../concepts/audit-log.md).

@@ -107,9 +107,9 @@ pub enum Session {
 pub struct RegisterSession {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Organization in the agent's certificate.
+    /// Organization of the agent. The default is the one in the certificate.
     #[arg(long)]
-    pub org: String,
+    pub org: Option<String>,
     /// Agent name in the agent's certificate.
     #[arg(long)]
     pub agent: String,

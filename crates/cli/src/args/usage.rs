@@ -3,22 +3,28 @@
 use clap::{Args, ValueEnum};
 
 use super::RemoteArgs;
-use super::time::parse_time;
+use super::time::{parse_month, parse_time};
 
 #[derive(Debug, Args)]
 pub struct Usage {
     /// Organization or agent, such as `org/acme` or `org/acme/agent/bot-1`. The default is all
     /// organizations that you can access.
     pub scope: Option<String>,
-    /// Comma-separated properties to group by.
+    /// Comma-separated attributes to group by: `org`, `team`, `user`, `agent`, `model`, `tool` or
+    /// `tag:NAME`.
     #[arg(
         long,
-        value_enum,
-        value_name = "PROPERTY",
+        value_name = "ATTRIBUTE",
         value_delimiter = ',',
         default_value = "agent"
     )]
-    pub by: Vec<UsageProperty>,
+    pub by: Vec<String>,
+    /// Count only the calls with one of these values, such as `team=data,ml`. Can be repeated.
+    #[arg(long = "where", value_name = "ATTRIBUTE=VALUES")]
+    pub filter: Vec<String>,
+    /// Calendar month in UTC, such as `2026-03`.
+    #[arg(long, value_parser = parse_month, conflicts_with_all = ["since", "until"])]
+    pub month: Option<(i64, i64)>,
     /// Show a separate row for each hour or each day.
     #[arg(long, value_enum, value_name = "PERIOD")]
     pub per: Option<UsagePeriod>,
@@ -34,15 +40,6 @@ pub struct Usage {
     pub csv: bool,
     #[command(flatten)]
     pub remote: RemoteArgs,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum UsageProperty {
-    #[value(alias = "org")]
-    Organization,
-    Agent,
-    Model,
-    Tool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

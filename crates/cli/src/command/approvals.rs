@@ -21,7 +21,7 @@ use crate::error::CliError;
 use crate::lookup;
 
 /// The fields that `approvals show` prints, in the order in which an approver needs them.
-const FIELDS: &str = "approval status reason level points required_approvers votes rule_message exceeded_meter findings signals labels tool params \
+const FIELDS: &str = "approval status reason level points required_approvers votes rule_message exceeded_budget findings signals labels tool params \
      masked working_directory purpose declared_type declared_blast_radius declared_irreversible alternatives evidence \
      estimate_usd model estimated_tokens organization agent subagent requested_by session call_number opened_at expires_at \
      decided_by decided_at note successor nonce params_hash info_digest";
@@ -306,7 +306,7 @@ fn summary_line(approval: &admin::Approval) -> String {
 }
 
 fn approval_json(approval: &admin::Approval) -> Value {
-    let meter = haltgate_wire::admin::approval::exceeded_meter(approval);
+    let budget = haltgate_wire::admin::approval::exceeded_budget(approval);
     let mut row = json!({
         "approval": approval.approval_id,
         "status": if approval.voided { "void".to_owned() } else { status_name(approval.status()) },
@@ -326,7 +326,7 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "estimate_usd": haltgate_decision::NanoUsd::new(approval.estimate_nanos).to_string(),
         "reason": approval.reason,
         "rule_message": approval.rule_message,
-        "exceeded_meter": meter.map(|meter| meter.to_string()).unwrap_or_default(),
+        "exceeded_budget": budget.map(|budget| budget.to_string()).unwrap_or_default(),
         "model": approval.model,
         "estimated_tokens": (approval.estimated_tokens > 0).then_some(approval.estimated_tokens),
         "signals": approval.signals,

@@ -8,6 +8,7 @@
 use haltgate_audit::{Detail, Entry};
 use haltgate_audit_tools::checkpoint::fetch as fetch_checkpoint;
 use haltgate_audit_tools::export;
+use haltgate_decision::Attribution;
 use haltgate_state_machine::Scope;
 use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::audit::v1 as proto;
@@ -84,7 +85,17 @@ fn is_about(entry: &Entry, scope: &Scope) -> bool {
     if suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('/')) {
         return true;
     }
+    let attribution = |organization: &str| {
+        let text = entry
+            .attribution
+            .as_ref()
+            .filter(|_| entry.organization_id == organization);
+        text.and_then(|text| text.parse::<Attribution>().ok())
+            .unwrap_or_default()
+    };
     match scope {
+        Scope::Team(organization, team) => attribution(organization.as_str()).team.as_ref() == Some(team),
+        Scope::User(organization, user) => attribution(organization.as_str()).user.as_ref() == Some(user),
         // `tail` rejects guard and run scopes, so only the global scope reaches this arm.
         Scope::Global | Scope::Guard(..) | Scope::Run(_) => true,
         Scope::Organization(organization) => entry.organization_id == organization.as_str(),

@@ -113,6 +113,15 @@ pub fn apply(mut arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
             Some(ValueSource::EnvVariable) => flag.is_some(),
             _ => true,
         });
+    let needs_organization = command.get_arguments().any(|argument| argument.get_id() == "org")
+        && ["org", "all_orgs"]
+            .iter()
+            .all(|id| source(leaf, id) != Some(ValueSource::CommandLine))
+        && source(leaf, "cert").is_none_or(|source| {
+            source == ValueSource::DefaultValue || source == ValueSource::EnvVariable && flag.is_some()
+        });
+    let organization = context.org.as_ref().filter(|_| needs_organization);
+    let options = options.chain(organization.map(|name| ("org", name.into())));
     let options = options.map(|(id, value)| OsString::from_iter([format!("--{id}=").into(), value]));
     // Everything after `--` is an operand.
     let end = arguments.iter().position(|argument| argument == "--");
@@ -223,6 +232,7 @@ fn set(mut contexts: Contexts, args: SetContext, output: Output) -> Result<(), C
         ca: absolute(&args.ca)?,
         cert: absolute(&args.cert)?,
         key: absolute(&args.key)?,
+        org: args.org.map(|id| id.to_string()),
     };
     // This checks the addresses and the files, but does not connect.
     Pool::open(&context.endpoints, &context.credentials())?;
@@ -264,12 +274,18 @@ fn list(contexts: &Contexts, output: Output) {
         json!({
             "context": name, "selected": selected.as_ref() == Some(name), "identity": context.identity(),
             "endpoints": context.endpoints, "ca": context.ca, "cert": context.cert, "key": context.key,
+            "org": context.org,
         })
     }));
     if LocalNode::exists() || selected.as_deref() == Some(LOCAL) {
         rows.push(json!({ "context": LOCAL, "selected": selected.as_deref() == Some(LOCAL), "identity": "built in" }));
     }
-    output.list(&rows, "context selected identity endpoints");
+    let org = if contexts.contexts.values().any(|context| context.org.is_some()) {
+        " org"
+    } else {
+        ""
+    };
+    output.list(&rows, &format!("context selected identity endpoints{org}"));
     if rows.is_empty() && output == Output::Table {
         output::hint("add a context with `haltgate context set NAME`");
     } else if selected.is_some() {
@@ -346,6 +362,8 @@ pub struct Context {
     ca: PathBuf,
     cert: PathBuf,
     key: PathBuf,
+    /// The default for `--org`, which applies only together with this certificate.
+    org: Option<String>,
 }
 
 impl Context {
@@ -361,6 +379,7 @@ impl Context {
             ca,
             cert,
             key,
+            org: None,
         })
     }
 

@@ -8,10 +8,11 @@ mod bundle;
 pub mod files;
 mod import_tools;
 pub mod preview;
+pub mod scopes;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
-use haltgate_state_machine::GuardScope;
+use haltgate_state_machine::{GuardScope, Scope};
 use haltgate_terminal::output;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1::GuardConfig;
@@ -39,6 +40,7 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
             scope,
             effective: true,
             guard,
+            ..
         } => {
             let request = admin::GuardsGetRequest {
                 scope,
@@ -65,11 +67,24 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
                 }
             }
         }
-        Guard::Show { remote, scope, .. } => {
-            let config = fetch(&remote.connect()?, &scope).await?;
+        Guard::Show {
+            remote,
+            scope,
+            owner,
+            resolved,
+            ..
+        } => {
+            let scope = scopes::existing(&scope, &owner, &remote).await?;
+            let mut guard = fetch(&remote.connect()?, &scope).await?.unwrap_or(admin::Guard {
+                scope,
+                ..Default::default()
+            });
+            if resolved {
+                guard.source.clear();
+            }
             match output {
-                Output::Json => output::outln!("{}", guard_json(admin::Guard { scope, config })?),
-                Output::Table => output::outln!("{}", as_file(&scope, config.as_ref())?.trim_end()),
+                Output::Json => output::outln!("{}", guard_json(guard)?),
+                Output::Table => output::outln!("{}", as_file(&guard)?.trim_end()),
             }
         }
         Guard::List(remote) => {
@@ -92,8 +107,9 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
 
 /// Replaces the guard of a scope, and warns about each setting that becomes less strict.
 async fn set(SetGuard { change, file }: SetGuard, output: Output) -> Result<(), CliError> {
-    let config = files::read(&file)?;
-    let (remote, scope) = (change.remote.connect()?, change.scope);
+    let (config, source) = files::read_with_source(&file)?;
+    let remote = change.remote.connect()?;
+    let scope = scopes::to_write(&change.scope, &change.owner, &change.remote).await?;
     let preview = preview(&remote, &scope, Some(config.clone())).await;
     if preview.is_ok() && is_unknown_agent(&remote, &scope).await {
         output::note(&format!(
@@ -112,6 +128,7 @@ async fn set(SetGuard { change, file }: SetGuard, output: Output) -> Result<(), 
         config: Some(config),
         justification: change.reason,
         signature: bundle::parse_signature(&change.signature)?,
+        source,
     };
     let response = remote.call(request).await?;
     if is_new {
@@ -132,13 +149,14 @@ async fn set(SetGuard { change, file }: SetGuard, output: Output) -> Result<(), 
 /// Returns whether the scope is an agent that has neither a guard nor a stored session. The cluster
 /// keeps no list of all agents, so this is also true for an agent that has not run recently.
 async fn is_unknown_agent(remote: &Remote, scope: &str) -> bool {
-    if !matches!(scope.parse::<GuardScope>(), Ok(GuardScope::Agent(..)))
-        || !matches!(fetch(remote, scope).await, Ok(None))
-    {
+    let Ok(agent @ GuardScope::Agent(..)) = scope.parse() else {
+        return false;
+    };
+    if !matches!(fetch(remote, scope).await, Ok(None)) {
         return false;
     }
     let request = admin::SessionsListRequest {
-        scope: scope.to_owned(),
+        scope: Scope::from(agent).to_string(),
         page_size: 1,
         ..Default::default()
     };
@@ -150,7 +168,8 @@ async fn is_unknown_agent(remote: &Remote, scope: &str) -> bool {
 
 /// Deletes the guard of a scope, and warns about each setting that becomes less strict.
 async fn delete(change: ChangeGuard, output: Output) -> Result<(), CliError> {
-    let (remote, scope) = (change.remote.connect()?, change.scope);
+    let remote = change.remote.connect()?;
+    let scope = scopes::existing(&change.scope, &change.owner, &change.remote).await?;
     let preview = preview(&remote, &scope, None).await;
     if change.dry_run {
         print_preview(&preview?, output);
@@ -162,7 +181,9 @@ async fn delete(change: ChangeGuard, output: Output) -> Result<(), CliError> {
     let request = admin::GuardsDeleteRequest {
         request_id: request_id(),
         scope: scope.clone(),
-        version: stored.map_or(0, |stored| stored.version),
+        version: stored
+            .and_then(|stored| stored.config)
+            .map_or(0, |stored| stored.version),
         justification: change.reason,
         signature: bundle::parse_signature(&change.signature)?,
     };
@@ -177,13 +198,13 @@ async fn delete(change: ChangeGuard, output: Output) -> Result<(), CliError> {
 }
 
 /// Fetches the guard of a scope, or `None` if the scope has none.
-async fn fetch(remote: &Remote, scope: &str) -> Result<Option<GuardConfig>, CliError> {
+async fn fetch(remote: &Remote, scope: &str) -> Result<Option<admin::Guard>, CliError> {
     let request = admin::GuardsGetRequest {
         scope: scope.to_owned(),
         ..Default::default()
     };
     match remote.pool.call(&request, remote.timeout).await {
-        Ok(response) => Ok(response.guard.and_then(|guard| guard.config)),
+        Ok(response) => Ok(response.guard),
         Err(status) if status.code() == Code::NotFound => Ok(None),
         Err(status) => Err(status.into()),
     }
@@ -205,17 +226,18 @@ async fn preview(
 }
 
 /// Formats a guard as TOML.
-fn as_file(scope: &str, config: Option<&GuardConfig>) -> Result<String, CliError> {
-    let Some(config) = config else {
+fn as_file(guard: &admin::Guard) -> Result<String, CliError> {
+    let scope = &guard.scope;
+    let Some(config) = &guard.config else {
         return Ok(format!(
             "# No guard is stored for {scope}. Use --effective to see the inherited settings."
         ));
     };
-    let file = toml::to_string(config).map_err(display_error)?;
+    let file = guard.file_text().map_err(display_error)?;
     Ok(format!("# {scope}, version {}\n{file}", config.version))
 }
 
-/// Returns the guard with the same keys as in a file, plus its scope and version.
+/// Returns the resolved guard with the flat keys of the API, plus its scope and version.
 fn guard_json(guard: admin::Guard) -> Result<Value, CliError> {
     let config = guard.config.unwrap_or_default();
     let mut value = serde_json::to_value(&config).map_err(display_error)?;
@@ -236,19 +258,20 @@ pub fn display_error(error: impl std::fmt::Display) -> CliError {
 
 #[cfg(test)]
 mod tests {
-    use haltgate_wire::proto::shackle::v1::GuardConfig;
+    use haltgate_wire::admin::{guard_bundle, stored_guard};
+    use haltgate_wire::guard_config::file;
 
-    use super::as_file;
+    use super::{admin, as_file};
 
     #[test]
-    fn guard_show_prints_only_the_keys_that_were_set() {
-        let file = "approval_ttl_seconds = 300\n";
-        let config = GuardConfig {
-            version: 3,
-            ..toml::from_str(file).unwrap()
+    fn shown_guard_can_be_set_again_without_growing() {
+        let shown = "# org/acme, version 3\nversion = 3\n# Our rules.\nextends = ['team']\n";
+        let message = admin::Guard {
+            scope: "org/acme".to_owned(),
+            config: Some(file::parse(shown).unwrap()),
+            source: shown.to_owned(),
         };
-        let shown = as_file("org/acme", Some(&config)).unwrap();
-        assert_eq!(shown, format!("# org/acme, version 3\nversion = 3\n{file}"));
-        assert_eq!(toml::from_str::<GuardConfig>(&shown).unwrap(), config);
+        let (scope, guard) = guard_bundle::guards(&[message]).unwrap().remove(0);
+        assert_eq!(as_file(&stored_guard(&scope, &guard)).unwrap(), shown);
     }
 }

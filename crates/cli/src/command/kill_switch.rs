@@ -82,7 +82,7 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
         if output == Output::Json {
             report(output, change, &response.nodes);
         }
-        let message = format!("the halt was recorded, but {scope} matches no session, account or guard");
+        let message = format!("the halt was recorded, but {scope} matches no session, budget or guard");
         return Err(CliError::new(ExitStatus::ScopeNotFound, message).with_hint(
             "check the spelling; if it is wrong, the agents that you meant to stop are still running",
         ));

@@ -49,6 +49,8 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
     let request = admin::GuardsCheckRequest {
         subject: Some(subject),
         guard_id: check.guard.unwrap_or_default(),
+        team: check.team.unwrap_or_default(),
+        user: check.user.unwrap_or_default(),
         tool_name: check.tool,
         params_json: check.params.unwrap_or_default().into_bytes(),
         estimated_cost_nanos: check.cost.as_deref().map(dollars_to_nanos).transpose()?,

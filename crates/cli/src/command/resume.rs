@@ -23,7 +23,14 @@ use crate::lookup::{self, Among};
 pub async fn run(args: Resume, output: Output) -> Result<(), CliError> {
     let remote = args.remote.connect()?;
     match args.target.parse() {
-        Ok(scope @ (Scope::Global | Scope::Organization(_) | Scope::Agent(..) | Scope::Guard(..))) => {
+        Ok(
+            scope @ (Scope::Global
+            | Scope::Organization(_)
+            | Scope::Team(..)
+            | Scope::User(..)
+            | Scope::Agent(..)
+            | Scope::Guard(..)),
+        ) => {
             let result = reset_latch(&remote, &scope, args.reason, output).await;
             warn_about_halts(&remote, &scope).await;
             warn_about_runs(&remote, &scope).await;

@@ -1,7 +1,5 @@
 //! `haltgate session`: lists, inspects and controls agent sessions.
 //!
-//! A session is charged to several budget accounts, which can have meters.
-//!
 //! A session's circuit breaker trips if the agent loops. The trip can also latch the agent or a
 //! guard, which blocks other sessions until an operator resets it.
 
@@ -60,7 +58,7 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
                 guard,
             } = args;
             let registration = Registration {
-                organization: org,
+                organization: org.unwrap_or_default(),
                 agent,
                 guard,
                 ..Registration::default()
@@ -77,11 +75,9 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
         Session::Reconcile { call, outcome } => calls::reconcile(call, outcome, output).await?,
         Session::Show(args) => {
             let remote = args.remote.connect()?;
-            let state = fetch(
-                &remote,
-                lookup::session(&remote, &args.session, Among::All).await?,
-            )
-            .await?;
+            let session_id = lookup::session(&remote, &args.session, Among::All).await?;
+            let response = remote.call(admin::SessionsGetRequest { session_id }).await?;
+            let state = response.session;
             let mut value = state.as_ref().map_or(Value::Null, session_json);
             if output == Output::Table {
                 adapt_for_table(&mut value);
@@ -100,10 +96,8 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
                 fields.push_str(" stopped_conversations");
             }
             output.object(&value, &fields);
-            if let (Output::Table, Some(session)) = (output, &state) {
-                let accounts = accounts(&remote, session).await?;
-                budget::print_meters(output, &accounts);
-                budget::warn_about_overdrafts(output, &accounts);
+            if output == Output::Table {
+                budget::print_balances(&response.balances);
             }
         }
         Session::Labels(args) => labels(args, output).await?,
@@ -120,32 +114,6 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
 pub async fn fetch(remote: &Remote, session_id: String) -> Result<Option<sp::SessionState>, CliError> {
     let response = remote.call(admin::SessionsGetRequest { session_id }).await?;
     Ok(response.session)
-}
-
-/// Returns the accounts that a session charges. Their meters can block it even if its own budget is
-/// unspent.
-async fn accounts(remote: &Remote, session: &sp::SessionState) -> Result<Vec<admin::Account>, CliError> {
-    let organization = format!("org/{}", session.organization_id);
-    let mut scopes = vec![format!("session/{}", session.session_id)];
-    scopes.extend(
-        session
-            .ancestor_session_ids
-            .iter()
-            .map(|id| format!("session/{id}")),
-    );
-    // Of the guards, only the named ones (`org/ORG/guard/GUARD`) have their own accounts.
-    let guards = session.guard_path.iter().rev();
-    scopes.extend(guards.filter(|scope| scope.contains("/guard/")).cloned());
-    scopes.extend([format!("{organization}/agent/{}", session.agent_id), organization]);
-    let mut accounts = Vec::new();
-    for scope in scopes {
-        let request = admin::BudgetsGetRequest { scope };
-        match remote.pool.call(&request, remote.timeout).await {
-            Err(status) if status.code() == tonic::Code::NotFound => {}
-            response => accounts.extend(response?.account),
-        }
-    }
-    Ok(accounts)
 }
 
 async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), CliError> {
@@ -226,14 +194,14 @@ pub fn status_name(status: i32) -> String {
         .to_lowercase()
 }
 
-/// Returns whether the session has its own account, with either a grant or a debt.
-fn has_account(state: &sp::SessionState) -> bool {
+/// Returns whether the session has its own balance, with either a grant or a debt.
+fn has_balance(state: &sp::SessionState) -> bool {
     let amounts = [state.budget_initial_usd, state.budget_remaining_usd];
     amounts.iter().any(|amount| *amount != 0.0) || state.budget_held_nanos != 0
 }
 
 fn session_json(state: &sp::SessionState) -> Value {
-    let budget = |usd: f64| has_account(state).then_some(usd);
+    let budget = |usd: f64| has_balance(state).then_some(usd);
     let held = haltgate_wire::money::to_dollars(NanoUsd::new(state.budget_held_nanos));
     json!({
         "session": state.session_id,
@@ -274,7 +242,7 @@ fn describe_limit(key: &str, value: &Value) -> String {
 }
 
 /// Adapts a row for text output: shows the session key as the name, shows "shared" if the session
-/// has no account, and appends the trip time to the circuit state.
+/// has no balance, and appends the trip time to the circuit state.
 fn adapt_for_table(row: &mut Value) {
     let Some(fields) = row.as_object_mut() else { return };
     let name = fields.remove("session_key").unwrap_or_default();

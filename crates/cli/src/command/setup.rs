@@ -95,11 +95,16 @@ impl SetupCommand {
         );
     }
 
-    /// Returns the guard that `--preset` or `--guard` selects.
-    fn requested_guard(&self) -> Result<Option<sp::GuardConfig>, CliError> {
+    /// Returns the guard that `--preset` or `--guard` selects, and the text of its file.
+    fn requested_guard(&self) -> Result<Option<(sp::GuardConfig, String)>, CliError> {
         match &self.args.preset {
-            Some(preset) => Ok(Some(preset_guard(preset)?)),
-            None => self.args.guard.as_deref().map(guard::files::read).transpose(),
+            Some(preset) => Ok(Some((preset_guard(preset)?, String::new()))),
+            None => self
+                .args
+                .guard
+                .as_deref()
+                .map(guard::files::read_with_source)
+                .transpose(),
         }
     }
 }

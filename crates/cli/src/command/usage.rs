@@ -1,4 +1,4 @@
-//! `haltgate usage`: shows cost, tokens and verdicts by agent, model or tool.
+//! `haltgate usage`: shows cost, tokens and verdicts by team, user, tag, agent, model or tool.
 
 use std::cmp::Reverse;
 
@@ -7,7 +7,7 @@ use haltgate_terminal::output::{self, outln};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Map, Value, json};
 
-use crate::args::{Output, Usage, UsagePeriod, UsageProperty};
+use crate::args::{Output, Usage, UsagePeriod};
 use crate::error::CliError;
 use crate::results;
 
@@ -15,7 +15,10 @@ use crate::results;
 const TABLE_COUNTS: &str = "input_tokens output_tokens allowed denied approval_requests";
 const CSV_TOTALS: &str = "cost adjustments estimated fallback input_tokens output_tokens calls allowed denied approval_requests last_activity";
 
-pub async fn run(args: Usage, output: Output) -> Result<(), CliError> {
+pub async fn run(mut args: Usage, output: Output) -> Result<(), CliError> {
+    if let Some((start, end)) = args.month {
+        (args.since, args.until) = (start, Some(end));
+    }
     if args.csv && output == Output::Json {
         return Err(CliError::usage("--csv cannot be used with --output json"));
     }
@@ -26,6 +29,7 @@ pub async fn run(args: Usage, output: Output) -> Result<(), CliError> {
     let (mut rows, summary) = fetch(&args).await?;
     rows.sort_by_key(|row| (row.start_ns, Reverse(row.cost_nanos), Reverse(row.calls)));
     let groups = group_columns(&args);
+    warn_about_missing_tags(&args, &summary.tag_names);
     if summary.since_ns > args.since && args.per == Some(UsagePeriod::Hour) {
         let start = output::utc(summary.since_ns);
         output::note(&format!(
@@ -48,15 +52,6 @@ pub async fn run(args: Usage, output: Output) -> Result<(), CliError> {
 
 /// Returns the rows of all pages, and the last response for its total and its time range.
 async fn fetch(args: &Usage) -> Result<(Vec<admin::UsageRow>, admin::UsageGetResponse), CliError> {
-    let properties = [
-        (UsageProperty::Organization, admin::UsageGroup::Organization),
-        (UsageProperty::Agent, admin::UsageGroup::Agent),
-        (UsageProperty::Model, admin::UsageGroup::Model),
-        (UsageProperty::Tool, admin::UsageGroup::Tool),
-    ];
-    let selected = properties
-        .iter()
-        .filter(|(property, _)| args.by.contains(property));
     let interval = match args.per {
         None => admin::UsageInterval::Total,
         Some(UsagePeriod::Hour) => admin::UsageInterval::Hour,
@@ -67,10 +62,16 @@ async fn fetch(args: &Usage) -> Result<(Vec<admin::UsageRow>, admin::UsageGetRes
         since_ns: args.since,
         until_ns: args.until.unwrap_or(0),
         interval: interval.into(),
-        group_by: selected.map(|(_, group)| i32::from(*group)).collect(),
+        group_by: args.by.clone(),
+        filter: args.filter.clone(),
         page_size: haltgate_wire::admin::usage::USAGE_PAGE_MAX,
         page_token: String::new(),
     };
+    haltgate_wire::admin::usage::filter(&request).map_err(|error| match &*error.field {
+        "group_by" => CliError::usage(format!("--by {}", error.reason)),
+        "filter" => CliError::usage(format!("--where {}", error.reason)),
+        _ => CliError::usage(error),
+    })?;
     let (remote, mut rows) = (args.remote.connect()?, Vec::new());
     loop {
         let mut page = remote.call(request.clone()).await?;
@@ -82,24 +83,37 @@ async fn fetch(args: &Usage) -> Result<(Vec<admin::UsageRow>, admin::UsageGetRes
     }
 }
 
+fn warn_about_missing_tags(args: &Usage, known: &[String]) {
+    let names = args
+        .by
+        .iter()
+        .chain(&args.filter)
+        .filter_map(|text| text.strip_prefix("tag:")?.split('=').next());
+    for name in names.filter(|name| !known.iter().any(|known| known == name)) {
+        output::warning(&format!(
+            "no usage has the tag {name}; usage is kept only for tags that an API key sets or a budget names"
+        ));
+    }
+}
+
 /// Returns the names of the columns that identify a row.
-fn group_columns(args: &Usage) -> Vec<&'static str> {
-    let by = |property| args.by.contains(&property);
-    let columns = [
-        ("start", args.per.is_some()),
-        (
-            "organization",
-            by(UsageProperty::Organization) || by(UsageProperty::Agent),
-        ),
-        ("agent", by(UsageProperty::Agent)),
-        ("model", by(UsageProperty::Model)),
-        ("tool", by(UsageProperty::Tool)),
-    ];
-    Vec::from_iter(
-        columns
-            .into_iter()
-            .filter_map(|(name, is_shown)| is_shown.then_some(name)),
-    )
+fn group_columns(args: &Usage) -> Vec<&str> {
+    let by = |name: &&str| args.by.iter().any(|attribute| attribute == name);
+    let mut columns = Vec::from_iter(args.per.map(|_| "start"));
+    columns.extend(
+        ["org", "team", "user", "agent"]
+            .iter()
+            .any(by)
+            .then_some("organization"),
+    );
+    columns.extend(["team", "user", "agent", "model", "tool"].into_iter().filter(by));
+    columns.extend(
+        args.by
+            .iter()
+            .map(String::as_str)
+            .filter(|name| name.starts_with("tag:")),
+    );
+    columns
 }
 
 fn to_json(row: &admin::UsageRow, groups: &[&str]) -> Value {
@@ -109,6 +123,8 @@ fn to_json(row: &admin::UsageRow, groups: &[&str]) -> Value {
     }
     for (column, name) in [
         ("organization", &row.organization_id),
+        ("team", &row.team),
+        ("user", &row.user),
         ("agent", &row.agent_id),
         ("model", &row.model),
         ("tool", &row.tool),
@@ -116,6 +132,12 @@ fn to_json(row: &admin::UsageRow, groups: &[&str]) -> Value {
         if groups.contains(&column) {
             fields.insert(column.to_owned(), name.as_str().into());
         }
+    }
+    for name in groups.iter().filter_map(|column| column.strip_prefix("tag:")) {
+        fields.insert(
+            format!("tag:{name}"),
+            row.tags.get(name).map_or("", String::as_str).into(),
+        );
     }
     let mut value = Value::Object(fields);
     let totals = json!({
@@ -174,7 +196,7 @@ fn print_table(rows: &[admin::UsageRow], groups: &[&str], summary: &admin::Usage
     results::table(&table, &format!("{} {TABLE_COUNTS}", columns.join(" ")));
     let adjustments = match total.adjustment_nanos {
         0 => String::new(),
-        nanos => format!(", including adjustments of {} USD", NanoUsd::new(nanos)),
+        nanos => format!(", not including adjustments of {} USD", NanoUsd::new(nanos)),
     };
     outln!(
         "\nTotal: {} USD {range}{adjustments}",

@@ -199,6 +199,7 @@ mod tests {
                 signature: None,
                 certificate_keys: None,
                 proxy: None,
+                attribution: None,
             },
             session: session(agent),
         })

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use haltgate_proxy::Totals;
 
 /// The reasons with which the cluster denies a call that a budget does not cover.
-const REASONS: [&str; 5] = [
+const REASONS: [&str; 6] = [
+    "budget_exceeded",
     "budget_exhausted",
     "budget_overrun",
     "cost_ceiling_reached",

@@ -1,59 +1,55 @@
-//! Turns accounts into a list of budgets, and forecasts when each one runs out.
+//! Loads budgets with their balances, and forecasts when each balance runs out.
 //!
-//! An account has a total limit, and may have meters, which limit its usage per calendar period.
-//! The console calls each of these limits a budget. A forecast assumes that spending continues at
-//! its average rate: over the last seven days for a total limit, and over the current period for a
-//! meter.
+//! A forecast assumes that spending continues at its average rate in the current period. Without a
+//! period, it uses the average since the budget was created.
 
+use haltgate_decision::Pattern;
+use haltgate_state_machine::row::budget::{UNLIMITED, Unit};
 use haltgate_wire::RpcError;
-use haltgate_wire::proto::haltgate::admin::v1::account::Limit;
-use haltgate_wire::proto::haltgate::admin::v1::{
-    Account, BudgetsListRequest, MeterPeriod, MeterState, MeterUnit, UsageGetRequest, UsageGroup,
-    UsageInterval, UsageRow,
-};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use maud::{Markup, html};
 
 use crate::auth::PageContext;
-use crate::data::usage;
+use crate::data::time_range::month_length;
 use crate::view::chart::budget_bar;
-use crate::view::format::{self, DAY, HOUR, approximate_duration, compact_number, dollars, now, scaled};
-use crate::view::table::{Column, table};
+use crate::view::format::{
+    DAY, HOUR, MINUTE, approximate_duration, budget_name, compact_number, dollars, now, relative_time, scaled,
+};
+use crate::view::table::{Cell, Column, table};
+use crate::view::url::{Url, budget_url};
+use crate::view::verdict::quantity;
 use crate::view::widgets::{Tone, badge};
 
-/// The number of accounts that are loaded and sorted together.
-const PAGE_SIZE: u32 = 1_000;
-/// The time over which the rate of spending from a total limit is averaged.
-const RATE_WINDOW: i64 = 7 * DAY;
-/// A budget is shown as a warning from this percentage, or if it runs out within `WARNING_TIME`.
+/// The number of budgets, or of balances of one budget, that are loaded and sorted together.
+pub const PAGE_SIZE: u32 = 1_000;
+/// The most budgets with `each` whose balances one page loads. Each of them needs a request.
+const EXPANDED_BUDGETS_MAX: usize = 10;
+/// A balance is shown as a warning from this percentage, or if it runs out within `WARNING_TIME`.
 const WARNING_PERCENT: i64 = 80;
 const WARNING_TIME: i64 = 3 * DAY;
 
-/// The total limit of an account, or one of its meters.
+/// A balance with its forecast.
 #[derive(Debug)]
-pub struct Budget {
-    pub scope: String,
-    /// The name of the meter, or an empty string for the total limit.
-    pub meter: String,
-    /// The name and period of the meter, or a description of the total limit.
-    pub description: String,
-    unit: MeterUnit,
+pub struct Balance {
+    pub message: admin::Balance,
+    pub outlook: Outlook,
+    /// The budget's `each` attribute, or an empty string.
+    each: String,
+    period: String,
+    unit: Unit,
     limit: Option<i64>,
     spent: i64,
     held: i64,
-    /// The time at which the usage is reset, or 0 if it never is.
-    pub resets_at: i64,
-    pub outlook: Outlook,
-    /// The part of `spent` that is an estimate.
-    estimated: i64,
+    /// What calls can still use. It is negative after an overdraft.
+    pub available: i64,
 }
 
-/// The forecast for a budget. The variants are ordered from the most to the least urgent.
+/// The forecast for a balance. The variants are ordered from the most to the least urgent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outlook {
     Overdrawn,
     Exhausted,
-    Suspended,
-    /// The budget runs out after this number of nanoseconds.
+    /// The balance runs out after this number of nanoseconds.
     RunsOutIn(i64),
     ResetsFirst,
     /// There is no usage from which to compute a rate.
@@ -68,150 +64,172 @@ struct Rate {
     duration: i64,
 }
 
-/// Loads one page of the accounts at or below a scope. Returns their budgets, the most urgent one
-/// first, and the token of the next page.
-pub async fn load(
+/// Returns the balances of each budget, the most urgent one first. The list of a budget with `each`
+/// is empty if it was not loaded.
+pub async fn load_balances(
     ctx: &PageContext,
-    scope: &str,
-    page_token: String,
-) -> Result<(Vec<Budget>, String), RpcError> {
-    let request = BudgetsListRequest {
-        scope: scope.to_owned(),
-        page_size: PAGE_SIZE,
-        page_token,
-    };
-    let response = ctx.call(request).await?;
-    Ok((forecast(ctx, &response.accounts).await, response.next_page_token))
+    budgets: &[admin::Budget],
+) -> Result<Vec<Vec<Balance>>, RpcError> {
+    let (mut all, mut expanded) = (Vec::new(), 0);
+    for budget in budgets {
+        let mut balances = Vec::from_iter(budget.balance.clone());
+        if balances.is_empty() && expanded < EXPANDED_BUDGETS_MAX {
+            expanded += 1;
+            let request = admin::BudgetsGetRequest {
+                budget: budget.id.clone(),
+                page_size: PAGE_SIZE,
+                ..Default::default()
+            };
+            balances = ctx.call(request).await?.balances;
+        }
+        all.push(forecast(budget, balances));
+    }
+    Ok(all)
 }
 
-/// Returns the budgets of these accounts, the most urgent one first. Those of single sessions come
-/// last, because a session that has used up its own budget needs no attention.
-pub async fn forecast(ctx: &PageContext, accounts: &[Account]) -> Vec<Budget> {
-    let now = now();
-    let request = UsageGetRequest {
-        since_ns: now - RATE_WINDOW,
-        interval: UsageInterval::Day.into(),
-        group_by: vec![UsageGroup::Agent.into()],
+/// Returns the balances of all budgets, the most urgent one first.
+pub async fn load(ctx: &PageContext) -> Result<Vec<Balance>, RpcError> {
+    let budgets = list(ctx, "").await?;
+    let mut balances = Vec::from_iter(load_balances(ctx, &budgets).await?.into_iter().flatten());
+    balances.sort_by_key(Balance::urgency);
+    Ok(balances)
+}
+
+/// Returns the balances that apply to an agent whatever its team, user and tags are.
+pub async fn for_agent(ctx: &PageContext, organization: &str, agent: &str) -> Result<Vec<Balance>, RpcError> {
+    let mut balances = Vec::new();
+    for budget in list(ctx, organization).await? {
+        let applies = matches_filter(&budget, |attribute, pattern| {
+            matches!(attribute, "tool" | "model") || attribute == "agent" && pattern.matches(agent)
+        });
+        let value = match budget.settings.as_ref().map(|settings| settings.each.as_str()) {
+            _ if !applies => continue,
+            Some("agent") => agent,
+            Some("org") => organization,
+            _ => {
+                balances.extend(forecast(&budget, budget.balance.clone()));
+                continue;
+            }
+        };
+        let request = admin::BudgetsGetRequest {
+            budget: budget.id.clone(),
+            organization_id: organization.to_owned(),
+            search: value.to_owned(),
+            ..Default::default()
+        };
+        let found = ctx.call(request).await?.balances.into_iter();
+        balances.extend(forecast(&budget, found.filter(|balance| balance.value == value)));
+    }
+    balances.sort_by_key(Balance::urgency);
+    Ok(balances)
+}
+
+/// Returns the budgets that apply to an organization, or all if it is empty.
+pub async fn list(ctx: &PageContext, organization: &str) -> Result<Vec<admin::Budget>, RpcError> {
+    let request = admin::BudgetsListRequest {
+        organization_id: organization.to_owned(),
+        page_size: PAGE_SIZE,
         ..Default::default()
     };
-    // The budgets are still useful without a forecast.
-    let recent = usage::fetch(ctx, request).await.unwrap_or_default();
-    let mut budgets = Vec::new();
-    for account in accounts {
-        let rate = recent_rate(&account.scope, &recent, now);
-        // An account without a limit often exists only to carry meters.
-        if !matches!(account.limit, Some(Limit::Unlimited(()))) || account.meters.is_empty() {
-            budgets.push(Budget::total(account, rate, now));
-        }
-        let meters = account.meters.iter();
-        budgets.extend(meters.map(|meter| Budget::meter(&account.scope, meter, rate, now)));
-    }
-    budgets.sort_by_key(|budget| (budget.is_for_session(), budget.outlook, -budget.percent_used()));
-    budgets
+    Ok(ctx.call(request).await?.budgets)
 }
 
-/// Returns the recent rate of spending of an organization or an agent. Usage totals do not exist
-/// for other scopes.
-fn recent_rate(scope: &str, recent: &[UsageRow], now: i64) -> Option<Rate> {
-    let (organization, agent) = match scope.split('/').collect::<Vec<_>>().as_slice() {
-        ["org", organization] => (*organization, None),
-        ["org", organization, "agent", agent] => (*organization, Some(*agent)),
-        _ => return None,
-    };
-    let is_in_scope = |row: &&UsageRow| {
-        row.organization_id == organization && agent.is_none_or(|agent| row.agent_id == agent)
-    };
-    let rows = recent.iter().filter(is_in_scope);
-    let start = rows.clone().map(|row| row.start_ns).min()?;
-    // A manual adjustment does not predict future spending.
-    let charges = rows.map(|row| row.cost_nanos.saturating_sub(row.adjustment_nanos));
-    Some(Rate {
-        amount: charges.fold(0, i64::saturating_add),
-        duration: now.saturating_sub(start).max(HOUR),
+/// Returns whether each attribute in a budget's filter has a pattern that `matches` accepts.
+pub fn matches_filter(budget: &admin::Budget, matches: impl Fn(&str, &Pattern) -> bool) -> bool {
+    let filter = budget.settings.iter().flat_map(|settings| &settings.filter);
+    filter.flat_map(|filter| &filter.conditions).all(|condition| {
+        let mut patterns = condition
+            .values
+            .iter()
+            .filter_map(|value| Pattern::parse(value).ok());
+        patterns.any(|pattern| matches(&condition.attribute, &pattern))
     })
 }
 
-impl Budget {
-    fn total(account: &Account, rate: Option<Rate>, now: i64) -> Self {
-        let (limit, outlook) = match account.limit {
-            Some(Limit::AmountNanos(limit)) => {
-                let unspent = limit.saturating_sub(account.spent_nanos);
-                (Some(limit), outlook(unspent, rate, 0, now))
-            }
-            Some(Limit::Suspended(())) => (None, Outlook::Suspended),
-            Some(Limit::Unlimited(())) | None => (None, Outlook::Unlimited),
-        };
+/// Adds a forecast to the balances of one budget, and puts the most urgent one first.
+pub fn forecast(budget: &admin::Budget, balances: impl IntoIterator<Item = admin::Balance>) -> Vec<Balance> {
+    let now = now();
+    let mut balances = Vec::from_iter(
+        balances
+            .into_iter()
+            .map(|balance| Balance::new(budget, balance, now)),
+    );
+    balances.sort_by_key(Balance::urgency);
+    balances
+}
+
+/// Describes the settings of a budget, such as `$10.00 per day for each user where team=data`.
+pub fn describe(budget: &admin::Budget) -> String {
+    let settings = budget.settings.clone().unwrap_or_default();
+    let (amount, filter) = (
+        quantity(&settings.amount, &settings.unit),
+        conditions(&settings).join(" and "),
+    );
+    let period = period_text(&settings.period);
+    let parts = [
+        ("", &amount),
+        (" of ", &settings.argument),
+        (" ", &period),
+        (" for each ", &settings.each),
+        (" where ", &filter),
+        (", reserved from ", &settings.reserve_from),
+    ];
+    parts
+        .into_iter()
+        .filter(|(_, text)| !text.is_empty())
+        .flat_map(|(prefix, text)| [prefix, text])
+        .collect()
+}
+
+/// Returns the conditions of a filter in the form `ATTRIBUTE=VALUE,VALUE`.
+pub fn conditions(settings: &admin::BudgetSettings) -> Vec<String> {
+    let conditions = settings.filter.iter().flat_map(|filter| &filter.conditions);
+    conditions
+        .map(|condition| format!("{}={}", condition.attribute, condition.values.join(",")))
+        .collect()
+}
+
+fn period_text(period: &str) -> String {
+    match period {
+        "" | "total" => "in total".to_owned(),
+        period => format!("per {period}"),
+    }
+}
+
+impl Balance {
+    fn new(budget: &admin::Budget, message: admin::Balance, now: i64) -> Self {
+        let admin::BudgetSettings { each, period, .. } = budget.settings.clone().unwrap_or_default();
+        let unit = Unit::from_name(&message.unit).unwrap_or(Unit::Usd);
+        // Only spend can be too large to parse.
+        let [limit, spent, held, reserved] =
+            [&message.amount, &message.spent, &message.held, &message.reserved]
+                .map(|text| unit.parse(text).unwrap_or(UNLIMITED));
+        let rate = elapsed(&period, budget.created_at_ns, message.resets_at_ns, now).map(|duration| Rate {
+            amount: spent,
+            duration,
+        });
+        let unspent = limit.saturating_sub(spent);
         Self {
-            scope: account.scope.clone(),
-            meter: String::new(),
-            description: match account.allocated_from.as_str() {
-                "" => "Total limit".to_owned(),
-                source => format!("Allocated from {}", format::scope_name(source).0),
+            outlook: match outlook(unspent, rate, message.resets_at_ns, now) {
+                _ if limit == UNLIMITED => Outlook::Unlimited,
+                outlook if message.exhausted => outlook.min(Outlook::Exhausted),
+                _ if period == "minute" => Outlook::NoForecast,
+                outlook => outlook,
             },
-            unit: MeterUnit::Usd,
-            limit,
-            spent: account.spent_nanos,
-            held: account.held_nanos,
-            resets_at: 0,
-            outlook,
-            estimated: account.estimated_nanos,
+            limit: (limit != UNLIMITED).then_some(limit),
+            available: unspent.saturating_sub(held).saturating_sub(reserved),
+            message,
+            each,
+            period,
+            unit,
+            spent,
+            held,
         }
     }
 
-    fn meter(scope: &str, state: &MeterState, account_rate: Option<Rate>, now: i64) -> Self {
-        let meter = state.meter.clone().unwrap_or_default();
-        let patterns = [meter.tools.as_slice(), meter.models.as_slice()]
-            .concat()
-            .join(", ");
-        let rate = match state.period_end_ns {
-            0 => account_rate.filter(|_| meter.unit() == MeterUnit::Usd && patterns.is_empty()),
-            // At the start of a period, a single call would suggest an enormous rate.
-            end => Some(Rate {
-                amount: state.spent,
-                duration: (now - state.period_start_ns).max((end - state.period_start_ns) / 24),
-            }),
-        };
-        let period = match meter.period() {
-            MeterPeriod::Hour => "Hourly",
-            MeterPeriod::Day => "Daily",
-            MeterPeriod::Week => "Weekly",
-            MeterPeriod::Month => "Monthly",
-            MeterPeriod::Total | MeterPeriod::Unspecified => "Total",
-        };
-        let mut description = format!("{period} limit");
-        if !meter.name.eq_ignore_ascii_case(period) {
-            description += &format!(" “{}”", meter.name);
-        }
-        if !patterns.is_empty() {
-            description += &format!(" on {patterns}");
-        }
-        let unspent = meter.amount.saturating_sub(state.spent);
-        Self {
-            scope: scope.to_owned(),
-            meter: meter.name.clone(),
-            description,
-            unit: meter.unit(),
-            limit: Some(meter.amount),
-            spent: state.spent,
-            held: state.held,
-            resets_at: state.period_end_ns,
-            outlook: outlook(unspent, rate, state.period_end_ns, now),
-            estimated: 0,
-        }
-    }
-
-    /// Returns the name of the unit in which the limit is entered.
-    pub const fn unit_name(&self) -> &'static str {
-        match self.unit {
-            MeterUnit::Usd | MeterUnit::Unspecified => "USD",
-            MeterUnit::Tokens => "tokens",
-            MeterUnit::Calls => "calls",
-            MeterUnit::Argument => "units",
-        }
-    }
-
-    pub fn is_for_session(&self) -> bool {
-        self.scope.starts_with("session/")
+    /// Returns a key by which the balances that run out first sort first.
+    pub fn urgency(&self) -> (Outlook, i64) {
+        (self.outlook, -self.percent_used())
     }
 
     /// Returns the percentage of the limit that is spent or on hold.
@@ -222,7 +240,7 @@ impl Budget {
 
     fn tone(&self) -> Tone {
         match self.outlook {
-            Outlook::Overdrawn | Outlook::Exhausted | Outlook::Suspended => Tone::Bad,
+            Outlook::Overdrawn | Outlook::Exhausted => Tone::Bad,
             Outlook::RunsOutIn(time) if time < WARNING_TIME => Tone::Warning,
             _ if self.percent_used() >= WARNING_PERCENT => Tone::Warning,
             _ => Tone::Good,
@@ -231,28 +249,47 @@ impl Budget {
 
     fn amount(&self, value: i64) -> Markup {
         match self.unit {
-            MeterUnit::Usd | MeterUnit::Unspecified => dollars(value),
-            MeterUnit::Argument => html! { (haltgate_decision::policy::amount::format(value)) },
-            MeterUnit::Tokens | MeterUnit::Calls => html! { (compact_number(value.unsigned_abs())) },
+            Unit::Usd => dollars(value),
+            Unit::Argument => html! { (self.unit.format(value)) },
+            Unit::Tokens | Unit::Calls => html! { (compact_number(value.unsigned_abs())) },
         }
     }
 
     /// Renders an amount with the name of its unit.
     fn quantity(&self, value: i64) -> Markup {
-        let unit = match self.unit {
-            MeterUnit::Usd | MeterUnit::Unspecified | MeterUnit::Argument => "",
-            MeterUnit::Tokens => " tokens",
-            MeterUnit::Calls => " calls",
-        };
-        html! { (self.amount(value)) (unit) }
+        html! { (self.amount(value)) @if matches!(self.unit, Unit::Tokens | Unit::Calls) { " " (self.message.unit) } }
     }
 
+    /// Returns the value of the budget's `each` attribute, or describes the shared balance.
+    pub fn value(&self) -> String {
+        match (self.message.value.as_str(), self.each.as_str()) {
+            ("", "") => "All matching calls".to_owned(),
+            ("", _) => "Other calls".to_owned(),
+            (value, _) => value.to_owned(),
+        }
+    }
+
+    /// Returns the budget's page, with this balance selected.
+    pub fn url(&self) -> Url {
+        budget_url(
+            &self.message.budget,
+            &self.message.organization_id,
+            &self.message.value,
+        )
+    }
+
+    /// Renders the name of the balance and of its budget.
     pub fn name(&self) -> Markup {
-        html! { (format::scope(&self.scope)) span.note { (self.description) } }
+        let (budget, period) = (budget_name(&self.message.budget), period_text(&self.period));
+        let (name, note) = match self.each.is_empty() {
+            true => (budget, period),
+            false => (self.value(), format!("{budget}, {period}")),
+        };
+        html! { a.strong href=(self.url()) title=(self.message.budget) { (name) } " " span.note { (note) } }
     }
 
     /// Renders the progress bar and the amounts that it shows.
-    pub fn progress(&self) -> Markup {
+    fn progress(&self) -> Markup {
         html! {
             div.progress {
                 @if let Some(limit) = self.limit {
@@ -266,29 +303,37 @@ impl Budget {
         }
     }
 
-    /// Renders the amount that calls can still reserve, with the amounts that are not final yet.
-    pub fn available(&self) -> Markup {
-        html! {
-            @if let Some(limit) = self.limit {
-                (self.quantity(limit.saturating_sub(self.spent).saturating_sub(self.held).max(0)))
+    /// Returns the cells for the columns "Used", "Available", "Resets" and "Forecast".
+    pub fn cells(&self) -> [Cell; 4] {
+        let message = &self.message;
+        let available = html! {
+            @if self.limit.is_some() { (self.quantity(self.available.max(0))) }
+            @for (text, label) in [(&message.held, "on hold"), (&message.reserved, "reserved"), (&message.estimated, "of the spend is estimated")] {
+                @if let Ok(amount @ 1..) = self.unit.parse(text) { span.note { (self.amount(amount)) " " (label) } }
             }
-            @if self.held > 0 { span.note { (self.amount(self.held)) " on hold" } }
-            @if self.estimated > 0 { span.note { (self.amount(self.estimated)) " of the spend is estimated" } }
-        }
+        };
+        [
+            Cell::number(self.percent_used(), self.progress()),
+            Cell::number(self.available, available),
+            match message.resets_at_ns {
+                0 => Cell::number(i64::MAX, html! { span.quiet { "never" } }),
+                time => Cell::number(time, relative_time(time)),
+            },
+            self.outlook_badge().into(),
+        ]
     }
 
-    pub fn overdraft(&self) -> Markup {
+    fn overdraft(&self) -> Markup {
         self.quantity(self.spent.saturating_sub(self.limit.unwrap_or_default()))
     }
 
-    pub fn outlook_badge(&self) -> Markup {
+    fn outlook_badge(&self) -> Markup {
         let label = match self.outlook {
             Outlook::Overdrawn => html! { "Overdrawn by " (self.overdraft()) },
             Outlook::Exhausted => html! { "Used up" },
-            Outlook::Suspended => html! { "Suspended" },
             Outlook::RunsOutIn(time) if time > 365 * DAY => html! { "Lasts over a year" },
             Outlook::RunsOutIn(time) => {
-                html! { "Runs out in " (approximate_duration(time.max(format::MINUTE))) }
+                html! { "Runs out in " (approximate_duration(time.max(MINUTE))) }
             }
             Outlook::ResetsFirst => html! { "Lasts until reset" },
             Outlook::NoForecast => return badge(Tone::Neutral, "No forecast"),
@@ -298,7 +343,7 @@ impl Budget {
     }
 }
 
-/// Forecasts a budget of which `unspent` is left. `resets_at` is 0 if the budget is never reset.
+/// Forecasts a balance of which `unspent` is left. `resets_at` is 0 if the balance is never reset.
 fn outlook(unspent: i64, rate: Option<Rate>, resets_at: i64, now: i64) -> Outlook {
     let rate = rate.filter(|rate| rate.amount > 0);
     match (
@@ -313,22 +358,34 @@ fn outlook(unspent: i64, rate: Option<Rate>, resets_at: i64, now: i64) -> Outloo
     }
 }
 
-/// Renders budgets in a table that fits half of a page.
-pub fn compact_table<'a>(budgets: impl Iterator<Item = &'a Budget>, empty: Markup) -> Markup {
+/// Returns the time over which a balance has counted its spend, if that is known.
+fn elapsed(period: &str, created_at: i64, resets_at: i64, now: i64) -> Option<i64> {
+    let length = match period {
+        "total" => return Some((now - created_at).max(HOUR)),
+        "hour" => HOUR,
+        "day" => DAY,
+        "week" => 7 * DAY,
+        "month" => month_length(resets_at - 2 * DAY),
+        _ => return None,
+    };
+    // At the start of a period, a single call would suggest an enormous rate.
+    Some((now - created_at.max(resets_at - length)).max(length / 24))
+}
+
+/// Renders balances in a table that fits half of a page.
+pub fn compact_table<'a>(balances: impl Iterator<Item = &'a Balance>, empty: Markup) -> Markup {
     let columns = [
         Column::primary("Budget"),
         Column::wide("Used"),
         Column::badge("Forecast"),
     ];
-    let rows = budgets.map(|budget| [budget.name(), budget.progress(), budget.outlook_badge()]);
+    let rows = balances.map(|balance| [balance.name(), balance.progress(), balance.outlook_badge()]);
     table(columns, rows, empty)
 }
 
 #[cfg(test)]
 mod tests {
-    use haltgate_wire::proto::haltgate::admin::v1::UsageRow;
-
-    use super::{DAY, Outlook, Rate, outlook, recent_rate};
+    use super::{DAY, Outlook, Rate, elapsed, outlook};
 
     #[test]
     fn outlook_follows_the_rate_and_the_reset_time() {
@@ -355,20 +412,10 @@ mod tests {
     }
 
     #[test]
-    fn rate_covers_only_the_scope_and_ignores_adjustments() {
-        let row = |agent: &str, day: i64, cost_nanos, adjustment_nanos| UsageRow {
-            organization_id: "acme".to_owned(),
-            agent_id: agent.to_owned(),
-            start_ns: day * DAY,
-            cost_nanos,
-            adjustment_nanos,
-            ..UsageRow::default()
-        };
-        let rows = [row("a", 1, 5, 0), row("b", 3, 107, 100)];
-        let rate = |scope| recent_rate(scope, &rows, 5 * DAY).map(|rate| (rate.amount, rate.duration / DAY));
-        assert_eq!(rate("org/acme"), Some((12, 4)));
-        assert_eq!(rate("org/acme/agent/b"), Some((7, 2)));
-        assert_eq!(rate("org/globex"), None);
-        assert_eq!(rate("org/acme/guard/a"), None);
+    fn rate_is_measured_from_the_later_of_the_period_start_and_the_creation() {
+        // Days 31 to 58 are February 1970.
+        assert_eq!(elapsed("month", 0, 59 * DAY, 41 * DAY), Some(10 * DAY));
+        assert_eq!(elapsed("month", 38 * DAY, 59 * DAY, 41 * DAY), Some(3 * DAY));
+        assert_eq!(elapsed("total", DAY, 0, 41 * DAY), Some(40 * DAY));
     }
 }

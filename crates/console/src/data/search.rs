@@ -51,7 +51,7 @@ pub async fn denial_reasons(
     Ok(html! {
         (index_warning(response.indexed_sequence, response.head_sequence, &response.index_problem))
         @if response.reasons.is_empty() {
-            (empty_state(&format!("No calls were denied {}", range.description), "The most frequent reasons appear here."))
+            (empty_state(&format!("No calls were denied {}", range.description()), "The most frequent reasons appear here."))
         } @else {
             ul.ranking {
                 @for denial in &response.reasons {

@@ -1,17 +1,19 @@
 //! Loads usage totals, and renders them as charts and tables.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_wire::RpcError;
-use haltgate_wire::proto::haltgate::admin::v1::{UsageGetRequest, UsageGroup, UsageInterval, UsageRow};
+use haltgate_wire::proto::haltgate::admin::v1::{UsageGetRequest, UsageGetResponse, UsageInterval, UsageRow};
 use haltgate_wire::proto::shackle::v1::Verdict;
 use maud::{Markup, html};
 
 use crate::auth::PageContext;
 use crate::data::time_range::TimeRange;
 use crate::view::chart::{OTHER_COLOR, SERIES_COLORS, Series, Unit, bar, stacked_columns};
-use crate::view::format::{compact_number, dollars, dollars_text, number, scaled, signed};
+use crate::view::format::{
+    compact_number, contains_ignoring_case, dollars, dollars_text, number, scaled, signed,
+};
 use crate::view::url::{Url, agent_url};
 use crate::view::verdict::verdict_style;
 use crate::view::widgets::{Tone, empty_state, tile};
@@ -21,43 +23,74 @@ const PAGE_SIZE: u32 = 5_000;
 /// The most models in a ranking.
 const RANKED_MODELS_MAX: usize = 6;
 /// The name under which the cluster combines the agents, models or tools beyond its limits.
-const COMBINED_NAME: &str = "(other)";
+pub const COMBINED_NAME: &str = "(other)";
 
 /// Returns the rows of all pages of a request.
-pub async fn fetch(ctx: &PageContext, mut request: UsageGetRequest) -> Result<Vec<UsageRow>, RpcError> {
+pub async fn fetch(ctx: &PageContext, request: UsageGetRequest) -> Result<Vec<UsageRow>, RpcError> {
+    Ok(fetch_report(ctx, request).await?.rows)
+}
+
+/// Returns one response with the rows of all pages, except those that contain only adjustments.
+pub async fn fetch_report(
+    ctx: &PageContext,
+    mut request: UsageGetRequest,
+) -> Result<UsageGetResponse, RpcError> {
+    let is_used = |row: &UsageRow| {
+        row.calls > 0 || row.approval_requests > 0 || row.cost_nanos != 0 || row.input_tokens > 0
+    };
     request.page_size = PAGE_SIZE;
     let mut rows = Vec::new();
     loop {
         let response = ctx.call(request.clone()).await?;
-        rows.extend(response.rows);
+        rows.extend(response.rows.into_iter().filter(is_used));
         if response.next_page_token.is_empty() {
-            return Ok(rows);
+            return Ok(UsageGetResponse { rows, ..response });
         }
         request.page_token = response.next_page_token;
     }
 }
 
+/// Returns a row's value for an attribute such as `team` or `tag:customer`, if its calls have one.
+pub fn attribute_value<'a>(row: &'a UsageRow, attribute: &str) -> Option<&'a String> {
+    let value = match attribute {
+        "org" => &row.organization_id,
+        "team" => &row.team,
+        "user" => &row.user,
+        "agent" => &row.agent_id,
+        "model" => &row.model,
+        "tool" => &row.tool,
+        _ => row.tags.get(attribute.strip_prefix("tag:")?)?,
+    };
+    Some(value).filter(|value| !value.is_empty())
+}
+
 /// Builds a request for the totals of a whole range.
-pub fn totals_request(scope: &str, range: TimeRange, groups: &[UsageGroup]) -> UsageGetRequest {
+pub fn totals_request(scope: &str, range: TimeRange, groups: &[&str]) -> UsageGetRequest {
     UsageGetRequest {
         scope: scope.to_owned(),
         since_ns: range.since,
         until_ns: range.until,
         interval: UsageInterval::Total.into(),
-        group_by: groups.iter().copied().map(i32::from).collect(),
+        group_by: groups.iter().copied().map(str::to_owned).collect(),
         ..Default::default()
     }
 }
 
-/// Returns the scopes of the agents that were active in a range and whose names contain `text`,
-/// ignoring case. The result is empty if the usage cannot be loaded.
-pub async fn find_agents(ctx: &PageContext, text: &str, range: TimeRange) -> Vec<String> {
-    let needle = text.to_lowercase();
-    let request = totals_request("", range, &[UsageGroup::Agent]);
-    let mut rows = fetch(ctx, request).await.unwrap_or_default();
-    rows.retain(|row| row.agent_id != COMBINED_NAME && row.agent_id.to_lowercase().contains(&needle));
+/// Returns the scopes of the agents, teams and users that were active in a range and whose names
+/// contain `text`, ignoring case. The result is empty if the usage cannot be loaded.
+pub async fn find_scopes(ctx: &PageContext, text: &str, range: TimeRange) -> BTreeSet<String> {
+    let attributes = ["agent", "team", "user"];
+    let rows = fetch(ctx, totals_request("", range, &attributes))
+        .await
+        .unwrap_or_default();
+    let scope = |row: &UsageRow, attribute| {
+        let name = attribute_value(row, attribute).filter(|name| *name != COMBINED_NAME)?;
+        contains_ignoring_case([name], text)
+            .then(|| format!("org/{}/{attribute}/{name}", row.organization_id))
+    };
     rows.iter()
-        .map(|row| format!("org/{}/agent/{}", row.organization_id, row.agent_id))
+        .flat_map(|row| attributes.map(|attribute| scope(row, attribute)))
+        .flatten()
         .collect()
 }
 
@@ -93,10 +126,10 @@ impl UsageReport {
             true => UsageInterval::Hour,
             false => UsageInterval::Day,
         };
-        let agent_and_model = totals_request(scope, range, &[UsageGroup::Agent, UsageGroup::Model]);
+        let agent_and_model = totals_request(scope, range, &["agent", "model"]);
         let (by_agent, by_model, by_agent_and_model) = futures::try_join!(
-            Box::pin(fetch(ctx, over_time(interval, UsageGroup::Agent))),
-            Box::pin(fetch(ctx, over_time(UsageInterval::Day, UsageGroup::Model))),
+            Box::pin(fetch(ctx, over_time(interval, "agent"))),
+            Box::pin(fetch(ctx, over_time(UsageInterval::Day, "model"))),
             Box::pin(fetch(ctx, agent_and_model)),
         )?;
         Ok(Self {
@@ -155,7 +188,7 @@ impl UsageReport {
 
     pub fn spend_by_agent(&self) -> Markup {
         let series = self.agents().into_iter().map(|agent| Series {
-            name: agent_name(&agent.total).to_owned(),
+            name: agent.total.agent_id.clone(),
             color: OTHER_COLOR,
             link: agent.url(self.range),
             values: agent.costs,
@@ -167,12 +200,7 @@ impl UsageReport {
     pub fn spend_by_model(&self) -> Markup {
         let models = group(&self.by_model, |row| row.model.as_str());
         let series = models.into_iter().map(|(model, rows)| Series {
-            name: if model.is_empty() {
-                "Tools and adjustments"
-            } else {
-                model
-            }
-            .to_owned(),
+            name: if model.is_empty() { "Tools" } else { model }.to_owned(),
             color: OTHER_COLOR,
             link: None,
             values: self.columns(&rows, |row| row.cost_nanos),
@@ -195,7 +223,7 @@ impl UsageReport {
 
     pub fn verdicts(&self) -> Markup {
         if self.is_empty() {
-            let title = format!("No calls {}", self.range.description);
+            let title = format!("No calls {}", self.range.description());
             return empty_state(&title, "Each call that an agent makes is counted here.");
         }
         let rows = Vec::from_iter(&self.by_agent);
@@ -228,7 +256,7 @@ impl UsageReport {
     }
 
     fn nothing_spent(&self) -> Markup {
-        let title = format!("Nothing was spent {}", self.range.description);
+        let title = format!("Nothing was spent {}", self.range.description());
         empty_state(
             &title,
             "Spend appears when an agent reports the cost or the tokens of a call.",
@@ -253,12 +281,12 @@ impl AgentUsage<'_> {
     fn url(&self, range: TimeRange) -> Option<Url> {
         let (organization, agent) = agent_key(&self.total);
         let is_agent = !agent.is_empty() && agent != COMBINED_NAME;
-        is_agent.then(|| agent_url(organization, agent).query("range", range.key))
+        is_agent.then(|| agent_url(organization, agent).query("range", &range.key()))
     }
 
     /// Renders the agent's name as a link, followed by its organization.
     pub fn name(&self, range: TimeRange) -> Markup {
-        let name = agent_name(&self.total);
+        let name = &self.total.agent_id;
         html! {
             @if let Some(target) = self.url(range) { a.name href=(target) { (name) } } @else { (name) }
             " " span.quiet { (self.total.organization_id) }
@@ -273,13 +301,6 @@ impl AgentUsage<'_> {
 
 fn agent_key(row: &UsageRow) -> (&str, &str) {
     (&row.organization_id, &row.agent_id)
-}
-
-fn agent_name(row: &UsageRow) -> &str {
-    match row.agent_id.as_str() {
-        "" => "Manual adjustments",
-        agent => agent,
-    }
 }
 
 /// Gives the series with the highest totals a color each, and combines the remaining ones. Series

@@ -21,20 +21,17 @@ use crate::data::time_range::TimeRange;
 use crate::data::usage::{self, UsageReport};
 use crate::form::{QueryParams, query_param};
 use crate::layout::Refresh;
-use crate::pages::budgets::overdraft_warning;
 use crate::pages::kill_switch::halt_banner;
 use crate::pages::overview::getting_started;
 use crate::pages::{guards, sessions};
 use crate::view::chart::sparkline;
-use crate::view::format::{compact_number, counted, dollars, number, relative_time};
-use crate::view::table::{Column, table};
+use crate::view::format::{compact_number, contains_ignoring_case, counted, dollars, number, relative_time};
+use crate::view::table::{Cell, Column, Sort, table};
 use crate::view::url::{Url, agent_url, guard_url, url};
 use crate::view::widgets::{
     Tone, badge, breadcrumb, card, empty_state, heading, hidden, or_unavailable, text_field,
 };
 
-/// The most agents in the list. The filter finds the others.
-const AGENTS_MAX: usize = 200;
 /// The number of sessions and of tools on an agent's page.
 const RECENT_SESSIONS: u32 = 8;
 const TOOLS_MAX: usize = 6;
@@ -54,10 +51,8 @@ async fn list_body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, Rpc
     );
     let usage = usage?;
     let mut agents = usage.agents();
-    let needle = filter.to_lowercase();
     agents.retain(|agent| {
-        let names = [&agent.total.agent_id, &agent.total.organization_id];
-        names.iter().any(|name| name.to_lowercase().contains(&needle))
+        contains_ignoring_case([&agent.total.agent_id, &agent.total.organization_id], &filter)
     });
     let columns = [
         Column::primary("Agent"),
@@ -71,19 +66,20 @@ async fn list_body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, Rpc
         Column::number("Approvals"),
         Column::number("Last activity"),
     ];
-    let rows = agents.iter().take(AGENTS_MAX).map(|agent| {
+    let rows = agents.iter().map(|agent| {
         let total = &agent.total;
+        let tokens = total.input_tokens.saturating_add(total.output_tokens);
         [
-            agent.name(range),
-            halt_badge(&halts, &total.organization_id, &total.agent_id),
-            html! { b { (dollars(total.cost_nanos)) } },
-            sparkline(&agent.costs),
-            agent.top_model(),
-            html! { (compact_number(total.input_tokens.saturating_add(total.output_tokens))) },
-            html! { (number(total.calls)) },
-            denied_count(total.denied),
-            html! { (number(total.approval_requests)) },
-            relative_time(total.last_activity_ns),
+            Cell::text(&total.agent_id, agent.name(range)),
+            halt_badge(&halts, &total.organization_id, &total.agent_id).into(),
+            Cell::number(total.cost_nanos, html! { b { (dollars(total.cost_nanos)) } }),
+            sparkline(&agent.costs).into(),
+            agent.top_model().into(),
+            Cell::number(tokens, compact_number(tokens)),
+            Cell::count(total.calls),
+            Cell::number(total.denied, denied_count(total.denied)),
+            Cell::count(total.approval_requests),
+            Cell::number(total.last_activity_ns, relative_time(total.last_activity_ns)),
         ]
     });
     let empty = match filter.is_empty() {
@@ -94,19 +90,22 @@ async fn list_body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, Rpc
         ),
     };
     let description = format!(
-        "{} {}, the most expensive first.",
+        "{} {}.",
         counted(agents.len(), "active agent"),
-        range.description
+        range.description()
     );
+    let page = url("/console/agents")
+        .query("filter", &filter)
+        .query("range", &range.key());
+    let sort = Sort::new(query_param(query, "sort"), page);
     Ok(html! {
-        (heading("Agents", description, range.picker(&url("/console/agents").query("filter", &filter))))
+        (heading("Agents", description, range.picker(&url("/console/agents"), &[("filter", &filter)])))
         form.filters action="/console/agents" {
-            (hidden("range", range.key))
+            (hidden("range", &range.key()))
             (text_field("Agent or organization", "filter", &filter, "Part of a name"))
             button { "Filter" }
         }
-        div.card { (table(columns, rows, empty)) }
-        @if agents.len() > AGENTS_MAX { p.quiet { "Only the first " (AGENTS_MAX) " agents are shown. Use the filter to find others." } }
+        div.card { (sort.table(columns, rows, empty)) }
     })
 }
 
@@ -138,7 +137,7 @@ async fn agent_body(
         UsageReport::load(ctx, &scope, range).boxed(),
         tool_table(ctx, &scope, range, &search).boxed(),
         denial_reasons(ctx, &scope, range, &search).boxed(),
-        agent_budgets(ctx, organization, &scope).boxed(),
+        budgets::for_agent(ctx, organization, agent).boxed(),
         recent_sessions(ctx, organization, agent).boxed(),
         ctx.call(guard_request).boxed(),
         active_halts(ctx).boxed(),
@@ -148,24 +147,23 @@ async fn agent_body(
     halts.retain(|halt| applies_to_agent(halt, organization, agent));
     let is_stopped = halts.iter().any(|halt| halt.mode() == admin::HaltMode::Halt);
     let no_budget = empty_state(
-        "No budget applies",
-        "Neither this agent nor its organization has an account.",
+        "No budget applies to the whole agent",
+        "An operator can create one on the Budgets page.",
     );
     let guard = guard
         .as_ref()
         .map(|guard| guards::effective_settings(&guard.settings));
     let actions = html! {
-        (range.picker(&agent_url(organization, agent)))
+        (range.picker(&agent_url(organization, agent), &[]))
         @if ctx.can_call(Rpc::HaltsEngage) && !is_stopped {
             a.button href=(url("/console/stop").query("scope", &scope)) { "Stop this agent" }
         }
     };
-    let edit_guard = html! { @if ctx.can_call(Rpc::GuardsPutBundle) { a href=(guard_url(&scope)) { "Edit this agent's guard" } } };
+    let edit_guard = html! { @if ctx.can_call(Rpc::GuardsPutBundle) { a href=(guard_url(&scope).query("own", "yes")) { "Edit this agent's guard" } } };
     Ok(html! {
         (breadcrumb(&url("/console/agents"), "All agents"))
-        (heading(agent, format!("Agent in {organization}. Activity {}.", range.description), actions))
+        (heading(agent, format!("Agent in {organization}. Activity {}.", range.description()), actions))
         @for halt in &halts { (halt_banner(ctx, halt)) }
-        (overdraft_warning(ctx, &budgets))
         div.tiles { (usage.tiles(&search)) }
         div.columns {
             (card("Spend by model", Markup::default(), usage.spend_by_model()))
@@ -173,7 +171,8 @@ async fn agent_body(
             (card("Most used tools", Markup::default(), or_unavailable(tools.as_ref().cloned())))
             (card("Top denial reasons", Markup::default(), or_unavailable(denials.as_ref().cloned())))
         }
-        (card("Budgets", Markup::default(), budgets::compact_table(budgets.iter(), no_budget)))
+        (card("Budgets", html! { span.quiet { "Budgets of teams, users and tags can also apply." } },
+            or_unavailable(budgets.as_ref().map(|balances| budgets::compact_table(balances.iter(), no_budget)))))
         (card("Recent sessions", html! { a href=(for_agent("/console/sessions")) { "All sessions" } },
             or_unavailable(sessions.as_ref().cloned())))
         (card("Effective guard", edit_guard, or_unavailable(guard)))
@@ -223,11 +222,7 @@ async fn tool_table(
     range: TimeRange,
     search: &Url,
 ) -> Result<Markup, RpcError> {
-    let mut tools = usage::fetch(
-        ctx,
-        usage::totals_request(scope, range, &[admin::UsageGroup::Tool]),
-    )
-    .await?;
+    let mut tools = usage::fetch(ctx, usage::totals_request(scope, range, &["tool"])).await?;
     tools.retain(|row| !row.tool.is_empty());
     tools.sort_by_key(|row| Reverse(row.calls));
     let columns = [
@@ -247,22 +242,12 @@ async fn tool_table(
             dollars(row.cost_nanos),
         ]
     });
-    let title = format!("No tool calls {}", range.description);
+    let title = format!("No tool calls {}", range.description());
     Ok(table(
         columns,
         rows,
         empty_state(&title, "Model calls are listed separately."),
     ))
-}
-
-/// Returns the budgets of the agent and of its organization. Either may have no account.
-async fn agent_budgets(ctx: &PageContext, organization: &str, scope: &str) -> Vec<budgets::Budget> {
-    let mut accounts = Vec::new();
-    for scope in [scope.to_owned(), format!("org/{organization}")] {
-        let response = ctx.call(admin::BudgetsGetRequest { scope }).await;
-        accounts.extend(response.unwrap_or_default().account);
-    }
-    budgets::forecast(ctx, &accounts).await
 }
 
 async fn recent_sessions(ctx: &PageContext, organization: &str, agent: &str) -> Result<Markup, RpcError> {

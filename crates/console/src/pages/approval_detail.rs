@@ -11,7 +11,7 @@ use axum::response::Response;
 use futures::FutureExt as _;
 use haltgate_audit::facts::DecisionInputs;
 use haltgate_decision::facts::Mode;
-use haltgate_decision::{Digest, ModelAliases, ToolName, hex, unhex};
+use haltgate_decision::{Digest, ModelAliases, Pattern, ToolName, hex, unhex};
 use haltgate_wire::admin::approval::{info_digest, masked_info_digest, restore_secrets};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::ApprovalDecision;
@@ -23,6 +23,7 @@ use maud::{Markup, html};
 
 use crate::auth::PageContext;
 use crate::data::arguments::RecordedArguments;
+use crate::data::budgets::{self, Outlook};
 use crate::data::search::{index_warning, rule_messages};
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::layout::{Notice, Refresh, incomplete_response};
@@ -32,7 +33,7 @@ use crate::view::format::{
 };
 use crate::view::params;
 use crate::view::url::{Url, approval_url, session_url, url};
-use crate::view::verdict::{call_name, called_model, decision_badge, explanation};
+use crate::view::verdict::{call_name, decision_badge, explanation};
 use crate::view::widgets::{
     PropertyList, Tone, badge, banner, breadcrumb, card, code_editor, collapsible, heading, hidden, labeled,
     text_field,
@@ -178,7 +179,7 @@ async fn open_request(
         return Err(RpcError::new(Code::Internal, message));
     }
     let session = fetch_session(ctx, approval).await;
-    let budget = lowest_budget(ctx, approval, &session).await;
+    let budget = lowest_budget(ctx, approval).boxed().await;
     let properties = properties(ctx, approval, &session)
         .boxed()
         .await
@@ -302,7 +303,7 @@ async fn verdict_entry(ctx: &PageContext, approval: &admin::Approval) -> Option<
     haltgate_wire::audit::entry(&ctx.call(request).await.ok()?.hits.pop()?.entry?).ok()
 }
 
-/// Returns the other names that the price table gave the call's model, which meters also match.
+/// Returns the other names that the price table gave the call's model, which budgets also match.
 async fn model_aliases(ctx: &PageContext, approval: &admin::Approval) -> Option<ModelAliases> {
     if approval.model.is_empty() {
         return None;
@@ -494,55 +495,38 @@ async fn properties(ctx: &PageContext, approval: &admin::Approval, session: &Ses
 
 /// Renders the budget with the least money left among those that the call would be charged to.
 /// Returns `None` if none of them has a limit.
-async fn lowest_budget(
-    ctx: &PageContext,
-    approval: &admin::Approval,
-    session: &SessionState,
-) -> Option<Markup> {
-    let organization = format!("org/{}", approval.organization_id);
-    let mut scopes = vec![
-        format!("session/{}", approval.session_id),
-        format!("{organization}/agent/{}", approval.agent_id),
-        organization,
-    ];
-    scopes.extend(
-        session
-            .guard_path
-            .iter()
-            .filter(|scope| scope.contains("/guard/"))
-            .cloned(),
-    );
-    let mut accounts = Vec::new();
-    for scope in scopes {
-        let response = ctx.call(admin::BudgetsGetRequest { scope }).await;
-        accounts.extend(response.unwrap_or_default().account);
-    }
+async fn lowest_budget(ctx: &PageContext, approval: &admin::Approval) -> Option<Markup> {
+    let session_id = approval.session_id.clone();
+    let mut balances = ctx
+        .call(admin::SessionsGetRequest { session_id })
+        .await
+        .ok()?
+        .balances;
     let aliases = model_aliases(ctx, approval).boxed().await.unwrap_or_default();
-    let model_names = aliases.restricted_names(&approval.model);
-    let tool = match called_model(&approval.tool_name) {
-        Some(model) => Some(ToolName::for_model_call(model)),
-        None => ToolName::parse(&approval.tool_name).ok(),
+    let models = aliases.restricted_names(&approval.model);
+    let tool = ToolName::parse(&approval.tool_name)
+        .ok()
+        .filter(|tool| !tool.is_model_call());
+    // The cluster has checked the conditions that do not depend on the call.
+    let matches = |attribute: &str, pattern: &Pattern| match attribute {
+        "model" => models.iter().any(|name| pattern.matches_lowercase(name)),
+        "tool" => tool
+            .iter()
+            .flat_map(ToolName::lowercase_spellings)
+            .any(|name| pattern.matches_lowercase(name)),
+        _ => true,
     };
-    let mut candidates = Vec::new();
-    for account in &accounts {
-        // An allocation is charged instead of its source.
-        if !accounts.iter().any(|other| other.allocated_from == account.scope) {
-            let total = account.available_nanos;
-            candidates.extend(total.map(|available| (available, &account.scope, "total limit".to_owned())));
-        }
-        for (meter, state) in haltgate_wire::admin::meter::account_meters(account) {
-            let is_money = haltgate_wire::admin::meter::unit(meter.unit) == admin::MeterUnit::Usd;
-            let counts_tool = tool.as_ref().is_none_or(|tool| meter.counts_tool(tool));
-            if is_money && counts_tool && meter.counts_model(&model_names) {
-                candidates.push((state.available, &account.scope, format!("limit “{}”", meter.name)));
-            }
-        }
+    for budget in budgets::list(ctx, &approval.organization_id).await.ok()? {
+        balances.retain(|balance| balance.budget != budget.id || budgets::matches_filter(&budget, matches));
     }
-    let (available, scope, limit) = candidates.into_iter().min()?;
+    let mut balances = budgets::forecast(&admin::Budget::default(), balances);
+    balances.retain(|balance| balance.message.unit == "usd" && balance.outlook != Outlook::Unlimited);
+    let lowest = balances.iter().min_by_key(|balance| balance.available)?;
+    let available = lowest.available;
     let after_call = available.saturating_sub(approval.estimate_nanos);
     Some(html! {
         span.denied[after_call < 0] { (dollars(available)) " left, " (dollars(after_call)) " after this call" }
-        span.note { (format::scope(scope)) ", " (limit) }
+        span.note { a href=(lowest.url()) { (format::budget_name(&lowest.message.budget)) } " " (lowest.message.value) }
     })
 }
 

@@ -22,7 +22,7 @@ use crate::view::format::{agent_link, counted, dollars, identity, relative_time,
 use crate::view::params;
 use crate::view::table::{Column, table};
 use crate::view::url::{approval_url, session_url, url};
-use crate::view::verdict::{call_name, decision_badge, meter_usage, reason_text};
+use crate::view::verdict::{balance_sentence, call_name, decision_badge, reason_text};
 use crate::view::widgets::{
     Tone, badge, empty_state, heading, hidden, live_summary, next_page_link, tabs, text_field,
 };
@@ -246,12 +246,12 @@ pub fn reason(approval: &admin::Approval) -> Markup {
         }
         message => message.to_owned(),
     };
-    let meter = haltgate_wire::admin::approval::exceeded_meter(approval);
+    let exceeded = haltgate_wire::admin::approval::exceeded_budget(approval);
     html! {
         @if approval.voided { "A guard has changed, so approving this request cancels it and the agent must ask again. " }
         (reason_text(&approval.reason))
         @if let Some(approvers) = approval.required_approvers() { " Required approvers: " (approvers) "." }
-        @for detail in [message, meter_usage(meter.as_ref())] {
+        @for detail in [message, exceeded.as_ref().map(balance_sentence).unwrap_or_default()] {
             @if !detail.is_empty() { " " (detail) }
         }
     }

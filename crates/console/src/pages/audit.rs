@@ -4,7 +4,7 @@ use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse as _, Response};
 use futures::FutureExt as _;
 use haltgate_audit::{Detail, Kind};
-use haltgate_decision::{Limit, NanoUsd, Period};
+use haltgate_decision::NanoUsd;
 use haltgate_wire::proto::haltgate::audit::v1::{AuditSearchHit, AuditSearchRequest};
 use haltgate_wire::proto::shackle::v1::{AuditEntry, Verdict};
 use haltgate_wire::rpc::Rpc;
@@ -17,14 +17,13 @@ use crate::data::verification::verify_recent;
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::layout::{Notice, Refresh};
 use crate::view::format::{
-    agent_link, counted, dollars, dollars_text, identity, now, number, relative_time, scope_name,
+    agent_link, budget_name, counted, dollars, identity, now, number, relative_time, scope_name,
     sentence_case, session_label,
 };
 use crate::view::table::{Column, table};
 use crate::view::url::{Url, entry_url, session_url, url};
 use crate::view::verdict::{
-    RuleMessages, call_name, decision_badge, explanation, meter_sentence, quantity, reason_text,
-    verdict_badge,
+    RuleMessages, balance_sentence, call_name, decision_badge, explanation, reason_text, verdict_badge,
 };
 use crate::view::widgets::{Tone, badge, banner, empty_state, heading, next_page_link, select, text_field};
 
@@ -39,7 +38,8 @@ const EXPORT_PAGE_SIZE: u32 = 1_000;
 const EXPORT_PAGES_MAX: usize = 100;
 
 /// The query parameters that filter the log.
-const FILTERS: [&str; 10] = [
+const FILTERS: [&str; 11] = [
+    "where",
     "since",
     "until",
     "organization",
@@ -52,7 +52,15 @@ const FILTERS: [&str; 10] = [
     "kind",
 ];
 /// The less common filters, which are collapsed unless one of them is set.
-const MORE_FILTERS: [&str; 6] = ["until", "organization", "session", "tool", "model", "reason"];
+const MORE_FILTERS: [&str; 7] = [
+    "where",
+    "until",
+    "organization",
+    "session",
+    "tool",
+    "model",
+    "reason",
+];
 const VERDICTS: [(&str, &str); 4] = [
     ("", "Any"),
     ("ALLOW", "Allowed"),
@@ -135,6 +143,7 @@ fn filter_form(ctx: &PageContext, query: &QueryParams) -> Markup {
                     (field("Before (UTC)", "until", "Now"))
                     @if ctx.user.organization.is_none() { (field("Organization", "organization", "Any")) }
                     (field("Session name or ID", "session", "Any"))
+                    (field("Team, user or tag", "where", "team=data"))
                     (field("Tool", "tool", "Any"))
                     (field("Model", "model", "Any"))
                     (field("Reason", "reason", "Any"))
@@ -160,6 +169,10 @@ fn search_request(query: &QueryParams) -> Result<AuditSearchRequest, ValidationE
         organization_id: query_param(query, "organization"),
         agent_id: query_param(query, "agent"),
         session: query_param(query, "session"),
+        attributes: query_param(query, "where")
+            .split_whitespace()
+            .map(str::to_owned)
+            .collect(),
         tool: query_param(query, "tool"),
         model: query_param(query, "model"),
         verdict: verdict.into(),
@@ -276,11 +289,9 @@ const fn kind_title(kind: Kind) -> &'static str {
         Kind::LabelsCleared => "Session labels cleared",
         Kind::LimitsSet => "Run limits set",
         Kind::BudgetSet => "Budget changed",
-        Kind::BudgetGranted => "Budget increased",
         Kind::BudgetDeleted => "Budget deleted",
         Kind::BudgetAlert => "Budget alert",
         Kind::PeriodClosed => "Budget period ended",
-        Kind::Allocation => "Budget allocation changed",
         Kind::Adjustment => "Spending corrected",
         Kind::GuardPut => "Guard saved",
         Kind::GuardDeleted => "Guard deleted",
@@ -289,6 +300,7 @@ const fn kind_title(kind: Kind) -> &'static str {
         Kind::HaltReleased => "Kill switch released",
         Kind::HaltExpired => "Kill switch expired",
         Kind::DetectorReport => "Detector report",
+        Kind::ChannelChanged => "Notification channel changed",
         Kind::CheckInChanged => "Check-in requirement changed",
         Kind::ReleaseRequested => "Kill switch release requested",
         Kind::ApprovalShown => "Secret arguments revealed",
@@ -365,13 +377,6 @@ pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
         (_, Detail::Activated { version, .. }) => format!("version {version}"),
         (_, Detail::Restored { .. }) => "restored from a backup".to_owned(),
         (Kind::LimitsSet, _) => String::new(),
-        (_, Detail::AccountLimit { account, limit }) => {
-            let limit = match limit {
-                Limit::Amount(amount) => dollars_text(amount.nanos()),
-                other => other.to_string(),
-            };
-            format!("the limit of {} is {limit}", scope_label(&account))
-        }
         (_, Detail::GuardVersion { guard, version }) => {
             format!("{}, version {version}", scope_label(&guard))
         }
@@ -397,54 +402,9 @@ pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
 /// whole detail.
 fn detail_summary(detail: &Detail) -> String {
     match detail {
-        Detail::MeterRemoved { account, meter, .. } => format!("{} was removed", meter_label(account, meter)),
-        Detail::MeterSet {
-            account,
-            meter,
-            settings,
-        } => {
-            let (meter, limit) = (
-                meter_label(account, meter),
-                quantity(&settings.limit, &settings.unit),
-            );
-            match settings.period {
-                Period::Total => format!("{meter} is {limit} in total"),
-                period => format!("{meter} is {limit} per {period}"),
-            }
-        }
-        Detail::MeterReading {
-            account,
-            meter,
-            usage,
-        } => {
-            let amounts = [&usage.spent, &usage.held, &usage.limit].map(String::as_str);
-            let sentence = meter_sentence(meter, amounts, &usage.unit);
-            format!("{} · {}", scope_label(account), sentence.trim_end_matches('.'))
-        }
-        Detail::Allocated {
-            account,
-            amount,
-            source,
-        } => format!(
-            "{} allocated {} from {}",
-            scope_label(account),
-            dollars_text(amount.nanos()),
-            scope_label(source)
-        ),
-        Detail::Returned {
-            account,
-            amount,
-            source,
-            ..
-        } => format!(
-            "{} returned {} to {}",
-            scope_label(account),
-            dollars_text(amount.nanos()),
-            scope_label(source)
-        ),
-        Detail::AccountDeleted { account: scope, .. }
-        | Detail::LatchReset { scope }
-        | Detail::ArgumentsErased { scope, .. } => scope_label(scope),
+        Detail::BudgetChanged { budget, change } => format!("{}: {change}", budget_name(budget)),
+        Detail::Balance { balance } => balance_sentence(balance).trim_end_matches('.').to_owned(),
+        Detail::LatchReset { scope } | Detail::ArgumentsErased { scope, .. } => scope_label(scope),
         Detail::ArgumentsViewed { sessions } => format!("calls of {}", counted(sessions.len(), "session")),
         Detail::ArgumentsSimulated { records, .. } => {
             format!("{} in a policy simulation", counted(*records, "call"))
@@ -495,10 +455,6 @@ fn scope_label(scope: &str) -> String {
         true => "one session".to_owned(),
         false => scope_name(scope).0,
     }
-}
-
-fn meter_label(scope: &str, name: &str) -> String {
-    format!("the limit “{name}” of {}", scope_label(scope))
 }
 
 /// Returns the name in an identity such as `org/acme/agent/bot-1`.

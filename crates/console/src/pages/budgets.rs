@@ -1,240 +1,267 @@
-//! Lists budget accounts, and lets operators change their limits and adjust their spending.
-//!
-//! Money is on hold while it is reserved for an allowed call whose actual cost has not been
-//! reported.
+//! Lists budgets, and lets operators create them.
 
 use axum::response::Response;
+use haltgate_wire::admin::budget::parse_filter;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_set_request::Limit as NewLimit;
 use haltgate_wire::rpc::Rpc;
-use haltgate_wire::{RpcError, ValidationError};
+use haltgate_wire::{Code, RpcError, ValidationError};
 use maud::{Markup, html};
 
 use crate::auth::PageContext;
-use crate::data::budgets::{self, Budget, Outlook};
+use crate::data::budgets::{self, Balance, Outlook, PAGE_SIZE, describe};
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::layout::{Notice, Refresh};
-use crate::view::format::{self, absolute_time, dollars_text, relative_time};
-use crate::view::table::{Column, table};
-use crate::view::url::url;
+use crate::view::format::{contains_ignoring_case, counted};
+use crate::view::table::{Cell, Column, Sort};
+use crate::view::url::{budget_url, url};
 use crate::view::widgets::{
-    Tone, action_button, banner, card, empty_state, heading, hidden, justification_field, next_page_link,
-    required_field, text_field,
+    Tone, badge, card, code_editor, collapsible, empty_state, heading, justification_field, next_page_link,
+    required_field, select, text_field,
 };
 
-/// The most overdrawn budgets that a warning names.
-const NAMED_OVERDRAFTS_MAX: usize = 3;
+const PERIODS: [(&str, &str); 6] = [
+    ("month", "Per month"),
+    ("week", "Per week"),
+    ("day", "Per day"),
+    ("hour", "Per hour"),
+    ("minute", "Per minute (rate limit)"),
+    ("total", "In total"),
+];
+const UNITS: [(&str, &str); 4] = [
+    ("usd", "US dollars"),
+    ("tokens", "Tokens"),
+    ("calls", "Calls"),
+    ("units", "Total of an argument"),
+];
 
 pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
-    let [scope, meter, after] = ["scope", "meter", "after"].map(|name| query_param(&query, name));
-    page(&ctx, &scope, &meter, after, None).await
+    page(&ctx, &query, None, None).await
 }
 
-pub async fn change(ctx: PageContext, fields: CsrfForm) -> Response {
-    let scope = fields.text("scope");
-    let result = apply_change(&ctx, &fields).await;
-    let result = result.map(|message| format!("{scope}: {message}."));
-    let notice = Notice::for_change(result, "Could not change the budget.");
-    page(&ctx, &scope, &fields.text("meter"), String::new(), Some(notice)).await
+/// Creates a budget, or deletes the one in the field `delete`.
+pub async fn submit(query: QueryParams, ctx: PageContext, fields: CsrfForm) -> Response {
+    if fields.has("delete") {
+        let request = admin::BudgetsDeleteRequest {
+            request_id: fields.request_id(),
+            budget: fields.text("delete"),
+            justification: fields.text("justification"),
+        };
+        let result = ctx.call(request).await.map(|_| "The budget was deleted.");
+        return page(
+            &ctx,
+            &query,
+            Some(Notice::for_change(result, "Could not delete the budget.")),
+            None,
+        )
+        .await;
+    }
+    let result = Box::pin(create(&ctx, &fields)).await;
+    let draft = result.is_err().then_some(&fields);
+    page(
+        &ctx,
+        &query,
+        Some(Notice::for_change(result, "Could not create the budget.")),
+        draft,
+    )
+    .await
 }
 
-/// Performs the change that the pressed button selects through the `act` field. Returns the text
-/// for the success notice.
-async fn apply_change(ctx: &PageContext, fields: &CsrfForm) -> Result<String, RpcError> {
-    let (request_id, scope) = (fields.request_id(), fields.text("scope"));
-    let justification = fields.text("justification");
-    match fields.text("act").as_str() {
-        "grant" => {
-            let amount_nanos = fields.nanos("amount")?;
-            let request = admin::BudgetsGrantRequest {
-                request_id,
-                scope,
-                amount_nanos,
-                justification,
-            };
-            ctx.call(request).await?;
-            Ok(format!(
-                "the limit was increased by {}",
-                dollars_text(amount_nanos)
-            ))
-        }
-        "adjust" => {
-            let amount_nanos = fields.nanos("amount")?;
-            let request = admin::BudgetsAdjustRequest {
-                request_id,
-                scope,
-                amount_nanos,
-                justification,
-            };
-            ctx.call(request).await?;
-            Ok(format!(
-                "the spent amount was adjusted by {}",
-                dollars_text(amount_nanos)
-            ))
-        }
-        "set" => {
-            let limit = match fields.text("amount").as_str() {
-                _ if fields.has("meter") => NewLimit::Meter(changed_meter(ctx, fields).await?),
-                "unlimited" => NewLimit::Unlimited(()),
-                "suspended" => NewLimit::Suspended(()),
-                _ => NewLimit::AmountNanos(fields.nanos("amount")?),
-            };
-            let amount = match &limit {
-                NewLimit::AmountNanos(nanos) => dollars_text(*nanos),
-                NewLimit::Meter(meter) if meter.unit() == admin::MeterUnit::Usd => dollars_text(meter.amount),
-                _ => fields.text("amount"),
-            };
-            let request = admin::BudgetsSetRequest {
-                request_id,
-                scope,
-                justification,
-                limit: Some(limit),
-            };
-            ctx.call(request).await?;
-            Ok(format!("the limit was set to {amount}"))
-        }
-        _ => Err(ValidationError::new("act", "is required").into()),
+async fn create(ctx: &PageContext, fields: &CsrfForm) -> Result<Markup, RpcError> {
+    let name = fields.text("name");
+    let id = match (&ctx.user.organization, fields.text("organization").as_str()) {
+        (Some(own), _) => format!("org/{own}/own/budget/{name}"),
+        (None, "") => format!("budget/{name}"),
+        (None, organization) => format!("org/{organization}/budget/{name}"),
+    };
+    // `Budgets.Set` would change an existing budget.
+    let request = admin::BudgetsGetRequest {
+        budget: id.clone(),
+        page_size: 1,
+        ..Default::default()
+    };
+    match ctx.call(request).await {
+        Err(failure) if failure.code == Code::NotFound => save(ctx, id, fields).await,
+        Err(failure) => Err(failure),
+        Ok(_) => Err(ValidationError::new("name", "is already used; open that budget to change it").into()),
     }
 }
 
-/// Returns the current definition of the form's meter, with the new amount.
-async fn changed_meter(ctx: &PageContext, fields: &CsrfForm) -> Result<admin::Meter, RpcError> {
-    let (scope, name) = (fields.text("scope"), fields.text("meter"));
-    let account = ctx.call(admin::BudgetsGetRequest { scope }).await?.account;
-    let states = account.unwrap_or_default().meters.into_iter();
-    let meter = states
-        .filter_map(|state| state.meter)
-        .find(|meter| meter.name == name);
-    let meter = meter.ok_or_else(|| ValidationError::new("meter", "no longer exists"))?;
-    let amount = match meter.unit() {
-        admin::MeterUnit::Usd => fields.nanos("amount")?,
-        admin::MeterUnit::Argument => haltgate_wire::admin::meter::argument_limit(&fields.text("amount"))?,
-        _ => (fields.text("amount").parse())
-            .map_err(|_| ValidationError::new("amount", "must be a whole number"))?,
+/// Sends the settings that differ from the form's hidden `old_` fields, so that it does not undo
+/// another user's change. Returns the text for the success notice.
+pub async fn save(ctx: &PageContext, id: String, fields: &CsrfForm) -> Result<Markup, RpcError> {
+    let changed =
+        |name: &str| Some(fields.text(name)).filter(|text| *text != fields.text(&format!("old_{name}")));
+    let text = |name| changed(name).unwrap_or_default();
+    let whole_number = |name: &'static str, text: &str| {
+        text.trim()
+            .parse::<u32>()
+            .map_err(|_| ValidationError::new(name, "must contain only whole numbers"))
     };
-    Ok(admin::Meter { amount, ..meter })
+    let filter = changed("where").map(|text| {
+        let lines = Vec::from_iter(text.lines().map(str::trim).filter(|line| !line.is_empty()));
+        parse_filter(&lines)
+    });
+    let alerts = changed("alerts").map(|text| {
+        text.split_terminator(',')
+            .map(|item| whole_number("alerts", item))
+            .collect::<Result<_, _>>()
+    });
+    let settings = admin::BudgetSettings {
+        amount: text("amount").trim_start_matches('$').to_owned(),
+        unit: text("unit"),
+        argument: text("argument"),
+        period: text("period"),
+        time_zone: text("time_zone"),
+        filter: filter.transpose()?,
+        each: text("each"),
+        max_balances: changed("max_balances").map_or(Ok(0), |text| whole_number("max_balances", &text))?,
+        alerts: alerts
+            .transpose()?
+            .map(|percentages| admin::BudgetAlerts { percentages }),
+        reserve_from: text("reserve_from"),
+    };
+    let request = admin::BudgetsSetRequest {
+        request_id: fields.request_id(),
+        budget: id,
+        settings: Some(settings),
+        justification: fields.text("justification"),
+    };
+    let response = ctx.call(request).await?;
+    let budget = response.budget.unwrap_or_default();
+    Ok(html! {
+        "The budget " b { (budget.name) } " is now " (describe(&budget)) "."
+        @for warning in &response.warnings { br; b { "Note: " } (warning) }
+    })
 }
 
-/// Renders the budgets at or below `scope`. The form changes the meter of that scope with the name
-/// `meter`, or else a total limit.
+/// Renders the page. `draft` is the submitted form, if the user has to correct it.
 async fn page(
     ctx: &PageContext,
-    scope: &str,
-    meter: &str,
-    page_token: String,
+    query: &QueryParams,
     notice: Option<Notice>,
+    draft: Option<&CsrfForm>,
 ) -> Response {
     let can_edit = ctx.can_call(Rpc::BudgetsSet);
-    let body = budgets::load(ctx, scope, page_token).await.map(|(budgets, next_page_token)| {
-        let is_selected = |budget: &&Budget| !meter.is_empty() && budget.meter == meter && budget.scope == scope;
-        let editor = match budgets.iter().find(is_selected) {
-            Some(budget) => card("Change a limit", Markup::default(), meter_form(ctx, budget)),
-            None => card("Change a total limit", Markup::default(), form(ctx, scope)),
-        };
+    let body = Box::pin(budget_table(ctx, query)).await.map(|table| {
+        let description = "A call must fit into every budget that counts it. Open a budget to see its balances.";
         html! {
-            (heading("Budgets", "The budget that runs out first is at the top.", Markup::default()))
-            (overdraft_warning(ctx, &budgets))
+            (heading("Budgets", description, html! { @if can_edit { a.button href="#create" { "Create a budget" } } }))
             form.filters action="/console/budgets" {
-                (text_field("Show the budgets of", "scope", scope, "org/acme/agent/bot-1"))
+                (text_field("Budget or organization", "filter", &query_param(query, "filter"), "Part of a name"))
                 button { "Filter" }
             }
-            div.card { (budget_table(&budgets, can_edit)) }
-            (next_page_link(url("/console/budgets").query("scope", scope), &next_page_token))
-            p.quiet {
-                "A forecast assumes that spending continues at its average rate: over the current period for "
-                "a limit that resets, and over the last 7 days for the total limit of an organization or agent."
-            }
-            @if can_edit { div #change { (editor) } }
+            (table)
+            @if can_edit { div #create { (card("Create a budget", Markup::default(), create_form(ctx, draft))) } }
         }
     });
     ctx.page("Budgets", Refresh::Never, notice, body)
 }
 
-fn budget_table(budgets: &[Budget], can_edit: bool) -> Markup {
+async fn budget_table(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError> {
+    let [filter, after] = ["filter", "after"].map(|name| query_param(query, name));
+    let request = admin::BudgetsListRequest {
+        page_size: PAGE_SIZE,
+        page_token: after.clone(),
+        ..Default::default()
+    };
+    let mut response = ctx.call(request).await?;
+    response.budgets.retain(|budget| {
+        contains_ignoring_case(
+            [&budget.name, &budget.organization_id, &describe(budget)],
+            &filter,
+        )
+    });
+    let balances = budgets::load_balances(ctx, &response.budgets).await?;
+    let mut listed = Vec::from_iter(response.budgets.iter().zip(balances));
+    listed.sort_by_key(|(_, balances)| {
+        balances
+            .first()
+            .map_or((Outlook::NoForecast, 0), Balance::urgency)
+    });
     let columns = [
         Column::primary("Budget"),
+        Column::text("Organization"),
+        Column::text("Runs out first"),
         Column::wide("Used"),
         Column::number("Available"),
         Column::number("Resets"),
         Column::badge("Forecast"),
-        Column::badge("Actions"),
     ];
-    let rows = budgets.iter().map(|budget| {
-        [
-            budget.name(),
-            budget.progress(),
-            budget.available(),
-            match budget.resets_at {
-                0 => html! { span.quiet { "never" } },
-                time => html! { (relative_time(time)) " " span.note { (absolute_time(time)) } },
-            },
-            budget.outlook_badge(),
-            html! {
-                @if can_edit { a.button.small href=(change_link(budget)) { "Change" } }
-            },
-        ]
-    });
-    let hint = html! {
-        "A budget limits what an organization or an agent can spend. An operator can create one on this page or with "
-        code { "haltgate budget set" } "."
+    let rows = listed.iter().map(|(budget, balances)| row(ctx, budget, balances));
+    let hint =
+        html! { "An operator can create one on this page or with " code { "haltgate budget set" } "." };
+    let page = url("/console/budgets").query("filter", &filter);
+    let sort = Sort::new(query_param(query, "sort"), page.clone().query("after", &after));
+    Ok(html! {
+        div.card { (sort.table(columns, rows, empty_state("No budgets found", hint))) }
+        (next_page_link(page, &response.next_page_token))
+    })
+}
+
+fn row(ctx: &PageContext, budget: &admin::Budget, balances: &[Balance]) -> [Cell; 7] {
+    let name = html! {
+        a.name href=(budget_url(&budget.id, "", "")) { (budget.name) }
+        @if !budget.has_matched { " " (badge(Tone::Neutral, "No call has matched")) }
+        " " span.note { (describe(budget)) }
     };
-    table(columns, rows, empty_state("No budgets found", hint))
-}
-
-/// Returns the link to the form that changes a budget's limit.
-fn change_link(budget: &Budget) -> String {
-    let page = url("/console/budgets")
-        .query("scope", &budget.scope)
-        .query("meter", &budget.meter);
-    format!("{}#change", page.as_str())
-}
-
-/// Renders a warning about the budgets that have spent more than their limit, if there are any.
-pub fn overdraft_warning(ctx: &PageContext, budgets: &[Budget]) -> Markup {
-    let is_overdrawn = |budget: &&Budget| budget.outlook == Outlook::Overdrawn && !budget.is_for_session();
-    let overdrawn = Vec::from_iter(budgets.iter().filter(is_overdrawn));
-    let message = html! {
-        @for budget in overdrawn.iter().take(NAMED_OVERDRAFTS_MAX) {
-            b { (format::scope_name(&budget.scope).0) " is overdrawn by " (budget.overdraft()) }
-            " (" (budget.description) "). "
-            @if ctx.can_call(Rpc::BudgetsSet) { a href=(change_link(budget)) { "Raise the limit" } ". " }
+    let organization = html! {
+        @if budget.organization_id.is_empty() { "All" } @else { (budget.organization_id) }
+        @if (budget.owner == "cluster") == ctx.user.organization.is_some() { " " span.note { "Set by the " (budget.owner) } }
+    };
+    let first = html! {
+        @if let Some(first) = balances.first().filter(|_| budget.balance.is_none()) {
+            (first.value()) " "
+            span.note { "of " @if u32::try_from(balances.len()) == Ok(PAGE_SIZE) { "the first " } (counted(balances.len(), "balance")) }
         }
-        @if overdrawn.len() > NAMED_OVERDRAFTS_MAX { (overdrawn.len()) " budgets are overdrawn in total. " }
-        "An overdrawn budget blocks the calls that it covers until it is raised or resets."
     };
-    html! { @if !overdrawn.is_empty() { (banner(Tone::Bad, message)) } }
+    let [used, available, resets, forecast] = balances.first().map(Balance::cells).unwrap_or_default();
+    [
+        Cell::text(&budget.name, name),
+        Cell::text(&budget.organization_id, organization),
+        first.into(),
+        used,
+        available,
+        resets,
+        forecast,
+    ]
 }
 
-fn form(ctx: &PageContext, scope: &str) -> Markup {
+fn create_form(ctx: &PageContext, draft: Option<&CsrfForm>) -> Markup {
+    let value = |name| draft.map(|draft| draft.text(name)).unwrap_or_default();
+    let field = |label, name, placeholder| text_field(label, name, &value(name), placeholder);
+    let options = html! {
+        div.fields {
+            (field("Time zone", "time_zone", "UTC"))
+            (field("Argument to add up", "argument", "payment.amount"))
+            (field("Reserve from the budget", "reserve_from", "None"))
+            (field("Most balances", "max_balances", "1000000"))
+        }
+    };
     let content = html! {
         div.fields {
-            (required_field("Scope", "scope", scope, "org/acme"))
-            (required_field("Amount in USD", "amount", "", "100.00"))
-            (justification_field(""))
+            (required_field("Name", "name", &value("name"), "developers"))
+            (required_field("Amount", "amount", &value("amount"), "10.00"))
+            (select("Unit", "unit", &UNITS, &value("unit")))
+            (select("Period", "period", &PERIODS, &value("period")))
         }
-        div.buttons {
-            (action_button("grant", "primary", "Add to the limit"))
-            (action_button("set", "", "Set the limit"))
-            (action_button("adjust", "", "Add to the spent amount"))
+        div.fields {
+            (field("A separate balance for each", "each", "team, user, agent or tag:NAME"))
+            @if ctx.user.organization.is_none() { (field("Organization", "organization", "All organizations")) }
+            (field("Alerts in percent", "alerts", "50, 80"))
+            (justification_field(&value("justification")))
         }
-        p.quiet {
-            "To set the limit, you can also enter " code { "unlimited" } " or " code { "suspended" }
-            ". To add a limit that resets, use " code { "haltgate budget meter set" } "."
-        }
+        (filter_field(&value("where")))
+        (collapsible("More options", options))
+        button.primary { "Create this budget" }
     };
     ctx.form(&url("/console/budgets"), content)
 }
 
-fn meter_form(ctx: &PageContext, budget: &Budget) -> Markup {
-    let content = html! {
-        p { (budget.name()) }
-        (hidden("scope", &budget.scope))
-        (hidden("meter", &budget.meter))
-        div.fields {
-            (required_field(&format!("New limit in {}", budget.unit_name()), "amount", "", ""))
-            (justification_field(""))
-        }
-        div.buttons { (action_button("set", "primary", "Set the limit")) }
-    };
-    ctx.form(&url("/console/budgets"), content)
+pub fn filter_field(text: &str) -> Markup {
+    code_editor(
+        "Count only these calls (one condition per line, such as team=data,support)",
+        "where",
+        2,
+        text,
+    )
 }

@@ -7,7 +7,9 @@
 mod simulation;
 
 use axum::response::Response;
+use haltgate_state_machine::{GuardScope, Owner};
 use haltgate_wire::agent::labels::describe_findings;
+use haltgate_wire::guard_config::file;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use haltgate_wire::proto::shackle::v1::{GuardConfig, Verdict};
@@ -24,8 +26,8 @@ use crate::view::table::{Column, table};
 use crate::view::url::{guard_url, url};
 use crate::view::verdict::reason_text;
 use crate::view::widgets::{
-    PropertyList, Tone, action_button, badge, banner, breadcrumb, card, code_editor, empty_state, heading,
-    hidden, text_field,
+    PropertyList, Tone, action_button, badge, banner, breadcrumb, card, code_block, code_editor, empty_state,
+    heading, hidden, text_field,
 };
 
 /// The number of unchanged lines around each change in the diff.
@@ -50,10 +52,18 @@ struct Draft {
 }
 
 pub async fn show(query: QueryParams, ctx: PageContext) -> Response {
-    let scope = query_param(&query, "scope");
+    let mut scope = query_param(&query, "scope");
+    // A tenant that adds a guard means its own, and not the one that the cluster imposes.
+    if ctx.user.organization.is_some()
+        && query_param(&query, "own") == "yes"
+        && let Ok(parsed) = scope.parse::<GuardScope>()
+    {
+        scope = parsed.with_owner(Owner::Organization).to_string();
+    }
     let body = stored_text(&ctx, &scope).await.map(|config| {
         let subject = match scope.split('/').collect::<Vec<_>>().as_slice() {
             ["org", _, "agent", _] => scope.clone(),
+            ["org", organization, "own", "agent", agent] => format!("org/{organization}/agent/{agent}"),
             ["org", organization, ..] => format!("org/{organization}/agent/any-agent"),
             _ => String::new(),
         };
@@ -101,6 +111,7 @@ pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
             );
         }
         "check" => (test_call(&ctx, &draft, &fields).await, "Could not test the call."),
+        "resolved" => (resolved(&ctx, &draft.scope).await, "Could not read the guard."),
         "simulate" => (simulate(&ctx, &draft).await, "Could not simulate the draft."),
         _ => (preview(&ctx, &draft).await, "The draft is not valid."),
     };
@@ -128,18 +139,37 @@ fn with_rule_id(failure: &RpcError, draft: &Draft) -> Option<RpcError> {
     Some(RpcError::new(failure.code, message))
 }
 
-/// Returns the stored guard in the guard file format, or an empty text if the scope has none.
-async fn stored_text(ctx: &PageContext, scope: &str) -> Result<String, RpcError> {
+/// Returns the stored guard, or an empty one if the scope has none.
+async fn stored_guard(ctx: &PageContext, scope: &str) -> Result<admin::Guard, RpcError> {
     let request = admin::GuardsGetRequest {
         scope: scope.to_owned(),
         ..Default::default()
     };
-    let config = match ctx.call(request).await {
-        Ok(response) => response.guard.unwrap_or_default().config.unwrap_or_default(),
-        Err(failure) if failure.code == Code::NotFound => return Ok(String::new()),
-        Err(failure) => return Err(failure),
+    match ctx.call(request).await {
+        Err(failure) if failure.code == Code::NotFound => Ok(admin::Guard::default()),
+        response => Ok(response?.guard.unwrap_or_default()),
+    }
+}
+
+/// Returns the stored guard as its author wrote it.
+async fn stored_text(ctx: &PageContext, scope: &str) -> Result<String, RpcError> {
+    stored_guard(ctx, scope)
+        .await?
+        .file_text()
+        .map_err(RpcError::internal)
+}
+
+/// Renders the stored guard with the content of its presets in place of `extends`.
+async fn resolved(ctx: &PageContext, scope: &str) -> Result<Markup, RpcError> {
+    let content = match stored_guard(ctx, scope).await?.config {
+        Some(config) => code_block(&file::format(&config).map_err(RpcError::internal)?),
+        None => empty_state("No guard is stored", "Save the guard first."),
     };
-    toml::to_string(&config).map_err(|error| RpcError::new(Code::Internal, error.to_string()))
+    Ok(card(
+        "Saved guard, including its presets",
+        Markup::default(),
+        content,
+    ))
 }
 
 fn parse_config(draft: &Draft) -> Result<GuardConfig, RpcError> {
@@ -147,7 +177,7 @@ fn parse_config(draft: &Draft) -> Result<GuardConfig, RpcError> {
         let reason = "is empty; specify at least one setting, or use `haltgate guard delete`";
         return Err(ValidationError::new("config", reason).into());
     }
-    haltgate_wire::guard_config::file::parse(&draft.config).map_err(|error| {
+    file::parse(&draft.config).map_err(|error| {
         let before_error = error.span().and_then(|span| draft.config.get(..span.start));
         let line = before_error.map(|text| format!("line {}: ", text.split('\n').count()));
         ValidationError::new(
@@ -168,6 +198,7 @@ async fn save(ctx: &PageContext, draft: &Draft, request_id: String) -> Result<St
         config: Some(parse_config(draft)?),
         justification: draft.justification.clone(),
         signature: Vec::new(),
+        source: draft.config.clone(),
     };
     let mut message = format!(
         "The guard for {} was saved. It applies to all new calls.",
@@ -264,6 +295,7 @@ async fn test_call(ctx: &PageContext, draft: &Draft, fields: &CsrfForm) -> Resul
         drafts.push(admin::Guard {
             scope: draft.scope.clone(),
             config: Some(parse_config(draft)?),
+            source: String::new(),
         });
     }
     // A named guard applies to a new session only if the session selects it.
@@ -326,7 +358,10 @@ async fn test_call(ctx: &PageContext, draft: &Draft, fields: &CsrfForm) -> Resul
 /// control: saving fails if another user has changed the guard since.
 fn editor(ctx: &PageContext, draft: &Draft, result: Markup) -> Markup {
     // The cluster checks whether the user is one of the owners.
-    let has_owners = draft.config.lines().any(|line| line.starts_with("owners"));
+    let has_owners = file::parse(&draft.config).map_or_else(
+        |_| draft.config.contains("owners"),
+        |config| !config.owners.is_empty(),
+    );
     let may_save = ctx.can_call(if has_owners {
         Rpc::GuardsPut
     } else {
@@ -339,6 +374,7 @@ fn editor(ctx: &PageContext, draft: &Draft, result: Markup) -> Markup {
         }
         div.buttons {
             (action_button("compare", "", "Preview changes"))
+            (action_button("resolved", "", "Show resolved"))
             @if may_save { (action_button("put", "primary", "Save guard")) }
         }
         @if !may_save { p.quiet { "Your role can preview and test changes, but cannot save them." } }

@@ -13,7 +13,9 @@ use crate::layout::Refresh;
 use crate::view::format::{counted, scope_name};
 use crate::view::table::{Column, table};
 use crate::view::url::{guard_url, url};
-use crate::view::widgets::{Tone, badge, collapsible, empty_state, heading, next_page_link, required_field};
+use crate::view::widgets::{
+    Tone, badge, collapsible, empty_state, heading, hidden, next_page_link, required_field,
+};
 
 const PAGE_SIZE: u32 = 50;
 /// The number of rules that an effective guard shows before the rest is collapsed.
@@ -44,6 +46,7 @@ pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
             div.card { (table(columns, response.guards.iter().map(row), empty)) }
             (next_page_link(url("/console/guards"), &response.next_page_token))
             form.filters action="/console/guards/edit" {
+                (hidden("own", "yes"))
                 (required_field("Scope of another guard", "scope", "", "org/acme/agent/bot-1"))
                 button { @if ctx.can_call(Rpc::GuardsPutBundle) { "Add a guard" } @else { "Try a guard" } }
             }

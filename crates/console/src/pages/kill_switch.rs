@@ -3,6 +3,8 @@
 //! Every change increments the halt epoch, and a node has confirmed a change once it has applied
 //! that epoch.
 
+pub mod picker;
+
 use axum::response::Response;
 use futures::FutureExt as _;
 use haltgate_wire::admin::detector::integrity_name;
@@ -127,7 +129,7 @@ async fn engage(ctx: &PageContext, fields: &CsrfForm, draft: &Draft) -> Result<N
     let missing = not_confirmed(&response.nodes, response.halt_epoch);
     if response.scope_not_found {
         let message = format!(
-            "No session, account or guard has the name {}. The halt was recorded, but if the scope is misspelled, the \
+            "No session, budget or guard has the name {}. The halt was recorded, but if the scope is misspelled, the \
              agents that you meant to stop are still running.",
             draft.scope
         );
@@ -209,7 +211,7 @@ async fn body(ctx: &PageContext, mut draft: Draft) -> Result<Markup, RpcError> {
     Ok(html! {
         (heading(STOP_TITLE, description, Markup::default()))
         div.columns {
-            (card("Engage the kill switch", Markup::default(), stop_form))
+            (card("Engage the kill switch", html! { a href="/console/stop/choose" { "Choose a team, user or agent" } }, stop_form))
             (card("Active halts", Markup::default(), halts))
         }
         (circuits)

@@ -1,4 +1,4 @@
-//! The console's first page, which summarizes spend, verdicts, budgets, approvals and halts.
+//! The console's first page, which summarizes spend, verdicts, budgets, approvals and blocks.
 //!
 //! Each section comes from its own RPC. The RPCs run concurrently, and a section that fails does
 //! not affect the others.
@@ -11,23 +11,21 @@ use haltgate_wire::rpc::Rpc;
 use maud::{Markup, html};
 
 use crate::auth::PageContext;
-use crate::data::budgets::{self, Budget, Outlook};
+use crate::data::blocked::{incomplete_warning, short_table};
+use crate::data::budgets::{self, Balance, Outlook};
 use crate::data::search::{denial_reasons, denied_count};
 use crate::data::time_range::TimeRange;
 use crate::data::usage::UsageReport;
 use crate::form::QueryParams;
 use crate::layout::Refresh;
 use crate::pages::approvals;
-use crate::pages::budgets::overdraft_warning;
-use crate::pages::kill_switch::halt_banner;
-use crate::pages::open_calls::unresolved_banner;
 use crate::view::format::{counted, dollars, number, relative_time};
 use crate::view::table::{Column, table};
 use crate::view::url::url;
 use crate::view::widgets::{Tone, card, empty_state, heading, or_unavailable, tile};
 
 const REFRESH_INTERVAL_SECS: u8 = 30;
-/// The maximum number of budgets, of pending approvals and of halts that the page lists.
+/// The maximum number of budgets, of pending approvals and of blocks that the page lists.
 const ROWS_MAX: usize = 5;
 /// The maximum number of agents that the page lists.
 const AGENTS_MAX: usize = 7;
@@ -40,43 +38,42 @@ pub async fn show(query: QueryParams, ctx: PageContext) -> Response {
 async fn body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError> {
     let range = TimeRange::from_query(query)?;
     let search = url("/console/audit");
-    let (usage, budgets, denials, pending, halts, cluster, unresolved) = futures::join!(
+    let (usage, budgets, denials, pending, blocked, cluster) = futures::join!(
         UsageReport::load(ctx, "", range).boxed(),
-        budgets::load(ctx, "", String::new()).boxed(),
+        budgets::load(ctx).boxed(),
         denial_reasons(ctx, "", range, &search).boxed(),
         approvals::load_pending(ctx, "", ROWS_MAX).boxed(),
-        ctx.call(admin::HaltsListRequest::default()).boxed(),
+        ctx.call(admin::SessionsListBlockedRequest {}).boxed(),
         cluster_tile(ctx).boxed(),
-        unresolved_banner(ctx, "").boxed(),
     );
     let from_usage = |render: fn(&UsageReport) -> Markup| or_unavailable(usage.as_ref().map(render));
-    let budgets = budgets.map(|(budgets, _)| budgets);
     let denials = or_unavailable(denials.as_ref().cloned());
     let pending_table = pending
         .as_ref()
         .map(|pending| approvals::pending_table(pending.approvals.iter().take(ROWS_MAX), false));
     let top_agents = or_unavailable(usage.as_ref().map(|usage| top_agents(usage, range)));
-    let all_agents = html! { a href=(url("/console/agents").query("range", range.key)) { "All agents" } };
+    let all_agents = html! { a href=(url("/console/agents").query("range", &range.key())) { "All agents" } };
     let all_approvals = html! {
         span { a href="/console/approvals/history" { "Past decisions" } " · " a href="/console/approvals" { "All pending" } }
     };
-    let description = format!("Activity {}. Days and hours are in UTC.", range.description);
+    let description = format!("Activity {}. Days and hours are in UTC.", range.description());
     Ok(html! {
-        (heading("Overview", description, range.picker(&url("/console"))))
-        @if let Ok(halts) = &halts { @for halt in halts.halts.iter().take(ROWS_MAX) { (halt_banner(ctx, halt)) } }
-        @if let Ok(budgets) = &budgets { (overdraft_warning(ctx, budgets)) }
-        (unresolved)
+        (heading("Overview", description, range.picker(&url("/console"), &[])))
         div.tiles {
             @if let Ok(usage) = &usage { (usage.tiles(&search)) }
             @if let Ok(pending) = &pending { (pending_tile(pending)) }
-            (halts_tile(&halts))
+            (blocked_tile(&blocked))
             (cluster)
+        }
+        @if let Ok(blocked) = &blocked {
+            (incomplete_warning(blocked.incomplete))
+            @if !blocked.blocks.is_empty() { (card("Blocked now", Markup::default(), short_table(&blocked.blocks, ROWS_MAX))) }
         }
         @if usage.as_ref().is_ok_and(UsageReport::is_empty) {
             div.card { (getting_started(range)) }
         } @else {
             div.columns {
-                (card("Spend by agent", Markup::default(), from_usage(UsageReport::spend_by_agent)))
+                (card("Spend by agent", html! { a href=(url("/console/spend").query("range", &range.key())) { "By team, user or tag" } }, from_usage(UsageReport::spend_by_agent)))
                 (card("Spend by model", Markup::default(), from_usage(UsageReport::spend_by_model)))
             }
         }
@@ -101,7 +98,7 @@ pub fn getting_started(range: TimeRange) -> Markup {
         code { "HALTGATE_CA" } " and " code { "HALTGATE_API_KEY" }
         ". To see the console with sample data, run " code { "haltgate demo --console" } "."
     };
-    empty_state(&format!("No agent made a call {}", range.description), hint)
+    empty_state(&format!("No agent made a call {}", range.description()), hint)
 }
 
 fn pending_tile(pending: &approvals::Pending) -> Markup {
@@ -122,16 +119,17 @@ fn pending_tile(pending: &approvals::Pending) -> Markup {
     )
 }
 
-fn halts_tile(halts: &Result<admin::HaltsListResponse, RpcError>) -> Markup {
-    let (count, note, tone) = match halts {
-        Err(_) => (html! { "Unknown" }, "could not be loaded", Tone::Warning),
-        Ok(list) if list.halts.is_empty() => (html! { "0" }, "no agent is stopped", Tone::Neutral),
-        Ok(list) => {
-            let count = html! { (list.halts.len()) @if !list.next_page_token.is_empty() { "+" } };
-            (count, "kill switch engaged", Tone::Bad)
-        }
+fn blocked_tile(blocked: &Result<admin::SessionsListBlockedResponse, RpcError>) -> Markup {
+    let (count, note, tone) = match blocked {
+        Ok(list) if !list.blocks.is_empty() => (
+            html! { (list.blocks.len()) @if list.incomplete { "+" } },
+            "listed below",
+            Tone::Bad,
+        ),
+        Ok(list) if !list.incomplete => (html! { "0" }, "nothing is blocked", Tone::Neutral),
+        Ok(_) | Err(_) => (html! { "Unknown" }, "could not be loaded", Tone::Warning),
     };
-    tile("Active halts", count, note, tone, Some(url("/console/stop")))
+    tile("Blocked now", count, note, tone, None)
 }
 
 /// Renders the health of the cluster. The result is empty if the user's role cannot see the
@@ -171,7 +169,7 @@ fn top_agents(usage: &UsageReport, range: TimeRange) -> Markup {
             denied_count(agent.total.denied),
         ]
     });
-    let title = format!("No active agents {}", range.description);
+    let title = format!("No active agents {}", range.description());
     table(
         columns,
         rows,
@@ -179,10 +177,10 @@ fn top_agents(usage: &UsageReport, range: TimeRange) -> Markup {
     )
 }
 
-fn urgent_budgets(budgets: &[Budget]) -> Markup {
+fn urgent_budgets(budgets: &[Balance]) -> Markup {
     let limited = budgets
         .iter()
-        .filter(|budget| !budget.is_for_session() && budget.outlook != Outlook::Unlimited);
+        .filter(|budget| budget.outlook != Outlook::Unlimited);
     let hint = html! { "Set a limit on the " a href="/console/budgets" { "Budgets" } " page to cap what agents can spend." };
     budgets::compact_table(limited.take(ROWS_MAX), empty_state("No budget has a limit", hint))
 }

@@ -300,6 +300,9 @@ fn details(summary: &AuditSession, state: Option<&SessionState>) -> Markup {
         };
         let held = (state.budget_held_nanos > 0).then(|| dollars(state.budget_held_nanos));
         properties = properties
+            .row("Team", &state.team)
+            .row("User", &state.user)
+            .row("Tags", format::tags(&state.tags))
             .row("Guards", guards)
             .optional(
                 "Delegated by",

@@ -15,6 +15,7 @@ use haltgate_wire::{RpcError, ValidationError};
 use maud::{Markup, html};
 
 use crate::auth::PageContext;
+use crate::data::blocked::{block_table, incomplete_warning};
 use crate::data::search::{index_warning, session_table};
 use crate::data::time_range::TimeRange;
 use crate::data::usage;
@@ -24,12 +25,12 @@ use crate::view::format::{self, agent_link, number, relative_time, sentence_case
 use crate::view::table::{Column, table};
 use crate::view::url::{Url, session_url, url};
 use crate::view::widgets::{
-    Tone, badge, banner, card, empty_state, heading, hidden, next_page_link, tabs, text_field,
+    Tone, badge, card, empty_state, heading, hidden, next_page_link, tabs, text_field,
 };
 
 const PAGE_SIZE: u32 = 50;
-/// The most agents that a search lists.
-const MATCHING_AGENTS_MAX: usize = 10;
+/// The most agents, teams and users that a search lists.
+const MATCHING_SCOPES_MAX: usize = 10;
 /// The number of RPCs for the status of open sessions that run at the same time.
 const CONCURRENT_RPCS: usize = 8;
 /// The values of the status filter, with their labels.
@@ -42,17 +43,21 @@ const STATUS_FILTERS: [(&str, &str); 6] = [
     ("stopped", "Stopped runs"),
 ];
 
-/// Handles the search box. It opens the session if exactly one matches, and otherwise the list.
+/// Handles the search box. It opens the session if it is the only match and starts with the text,
+/// and otherwise the list.
 pub async fn find(query: QueryParams, ctx: PageContext) -> Response {
     let text = query_param(&query, "q");
     let request = AuditFindSessionsRequest {
         query: text.clone(),
+        anywhere: true,
         page_size: 2,
         ..Default::default()
     };
     // The list reports the error if the search fails.
     let target = match ctx.call(request).await.unwrap_or_default().sessions.as_slice() {
-        [only] => session_url(&only.session_id),
+        [only] if only.name.starts_with(&text) || only.session_id.starts_with(&text) => {
+            session_url(&only.session_id)
+        }
         _ => url("/console/sessions").query("q", &text),
     };
     Redirect::to(target.as_str()).into_response()
@@ -69,7 +74,8 @@ async fn body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError
     let content = match status.as_str() {
         "" => search_results(ctx, query).await?,
         "stopped" => stopped_runs(ctx, query, page("stopped")).await?,
-        "active" | "paused" | "stale" | "tripped" => with_status(ctx, query, &status, page(&status)).await?,
+        "tripped" => tripped(ctx, query).await?,
+        "active" | "paused" | "stale" => with_status(ctx, query, &status, page(&status)).await?,
         _ => {
             let reason = "must be active, paused, stale, tripped or stopped";
             return Err(ValidationError::new("status", reason).into());
@@ -88,7 +94,9 @@ fn describe_filter(status: &str) -> &'static str {
         "active" => "An active session is open, and its agent has recently sent a call or a heartbeat.",
         "paused" => "A paused session is open, but cannot continue until it is resumed.",
         "stale" => "A session is stale if its agent has sent no call or heartbeat for 90 seconds.",
-        "tripped" => "A tripped circuit breaker denies a session's calls until an operator resets it.",
+        "tripped" => {
+            "A tripped circuit breaker denies the calls of a run or an agent until an operator resets it."
+        }
         "stopped" => "A run that is halted, paused or tripped stays stopped after its sessions end.",
         _ => "A run of an agent has one or more sessions. Open a session to see its calls.",
     }
@@ -99,6 +107,7 @@ async fn search_results(ctx: &PageContext, query: &QueryParams) -> Result<Markup
     let request = AuditFindSessionsRequest {
         query: text.clone(),
         exact: false,
+        anywhere: true,
         organization_id: organization.clone(),
         agent_id: agent.clone(),
         page_size: PAGE_SIZE,
@@ -107,9 +116,9 @@ async fn search_results(ctx: &PageContext, query: &QueryParams) -> Result<Markup
     let response = ctx.call(request).await?;
     let statuses = current_statuses(ctx, &response.sessions).await;
     let range = TimeRange::from_query(query)?;
-    let agents = match text.is_empty() {
-        true => Vec::new(),
-        false => Box::pin(usage::find_agents(ctx, &text, range)).await,
+    let scopes = match text.is_empty() {
+        true => Default::default(),
+        false => Box::pin(usage::find_scopes(ctx, &text, range)).await,
     };
     let empty = match text.is_empty() && organization.is_empty() && agent.is_empty() {
         true => empty_state(
@@ -118,7 +127,7 @@ async fn search_results(ctx: &PageContext, query: &QueryParams) -> Result<Markup
         ),
         false => empty_state(
             "No matching sessions",
-            "Session names and IDs match only from their start. Uppercase and lowercase letters are distinct.",
+            "IDs match only from their start, and so do the names of all but the newest 100,000 sessions.",
         ),
     };
     let target = url("/console/sessions").query("q", &text);
@@ -126,16 +135,16 @@ async fn search_results(ctx: &PageContext, query: &QueryParams) -> Result<Markup
     Ok(html! {
         (index_warning(response.indexed_sequence, response.head_sequence, &response.index_problem))
         form.filters action="/console/sessions" {
-            (text_field("Name or ID", "q", &text, "Starts with"))
+            (text_field("Name or ID", "q", &text, "Part of a name"))
             (text_field("Agent", "agent", &agent, "Any agent"))
             @if ctx.user.organization.is_none() {
                 (text_field("Organization", "organization", &organization, "Any organization"))
             }
             button { "Filter" }
         }
-        @if !agents.is_empty() {
-            (card("Matching agents", Markup::default(), html! {
-                @for scope in agents.iter().take(MATCHING_AGENTS_MAX) { p { (format::scope(scope)) } }
+        @if !scopes.is_empty() {
+            (card("Matching agents, teams and users", Markup::default(), html! {
+                @for scope in scopes.iter().take(MATCHING_SCOPES_MAX) { p { (format::scope(scope)) } }
             }))
         }
         div.card { (session_table(&response.sessions, |id| statuses.get(id).cloned(), empty)) }
@@ -187,9 +196,8 @@ async fn with_status(
     let scope = query_param(query, "scope");
     let request = admin::SessionsListRequest {
         scope: scope.clone(),
-        // The filter "tripped" is not a session status, so it leaves this list empty.
         statuses: Vec::from_iter(SessionStatus::from_str_name(&status.to_uppercase()).map(i32::from)),
-        tripped: status == "tripped",
+        tripped: false,
         page_size: PAGE_SIZE,
         page_token: query_param(query, "after"),
     };
@@ -216,29 +224,36 @@ async fn with_status(
             relative_time(session.last_activity_ns),
         ]
     });
-    let empty = match status {
-        "tripped" => empty_state(
-            "No open session has a tripped circuit breaker",
-            html! {
-                "A tripped breaker still blocks a run after its session has ended. Such runs are listed under "
-                a href=(url("/console/sessions").query("status", "stopped").query("scope", &scope)) { "Stopped runs" } "."
-            },
-        ),
-        _ => empty_state(
-            &format!("No {status} sessions"),
-            "Select All to include ended sessions.",
-        ),
-    };
+    let empty = empty_state(
+        &format!("No {status} sessions"),
+        "Select All to include ended sessions.",
+    );
     Ok(html! {
         (scope_filter(&scope, status))
-        @for latched in &response.latched {
-            (banner(Tone::Bad, html! {
-                (format::scope(latched))
-                " is still blocked by a circuit breaker that tripped in a session that no longer exists."
-            }))
-        }
         div.card { (table(columns, rows, empty)) }
         (next_page_link(page.query("scope", &scope), &response.next_page_token))
+    })
+}
+
+/// Lists the runs, sessions, agents and guards whose circuit breaker has tripped.
+async fn tripped(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError> {
+    let scope = query_param(query, "scope");
+    let mut blocked = ctx.call(admin::SessionsListBlockedRequest {}).await?;
+    blocked.blocks.retain(|block| {
+        block.kind() == admin::BlockKind::Trip && format::contains_ignoring_case([&block.scope], &scope)
+    });
+    let empty = empty_state(
+        "No tripped circuit breakers found",
+        "A run is listed until it is resumed, even if its session has ended.",
+    );
+    Ok(html! {
+        (incomplete_warning(blocked.incomplete))
+        form.filters action="/console/sessions" {
+            (hidden("status", "tripped"))
+            (text_field("Name or ID", "scope", &scope, "Part of a name"))
+            button { "Filter" }
+        }
+        div.card { (block_table(&blocked.blocks, empty)) }
     })
 }
 

@@ -6,10 +6,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use haltgate_audit::signed_command::TOKEN_SEPARATOR;
 use haltgate_decision::NanoUsd;
+use haltgate_state_machine::RunId;
+use haltgate_state_machine::row::BudgetTarget;
 use maud::{Markup, html};
 use time::OffsetDateTime;
 
-use crate::view::url::{agent_url, session_url};
+use crate::view::url::{agent_url, session_url, url};
 
 /// Durations in nanoseconds.
 pub const SECOND: i64 = 1_000_000_000;
@@ -156,7 +158,7 @@ pub fn hour_label(nanos: i64) -> String {
     format!("{:02}:00", utc(nanos).hour())
 }
 
-fn utc(nanos: i64) -> OffsetDateTime {
+pub fn utc(nanos: i64) -> OffsetDateTime {
     OffsetDateTime::from_unix_timestamp_nanos(nanos.into()).unwrap_or(OffsetDateTime::UNIX_EPOCH)
 }
 
@@ -196,6 +198,9 @@ pub fn identity(text: &str) -> Markup {
 
 /// Returns a short name and a description for a scope, such as `bot-1` and `agent in acme`.
 pub fn scope_name(scope: &str) -> (String, String) {
+    if let Ok(run) = scope.parse::<RunId>() {
+        return (run.key.to_string(), format!("run of {}", run.agent));
+    }
     let (name, description) = match scope.splitn(6, '/').collect::<Vec<_>>().as_slice() {
         ["global"] => ("All agents", "every organization".to_owned()),
         ["default"] => ("default", "defaults for all organizations".to_owned()),
@@ -203,18 +208,41 @@ pub fn scope_name(scope: &str) -> (String, String) {
         ["org", organization] => (*organization, "organization".to_owned()),
         ["org", organization, "agent", agent] => (*agent, format!("agent in {organization}")),
         ["org", organization, "guard", guard] => (*guard, format!("named guard in {organization}")),
-        ["org", _, "agent", agent, "run", key] => (*key, format!("run of {agent}")),
+        ["org", organization, kind @ ("team" | "user"), name] => (*name, format!("{kind} in {organization}")),
+        ["org", organization, "own", rest @ ..] if rest.len() <= 2 => {
+            let (name, description) = scope_name(&[&["org", organization], rest].concat().join("/"));
+            return (name, format!("{description}, set by the organization"));
+        }
         ["session", id] => return (short_id(id), "session".to_owned()),
         _ => (scope, String::new()),
     };
     (name.to_owned(), description)
 }
 
-/// Renders a scope as its name and a description. The name of an agent or a session is a link.
+/// Returns the name in a budget's ID, or the name of the scope that has a balance.
+pub fn budget_name(target: &str) -> String {
+    match target.parse() {
+        Ok(BudgetTarget::Budget(id)) => id.name.to_string(),
+        _ => scope_name(target).0,
+    }
+}
+
+/// Returns whether any of the names contains the text that a user searches for.
+pub fn contains_ignoring_case<'a>(names: impl IntoIterator<Item = &'a String>, text: &str) -> bool {
+    let text = text.to_lowercase();
+    names.into_iter().any(|name| name.to_lowercase().contains(&text))
+}
+
+/// Renders a scope as its name and a description. The name is a link if it has a page.
 pub fn scope(text: &str) -> Markup {
     let (name, description) = scope_name(text);
     let target = match text.split('/').collect::<Vec<_>>().as_slice() {
         ["org", organization, "agent", agent] => Some(agent_url(organization, agent)),
+        ["org", organization, kind @ ("team" | "user"), name] => Some(
+            url("/console/spend")
+                .query("by", "agent")
+                .query("where", &format!("org={organization} {kind}={name}")),
+        ),
         ["session", id] => Some(session_url(id)),
         _ => None,
     };
@@ -246,6 +274,11 @@ pub fn session_label(name: &str, session_id: &str) -> String {
 /// Returns the label of a delegated session, which never has a name.
 pub fn child_session_label(session_id: &str) -> String {
     format!("Delegated session {}", short_id(session_id))
+}
+
+/// Formats tags as `NAME=VALUE, NAME=VALUE`.
+pub fn tags<'a>(tags: impl IntoIterator<Item = (&'a String, &'a String)>) -> String {
+    Vec::from_iter(tags.into_iter().map(|(name, value)| format!("{name}={value}"))).join(", ")
 }
 
 fn short_id(id: &str) -> String {

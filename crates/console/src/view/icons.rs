@@ -6,6 +6,7 @@ pub const OVERVIEW: &str = "M2 2h5v6H2zM9 2h5v3H9zM9 7h5v7H9zM2 10h5v4H2z";
 pub const AGENT: &str = "M3 5.5h10v8H3zM8 5.5V2.5M6 9v1M10 9v1M1 8.5v2M15 8.5v2";
 pub const SESSION: &str = "M2 3.5h6M5 8h7M8 12.5h6";
 pub const APPROVAL: &str = "M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0M5.5 8.2l1.8 1.8 3.2-3.7";
+pub const SPEND: &str = "M2 14h12M4 11.5V8M8 11.5v-9M12 11.5v-6";
 pub const BUDGET: &str = "M2 4h12v9H2zM2 4l9-2v2M14 7h-4v3h4";
 pub const GUARD: &str = "M8 1.8l5.3 2v4c0 3-2.1 5.2-5.3 6.4C4.8 13 2.7 10.8 2.7 7.8v-4z";
 pub const AUDIT: &str = "M3.5 1.8h6l3 3v9.4h-9zM6 8h4M6 11h4";

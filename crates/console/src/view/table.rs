@@ -1,7 +1,13 @@
 //! Tables that fit any screen. On a phone, each row becomes a block in which every value is
 //! preceded by the title of its column.
 
-use maud::{Markup, html};
+use maud::{Markup, Render, html};
+
+use crate::view::format::number;
+use crate::view::url::Url;
+
+/// The most rows that a sortable table shows. All rows are sorted first.
+const SORTED_ROWS_MAX: usize = 200;
 
 /// The title and the style of a column.
 #[derive(Debug, Clone, Copy)]
@@ -47,7 +53,126 @@ pub fn table<const N: usize>(
     rows: impl IntoIterator<Item = [Markup; N]>,
     empty: Markup,
 ) -> Markup {
-    let rows = Vec::from_iter(rows);
+    render(
+        columns,
+        &Vec::from_iter(rows),
+        empty,
+        |_, column| html! { th class=(column.class) scope="col" { (column.title) } },
+    )
+}
+
+/// A cell of a sortable table.
+#[derive(Debug, Default)]
+pub struct Cell {
+    key: Option<SortKey>,
+    content: Markup,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum SortKey {
+    Number(i128),
+    Text(String),
+}
+
+impl Cell {
+    pub fn text(key: &str, content: impl Render) -> Self {
+        Self {
+            key: Some(SortKey::Text(key.to_lowercase())),
+            content: content.render(),
+        }
+    }
+
+    pub fn number(key: impl Into<i128>, content: impl Render) -> Self {
+        Self {
+            key: Some(SortKey::Number(key.into())),
+            content: content.render(),
+        }
+    }
+
+    pub fn count(count: u64) -> Self {
+        Self::number(count, number(count))
+    }
+}
+
+impl From<Markup> for Cell {
+    fn from(content: Markup) -> Self {
+        Self { key: None, content }
+    }
+}
+
+/// The order of a table whose column titles are links that sort it.
+#[derive(Debug)]
+pub struct Sort {
+    /// The `sort` parameter: the title of a column, preceded by `-` for descending order. Any other
+    /// value keeps the order of the rows.
+    order: String,
+    /// The page, without that parameter.
+    page: Url,
+}
+
+impl Sort {
+    pub const fn new(order: String, page: Url) -> Self {
+        Self { order, page }
+    }
+
+    /// Renders a [`table`] in this order.
+    pub fn table<const N: usize>(
+        &self,
+        columns: [Column; N],
+        rows: impl IntoIterator<Item = [Cell; N]>,
+        empty: Markup,
+    ) -> Markup {
+        let mut rows = Vec::from_iter(rows);
+        let is_descending = self.order.starts_with('-');
+        let sorted = columns
+            .iter()
+            .position(|column| column.title == self.order.trim_start_matches('-'));
+        let key = |row: &[Cell; N], index: usize| row.get(index)?.key.clone();
+        match sorted {
+            Some(index) if is_descending => rows.sort_by_cached_key(|row| std::cmp::Reverse(key(row, index))),
+            Some(index) => rows.sort_by_cached_key(|row| key(row, index)),
+            None => {}
+        }
+        let header = |index, column: &Column| {
+            let is_sorted = sorted == Some(index);
+            // The first click shows the highest numbers, or the names in alphabetical order.
+            let link = rows.iter().find_map(|row| key(row, index)).map(|key| {
+                let descends = if is_sorted {
+                    !is_descending
+                } else {
+                    matches!(key, SortKey::Number(_))
+                };
+                self.page.clone().query(
+                    "sort",
+                    &format!("{}{}", if descends { "-" } else { "" }, column.title),
+                )
+            });
+            let direction = is_sorted.then_some(if is_descending { "descending" } else { "ascending" });
+            html! {
+                th class=(column.class) scope="col" aria-sort=[direction] {
+                    @if let Some(link) = link { a href=(link) { (column.title) } } @else { (column.title) }
+                }
+            }
+        };
+        let shown = rows
+            .iter()
+            .take(SORTED_ROWS_MAX)
+            .map(|row| row.each_ref().map(|cell| cell.content.clone()));
+        html! {
+            (render(columns, &Vec::from_iter(shown), empty, header))
+            @if rows.len() > SORTED_ROWS_MAX {
+                p.quiet { "Only the first " (SORTED_ROWS_MAX) " of " (rows.len()) " rows are shown. Use the filter to find others." }
+            }
+        }
+    }
+}
+
+fn render<const N: usize>(
+    columns: [Column; N],
+    rows: &[[Markup; N]],
+    empty: Markup,
+    header: impl Fn(usize, &Column) -> Markup,
+) -> Markup {
     if rows.is_empty() {
         return empty;
     }
@@ -59,12 +184,12 @@ pub fn table<const N: usize>(
     html! {
         table {
             thead { tr {
-                @for (column, is_shown) in columns.iter().zip(is_shown) {
-                    @if is_shown { th class=(column.class) scope="col" { (column.title) } }
+                @for ((index, column), is_shown) in columns.iter().enumerate().zip(is_shown) {
+                    @if is_shown { (header(index, column)) }
                 }
             } }
             tbody {
-                @for row in &rows { tr {
+                @for row in rows { tr {
                     @for ((column, cell), is_shown) in columns.iter().zip(row).zip(is_shown) {
                         @if is_shown { td class=(column.class) data-label=(column.title) { (cell) } }
                     }

@@ -42,6 +42,14 @@ pub fn entry_url(sequence: u64) -> Url {
     url("/console/audit").segment(&sequence.to_string())
 }
 
+/// Returns the URL of a budget's page. `organization` and `value` select a balance, and can be empty.
+pub fn budget_url(id: &str, organization: &str, value: &str) -> Url {
+    url("/console/budgets/show")
+        .query("id", id)
+        .query("organization", organization)
+        .query("value", value)
+}
+
 /// Returns the URL of the guard editor.
 pub fn guard_url(scope: &str) -> Url {
     url("/console/guards/edit").query("scope", scope)
@@ -62,6 +70,13 @@ impl Url {
         let separator = if self.0.contains('?') { '&' } else { '?' };
         let value = utf8_percent_encode(value, URL_ESCAPED);
         Self(format!("{}{separator}{name}={value}", self.0))
+    }
+
+    /// Appends several [query parameters](Self::query).
+    pub fn queries(self, parameters: &[(&'static str, &str)]) -> Self {
+        parameters
+            .iter()
+            .fold(self, |url, (name, value)| url.query(name, value))
     }
 
     /// Appends the fragment that selects an audit entry in a session's timeline.

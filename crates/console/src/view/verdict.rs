@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use haltgate_audit::detail::ExceededMeter;
+use haltgate_audit::detail::BalanceReading;
 use haltgate_audit::facts::DecisionInputs;
 use haltgate_decision::{NanoUsd, Reason, ToolName};
 use haltgate_wire::agent::labels::describe_findings;
 use haltgate_wire::proto::shackle::v1::{AuditEntry, Verdict};
 use maud::{Markup, html};
 
-use crate::view::format::{SECOND, dollars, dollars_text, scope_name, sentence_case};
-use crate::view::url::{agent_url, url};
+use crate::view::format::{SECOND, budget_name, dollars, dollars_text, sentence_case};
+use crate::view::url::{agent_url, budget_url, url};
 use crate::view::widgets::{Tone, badge};
 
 /// The messages of policy rules, by rule ID.
@@ -65,14 +65,6 @@ pub fn reason_text(code: &str) -> Markup {
         Some(Reason::Observed(inner)) => {
             html! { "Observe mode did not stop this call. " (reason_text(&inner.code())) }
         }
-        // The payload names a meter as `SCOPE#METER`.
-        Some(Reason::ParentGuardDenied(blocker)) if blocker.contains('#') => {
-            let (scope, meter) = blocker.split_once('#').unwrap_or_default();
-            html! { "The limit “" (meter) "” of " b { (scope_name(scope).0) } " has too little left." }
-        }
-        Some(Reason::OrganizationQuotaExceeded) => {
-            html! { "The organization's budget or one of its meters does not cover the call." }
-        }
         // The later sentences of an explanation tell the agent what to do instead.
         Some(reason) => {
             html! { (reason.explanation().split_inclusive(". ").next().unwrap_or_default().trim_end()) }
@@ -97,9 +89,7 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     let balance = enforced.budget.map(|budget| {
         html! { "The budget had " (dollars(budget.available.nanos())) " of " (dollars(budget.initial.nanos())) " left." }
     });
-    // The entry records the first meter that the call exceeds, even if the call was denied for
-    // another reason.
-    let meter = metadata.exceeded_meter.as_deref();
+    let exceeded = metadata.exceeded_budget.as_deref();
     let guard_link = html! {
         a href=(agent_url(&entry.organization_id, &entry.agent_id)) { "View the agent's effective guard" } "."
     };
@@ -117,24 +107,19 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
                 }
             }
         }
-        Some(Reason::BudgetExhausted | Reason::BudgetOverrun) if enforced.meter.is_some() => {
-            html! { (estimate) (meter_usage(meter)) }
-        }
+        Some(Reason::BudgetExceeded) => html! {
+            (estimate)
+            @if let Some(balance) = exceeded {
+                (balance_sentence(balance)) " "
+                a href=(budget_url(&balance.budget, &entry.organization_id, &balance.value)) { "View the current balance" } "."
+            }
+        },
         Some(Reason::BudgetExhausted | Reason::BudgetOverrun | Reason::BudgetThreshold) => {
             html! { (estimate) (balance.unwrap_or_default()) }
         }
-        Some(Reason::ParentGuardDenied(blocker)) => {
-            let meter = meter.filter(|meter| *blocker == format!("{}#{}", meter.account, meter.meter));
-            html! { (estimate) (meter_usage(meter)) }
-        }
-        // The entry does not record the balance of the organization's account.
+        Some(Reason::ParentGuardDenied(_)) => estimate,
         Some(Reason::OrganizationQuotaExceeded) => {
-            let meter = meter.filter(|meter| meter.account == format!("org/{}", entry.organization_id));
-            html! {
-                (estimate)
-                @if meter.is_some() { (meter_usage(meter)) " " }
-                a href="/console/budgets" { "View the current balance" } "."
-            }
+            html! { (estimate) a href="/console/budgets" { "View the budgets" } "." }
         }
         Some(Reason::CallLimitExceeded) => html! {
             (estimate) "The setting " code { "max_call_usd" } " contains the limit. " (guard_link)
@@ -162,23 +147,25 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     html! { (reason_text(&entry.reason)) " " (details) }
 }
 
-/// Describes the meter that a call exceeded. The result is empty if there is none.
-pub fn meter_usage(exceeded: Option<&ExceededMeter>) -> String {
-    exceeded.map_or(String::new(), |ExceededMeter { meter, usage, .. }| {
-        let amounts = [&usage.spent, &usage.held, &usage.limit].map(String::as_str);
-        meter_sentence(meter, amounts, &usage.unit)
-    })
-}
-
-/// Describes the usage of a meter.
-pub fn meter_sentence(name: &str, [spent, held, limit]: [&str; 3], unit: &str) -> String {
-    let [spent, held, limit] = [spent, held, limit].map(|amount| quantity(amount, unit));
-    format!("The limit “{name}” was {limit}, with {spent} used and {held} on hold.")
+/// Describes the recorded state of a balance.
+pub fn balance_sentence(balance: &BalanceReading) -> String {
+    let [spent, held, limit] =
+        [&balance.spent, &balance.held, &balance.amount].map(|amount| quantity(amount, &balance.unit));
+    let value = if balance.value.is_empty() {
+        String::new()
+    } else {
+        format!(" for {}", balance.value)
+    };
+    format!(
+        "The budget “{}”{value} was {limit}, with {spent} used and {held} on hold.",
+        budget_name(&balance.budget)
+    )
 }
 
 /// Formats a recorded amount in the unit `usd`, `tokens` or `calls`.
 pub fn quantity(amount: &str, unit: &str) -> String {
     match (unit, amount.parse::<NanoUsd>()) {
+        ("usd", _) if amount == "unlimited" => "unlimited spend".to_owned(),
         ("usd", Ok(money)) => dollars_text(money.nanos()),
         ("calls" | "tokens", _) if amount == "1" => format!("1 {}", unit.trim_end_matches('s')),
         _ => format!("{amount} {unit}"),

@@ -96,7 +96,7 @@ pub fn or_unavailable(content: Result<Markup, &RpcError>) -> Markup {
 
 /// Renders links to alternative views. Each has a label, a target and whether it is the current
 /// one.
-pub fn tabs(label: &str, links: impl IntoIterator<Item = (&'static str, Url, bool)>) -> Markup {
+pub fn tabs<'a>(label: &str, links: impl IntoIterator<Item = (&'a str, Url, bool)>) -> Markup {
     html! {
         nav.tabs aria-label=(label) {
             @for (text, target, is_current) in links {

@@ -37,6 +37,10 @@ pub struct CallContext<'a> {
     pub estimate: NanoUsd,
     /// The ID of the agent.
     pub agent: &'a str,
+    /// The session's team.
+    pub team: &'a str,
+    /// The session's user.
+    pub user: &'a str,
     /// The ID of the agent's organization.
     pub organization: &'a str,
     /// The ID of the guard (a set of limits and rules) under which the session registered.

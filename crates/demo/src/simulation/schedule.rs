@@ -2,7 +2,7 @@
 //!
 //! The week is divided into slots of five minutes, and each slot has at most one event. Times are
 //! in the time zone of the simulated company, which is chosen so that the demo always starts
-//! between 15:00 and 16:00. The daily meters then have most of a working day behind them and do not
+//! between 15:00 and 16:00. The daily budgets then have most of a working day behind them and do not
 //! reset soon, whenever the demo is started.
 
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use haltgate_decision::{DurationNs, Timestamp};
 use serde_json::json;
 
 use crate::simulation::tasks::{
-    Agent, CENT, GPT, GPT_MINI, Generator, HAIKU, MARIA, OPUS, SONNET, Step, TOM, Task,
+    Agent, GPT, GPT_MINI, Generator, HAIKU, MARIA, OPUS, SONNET, Step, TOM, Task,
 };
 
 const SLOT_SECONDS: u64 = 300;
@@ -38,12 +38,12 @@ pub enum Event {
     Run(Task),
     /// The research agent works until it has used this percentage of its daily limit.
     ResearchUntil(i64),
-    /// The analyst runs a query that costs far more than its estimate, and overdraws its meter.
+    /// The analyst runs a query that costs far more than its estimate, and overdraws its budget.
     ExpensiveQuery,
     Halt(Agent, &'static str),
     Release(Agent, &'static str),
-    /// An operator adds an amount in nano-USD to an agent's budget.
-    Grant(Agent, i64, &'static str),
+    /// An operator adds US dollars to the budget of the migration project, with a reason.
+    AddToProject(u32, &'static str),
 }
 
 /// Maps slots to real time.
@@ -127,11 +127,11 @@ fn incidents(generator: &mut Generator) -> Vec<(u64, Event)> {
     let mut events = Vec::from_iter(tasks.into_iter().map(|(slot, task)| (slot, Event::Run(task))));
     let halt = "The agent tried to delete system files after reading a pull request";
     let release = "The pull request with the injected instructions was closed";
-    let grant = "Additional budget for the payments migration";
+    let addition = "Additional budget for the payments migration";
     events.extend([
         (slot(4, 14, 15), Event::Halt(Agent::Coding, halt)),
         (slot(4, 16, 5), Event::Release(Agent::Coding, release)),
-        (slot(5, 17, 30), Event::Grant(Agent::Coding, 5_000 * CENT, grant)),
+        (slot(5, 17, 30), Event::AddToProject(100, addition)),
         (slot(TODAY, 7, 30), Event::ResearchUntil(15)),
         (slot(TODAY, 9, 10), Event::ResearchUntil(35)),
         (slot(TODAY, 10, 40), Event::ResearchUntil(55)),
@@ -240,7 +240,7 @@ fn other_incidents(generator: &mut Generator) -> Vec<(u64, Task)> {
         task(Agent::Analyst, "archive-cleanup", cleanup),
     ));
 
-    // The overdrawn meter denies these two.
+    // The overdrawn budget denies these two.
     for slot in [slot(TODAY, 13, 20), slot(TODAY, 13, 55)] {
         tasks.push((slot, generator.routine(Agent::Analyst, serial(slot))));
     }

@@ -39,7 +39,7 @@ impl Agent {
         Self::Deploy,
     ];
 
-    /// Returns the agent's identity, which is also the scope of its guard and its budget.
+    /// Returns the agent's identity, which is also the scope of its guard.
     pub const fn scope(self) -> &'static str {
         match self {
             Self::Support => "org/acme/agent/support-bot",
@@ -70,16 +70,28 @@ impl Agent {
         }
     }
 
-    /// Returns the agent's total budget and its daily limit, in nano-USD.
-    pub const fn limits(self) -> (i64, i64) {
-        let (total, daily) = match self {
-            Self::Support => (50, 5),
-            Self::Coding => (100, 60),
-            Self::Research => (150, 15),
-            Self::Analyst => (100, 10),
-            Self::Deploy => (25, 2),
-        };
-        (total * 100 * CENT, daily * 100 * CENT)
+    pub fn name(self) -> &'static str {
+        self.scope().trim_start_matches("org/acme/agent/")
+    }
+
+    /// Returns the label, the team, the user and the cost center of the agent's API key.
+    pub const fn key_details(self) -> [&'static str; 4] {
+        match self {
+            Self::Support => ["Help desk", "support", "maria@example.com", "operations"],
+            Self::Coding => ["Tom's laptop", "engineering", "tom@example.com", "product"],
+            Self::Research => ["Market research", "data", "lena@example.com", "marketing"],
+            Self::Analyst => ["Warehouse reports", "data", "omar@example.com", "operations"],
+            Self::Deploy => ["Release pipeline", "engineering", "priya@example.com", "product"],
+        }
+    }
+
+    /// Returns the agent's daily limit in US dollars.
+    pub const fn daily_limit(self) -> i64 {
+        match self {
+            Self::Coding => 60,
+            Self::Research => 15,
+            Self::Support | Self::Analyst | Self::Deploy => 10,
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::fixture::{TIMEOUT, TestClock, call, run, start};
 
-const GUARD: &str = "hitl_mode = 'always'\napproval_ttl_seconds = 600";
+const GUARD: &str = "approvals.hitl_mode = 'always'\napprovals.approval_ttl_seconds = 600";
 
 #[tokio::test]
 async fn callback_decides_and_its_failures_reject() {

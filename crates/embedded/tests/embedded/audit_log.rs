@@ -16,7 +16,7 @@ const CALLS: u32 = 100;
 async fn record(builder: Builder) -> Haltgate {
     let builder = builder
         .budget("5".parse().unwrap())
-        .guard_toml("hitl_mode = 'always'");
+        .guard_toml("approvals.hitl_mode = 'always'");
     let (haltgate, session) = start(builder.on_approval(|_| Decision::Approve)).await;
     for number in 0..CALLS {
         run(&session, call(number, "0.01").wait_for_approval(TIMEOUT))

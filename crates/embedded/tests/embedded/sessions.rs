@@ -40,7 +40,7 @@ async fn usage_outlives_sessions_and_expires() {
     run(&session, call(2, "0.60")).await.unwrap_err();
     session.end().await.unwrap();
     let request = haltgate_embedded::UsageGetRequest {
-        group_by: vec![haltgate_embedded::UsageGroup::Tool.into()],
+        group_by: vec!["tool".into()],
         ..Default::default()
     };
     clock.advance(399 * 86_400);
@@ -150,7 +150,7 @@ async fn halt_cancels_a_tool_that_is_not_polled_until_after_the_release() {
 #[tokio::test]
 async fn holds_expire_and_sessions_time_out() {
     let clock = TestClock::default();
-    let guard = "budget_usd = 1\nhold_ttl_seconds = 10\nunsettled_policy = 'release'\ntimeout_seconds = 20";
+    let guard = "budget_usd = 1\ncalls.hold_ttl_seconds = 10\ncalls.unsettled_policy = 'release'\ntimeout_seconds = 20";
     let (_haltgate, session) = start(clock.builder().guard_toml(guard)).await;
     let held = async || session.state().await.unwrap().budget_held_nanos;
     let running = session.run(call(1, "0.50"), |_| async {

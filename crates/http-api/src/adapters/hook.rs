@@ -115,7 +115,14 @@ impl CallContext {
     /// Fails if the report was not accepted.
     pub async fn withdraw(&self, client: &impl Caller) -> Result<(), RpcError> {
         let report = proto::PostExecNotification {
-            session_id: sessions::find(client, String::new(), self.session_key.clone()).await?,
+            session_id: sessions::find(
+                client,
+                sessions::Run {
+                    session_key: self.session_key.clone(),
+                    ..Default::default()
+                },
+            )
+            .await?,
             call_request_id: self.request_id.clone(),
             attempt: self.attempt.clone(),
             execution: proto::Execution::NotStarted.into(),
@@ -225,7 +232,14 @@ impl Event {
     pub async fn report(&self, client: &impl Caller, context: &CallContext) -> Result<(), RpcError> {
         let reported = async {
             let report = proto::PostExecNotification {
-                session_id: sessions::find(client, String::new(), context.session_key.clone()).await?,
+                session_id: sessions::find(
+                    client,
+                    sessions::Run {
+                        session_key: context.session_key.clone(),
+                        ..Default::default()
+                    },
+                )
+                .await?,
                 call_request_id: context.request_id.clone(),
                 attempt: match context.attempt.as_str() {
                     "" => relay_token(),

@@ -27,6 +27,7 @@ use crate::extract::{Query, Wait};
 use crate::json_types::{Amount, Count, Price, Uint64String, deserialize_unique_map, non_empty, time};
 use crate::problem_details::{Problem, ProblemDetails};
 use crate::routes::approvals::{self, Successor};
+use crate::routes::budgets::CallerBalance;
 use crate::routes::sessions::{self, Run};
 use crate::routes::tickets;
 use crate::rpc_client::{Caller, CallerClient};
@@ -51,7 +52,7 @@ pub struct Call {
     estimate: Option<Price>,
     #[serde(default)]
     estimated_tokens: Count,
-    /// The model that the call uses. Rules and meters can match on it.
+    /// The model that the call uses. Rules and budgets can match on it.
     #[serde(default)]
     model: String,
     model_call: Option<ModelCall>,
@@ -68,7 +69,7 @@ pub struct Call {
     /// have `workspace = ["."]`.
     #[serde(default)]
     project_dir: String,
-    /// Up to 32 tags. Tags can only make the verdict stricter.
+    /// Up to 32 tags for rules, budgets and usage reports. They are written to the audit log.
     #[serde(default, deserialize_with = "deserialize_unique_map")]
     tags: HashMap<String, String>,
     /// Evaluates the call without changing any state. A dry run never returns ALLOW.
@@ -101,6 +102,12 @@ pub struct Call {
     /// The agent ID. It can be omitted if the API key belongs to the agent.
     #[serde(default)]
     agent: String,
+    /// The team. Only a sidecar may supply it.
+    #[serde(default)]
+    team: String,
+    /// The user. Only a sidecar may supply it.
+    #[serde(default)]
+    user: String,
     /// The name of one of the organization's guards to apply to the session.
     #[serde(default)]
     guard: String,
@@ -288,6 +295,9 @@ impl Call {
             shared_session: take(&mut self.shared_session),
             renew_daily: false,
             agent: take(&mut self.agent),
+            team: take(&mut self.team),
+            user: take(&mut self.user),
+            tags: HashMap::new(),
             guard: take(&mut self.guard),
             limits: self.limits.take(),
             framework: take(&mut self.framework),
@@ -334,7 +344,7 @@ pub struct Decision {
     pub reason: String,
     /// What the reason means for a client: `allowed`, `pending`, `stopped`, `exhausted`,
     /// `unaffordable`, `temporary`, `duplicate`, `forbidden` or `refused`.
-    reason_class: String,
+    pub reason_class: String,
     /// The attempt that received this decision.
     #[serde(skip)]
     pub attempt: Box<Attempt>,
@@ -375,8 +385,10 @@ pub struct Decision {
     /// the next call.
     await_report: bool,
     warnings: Vec<String>,
-    /// The scope of the halt, guard or account that blocked the call.
+    /// The scope of the halt or guard that blocked the call, or the ID of the budget.
     pub blocked_by: Option<String>,
+    /// The balance that denied the call, or else the tightest balance of a model call.
+    balance: Option<CallerBalance>,
     /// A signed, single-use ticket in Base64, if the guard issues tickets.
     ticket: Option<String>,
     log_index: Uint64String,
@@ -585,6 +597,7 @@ fn to_decision(
         hold_ttl_ms: is_allowed.then_some(response.hold_ttl_ms),
         await_report: response.await_report,
         warnings: response.warnings,
+        balance: response.balance.map(Into::into),
         blocked_by: non_empty(response.blocked_by_scope),
         ticket: non_empty(tickets::encode(&response.authorization)),
         log_index: Uint64String(response.log_index),

@@ -99,6 +99,8 @@ pub struct Outcome {
     #[schema(nullable = false)]
     session_key: Option<String>,
     agent: Option<String>,
+    team: Option<String>,
+    user: Option<String>,
     /// The `request_id` of the call.
     #[schema(nullable = false)]
     call: Option<String>,
@@ -140,8 +142,14 @@ pub async fn report_outcome(
     let Some(call) = outcome.call.take().filter(|call| !call.is_empty()) else {
         return Err(ValidationError::new("call", "must be the request_id of the call").into());
     };
-    let agent = outcome.agent.take().unwrap_or_default();
-    let session = sessions::find(&client, agent, outcome.session_key.take().unwrap_or_default()).await?;
+    let run = sessions::Run {
+        agent: outcome.agent.take().unwrap_or_default(),
+        team: outcome.team.take().unwrap_or_default(),
+        user: outcome.user.take().unwrap_or_default(),
+        session_key: outcome.session_key.take().unwrap_or_default(),
+        ..sessions::Run::default()
+    };
+    let session = sessions::find(&client, run).await?;
     settle(&client, session, call, outcome, warnings).await
 }
 
@@ -161,6 +169,8 @@ pub async fn report_session_outcome(
     for (name, value) in [
         ("session_key", &outcome.session_key),
         ("agent", &outcome.agent),
+        ("team", &outcome.team),
+        ("user", &outcome.user),
         ("call", &outcome.call),
     ] {
         if value.as_ref().is_some_and(|value| !value.is_empty()) {
@@ -234,6 +244,8 @@ impl Outcome {
             partial: reader.take("partial", "true or false", read_flag),
             session_key: reader.take("session_key", string, read_text),
             agent: reader.take("agent", string, read_text),
+            team: reader.take("team", string, read_text),
+            user: reader.take("user", string, read_text),
             call: reader.take("call", string, read_text),
         };
         for name in reader.fields.keys().take(UNKNOWN_FIELDS_MAX) {

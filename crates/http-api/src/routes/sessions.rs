@@ -22,6 +22,13 @@ use crate::rpc_client::{Caller, CallerClient};
 pub struct Run {
     /// The agent ID. It can be omitted if the API key belongs to the agent.
     pub agent: String,
+    /// The team. Only a sidecar may supply it.
+    pub team: String,
+    /// The user. Only a sidecar may supply it.
+    pub user: String,
+    /// Up to 16 tags for all calls of the session and its children.
+    #[serde(deserialize_with = "deserialize_unique_map")]
+    pub tags: HashMap<String, String>,
     /// The agent's own name for this run. Requests with the same key use the same session.
     pub session_key: String,
     /// Whether many runs share this session. In a shared session, repeated calls are not treated as
@@ -59,7 +66,7 @@ pub struct SessionState {
     organization: String,
     /// `ACTIVE`, `PAUSED`, `STALE` or `TERMINATED`.
     status: &'static str,
-    /// The remaining budget of the session's own account, or null if it has none.
+    /// The remaining budget of the session's own balance, or null if it has none.
     budget: Option<Amount>,
     total_calls: Uint64String,
     /// The reason why the circuit breaker tripped, if it has.
@@ -159,14 +166,16 @@ pub async fn find_or_open(client: &impl Caller, run: Run) -> Result<String, RpcE
 /// Finds the latest session for `session_key`, in order to report the outcome of a call. This
 /// never opens a session, so it also works after the session has ended and while new sessions are
 /// refused.
-pub async fn find(client: &impl Caller, agent: String, session_key: String) -> Result<String, RpcError> {
-    if session_key.is_empty() {
+pub async fn find(client: &impl Caller, run: Run) -> Result<String, RpcError> {
+    if run.session_key.is_empty() {
         let message = "is required: send the session_key that the call was made with";
         return Err(ValidationError::new("session_key", message).into());
     }
     let lookup = proto::RegisterRequest {
-        agent_id: agent,
-        session_key,
+        agent_id: run.agent,
+        team: run.team,
+        user: run.user,
+        session_key: run.session_key,
         lookup_only: true,
         ..proto::RegisterRequest::default()
     };
@@ -176,6 +185,9 @@ pub async fn find(client: &impl Caller, agent: String, session_key: String) -> R
 async fn register(client: &impl Caller, run: Run, request_id: String) -> Result<String, RpcError> {
     let register = proto::RegisterRequest {
         agent_id: run.agent,
+        team: run.team,
+        user: run.user,
+        tags: run.tags,
         session_key: run.session_key,
         shared_session: run.shared_session,
         renew_daily: run.renew_daily,
@@ -203,11 +215,11 @@ pub async fn get_session(
         allow_stale: false,
     };
     let state = client.call(request).await?;
-    let has_account = state.budget_initial_usd > 0.0;
+    let has_balance = state.budget_initial_usd > 0.0;
     let remaining = haltgate_wire::money::signed("budget", state.budget_remaining_usd)?;
     Ok(Json(SessionState {
         status: state.status().as_str_name(),
-        budget: has_account.then_some(Amount(remaining)),
+        budget: has_balance.then_some(Amount(remaining)),
         session: state.session_id,
         agent: state.agent_id,
         organization: state.organization_id,

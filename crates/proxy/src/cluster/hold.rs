@@ -1,5 +1,6 @@
 //! Reserves the highest possible cost of a model call, and describes its outcome.
 
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,6 +40,8 @@ pub struct Hold {
     pub context_window: u64,
     /// Whether the model is missing from the price table.
     pub has_fallback_price: bool,
+    /// The tightest balance before this call.
+    pub balance: Option<Box<sp::BalanceStatus>>,
     attempt: Attempt,
     ttl: Duration,
     created: Instant,
@@ -83,6 +86,7 @@ pub struct Holds<'a> {
     pub reporter: &'a Reporter,
     pub halt_watch: &'a HaltWatch,
     pub conversation: &'a Conversation,
+    pub tags: &'a HashMap<String, String>,
     pub verdict_duration: &'a prometheus::Histogram,
 }
 
@@ -104,6 +108,7 @@ impl Holds<'_> {
             model: model.to_owned(),
             model_call: Some(model_call),
             subagent: caller.subagent.clone(),
+            tags: self.tags.clone(),
             conversation: self.conversation.markers(None),
             follow_approval: true,
             ..sp::PreExecRequest::default()
@@ -130,6 +135,7 @@ impl Holds<'_> {
                             .warnings
                             .iter()
                             .any(|warning| warning == "fallback_price"),
+                        balance: verdict.balance.map(Box::new),
                         attempt,
                         ttl: Duration::from_millis(verdict.hold_ttl_ms),
                         created: Instant::now(),

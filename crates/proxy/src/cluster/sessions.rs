@@ -132,7 +132,14 @@ impl Sessions {
             Some(_) => bounded_map::key(&[]),
             None => {
                 let session_key = caller.run.as_deref().unwrap_or_default();
-                bounded_map::key(&[api_key, &caller.agent, &caller.guard, session_key])
+                bounded_map::key(&[
+                    api_key,
+                    &caller.agent,
+                    &caller.team,
+                    &caller.user,
+                    &caller.guard,
+                    session_key,
+                ])
             }
         };
         let cached = find(&mut self.cache.lock(), run, outdated);
@@ -256,6 +263,8 @@ fn register_request(caller: &Caller, api_key: &str) -> sp::RegisterRequest {
     let key_id = api_key.split('_').nth(1).unwrap_or_default();
     sp::RegisterRequest {
         agent_id: caller.agent.clone(),
+        team: caller.team.clone(),
+        user: caller.user.clone(),
         guard_id: caller.guard.clone(),
         session_key: caller.run.clone().unwrap_or_else(|| format!("proxy:{key_id}")),
         shared_session: caller.run.is_none(),

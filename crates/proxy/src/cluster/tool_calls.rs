@@ -24,6 +24,7 @@ use crate::cluster::reports::Reporter;
 use crate::cluster::sessions::Session;
 use crate::cluster::verdicts;
 use crate::failure::Failure;
+use crate::telemetry::totals::Totals;
 
 /// The proxy remembers at most twice this number of keys. A call has up to three.
 const GENERATION_SIZE: usize = 49_152;
@@ -48,6 +49,7 @@ pub struct ToolCalls<'a> {
     pub reporter: &'a Reporter,
     pub session: &'a Session,
     pub subagent: &'a str,
+    pub tags: HashMap<String, String>,
     pub conversation: Conversation,
     /// The directory of the program's project, or empty if it is not known.
     pub project_dir: &'a str,
@@ -130,6 +132,7 @@ impl ToolCalls<'_> {
                 _ => call.arguments.clone(),
             },
             subagent: self.subagent.to_owned(),
+            tags: self.tags.clone(),
             conversation: self.conversation.markers(Some(call)),
             project_dir: self.project_dir.to_owned(),
             follow_approval: true,
@@ -315,7 +318,12 @@ fn deny_or_cut(call: &ToolCall, denied: Denial, verdict: &sp::PreExecResponse) -
     if denied.class == sp::ReasonClass::Stopped {
         return Err(Failure::denied(verdict));
     }
-    Ok(denial(call, denied.reason, &denied.message))
+    let reason =
+        Totals::counted_reason(&denied.reason, denied.class == sp::ReasonClass::Temporary).to_owned();
+    Ok(Checked {
+        reason,
+        ..denial(call, denied.reason, &denied.message)
+    })
 }
 
 fn denial(call: &ToolCall, reason: String, explanation: &str) -> Checked {

@@ -1,5 +1,6 @@
 //! Obtains verdicts and waits for approvals, for both model calls and tool calls.
 
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -40,7 +41,12 @@ pub async fn request(
 }
 
 /// Fails unless the guards allow a model without approval. This is a dry run, which holds nothing.
-pub async fn check_model(session: &Session, model: &str, provider: &str) -> Result<(), Failure> {
+pub async fn check_model(
+    session: &Session,
+    model: &str,
+    provider: &str,
+    tags: HashMap<String, String>,
+) -> Result<(), Failure> {
     let request = sp::PreExecRequest {
         session_id: session.id.clone(),
         request_id: haltgate_client::request_id(),
@@ -50,6 +56,7 @@ pub async fn check_model(session: &Session, model: &str, provider: &str) -> Resu
             ..sp::ModelCall::default()
         }),
         dry_run: true,
+        tags,
         ..sp::PreExecRequest::default()
     };
     let verdict = Box::pin(session.client.pre_exec(request)).await?;
@@ -57,9 +64,8 @@ pub async fn check_model(session: &Session, model: &str, provider: &str) -> Resu
         return Ok(());
     }
     let reason = verdict.reason.trim_start_matches("dry_run:");
-    let message = format!(
-        "Haltgate refused this request ({reason}), because one of its tools calls the model {model}."
-    );
+    let message =
+        format!("Haltgate refused this request ({reason}), because it also uses the model {model}.");
     Err(Failure::new(StatusCode::PAYMENT_REQUIRED, reason, message))
 }
 

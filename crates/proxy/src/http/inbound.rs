@@ -1,5 +1,6 @@
 //! Reads the caller of a request from its path and headers, and reads its body.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use bytes::Bytes;
 use haltgate_decision::Digest;
 use haltgate_http_client::forwarding::is_api_key;
 use haltgate_model_api::{InvalidRequest, Json};
+use haltgate_wire::attribution::{TAGS_HEADER, parse_tags_header};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::http::request::Parts;
@@ -48,6 +50,9 @@ pub struct Caller {
     /// The session key, if the client identifies its run.
     pub run: Option<String>,
     pub agent: String,
+    pub team: String,
+    pub user: String,
+    pub tags: HashMap<String, String>,
     pub guard: String,
     pub subagent: String,
 }
@@ -89,10 +94,16 @@ impl Caller {
                 }),
         };
         let text = |name| header(headers, name).unwrap_or_default().to_owned();
+        // A user whose name is not ASCII must be refused, and not be treated as no user.
+        let lossy_text =
+            |name| String::from_utf8_lossy(headers.get(name).map_or(&[], AsRef::as_ref)).into_owned();
         Ok(Self {
             api_key: api_key.map(Secret::new),
             run,
             agent: text("x-haltgate-agent"),
+            team: lossy_text("x-haltgate-team"),
+            user: lossy_text("x-haltgate-user"),
+            tags: parse_tags_header(headers.get_all(TAGS_HEADER)).map_err(Failure::invalid_request)?,
             guard: text("x-haltgate-guard"),
             subagent: text("x-haltgate-subagent"),
         })

@@ -7,7 +7,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use haltgate_decision::Timestamp;
 use haltgate_model_api::Family;
+use haltgate_wire::proto::shackle::v1::BalanceStatus;
 use hyper::body::{Frame, SizeHint};
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::{HeaderMap, Response, StatusCode};
@@ -96,6 +98,23 @@ impl Reply {
         self.end(last, Ending::Complete)
     }
 
+    /// Adds the headers that say what is left of a budget.
+    pub fn describe_balance(&mut self, balance: Option<&BalanceStatus>) {
+        let Some(balance) = balance else { return };
+        let reset = (balance.resets_at_ns > 0)
+            .then(|| Timestamp::from_nanos(balance.resets_at_ns.unsigned_abs()).utc());
+        for (name, text) in [
+            ("x-haltgate-budget", Some(&balance.budget)),
+            ("x-haltgate-budget-remaining", Some(&balance.remaining)),
+            ("x-haltgate-budget-unit", Some(&balance.unit)),
+            ("x-haltgate-budget-reset", reset.as_ref()),
+        ] {
+            if let Some(value) = text.and_then(|text| HeaderValue::from_str(text).ok()) {
+                self.headers.insert(name, value);
+            }
+        }
+    }
+
     /// Ends the response with an error status, or drops the connection if the head has been sent.
     pub fn fail(&mut self, failure: &Failure) {
         if !matches!(self.progress, Progress::Unsent(_)) {
@@ -106,6 +125,7 @@ impl Reply {
         self.headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/json"))]);
         // Otherwise a refused client could fill the proxy with idle connections.
         self.headers.insert(CONNECTION, HeaderValue::from_static("close"));
+        self.describe_balance(failure.balance.as_deref());
         match failure.retry_after {
             Some(wait) => self.headers.insert(RETRY_AFTER, wait.as_secs().into()),
             None => self

@@ -28,6 +28,8 @@ pub struct Totals {
     pub shortened: u64,
     /// The number of calls whose charge the overdraft cap has reduced.
     pub undercharged: u64,
+    /// The messages about costs that were not counted or not limited.
+    pub warnings: BTreeSet<&'static str>,
     /// The number of model calls that were refused with status 402 since one was last served.
     pub refusals_in_a_row: u64,
     /// The hosts that model calls were meant for.
@@ -112,6 +114,11 @@ impl TotalsHandle {
         self.0.lock().undercharged += 1;
     }
 
+    /// Returns whether the warning is new.
+    pub(crate) fn record_warning(&self, warning: &'static str) -> bool {
+        self.0.lock().warnings.insert(warning)
+    }
+
     pub(crate) fn record_failure(&self, reason: &str) {
         *row(&mut self.0.lock().failures, truncate(reason), || OTHER.to_owned()) += 1;
     }
@@ -121,6 +128,18 @@ impl TotalsHandle {
         *row(&mut self.0.lock().denials, key, || {
             (OTHER.to_owned(), OTHER.to_owned())
         }) += 1;
+    }
+}
+
+impl Totals {
+    /// Returns the reason under which a denial is counted. A budget per minute counts as a rate
+    /// limit, so that the run is not taken to be out of budget.
+    pub fn counted_reason(reason: &str, is_temporary: bool) -> &str {
+        if is_temporary && reason == "budget_exceeded" {
+            "rate_exceeded"
+        } else {
+            reason
+        }
     }
 }
 

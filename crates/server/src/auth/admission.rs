@@ -100,7 +100,7 @@ impl RequestContext {
                     ..token.holder.clone()
                 };
             }
-            PresentedCredential::ApiKey(id) | PresentedCredential::Console(id, _) => Some(id.clone()),
+            PresentedCredential::ApiKey(id, _) | PresentedCredential::Console(id, _) => Some(id.clone()),
             PresentedCredential::Certificate { .. }
             | PresentedCredential::Oidc
             | PresentedCredential::Absent => None,
@@ -113,6 +113,10 @@ impl RequestContext {
             .filter(|key| **key != principal.name);
         Principal {
             credential,
+            attribution: match &self.caller.credential {
+                PresentedCredential::ApiKey(_, attribution) => attribution.clone(),
+                _ => None,
+            },
             signature: self.signature.clone(),
             certificate_keys: matches!(self.identity, Identity::User { .. }).then(|| keys.cloned().collect()),
             proxy: principal.proxy.or_else(|| self.caller.proxy.clone()),
@@ -229,7 +233,7 @@ impl Admission {
     pub fn authenticate<'c>(&self, caller: &'c Caller) -> Result<&'c Identity, RpcError> {
         let identity = caller.identity.as_ref();
         let kind = match caller.credential {
-            PresentedCredential::ApiKey(_)
+            PresentedCredential::ApiKey(..)
             | PresentedCredential::Token(..)
             | PresentedCredential::Delegation(..) => "key",
             PresentedCredential::Console(..) | PresentedCredential::Oidc => "console",

@@ -7,7 +7,8 @@
 use haltgate_cluster::Priority;
 use haltgate_decision::OrganizationId;
 use haltgate_state_machine::command::Principal;
-use haltgate_state_machine::{ScopeId, GuardScope, Scope};
+use haltgate_state_machine::row::BudgetTarget;
+use haltgate_state_machine::{GuardScope, Scope};
 use haltgate_wire::rpc::Rpc;
 
 use crate::identity::{Identity, Role};
@@ -175,9 +176,15 @@ pub fn scope_target(scope: &Scope) -> Target<'_> {
     }
 }
 
-/// Returns the target of a request about a budget account.
-pub fn account_target(account: &ScopeId) -> Target<'_> {
-    organization_target(account.organization())
+/// Returns the target of a request that changes a budget. The state machine checks its owner.
+pub fn budget_write_target(target: &BudgetTarget) -> Target<'_> {
+    match target {
+        BudgetTarget::Budget(id) => id
+            .organization
+            .as_ref()
+            .map_or(Target::Cluster, Target::Organization),
+        BudgetTarget::Scope(scope) => organization_target(scope.organization()),
+    }
 }
 
 /// Returns the target of a request that issues an API key to `holder`.
@@ -198,7 +205,8 @@ pub fn guard_read_target(scope: &GuardScope) -> Target<'_> {
     organization_target(scope.organization())
 }
 
-fn organization_target(organization: Option<&OrganizationId>) -> Target<'_> {
+/// Returns the target of a request that may name an organization.
+pub fn organization_target(organization: Option<&OrganizationId>) -> Target<'_> {
     organization.map_or(Target::CheckedLater, Target::Organization)
 }
 
@@ -321,13 +329,9 @@ mod tests {
         for kind in CommandKind::ALL {
             let rpc = match kind {
                 CommandKind::Release => Rpc::HaltsRelease,
+                CommandKind::ChangeChannel => Rpc::ChannelsSet,
                 CommandKind::RequireCheckIn => Rpc::DetectorsRequire,
-                CommandKind::SetBudget | CommandKind::SetMeter | CommandKind::RemoveMeter => Rpc::BudgetsSet,
-                CommandKind::Grant => Rpc::BudgetsGrant,
-                CommandKind::Adjust => Rpc::BudgetsAdjust,
-                CommandKind::Allocate => Rpc::BudgetsAllocate,
-                CommandKind::DeleteBudget => Rpc::BudgetsDelete,
-                CommandKind::Return => Rpc::BudgetsReturn,
+                CommandKind::ChangeBudget => Rpc::BudgetsSet,
                 CommandKind::PutGuards => Rpc::GuardsPut,
                 CommandKind::Decide => Rpc::ApprovalsDecide,
                 CommandKind::ResetCircuit | CommandKind::ResetLatch => Rpc::SessionsResetCircuit,

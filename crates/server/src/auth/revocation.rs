@@ -91,7 +91,7 @@ impl RevocationChecker {
             (CredentialError::CertificateUntrusted | CredentialError::ConsoleCertificateRevoked, _) => {
                 caller.revocation_keys.first().cloned()
             }
-            (CredentialError::ApiKeyEnded, PresentedCredential::ApiKey(id)) => self
+            (CredentialError::ApiKeyEnded, PresentedCredential::ApiKey(id, _)) => self
                 .node
                 .reader()
                 .row::<RevokedCredential>(id)?
@@ -117,7 +117,7 @@ impl RevocationChecker {
                 chain,
                 verified_at,
             } => self.check_certificate(*not_after, chain, verified_at)?,
-            PresentedCredential::ApiKey(id) => self.check_exists(id, CredentialError::ApiKeyEnded)?,
+            PresentedCredential::ApiKey(id, _) => self.check_exists(id, CredentialError::ApiKeyEnded)?,
             PresentedCredential::Delegation(id, stored) => {
                 self.check_exists(id, CredentialError::DelegationEnded)?;
                 if stored.expires_at <= SystemClock::default().now()

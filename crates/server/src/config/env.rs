@@ -1,5 +1,6 @@
 //! Overrides settings with environment variables of the form `HALTGATE_<SECTION>_<KEY>`.
 
+use haltgate_wire::guard_config::{self, file};
 use toml::{Table, Value};
 
 const PREFIX: &str = "HALTGATE_";
@@ -7,7 +8,7 @@ const PREFIX: &str = "HALTGATE_";
 /// The name of a section and its keys. The flag is true for keys whose value is plain text.
 pub(crate) type Keys = (&'static str, &'static [(&'static str, bool)]);
 
-/// The section whose keys are defined by the `GuardConfig` protobuf message.
+/// The section whose keys are those of a guard file.
 pub(crate) const GUARD: &str = "guard";
 
 /// An environment variable with an unknown key or an invalid value.
@@ -45,11 +46,13 @@ pub(crate) fn overlay(
             variable: variable.clone(),
             message,
         };
-        let is_text = match section {
-            GUARD => haltgate_wire::guard_config::keys().get(key).copied(),
-            _ => keys
-                .iter()
-                .find_map(|&(name, is_text)| (name == key).then_some(is_text)),
+        let (key, is_text) = match section {
+            GUARD => guard_key(key).map_err(invalid)?,
+            _ => (
+                key.to_owned(),
+                keys.iter()
+                    .find_map(|&(name, is_text)| (name == key).then_some(is_text)),
+            ),
         };
         let value = match is_text {
             Some(true) => Value::String(text),
@@ -59,14 +62,39 @@ pub(crate) fn overlay(
         };
         let not_a_table = || invalid(format!("{section} is not a table in the configuration file"));
         let mut target = &mut *table;
-        for part in section.split('.') {
+        let mut parts = section.split('.').chain(key.split('.'));
+        let last = parts.next_back().unwrap_or_default();
+        for part in parts {
             let entry = target.entry(part).or_insert_with(|| Value::Table(Table::new()));
             target = entry.as_table_mut().ok_or_else(not_a_table)?;
         }
-        target.insert(key.to_owned(), value);
+        match (target.get_mut(last), value) {
+            // Other variables can set single keys of this table, and their order is arbitrary.
+            (Some(Value::Table(breakers)), Value::Table(more)) if key == "breakers" => breakers.extend(more),
+            (_, value) => drop(target.insert(last.to_owned(), value)),
+        }
         overlaid = true;
     }
     Ok(overlaid)
+}
+
+/// Converts a name such as `approvals_hitl_mode` to its path in a guard file. Also returns whether
+/// the value is plain text, or `None` if the name is unknown.
+fn guard_key(name: &str) -> Result<(String, Option<bool>), String> {
+    for (field, is_text) in guard_config::keys() {
+        let path = file::key_path(&field);
+        let expected = path.replace('.', "_");
+        if name == expected {
+            return Ok((path, Some(is_text)));
+        }
+        if name == field {
+            return Err(format!(
+                "the setting is {GUARD}.{path}; use {PREFIX}GUARD_{}",
+                expected.to_ascii_uppercase()
+            ));
+        }
+    }
+    Ok((name.to_owned(), None))
 }
 
 /// Parses a single TOML value, such as a number, a Boolean, an array or an inline table.

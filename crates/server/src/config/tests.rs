@@ -54,7 +54,7 @@ fn errors_name_the_invalid_key() {
     let rows = [
         (String::new(), "node"),
         (
-            format!("{MINIMAL}\n[guard]\nowners = [\"approver/ada\"]"),
+            format!("{MINIMAL}\n[guard]\naccess.owners = [\"approver/ada\"]"),
             "only on a named guard",
         ),
         (MINIMAL.replace("id = 1", ""), "id"),
@@ -126,11 +126,11 @@ fn errors_name_the_invalid_key() {
         (format!("{MINIMAL}\n[guard]\nbudget_usd = nan"), "budget_usd"),
         (format!("{MINIMAL}\n[guard]\nbudget_usd = 1e-10"), "budget_usd"),
         (
-            format!("{MINIMAL}\n[guard]\nhitl_mode = \"sometimes\""),
+            format!("{MINIMAL}\n[guard]\napprovals.hitl_mode = \"sometimes\""),
             "hitl_mode",
         ),
         (
-            format!("{MINIMAL}\n[guard]\nwindow_max_calls = 5"),
+            format!("{MINIMAL}\n[guard]\nusage.window_max_calls = 5"),
             "window_duration_s",
         ),
         (
@@ -143,7 +143,7 @@ fn errors_name_the_invalid_key() {
         ),
         (format!("{MINIMAL}\n[guard]\nversion = 1"), "version"),
         (
-            format!("{MINIMAL}\n[guard]\nparent_guard_id = \"root\""),
+            format!("{MINIMAL}\n[guard]\naccess.parent_guard_id = \"root\""),
             "parent_guard_id",
         ),
         (format!("{MINIMAL}\nnot toml"), "node.toml"),
@@ -152,6 +152,28 @@ fn errors_name_the_invalid_key() {
         let error = read(&text, &[]).map(drop).unwrap_err().to_string();
         assert!(error.contains(expected), "{expected}: {error}\n{text}");
     }
+}
+
+#[test]
+fn guard_variable_includes_the_table_of_its_key() {
+    let variables = [
+        ("HALTGATE_GUARD_BREAKERS_LATCH_SCOPE", "agent"),
+        ("HALTGATE_GUARD_BREAKERS", "{ denials = 2 }"),
+    ];
+    let file = format!("{MINIMAL}[guard.breakers]\nlatch_scope = 'agent'\ndenials = 2");
+    assert_eq!(
+        read(MINIMAL, &variables).unwrap().guard,
+        read(&file, &[]).unwrap().guard
+    );
+    let error = read(MINIMAL, &[("HALTGATE_GUARD_HITL_MODE", "always")])
+        .map(drop)
+        .unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .ends_with("use HALTGATE_GUARD_APPROVALS_HITL_MODE"),
+        "{error}"
+    );
 }
 
 #[test]

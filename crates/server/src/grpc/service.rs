@@ -10,6 +10,7 @@ pub mod approvals;
 pub mod arguments;
 pub mod audit;
 pub mod budgets;
+pub mod channels;
 pub mod cluster;
 pub mod credentials;
 mod delegation;

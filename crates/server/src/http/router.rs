@@ -20,6 +20,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Version};
 use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::Response;
+use haltgate_cluster::QuotaKey;
 use haltgate_http_api::{Problem, RpcClient, Rpcs};
 use haltgate_state_machine::row::{Read as _, RevokedCredential};
 use haltgate_wire::rpc::Rpc;
@@ -204,12 +205,17 @@ impl HttpState {
         let holder = credential.holder.clone();
         let presented = match holder.delegated_session() {
             Some(_) => PresentedCredential::Delegation(key.id, Box::new(credential)),
-            None => PresentedCredential::ApiKey(key.id),
+            None => PresentedCredential::ApiKey(key.id, holder.attribution.clone()),
         };
         let mut caller = Caller {
             revocation_keys: holder.revocation_keys().cloned().collect(),
             ..Caller::new(identity, connection.address, presented)
         };
+        // Users who share an agent name have separate rate limits and separate cached permissions.
+        if let Some(attribution) = &holder.attribution {
+            let organization = holder.organization.as_ref().map(|id| id.as_str());
+            caller.quota_key = QuotaKey::new(organization, &holder.name_for(attribution));
+        }
         match &connection.identity {
             Ok(proxy @ Identity::Proxy { organization, .. }) => {
                 self.state.admission.authenticate(connection)?;

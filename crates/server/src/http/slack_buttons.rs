@@ -56,7 +56,7 @@ pub fn check(channel: &ChannelConfig) -> Result<(), ConfigError> {
 pub fn routes(http: &Arc<HttpState>, rpc_client: RpcClient) -> Router {
     let allows_decisions =
         |channel: &Arc<Channel>| channel.slack().is_some_and(|slack| slack.decide.is_some());
-    if !http.state.channels.iter().any(allows_decisions) {
+    if !http.state.notifier.configured().iter().any(allows_decisions) {
         return Router::new();
     }
     let router = Router::new().route("/slack", post(handle_click));
@@ -81,7 +81,7 @@ async fn handle_click(State((http, rpc_client)): State<SlackState>, request: Req
         let action = channel.slack()?.verify_click(at, signature, &body, now)?;
         Some((Arc::clone(channel), action))
     };
-    let Some((channel, action)) = http.state.channels.iter().find_map(verify) else {
+    let Some((channel, action)) = http.state.notifier.configured().iter().find_map(verify) else {
         let reason = "invalid Slack signature: it matches no channel's signing secret, or the request is more than five minutes old";
         return Problem(http.state.admission.unauthenticated("slack", reason)).into_response();
     };

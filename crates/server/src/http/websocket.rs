@@ -75,7 +75,7 @@ async fn upgrade(
     let (caller, admission) = (http.caller(&request).await?, &http.state.admission);
     admission.authorize(&caller, Rpc::PreExec, Duration::ZERO)?;
     // Any web page can open a WebSocket, and a browser presents its certificate automatically.
-    if request.headers.contains_key(ORIGIN) && !matches!(caller.credential, PresentedCredential::ApiKey(_)) {
+    if request.headers.contains_key(ORIGIN) && !matches!(caller.credential, PresentedCredential::ApiKey(..)) {
         let reason = "a WebSocket request that has an Origin header must authenticate with an API key";
         return Err(RpcError::new(Code::PermissionDenied, reason).into());
     }

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicU64;
 
 use haltgate_audit::Signer;
 use haltgate_cluster::QuotaKey;
-use haltgate_decision::CredentialId;
+use haltgate_decision::{Attribution, CredentialId};
 use haltgate_state_machine::row::Credential;
 use rustls_pki_types::CertificateDer;
 
@@ -44,8 +44,8 @@ pub enum PresentedCredential {
         /// when the CAs are reloaded, and the chain must then be verified again.
         verified_at: AtomicU64,
     },
-    /// An API key. The state machine checks it again when it applies each command.
-    ApiKey(CredentialId),
+    /// An API key and its attribution. The state machine checks the key again for each command.
+    ApiKey(CredentialId, Option<Box<Attribution>>),
     /// The credential of a delegated session and its stored form. The caller's `identity` is that
     /// of the agent that delegated, so only its principal shows which sessions it may use.
     Delegation(CredentialId, Box<Credential>),

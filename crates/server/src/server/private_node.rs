@@ -5,7 +5,7 @@
 //! other tenants to protect. Its owner decides when it stops, and not a signal.
 //!
 //! INVARIANT: only Rust code that starts a private node can replace the clock. No configuration
-//! key, option or RPC can, because a clock that moves forward resets meters and expires holds.
+//! key, option or RPC can, because a clock that moves forward resets budgets and expires holds.
 
 use std::fmt;
 use std::path::PathBuf;

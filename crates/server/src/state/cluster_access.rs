@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use haltgate_cluster::{MemberError, Node, Unavailable};
+use haltgate_decision::Timestamp;
 use haltgate_state_machine::row::Fault;
 use haltgate_store::StateView;
 use haltgate_wire::{Code, Leader, RpcError};
@@ -42,6 +43,11 @@ impl ClusterAccess {
             Ok((read(view, index)?, index))
         })
         .await
+    }
+
+    /// Returns the time that selects the current period of a budget.
+    pub fn now(&self) -> Timestamp {
+        self.node.now()
     }
 
     /// Reads the state that this node has applied, which may be stale.

@@ -12,8 +12,9 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use haltgate_decision::{DurationNs, Timestamp};
 use haltgate_wire::RpcError;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
@@ -70,6 +71,15 @@ impl EmergencyStop {
             engaged: AtomicBool::new(file.exists()),
             file,
         }
+    }
+
+    /// Returns when the stop was engaged, if it is. The time is zero if the marker file is missing.
+    pub(crate) fn engaged_at(&self) -> Option<Timestamp> {
+        self.is_engaged().then(|| {
+            let written = fs::metadata(&self.file).and_then(|file| file.modified()).ok();
+            let since_epoch = written.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+            Timestamp::ZERO.plus(DurationNs::from_secs(since_epoch.unwrap_or_default().as_secs()))
+        })
     }
 
     /// Returns whether the stop is engaged.

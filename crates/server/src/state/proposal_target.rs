@@ -4,16 +4,18 @@
 //! access check.
 
 use haltgate_pipeline::proposal::Proposal;
-use haltgate_state_machine::command::{AbortCall, ReconcileCall};
+use haltgate_state_machine::command::{AbortCall, ChangeChannel, ReconcileCall};
 use haltgate_state_machine::command::{
-    AdjustSpend, AllocateBudget, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DeleteBudget,
-    DetectorReport, EndConsole, EndSession, Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken,
-    OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds,
-    RequireCheckIn, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential, RevokeToken,
-    SetAuthorities, SetBudget, SetMeter, SetPriceTable, SetRevocation, ViewArguments,
+    ChangeBudget, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DetectorReport, EndConsole,
+    EndSession, Engage, EraseArguments, IssueCredential, IssueToken, OpenConsole, PostExec, PreExec,
+    PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, RequireCheckIn, ResetLatch, RetireKey,
+    RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetPriceTable, SetRevocation,
+    ViewArguments,
 };
 
-use crate::auth::rbac::{Target, account_target, guard_write_target, holder_target, scope_target};
+use crate::auth::rbac::{
+    Target, budget_write_target, guard_write_target, holder_target, organization_target, scope_target,
+};
 
 /// A proposal that is subject to role-based access control.
 pub trait TargetedProposal: Proposal {
@@ -49,15 +51,10 @@ targets! {
     Release          => |command| scope_target(&command.scope);
     DetectorReport   => |command| scope_target(&command.scope);
     CheckIn          => |_| Target::CheckedLater;
+    ChangeChannel    => |command| command.id.organization.as_ref().map_or(Target::Cluster, Target::Organization);
     RequireCheckIn   => |command| scope_target(&command.scope);
-    SetBudget        => |command| account_target(&command.account);
-    GrantBudget      => |command| account_target(&command.account);
-    AdjustSpend      => |command| account_target(&command.account);
-    SetMeter         => |command| account_target(&command.account);
-    AllocateBudget   => |command| account_target(&command.account);
-    ReturnAllocation => |command| account_target(&command.account);
-    DeleteBudget     => |command| account_target(&command.account);
-    ResetLatch       => |command| account_target(&command.scope);
+    ChangeBudget     => |command| budget_write_target(&command.target);
+    ResetLatch       => |command| organization_target(command.scope.organization());
     AbortCall        => |_| Target::CheckedLater;
     ReconcileCall    => |_| Target::CheckedLater;
     ClearLabels      => |_| Target::CheckedLater;

@@ -8,11 +8,12 @@
 //! limit.
 
 use haltgate_state_machine::command::{
-    ApprovalDecision, HaltMode, Limit, MeterChange, Principal, PutGuard, Request,
+    ApprovalDecision, BudgetAction, ChangeBudget, HaltMode, Principal, PutGuard, Request,
 };
 use haltgate_state_machine::row::detector::Severity;
-use haltgate_state_machine::row::meter::Meter;
-use haltgate_state_machine::row::{Account, Fault, IdempotencyRecord, Read as _, Requester, Rows};
+use haltgate_state_machine::row::{
+    Budget, BudgetTarget, Fault, IdempotencyRecord, Read as _, Requester, Rows,
+};
 use haltgate_state_machine::{Command, query};
 use haltgate_wire::RpcError;
 use haltgate_wire::admin::effective_guard::preview_response;
@@ -70,17 +71,8 @@ fn tightens_without_guards(rows: &impl Rows, command: &Command) -> Result<bool, 
             (query::exists(rows, &report.scope)? && mode > query::detector_mode(rows, &report.scope)?)
                 || is_retry(rows, &report.by, &report.request)?
         }
-        Command::AdjustSpend(adjust) => !adjust.amount.is_negative(),
-        // An allocation cannot be lowered or suspended, so returning it is the way to stop it.
-        Command::ReturnAllocation(_) => true,
-        Command::SetBudget(set) => {
-            lowers_limit(rows.account(&set.account)?.as_ref(), set.limit)
-                || is_retry(rows, &set.by, &set.request)?
-        }
-        Command::SetMeter(set) => {
-            let account = rows.account(&set.account)?;
-            account.is_some_and(|account| tightens_meter(&account, &set.change))
-                || is_retry(rows, &set.by, &set.request)?
+        Command::ChangeBudget(change) => {
+            tightens_budget(rows, change)? || is_retry(rows, &change.by, &change.request)?
         }
         _ => false,
     })
@@ -92,31 +84,38 @@ fn is_retry(rows: &impl Rows, by: &Principal, request: &Request) -> Result<bool,
     Ok(recorded.is_some_and(|recorded| recorded.payload == request.payload))
 }
 
-fn lowers_limit(account: Option<&Account>, limit: Limit) -> bool {
-    // An account that is missing or only observed limits nothing.
-    let enforced = account.filter(|account| account.observed.is_none());
-    match limit {
-        Limit::Suspended => true,
-        Limit::Amount(amount) => enforced
-            .and_then(Account::granted)
-            .is_none_or(|before| amount < before),
-        Limit::Unlimited => false,
-    }
-}
-
-/// Returns whether the change adds a meter, or lowers the amount of one and changes nothing else
-/// except its alerts.
-fn tightens_meter(account: &Account, change: &MeterChange) -> bool {
-    let MeterChange::Put(new) = change else {
-        return false;
+fn tightens_budget(rows: &impl Rows, change: &ChangeBudget) -> Result<bool, Fault> {
+    let budget = match &change.target {
+        BudgetTarget::Budget(id) => rows.budget(id)?,
+        BudgetTarget::Scope(_) => None,
     };
-    let mut meters = account.meters().iter().map(|state| &state.meter);
-    meters.find(|old| old.name == new.name).is_none_or(|old| {
-        let lowered = Meter {
-            amount: new.amount,
-            alerts: new.alerts.clone(),
-            ..old.clone()
-        };
-        new.amount < old.amount && *new == lowered
+    Ok(match (&change.action, budget) {
+        (BudgetAction::Adjust(_, amount), _) => !amount.starts_with('-'),
+        (BudgetAction::Add(_, amount), _) => amount.starts_with('-'),
+        (BudgetAction::Set(settings), None) => settings
+            .amount
+            .as_ref()
+            .is_some_and(|amount| amount != "unlimited"),
+        (BudgetAction::Set(settings), Some(old)) => {
+            let new = settings.clone().applied_to(Budget::clone(&old));
+            new.is_ok_and(|new| {
+                new.amount < old.amount && new.filter == old.filter && new.max_balances <= old.max_balances
+            })
+        }
+        (
+            BudgetAction::Override {
+                balance,
+                amount: Some(amount),
+                ..
+            },
+            Some(budget),
+        ) => {
+            let before =
+                query::selected_balance(rows, &budget, balance, rows.cluster()?.unwrap_or_default().now)?;
+            before
+                .zip(budget.unit.parse(amount).ok())
+                .is_some_and(|(before, amount)| amount < before.row.amount)
+        }
+        (BudgetAction::Override { .. } | BudgetAction::Delete, _) => false,
     })
 }

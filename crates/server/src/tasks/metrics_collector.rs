@@ -64,7 +64,9 @@ pub fn refresh_gauges(state: &ServerState) {
         &metrics.channel_failing_seconds,
         &metrics.channel_deliveries_total,
     );
-    for channel in &state.channels {
+    // A deleted channel must not keep an alert firing.
+    failing.reset();
+    for channel in state.notifier.monitored() {
         let name = channel.name();
         let age = channel.failing().map(|failure| failure.since.elapsed().as_secs());
         failing.with_label_values(&[name]).set(gauge(age.unwrap_or(0)));

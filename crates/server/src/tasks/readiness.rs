@@ -113,12 +113,12 @@ pub fn warnings(state: &ServerState) -> Vec<String> {
             disk.min_free_bytes >> 20
         ));
     }
-    for channel in &state.channels {
+    for channel in state.notifier.monitored() {
         if let Some(failing) = channel.failing() {
             let (name, reason) = (channel.name(), failing.reason);
             let minutes = failing.since.elapsed().as_secs() / 60;
             found.push(format!(
-                "the approval channel {name} has not accepted a message for {minutes} min: {reason}; until it is fixed, use `haltgate approvals list` to see pending calls"
+                "the notification channel {name} has not accepted a message for {minutes} min: {reason}; until it is fixed, use `haltgate approvals list` to see pending calls"
             ));
         }
     }

@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_decision::{AgentId, GuardId, Limit, NanoUsd, OrganizationId, Period, Timestamp};
+use haltgate_decision::{AgentId, Attribute, GuardId, NanoUsd, OrganizationId, Period, Timestamp};
 use haltgate_state_machine::ScopeId;
+use haltgate_state_machine::budget::BalanceView;
 use haltgate_state_machine::command::Principal;
-use haltgate_state_machine::query::{self, Dimension, UsageFilter, UsageGroup};
+use haltgate_state_machine::query::{self, BalanceFilter, Page, UsageFilter, UsageGroup};
 use haltgate_state_machine::row::usage::{Interval, OTHER};
-use haltgate_state_machine::row::{Account, Fault, Key, Read as _, Row, Rows, UsageTotals};
+use haltgate_state_machine::row::{BalanceId, Fault, Key, Rows, UsageTotals};
 use haltgate_wire::money::to_dollars;
 
 use crate::state::ServerState;
@@ -25,9 +26,14 @@ const FIRST_READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const ORGANIZATIONS_MAX: usize = 100;
 /// The maximum number of models of each organization that have their own label value.
 const MODELS_MAX: usize = 20;
-/// The number of accounts of one kind that one scan reads. Agents can create any number of
-/// accounts, so the rest of an organization's accounts are skipped if they fill a scan.
-const ACCOUNTS_MAX: usize = 10_000;
+/// The maximum number of budgets of each organization that have their own label value.
+const BUDGETS_MAX: usize = 20;
+/// The number of balances that one collection reads. The budgets with `each` get equal shares.
+const BALANCES_MAX: usize = 10_000;
+/// The number of balances of guards that one collection reads for each kind of scope.
+const SCOPES_MAX: usize = 1_000;
+/// The label value for the balances of a guard's `budget_usd`.
+const GUARD: &str = "(guard)";
 /// The label value for usage without a model.
 const NO_MODEL: &str = "(none)";
 /// The label value for all organizations and models if their names must not be shown.
@@ -49,7 +55,7 @@ pub async fn run(state: Arc<ServerState>) {
             // If the read fails, the metrics keep their previous values.
             let _read = state
                 .cluster
-                .read_local(|view| collector.collect(view, &state.metrics));
+                .read_local(|view| collector.collect(view, state.cluster.now(), &state.metrics));
             collector
         });
         let Ok(collected) = collected.await else {
@@ -73,6 +79,16 @@ struct Collector {
     counters: BTreeSet<[String; 2]>,
     /// The labels of each series of the budget gauge.
     budgets: Vec<[String; 3]>,
+    /// The budgets of each organization that have their own label values.
+    budget_names: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// The fraction of a balance that is spent, held or reserved.
+struct BudgetUse {
+    organization: String,
+    name: String,
+    period: Period,
+    ratio: f64,
 }
 
 impl Collector {
@@ -83,10 +99,10 @@ impl Collector {
         }
     }
 
-    fn collect(&mut self, rows: &impl Rows, metrics: &Metrics) -> Result<(), Fault> {
-        let now = rows.cluster()?.unwrap_or_default().now;
+    fn collect(&mut self, rows: &impl Rows, now: Timestamp, metrics: &Metrics) -> Result<(), Fault> {
         self.update_counters(recent_usage(rows, now)?, metrics);
-        self.update_budgets(rows, now, metrics)
+        self.update_budgets(budget_uses(rows, now)?, metrics);
+        Ok(())
     }
 
     /// Increases the counters by the difference between `usage` and the previous totals.
@@ -140,17 +156,25 @@ impl Collector {
         organization
     }
 
-    /// Sets the budget gauge to the highest ratio of each organization, kind and period.
-    fn update_budgets(&mut self, rows: &impl Rows, now: Timestamp, metrics: &Metrics) -> Result<(), Fault> {
+    /// Sets the budget gauge to the highest ratio of each organization, budget and period.
+    fn update_budgets(&mut self, uses: Vec<BudgetUse>, metrics: &Metrics) {
         let mut highest = BTreeMap::<[String; 3], f64>::new();
-        visit_accounts(rows, |organization, kind, account| {
-            for (period, ratio) in used_ratios(account, now) {
-                let organization = self.organization_label(organization.as_str());
-                let labels = [organization, kind, period.as_str()].map(str::to_owned);
-                let entry = highest.entry(labels).or_default();
-                *entry = entry.max(ratio);
+        for used in uses {
+            let organization = self.organization_label(&used.organization);
+            let names = self.budget_names.entry(organization.to_owned()).or_default();
+            if names.len() < BUDGETS_MAX {
+                names.insert(used.name.clone());
             }
-        })?;
+            let name = match names.contains(&used.name) {
+                _ if !self.shows_names => ALL,
+                true => &used.name,
+                false => OTHER,
+            };
+            let entry = highest
+                .entry([organization, name, used.period.as_str()].map(str::to_owned))
+                .or_default();
+            *entry = entry.max(used.ratio);
+        }
         let gauge = &metrics.budget_used_ratio;
         for labels in self
             .budgets
@@ -163,7 +187,6 @@ impl Collector {
             gauge.with_label_values(labels).set(*ratio);
         }
         self.budgets = highest.into_keys().collect();
-        Ok(())
     }
 }
 
@@ -178,7 +201,8 @@ fn recent_usage(rows: &impl Rows, now: Timestamp) -> Result<BTreeMap<UsageGroup,
             agent: None,
             range: yesterday..Timestamp::MAX,
             interval: Some(Interval::Day),
-            group_by: vec![Dimension::Organization, Dimension::Model],
+            group_by: vec![Attribute::Organization, Attribute::Model],
+            conditions: Vec::new(),
         };
         if let Ok(report) = query::usage(rows, &principal, &filter)? {
             usage.extend(report.groups);
@@ -211,78 +235,83 @@ fn add_difference(metrics: &Metrics, series: &[String; 2], before: &UsageTotals,
     }
 }
 
-/// Passes the accounts of organizations, agents and named guards to `visit`, with their kind.
-fn visit_accounts(
-    rows: &impl Rows,
-    mut visit: impl FnMut(&OrganizationId, &str, &Account),
-) -> Result<(), Fault> {
-    // Each function returns the first and the last possible account of an organization.
-    type Bounds = fn(OrganizationId) -> [ScopeId; 2];
-    let kinds: [(&str, Bounds); 3] = [
-        ("organization", |id| [id.clone(), id].map(ScopeId::Organization)),
-        ("agent", |id| {
-            [AgentId::below_all(), AgentId::above_all()].map(|agent| ScopeId::Agent(id.clone(), agent))
-        }),
-        ("guard", |id| {
-            [GuardId::below_all(), GuardId::above_all()].map(|guard| ScopeId::Guard(id.clone(), guard))
-        }),
-    ];
-    for (kind, bounds) in kinds {
-        let [mut from, _] = bounds(OrganizationId::below_all()).map(Key::Account);
-        let [_, until] = bounds(OrganizationId::above_all()).map(Key::Account);
-        loop {
-            let page = rows.scan(&from, &until, ACCOUNTS_MAX)?;
-            let accounts = Vec::from_iter(page.iter().filter_map(|row| match row {
-                (Key::Account(id), Row::Account(account)) => Some((id.organization()?, account)),
-                _ => None,
-            }));
-            for (organization, account) in &accounts {
-                visit(organization, kind, account);
+/// Reads a bounded number of balances, including an exhausted one for each budget that has any.
+/// Rate limits are left out, because reaching them is normal.
+fn budget_uses(rows: &impl Rows, now: Timestamp) -> Result<Vec<BudgetUse>, Fault> {
+    let by = Principal::cluster_wide("metrics");
+    let mut budgets = query::budgets(
+        rows,
+        &by,
+        None,
+        Page {
+            limit: usize::MAX,
+            after: None,
+        },
+    )?
+    .items;
+    budgets.retain(|budget| !budget.is_rate_limit());
+    let limit = BALANCES_MAX.div_ceil(
+        budgets
+            .iter()
+            .filter(|budget| budget.each.is_some())
+            .count()
+            .max(1),
+    );
+    let filter = BalanceFilter {
+        organization: None,
+        search: String::new(),
+        page: Page { limit, after: None },
+    };
+    let mut views = query::exhausted_balances(rows, &by, None, 1, now)?;
+    for budget in &budgets {
+        views.extend(query::balances(rows, &by, budget, &filter, now)?.items);
+    }
+    let ends = || [OrganizationId::below_all(), OrganizationId::above_all()];
+    for bounds in [
+        ends().map(ScopeId::Organization),
+        ends().map(|id| ScopeId::Agent(id, AgentId::below_all())),
+        ends().map(|id| ScopeId::Guard(id, GuardId::below_all())),
+    ] {
+        let [from, until] = bounds.map(|scope| Key::Balance(BalanceId::Scope(scope)));
+        for (key, _) in rows.scan(&from, &until, SCOPES_MAX)? {
+            if let Key::Balance(BalanceId::Scope(scope)) = key {
+                views.extend(query::scope_balance(rows, &by, &scope)?);
             }
-            let (Some((first, _)), Some((last, _))) = (accounts.first(), accounts.get(ACCOUNTS_MAX - 1))
-            else {
-                break;
-            };
-            let [start, end] = bounds((*last).clone()).map(Key::Account);
-            from = if first == last { end } else { start };
         }
     }
-    Ok(())
+    Ok(views
+        .iter()
+        .filter(|view| view.is_enforced() && view.row.amount > 0)
+        .map(BudgetUse::of)
+        .collect())
 }
 
-/// Returns the fraction that is spent or held of an account's limit and of each of its meters.
-#[expect(clippy::as_conversions, reason = "a metric does not need every digit")]
-fn used_ratios(account: &Account, now: Timestamp) -> impl Iterator<Item = (Period, f64)> {
-    let total = match account.limit {
-        // The limit of a guard in observe mode is not enforced.
-        Limit::Amount(limit) if account.observed != Some(true) => {
-            let used = account.spent.saturating_add(account.held);
-            Some((Period::Total, used.nanos(), limit.nanos()))
+impl BudgetUse {
+    #[expect(clippy::as_conversions, reason = "a metric does not need every digit")]
+    fn of(view: &BalanceView) -> Self {
+        let (budget, amount) = (view.budget(), view.row.amount);
+        Self {
+            organization: Some(view.organization())
+                .filter(|name| !name.is_empty())
+                .unwrap_or(ALL)
+                .to_owned(),
+            name: budget.map_or(GUARD, |budget| budget.id.name.as_str()).to_owned(),
+            period: budget.map_or(Period::Total, |budget| budget.period),
+            ratio: amount.saturating_sub(view.available()) as f64 / amount as f64,
         }
-        Limit::Amount(_) | Limit::Unlimited | Limit::Suspended => None,
-    };
-    let meters = account.meters().iter().map(move |state| {
-        let usage = state.at(now);
-        (
-            state.meter.period,
-            usage.spent.saturating_add(usage.held),
-            state.meter.amount,
-        )
-    });
-    let budgets = total.into_iter().chain(meters);
-    budgets.map(|(period, used, limit)| (period, used as f64 / limit.max(1) as f64))
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use haltgate_decision::{Limit, NanoUsd, OrganizationId};
+    use haltgate_decision::{NanoUsd, OrganizationId, Period};
     use haltgate_state_machine::query::UsageGroup;
+    use haltgate_state_machine::row::UsageTotals;
     use haltgate_state_machine::row::usage::Label;
-    use haltgate_state_machine::row::{Account, Key, Row, UsageTotals};
 
-    use super::{ACCOUNTS_MAX, Collector, MODELS_MAX, ORGANIZATIONS_MAX};
+    use super::{BUDGETS_MAX, BudgetUse, Collector, MODELS_MAX, ORGANIZATIONS_MAX};
     use crate::telemetry::metrics::Metrics;
 
     fn usage(organization: &str, model: &str, dollars: i64) -> (UsageGroup, UsageTotals) {
@@ -347,32 +376,27 @@ mod tests {
     }
 
     #[test]
-    fn budget_gauge_has_the_fullest_account_of_each_organization() {
-        let account = |scope: &str, spent| {
-            let account = Account {
-                spent: NanoUsd::new(spent),
-                ..Account::new(Limit::Amount(NanoUsd::new(100)))
-            };
-            (Key::Account(scope.parse().unwrap()), Row::Account(account))
+    fn budget_gauge_has_the_fullest_balance_and_bounded_labels() {
+        let used = |name: &str, ratio| BudgetUse {
+            organization: "acme".to_owned(),
+            name: name.to_owned(),
+            period: Period::Day,
+            ratio,
         };
-        let mut rows = BTreeMap::from([
-            account("org/acme", 132),
-            account("org/acme/agent/a", 10),
-            account("org/acme/agent/b", 90),
-            account("org/zeta/agent/a", 50),
-        ]);
-        // An organization with very many accounts does not hide the organizations after it.
-        rows.extend((0..=ACCOUNTS_MAX).map(|number| account(&format!("org/many/agent/a{number}"), 1)));
+        let mut uses = vec![used("a", 0.9), used("a", 0.1)];
+        uses.extend((0..BUDGETS_MAX * 2).map(|number| used(&format!("b{number}"), 1.5)));
         let (metrics, mut collector) = (Metrics::new().unwrap(), Collector::new(true));
-        collector.collect(&rows, &metrics).unwrap();
-        let expected = [
-            r#"{kind="agent",organization="acme",period="total"} 0.9"#,
-            r#"{kind="agent",organization="many",period="total"} 0.01"#,
-            r#"{kind="agent",organization="zeta",period="total"} 0.5"#,
-            r#"{kind="organization",organization="acme",period="total"} 1.32"#,
-        ];
-        assert_eq!(lines(&metrics, "haltgate_budget_used_ratio"), expected);
-        collector.collect(&BTreeMap::new(), &metrics).unwrap();
+        collector.update_budgets(uses, &metrics);
+        let series = lines(&metrics, "haltgate_budget_used_ratio");
+        assert_eq!(series.len(), BUDGETS_MAX + 1);
+        assert_eq!(
+            series[..2],
+            [
+                r#"{budget="(other)",organization="acme",period="day"} 1.5"#,
+                r#"{budget="a",organization="acme",period="day"} 0.9"#
+            ]
+        );
+        collector.update_budgets(Vec::new(), &metrics);
         assert_eq!(lines(&metrics, "haltgate_budget_used_ratio"), [""; 0]);
     }
 }

@@ -114,7 +114,7 @@ families! {
         "Cost in USD that late reports and adjustments refunded in the cluster." ["organization", "model"];
     tokens_total: IntCounterVec "haltgate_tokens_total" "Number of tokens that agents reported to the cluster." ["organization", "model", "type"];
     budget_used_ratio: GaugeVec "haltgate_budget_used_ratio"
-        "Largest fraction of a budget or meter that is spent or held." ["organization", "kind", "period"];
+        "Largest fraction of a balance of the budget that is spent, held or reserved." ["organization", "budget", "period"];
     uncharged_usd_total: Counter "haltgate_uncharged_usd_total"
         "Reported cost in USD that was not charged because it exceeded the guard's limit for a single call.";
     fallback_priced_total: IntCounter "haltgate_fallback_priced_total"

@@ -58,7 +58,7 @@ fn revocation(token: &str) -> Value {
 async fn token_creates_a_tenant_and_another_halts_it() {
     let node = TestNode::start("").await.unwrap();
     let billing = issue(&node, ROOT, json!({ "allow_api_keys": true })).await;
-    let budget = json!({ "scope": "org/acme", "amount_nanos": 5_000_000_000_u64 });
+    let budget = json!({ "budget": "org/acme/budget/total", "settings": { "amount": "5" } });
     expect(200, &node, &billing, "budgets/set", budget).await;
     let key = json!({ "identity": "org/acme/agent/bot-1", "ttl_seconds": 3_600 });
     let key = expect(200, &node, &billing, "credentials/issue", key).await;
@@ -287,6 +287,14 @@ async fn tokens_are_isolated_between_tenants() {
     );
     let operator = "org/acme/operator/olga";
     expect(403, &node, operator, "tokens/revoke", revocation(&acme)).await;
+    expect(
+        403,
+        &node,
+        "org/acme/admin/ann",
+        "tokens/revoke",
+        revocation(&acme),
+    )
+    .await;
     let as_key = json!({ "key_id": acme.split('_').nth(2), "reason": "test" });
     expect(404, &node, operator, "credentials/revoke", as_key).await;
     for (user, count) in [(outsider, 0), (operator, 1), (ROOT, 4)] {

@@ -2,6 +2,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
+use haltgate_wire::admin::budget::set_request;
+use haltgate_wire::guard_config;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
@@ -30,13 +32,8 @@ async fn approve_the_open_request(node: &TestNode) {
     approve(&mut approver, &id).await;
 }
 
-async fn set_limit(root: &Channel, id: &str, limit: admin::budgets_set_request::Limit) {
-    let set = admin::BudgetsSetRequest {
-        request_id: id.to_owned(),
-        scope: "org/acme".to_owned(),
-        limit: Some(limit),
-        justification: String::new(),
-    };
+async fn set_limit(root: &Channel, id: &str, limit: &str) {
+    let set = set_request(id.to_owned(), "org/acme/budget/total", limit);
     BudgetsClient::new(root.clone()).set(set).await.unwrap();
 }
 
@@ -68,8 +65,6 @@ async fn only_the_attempt_that_received_an_allow_may_run_the_tool() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn authzen_permits_an_approved_call_once() {
-    use admin::budgets_set_request::Limit;
-
     let (node, root, key) = start_with_api_key().await;
     put_guard(&root).await;
     let body = r#"{"subject":{"type":"agent","id":"bot-1"},"action":{"name":"use"},"resource":{"type":"tool","id":"mail"}}"#;
@@ -89,16 +84,16 @@ async fn authzen_permits_an_approved_call_once() {
     assert_eq!(evaluate().await[0], true);
     assert_eq!(evaluate().await, json!([false, "already_allowed"]));
 
-    set_limit(&root, "suspend", Limit::Suspended(())).await;
-    assert_eq!(evaluate().await, json!([false, "organization_quota_exceeded"]));
-    set_limit(&root, "resume", Limit::Unlimited(())).await;
+    set_limit(&root, "suspend", "0").await;
+    assert_eq!(evaluate().await, json!([false, "budget_exceeded"]));
+    set_limit(&root, "resume", "unlimited").await;
     assert_eq!(evaluate().await, json!([false, "already_allowed"]));
 
     let config = "[[rules]]\nid = 'no-mail'\neffect = 'deny'\ntools = ['mail']";
     let put = admin::GuardsPutRequest {
         request_id: "forbid".to_owned(),
         scope: "org/acme".to_owned(),
-        config: Some(toml::from_str(config).unwrap()),
+        config: Some(guard_config::file::parse(config).unwrap()),
         ..Default::default()
     };
     GuardsClient::new(root.clone()).put(put).await.unwrap();

@@ -9,9 +9,9 @@
 use std::process::Command;
 
 use haltgate_server::{Config, Running};
+use haltgate_wire::guard_config;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_set_request::Limit;
 use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use haltgate_wire::proto::shackle::v1 as shackle;
@@ -134,10 +134,12 @@ async fn exhausted_quota_blocks_writes_but_not_reports_stops_or_other_tenants() 
     assert!(error.message.contains("limits.audit_mib_per_day"), "{error}");
 
     agent.post_exec(report(&session, 1)).await.unwrap();
-    let mut budgets = BudgetsClient::new(node.connect("cluster/admin/root").await.unwrap());
-    let scope = "org/acme".to_owned();
-    let account = budgets.get(admin::BudgetsGetRequest { scope }).await.unwrap();
-    assert_eq!(account.into_inner().account.unwrap().spent_nanos, 7);
+    assert_eq!(
+        crate::outcome_reports::spent_and_held(&node.connect("cluster/admin/root").await.unwrap())
+            .await
+            .0,
+        7
+    );
     let end = shackle::EndSessionRequest {
         session_id: session.clone(),
         ..Default::default()
@@ -202,11 +204,15 @@ async fn commands_without_an_audit_entry_count_toward_the_quota() {
 async fn users_can_tighten_limits_after_their_quota_is_used_up() {
     let node = TestNode::start(LIMITS).await.unwrap();
     let operator = node.connect("org/acme/operator/olga").await.unwrap();
-    let set = async |id: &str, limit| {
+    let set = async |id: &str, limit: u32| {
         let request = admin::BudgetsSetRequest {
             request_id: id.to_owned(),
-            scope: "org/acme/agent/bot-1".to_owned(),
-            limit: Some(limit),
+            budget: "org/acme/own/budget/bot".to_owned(),
+            settings: Some(admin::BudgetSettings {
+                amount: limit.to_string(),
+                filter: haltgate_wire::admin::budget::parse_filter(&["agent=bot-1"]).ok(),
+                ..Default::default()
+            }),
             justification: "j".repeat(1_000),
         };
         BudgetsClient::new(operator.clone()).set(request).await.map(drop)
@@ -214,18 +220,19 @@ async fn users_can_tighten_limits_after_their_quota_is_used_up() {
     let put = async |id: &str, file: &str| {
         let request = admin::GuardsPutRequest {
             request_id: id.to_owned(),
-            scope: "org/acme".to_owned(),
-            config: Some(toml::from_str(file).unwrap()),
+            scope: "org/acme/own".to_owned(),
+            config: Some(guard_config::file::parse(file).unwrap()),
             ..Default::default()
         };
         GuardsClient::new(operator.clone()).put(request).await.map(drop)
     };
-    let adjust = async |id: &str, amount_nanos| {
+    let adjust = async |id: &str, amount: i32| {
         let request = admin::BudgetsAdjustRequest {
             request_id: id.to_owned(),
-            scope: "org/acme/agent/bot-1".to_owned(),
-            amount_nanos,
+            budget: "org/acme/own/budget/bot".to_owned(),
+            amount: amount.to_string(),
             justification: "test".to_owned(),
+            ..Default::default()
         };
         BudgetsClient::new(operator.clone())
             .adjust(request)
@@ -234,14 +241,14 @@ async fn users_can_tighten_limits_after_their_quota_is_used_up() {
     };
     put("first", "max_total_calls = 9").await.unwrap();
     let mut sent = 0;
-    while is_accepted(async || set(&format!("fill-{sent}"), Limit::AmountNanos(100)).await).await {
+    while is_accepted(async || set(&format!("fill-{sent}"), 100).await).await {
         sent += 1;
         assert!(sent < 2_000, "the quota was never reached");
     }
 
     // The second round retries the requests of the first.
     for _ in 0..2 {
-        assert!(is_accepted(async || set("lower", Limit::AmountNanos(50)).await).await);
+        assert!(is_accepted(async || set("lower", 50).await).await);
         assert!(is_accepted(async || put("tighten", "max_total_calls = 5").await).await);
     }
     assert!(
@@ -254,10 +261,10 @@ async fn users_can_tighten_limits_after_their_quota_is_used_up() {
     );
     assert!(is_accepted(async || adjust("charge", 10).await).await);
     assert!(!is_accepted(async || adjust("refund", -10).await).await);
-    assert!(!is_accepted(async || set("raise", Limit::AmountNanos(60)).await).await);
+    assert!(!is_accepted(async || set("raise", 60).await).await);
     assert!(!is_accepted(async || put("mixed", "max_total_calls = 4").await).await);
-    assert!(is_accepted(async || set("suspend", Limit::Suspended(())).await).await);
-    assert!(!is_accepted(async || set("resume", Limit::AmountNanos(1)).await).await);
+    assert!(is_accepted(async || set("suspend", 0).await).await);
+    assert!(!is_accepted(async || set("resume", 1).await).await);
 
     // A detector can stop a running agent, but cannot keep adding reports and halts.
     let detector = node.connect("org/acme/detector/spend").await.unwrap();

@@ -3,6 +3,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
+use haltgate_wire::guard_config;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
 use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
@@ -128,9 +129,13 @@ pub async fn create_pending_call(
     let put = admin::GuardsPutRequest {
         request_id: "guard".to_owned(),
         scope: "org/acme".to_owned(),
-        config: Some(toml::from_str("hitl_mode = \"always\"\npause_scope = \"call\"").unwrap()),
+        config: Some(
+            guard_config::file::parse("approvals.hitl_mode = \"always\"\napprovals.pause_scope = \"call\"")
+                .unwrap(),
+        ),
         justification: String::new(),
         signature: Vec::new(),
+        source: String::new(),
     };
     GuardsClient::new(root.clone()).put(put).await.unwrap();
     let caller = Caller {

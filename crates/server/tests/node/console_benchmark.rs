@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt as _, stream};
 use haltgate_decision::Timestamp;
 use haltgate_server::{Clock, SystemClock};
+use haltgate_wire::guard_config;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
 use haltgate_wire::proto::haltgate::admin::v1::cluster_client::ClusterClient;
@@ -110,17 +111,13 @@ impl Clock for PastClock {
 /// Runs sessions of every agent on every day, until the audit log has at least `entries` entries.
 async fn create_history(node: &TestNode, clock: &PastClock, entries: u64) {
     let root = node.connect("cluster/admin/root").await.unwrap();
-    let budget = admin::BudgetsSetRequest {
-        request_id: "budget".to_owned(),
-        scope: "org/acme".to_owned(),
-        limit: Some(admin::budgets_set_request::Limit::AmountNanos(10_i64.pow(16))),
-        ..Default::default()
-    };
+    let budget =
+        haltgate_wire::admin::budget::set_request("budget".to_owned(), "org/acme/budget/total", "10000000");
     BudgetsClient::new(root.clone()).set(budget).await.unwrap();
     let guard = admin::GuardsPutRequest {
         request_id: "guard".to_owned(),
         scope: "org/acme".to_owned(),
-        config: Some(toml::from_str(GUARD).unwrap()),
+        config: Some(guard_config::file::parse(GUARD).unwrap()),
         ..Default::default()
     };
     GuardsClient::new(root.clone()).put(guard).await.unwrap();

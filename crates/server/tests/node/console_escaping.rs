@@ -108,8 +108,18 @@ async fn hostile_stored_values_are_escaped() {
         ..Default::default()
     };
     assert_escaped::<admin::HaltsListRequest>("/stop", halts).await;
+    let blocked = admin::SessionsListBlockedResponse {
+        blocks: vec![hostile!(admin::Block: scope reason blocked_by command budget value)],
+        ..Default::default()
+    };
+    assert_escaped::<admin::SessionsListBlockedRequest>("", blocked).await;
+    let budget = admin::BudgetsGetResponse {
+        balances: vec![hostile!(admin::Balance: budget organization_id value)],
+        ..Default::default()
+    };
+    assert_escaped::<admin::BudgetsGetRequest>("/budgets/show", budget).await;
     let keys = admin::CredentialsListResponse {
-        credentials: vec![hostile!(admin::Credential: key_id identity issued_by)],
+        credentials: vec![hostile!(admin::Credential: key_id identity issued_by label team user)],
         ..Default::default()
     };
     assert_escaped::<admin::CredentialsListRequest>("/keys", keys).await;

@@ -91,10 +91,10 @@ async fn guard_editor_tests_a_draft_without_saving_it() {
     };
     let draft = r#"rules = [{ id = "no-pay", tools = ["pay"] }]"#;
     for (action, scope, config, status, expected) in [
-        ("check", "org/acme", draft, 200, "Would be denied"),
+        ("check", "org/acme/own", draft, 200, "Would be denied"),
         (
             "simulate",
-            "org/acme",
+            "org/acme/own",
             draft,
             200,
             "1 of 1 call would get another verdict",
@@ -106,11 +106,17 @@ async fn guard_editor_tests_a_draft_without_saving_it() {
             403,
             "Could not simulate the draft.",
         ),
-        ("check", "org/acme/agent/bot-1", "", 200, "Would require approval"),
-        ("compare", "org/acme", draft, 200, "<del><samp>- hitl_mode"),
+        (
+            "check",
+            "org/acme/own/agent/bot-1",
+            "",
+            200,
+            "Would require approval",
+        ),
+        ("compare", "org/acme/own", draft, 200, "<ins><samp>+ "),
         (
             "compare",
-            "org/acme",
+            "org/acme/own",
             "max_total_calls = 1\r\nnope = 2",
             400,
             "line 2",
@@ -125,11 +131,15 @@ async fn guard_editor_tests_a_draft_without_saving_it() {
             page.text
         );
     }
-    let stored = get(&node, browser(&ann), "/console/guards/edit?scope=org/acme")
-        .await
-        .text;
+    let stored = get(
+        &node,
+        browser(&ann),
+        "/console/guards/edit?scope=org/acme&own=yes",
+    )
+    .await
+    .text;
     assert!(
-        stored.contains("hitl_mode") && !stored.contains("no-pay"),
+        stored.contains("org/acme/own") && !stored.contains("no-pay"),
         "{stored}"
     );
     node.stop().await;
@@ -209,6 +219,9 @@ async fn pages_show_nothing_of_another_organization() {
         "/console/agents",
         "/console/agents/acme/bot-1",
         "/console/sessions",
+        "/console/sessions?q=UN",
+        "/console/spend?by=agent",
+        "/console/stop/choose",
         "/console/audit",
         "/console/audit/export",
         session,
@@ -235,6 +248,7 @@ async fn pages_show_nothing_of_another_organization() {
     let halted = post(&node, browser(&ann), "/console/stop", "", &fields).await;
     assert_eq!(halted.status, 200, "{}", halted.text);
     for (path, expected) in [
+        ("/console", "runaway spend"),
         ("/console/agents", ">Stopped</span>"),
         ("/console/agents/acme/bot-1", "<q>runaway spend</q>"),
     ] {

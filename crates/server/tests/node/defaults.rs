@@ -3,6 +3,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
+use haltgate_wire::guard_config;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
@@ -40,7 +41,7 @@ impl Agent {
         let put = admin::GuardsPutRequest {
             request_id: format!("put-{}", self.requests),
             scope: scope.to_owned(),
-            config: Some(toml::from_str(text).unwrap()),
+            config: Some(guard_config::file::parse(text).unwrap()),
             ..Default::default()
         };
         GuardsClient::new(self.root.clone()).put(put).await.map(drop)
@@ -118,12 +119,12 @@ async fn new_subagent_names_do_not_evade_limits() {
     let cases = [
         ("max_total_calls = 3", 3, "global_limit"),
         (
-            "window_max_calls = 3\nwindow_duration_s = 3600",
+            "usage.window_max_calls = 3\nusage.window_duration_s = 3600",
             3,
             "window_exceeded",
         ),
         (
-            "rate_max_calls = 3\nrate_window_seconds = 3600",
+            "usage.rate_max_calls = 3\nusage.rate_window_seconds = 3600",
             3,
             "rate_exceeded",
         ),

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use haltgate_server::{Clock, Config, Running, SystemClock};
+use haltgate_wire::admin::budget::set_request;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
 use haltgate_wire::proto::haltgate::admin::v1::cluster_client::ClusterClient;
@@ -273,12 +274,7 @@ impl TestNode {
     ) -> Result<String, BoxError> {
         let mut budgets = BudgetsClient::new(self.connect("cluster/admin/root").await?);
         budgets
-            .set(admin::BudgetsSetRequest {
-                request_id: "budget".to_owned(),
-                scope: "org/acme".to_owned(),
-                limit: Some(admin::budgets_set_request::Limit::AmountNanos(5_000_000_000)),
-                justification: String::new(),
-            })
+            .set(set_request("budget".to_owned(), "org/acme/budget/total", "5"))
             .await?;
         let register = shackle::RegisterRequest {
             agent_id: "bot-1".to_owned(),
@@ -390,4 +386,14 @@ pub fn call(session_id: &str, number: u64) -> shackle::PreExecRequest {
         estimated_cost_usd: 0.25,
         ..Default::default()
     }
+}
+
+/// Returns the only balance of a budget or a scope.
+pub async fn balance(user: &Channel, budget: &str) -> Result<admin::Balance, BoxError> {
+    let get = admin::BudgetsGetRequest {
+        budget: budget.to_owned(),
+        ..Default::default()
+    };
+    let mut response = BudgetsClient::new(user.clone()).get(get).await?.into_inner();
+    Ok(response.balances.pop().ok_or("there is no balance")?)
 }

@@ -181,6 +181,7 @@ async fn invalid_amounts_are_rejected_without_changing_state() {
                 config: Some(config),
                 justification: String::new(),
                 signature: Vec::new(),
+                source: String::new(),
             };
             rejected.push(guards.put(put).await.unwrap_err());
         }
@@ -189,15 +190,15 @@ async fn invalid_amounts_are_rejected_without_changing_state() {
             assert_eq!(RpcError::from_status(&status).code, Code::InvalidRequest);
         }
     }
-    for amount_nanos in [0, -1, i64::MIN, i64::MAX] {
-        let grant = admin::BudgetsGrantRequest {
-            request_id: "grant".to_owned(),
-            scope: "org/acme".to_owned(),
-            amount_nanos,
-            justification: String::new(),
+    for amount in ["", "0", "-6", "NaN", "9223372036"] {
+        let add = admin::BudgetsAddRequest {
+            request_id: "add".to_owned(),
+            budget: "org/acme/budget/total".to_owned(),
+            amount: amount.to_owned(),
+            ..Default::default()
         };
         assert_eq!(
-            budgets.grant(grant).await.unwrap_err().code(),
+            budgets.add(add).await.unwrap_err().code(),
             GrpcCode::InvalidArgument
         );
     }
@@ -213,7 +214,7 @@ async fn dry_run_reports_the_reason_without_allowing_or_writing() {
     let before = node.state_hash().await.unwrap();
     let rows = [
         (0.25, "dry_run:within_thresholds"),
-        (6.0, "dry_run:organization_quota_exceeded"),
+        (6.0, "dry_run:budget_exceeded"),
         (0.25, "dry_run:within_thresholds"),
     ];
     for (usd, reason) in rows {

@@ -5,6 +5,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
+use haltgate_wire::admin::budget::set_request;
+use haltgate_wire::guard_config;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
 use haltgate_wire::proto::haltgate::admin::v1::guards_check_request::Subject;
@@ -38,7 +40,7 @@ impl Fixture {
             root,
             requests: 0,
         };
-        fixture.set_budget(ORG, 1_000).await;
+        fixture.set_budget("total", 1_000).await;
         fixture
     }
 
@@ -51,15 +53,12 @@ impl Fixture {
         GuardsClient::new(self.root.clone())
     }
 
-    async fn set_budget(&mut self, scope: &str, dollars: i64) {
-        let set = admin::BudgetsSetRequest {
-            request_id: self.request_id(),
-            scope: scope.to_owned(),
-            limit: Some(admin::budgets_set_request::Limit::AmountNanos(
-                dollars * 1_000_000_000,
-            )),
-            justification: String::new(),
-        };
+    async fn set_budget(&mut self, name: &str, dollars: i64) {
+        let set = set_request(
+            self.request_id(),
+            &format!("{ORG}/budget/{name}"),
+            &dollars.to_string(),
+        );
         BudgetsClient::new(self.root.clone()).set(set).await.unwrap();
     }
 
@@ -68,7 +67,7 @@ impl Fixture {
         let put = admin::GuardsPutRequest {
             request_id: self.request_id(),
             scope: scope.to_owned(),
-            config: Some(toml::from_str(file).unwrap()),
+            config: Some(guard_config::file::parse(file).unwrap()),
             ..Default::default()
         };
         self.guards().put(put).await.unwrap().into_inner().lint_warnings
@@ -116,7 +115,7 @@ async fn lower_guard_cannot_change_the_verdict_of_a_higher_one() {
         ),
         (
             "allowed_tools = ['read']",
-            "hitl_mode = 'on_deny'\non_deny_rules = ['P2']",
+            "approvals.hitl_mode = 'on_deny'\napprovals.on_deny_rules = ['P2']",
             None,
             "DENY escalation:tool_not_allowed",
         ),
@@ -127,8 +126,8 @@ async fn lower_guard_cannot_change_the_verdict_of_a_higher_one() {
             "DENY policy:unlisted",
         ),
         (
-            "hitl_mode = 'always'",
-            "hitl_mode = 'never'",
+            "approvals.hitl_mode = 'always'",
+            "approvals.hitl_mode = 'never'",
             None,
             "HITL hitl_all_calls",
         ),
@@ -139,8 +138,8 @@ async fn lower_guard_cannot_change_the_verdict_of_a_higher_one() {
             "DENY call_limit_exceeded",
         ),
         (
-            "max_call_usd = 1.0\ndefault_cost_usd = 2.0",
-            "tool_prices = [{ tool = 'pay', cost_usd = 0.0 }]",
+            "max_call_usd = 1.0\nprices.default_cost_usd = 2.0",
+            "prices.tool_prices = [{ tool = 'pay', cost_usd = 0.0 }]",
             None,
             "DENY call_limit_exceeded",
         ),
@@ -158,7 +157,7 @@ async fn lower_guard_cannot_change_the_verdict_of_a_higher_one() {
         ),
         (
             "budget_usd = 1.0",
-            "hitl_mode = 'on_deny'",
+            "approvals.hitl_mode = 'on_deny'",
             Some(2),
             "DENY budget_overrun",
         ),
@@ -170,7 +169,7 @@ async fn lower_guard_cannot_change_the_verdict_of_a_higher_one() {
         ),
         // A lower guard inherits `on_deny` for its own limits.
         (
-            "hitl_mode = 'on_deny'\nbudget_usd = 1.0",
+            "approvals.hitl_mode = 'on_deny'\nbudget_usd = 1.0",
             "max_total_calls = 50",
             Some(2),
             "HITL budget_overrun",
@@ -181,7 +180,7 @@ async fn lower_guard_cannot_change_the_verdict_of_a_higher_one() {
         for (higher, lower, estimate, expected) in rows {
             fixture.put(higher_scope, higher).await;
             fixture
-                .put(lower_scope, &format!("agents = ['*']\n{lower}"))
+                .put(lower_scope, &format!("access.agents = ['*']\n{lower}"))
                 .await;
             let checked = fixture.pay(selected, estimate).await;
             let actual = format!("{} {}", checked.verdict().as_str_name(), checked.reason);
@@ -203,31 +202,31 @@ async fn lower_guard_overrides_only_defaults() {
     let rows = [
         (
             "max_total_calls = 9",
-            "shared_session = true",
+            "sessions.shared_session = true",
             "shared_session",
             "true",
         ),
         (
             "max_repeat_calls = 2",
-            "shared_session = true",
+            "sessions.shared_session = true",
             "shared_session",
             "null",
         ),
         (
             "max_total_calls = 9",
-            "approval_ttl_seconds = 3600",
+            "approvals.approval_ttl_seconds = 3600",
             "approval_ttl_seconds",
             "3600",
         ),
         (
-            "approval_ttl_seconds = 3600",
+            "approvals.approval_ttl_seconds = 3600",
             "max_total_calls = 9",
             "approval_ttl_seconds",
             "3600",
         ),
         (
-            "approval_ttl_seconds = 300",
-            "approval_ttl_seconds = 3600",
+            "approvals.approval_ttl_seconds = 300",
+            "approvals.approval_ttl_seconds = 3600",
             "approval_ttl_seconds",
             "300",
         ),
@@ -250,8 +249,8 @@ async fn lower_guard_overrides_only_defaults() {
             "0",
         ),
         (
-            "max_sessions_per_agent = 0",
-            "max_sessions_per_agent = 5000",
+            "sessions.max_sessions_per_agent = 0",
+            "sessions.max_sessions_per_agent = 5000",
             "max_sessions_per_agent",
             "0",
         ),
@@ -287,37 +286,37 @@ async fn lower_guard_overrides_only_defaults() {
         ),
         (
             "max_total_calls = 9",
-            "trip_policy = 'never'",
+            "breakers.trip_policy = 'never'",
             "trip_policy",
             r#""never""#,
         ),
         (
             "rules = [{ id = 'a', tools = ['x'], trips = true }]",
-            "trip_policy = 'never'",
+            "breakers.trip_policy = 'never'",
             "trip_policy",
             r#""behavior""#,
         ),
         (
             "budget_usd = 5.0",
-            "unsettled_policy = 'release'",
+            "calls.unsettled_policy = 'release'",
             "unsettled_policy",
             r#""charge""#,
         ),
         (
-            "unsettled_policy = 'release'",
-            "hold_ttl_seconds = 1",
+            "calls.unsettled_policy = 'release'",
+            "calls.hold_ttl_seconds = 1",
             "hold_ttl_seconds",
             "600",
         ),
         (
-            "max_cost_usd = 5.0",
-            "max_overdraft_usd = 0.0",
+            "usage.max_cost_usd = 5.0",
+            "calls.max_overdraft_usd = 0.0",
             "max_overdraft_usd",
             "100.0",
         ),
         (
             "max_total_calls = 9",
-            "hitl_mode = 'on_deny'\non_deny_rules = ['Q5', 'R6']",
+            "approvals.hitl_mode = 'on_deny'\napprovals.on_deny_rules = ['Q5', 'R6']",
             "on_deny_rules",
             r#"["R6"]"#,
         ),
@@ -329,8 +328,10 @@ async fn lower_guard_overrides_only_defaults() {
         assert_eq!(value(&effective, key), expected, "{organization}; {agent}");
     }
     // The ceiling is an upper bound. It limits an override, but does not loosen a default.
-    fixture.put("ceiling", "approval_ttl_seconds = 600").await;
-    for (agent, expected) in [("", 300), ("approval_ttl_seconds = 3600", 600)] {
+    fixture
+        .put("ceiling", "approvals.approval_ttl_seconds = 600")
+        .await;
+    for (agent, expected) in [("", 300), ("approvals.approval_ttl_seconds = 3600", 600)] {
         fixture.put(BOT, agent).await;
         let effective = fixture.pay("", None).await.effective.unwrap();
         assert_eq!(effective.approval_ttl_seconds(), expected);
@@ -341,33 +342,37 @@ async fn lower_guard_overrides_only_defaults() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn guard_in_observe_mode_changes_nothing_that_is_enforced() {
     let mut fixture = Fixture::start().await;
-    fixture.set_budget(BOT, 3).await;
+    fixture.set_budget("small", 3).await;
     let deny_tainted = "rules = [{ id = 'tainted', given = { labels = [{ label = 'untrusted' }] } }]";
     // Each row has the enforced guard, the guard in observe mode, and the estimate.
     let rows = [
         (
             ASK_ABOVE_100,
-            "approval_ttl_seconds = 1\npause_scope = 'session'\nlatch_scope = 'agent'",
+            "approvals.approval_ttl_seconds = 1\napprovals.pause_scope = 'session'\nbreakers.latch_scope = 'agent'",
             None,
         ),
         (
             "",
-            "max_repeat_calls = 0\nticket_ttl_seconds = 5\nhold_ttl_seconds = 1",
+            "max_repeat_calls = 0\ncalls.ticket_ttl_seconds = 5\ncalls.hold_ttl_seconds = 1",
             None,
         ),
-        ("", "default_cost_usd = 2.0", None),
-        ("", "tool_prices = [{ tool = 'pay', cost_usd = 2.0 }]", None),
+        ("", "prices.default_cost_usd = 2.0", None),
+        (
+            "",
+            "prices.tool_prices = [{ tool = 'pay', cost_usd = 2.0 }]",
+            None,
+        ),
         (
             "",
             "rules = [{ id = 'expensive', effect = 'cost', cost_usd = 2.0 }]",
             None,
         ),
-        ("", "required_guard = 'team'", None),
+        ("", "access.required_guard = 'team'", None),
         ("", "budget_usd = 1.0", Some(2)),
         ("", "budget_usd = 9.0\nbudget_scope = 'per_agent'", Some(5)),
         (DENY_UNLISTED, "tools = [{ tool = 'pay' }]", None),
         (
-            "allowed_types = ['a']",
+            "risk.allowed_types = ['a']",
             "tools = [{ tool = 'pay', type = 'b' }]",
             None,
         ),
@@ -410,7 +415,7 @@ async fn effective_settings_name_their_source_and_put_warns_about_overridden_one
     let warnings = fixture
         .put(
             BOT,
-            "max_total_calls = 50\napproval_ttl_seconds = 3600\nallowed_tools = ['pay', 'wipe']",
+            "max_total_calls = 50\napprovals.approval_ttl_seconds = 3600\nallowed_tools = ['pay', 'wipe']",
         )
         .await;
     assert_eq!(
@@ -429,7 +434,7 @@ async fn effective_settings_name_their_source_and_put_warns_about_overridden_one
     for (key, source) in [
         ("max_total_calls", ORG),
         ("rules", ORG),
-        ("approval_ttl_seconds", BOT),
+        ("approvals.approval_ttl_seconds", BOT),
         ("breakers.loop_repeats", "built-in default"),
     ] {
         let setting = settings.iter().find(|setting| setting.key == key).unwrap();
@@ -441,7 +446,7 @@ async fn effective_settings_name_their_source_and_put_warns_about_overridden_one
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn preview_marks_what_becomes_less_strict() {
     let mut fixture = Fixture::start().await;
-    fixture.put(BOT, "approval_ttl_seconds = 3600").await;
+    fixture.put(BOT, "approvals.approval_ttl_seconds = 3600").await;
     // Each row has the organization's guard before and after, and the differences. An exclamation
     // mark follows those that are less strict.
     let rows = [
@@ -495,16 +500,16 @@ async fn preview_marks_what_becomes_less_strict() {
         ),
         // The organization's own value does not change, but the agent's override takes effect.
         (
-            "approval_ttl_seconds = 300",
+            "approvals.approval_ttl_seconds = 300",
             Some(""),
-            "org/acme/agent/bot-1 approval_ttl_seconds!",
+            "org/acme/agent/bot-1 approvals.approval_ttl_seconds!",
         ),
     ];
     for (before, after, expected) in rows {
         fixture.put(ORG, before).await;
         let preview = admin::GuardsPreviewRequest {
             scope: ORG.to_owned(),
-            config: after.map(|file| toml::from_str(file).unwrap()),
+            config: after.map(|file| guard_config::file::parse(file).unwrap()),
             guards: Vec::new(),
         };
         let changes = fixture
@@ -534,14 +539,15 @@ async fn preview_marks_what_becomes_less_strict() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rates_with_different_windows_are_reported_separately() {
     let mut fixture = Fixture::start().await;
-    let rate = |calls, seconds| format!("rate_max_calls = {calls}\nrate_window_seconds = {seconds}");
+    let rate =
+        |calls, seconds| format!("usage.rate_max_calls = {calls}\nusage.rate_window_seconds = {seconds}");
     fixture.put(ORG, &rate(100, 3_600)).await;
     assert_eq!(fixture.put(BOT, &rate(200, 60)).await.len(), 1);
     assert_eq!(fixture.put(BOT, &rate(5, 1)).await, [""; 0]);
     for (calls, is_less_strict) in [(4, false), (6, true)] {
         let preview = admin::GuardsPreviewRequest {
             scope: BOT.to_owned(),
-            config: Some(toml::from_str(&rate(calls, 1)).unwrap()),
+            config: Some(guard_config::file::parse(&rate(calls, 1)).unwrap()),
             guards: Vec::new(),
         };
         let changes = fixture
@@ -553,7 +559,7 @@ async fn rates_with_different_windows_are_reported_separately() {
             .changes;
         assert_eq!(
             Vec::from_iter(changes.iter().map(|change| (change.key(), change.less_strict))),
-            [("rate_max_calls (per 1 s)", is_less_strict)]
+            [("usage.rate_max_calls (per 1 s)", is_less_strict)]
         );
     }
     fixture.node.stop().await;
@@ -565,13 +571,14 @@ async fn preview_of_a_bundle_shows_the_combined_effect() {
     fixture.put(BOT, "max_total_calls = 9").await;
     let guard = |scope: &str, file| admin::Guard {
         scope: scope.to_owned(),
-        config: Some(toml::from_str(file).unwrap()),
+        config: Some(guard_config::file::parse(file).unwrap()),
+        source: String::new(),
     };
     // The agent's limit moves to a parent that only the bundle creates.
     let mut preview = admin::GuardsPreviewRequest {
         guards: vec![
             guard(TEAM, "max_total_calls = 20"),
-            guard(BOT, "parent_guard_id = 'team'"),
+            guard(BOT, "access.parent_guard_id = 'team'"),
         ],
         ..Default::default()
     };
@@ -623,21 +630,14 @@ async fn deleted_guard_stops_applying_and_is_not_listed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deleted_account_stops_limiting_calls() {
+async fn deleted_budget_stops_limiting_calls() {
     let mut fixture = Fixture::start().await;
-    fixture.set_budget(BOT, 1).await;
+    fixture.set_budget("small", 1).await;
     let mut budgets = BudgetsClient::new(fixture.root.clone());
-    for (scope, less_strict) in [(BOT, true), (ORG, false)] {
-        let preview = admin::BudgetsPreviewDeleteRequest {
-            scope: scope.to_owned(),
-        };
-        let preview = budgets.preview_delete(preview).await.unwrap().into_inner();
-        assert_eq!(preview.less_strict, less_strict, "{scope}");
-    }
     assert_eq!(fixture.pay("", Some(2)).await.verdict(), shackle::Verdict::Deny);
     let delete = admin::BudgetsDeleteRequest {
         request_id: fixture.request_id(),
-        scope: BOT.to_owned(),
+        budget: format!("{ORG}/budget/small"),
         justification: String::new(),
     };
     budgets.delete(delete).await.unwrap();

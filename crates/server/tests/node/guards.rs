@@ -8,6 +8,8 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use haltgate_decision::NanoUsd;
+use haltgate_wire::guard_config;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
 use haltgate_wire::proto::haltgate::admin::v1::guards_check_request::Subject;
@@ -25,7 +27,7 @@ const BOT: &str = "org/acme/agent/bot-1";
 
 /// Parses the text of a guard file.
 fn parse_guard(text: &str) -> shackle::GuardConfig {
-    toml::from_str(text).unwrap()
+    guard_config::file::parse(text).unwrap()
 }
 
 /// A node, a connection as the root admin, and a counter for generating request IDs.
@@ -55,6 +57,7 @@ impl Fixture {
             config: Some(config),
             justification: String::new(),
             signature: Vec::new(),
+            source: String::new(),
         };
         let response = GuardsClient::new(self.root.clone()).put(put).await?.into_inner();
         Ok(response.guard.unwrap().config.unwrap().version)
@@ -104,8 +107,8 @@ async fn checks_and_dry_runs_agree_with_real_verdicts() {
     let session = fixture.node.fund_and_register(&mut agent).await.unwrap();
     let rules = parse_guard(
         r#"
-        pause_scope = "call"
-        ticket_ttl_seconds = 60
+        approvals.pause_scope = "call"
+        calls.ticket_ttl_seconds = 60
         [[rules]]
         id = "big"
         effect = "ask"
@@ -197,7 +200,7 @@ async fn reads_observe_expiry_without_a_write() {
     let mut fixture = Fixture::start().await;
     let mut agent = fixture.node.agent().await.unwrap();
     let session = fixture.node.fund_and_register(&mut agent).await.unwrap();
-    let short_lived = "ticket_ttl_seconds = 2\nwindow_duration_s = 2\nwindow_max_calls = 1";
+    let short_lived = "calls.ticket_ttl_seconds = 2\nusage.window_duration_s = 2\nusage.window_max_calls = 1";
     fixture.put("org/acme", parse_guard(short_lived)).await.unwrap();
     let allowed = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
     let next = call(&session, 2);
@@ -294,7 +297,7 @@ async fn control_stream_pushes_circuit_resets_and_guard_moves() {
         .await
         .unwrap();
     fixture
-        .put(BOT, parse_guard("parent_guard_id = \"halted\""))
+        .put(BOT, parse_guard("access.parent_guard_id = \"halted\""))
         .await
         .unwrap();
     assert_eq!(next_event().await, shackle::ControlKind::Halt);
@@ -360,7 +363,10 @@ async fn guard_put_rejects_a_stale_version_or_unknown_parent() {
         3
     );
     let orphan = fixture
-        .put("org/acme/guard/a", parse_guard("parent_guard_id = \"none\""))
+        .put(
+            "org/acme/guard/a",
+            parse_guard("access.parent_guard_id = \"none\""),
+        )
         .await;
     assert_eq!(
         RpcError::from_status(&orphan.unwrap_err()).code,
@@ -377,11 +383,11 @@ async fn agents_share_the_budget_of_a_parent_guard() {
     fixture
         .put(
             "org/acme/guard/research",
-            parse_guard("budget_usd = 0.75\nagents = [\"bot-*\"]"),
+            parse_guard("budget_usd = 0.75\naccess.agents = [\"bot-*\"]"),
         )
         .await
         .unwrap();
-    let leaf = "parent_guard_id = \"research\"\nagents = [\"bot-2\"]\nmax_repeat_calls = 1";
+    let leaf = "access.parent_guard_id = \"research\"\naccess.agents = [\"bot-2\"]\nmax_repeat_calls = 1";
     fixture
         .put("org/acme/guard/leaf", parse_guard(leaf))
         .await
@@ -448,12 +454,13 @@ async fn agents_share_the_budget_of_a_parent_guard() {
         assert_eq!(checked.guards, ["default", "org/acme/guard/research"]);
     }
 
-    let mut budgets = BudgetsClient::new(fixture.root.clone());
-    let get = admin::BudgetsGetRequest {
-        scope: "org/acme/guard/research".to_owned(),
-    };
-    let account = budgets.get(get).await.unwrap().into_inner().account.unwrap();
-    assert_eq!((account.held_nanos, account.open_holds), (750_000_000, 3));
+    assert_eq!(
+        crate::fixture::balance(&fixture.root, "org/acme/guard/research")
+            .await
+            .unwrap()
+            .held,
+        "0.75"
+    );
     fixture.node.stop().await;
 }
 
@@ -464,9 +471,10 @@ async fn budget_adjustment_is_idempotent_and_restricted_to_operators() {
     fixture.node.fund_and_register(&mut agent).await.unwrap();
     let adjust = |request_id: &str, amount_nanos| admin::BudgetsAdjustRequest {
         request_id: request_id.to_owned(),
-        scope: "org/acme".to_owned(),
-        amount_nanos,
+        budget: "org/acme/budget/total".to_owned(),
+        amount: NanoUsd::new(amount_nanos).to_string(),
         justification: "invoice 7".to_owned(),
+        ..Default::default()
     };
     let mut budgets = BudgetsClient::new(fixture.root.clone());
     // Each row has a request ID, an adjustment and the resulting spent amount, in billionths of a
@@ -482,7 +490,7 @@ async fn budget_adjustment_is_idempotent_and_restricted_to_operators() {
             .await
             .unwrap()
             .into_inner();
-        assert_eq!(response.account.unwrap().spent_nanos, spent);
+        assert_eq!(response.balance.unwrap().spent, NanoUsd::new(spent).to_string());
     }
     let invalid = [
         adjust("c", 0),

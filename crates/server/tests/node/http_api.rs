@@ -7,6 +7,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
+use haltgate_wire::guard_config;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 use haltgate_wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
@@ -76,6 +77,7 @@ pub async fn issue_with(
         agents: Vec::new(),
         ttl_seconds: 3_600,
         shared_sessions,
+        ..Default::default()
     };
     let issued = CredentialsClient::new(root.clone()).issue(issue).await;
     issued.unwrap().into_inner()
@@ -242,9 +244,10 @@ async fn request_can_wait_for_approval() {
     let ask_always = admin::GuardsPutRequest {
         request_id: "guard".to_owned(),
         scope: "org/acme".to_owned(),
-        config: Some(toml::from_str("hitl_mode = \"always\"").unwrap()),
+        config: Some(guard_config::file::parse("approvals.hitl_mode = \"always\"").unwrap()),
         justification: String::new(),
         signature: Vec::new(),
+        source: String::new(),
     };
     GuardsClient::new(root.clone()).put(ask_always).await.unwrap();
     let caller = Caller {

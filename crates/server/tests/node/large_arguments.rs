@@ -87,7 +87,7 @@ async fn approver_sees_arguments_of_the_maximum_size() {
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     let root = node.connect("cluster/admin/root").await.unwrap();
-    install_guard(&root, "hitl_mode = \"always\"").await;
+    install_guard(&root, "approvals.hitl_mode = \"always\"").await;
     let params = json!({ "a": "x".repeat(LIMIT - 8) }).to_string().into_bytes();
     let request = shackle::PreExecRequest {
         params_json: params.clone(),

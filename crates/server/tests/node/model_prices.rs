@@ -9,7 +9,6 @@
 use haltgate_decision::Timestamp;
 use haltgate_pipeline::prices::PriceTable;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
 use haltgate_wire::proto::haltgate::admin::v1::cluster_client::ClusterClient;
 use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use serde_json::{Value, json};
@@ -107,18 +106,12 @@ async fn report_is_charged_at_the_price_of_its_model() {
         assert_eq!(response["charged"], *charged, "{usage}: {response}");
         assert_eq!(warning.split(':').next(), Some(*field), "{usage}: {response}");
     }
-    let get = admin::BudgetsGetRequest {
-        scope: "org/acme".to_owned(),
-    };
-    let account = BudgetsClient::new(root)
-        .get(get)
-        .await
-        .unwrap()
-        .into_inner()
-        .account;
     assert_eq!(
-        account.unwrap().estimated_nanos,
-        165_000_000,
+        crate::fixture::balance(&root, "org/acme/budget/total")
+            .await
+            .unwrap()
+            .estimated,
+        "0.165",
         "only the last two are estimates"
     );
 
@@ -145,15 +138,14 @@ async fn higher_price_of_the_requested_deployment_is_charged() {
 async fn tenant_cannot_price_below_the_operator() {
     let (node, root, key) = start_with_api_key().await;
     let tenant = node.connect("org/acme/operator/olga").await.unwrap();
-    let (org, agent) = ("org/acme", "org/acme/agent/bot-1");
+    let (org, own, agent) = ("org/acme", "org/acme/own", "org/acme/own/agent/bot-1");
     let usage = json!({ "model": "gpt-4o-2024-08-06", "tokens_cache_write": 1_000 });
     // Each row sets the price of `gpt-4o`, and has the resulting charge and source of the price.
     let rows = [
-        (&tenant, org, 0.0, "0.035", ""),
-        (&tenant, org, 20.0, "0.24", org),
+        (&tenant, own, 20.0, "0.24", own),
+        (&tenant, own, 0.0, "0.035", ""),
         (&root, org, 1.0, "0.012", org),
         (&tenant, agent, 0.5, "0.012", org),
-        (&tenant, org, 1.0, "0.035", ""),
         (&root, "default", 2.0, "0.024", "default"),
     ];
     for (number, (user, scope, usd, charged, source)) in rows.into_iter().enumerate() {
@@ -181,7 +173,7 @@ async fn stated_cost_replaces_the_table_and_lower_prices_of_guards() {
     let (node, root, key) = start_with_api_key().await;
     let tenant = node.connect("org/acme/operator/olga").await.unwrap();
     put_price(&root, "default", "discounted", 1.0).await;
-    put_price(&tenant, "org/acme", "gpt-4o", 1.0).await;
+    put_price(&tenant, "org/acme/own", "gpt-4o", 1.0).await;
     let stated = |nanos: i64| json!({ "stated_cost_nanos": nanos });
     // Each row has the requested model, the report, the charge and the field of its warning.
     let rows = [

@@ -12,6 +12,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use haltgate_wire::admin::budget;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
@@ -38,7 +39,7 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    fn header(&self, name: &str) -> &str {
+    pub fn header(&self, name: &str) -> &str {
         let mut lines = self.head.lines().filter_map(|line| line.split_once(": "));
         let found = lines.find(|(header_name, _)| header_name.eq_ignore_ascii_case(name));
         found.map_or("", |(_, text)| text)
@@ -339,7 +340,7 @@ async fn repeated_pending_call_delays_neither_an_alert_nor_a_halt() {
     let secret = std::env::temp_dir().join(format!("haltgate-flood-{}", std::process::id()));
     std::fs::write(&secret, "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap();
     let node = TestNode::start(&format!(
-        "[limits]\ncalls_per_second_per_session = 0\n[[channel]]\nname = 'hook'\nnotify_after_seconds = 240\n\
+        "[limits]\ncalls_per_second_per_session = 0\n[[channel]]\nname = 'hook'\nnotify_after_seconds = 240\ncircuits = false\n\
          to.webhook = {{ url = '{url}', secrets = [{secret:?}], allow_private_addresses = true }}\n"
     ))
     .await
@@ -352,21 +353,8 @@ async fn repeated_pending_call_delays_neither_an_alert_nor_a_halt() {
         "rules = [{ id = 'ask', effect = 'ask', tools = ['tool'] }]",
     )
     .await;
-    let meter = admin::Meter {
-        name: "reads".to_owned(),
-        unit: admin::MeterUnit::Calls.into(),
-        period: admin::MeterPeriod::Total.into(),
-        tools: vec!["read".to_owned()],
-        amount: 2,
-        alerts: vec![50],
-        ..Default::default()
-    };
-    let set = admin::BudgetsSetRequest {
-        request_id: "meter".to_owned(),
-        scope: "org/acme".to_owned(),
-        limit: Some(admin::budgets_set_request::Limit::Meter(meter)),
-        ..Default::default()
-    };
+    let mut set = budget::set_request("reads".to_owned(), "org/acme/budget/reads", "0");
+    set.settings.as_mut().unwrap().filter = Some(budget::parse_filter(&["tool=read"]).unwrap());
     admin::budgets_client::BudgetsClient::new(root.clone())
         .set(set)
         .await

@@ -6,8 +6,8 @@
     reason = "a panic in a helper fails the test"
 )]
 
+use haltgate_wire::guard_config;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
 use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use haltgate_wire::proto::shackle::v1 as shackle;
 use serde_json::{Value, json};
@@ -22,19 +22,19 @@ const OUTCOME: &str = "/v1/calls/outcome";
 
 /// Returns the spent and held amounts of the organization `acme`, in nano-USD.
 pub async fn spent_and_held(root: &Channel) -> (i64, i64) {
-    let get = admin::BudgetsGetRequest {
-        scope: "org/acme".to_owned(),
-    };
-    let response = BudgetsClient::new(root.clone()).get(get).await.unwrap();
-    let account = response.into_inner().account.unwrap();
-    (account.spent_nanos, account.held_nanos)
+    let balance = crate::fixture::balance(root, "org/acme/budget/total")
+        .await
+        .unwrap();
+    [balance.spent, balance.held]
+        .map(|text| text.parse::<haltgate_decision::NanoUsd>().unwrap().nanos())
+        .into()
 }
 
 async fn put_guard(root: &Channel, config: &str) {
     let put = admin::GuardsPutRequest {
         request_id: "guard".to_owned(),
         scope: "org/acme".to_owned(),
-        config: Some(toml::from_str(config).unwrap()),
+        config: Some(guard_config::file::parse(config).unwrap()),
         ..Default::default()
     };
     GuardsClient::new(root.clone()).put(put).await.unwrap();
@@ -163,7 +163,7 @@ async fn call_that_never_started_costs_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn third_party_adapters_settle_their_calls() {
     let (node, root, key) = start_with_api_key().await;
-    let config = "default_cost_usd = 0.01\n[[rules]]\nid = 'no-rm'\neffect = 'deny'\ntools = ['rm']";
+    let config = "prices.default_cost_usd = 0.01\n[[rules]]\nid = 'no-rm'\neffect = 'deny'\ntools = ['rm']";
     put_guard(&root, config).await;
     // LiteLLM blocks the whole response, so the allowed call never starts.
     let tool_call = |name: &str| json!({ "id": name, "function": { "name": name, "arguments": "{}" } });

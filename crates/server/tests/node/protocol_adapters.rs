@@ -8,6 +8,7 @@
 
 use std::time::Instant;
 
+use haltgate_wire::guard_config;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 use haltgate_wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
@@ -44,9 +45,10 @@ pub async fn install_guard(root: &tonic::transport::Channel, config: &str) {
     let put = admin::GuardsPutRequest {
         request_id: "guard".to_owned(),
         scope: "org/acme".to_owned(),
-        config: Some(toml::from_str(config).unwrap()),
+        config: Some(guard_config::file::parse(config).unwrap()),
         justification: String::new(),
         signature: Vec::new(),
+        source: String::new(),
     };
     GuardsClient::new(root.clone()).put(put).await.unwrap();
 }
@@ -205,7 +207,7 @@ async fn hook_blocks_unknown_tool_events_and_misspelled_paths() {
 async fn rules_match_both_spellings_of_mcp_tools_and_approvals_match_only_one() {
     let (node, root, key) = start_with_api_key().await;
     let guard = r#"
-        pause_scope = "call"
+        approvals.pause_scope = "call"
         rules = [
             { id = "underscores", effect = "deny", tools = ["mcp__github__delete_*"] },
             { id = "dots", effect = "deny", tools = ["mcp.files.remove"] },
@@ -459,7 +461,7 @@ async fn authzen_checks_the_subject_and_supports_all_batch_semantics() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
     let (node, root, _) = start_with_api_key().await;
-    install_guard(&root, "budget_usd = 10.0\ndefault_cost_usd = 0.01").await;
+    install_guard(&root, "budget_usd = 10.0\nprices.default_cost_usd = 0.01").await;
     // A sidecar is a proxy whose API key may act as several agents.
     let issue = admin::CredentialsIssueRequest {
         request_id: "sidecar".to_owned(),
@@ -467,6 +469,7 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
         agents: vec!["bot-7".to_owned(), "bot-8".to_owned()],
         ttl_seconds: 3_600,
         shared_sessions: true,
+        ..Default::default()
     };
     let issued = CredentialsClient::new(root.clone()).issue(issue).await.unwrap();
     let key = issued.into_inner().key;

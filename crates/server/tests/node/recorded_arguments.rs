@@ -123,33 +123,33 @@ fn parsed(params_json: &[u8]) -> Value {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn guards_select_the_recorded_calls_and_lower_guards_only_record_more() {
     let (all, none) = (
-        "[guard]\nrecord_arguments = 'all'",
-        "[guard]\nrecord_arguments = 'none'",
+        "[guard]\naudit.record_arguments = 'all'",
+        "[guard]\naudit.record_arguments = 'none'",
     );
     let rows: [(&str, &str, &[&str], i64); 6] = [
         ("", "", &["refund"], 30),
-        ("", "record_arguments = 'none'", &[], 0),
+        ("", "audit.record_arguments = 'none'", &[], 0),
         (
             "",
-            "record_arguments = 'denials'\nargument_retention_days = 2",
+            "audit.record_arguments = 'denials'\naudit.argument_retention_days = 2",
             &["delete", "refund"],
             2,
         ),
         (
             all,
-            "record_arguments = 'none'\nargument_retention_days = 1",
+            "audit.record_arguments = 'none'\naudit.argument_retention_days = 1",
             &["search", "delete", "refund"],
             30,
         ),
         (
             none,
-            "record_arguments = 'approvals'\nargument_retention_days = 90",
+            "audit.record_arguments = 'approvals'\naudit.argument_retention_days = 90",
             &["refund"],
             90,
         ),
         (
             "[limits]\nrecorded_arguments_mib = 0",
-            "record_arguments = 'all'",
+            "audit.record_arguments = 'all'",
             &[],
             0,
         ),
@@ -246,7 +246,7 @@ async fn erasure_hides_an_edit_that_the_agent_has_not_used() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn model_calls_are_never_recorded() {
-    let fixture = Fixture::start("", "record_arguments = 'all'").await;
+    let fixture = Fixture::start("", "audit.record_arguments = 'all'").await;
     let request = shackle::PreExecRequest {
         tool_name: String::new(),
         params_json: Vec::new(),
@@ -317,7 +317,7 @@ async fn viewing_arguments_needs_a_role_in_the_organization_and_is_audited() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_session_is_listed_in_pages() {
-    let fixture = Fixture::start("", "record_arguments = 'all'").await;
+    let fixture = Fixture::start("", "audit.record_arguments = 'all'").await;
     let mut agent = fixture.node.agent().await.unwrap();
     for number in 1..=201 {
         let request = fixture.request(number, "search", &json!({ "page": number }));
@@ -334,7 +334,7 @@ async fn long_session_is_listed_in_pages() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn erasure_applies_to_its_scope_and_is_not_undone_by_a_retry_or_a_decision() {
-    let fixture = Fixture::start("", "record_arguments = 'all'").await;
+    let fixture = Fixture::start("", "audit.record_arguments = 'all'").await;
     let session = format!("session/{}", fixture.session);
     let refund = fixture.request(1, "refund", &json!({ "amount": 1250 }));
     let approval = fixture.send(refund.clone()).await.approval_id;

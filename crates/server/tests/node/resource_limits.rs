@@ -10,6 +10,7 @@
 
 use std::time::{Duration, Instant};
 
+use haltgate_wire::admin::budget::set_request;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
 use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
@@ -129,12 +130,7 @@ async fn tenant_admin_commands_are_rate_limited() {
     let fund = async |identity: &str| {
         let channel = node.connect(identity).await.unwrap();
         let calls = (0..300).map(async |number| {
-            let set = admin::BudgetsSetRequest {
-                request_id: format!("{number}"),
-                scope: "org/acme/agent/bot-1".to_owned(),
-                limit: Some(admin::budgets_set_request::Limit::AmountNanos(1)),
-                justification: String::new(),
-            };
+            let set = set_request(format!("{number}"), "org/acme/own/budget/total", "1");
             BudgetsClient::new(channel.clone()).set(set).await.map(drop)
         });
         let responses = futures::future::join_all(calls).await;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use haltgate_client::{ALREADY_ALLOWED, Call, Client, Credentials, GuardedSession, Registration, ToolOutput};
 use haltgate_decision::NanoUsd;
+use haltgate_wire::guard_config;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
 use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
@@ -208,7 +209,7 @@ async fn tags_and_labels_reach_the_rules_of_a_run_with_a_session_key() {
     let put = admin::GuardsPutRequest {
         request_id: "guard".to_owned(),
         scope: "org/acme".to_owned(),
-        config: Some(toml::from_str(rules).unwrap()),
+        config: Some(guard_config::file::parse(rules).unwrap()),
         ..admin::GuardsPutRequest::default()
     };
     GuardsClient::new(root).put(put).await.unwrap();

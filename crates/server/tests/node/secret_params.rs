@@ -27,7 +27,7 @@ async fn start_with_pending_call(settings: &str) -> (TestNode, String, String) {
         .await
         .unwrap();
     let root = node.connect("cluster/admin/root").await.unwrap();
-    let guard = "pause_scope = 'call'\nrules = [{ id = 'pay', effect = 'ask', expr = \"args.to.startsWith('account')\" }]";
+    let guard = "approvals.pause_scope = 'call'\nrules = [{ id = 'pay', effect = 'ask', expr = \"args.to.startsWith('account')\" }]";
     install_guard(&root, guard).await;
     let key = issue(&root, "org/acme/agent/bot-1").await.key;
     let response = pay(&node, &key, "1", json!({ "amount": 5, "to": SECRET })).await;

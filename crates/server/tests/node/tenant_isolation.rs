@@ -118,15 +118,15 @@ const LOOKUPS: [&str; 51] = [
     "Sessions.ResetCircuit, scope",
     "Budgets.Get",
     "Budgets.Get, session",
-    "Budgets.Set, session",
-    "Budgets.Grant, session",
+    "Budgets.Set",
+    "Budgets.Add, session",
     "Budgets.Adjust, session",
     "Budgets.List",
     "Usage.Get",
-    "Budgets.Allocate, session",
-    "Budgets.Return, session",
-    "Budgets.Delete, session",
-    "Budgets.PreviewDelete, session",
+    "Budgets.Override",
+    "Budgets.ListOverrides",
+    "Budgets.Delete",
+    "ListBalances",
     "Guards.Delete",
     "Guards.Preview",
     "Guards.Simulate",
@@ -156,6 +156,8 @@ const EXEMPT: &[&str] = &[
     "Redeem",
     "VerifyAuthorization",
     "Halts.List",
+    // The module `console_pages` tests this one.
+    "Sessions.ListBlocked",
     "Halts.Drill",
     "Guards.List",
     "Approvals.List",
@@ -163,6 +165,11 @@ const EXEMPT: &[&str] = &[
     // The module `recorded_arguments` tests these two.
     "Arguments.Get",
     "Arguments.Erase",
+    // The module `stored_channels` tests this service.
+    "Channels.Set",
+    "Channels.List",
+    "Channels.Test",
+    "Channels.Delete",
     "Cluster.Init",
     "Cluster.Status",
     "Cluster.Members",
@@ -249,6 +256,10 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
     let (session_id, approval_id, scope) = (ids.session.clone(), ids.approval.clone(), ids.scope.to_owned());
     let session_scope = format!("session/{session_id}");
     let (request_id, justification) = ("probe".to_owned(), "probe".to_owned());
+    let budget = match lookup.ends_with("session") {
+        true => session_scope.clone(),
+        false => scope.replace("/guard/", "/budget/").replace("team", "total"),
+    };
     match lookup {
         "PreExec" => agent.pre_exec(call(&session_id, 1)).await.map(drop),
         "PostExec" => {
@@ -405,56 +416,72 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
             };
             sessions.reset_circuit(reset).await.map(drop)
         }
-        "Budgets.Get" => budgets.get(admin::BudgetsGetRequest { scope }).await.map(drop),
-        "Budgets.Get, session" => {
-            let get = admin::BudgetsGetRequest { scope: session_scope };
-            budgets.get(get).await.map(drop)
-        }
-        "Budgets.Set, session" => {
-            let set = admin::BudgetsSetRequest {
-                request_id,
-                scope: session_scope,
-                limit: Some(admin::budgets_set_request::Limit::AmountNanos(1)),
-                justification,
-            };
-            budgets.set(set).await.map(drop)
-        }
-        "Budgets.Grant, session" => {
-            let grant = admin::BudgetsGrantRequest {
-                request_id,
-                scope: session_scope,
-                amount_nanos: 1,
-                justification,
-            };
-            budgets.grant(grant).await.map(drop)
-        }
-        "Budgets.Adjust, session" => {
-            let adjust = admin::BudgetsAdjustRequest {
-                request_id,
-                scope: session_scope,
-                amount_nanos: 1,
-                justification,
-            };
-            budgets.adjust(adjust).await.map(drop)
-        }
-        "Budgets.Allocate, session" => {
-            let allocate = admin::BudgetsAllocateRequest {
-                request_id,
-                scope: session_scope,
-                guard_id: "team".to_owned(),
-                amount_nanos: 1,
+        "Budgets.Get" | "Budgets.Get, session" => budgets
+            .get(admin::BudgetsGetRequest {
+                budget,
                 ..Default::default()
-            };
-            budgets.allocate(allocate).await.map(drop)
-        }
-        "Budgets.Return, session" => {
-            let request = admin::BudgetsReturnRequest {
-                request_id,
-                scope: session_scope,
+            })
+            .await
+            .map(drop),
+        "Budgets.ListOverrides" => budgets
+            .list_overrides(admin::BudgetsListOverridesRequest {
+                budget,
                 ..Default::default()
-            };
-            budgets.r#return(request).await.map(drop)
-        }
+            })
+            .await
+            .map(drop),
+        "Budgets.Set" => budgets
+            .set(admin::BudgetsSetRequest {
+                request_id,
+                budget,
+                justification,
+                settings: Some(Default::default()),
+            })
+            .await
+            .map(drop),
+        "Budgets.Delete" => budgets
+            .delete(admin::BudgetsDeleteRequest {
+                request_id,
+                budget,
+                justification,
+            })
+            .await
+            .map(drop),
+        "Budgets.Override" => budgets
+            .r#override(admin::BudgetsOverrideRequest {
+                request_id,
+                budget,
+                remove: true,
+                ..Default::default()
+            })
+            .await
+            .map(drop),
+        "Budgets.Add, session" => budgets
+            .add(admin::BudgetsAddRequest {
+                request_id,
+                budget,
+                amount: "1".to_owned(),
+                ..Default::default()
+            })
+            .await
+            .map(drop),
+        "Budgets.Adjust, session" => budgets
+            .adjust(admin::BudgetsAdjustRequest {
+                request_id,
+                budget,
+                justification,
+                amount: "1".to_owned(),
+                ..Default::default()
+            })
+            .await
+            .map(drop),
+        "ListBalances" => agent
+            .list_balances(shackle::ListBalancesRequest {
+                organization_id: "acme".to_owned(),
+                agent_id: "bot-1".to_owned(),
+            })
+            .await
+            .map(drop),
         "Usage.Get" => {
             let request = admin::UsageGetRequest {
                 scope: scope.replace("/guard/", "/agent/"),
@@ -467,7 +494,7 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
         }
         "Budgets.List" => {
             let list = admin::BudgetsListRequest {
-                scope,
+                organization_id: "acme".to_owned(),
                 ..Default::default()
             };
             budgets.list(list).await.map(drop)
@@ -502,18 +529,6 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
             };
             guards.delete(delete).await.map(drop)
         }
-        "Budgets.Delete, session" => {
-            let delete = admin::BudgetsDeleteRequest {
-                request_id,
-                scope: session_scope,
-                justification,
-            };
-            budgets.delete(delete).await.map(drop)
-        }
-        "Budgets.PreviewDelete, session" => {
-            let preview = admin::BudgetsPreviewDeleteRequest { scope: session_scope };
-            budgets.preview_delete(preview).await.map(drop)
-        }
         "Guards.Put" | "Guards.PutBundle" => {
             let put = admin::GuardsPutRequest {
                 request_id,
@@ -521,6 +536,7 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
                 config: Some(shackle::GuardConfig::default()),
                 justification,
                 signature: Vec::new(),
+                source: String::new(),
             };
             match lookup {
                 "Guards.Put" => guards.put(put).await.map(drop),

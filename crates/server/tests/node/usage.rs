@@ -40,7 +40,7 @@ async fn usage_is_paged_and_visible_only_to_its_organization() {
     agent.end_session(end).await.unwrap();
 
     let mut request = admin::UsageGetRequest {
-        group_by: vec![admin::UsageGroup::Agent.into(), admin::UsageGroup::Tool.into()],
+        group_by: vec!["agent".into(), "tool".into()],
         page_size: 1,
         ..Default::default()
     };
@@ -89,7 +89,10 @@ async fn invalid_usage_request_names_the_field() {
             with(|request| (request.since_ns, request.until_ns) = (2, 1)),
         ),
         ("interval", with(|request| request.interval = 9)),
-        ("group_by", with(|request| request.group_by = vec![0])),
+        (
+            "group_by",
+            with(|request| request.group_by = vec!["guard".into()]),
+        ),
         ("page_size", with(|request| request.page_size = 10_001)),
         ("page_token", with(|request| request.page_token = "x".to_owned())),
     ] {

@@ -30,8 +30,8 @@ impl<'a> CallAttributes<'a> {
         Self {
             organization: &session.organization,
             agent: &session.agent,
-            attribution: session.attribution_with(call.and_then(|call| call.attribution.as_deref())),
-            guards: path.named().map(|(id, _)| id).collect(),
+            attribution: session.attribution_of(call),
+            guards: path.names().collect(),
             call,
         }
     }

@@ -7,7 +7,8 @@ use std::fmt;
 use haltgate_decision::{Attribute, BudgetName, Digest, DurationNs, OrganizationId, Period, TimeZone};
 
 use crate::encoding::bytes;
-use crate::row::budget::{Filter, Unit};
+use crate::row::budget::{Budget, Filter, Unit};
+use crate::row::refusal::BudgetError;
 use crate::row::usage::Label;
 
 haltgate_decision::stored! {
@@ -57,6 +58,30 @@ haltgate_decision::stored! {
         0 organization: Option<OrganizationId>,
         /// The value of the budget's `each` attribute.
         1 value: Label,
+    }
+}
+
+impl BudgetSettings {
+    /// Returns `base` with these settings. It fails if the amount is invalid for the unit.
+    pub fn applied_to(self, base: Budget) -> Result<Budget, BudgetError> {
+        let unit = self
+            .unit
+            .or(self.argument.as_ref().map(|_| Unit::Argument))
+            .unwrap_or(base.unit);
+        Ok(Budget {
+            has_matched: base.has_matched && self.filter.as_ref().is_none_or(|filter| *filter == base.filter),
+            amount: self.amount.map_or(Ok(base.amount), |text| unit.parse(&text))?,
+            unit,
+            argument: self.argument.or(base.argument),
+            period: self.period.unwrap_or(base.period),
+            time_zone: self.time_zone.or(base.time_zone),
+            filter: self.filter.unwrap_or(base.filter),
+            each: self.each.or(base.each),
+            max_balances: self.max_balances.unwrap_or(base.max_balances),
+            alerts: self.alerts.unwrap_or(base.alerts),
+            reserve_from: self.reserve_from.or(base.reserve_from),
+            ..base
+        })
     }
 }
 

@@ -10,24 +10,39 @@ use haltgate_decision::tool_catalog::Kind;
 use haltgate_decision::{Keyword, Signal, Signals};
 
 use crate::guard::applicable_guards::{GuardPath, ancestry};
+use crate::owner::Owner;
 use crate::row::{Fault, Guard, Read as _, Rows, SharedGuard};
 use crate::scope::GuardScope;
 
-/// Returns the other guards that apply wherever this guard applies: the ceiling, the default guard,
-/// the organization's guard and the guard's ancestors. A parent that does not exist yet is skipped.
+/// Returns the higher guards that apply wherever this guard applies. A parent that does not exist
+/// yet is skipped. An organization's own guards are never above the cluster's, so they cannot block
+/// a change to those.
 pub(crate) fn on_path(
     rows: &(impl Rows + ?Sized),
     scope: &GuardScope,
     guard: &Guard,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
+    if *scope == GuardScope::Ceiling || scope.is_caller_supplied() {
+        return Ok(Vec::new());
+    }
+    let mut ancestors = Vec::new();
+    if scope.owner() == Owner::Organization {
+        ancestors = GuardPath::for_scope(rows, scope, None)?.guards().to_vec();
+        ancestors.retain(|(other, _)| other.owner() == Owner::Cluster);
+    }
     let higher = match scope {
-        GuardScope::Ceiling | GuardScope::Run(..) | GuardScope::Delegation(..) => return Ok(Vec::new()),
-        GuardScope::Default | GuardScope::Organization(_) => GuardScope::Default,
-        GuardScope::Agent(organization, _) | GuardScope::Named(organization, _) => {
-            GuardScope::Organization(organization.clone())
+        GuardScope::Team(id, ..) | GuardScope::Agent(id, ..) | GuardScope::Named(id, ..) => {
+            GuardScope::Organization(id.clone(), scope.owner())
         }
+        _ => GuardScope::Default,
     };
-    let mut ancestors = GuardPath::for_scope(rows, &higher, None)?.guards().to_vec();
+    let path = GuardPath::for_scope(rows, &higher, None)?;
+    ancestors.extend(
+        path.guards()
+            .iter()
+            .filter(|(other, _)| other.owner() == scope.owner())
+            .cloned(),
+    );
     ancestors.extend(parents(rows, scope, guard)?);
     ancestors.retain(|(other, _)| other != scope);
     Ok(ancestors)
@@ -39,13 +54,10 @@ pub(crate) fn parents(
     scope: &GuardScope,
     guard: &Guard,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
-    if let (Some(organization), Some(parent)) = (scope.organization(), &guard.parent) {
-        let parent_scope = GuardScope::Named(organization.clone(), parent.clone());
-        if rows.guard(&parent_scope)?.is_some() {
-            return ancestry(rows, organization, Some(parent));
-        }
+    match guard.parent.as_ref().and_then(|id| scope.with_name(id)) {
+        Some(parent) if rows.guard(&parent)?.is_some() => ancestry(rows, scope, guard.parent.as_ref()),
+        _ => Ok(Vec::new()),
     }
-    Ok(Vec::new())
 }
 
 /// Returns the guards whose policy keys must sign a change to this guard. These are the guards

@@ -1,10 +1,11 @@
 //! The [guard path](crate::GuardPath) of a session, and the effective guard that results from it.
 //!
 //! From the highest to the lowest, the [guards](crate::Guard) on the path are the ceiling, the
-//! default guard, the organization's guard, the agent's guard, and the named guard that the session
-//! registered under. Each is preceded by its ancestors. The limits that the caller supplied for the
-//! session's run come last, followed by the guard of each delegation from the root down to the
-//! session.
+//! default guard, the cluster's guards within the organization, and the organization's own. Each
+//! [`Owner`] can have a guard for the organization, the team, the agent, and the name that the
+//! session registered under. Each is preceded by its ancestors. The limits that the caller supplied
+//! for the session's run come last, followed by the guard of each delegation from the root down to
+//! the session.
 //!
 //! The effective guard combines the settings of the guards that are enforced (section 9 of the
 //! specification). A guard in observe mode has no part in it.
@@ -14,16 +15,16 @@
 
 use haltgate_decision::breaker::session_limits::Rate;
 use haltgate_decision::facts::Mode;
-use haltgate_decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
+use haltgate_decision::{AgentId, AttributeValue, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
 
 use crate::command::PreExec;
 use crate::guard::inheritance::{
-    combine, conversation_settings, guard_limiting_subagents, limits_repeats, lowest_budget,
+    combine, conversation_settings, fixed_defaults, guard_limiting_subagents, limits_repeats, lowest_budget,
 };
 use crate::guard::run_limits;
+use crate::owner::Owner;
 use crate::row::budget_hold::HoldCharge;
-use crate::row::guard::{LatchScope, Setting, SettingSet};
-use crate::row::session::SharedBy;
+use crate::row::guard::{LatchScope, Setting, SettingSet, SharedBy};
 use crate::row::shared_guard::{Combination, CombinationVariant};
 use crate::row::{BudgetScope, Fault, Guard, Key, Read, Record, Rows, Session, SharedGuard, Window};
 use crate::scope::GuardScope;
@@ -32,8 +33,7 @@ use crate::session_tree;
 /// The maximum depth of a guard tree.
 pub const GUARD_DEPTH_MAX: usize = 16;
 
-/// The guards that apply to a session, outermost first, followed by the ceiling if there is one and
-/// by the limits of the run. The path is never empty.
+/// The guards that apply to a session, from the highest down. The path is never empty.
 #[derive(Debug, Clone)]
 pub struct GuardPath {
     guards: Vec<(GuardScope, SharedGuard)>,
@@ -55,8 +55,8 @@ impl GuardPath {
         session: &Session,
         in_conversation: bool,
     ) -> Result<Self, Fault> {
-        let scope = GuardScope::Agent(session.organization.clone(), session.agent.clone());
-        let mut guards = load_guards(rows, &scope, session.guard.as_ref())?;
+        let scopes = agent_scopes(&session.organization, &session.agent, session.team());
+        let mut guards = load_guards(rows, scopes, session.guard.as_ref())?;
         let ancestors = session_tree::ancestors(rows, session)?;
         let root = ancestors.last().map_or(session, |root| &root.row);
         let mut layers = match root.limit_layers.and_then(|count| Some((count, root.run_id()?))) {
@@ -76,7 +76,7 @@ impl GuardPath {
             }
         }
         let variant = CombinationVariant {
-            is_granted_by_key: session.shared_by.map(|by| by == SharedBy::ApiKey),
+            shared_by: session.shared_by,
             limit_layers: layers.len(),
             in_conversation: in_conversation && session.shared_by.is_some(),
         };
@@ -88,18 +88,14 @@ impl GuardPath {
         })
     }
 
-    /// Loads the guard path for a session of an agent that registers under the guard `named`.
+    /// Loads the guard path for a session of an agent that registers under no named guard.
     pub fn for_agent(
         rows: &(impl Rows + ?Sized),
         organization: &OrganizationId,
         agent: &AgentId,
-        named: Option<&GuardId>,
+        team: Option<&AttributeValue>,
     ) -> Result<Self, Fault> {
-        Self::for_scope(
-            rows,
-            &GuardScope::Agent(organization.clone(), agent.clone()),
-            named,
-        )
+        load_guards(rows, agent_scopes(organization, agent, team), None).map(Self::without_session)
     }
 
     /// Loads the guards that apply wherever the guard of `scope` applies, followed by the guard
@@ -109,12 +105,29 @@ impl GuardPath {
         scope: &GuardScope,
         named: Option<&GuardId>,
     ) -> Result<Self, Fault> {
-        let guards = load_guards(rows, scope, named)?;
-        Ok(Self {
+        Self::for_scope_in_team(rows, scope, None, named)
+    }
+
+    /// Works like [`Self::for_scope`], and also includes the guards of a team's scope.
+    pub fn for_scope_in_team(
+        rows: &(impl Rows + ?Sized),
+        scope: &GuardScope,
+        team: Option<&GuardScope>,
+        named: Option<&GuardId>,
+    ) -> Result<Self, Fault> {
+        let organization = scope
+            .organization()
+            .map(|id| GuardScope::Organization(id.clone(), Owner::Cluster));
+        let inner = organization.as_ref().map(|_| scope.clone());
+        load_guards(rows, [organization, team.cloned(), inner], named).map(Self::without_session)
+    }
+
+    fn without_session(guards: Vec<(GuardScope, SharedGuard)>) -> Self {
+        Self {
             combined: cached_combination(&guards, CombinationVariant::default()),
             guards,
             ancestors: Vec::new(),
-        })
+        }
     }
 
     /// Returns the ancestors of a delegated session as they were when the path was loaded, from its
@@ -210,7 +223,7 @@ impl GuardPath {
             Some(budget) => Some((budget, Mode::Enforce)),
             // An organization's balance is always enforced, so observe mode cannot set it.
             None if kind == BudgetScope::Organization => None,
-            None => lowest_budget(highest_first(&self.guards), kind).map(|budget| (budget, Mode::Observe)),
+            None => lowest_budget(self.guards.iter(), kind).map(|budget| (budget, Mode::Observe)),
         }
     }
 
@@ -234,7 +247,7 @@ impl GuardPath {
         guard_limiting_subagents(self.enforced())
     }
 
-    /// Returns the individual guards, outermost first, then the ceiling and the run's limits.
+    /// Returns the individual guards, from the highest down.
     pub fn guards(&self) -> &[(GuardScope, SharedGuard)] {
         &self.guards
     }
@@ -243,11 +256,6 @@ impl GuardPath {
     pub fn run_limits(&self) -> impl Iterator<Item = &Guard> {
         let layers = self.guards.iter().filter(|(scope, _)| scope.is_caller_supplied());
         layers.map(|(_, guard)| &**guard)
-    }
-
-    /// Iterates over the guards from the ceiling down, with their indexes in `guards`.
-    pub(crate) fn top_down(&self) -> impl Iterator<Item = (usize, &Guard)> {
-        ranked(&self.guards).map(|(index, (_, guard))| (index, &**guard))
     }
 
     /// Returns whether any guard has policy rules.
@@ -311,11 +319,30 @@ impl GuardPath {
         highest.map(|highest| highest.max(minimum))
     }
 
-    /// Iterates over the named guards on the path, outermost first.
+    /// Iterates over the named guards on the path, from the highest down. A name occurs twice if
+    /// both owners have a guard with it.
     pub fn named(&self) -> impl DoubleEndedIterator<Item = (&GuardId, &Guard)> {
         self.guards
             .iter()
             .filter_map(|(scope, guard)| Some((scope.named()?, &**guard)))
+    }
+
+    /// Iterates over the different names of the guards on the path, from the highest down.
+    pub fn names(&self) -> impl Iterator<Item = &GuardId> {
+        let names = || self.named().map(|(id, _)| id);
+        names()
+            .enumerate()
+            .filter(move |(index, id)| names().take(*index).all(|earlier| earlier != *id))
+            .map(|(_, id)| id)
+    }
+
+    /// Returns whether a session's agent may run under the name that the session registered under.
+    /// The highest guard with that name grants this, and the other one can only narrow it.
+    pub fn permits_agent(&self, session: &Session) -> bool {
+        let guards = self.named().filter(|(id, _)| Some(*id) == session.guard.as_ref());
+        guards.enumerate().all(|(index, (_, guard))| {
+            guard.permits_agent(&session.agent) || (index > 0 && guard.agents.is_empty())
+        })
     }
 
     /// Returns whether the named guard is on the path.
@@ -351,30 +378,60 @@ impl GuardPath {
     }
 }
 
-/// Loads the guards of [`GuardPath::for_scope`], outermost first and followed by the ceiling.
+fn agent_scopes(
+    organization: &OrganizationId,
+    agent: &AgentId,
+    team: Option<&AttributeValue>,
+) -> [Option<GuardScope>; 3] {
+    [
+        Some(GuardScope::Organization(organization.clone(), Owner::Cluster)),
+        team.map(|team| GuardScope::Team(organization.clone(), team.clone(), Owner::Cluster)),
+        Some(GuardScope::Agent(
+            organization.clone(),
+            agent.clone(),
+            Owner::Cluster,
+        )),
+    ]
+}
+
+/// Loads a path with the guards that either owner has for `scopes` and for the name `named`.
 fn load_guards(
     rows: &(impl Rows + ?Sized),
-    scope: &GuardScope,
+    mut scopes: [Option<GuardScope>; 3],
     named: Option<&GuardId>,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
     let default = rows.guard(&GuardScope::Default)?;
     let default = default.ok_or(Fault::Missing(Key::Guard(GuardScope::Default)))?;
+    let branches = match scopes
+        .iter()
+        .flatten()
+        .find_map(GuardScope::organization)
+        .zip(named)
+    {
+        Some((organization, id)) => named_branches(rows, organization, id)?,
+        None => Vec::new(),
+    };
     let mut guards = Vec::new();
-    if let Some(organization) = scope.organization() {
-        let mut add = |(scope, guard)| {
-            if guards.iter().all(|(known, _)| *known != scope) {
-                guards.push((scope, guard));
-            }
-        };
-        for scope in [GuardScope::Organization(organization.clone()), scope.clone()] {
-            if let Some(guard) = rows.guard(&scope)? {
-                ancestry(rows, organization, guard.parent.as_ref())?
+    let mut add = |(scope, guard)| {
+        if guards.iter().all(|(known, _)| *known != scope) {
+            guards.push((scope, guard));
+        }
+    };
+    for owner in Owner::HIGHEST_FIRST {
+        scopes = scopes.map(|scope| scope.map(|scope| scope.with_owner(owner)));
+        for scope in scopes.iter().flatten() {
+            if let Some(guard) = rows.guard(scope)? {
+                ancestry(rows, scope, guard.parent.as_ref())?
                     .into_iter()
                     .for_each(&mut add);
-                add((scope, guard));
+                add((scope.clone(), guard));
             }
         }
-        ancestry(rows, organization, named)?.into_iter().for_each(add);
+        branches
+            .iter()
+            .filter(|(scope, _)| scope.owner() == owner)
+            .cloned()
+            .for_each(&mut add);
     }
     // A default guard that sets nothing is left out if the organization or the agent has a
     // guard. Most paths then have a single guard, which needs no combining.
@@ -382,11 +439,36 @@ fn load_guards(
     if !sets_nothing || guards.iter().all(|(scope, _)| scope.named().is_some()) {
         guards.insert(0, (GuardScope::Default, default));
     }
-    guards.extend(
-        rows.guard(&GuardScope::Ceiling)?
-            .map(|ceiling| (GuardScope::Ceiling, ceiling)),
-    );
+    if let Some(ceiling) = rows.guard(&GuardScope::Ceiling)? {
+        guards.insert(0, (GuardScope::Ceiling, ceiling));
+    }
     Ok(guards)
+}
+
+/// Returns each owner's guard with the name `id`, preceded by its ancestors. A deleted guard counts
+/// only if no guard has the name now, which can happen after a session has ended.
+pub(crate) fn named_branches(
+    rows: &(impl Rows + ?Sized),
+    organization: &OrganizationId,
+    id: &GuardId,
+) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
+    let scope = |owner| GuardScope::Named(organization.clone(), id.clone(), owner);
+    let mut branches = Vec::new();
+    for is_deleted in [false, true] {
+        for scope in Owner::HIGHEST_FIRST.map(scope) {
+            if let Some(guard) = rows
+                .guard_or_deletion(&scope)?
+                .filter(|guard| guard.deleted == is_deleted)
+            {
+                branches.extend(ancestry(rows, &scope, guard.parent.as_ref())?);
+                branches.push((scope, guard));
+            }
+        }
+        if !branches.is_empty() {
+            return Ok(branches);
+        }
+    }
+    Err(Fault::Missing(Key::Guard(scope(Owner::Cluster))))
 }
 
 /// Returns the combination of a path's guards, which the innermost one caches.
@@ -399,7 +481,7 @@ fn cached_combination(all: &[(GuardScope, SharedGuard)], variant: CombinationVar
         limit_layers: 0,
         ..variant
     };
-    let mut combined = match guards.iter().rfind(|(scope, _)| *scope != GuardScope::Ceiling) {
+    let mut combined = match guards.last() {
         Some((_, guard)) => guard.cached_combination(guards, variant, || combination(guards, variant)),
         None => combination(guards, variant),
     };
@@ -416,17 +498,21 @@ fn cached_combination(all: &[(GuardScope, SharedGuard)], variant: CombinationVar
 fn combination(guards: &[(GuardScope, SharedGuard)], variant: CombinationVariant) -> Combination {
     let effective = match guards {
         // A single guard needs no combining, so reuse it instead of copying it.
-        [(_, only)] if only.mode == Mode::Enforce => only.clone(),
+        [(scope, only)]
+            if only.mode == Mode::Enforce && !only.explicit_settings().intersects(fixed_defaults(scope)) =>
+        {
+            only.clone()
+        }
         guards => combine(enforced(guards)).into(),
     };
     let is_observed = guards.iter().any(|(_, guard)| guard.mode == Mode::Observe);
-    let observed = is_observed.then(|| combine(highest_first(guards)).into());
+    let observed = is_observed.then(|| combine(guards.iter()).into());
     // If many runs of the agent share the session, switch off the limits that assume a single run. A
     // guard can withdraw that permission while the session is open.
     let retained = variant
-        .is_granted_by_key
-        .filter(|by_key| effective.shared_session.unwrap_or(*by_key))
-        .map(|by_key| settings_above_shared_grant(guards, by_key));
+        .shared_by
+        .filter(|by| effective.shared_session.unwrap_or(*by != SharedBy::Guard))
+        .map(|by| settings_above_shared_grant(guards, by));
     let for_session = |mut guard: SharedGuard| {
         if let Some(retained) = retained {
             let retained = match variant.in_conversation && !guard.breakers.ignore_subagents {
@@ -448,11 +534,15 @@ fn combination(guards: &[(GuardScope, SharedGuard)], variant: CombinationVariant
 }
 
 /// Returns the settings that still apply to a shared session. These are the settings of the guards
-/// that rank above the guard or API key that permitted the session. An API key ranks below the
-/// ceiling and the default guard, and above the guards of its organization.
-fn settings_above_shared_grant(guards: &[(GuardScope, SharedGuard)], is_granted_by_key: bool) -> SettingSet {
+/// that rank above the guard or API key that permitted the session. An API key ranks just above
+/// the guards that its issuer can write within the organization.
+fn settings_above_shared_grant(guards: &[(GuardScope, SharedGuard)], by: SharedBy) -> SettingSet {
     let higher = enforced(guards).take_while(|(scope, guard)| {
-        guard.shared_session != Some(true) && (!is_granted_by_key || scope.organization().is_none())
+        guard.shared_session != Some(true)
+            && match by {
+                SharedBy::Guard => true,
+                SharedBy::ApiKey(issuer) => scope.organization().is_none() || scope.owner() > issuer,
+            }
     });
     higher.fold(SettingSet::EMPTY, |settings, (_, guard)| {
         settings.union(guard.explicit_settings())
@@ -466,40 +556,22 @@ fn combined_digest(guards: &[(GuardScope, SharedGuard)]) -> Digest {
     }
 }
 
-/// Iterates over the guards of a path with their indexes, but moves the ceiling to the front.
-fn ranked(
-    guards: &[(GuardScope, SharedGuard)],
-) -> impl Iterator<Item = (usize, &(GuardScope, SharedGuard))> + Clone {
-    let all = guards.iter().enumerate();
-    let ceiling = all
-        .clone()
-        .filter(|(_, (scope, _))| *scope == GuardScope::Ceiling);
-    ceiling.chain(all.filter(|(_, (scope, _))| *scope != GuardScope::Ceiling))
-}
-
-fn highest_first(
-    guards: &[(GuardScope, SharedGuard)],
-) -> impl Iterator<Item = &(GuardScope, SharedGuard)> + Clone {
-    ranked(guards).map(|(_, guard)| guard)
-}
-
 fn enforced(
     guards: &[(GuardScope, SharedGuard)],
 ) -> impl Iterator<Item = &(GuardScope, SharedGuard)> + Clone {
-    highest_first(guards).filter(|(_, guard)| guard.mode == Mode::Enforce)
+    guards.iter().filter(|(_, guard)| guard.mode == Mode::Enforce)
 }
 
-/// Returns a named guard and its ancestors, outermost first. The result is empty if `named` is
-/// `None`.
+/// Returns the guard `named` of the organization and owner of `from`, preceded by its ancestors.
+/// The result is empty if `named` is `None`.
 pub(crate) fn ancestry(
     rows: &(impl Rows + ?Sized),
-    organization: &OrganizationId,
+    from: &GuardScope,
     named: Option<&GuardId>,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
     let mut ancestry = Vec::new();
     let mut next = named.cloned();
-    while let Some(id) = next.take() {
-        let scope = GuardScope::Named(organization.clone(), id);
+    while let Some(scope) = next.take().and_then(|id| from.with_name(&id)) {
         let key = Key::Guard(scope.clone());
         // INVARIANT: a parent is created before its children and never changes, and no tree is
         // deeper than the limit. Anything else means that the rows are corrupt.
@@ -525,7 +597,7 @@ mod tests {
             let guards = [GuardScope::Ceiling, GuardScope::Default, GuardScope::Default]
                 .map(|scope| (scope, SharedGuard::from(Guard::default())));
             let variant = CombinationVariant {
-                is_granted_by_key: None,
+                shared_by: None,
                 limit_layers,
                 in_conversation: false,
             };

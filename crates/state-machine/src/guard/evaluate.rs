@@ -29,7 +29,10 @@ use crate::session_tree;
 
 /// Iterates over the guards whose catalogs the guards in `mode` see, from the ceiling down.
 pub fn visible_guards(path: &GuardPath, mode: Mode) -> impl Iterator<Item = (usize, &Guard)> {
-    path.top_down()
+    path.guards()
+        .iter()
+        .map(|(_, guard)| &**guard)
+        .enumerate()
         .filter(move |(_, guard)| mode == Mode::Observe || guard.mode == Mode::Enforce)
 }
 
@@ -251,7 +254,7 @@ impl RuleEvaluation {
             tool.types.extend(&proposal.call_type);
             tool.blast_radius = tool.blast_radius.max(proposal.blast_radius);
             tool.irreversible |= proposal.irreversible;
-            for (_, guard) in path.top_down().filter(|(_, guard)| guard.mode == mode) {
+            for (_, guard) in path.guards().iter().filter(|(_, guard)| guard.mode == mode) {
                 self.check_tool_type(guard, &tool);
             }
         }

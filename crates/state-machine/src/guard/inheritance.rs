@@ -19,6 +19,7 @@
 use haltgate_decision::policy::Effect;
 use haltgate_decision::{HitlRule, NanoUsd, Rule, RuleSet};
 
+use crate::owner::Owner;
 use crate::row::guard::{BudgetScope, Guard, LatchScope, RecordArguments, Setting, SettingSet, Unsettled};
 use crate::row::outcome::UnresolvedPolicy;
 use crate::row::shared_guard::SharedGuard;
@@ -69,7 +70,7 @@ pub(super) fn combine<'g>(guards: impl Iterator<Item = &'g (GuardScope, SharedGu
         // A guard with owners can only tighten a setting, even if it has its default value.
         let is_owned = !guard.owners.is_empty();
         for setting in settings.iter().filter(|setting| setting.is_merged) {
-            if is_owned || fixed.contains(setting) {
+            if is_owned || fixed.union(fixed_defaults(scope)).contains(setting) {
                 setting.tighten(&mut combined, guard);
             } else {
                 setting.copy(&mut combined, guard);
@@ -80,7 +81,7 @@ pub(super) fn combine<'g>(guards: impl Iterator<Item = &'g (GuardScope, SharedGu
         set_only_by_ceiling = match scope {
             GuardScope::Ceiling => settings,
             _ if is_owned => set_only_by_ceiling,
-            _ => set_only_by_ceiling.without(settings),
+            _ => set_only_by_ceiling.without(settings.without(fixed_defaults(scope))),
         };
     }
     // The ceiling is an upper bound, so it does not loosen a default.
@@ -96,6 +97,15 @@ pub(super) fn combine<'g>(guards: impl Iterator<Item = &'g (GuardScope, SharedGu
     }
     combined.budget = lowest_budget(guards, combined.budget_scope);
     combined
+}
+
+/// Returns the settings whose defaults the guard of `scope` can only tighten. An organization must
+/// not lower the price with which the cluster's budgets are charged.
+pub(super) fn fixed_defaults(scope: &GuardScope) -> SettingSet {
+    match scope.owner() {
+        Owner::Cluster => SettingSet::EMPTY,
+        Owner::Organization => SettingSet::of(&[Setting::other_models]),
+    }
 }
 
 /// Returns the lowest `budget` that `guards` set for one kind of account.
@@ -169,7 +179,7 @@ pub(super) fn inherited_settings(scope: &GuardScope, guard: &SharedGuard) -> Set
         GuardScope::Named(..) | GuardScope::Ceiling | GuardScope::Run(..) | GuardScope::Delegation(..) => {
             guard.explicit_settings().without(OWN_ACCOUNT)
         }
-        GuardScope::Default | GuardScope::Organization(_) | GuardScope::Agent(..) => {
+        GuardScope::Default | GuardScope::Organization(..) | GuardScope::Team(..) | GuardScope::Agent(..) => {
             guard.explicit_settings()
         }
     }

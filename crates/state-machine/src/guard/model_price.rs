@@ -3,14 +3,15 @@
 //! The state machine does not read the price table, so a command carries what the table of the
 //! proposing node says, as a [`Quote`].
 //!
-//! The operator's price is one that a cluster-wide user wrote into a guard, and otherwise the
-//! cost that the provider states or the table's. A tenant can only raise it, because it could
-//! otherwise spend more than the budget that the operator has given it. A model that nothing lists
-//! has the fallback price.
+//! The operator's price is the one in the cluster's guards, and otherwise the cost that the provider
+//! states, the table's price or the fallback price. An organization's own guards can only raise it,
+//! because the organization could otherwise spend more than the operator has given it.
 
 use haltgate_decision::NanoUsd;
 
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::inheritance::combine;
+use crate::owner::Owner;
 use crate::row::Guard;
 use crate::row::guard::Setting;
 use crate::row::price::{ListPrice, PRICED_TOKENS, Quote, TokenPrice, Tokens};
@@ -148,7 +149,7 @@ impl GuardPath {
                     prices.push(row.price);
                 }
             }
-            let replaces_table = is_named && (scope.organization().is_none() || guard.prices.by_operator);
+            let replaces_table = is_named && scope.owner() == Owner::Cluster;
             GuardPrices {
                 scope,
                 prices,
@@ -156,6 +157,14 @@ impl GuardPath {
             }
         });
         matching.filter(|found| !found.prices.is_empty()).collect()
+    }
+
+    /// Returns the fallback price that would apply without the organization's own guards.
+    fn cluster_fallback_price(&self) -> TokenPrice {
+        let setters = self.enforced().filter(|(scope, guard)| {
+            scope.owner() == Owner::Cluster && guard.explicit_settings().contains(&Setting::other_models)
+        });
+        combine(setters).prices.other_models
     }
 
     /// Returns the cost of tokens whose cost in the price table is `in_table`.
@@ -182,7 +191,17 @@ impl GuardPath {
             }
             (_, Some(in_table)) => (in_table, PriceSource::Table),
             (Some((cost, scope)), None) => {
-                match self.listed_price(in_guard, &Setting::other_models, fallback) {
+                let is_tenant_price = prices
+                    .iter()
+                    .all(|found| found.scope.owner() == Owner::Organization);
+                let floor = is_tenant_price.then(|| {
+                    self.cluster_fallback_price()
+                        .cost(tokens, quote.surcharge_percent)
+                });
+                match self
+                    .listed_price(in_guard, &Setting::other_models, fallback)
+                    .max(floor)
+                {
                     Some(minimum) if minimum > cost => (minimum, PriceSource::Fallback),
                     _ => (cost, PriceSource::Guard(scope)),
                 }

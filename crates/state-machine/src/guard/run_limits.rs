@@ -9,7 +9,6 @@
 //! weakens another, so a new list goes into a further guard. These guards are called layers.
 //!
 //! Because the limits are guards, rule evaluation, audit replay and restore need no special case.
-//! Only the listed settings are accepted, so a new one is rejected until someone has reviewed it.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +16,7 @@ use haltgate_decision::HitlRule;
 use haltgate_decision::facts::Mode;
 use haltgate_decision::session_labels::LABELS_MAX;
 
-use crate::row::guard::{BudgetScope, Guard, Setting, SettingSet, Unsettled};
+use crate::row::guard::{BudgetScope, Guard, InRunLimits, Setting, SettingSet, Unsettled};
 use crate::row::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::steps::GuardSteps;
 use crate::row::{Fault, Read as _, Rows, Run, SharedGuard};
@@ -27,66 +26,10 @@ use crate::work_limit::{self, BRANCH_STEPS_MAX};
 /// The maximum number of layers of one run. Every call of the run evaluates all of them.
 pub const LIMIT_LAYERS_MAX: u8 = 8;
 
-/// The settings whose values are tightened in the first layer.
-pub(super) const MERGED_SETTINGS: SettingSet = SettingSet::of(&[
-    Setting::budget,
-    Setting::max_call,
-    Setting::max_level,
-    Setting::max_cost,
-    Setting::max_tokens,
-    Setting::max_total_calls,
-    Setting::max_delegation_depth,
-    Setting::max_delegation_fanout,
-    Setting::max_delegation_ttl,
-    Setting::timeout,
-    Setting::call_deadline,
-    Setting::max_repeat_calls,
-    Setting::error_amplification,
-    Setting::error_signals_in_params,
-    Setting::probabilistic,
-    Setting::hitl,
-    Setting::approval_ttl,
-    Setting::follow_approvals,
-    Setting::pause_scope,
-    Setting::trip_policy,
-    Setting::unsettled,
-    Setting::settle_at_least_hold,
-    Setting::require_params,
-    Setting::warn_at,
-    Setting::name_streak,
-    Setting::storm,
-    Setting::cycle,
-    Setting::error_rate,
-    Setting::denials,
-    Setting::result_aware,
-    Setting::ignore_subagents,
-    Setting::warnings_before_trip,
-    Setting::repeats,
-    Setting::max_repeats_same_result,
-    Setting::max_repeats_any_result,
-    Setting::max_polling_repeats,
-    Setting::unreported_streak_threshold,
-    Setting::failure_excess_threshold,
-]);
-
-/// The settings that apply separately for each layer.
-pub(super) const LAYERED_SETTINGS: SettingSet = SettingSet::of(&[
-    Setting::rules,
-    Setting::tools,
-    Setting::workspace,
-    Setting::types,
-    Setting::allowed_types,
-    Setting::allowed_tools,
-    Setting::allowed_models,
-    Setting::tool_limits,
-    Setting::rate,
-    Setting::window,
-]);
+const MERGED_SETTINGS: SettingSet = InRunLimits::Merged.settings();
+const LAYERED_SETTINGS: SettingSet = InRunLimits::Layered.settings();
 
 /// Returns the first setting that could loosen a guard or affect another run.
-///
-/// INVARIANT: a setting is forbidden unless this module lists it, so a new setting is safe by
-/// default.
 pub fn forbidden_setting(limits: &Guard) -> Option<&'static Setting> {
     let is_permitted = |setting: &Setting| match *setting {
         setting if setting == Setting::mode => limits.mode == Mode::Enforce,

@@ -58,13 +58,13 @@ fn replace(rows: &mut dyn RowsMut, mut old: Option<Key>, mut new: Option<Key>) -
 
 /// Returns the entries that a guard has under its parent and under its required guard.
 pub(crate) fn entries(rows: &(impl Rows + ?Sized), scope: &GuardScope) -> Result<[Option<Key>; 2], Fault> {
-    let (Some(organization), Some(guard)) = (scope.organization(), rows.guard(scope)?) else {
+    let Some(guard) = rows.guard(scope)? else {
         return Ok([None, None]);
     };
     let steps = guard.steps().total + steps_below(rows, scope)?;
     Ok(
         [(&guard.parent, steps), (&guard.required_guard, 0)].map(|(id, steps)| {
-            let target = GuardScope::Named(organization.clone(), id.clone()?);
+            let target = scope.with_name(id.as_ref()?)?;
             let rank = !u64::try_from(steps).unwrap_or(u64::MAX);
             (target != *scope).then(|| Key::GuardDependent(target, rank, scope.clone().into()))
         }),
@@ -93,10 +93,8 @@ pub(crate) fn branch_steps(
     guard: &SharedGuard,
 ) -> Result<usize, Fault> {
     let mut steps = guard.steps().total + steps_below(rows, scope)?;
-    if let Some(organization) = scope.organization() {
-        for (_, ancestor) in ancestry(rows, organization, guard.parent.as_ref())? {
-            steps += ancestor.steps().total;
-        }
+    for (_, ancestor) in ancestry(rows, scope, guard.parent.as_ref())? {
+        steps += ancestor.steps().total;
     }
     Ok(steps)
 }

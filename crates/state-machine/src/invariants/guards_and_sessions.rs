@@ -14,7 +14,8 @@ use haltgate_decision::session_labels::LABELS_MAX;
 use haltgate_decision::{ApprovalId, GuardId, Labels, OrganizationId, SessionId, Timestamp};
 
 use super::Check;
-use crate::guard::applicable_guards::{GUARD_DEPTH_MAX, ancestry};
+use crate::guard::applicable_guards::GUARD_DEPTH_MAX;
+use crate::owner::Owner;
 use crate::row::{BalanceId, Guard, Halt, HaltMode, Hold, Key, Row, ScopeState, Session, Timer};
 use crate::scope::{GuardScope, Scope, ScopeId};
 
@@ -28,7 +29,11 @@ impl Check<'_> {
         let mut next_parent = guard.parent.as_ref().filter(|_| !guard.deleted);
         let mut seen = BTreeSet::new();
         while let Some(parent) = next_parent {
-            let key = Key::Guard(GuardScope::Named(organization.clone(), parent.clone()));
+            let key = Key::Guard(GuardScope::Named(
+                organization.clone(),
+                parent.clone(),
+                scope.owner(),
+            ));
             let stored = self.rows.get(&key);
             let Some(Row::SharedGuard(found)) =
                 stored.filter(|row| !matches!(row, Row::SharedGuard(found) if found.deleted))
@@ -83,9 +88,7 @@ impl Check<'_> {
             }
         }
         // The session counts toward its agent's membership in its guard and in every ancestor.
-        let ancestors =
-            ancestry(self.rows, &session.organization, session.guard.as_ref()).unwrap_or_default();
-        for guard in ancestors.iter().filter_map(|(scope, _)| scope.named()) {
+        for guard in session.guard_names() {
             let state = self.scope_states.entry(session.agent_scope()).or_default();
             state.enter(guard);
             if session.ended_at.is_some() {
@@ -93,8 +96,16 @@ impl Check<'_> {
             }
         }
         if let Some(guard) = &session.guard {
-            let named = GuardScope::Named(session.organization.clone(), guard.clone());
-            let exists = self.rows.contains_key(&Key::Guard(named));
+            let key = |owner| {
+                Key::Guard(GuardScope::Named(
+                    session.organization.clone(),
+                    guard.clone(),
+                    owner,
+                ))
+            };
+            let exists = Owner::HIGHEST_FIRST
+                .into_iter()
+                .any(|owner| self.rows.contains_key(&key(owner)));
             self.require(exists, || {
                 format!("guard {guard} has a session, but does not exist")
             });

@@ -9,8 +9,8 @@ use haltgate_decision::SessionId;
 use super::Check;
 use crate::guard::run_limits::forbidden_setting;
 use crate::row::key::CallFingerprint;
-use crate::row::{Guard, Key, PendingAction, Row, Run, Session, Timer};
-use crate::scope::{GuardScope, RunId, Scope, ScopeId};
+use crate::row::{BalanceId, Guard, Key, PendingAction, Row, Run, Session, Timer};
+use crate::scope::{GuardScope, RunId, Scope};
 
 impl<'a> Check<'a> {
     fn find_run(&self, id: &RunId) -> Option<&'a Run> {
@@ -105,12 +105,15 @@ impl<'a> Check<'a> {
             Some(Row::SharedGuard(limits)) => limits.budget,
             _ => None,
         };
-        let account = self.find_account(&ScopeId::Session(id.clone()));
+        let enforced = match self.rows.get(&Key::Balance(BalanceId::session(id))) {
+            Some(Row::Balance(balance)) => balance.run_budget,
+            _ => None,
+        };
         self.find_run(&run).is_some_and(|run| {
             run.session.as_ref() == Some(id)
                 && run.limit_layers() == session.limit_layers
-                && budget == account.and_then(|account| Some(account.run_budget?.total))
-                && run.pause.is_some() == session.paused_by_operator
+                && budget == enforced.map(|enforced| enforced.total)
+                && run.pause.is_some() == session.pause.is_some()
                 && (run.trip.is_none() || session.trip.is_some())
                 && run.labels.is_none()
         })

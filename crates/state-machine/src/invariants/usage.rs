@@ -96,6 +96,7 @@ impl AuditedUsage {
         let owner = UsageOwner {
             organization: OrganizationId::parse(&entry.organization_id).map_err(|_| malformed())?,
             agent: Label::new(&entry.agent_id),
+            attribution: entry.attribution.as_deref().map(Box::from),
         };
         if totals.cost.nanos().unsigned_abs() > LARGE_NANOS {
             self.saturated.insert(owner.organization.clone());
@@ -114,7 +115,9 @@ impl AuditedUsage {
                     add_to_hour_and_day(&mut stored, owner, totals);
                 }
                 (Key::UsagePeriod(interval, start, owner), Row::UsagePeriod(period)) => {
-                    let sum = stored.entry((*interval, *start, owner.clone())).or_default();
+                    let sum = stored
+                        .entry((*interval, *start, without_tags(owner)))
+                        .or_default();
                     period.entries.iter().for_each(|(_, totals)| sum.add(totals));
                 }
                 _ => {}
@@ -149,13 +152,27 @@ impl AuditedUsage {
     }
 }
 
+/// Removes the tags, because an entry does not state for which of them usage is kept.
+fn without_tags(owner: &UsageOwner) -> UsageOwner {
+    let mut attribution = owner.attribution();
+    attribution.tags.clear();
+    UsageOwner {
+        attribution: attribution.to_text().map(Box::from),
+        ..owner.clone()
+    }
+}
+
 fn add_to_hour_and_day(
     periods: &mut BTreeMap<PeriodId, UsageTotals>,
     owner: &UsageOwner,
     totals: &UsageTotals,
 ) {
     for interval in [Interval::Hour, Interval::Day] {
-        let id = (interval, interval.start(totals.last_activity), owner.clone());
+        let id = (
+            interval,
+            interval.start(totals.last_activity),
+            without_tags(owner),
+        );
         periods.entry(id).or_default().add(totals);
     }
 }

@@ -65,6 +65,8 @@ fn create(
         expires_at,
         console: None,
         token_access: None,
+        label: command.label.clone(),
+        last_used_at: None,
         shared_sessions: command.shared_sessions,
     };
     ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
@@ -79,6 +81,7 @@ fn create(
     let sequence = ctx.record(Entry {
         organization_id: organization.as_str().to_owned(),
         detail,
+        attribution: command.holder.attribution().to_text(),
         ..ctx.admin_entry(Kind::CredentialIssued, &command.by, &command.request, "")
     });
     Ok(Reply::Issued(Issued {

@@ -7,9 +7,10 @@ use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{
     AdvanceChannelCursor, RecordAuthFailure, RecordRetention, RegisterKey, RetentionEvent, RetireKey,
 };
+use crate::row::channel::ChannelId;
 use crate::row::refusal::{AccessError, ConflictError, InvalidError, PreconditionError};
 use crate::row::reply::Reply;
-use crate::row::{ChannelCursor, Read as _, Record, Requester};
+use crate::row::{ChannelCursor, Read as _, Record, Requester, StoredChannel};
 
 /// Registers a node's public key for signing the audit log. Registering a known key again has no
 /// effect. Here and below, `position(0)` means that the command wrote no audit entry.
@@ -133,8 +134,11 @@ pub(crate) fn record_auth_failure(ctx: &mut ApplyContext<'_>, failure: &RecordAu
 pub(crate) fn advance_cursor(ctx: &mut ApplyContext<'_>, advance: &AdvanceChannelCursor) -> ApplyResult {
     let cursor = ctx.find::<ChannelCursor>(&advance.channel)?;
     let delivered_to = advance.to;
-    // A command from a former leader may arrive late, and must not move the cursor back.
-    if cursor.is_none_or(|cursor| cursor.delivered_to < delivered_to) {
+    // A command from a former leader may arrive late, and must neither move the cursor back nor
+    // restore the cursor of a deleted channel.
+    let is_deleted = advance.channel.parse::<ChannelId>().is_ok()
+        && ctx.find::<StoredChannel>(&advance.channel)?.is_none();
+    if !is_deleted && cursor.is_none_or(|cursor| cursor.delivered_to < delivered_to) {
         let cursor = ChannelCursor { delivered_to };
         ctx.save(Record::new(advance.channel.clone(), cursor));
     }

@@ -100,10 +100,10 @@ fn set(ctx: &mut ApplyContext<'_>, id: &BudgetId, settings: &BudgetSettings) -> 
             ctx.now(),
         ),
     };
-    let budget = SharedBudget::from(with_settings(base, settings.clone())?);
+    let budget = SharedBudget::from(settings.clone().applied_to(base)?);
     if let Some(setting) = old
         .as_ref()
-        .and_then(|old| changed_fixed_setting(old, &budget, ctx.now()))
+        .and_then(|old| old.changed_fixed_setting(&budget, ctx.now()))
     {
         return Err(PreconditionError::BudgetSettingFixed(id.clone(), setting.to_owned()).into());
     }
@@ -132,49 +132,6 @@ fn set(ctx: &mut ApplyContext<'_>, id: &BudgetId, settings: &BudgetSettings) -> 
     ));
     ctx.save(Record::new(budget.number, budget));
     Ok(())
-}
-
-fn with_settings(base: Budget, settings: BudgetSettings) -> Result<Budget, BudgetError> {
-    let unit = settings
-        .unit
-        .or(settings.argument.as_ref().map(|_| Unit::Argument))
-        .unwrap_or(base.unit);
-    Ok(Budget {
-        has_matched: base.has_matched
-            && settings
-                .filter
-                .as_ref()
-                .is_none_or(|filter| *filter == base.filter),
-        amount: settings
-            .amount
-            .map_or(Ok(base.amount), |text| unit.parse(&text))?,
-        unit,
-        argument: settings.argument.or(base.argument),
-        period: settings.period.unwrap_or(base.period),
-        time_zone: settings.time_zone.or(base.time_zone),
-        filter: settings.filter.unwrap_or(base.filter),
-        each: settings.each.or(base.each),
-        max_balances: settings.max_balances.unwrap_or(base.max_balances),
-        alerts: settings.alerts.unwrap_or(base.alerts),
-        reserve_from: settings.reserve_from.or(base.reserve_from),
-        ..base
-    })
-}
-
-/// Returns a setting that has changed although the stored balances depend on it.
-fn changed_fixed_setting(old: &Budget, new: &Budget, now: Timestamp) -> Option<&'static str> {
-    [
-        ("unit", old.unit != new.unit),
-        ("argument", old.argument != new.argument),
-        ("period", old.period != new.period),
-        // Moving the current period would reset its spend.
-        ("time_zone", old.bounds(now) != new.bounds(now)),
-        ("each", old.each != new.each),
-        ("reserve_from", old.reserve_from != new.reserve_from),
-        ("where", old.reservations > 0 && old.filter != new.filter),
-    ]
-    .into_iter()
-    .find_map(|(name, has_changed)| has_changed.then_some(name))
 }
 
 /// Links the balance of a reserved budget to its source, and checks that the source can set aside
@@ -377,7 +334,11 @@ fn find_balance(
 }
 
 /// Returns the key of the selected balance in the current period.
-fn select(budget: &Budget, balance: &BalanceSelector, now: Timestamp) -> Result<BalanceKey, BudgetError> {
+pub(crate) fn select(
+    budget: &Budget,
+    balance: &BalanceSelector,
+    now: Timestamp,
+) -> Result<BalanceKey, BudgetError> {
     let BalanceSelector {
         mut organization,
         mut value,

@@ -64,6 +64,8 @@ pub(crate) fn open(ctx: &mut ApplyContext<'_>, command: &OpenConsole) -> ApplyRe
         console: Some(console),
         token_access: None,
         shared_sessions: false,
+        label: None,
+        last_used_at: None,
     };
     ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
     ctx.put_key(Key::ConsoleIndex(command.by.name.clone(), command.id.clone()));

@@ -59,7 +59,9 @@ fn find_for_approver(
         let error = AccessError::Approval(id.clone());
         return Err(ctx.deny_as_not_found(by, &approval.organization, error, not_found().into()));
     }
-    if by.name == approval.requested_by || by.may_act_as(&approval.organization, &approval.agent) {
+    if by.name_for(by.attribution()) == approval.requested_by
+        || by.may_act_as(&approval.organization, &approval.agent)
+    {
         return Err(ctx.permission_denied(by, AccessError::SelfApproval(id.clone())));
     }
     Ok(approval)

@@ -4,9 +4,10 @@ use haltgate_audit::{Detail, Entry, Kind};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{CheckIn, DetectorReport, RequireCheckIn};
+use crate::owner::Owner;
 use crate::row::detector::{CHECK_IN_SECONDS, Severity};
 use crate::row::key::check_in_range;
-use crate::row::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError};
+use crate::row::refusal::{InvalidError, NotFoundError, PreconditionError};
 use crate::row::reply::Reply;
 use crate::row::{CheckInRequirement, DetectorId, Record, Requester, Timer};
 use crate::scope::Scope;
@@ -65,12 +66,12 @@ pub(crate) fn require(ctx: &mut ApplyContext<'_>, command: &RequireCheckIn) -> A
             command.detector.to_string(),
         );
         let earlier = ctx.find::<CheckInRequirement>(&id)?.map(|record| record.row);
-        if by.organization.is_some()
-            && earlier
-                .as_ref()
-                .is_some_and(|earlier| earlier.by_cluster_operator)
-        {
-            return Err(ctx.permission_denied(by, AccessError::CheckInSetByClusterOperator(name)));
+        if let Some(earlier) = &earlier {
+            ctx.check_owner(
+                by,
+                earlier.owner,
+                format_args!("the check-in requirement of the detector {name}"),
+            )?;
         }
         match (command.period_seconds, earlier) {
             (Some(seconds), earlier) => put(ctx, command, id, seconds, earlier.as_ref())?,
@@ -100,8 +101,8 @@ fn put(
         return Err(InvalidError::CheckInPeriod.into());
     }
     let (scope, _) = resolve(ctx, &command.by, &command.scope)?;
-    let by_cluster_operator = command.by.organization.is_none();
-    let limit = if by_cluster_operator {
+    let owner = Owner::of(&command.by);
+    let limit = if owner == Owner::Cluster {
         2 * REQUIREMENTS_MAX
     } else {
         REQUIREMENTS_MAX
@@ -113,7 +114,7 @@ fn put(
     let requirement = CheckInRequirement {
         scope,
         period_seconds,
-        by_cluster_operator,
+        owner,
         checked_in_at: earlier.and_then(|earlier| earlier.checked_in_at),
         // `start_period` cancels the timer for this deadline and replaces it.
         deadline: earlier.map_or(ctx.now(), |earlier| earlier.deadline),

@@ -11,7 +11,9 @@ use haltgate_audit::{Detail, Entry, Kind};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{Engage, Release};
-use crate::row::refusal::{AccessError, NotFoundError};
+use crate::owner::Owner;
+use crate::row::halt::SUSPENSION_INCIDENT;
+use crate::row::refusal::{NotFoundError, PreconditionError};
 use crate::row::{Halt, PendingAction, PendingRelease, Requester};
 use crate::scope::Scope;
 use crate::step::engage::{engage_once, resolve, save_and_reply, with_current_halt};
@@ -31,11 +33,12 @@ pub(crate) fn engage(ctx: &mut ApplyContext<'_>, engage: &Engage) -> ApplyResult
 /// engaged.
 pub(crate) fn release(ctx: &mut ApplyContext<'_>, release: &Release) -> ApplyResult {
     let (scope, organization) = resolve(ctx, &release.by, &release.scope)?;
-    let halt = ctx.find::<Halt>(&scope)?;
-    let cluster_operator = halt.and_then(|halt| halt.row.cluster_operator);
-    if cluster_operator.is_some() && release.by.organization.is_some() {
-        let error = AccessError::HaltedByClusterOperator(release.scope.clone());
-        return Err(ctx.permission_denied(&release.by, error));
+    if let Some(halt) = ctx.find::<Halt>(&scope)? {
+        ctx.check_owner(
+            &release.by,
+            halt.owner,
+            format_args!("the halt of {}", release.scope),
+        )?;
     }
     ctx.idempotent(Requester::identity(&release.by), &release.request, |ctx| {
         release_once(ctx, release, &scope, organization)
@@ -50,6 +53,10 @@ fn release_once(
 ) -> ApplyResult {
     let halt = ctx.find::<Halt>(scope)?.filter(|halt| halt.engaged);
     let mut halt = halt.ok_or_else(|| NotFoundError::Halt(release.scope.clone()))?;
+    // Someone may have engaged the halt after `apply` read it.
+    if release.incident_id == SUSPENSION_INCIDENT && !halt.is_only_suspended_by(Owner::of(&release.by)) {
+        return Err(PreconditionError::NotOnlySuspended(release.scope.clone()).into());
+    }
     pending_actions::check_not_revoked(ctx, &PendingAction::Release(halt.id.clone()))?;
     let (user, now) = (&release.by.name, ctx.now());
     let first_request = halt.release_requested.as_ref();

@@ -253,6 +253,7 @@ fn settle_call(
         reason: kind.to_owned(),
         detail,
         facts: Some(usage.bytes()),
+        attribution: call.attribution_text(),
         ..ctx.session_entry(Kind::Settlement, &session)
     });
     count_usage(ctx, &session, &call, &hold, &usage, amount, &charge)?;
@@ -311,6 +312,7 @@ fn count_usage(
         usage::count(
             ctx,
             session,
+            call.attribution.as_deref(),
             UsageName::for_call(&call.tool, requested_model),
             refund,
         )?;
@@ -326,7 +328,13 @@ fn count_usage(
         ..UsageTotals::default()
     };
     let model = requested_model.or(Some(reported.model));
-    usage::count(ctx, session, UsageName::for_call(&call.tool, model), totals)
+    usage::count(
+        ctx,
+        session,
+        call.attribution.as_deref(),
+        UsageName::for_call(&call.tool, model),
+        totals,
+    )
 }
 
 fn warnings(unknown_labels: &[Keyword], requested: NanoUsd, charged: NanoUsd) -> Vec<ReportWarning> {
@@ -466,8 +474,8 @@ fn update_session(
     amount: NanoUsd,
 ) -> Result<(), Fault> {
     record_activity(session, ctx.now());
-    session.cost = session.cost.saturating_add(amount);
-    session.tokens = session.tokens.saturating_add(tokens(report));
+    session.counters.cost = session.counters.cost.saturating_add(amount);
+    session.counters.tokens = session.counters.tokens.saturating_add(tokens(report));
     if !call.phase.was_allowed() {
         session.denied_cost = Some(session.denied_cost.unwrap_or_default().saturating_add(amount));
         return Ok(());
@@ -679,7 +687,7 @@ fn max_charge(
         .saturating_add(max_overdraft)
         .saturating_sub(hold.charged);
     let limit = match session.delegation {
-        _ if !call.phase.was_allowed() => denied_usage::max_charge(ctx, session, path, hold, max_overdraft)?,
+        _ if !call.phase.was_allowed() => denied_usage::max_charge(ctx, session, hold, max_overdraft)?,
         Some(_) => remaining.min(max_delegated_charge(ctx, hold, max_overdraft)?),
         None if call.is_exclusive() => remaining.saturating_add(exclusive_allowance(ctx, path, hold)?),
         None => remaining,

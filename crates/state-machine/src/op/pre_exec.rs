@@ -35,6 +35,7 @@ use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
 use crate::guard::polling::is_polling;
 use crate::guard::unresolved::check_new_call;
+use crate::row::call::CallAttribution;
 use crate::row::guard::{RecordArguments, not_negative_or_unset};
 use crate::row::key::CallFingerprint;
 use crate::row::refusal::Refusal;
@@ -323,7 +324,8 @@ impl UnappliedDecision<'_> {
             ..verdict_audit::entry(ctx, &session, call, self.path, inputs)
         };
         let sequence = ctx.record(entry.decided(&self.decision));
-        usage::count_verdict(ctx, &session, call, verdict)?;
+        let attribution = CallAttribution::new(&session, call);
+        usage::count_verdict(ctx, &session, attribution.as_deref(), call, verdict)?;
         let mut reply = self.reply(ctx, &session, &balances, &outcome, sequence);
         reply.approval_id = reply.approval_id.or(denying_approval);
         reply.blocked_by =
@@ -334,7 +336,7 @@ impl UnappliedDecision<'_> {
             let was_tripped = self.stops.trip.is_some();
             tree_counters::count_verdict(ctx, &session, self.path, verdict == Verdict::Allow, was_tripped)?;
             // The next call copies the windows from the root again.
-            session.windows.clear();
+            session.counters.windows.clear();
         }
         let conversation = self.loop_scope.save(ctx, &mut session, call, verdict)?;
         if !outcome.stays_pending {
@@ -375,6 +377,7 @@ impl UnappliedDecision<'_> {
                 allowed_under: (verdict == Verdict::Allow).then(|| self.path.digest()),
                 succeeded: None,
                 denied_cost: None,
+                attribution,
                 conversation,
                 supervision: match verdict {
                     Verdict::Allow => outcomes::supervise(ctx, &session, self.path, call)?,

@@ -23,6 +23,7 @@ use crate::command::{PutBundle, PutGuard};
 use crate::event::Event;
 use crate::guard::applicable_guards::{GUARD_DEPTH_MAX, ancestry};
 use crate::guard::{ancestors, owners, tree};
+use crate::owner::Owner;
 use crate::row::level::{matches_user, needs_ownership};
 use crate::row::refusal::{
     AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal,
@@ -41,8 +42,7 @@ const SIGNATURE_STEPS: usize = 12_000;
 const BUNDLE_CHECK_STEPS_MAX: usize = 2 * COMMAND_STEPS_MAX;
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult {
-    let error = || AccessError::Guard(put.scope.clone());
-    ctx.check_access(&put.by, put.scope.organization(), error)?;
+    check_author(ctx, put)?;
     ctx.idempotent(Requester::identity(&put.by), &put.request, |ctx| {
         let guard = check_all(ctx, std::slice::from_ref(put), None)?.pop();
         let guard = guard.ok_or_else(|| Fault::Missing(Key::Guard(put.scope.clone())))?;
@@ -56,10 +56,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult {
 
 pub(crate) fn apply_bundle(ctx: &mut ApplyContext<'_>, bundle: &PutBundle) -> ApplyResult {
     let puts = bundle.puts();
-    for PutGuard { scope, .. } in &puts {
-        ctx.check_access(&bundle.by, scope.organization(), || {
-            AccessError::Guard(scope.clone())
-        })?;
+    for put in &puts {
+        check_author(ctx, put)?;
     }
     ctx.idempotent(Requester::identity(&bundle.by), &bundle.request, |ctx| {
         let signed = Some(bundle).filter(|bundle| !bundle.signature.is_empty());
@@ -71,6 +69,27 @@ pub(crate) fn apply_bundle(ctx: &mut ApplyContext<'_>, bundle: &PutBundle) -> Ap
         }
         Ok(Reply::Bundle(versions, ctx.position(ctx.chain.head.sequence)))
     })
+}
+
+/// Checks that the caller may write guards of this organization and owner. The cluster can let an
+/// organization's user edit one of its guards by listing that user in `owners`.
+fn check_author(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult<()> {
+    let PutGuard { by, scope, .. } = put;
+    ctx.check_access(by, scope.organization(), || AccessError::Guard(scope.clone()))?;
+    if scope.owner().permits(by)
+        || ctx
+            .rows
+            .guard(scope)?
+            .is_some_and(|stored| matches_user(&stored.owners, &by.name))
+    {
+        return Ok(());
+    }
+    let own = scope.clone().with_owner(Owner::Organization);
+    ctx.check_owner(
+        by,
+        scope.owner(),
+        format_args!("guard {scope} (the organization's own is {own})"),
+    )
 }
 
 /// Validates all guards before any is written. Each guard is checked as if the preceding ones had
@@ -123,10 +142,10 @@ fn check_all(
     Ok(guards)
 }
 
-/// Checks that a user who is not an operator owns the stored guard, and changes only what an owner
-/// may change.
+/// Checks that a user who could not otherwise write the guard is in its `owners`, and changes only
+/// what those users may change.
 fn check_ownership(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
-    if !needs_ownership(&put.by.name) {
+    if !needs_ownership(&put.by.name) && put.scope.owner().permits(&put.by) {
         return Ok(());
     }
     let error = match rows
@@ -164,7 +183,7 @@ fn check_policy_signature(
         let is_exempt =
             put.by.name.starts_with("cluster/admin/") && (signer_scope == put.scope || signer_is_descendant);
         if !is_exempt {
-            let error = AccessError::GuardSignatureMissing(put.scope.clone(), signer_scope);
+            let error = AccessError::GuardSignatureMissing(put.scope.clone(), Box::new(signer_scope));
             return Err(Refusal::PermissionDenied(error).into());
         }
     }
@@ -209,7 +228,7 @@ pub(crate) fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyR
     }
     check_parent(rows, put)?;
     // Moving a named guard would change the limits and balances of its whole subtree.
-    if let GuardScope::Named(organization, id) = &put.scope
+    if let GuardScope::Named(organization, id, _) = &put.scope
         && stored.is_some_and(|stored| stored.parent != put.guard.parent)
     {
         if earlier.is_some() {
@@ -219,7 +238,7 @@ pub(crate) fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyR
             return Err(PreconditionError::DeletedGuardInUse(put.scope.clone()).into());
         }
     }
-    // A tenant must not be able to block the cluster's operator by filling a branch.
+    // The limit protects other tenants, so it does not apply to the cluster's operator.
     if put.by.organization.is_some() {
         let before = earlier
             .as_ref()
@@ -261,12 +280,10 @@ fn write(ctx: &mut ApplyContext<'_>, put: &PutGuard, guard: &SharedGuard) -> Res
 fn stored_form(put: &PutGuard, earlier: Option<&Guard>) -> Guard {
     let version = earlier.map_or(0, |earlier| earlier.version).saturating_add(1);
     if !put.guard.deleted {
-        let mut guard = put.guard.clone();
-        guard.version = version;
-        guard.prices.by_operator = put.by.organization.is_none()
-            && put.scope.organization().is_some()
-            && !guard.prices.models.is_empty();
-        return guard;
+        return Guard {
+            version,
+            ..put.guard.clone()
+        };
     }
     let parent = earlier.and_then(|earlier| earlier.parent.clone());
     Guard {
@@ -281,15 +298,15 @@ fn check_deletion(rows: &impl Rows, put: &PutGuard, earlier: &Guard) -> ApplyRes
     if put.guard != Guard::deletion(put.guard.version) {
         return Err(InvalidError::DeletionWithSettings.into());
     }
-    let GuardScope::Named(organization, id) = &put.scope else {
+    let GuardScope::Named(organization, id, _) = &put.scope else {
         return check_leaves_no_halt(rows, put, Some(earlier));
     };
     let scope = || put.scope.clone();
     if rows.halt(&scope().into())?.is_some_and(|halt| halt.engaged) {
         return Err(PreconditionError::GuardHalted(scope()).into());
     }
-    if let Some(dependent) = find_dependent(rows, organization, id)? {
-        return Err(PreconditionError::GuardHasDependent(scope(), dependent).into());
+    if let Some(dependent) = find_dependent(rows, &put.scope)? {
+        return Err(PreconditionError::GuardHasDependent(scope(), Box::new(dependent)).into());
     }
     let scope_id = ScopeId::Guard(organization.clone(), id.clone());
     let open = rows.scope_state(&scope_id)?.unwrap_or_default().open;
@@ -299,22 +316,17 @@ fn check_deletion(rows: &impl Rows, put: &PutGuard, earlier: &Guard) -> ApplyRes
     Ok(())
 }
 
-/// Returns a guard that names the guard `id` as its parent or as its required guard.
-fn find_dependent(
-    rows: &impl Rows,
-    organization: &OrganizationId,
-    id: &GuardId,
-) -> ApplyResult<Option<GuardScope>> {
+/// Returns a guard that has `named` as its parent or as its required guard.
+fn find_dependent(rows: &impl Rows, named: &GuardScope) -> ApplyResult<Option<GuardScope>> {
     for scope in [GuardScope::Ceiling, GuardScope::Default] {
         if rows
             .guard(&scope)?
-            .is_some_and(|guard| guard.required_guard.as_ref() == Some(id))
+            .is_some_and(|guard| guard.required_guard.as_ref() == named.named())
         {
             return Ok(Some(scope));
         }
     }
-    let named = GuardScope::Named(organization.clone(), id.clone());
-    Ok(tree::first_dependent(rows, &named)?.map(|(dependent, _)| dependent))
+    Ok(tree::first_dependent(rows, named)?.map(|(dependent, _)| dependent))
 }
 
 /// Returns whether the cluster still stores a session, possibly an ended one, that registered under
@@ -365,14 +377,13 @@ fn check_parent(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
     let Some(parent) = &put.guard.parent else {
         return Ok(());
     };
-    let Some(organization) = put.scope.organization() else {
+    let Some(named) = put.scope.with_name(parent) else {
         return Err(InvalidError::ParentWithoutOrganization(put.scope.clone()).into());
     };
-    let named = GuardScope::Named(organization.clone(), parent.clone());
     if rows.guard(&named)?.is_none() {
         return Err(InvalidError::ParentMissing(named).into());
     }
-    let ancestors = ancestry(rows, organization, Some(parent))?;
+    let ancestors = ancestry(rows, &put.scope, Some(parent))?;
     if ancestors.iter().any(|(scope, _)| *scope == put.scope) {
         return Err(InvalidError::GuardCycle(put.scope.clone()).into());
     }
@@ -384,13 +395,13 @@ fn check_parent(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
 
 /// Checks that the change does not move an agent out of a halted guard tree.
 fn check_leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard>) -> ApplyResult<()> {
-    // Only the guard of an agent or an organization can move agents to another tree.
-    let (GuardScope::Agent(organization, _) | GuardScope::Organization(organization)) = &put.scope else {
+    // A named guard cannot move.
+    if put.scope.named().is_some() {
         return Ok(());
-    };
+    }
     let parent = earlier.and_then(|earlier| earlier.parent.as_ref());
     let new_branch = ancestors::on_path(rows, &put.scope, &put.guard)?;
-    for (scope, _) in ancestry(rows, organization, parent)? {
+    for (scope, _) in ancestry(rows, &put.scope, parent)? {
         let is_leaving = new_branch.iter().all(|(retained, _)| *retained != scope);
         let halt_scope = Scope::from(scope);
         if is_leaving && rows.halt(&halt_scope)?.is_some_and(|halt| halt.engaged) {

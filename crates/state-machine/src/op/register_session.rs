@@ -7,15 +7,18 @@
 pub(crate) mod delegate;
 mod worker;
 
+use std::collections::BTreeSet;
+
 use haltgate_audit::facts::{Bytes, Map as _};
 use haltgate_audit::{Detail, Entry, Kind};
-use haltgate_decision::{Reason, SessionId};
+use haltgate_decision::{GuardId, Reason, SessionId};
 
 use crate::active_halts::{ActiveHalts, full_scope};
 use crate::apply_context::{ApplyContext, ApplyError, ApplyResult};
 use crate::command::Register;
 use crate::event::Event;
-use crate::guard::applicable_guards::GuardPath;
+use crate::guard::applicable_guards::{GuardPath, named_branches};
+use crate::owner::Owner;
 use crate::row::guard::{DEFAULT_MAX_AGENT_SESSIONS, DEFAULT_MAX_ORGANIZATION_SESSIONS};
 use crate::row::key::session_index_range;
 use crate::row::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
@@ -27,7 +30,7 @@ use crate::row::{
     Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Run, Session,
     SessionStatus, StoredReply, Timer,
 };
-use crate::scope::{GuardScope, RunId, Scope, ScopeId};
+use crate::scope::{GuardScope, RunId, Scope, ScopeId, SessionOwner};
 use crate::session_lookup;
 use crate::step::counters_and_breaker::trip;
 use crate::step::{balances, run_limits, runs, session};
@@ -39,7 +42,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyRes
     if let Some(id) = by.delegated_session() {
         return worker::register(ctx, register, id);
     }
-    if !by.may_act_as(&register.organization, &register.agent) {
+    if !register.is_permitted() {
         let scope = Scope::Agent(register.organization.clone(), register.agent.clone());
         return Err(ctx.permission_denied(by, AccessError::Scope(scope)));
     }
@@ -51,33 +54,37 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyRes
         return Err(InvalidError::ReservedSessionKey.into());
     }
     let obsolete = take_obsolete_reply(ctx, register)?;
-    let result = ctx.idempotent(Requester::identity(by), register.request.as_ref(), |ctx| {
-        if let Some(limits) = &register.limits {
-            ctx.rows
-                .steps()
-                .add(GuardSteps::new(limits, limits.body().len()).total);
-        }
-        let limits = session_lookup::new_limits(&*ctx.rows, register)??;
-        let found = session_lookup::by_key(&*ctx.rows, register, ctx.now())?;
-        // Load the session again, because its staleness depends on the current log time.
-        let found = found.map(|(id, _)| ctx.require::<Session>(&id)).transpose()?;
-        let (session, mut guard, mut sequence) = match (&register.resume, found) {
-            (Some(id), _) => resume(ctx, register, id)?,
-            (None, Some(session)) => reuse(ctx, register, session)?,
-            (None, None) => open(ctx, register, None)?,
-        };
-        if let Some(run) = session_lookup::run_id(register).filter(|_| !limits.is_empty()) {
-            run_limits::write(ctx, &run, limits)?;
-            let limited = ctx.require::<Session>(&session)?;
-            guard = GuardPath::for_session(&*ctx.rows, &limited)?.effective().clone();
-            sequence = ctx.chain.head.sequence;
-        }
-        Ok(Reply::Registered(Box::new(Registered {
-            session,
-            guard,
-            position: ctx.position(sequence),
-        })))
-    });
+    let result = ctx.idempotent(
+        Requester::acting_for(by, register.attribution()),
+        register.request.as_ref(),
+        |ctx| {
+            if let Some(limits) = &register.limits {
+                ctx.rows
+                    .steps()
+                    .add(GuardSteps::new(limits, limits.body().len()).total);
+            }
+            let limits = session_lookup::new_limits(&*ctx.rows, register)??;
+            let found = session_lookup::by_key(&*ctx.rows, register, ctx.now())?;
+            // Load the session again, because its staleness depends on the current log time.
+            let found = found.map(|(id, _)| ctx.require::<Session>(&id)).transpose()?;
+            let (session, mut guard, mut sequence) = match (&register.resume, found) {
+                (Some(id), _) => resume(ctx, register, id)?,
+                (None, Some(session)) => reuse(ctx, register, session)?,
+                (None, None) => open(ctx, register, None)?,
+            };
+            if let Some(run) = session_lookup::run_id(register).filter(|_| !limits.is_empty()) {
+                run_limits::write(ctx, &run, limits)?;
+                let limited = ctx.require::<Session>(&session)?;
+                guard = GuardPath::for_session(&*ctx.rows, &limited)?.effective().clone();
+                sequence = ctx.chain.head.sequence;
+            }
+            Ok(Reply::Registered(Box::new(Registered {
+                session,
+                guard,
+                position: ctx.position(sequence),
+            })))
+        },
+    );
     // A refused command must not change the state.
     if let (Err(_), Some(record)) = (&result, obsolete) {
         ctx.save(record);
@@ -94,7 +101,10 @@ fn take_obsolete_reply(
     let Some(request) = &register.request else {
         return Ok(None);
     };
-    let id = (Requester::identity(&register.by), request.id.clone());
+    let id = (
+        Requester::acting_for(&register.by, register.attribution()),
+        request.id.clone(),
+    );
     if let Some(recorded) = ctx.find::<IdempotencyRecord>(&id)?
         && let StoredReply::Reply(reply) = recorded.row.clone().reply_for(request)?
         && let Reply::Registered(registered) = *reply
@@ -117,8 +127,12 @@ fn resume(
     register: &Register,
     id: &SessionId,
 ) -> ApplyResult<(SessionId, Guard, u64)> {
-    let is_owner =
-        |session: &Session| session.organization == register.organization && session.agent == register.agent;
+    let owner = SessionOwner::of(register.attribution());
+    let is_owner = |session: &Session| {
+        session.organization == register.organization
+            && session.agent == register.agent
+            && SessionOwner::of(session.attribution()) == owner
+    };
     let mut session = ctx.session_where(&register.by, id, is_owner)?;
     match session.status {
         SessionStatus::Terminated => return Err(Refusal::SessionNotFound.into()),
@@ -126,8 +140,11 @@ fn resume(
         SessionStatus::Active | SessionStatus::Paused => {}
     }
     session.last_activity = ctx.now();
+    if session_lookup::changes_tags(register, &session) {
+        session.attribution.clone_from(&register.attribution);
+    }
     let path = GuardPath::for_session(&*ctx.rows, &session)?;
-    check_required_guards(&path)?;
+    check_required_guards(ctx, &session, &path)?;
     let guard = path.effective().clone();
     let sequence = ctx.record(Entry {
         facts: software(register),
@@ -138,7 +155,7 @@ fn resume(
 }
 
 /// Returns the session that was found by its key. This includes a session that an operator ended,
-/// so that its calls are denied. An audit entry is written only if a stale session is resumed.
+/// so that its calls are denied. An audit entry is written only if it was stale or gets new tags.
 fn reuse(
     ctx: &mut ApplyContext<'_>,
     register: &Register,
@@ -158,7 +175,7 @@ fn reuse(
     {
         return open(ctx, register, Some(session));
     }
-    if session.status == SessionStatus::Stale {
+    if session.status == SessionStatus::Stale || session_lookup::changes_tags(register, &session) {
         return resume(ctx, register, &session.id);
     }
     let path = GuardPath::for_session(&*ctx.rows, &session)?;
@@ -181,14 +198,16 @@ fn open(
     );
     session.guard.clone_from(&register.guard);
     session.key.clone_from(&register.session_key);
+    session.attribution.clone_from(&register.attribution);
     session.limit_layers = runs::of_session(ctx, &session)?.and_then(|run| run.limit_layers());
-    check_named_guard(ctx, register)?;
+    check_named_guard(ctx, register, &session)?;
     let mut path = GuardPath::for_session(&*ctx.rows, &session)?;
+    session.guard_ancestors = guard_ancestors(ctx, &session)?;
     session.shared_by = session_lookup::shared_by(&*ctx.rows, register, &path)?;
     if session.shared_by.is_some() {
         path = GuardPath::for_session(&*ctx.rows, &session)?;
     }
-    check_required_guards(&path)?;
+    check_required_guards(ctx, &session, &path)?;
     let (replaced, reason) = match renewed {
         Some(renewed) => (Some(renewed), "replaced by a new session of its run"),
         None => (
@@ -246,6 +265,17 @@ fn open(
     Ok((id, guard, sequence))
 }
 
+/// Returns the value of [`Session::guard_ancestors`] for a new session.
+fn guard_ancestors(ctx: &ApplyContext<'_>, session: &Session) -> Result<Option<BTreeSet<GuardId>>, Fault> {
+    let Some(id) = &session.guard else { return Ok(None) };
+    let branches = named_branches(&*ctx.rows, &session.organization, id)?;
+    let names = branches
+        .iter()
+        .filter_map(|(scope, _)| scope.named())
+        .filter(|name| *name != id);
+    Ok(Some(BTreeSet::from_iter(names.cloned())).filter(|names| !names.is_empty()))
+}
+
 /// Encodes the agent's description of its software for the audit entry.
 fn software(register: &Register) -> Option<Bytes> {
     Some(register.software.as_ref()?.bytes())
@@ -263,23 +293,32 @@ fn new_session_id(ctx: &mut ApplyContext<'_>) -> ApplyResult<SessionId> {
 
 /// Checks that the agent may register under the named guard. A missing guard gets the same error,
 /// so that agents cannot probe for guard names.
-fn check_named_guard(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<()> {
+fn check_named_guard(ctx: &mut ApplyContext<'_>, register: &Register, session: &Session) -> ApplyResult<()> {
     let Some(named) = &register.guard else {
         return Ok(());
     };
-    let scope = GuardScope::Named(register.organization.clone(), named.clone());
-    match ctx.rows.guard(&scope)? {
-        Some(guard) if guard.permits_agent(&register.agent) => Ok(()),
-        Some(_) | None => Err(ctx.permission_denied(&register.by, AccessError::Scope(scope.into()))),
+    if ctx.rows.named_guard(&register.organization, named)?.is_some()
+        && GuardPath::for_session(&*ctx.rows, session)?.permits_agent(session)
+    {
+        return Ok(());
     }
+    let scope = Scope::Guard(register.organization.clone(), named.clone());
+    Err(ctx.permission_denied(&register.by, AccessError::Scope(scope)))
 }
 
 /// Checks that every `required_guard` is on the path, so that an agent cannot avoid its guard tree.
-fn check_required_guards(path: &GuardPath) -> Result<(), Refusal> {
-    for (_, guard) in path.enforced() {
-        if let Some(required) = &guard.required_guard
-            && !path.contains(required.as_str())
-        {
+/// An organization cannot substitute its own guard for one of the cluster's with the same name.
+fn check_required_guards(ctx: &ApplyContext<'_>, session: &Session, path: &GuardPath) -> ApplyResult<()> {
+    for (scope, guard) in path.enforced() {
+        let Some(required) = &guard.required_guard else {
+            continue;
+        };
+        let imposed = GuardScope::Named(session.organization.clone(), required.clone(), Owner::Cluster);
+        let is_on_path = match scope.owner() == Owner::Cluster && ctx.rows.guard(&imposed)?.is_some() {
+            true => path.guards().iter().any(|(other, _)| *other == imposed),
+            false => path.contains(required.as_str()),
+        };
+        if !is_on_path {
             return Err(PreconditionError::GuardRequired(required.clone()).into());
         }
     }
@@ -383,7 +422,7 @@ fn check_guard_count(ctx: &ApplyContext<'_>, session: &Session, path: &GuardPath
     }
     let agent = ctx.rows.scope_state(&session.agent_scope())?;
     let known = agent.and_then(|state| state.guards).unwrap_or_default();
-    let new = path.named().filter(|(guard, _)| !known.contains_key(*guard));
+    let new = path.names().filter(|guard| !known.contains_key(*guard));
     if known.len().saturating_add(new.count()) > AGENT_GUARDS_MAX {
         return Err(PreconditionError::TooManyGuards(AGENT_GUARDS_MAX).into());
     }

@@ -13,6 +13,7 @@ use haltgate_audit::{Detail, Entry, Kind};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{IssueToken, Principal, RevokeToken};
+use crate::owner::Owner;
 use crate::row::key::token_index_range;
 use crate::row::refusal::{
     AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal,
@@ -77,8 +78,14 @@ fn may_delegate(issuer: &str, role: &str) -> bool {
 fn create(ctx: &mut ApplyContext<'_>, command: &IssueToken, holder: Principal) -> ApplyResult {
     let (id, organization) = (&command.id, organization_name(holder.organization.as_ref()));
     let (first, last) = token_index_range(Some(&organization));
-    if ctx.scan(&first, &last, TOKENS_MAX)?.len() >= TOKENS_MAX {
-        return Err(PreconditionError::TooManyTokens(TOKENS_MAX).into());
+    // An organization cannot use up the room for the tokens that the cluster issues within it.
+    let limit = if Owner::of(&command.by) > Owner::of(&holder) {
+        2 * TOKENS_MAX
+    } else {
+        TOKENS_MAX
+    };
+    if ctx.scan(&first, &last, limit)?.len() >= limit {
+        return Err(PreconditionError::TooManyTokens(limit).into());
     }
     if ctx.find::<Credential>(id)?.is_some() || ctx.find::<RevokedCredential>(id)?.is_some() {
         return Err(ConflictError::TokenExists(id.clone()).into());
@@ -103,6 +110,8 @@ fn create(ctx: &mut ApplyContext<'_>, command: &IssueToken, holder: Principal) -
         console: None,
         shared_sessions: false,
         token_access: Some(command.access),
+        label: None,
+        last_used_at: None,
     };
     ctx.save(Record::new(id.clone(), token));
     ctx.put_key(Key::TokenIndex(organization, id.clone()));
@@ -129,6 +138,11 @@ pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, command: &RevokeToken) -> Apply
         // A tenant must not learn whether a token exists outside its organization.
         ctx.check_access(by, token.holder.organization.as_ref(), error)
             .map_err(|_denied| not_found())?;
+        ctx.check_owner(
+            by,
+            Owner::of_identity(&token.issued_by),
+            format_args!("service token {id}"),
+        )?;
         let is_admin = parse_user(&by.name).is_some_and(|(_, role)| role == "admin");
         if !is_admin && token.issued_by != by.name {
             return Err(ctx.permission_denied(by, error()));

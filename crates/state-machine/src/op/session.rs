@@ -6,8 +6,7 @@
 
 use haltgate_audit::detail::LabelCount;
 use haltgate_audit::{Detail, Entry, Kind};
-use haltgate_decision::breaker::session_limits::RateWindow;
-use haltgate_decision::{Keyword, NanoUsd, Outcomes, Reason, SessionId};
+use haltgate_decision::{Keyword, Outcomes, Reason, SessionId};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{
@@ -15,10 +14,11 @@ use crate::command::{
 };
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
-use crate::row::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
+use crate::owner::Owner;
+use crate::row::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::reply::Reply;
 use crate::row::{
-    Fault, Hold, Phase, Record, Requester, RunPause, ScopeState, Session, SessionStatus, Timer,
+    Fault, Hold, Pause, Phase, Record, Requester, RunPause, ScopeState, Session, SessionStatus, Timer,
 };
 use crate::scope::ScopeId;
 use crate::step::approval::cancel_all;
@@ -99,22 +99,30 @@ pub(crate) fn end(ctx: &mut ApplyContext<'_>, end: &EndSession) -> ApplyResult {
 pub(crate) fn control(ctx: &mut ApplyContext<'_>, action: &ControlSession) -> ApplyResult {
     let target = Target::find(ctx, &action.by, &action.session)?;
     if action.action == SessionAction::Resume
-        && action.by.organization.is_some()
-        && is_paused_by_cluster_operator(&target)
+        && let Some(pause) = current_pause(&target)
     {
-        let error = AccessError::PausedByClusterOperator(action.session.clone());
-        return Err(ctx.permission_denied(&action.by, error));
+        ctx.check_owner(
+            &action.by,
+            pause.owner,
+            format_args!("the pause of session/{}", action.session),
+        )?;
     }
     ctx.idempotent(Requester::identity(&action.by), &action.request, |ctx| {
         apply_action(ctx, action, target)
     })
 }
 
-fn is_paused_by_cluster_operator(target: &Target) -> bool {
-    let pause = target.run.as_ref().and_then(|run| run.pause.as_ref());
-    let session = target.open.as_ref();
-    pause.is_some_and(|pause| pause.cluster_operator.is_some())
-        || session.is_some_and(|session| session.paused_by_cluster_operator.is_some())
+/// Returns the pause of the run or of its open session, whichever has the higher owner.
+fn current_pause(target: &Target) -> Option<&Pause> {
+    let of_run = target
+        .run
+        .as_ref()
+        .and_then(|run| Some(&run.pause.as_ref()?.pause));
+    let of_session = target.open.as_ref().and_then(|session| session.pause.as_deref());
+    of_run
+        .into_iter()
+        .chain(of_session)
+        .max_by_key(|pause| pause.owner)
 }
 
 fn apply_action(ctx: &mut ApplyContext<'_>, action: &ControlSession, mut target: Target) -> ApplyResult {
@@ -199,22 +207,26 @@ fn with_target(entry: Entry, named: &SessionId, target: &Target) -> Entry {
 }
 
 fn pause(ctx: &ApplyContext<'_>, action: &ControlSession, target: &mut Target) {
-    let cluster_operator = action.by.organization.is_none().then(|| action.by.name.clone());
+    let owner = Owner::of(&action.by);
+    let earlier = current_pause(target).filter(|earlier| earlier.owner >= owner);
+    let pause = earlier.cloned().unwrap_or_else(|| Pause {
+        owner,
+        by: action.by.name.clone(),
+        at: ctx.now(),
+        reason: action.justification.clone(),
+    });
     if let Some(session) = &mut target.open {
         session.status = SessionStatus::Paused;
-        session.paused_by_operator = true;
-        if cluster_operator.is_some() {
-            session.paused_by_cluster_operator.clone_from(&cluster_operator);
-        }
+        session.pause = Some(Box::new(pause.clone()));
         // Invalidate all tickets that have been issued so far.
         session.tickets_void_to = ctx.next_sequence();
     }
     if let Some(run) = &mut target.run {
-        let pause = run.pause.get_or_insert_with(|| RunPause {
-            session: action.session.clone(),
-            cluster_operator: None,
-        });
-        pause.cluster_operator = cluster_operator.or(pause.cluster_operator.take());
+        let session = run
+            .pause
+            .take()
+            .map_or_else(|| action.session.clone(), |earlier| earlier.session);
+        run.pause = Some(RunPause { session, pause });
     }
 }
 
@@ -224,8 +236,7 @@ fn resume(ctx: &mut ApplyContext<'_>, target: &mut Target) -> ApplyResult<()> {
         return Err(PreconditionError::NotPaused.into());
     }
     if let Some(session) = &mut target.open {
-        session.paused_by_operator = false;
-        session.paused_by_cluster_operator = None;
+        session.pause = None;
         cancel_all(ctx, session)?;
         session.status = SessionStatus::Active;
         // Resuming counts as activity. Otherwise the session could become stale immediately.
@@ -280,15 +291,10 @@ fn reset_circuit(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> R
     if trip.origin.is_some() && session.limit_layers.is_none() {
         return Ok(());
     }
+    session.counters.reset(&trip.reason);
     match trip.reason {
-        Reason::GlobalLimit => session.total_calls_base = session.total_calls,
-        Reason::Timeout => session.first_call_at = None,
-        Reason::WindowExceeded => session.windows.clear(),
-        Reason::RateExceeded => session.rate = RateWindow::default(),
         Reason::ErrorRateExceeded => session.outcomes = Outcomes::default(),
         Reason::ConsecutiveDenials => session.denials = 0,
-        Reason::TokenCeiling => session.tokens = 0,
-        Reason::CostCeiling => session.cost = NanoUsd::ZERO,
         Reason::NameRepeatExceeded | Reason::RetryStorm | Reason::LoopDetected => {
             for history in session.histories.all_mut() {
                 history.loop_state = None;
@@ -307,7 +313,7 @@ fn reset_circuit(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> R
                 }
             }
         }
-        // The other reasons have no counter. The operator must remove their cause.
+        // If a reason has no counter, the operator must remove its cause.
         _ => {}
     }
     // The scopes do not count an inherited trip.

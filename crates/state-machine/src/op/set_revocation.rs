@@ -11,6 +11,7 @@ use haltgate_decision::OrganizationId;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::SetRevocation;
+use crate::owner::Owner;
 use crate::row::key::revocation_range;
 use crate::row::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::{CommitPosition, Reply};
@@ -51,16 +52,15 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> Appl
 
 fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     let existing = ctx.rows.get::<Revoked>(&command.revocation_key)?;
-    let is_tenant = command.by.organization.is_some();
-    let revoked_by_cluster_operator = existing.as_ref().is_some_and(is_by_cluster_operator);
+    let (owner, caller) = (existing.as_ref().map(Revoked::owner), Owner::of(&command.by));
     // INVARIANT: revoking again never removes the requirement that two users reinstate. Revoking
     // needs no signature, so it must not be able to weaken a protection.
     let was_two_person = existing.as_ref().is_some_and(|revoked| revoked.two_person);
     let adds_two_person =
-        command.two_person && !was_two_person && !(is_tenant && revoked_by_cluster_operator);
+        command.two_person && !was_two_person && owner.is_none_or(|owner| owner.permits(&command.by));
     // Revoking again has no effect, unless it adds the two-person rule or a cluster operator takes
     // over a tenant's revocation. The tenant can then no longer undo it.
-    if existing.is_some() && (is_tenant || revoked_by_cluster_operator) && !adds_two_person {
+    if owner >= Some(caller) && !adds_two_person {
         return Ok(Reply::Done(ctx.position(0)));
     }
     // INVARIANT: two concurrent node revocations never destroy the quorum together.
@@ -76,7 +76,7 @@ fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
         ctx.cluster.revoked = Some(ctx.cluster.revoked.unwrap_or(0).saturating_add(1));
     }
     // A cluster operator's revocation keeps its original owner.
-    let original = existing.filter(is_by_cluster_operator);
+    let original = existing.filter(|revoked| revoked.owner() == Owner::Cluster);
     let revoked = Revoked {
         by: original.map_or_else(|| command.by.name.clone(), |original| original.by),
         at: ctx.now(),
@@ -100,9 +100,11 @@ fn reinstate(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult
     let (key, user) = (&command.revocation_key, &command.by.name);
     let revoked = ctx.find::<Revoked>(key)?;
     let mut revoked = revoked.ok_or_else(|| NotFoundError::Revocation(key.clone()))?;
-    if command.by.organization.is_some() && is_by_cluster_operator(&revoked) {
-        return Err(ctx.permission_denied(&command.by, AccessError::RevokedByClusterOperator(key.clone())));
-    }
+    ctx.check_owner(
+        &command.by,
+        revoked.owner(),
+        format_args!("the revocation of {key}"),
+    )?;
     // The user's remaining service tokens would otherwise work again.
     if ctx.rows.read(&Key::UnfinishedRevocation(key.clone()))?.is_some() {
         return Err(Refusal::Busy.into());
@@ -124,10 +126,6 @@ fn reinstate(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult
     ctx.cluster.revoked = (remaining > 0).then_some(remaining);
     ctx.cluster.halt_epoch = ctx.cluster.halt_epoch.saturating_add(1);
     record(ctx, command, Kind::IdentityReinstated).map(Reply::Done)
-}
-
-fn is_by_cluster_operator(revoked: &Revoked) -> bool {
-    revoked.by.starts_with("cluster/")
 }
 
 /// Records the command in the audit log.

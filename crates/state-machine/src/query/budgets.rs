@@ -5,20 +5,20 @@
 use std::borrow::Cow;
 use std::ops::ControlFlow;
 
-use haltgate_decision::{AgentId, Attribution, BudgetName, GuardId, OrganizationId, Timestamp};
+use haltgate_decision::{AgentId, Attribution, BudgetName, GuardId, OrganizationId, SessionId, Timestamp};
 
 use super::{List, Listed, Page, scan};
 use crate::budget::matching::CallAttributes;
 use crate::budget::{BalanceView, session_balances};
-use crate::command::PostExec;
+use crate::command::{BalanceSelector, PostExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::owner::Owner;
 use crate::principal::Principal;
 use crate::row::budget::Override;
 use crate::row::usage::Label;
 use crate::row::{
-    BalanceId, BalanceKey, Budget, BudgetId, Fault, Hold, IdempotencyRecord, Key, Read as _, Requester, Row,
-    Rows, SharedBudget, StoredReply,
+    BalanceId, BalanceKey, Budget, BudgetId, Fault, Hold, IdempotencyRecord, Key, Read as _, Record,
+    Requester, Row, Rows, SharedBudget, StoredReply,
 };
 use crate::scope::{GuardScope, ScopeId};
 
@@ -121,6 +121,18 @@ pub fn balances<R: Rows>(
             Ok(Some(BalanceView::of_budget(rows, budget.clone(), key, now)?).filter(is_used))
         },
     )
+}
+
+/// Returns the current balance that a command with this selector would change, if it is valid.
+pub fn selected_balance<R: Rows>(
+    rows: &R,
+    budget: &SharedBudget,
+    selector: &BalanceSelector,
+    now: Timestamp,
+) -> Result<Option<BalanceView>, Fault> {
+    let key = crate::op::budget::select(budget, selector, now).ok();
+    key.map(|key| BalanceView::of_budget(rows, budget.clone(), key, now))
+        .transpose()
 }
 
 /// An override and the value that it is for.
@@ -301,8 +313,8 @@ pub fn caller_balances<R: Rows>(
     attribution: &Attribution,
     now: Timestamp,
 ) -> Result<Vec<BalanceView>, Fault> {
-    let path = GuardPath::for_agent(rows, organization, agent, None)?;
-    let guards = path.named().map(|(id, _)| id).collect();
+    let path = GuardPath::for_agent(rows, organization, agent, attribution.team.as_ref())?;
+    let guards = path.names().collect();
     let caller = CallAttributes {
         organization,
         agent,
@@ -311,6 +323,26 @@ pub fn caller_balances<R: Rows>(
         call: None,
     };
     session_balances::caller_balances(rows, &caller, now)
+}
+
+/// Returns the balances of the scopes and budgets that apply to a session's calls.
+pub fn balances_of_session<R: Rows>(
+    rows: &R,
+    id: &SessionId,
+    now: Timestamp,
+) -> Result<Vec<BalanceView>, Fault> {
+    let Some(session) = rows.session(id)? else {
+        return Ok(Vec::new());
+    };
+    let session = Record::new(id.clone(), session);
+    let path = GuardPath::for_session(rows, &session)?;
+    let mut balances = session_balances::scope_balances(rows, &session, &path)?;
+    balances.extend(session_balances::caller_balances(
+        rows,
+        &CallAttributes::new(&session, &path, None),
+        now,
+    )?);
+    Ok(balances)
 }
 
 /// Returns the hold that a report would settle. Its call can belong to an earlier session of the

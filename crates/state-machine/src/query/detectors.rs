@@ -7,10 +7,11 @@ use haltgate_decision::{AgentId, HaltMode, OrganizationId, Timestamp};
 
 use super::{List, Listed, Page, scan};
 use crate::active_halts::ActiveHalts;
+use crate::guard::applicable_guards::named_branches;
 use crate::principal::Principal;
 use crate::row::key::check_in_range;
 use crate::row::{CheckInRequirement, DetectorId, Fault, Key, Read as _, Row, Rows, Session};
-use crate::scope::{GuardScope, Scope};
+use crate::scope::Scope;
 
 /// Lists the check-in requirements that the caller may access, each with its detector's name.
 ///
@@ -56,16 +57,25 @@ pub fn detector_mode<R: Rows>(rows: &R, scope: &Scope) -> Result<Option<HaltMode
         Scope::Global => Ok(None),
         Scope::Organization(_) => detector_mode(rows, &Scope::Global),
         Scope::Agent(organization, agent) => for_session(new_session(organization, agent), None),
-        Scope::Run(run) => for_session(new_session(&run.organization, &run.agent), None),
+        Scope::Team(organization, _) | Scope::User(organization, _) => {
+            detector_mode(rows, &Scope::Organization(organization.clone()))
+        }
+        Scope::Run(run) => {
+            let mut session = new_session(&run.organization, &run.agent);
+            session.attribution = run.attribution();
+            for_session(session, None)
+        }
         Scope::Session(id) => rows
             .session(id)?
             .map_or(Ok(None), |session| for_session(session, Some(id))),
         Scope::Guard(organization, name) => {
-            let guard = rows.guard(&GuardScope::Named(organization.clone(), name.clone()))?;
-            match guard.and_then(|guard| guard.parent.clone()) {
-                Some(parent) => detector_mode(rows, &Scope::Guard(organization.clone(), parent)),
-                None => detector_mode(rows, &Scope::Organization(organization.clone())),
+            let mut mode = detector_mode(rows, &Scope::Organization(organization.clone()))?;
+            if rows.named_guard(organization, name)?.is_some() {
+                for (ancestor, _) in named_branches(rows, organization, name)? {
+                    mode = mode.max(rows.halt(&ancestor.into())?.and_then(|halt| halt.detector_mode));
+                }
             }
+            Ok(mode)
         }
     };
     Ok(enclosing?.max(rows.halt(scope)?.and_then(|halt| halt.detector_mode)))

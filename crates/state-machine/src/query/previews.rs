@@ -5,8 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use haltgate_decision::{AgentId, GuardId, OrganizationId};
-
 use crate::apply_context::{ApplyContext, ApplyError, Position};
 use crate::command::{ChangeBudget, PutGuard};
 use crate::guard::ancestors::lint_warnings;
@@ -18,11 +16,11 @@ use crate::row::{Fault, Key, Row, Rows};
 use crate::row_overlay::Overlay;
 use crate::scope::GuardScope;
 
-/// The most guards of each kind (organization, agent or named) that a preview examines.
+/// The most guards of each kind (organization, team, agent or named) that a preview examines.
 const LOWER_GUARDS_MAX: usize = 256;
 
 /// The most lower guards that a preview examines in total, if it changes several guards.
-const LOWER_SCOPES_MAX: usize = 3 * (LOWER_GUARDS_MAX + 1);
+const LOWER_SCOPES_MAX: usize = 4 * (LOWER_GUARDS_MAX + 1);
 
 /// The effect of writing or deleting guards.
 #[derive(Debug, Clone, Default)]
@@ -94,29 +92,11 @@ pub fn overlay_guards<R: Rows>(
 /// Returns the scopes of the other guards that might inherit from `scope`, and whether some were
 /// left out.
 fn candidates<R: Rows>(rows: &R, scope: &GuardScope) -> Result<(Vec<GuardScope>, bool), Fault> {
-    let (first, last) = match scope.organization() {
-        Some(organization) => (organization.clone(), organization.clone()),
-        None => (OrganizationId::below_all(), OrganizationId::above_all()),
-    };
-    let mut scopes = Vec::from_iter(scope.organization().cloned().map(GuardScope::Organization));
+    let organization = scope.organization();
+    let mut scopes =
+        Vec::from_iter(organization.map(|id| GuardScope::Organization(id.clone(), scope.owner())));
     let mut is_truncated = false;
-    for (from, until) in [
-        (
-            GuardScope::Organization(first.clone()),
-            GuardScope::Organization(last.clone()),
-        ),
-        (
-            GuardScope::Agent(first.clone(), AgentId::below_all()),
-            GuardScope::Agent(last.clone(), AgentId::above_all()),
-        ),
-        (
-            GuardScope::Named(first, GuardId::below_all()),
-            GuardScope::Named(last, GuardId::above_all()),
-        ),
-    ] {
-        if from == until {
-            continue;
-        }
+    for (from, until) in GuardScope::ranges(organization) {
         let found = rows.scan(&Key::Guard(from), &Key::Guard(until), LOWER_GUARDS_MAX + 1)?;
         is_truncated |= found.len() > LOWER_GUARDS_MAX;
         for row in found {

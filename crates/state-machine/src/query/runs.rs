@@ -13,7 +13,7 @@ use crate::guard::applicable_guards::GuardPath;
 use crate::principal::Principal;
 use crate::row::reply::{CommitPosition, Registered};
 use crate::row::{Balance, BalanceId, Fault, Key, Read as _, Row, Rows, Run, Session, SessionStatus};
-use crate::scope::{RunId, Scope, ScopeId};
+use crate::scope::{RunId, Scope};
 use crate::session_lookup;
 
 /// Returns the latest session of the run that a registration names, even if it is stale or has
@@ -84,7 +84,12 @@ pub fn session_or_run_view<R: Rows>(
     let id = match scope {
         Scope::Session(id) => Some(id.clone()),
         Scope::Run(run) => rows.get::<Run>(run)?.and_then(|run| run.session),
-        Scope::Global | Scope::Organization(_) | Scope::Agent(..) | Scope::Guard(..) => None,
+        Scope::Global
+        | Scope::Organization(_)
+        | Scope::Agent(..)
+        | Scope::Guard(..)
+        | Scope::Team(..)
+        | Scope::User(..) => None,
     };
     let Some(id) = id else { return Ok(None) };
     let session = match rows.session(&id)? {
@@ -110,13 +115,14 @@ pub(super) fn with_run_state<R: Rows>(rows: &R, mut session: Session) -> Result<
     if let Some(id) = session.run_id().filter(|_| !has_copies)
         && let Some(run) = rows.get::<Run>(&id)?
     {
+        let pause = run.pause.map(|paused| Box::new(paused.pause));
         if session.ended_at.is_none() {
-            if run.pause.is_some() {
-                (session.status, session.paused_by_operator) = (SessionStatus::Paused, true);
+            if pause.is_some() {
+                (session.status, session.pause) = (SessionStatus::Paused, pause);
             }
             return Ok(session);
         }
-        session.paused_by_operator = run.pause.is_some();
+        session.pause = pause;
         session.trip = run.trip.or(session.trip);
         session.labels = match run.session.filter(|_| run.is_open) {
             Some(open) => rows.session(&open)?.and_then(|open| open.labels),
@@ -141,7 +147,7 @@ pub(super) fn session_balance<R: Rows>(
     };
     let limits = rows.get::<Run>(&run)?.and_then(|run| run.limits);
     Ok(limits.map(|limits| Balance {
-        spent: limits.used.spent.nanos(),
+        spent: limits.spent.nanos(),
         ..Balance::new(budget)
     }))
 }

@@ -1,15 +1,17 @@
 //! Queries over the usage totals.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 
-use haltgate_decision::{AgentId, OrganizationId, Timestamp};
+use haltgate_decision::{
+    AgentId, Attribute, AttributeValue, Attribution, CredentialId, Keyword, OrganizationId, Timestamp,
+};
 
 use super::scan;
 use crate::principal::{PROBE_ORGANIZATION, Principal};
 use crate::row::key::{current_usage_range, usage_period_range};
 use crate::row::usage::{Interval, Label, UsageName, UsageOwner};
-use crate::row::{Fault, Key, Read as _, Row, Rows, UsageTotals};
+use crate::row::{Credential, Fault, Key, Read as _, Row, Rows, UsageTotals};
 
 /// The maximum number of groups in a result, which is built in memory.
 const GROUPS_MAX: usize = 100_000;
@@ -27,21 +29,10 @@ pub struct UsageFilter {
     pub range: Range<Timestamp>,
     /// The length of the periods in the result, or `None` for a single period.
     pub interval: Option<Interval>,
-    /// The properties to group by.
-    pub group_by: Vec<Dimension>,
-}
-
-/// A property by which usage can be grouped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Dimension {
-    /// The organization.
-    Organization,
-    /// The agent and its organization.
-    Agent,
-    /// The model.
-    Model,
-    /// The tool.
-    Tool,
+    /// The attributes to group by. An agent, a team or a user implies the organization.
+    pub group_by: Vec<Attribute>,
+    /// Each of these attributes must have one of its values. A missing attribute is empty.
+    pub conditions: Vec<(Attribute, Vec<String>)>,
 }
 
 /// Identifies one row of a result. The properties that the query does not group by are empty.
@@ -51,6 +42,8 @@ pub struct UsageGroup {
     pub start: Timestamp,
     /// The organization.
     pub organization: Option<OrganizationId>,
+    /// The team, the user and the tags.
+    pub attribution: Attribution,
     /// The agent.
     pub agent: Label,
     /// The model and the tool.
@@ -64,6 +57,8 @@ pub struct UsageReport {
     pub range: Range<Timestamp>,
     /// The totals of each group that has any usage.
     pub groups: BTreeMap<UsageGroup, UsageTotals>,
+    /// The tags that have usage, whether or not it meets the filter's conditions.
+    pub tag_names: BTreeSet<Keyword>,
 }
 
 /// The error for a usage query that exceeds a limit.
@@ -87,6 +82,7 @@ pub fn usage<R: Rows>(
         report: UsageReport {
             range: range.clone(),
             groups: BTreeMap::new(),
+            tag_names: BTreeSet::new(),
         },
         totals_read: 0,
     };
@@ -129,6 +125,40 @@ pub fn usage<R: Rows>(
         }
     }
     Ok(Ok(sums.report))
+}
+
+/// Returns whether an API key or one of today's calls has this team, user or tag.
+pub(super) fn is_known<R: Rows>(
+    rows: &R,
+    organization: &OrganizationId,
+    attribute: &Attribute,
+    value: &AttributeValue,
+) -> Result<bool, Fault> {
+    let today = Interval::Day.start(rows.cluster()?.unwrap_or_default().now);
+    let keys = [CredentialId::below_all(), CredentialId::above_all()]
+        .map(|id| Key::CredentialIndex(organization.clone(), id));
+    let mut is_found = false;
+    for (first, until) in [
+        keys.into(),
+        usage_period_range(Interval::Day, today, Some(organization), None),
+    ] {
+        scan(rows, first, &until, |key, _| {
+            let has_value = |values: &Attribution| values.get(attribute) == Some(value);
+            is_found |= match key {
+                Key::CredentialIndex(_, id) => rows
+                    .get::<Credential>(&id)?
+                    .is_some_and(|key| has_value(key.holder.attribution())),
+                Key::UsagePeriod(_, _, owner) => has_value(&owner.attribution()),
+                key => return Err(Fault::WrongRow(key)),
+            };
+            Ok(if is_found {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            })
+        })?;
+    }
+    Ok(is_found)
 }
 
 /// Lists the organizations that have had usage on the day of `since` or later.
@@ -177,26 +207,56 @@ impl Sums<'_> {
         }
         self.totals_read = self.totals_read.saturating_add(entries.len());
         let filter = self.filter;
-        let groups_by = |dimension| filter.group_by.contains(&dimension);
-        let keep = |dimension, label| {
-            if groups_by(dimension) {
+        let groups_by = |attribute| filter.group_by.contains(&attribute);
+        let keep = |attribute, label| {
+            if groups_by(attribute) {
                 label
             } else {
                 Label::default()
             }
         };
-        let has_organization = groups_by(Dimension::Organization) || groups_by(Dimension::Agent);
+        let has_organization = [
+            Attribute::Organization,
+            Attribute::Agent,
+            Attribute::Team,
+            Attribute::User,
+        ]
+        .into_iter()
+        .any(groups_by);
+        let values = owner.attribution();
+        self.report.tag_names.extend(values.tags.keys().cloned());
+        let mut attribution = Attribution::default();
+        for (attribute, value) in values
+            .iter()
+            .filter(|(attribute, _)| filter.group_by.contains(attribute))
+        {
+            attribution.set(attribute, value.clone());
+        }
         let start = filter
             .interval
             .map_or(self.report.range.start, |interval| interval.start(time));
         for (name, totals) in entries {
+            let is_met = |(attribute, wanted): &(Attribute, Vec<String>)| {
+                let value = match attribute {
+                    Attribute::Organization => owner.organization.as_str(),
+                    Attribute::Agent => owner.agent.as_str(),
+                    Attribute::Model => name.model.as_str(),
+                    Attribute::Tool => name.tool.as_str(),
+                    _ => values.get(attribute).map_or("", AttributeValue::as_str),
+                };
+                wanted.iter().any(|wanted| wanted == value)
+            };
+            if !filter.conditions.iter().all(is_met) {
+                continue;
+            }
             let group = UsageGroup {
                 start,
+                attribution: attribution.clone(),
                 organization: has_organization.then(|| owner.organization.clone()),
-                agent: keep(Dimension::Agent, owner.agent.clone()),
+                agent: keep(Attribute::Agent, owner.agent.clone()),
                 name: UsageName {
-                    model: keep(Dimension::Model, name.model),
-                    tool: keep(Dimension::Tool, name.tool),
+                    model: keep(Attribute::Model, name.model),
+                    tool: keep(Attribute::Tool, name.tool),
                 },
             };
             self.report.groups.entry(group).or_default().add(&totals);

@@ -66,6 +66,8 @@ haltgate_decision::stored! {
         23 ballot: Option<Box<Ballot>>,
         /// The call's proposal. The approval is valid only for the same proposal.
         24 proposal: Option<Box<ReviewedProposal>>,
+        /// The call's attribution, for the audit entries.
+        25 attribution: Option<String>,
     }
 
     /// What a pending call would add to budgets.

@@ -205,8 +205,24 @@ impl Budget {
         })
     }
 
+    /// Returns a setting that has changed although the stored balances depend on it.
+    pub fn changed_fixed_setting(&self, new: &Self, now: Timestamp) -> Option<&'static str> {
+        [
+            ("unit", self.unit != new.unit),
+            ("argument", self.argument != new.argument),
+            ("period", self.period != new.period),
+            // Moving the current period would reset its spend.
+            ("time_zone", self.bounds(now) != new.bounds(now)),
+            ("each", self.each != new.each),
+            ("reserve_from", self.reserve_from != new.reserve_from),
+            ("where", self.reservations > 0 && self.filter != new.filter),
+        ]
+        .into_iter()
+        .find_map(|(name, has_changed)| has_changed.then_some(name))
+    }
+
     /// Validates the settings.
-    pub(crate) fn check(&self) -> Result<(), BudgetError> {
+    pub fn check(&self) -> Result<(), BudgetError> {
         let patterns = || self.filter.values().flatten();
         if patterns().count() > LIST_MAX
             || patterns().map(|pattern| pattern.as_str().len()).sum::<usize>() > FILTER_BYTES_MAX

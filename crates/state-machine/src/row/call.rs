@@ -3,7 +3,9 @@
 //! An agent requests a verdict with PreExec, and later sends a report with the call's cost. Partial
 //! reports can precede the final one.
 
-use haltgate_decision::{ApprovalId, AttemptToken, Digest, NanoUsd, RequestId, ToolName};
+use haltgate_decision::{
+    ApprovalId, AttemptToken, Attribution, Digest, Keyword, NanoUsd, RequestId, ToolName,
+};
 
 use crate::principal::Principal;
 use crate::row::key::CallFingerprint;
@@ -65,6 +67,16 @@ haltgate_decision::stored! {
         17 conversation: Option<u64>,
         /// The charge for a model request that was denied after it had been sent.
         18 denied_cost: Option<NanoUsd>,
+        /// What the call was attributed to when it got its verdict.
+        19 attribution: Option<Box<CallAttribution>>,
+    }
+
+    /// The team, the user and the tags of a call.
+    pub struct CallAttribution {
+        /// The values from the credential, the session and the request.
+        0 values: Attribution,
+        /// The tags that the credential sets.
+        1 credential_tags: Vec<Keyword>,
     }
 
     /// The only party that may report a call or renew its hold.
@@ -125,6 +137,13 @@ impl CallOwner {
 }
 
 impl Call {
+    /// Returns the call's attribution for an audit entry.
+    pub(crate) fn attribution_text(&self) -> Option<String> {
+        self.attribution
+            .as_ref()
+            .map(|attribution| attribution.values.to_string())
+    }
+
     /// Returns whether a caller who may use the session is also the party that took the hold.
     pub(crate) fn is_owned_by(&self, by: &Principal, attempt: Option<&AttemptToken>) -> bool {
         let proxy = self.owner.as_ref().and_then(|owner| owner.proxy.as_ref());

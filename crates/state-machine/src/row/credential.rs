@@ -18,6 +18,8 @@ pub const TOKENS_MAX: usize = 256;
 pub const CREDENTIAL_TTL_MIN: DurationNs = DurationNs::from_secs(3600);
 /// The longest lifetime of an API key. Every key expires.
 pub const CREDENTIAL_TTL_MAX: DurationNs = DurationNs::from_secs(400 * 24 * 3600);
+/// The minimum interval between updates of an API key's last use.
+pub const LAST_USE_INTERVAL: DurationNs = DurationNs::from_secs(600);
 
 /// The maximum number of console sessions and links per user. Creating a link scans the existing
 /// ones, so their number must be bounded.
@@ -52,6 +54,11 @@ haltgate_decision::stored! {
         6 shared_sessions: bool,
         /// What a service token may do, or `None` for any other credential.
         7 token_access: Option<TokenAccess>,
+        /// The description of an API key.
+        8 label: Option<String>,
+        /// The log time of an API key's last verdict or registration, to within
+        /// [`LAST_USE_INTERVAL`].
+        9 last_used_at: Option<Timestamp>,
     }
 
     /// A user's console login. It starts as a link and becomes the session of the browser that

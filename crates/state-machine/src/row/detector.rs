@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 
 use haltgate_decision::{AgentId, DurationNs, OrganizationId, Timestamp};
 
+use crate::owner::Owner;
 use crate::scope::Scope;
 
 /// The valid check-in periods, in seconds. Each check-in is a write to the Raft log.
@@ -32,8 +33,8 @@ haltgate_decision::stored! {
         0 scope: Scope,
         /// The longest time between two check-ins.
         1 period_seconds: u32,
-        /// Whether a cluster-wide role set the requirement, so that the tenant cannot change it.
-        2 by_cluster_operator: bool,
+        /// The party that set the requirement.
+        2 owner: Owner,
         /// The log time of the last check-in.
         3 checked_in_at: Option<Timestamp>,
         /// The log time at which the next check-in is due. A timer exists for this time.

@@ -4,6 +4,8 @@
 //! A [guard](crate::Guard) stores only the settings that its author set. Several guards can apply
 //! to one session. They form its guard path, and `guard::inheritance` combines their settings.
 
+use std::sync::Arc;
+
 use haltgate_decision::RuleSet;
 use haltgate_decision::breaker::session_limits::Rate;
 use haltgate_decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
@@ -14,9 +16,11 @@ use haltgate_decision::{
     AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Keyword, Loops, ModelAliases, NanoUsd, Pattern,
     PerBillion, ToolName, ToolPattern,
 };
+use minicbor::data::Type;
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 use crate::encoding::Canonical;
+use crate::owner::Owner;
 use crate::principal::AgentPattern;
 use crate::row::delegation::{DELEGATION_DEPTH_MAX, DELEGATION_FANOUT_MAX};
 use crate::row::level::{Level, check_levels};
@@ -53,7 +57,10 @@ pub const ARGUMENT_RETENTION_DAYS_MAX: u32 = 400;
 /// Declares [`Guard`], and a [`Setting`] for everything that an author can set or omit.
 ///
 /// Each line of the table has the form `number name: type = default, merge function[, validation
-/// function];`. The functions are defined at the end of this file. The merge function applies only
+/// function] [classes];`. The classes are an [`InRunLimits`], an [`InOwnedGuard`] and an
+/// [`InSimulation`], so a setting cannot be added without deciding on all three.
+///
+/// The functions are defined at the end of this file. The merge function applies only
 /// if two guards both set the setting. The parts of `breakers` and `prices` are inherited one by
 /// one, so they are listed separately, each with the path of its field.
 ///
@@ -63,9 +70,10 @@ pub const ARGUMENT_RETENTION_DAYS_MAX: u32 = 400;
 /// because defaults are not stored.
 macro_rules! guard {
     ($($(#[$doc:meta])* $number:literal $setting:ident: $type:ty = $default:expr,
-        $merge:ident $(, $validate:ident)?;)*
-     parts { $($part_number:literal $part:ident = $group:ident . $field:ident, $part_merge:ident;)* }
-     loops { $($loop_number:literal $loop:ident, $loop_merge:ident;)* }) => {
+        $merge:ident $(, $validate:ident)? [$($class:ident),+];)*
+     parts { $($part_number:literal $part:ident = $group:ident . $field:ident,
+        $part_merge:ident [$($part_class:ident),+];)* }
+     loops { $($loop_number:literal $loop:ident, $loop_merge:ident [$($loop_class:ident),+];)* }) => {
         /// A set of limits and policy rules: those of SP/1.0 §5.2, and Haltgate's extensions.
         /// `None` means no limit unless a field says otherwise. The API layer converts the wire
         /// value 0 to `None`.
@@ -81,6 +89,9 @@ macro_rules! guard {
             pub prices: Prices,
             /// The settings that the author set to their default values.
             pub explicit_defaults: SettingSet,
+            /// The guard file as its author wrote it, for display. It counts toward
+            /// [`GUARD_BYTES_MAX`], but is not part of the digest or of a comparison.
+            pub source: Option<Arc<str>>,
         }
 
         impl Default for Guard {
@@ -92,6 +103,7 @@ macro_rules! guard {
                     breakers: Breakers::default(),
                     prices: Prices::default(),
                     explicit_defaults: SettingSet::EMPTY,
+                    source: None,
                 }
             }
         }
@@ -108,11 +120,11 @@ macro_rules! guard {
 
         #[expect(non_upper_case_globals, reason = "each constant is named after its field")]
         impl Setting {
-            $($(#[$doc])* pub const $setting: Self = field_setting!($number, $merge, $setting);)*
+            $($(#[$doc])* pub const $setting: Self = field_setting!($number, $merge, $($class),+, $setting);)*
             $(#[doc = concat!("`", stringify!($group), ".", stringify!($field), "`.")]
-            pub const $part: Self = field_setting!($part_number, $part_merge, $group.$field);)*
+            pub const $part: Self = field_setting!($part_number, $part_merge, $($part_class),+, $group.$field);)*
             $(#[doc = concat!("`breakers.loops.", stringify!($loop), "`.")]
-            pub const $loop: Self = loop_setting!($loop_number, $loop_merge, $loop);)*
+            pub const $loop: Self = loop_setting!($loop_number, $loop_merge, $($loop_class),+, $loop);)*
 
             /// All settings.
             pub const ALL: &[Self] = &[$(Self::$setting,)* $(Self::$part,)* $(Self::$loop,)*];
@@ -122,9 +134,12 @@ macro_rules! guard {
 
 /// Builds the [`Setting`] for a field of [`Guard`].
 macro_rules! field_setting {
-    ($number:literal, $merge:ident, $($field:ident).+) => {
+    ($number:literal, $merge:ident, $run:ident, $owned:ident, $simulation:ident, $($field:ident).+) => {
         Setting {
             number: $number,
+            in_run_limits: InRunLimits::$run,
+            in_owned_guard: InOwnedGuard::$owned,
+            in_simulation: InSimulation::$simulation,
             is_merged: is_merged!($merge),
             is_equal: |one, other| one.$($field).+ == other.$($field).+,
             copy: |guard, from| guard.$($field).+.clone_from(&from.$($field).+),
@@ -137,9 +152,12 @@ macro_rules! field_setting {
 
 /// Builds the [`Setting`] for a field of [`Loops`], which a guard holds in an `Option`.
 macro_rules! loop_setting {
-    ($number:literal, $merge:ident, $field:ident) => {
+    ($number:literal, $merge:ident, $run:ident, $owned:ident, $simulation:ident, $field:ident) => {
         Setting {
             number: $number,
+            in_run_limits: InRunLimits::$run,
+            in_owned_guard: InOwnedGuard::$owned,
+            in_simulation: InSimulation::$simulation,
             is_merged: true,
             is_equal: |one, other| one.loops().$field == other.loops().$field,
             copy: |guard, from| guard.update_loops(|loops| loops.$field = from.loops().$field),
@@ -165,166 +183,241 @@ macro_rules! is_merged {
 
 guard! {
     /// The number of times that this guard has been written. The state machine sets it.
-    0 version: u64 = 0, not_merged;
+    0 version: u64 = 0, not_merged [Rejected, Editable, NoEffect];
     /// The initial limit of the account that `budget_scope` selects. Registering a session creates
     /// that account if it does not exist. For a named guard, this is instead the initial limit of
     /// the guard's shared account, which is created when the guard is written.
-    1 budget: Option<NanoUsd> = None, min_limit, positive;
+    1 budget: Option<NanoUsd> = None, min_limit, positive [Merged, Reserved, Indirect];
     /// The account that `budget` applies to.
-    2 budget_scope: BudgetScope = BudgetScope::Session, keep_first;
+    2 budget_scope: BudgetScope = BudgetScope::Session, keep_first [Rejected, Forbidden, Evaluated];
     /// The number of identical consecutive calls that may run.
-    3 max_repeat_calls: Option<u32> = Some(4), min_limit;
+    3 max_repeat_calls: Option<u32> = Some(4), min_limit [Merged, Editable, Evaluated];
     /// Whether repeating a call that just failed counts as a loop.
-    4 error_amplification: bool = true, either;
+    4 error_amplification: bool = true, either [Merged, Editable, Evaluated];
     /// The maximum log time since the session's first call.
-    5 timeout: Option<DurationNs> = None, min_limit;
+    5 timeout: Option<DurationNs> = None, min_limit [Merged, Editable, Evaluated];
     /// The limit on calls per tool in a fixed time window. Every guard's limit is enforced, and
     /// the merged value is only for messages that have room for one.
-    6 window: Option<Window> = None, slower_window;
+    6 window: Option<Window> = None, slower_window [Layered, Editable, Evaluated];
     /// The maximum number of calls in a session.
-    7 max_total_calls: Option<u32> = None, min_limit;
+    7 max_total_calls: Option<u32> = None, min_limit [Merged, Editable, Evaluated];
     /// Enables probabilistic denial, which randomly denies some calls. The value is SP/1.0's jitter
     /// ratio.
-    8 probabilistic: Option<PerBillion> = None, larger;
+    8 probabilistic: Option<PerBillion> = None, larger [Merged, Editable, Evaluated];
     /// When calls require approval.
-    9 hitl: HitlRule = HitlRule::Never, stricter_hitl;
+    9 hitl: HitlRule = HitlRule::Never, stricter_hitl [Merged, Editable, Evaluated];
     /// The time after which an unsettled hold expires.
-    10 hold_ttl: DurationNs = DurationNs::from_secs(600), smaller;
+    10 hold_ttl: DurationNs = DurationNs::from_secs(600), smaller [Rejected, Forbidden, Indirect];
     /// What happens to a hold that expires.
-    11 unsettled: Unsettled = Unsettled::Charge, smaller;
+    11 unsettled: Unsettled = Unsettled::Charge, smaller [Merged, Editable, Indirect];
     /// Which denials trip the circuit breaker.
-    12 trip_policy: TripPolicy = TripPolicy::Behavior, stricter_trip_policy;
+    12 trip_policy: TripPolicy = TripPolicy::Behavior, stricter_trip_policy [Merged, Editable, Indirect];
     /// The cost of a call without an estimate or a listed price. The default is zero, because most
     /// tools, such as reading a file, cost nothing.
-    13 default_cost: NanoUsd = NanoUsd::ZERO, larger, not_negative;
+    13 default_cost: NanoUsd = NanoUsd::ZERO, larger, not_negative [Rejected, Forbidden, Evaluated];
     /// Whether a call is charged at least its hold, even if it reports less.
-    14 settle_at_least_hold: bool = false, either;
+    14 settle_at_least_hold: bool = false, either [Merged, Editable, Indirect];
     /// Whether a call must include its parameters rather than only their digest.
-    15 require_params: bool = false, either;
+    15 require_params: bool = false, either [Merged, Editable, Evaluated];
     /// The time after which an approval expires.
-    16 approval_ttl: DurationNs = DurationNs::from_secs(300), smaller;
+    16 approval_ttl: DurationNs = DurationNs::from_secs(300), smaller [Merged, Editable, Indirect];
     /// Whether a pending call blocks its whole session.
-    17 pause_scope: PauseScope = PauseScope::Call, smaller;
+    17 pause_scope: PauseScope = PauseScope::Call, smaller [Merged, Editable, Indirect];
     /// The parent guard. For a named guard, this is its position in the tree. For an agent's or
     /// organization's guard, it is the tree in which the sessions run.
-    18 parent: Option<GuardId> = None, not_merged;
+    18 parent: Option<GuardId> = None, not_merged [Rejected, Reserved, Evaluated];
     /// The agents that may register under this named guard. By default, none may.
-    19 agents: Vec<AgentPattern> = Vec::new(), not_merged, bounded_list;
+    19 agents: Vec<AgentPattern> = Vec::new(), not_merged, bounded_list [Rejected, Reserved, Evaluated];
     /// Whether the guard enforces its limits or only reports what it would deny.
-    20 mode: Mode = Mode::Enforce, not_merged;
+    20 mode: Mode = Mode::Enforce, not_merged [Rejected, Forbidden, Evaluated];
     /// The tools that may be called. `None` allows every tool, and an empty list allows none.
-    21 allowed_tools: Option<Vec<ToolPattern>> = None, not_merged, bounded_optional_list;
+    21 allowed_tools: Option<Vec<ToolPattern>> = None, not_merged, bounded_optional_list
+        [Layered, Editable, Evaluated];
     /// The limit on calls in a sliding time window. Every guard's limit is enforced, and the merged
     /// value is only for messages that have room for one.
-    22 rate: Option<Rate> = None, slower_rate, positive_rate;
+    22 rate: Option<Rate> = None, slower_rate, positive_rate [Layered, Editable, Evaluated];
     /// The maximum input and output tokens of a session.
-    24 max_tokens: Option<u64> = None, min_limit;
+    24 max_tokens: Option<u64> = None, min_limit [Merged, Editable, UsageLimit];
     /// The maximum total cost of a session.
-    25 max_cost: Option<NanoUsd> = None, min_limit, positive;
+    25 max_cost: Option<NanoUsd> = None, min_limit, positive [Merged, Editable, UsageLimit];
     /// Limits for individual tools. They can only be stricter than the guard's own.
-    27 tool_limits: Vec<ToolLimit> = Vec::new(), concat, bounded_list;
+    27 tool_limits: Vec<ToolLimit> = Vec::new(), concat, bounded_list [Layered, Editable, Evaluated];
     /// The built-in rules whose denials [`HitlRule::OnDeny`] turns into approval requests. A denial
     /// because the call costs more than the remaining budget is always included.
-    28 on_deny_rules: RuleSet = RuleSet::EMPTY, intersection;
+    28 on_deny_rules: RuleSet = RuleSet::EMPTY, intersection [Rejected, Forbidden, Evaluated];
     /// Whether a tripped circuit breaker also blocks the agent's new sessions.
-    29 latch_scope: LatchScope = LatchScope::Session, larger;
+    29 latch_scope: LatchScope = LatchScope::Session, larger [Rejected, Forbidden, Indirect];
     /// The maximum open sessions per agent. `None` means [`DEFAULT_MAX_AGENT_SESSIONS`].
-    30 max_agent_sessions: Option<u32> = Some(DEFAULT_MAX_AGENT_SESSIONS), fewer_agent_sessions;
+    30 max_agent_sessions: Option<u32> = Some(DEFAULT_MAX_AGENT_SESSIONS), fewer_agent_sessions
+        [Rejected, Forbidden, Indirect];
     /// The maximum open sessions per organization. `None` means
     /// [`DEFAULT_MAX_ORGANIZATION_SESSIONS`].
-    31 max_organization_sessions: Option<u32> = Some(DEFAULT_MAX_ORGANIZATION_SESSIONS), fewer_organization_sessions;
+    31 max_organization_sessions: Option<u32> = Some(DEFAULT_MAX_ORGANIZATION_SESSIONS), fewer_organization_sessions
+        [Rejected, Forbidden, Indirect];
     /// The lifetime of a ticket. If it is `None`, no tickets are issued.
-    32 ticket_ttl: Option<DurationNs> = None, min_limit;
+    32 ticket_ttl: Option<DurationNs> = None, min_limit [Rejected, Reserved, NoEffect];
     /// An ALLOW carries a warning once this fraction of a limit has been used.
-    33 warn_at: Option<PerBillion> = None, min_limit;
+    33 warn_at: Option<PerBillion> = None, min_limit [Merged, Editable, NoEffect];
     /// The most that a call is charged beyond its hold. Neither direction is stricter: a higher
     /// value admits larger incorrect reports, and a lower one leaves real costs uncharged.
-    34 max_overdraft: NanoUsd = DEFAULT_MAX_OVERDRAFT, keep_first, not_negative;
+    34 max_overdraft: NanoUsd = DEFAULT_MAX_OVERDRAFT, keep_first, not_negative
+        [Rejected, Forbidden, Indirect];
     /// The policy rules.
-    35 rules: Vec<Rule> = Vec::new(), not_merged, valid_rules;
+    35 rules: Vec<Rule> = Vec::new(), not_merged, valid_rules [Layered, Editable, Evaluated];
     /// The maximum expected cost of one call, so that a single hold cannot block a shared budget.
-    36 max_call: Option<NanoUsd> = None, min_limit, positive;
+    36 max_call: Option<NanoUsd> = None, min_limit, positive [Merged, Editable, ModelCost];
     /// A named guard that must be on the guard path of every session.
-    37 required_guard: Option<GuardId> = None, not_merged;
+    37 required_guard: Option<GuardId> = None, not_merged [Rejected, Forbidden, Indirect];
     /// Whether a repeated call can use an approval even though its call number and nonce differ
     /// from those that the approver reviewed. `None` means yes.
-    38 follow_approvals: Option<bool> = None, min_limit;
+    38 follow_approvals: Option<bool> = None, min_limit [Merged, Editable, Indirect];
     /// Whether a session may be shared by many runs. If this is `None`, the API key that opens the
     /// session decides.
-    39 shared_session: Option<bool> = None, stricter_permission;
+    39 shared_session: Option<bool> = None, stricter_permission [Rejected, Forbidden, Indirect];
     /// The tool catalog.
-    40 tools: Option<Catalog> = None, not_merged, bounded_catalog;
+    40 tools: Option<Catalog> = None, not_merged, bounded_catalog [Layered, Reserved, Evaluated];
     /// The operations that each tool type may perform. `None` allows every operation.
-    41 types: Option<Vec<DecisionType>> = None, not_merged, bounded_optional_list;
+    41 types: Option<Vec<DecisionType>> = None, not_merged, bounded_optional_list
+        [Layered, Editable, Evaluated];
     /// The tool types that may be called. `None` allows every type.
-    42 allowed_types: Option<Vec<Keyword>> = None, not_merged, bounded_optional_list;
+    42 allowed_types: Option<Vec<Keyword>> = None, not_merged, bounded_optional_list
+        [Layered, Editable, Evaluated];
     /// How long an agent retains the labels of its sessions.
-    43 label_hold: Option<DurationNs> = None, larger;
+    43 label_hold: Option<DurationNs> = None, larger [Rejected, Forbidden, Indirect];
     /// Ed25519 public keys, one of which must sign any change to this guard or its descendants.
-    44 policy_keys: Option<Vec<[u8; 32]>> = None, not_merged, bounded_optional_list;
+    44 policy_keys: Option<Vec<[u8; 32]>> = None, not_merged, bounded_optional_list
+        [Rejected, Reserved, NoEffect];
     /// The tokens that a call holds on token budgets if it gives no estimate.
-    45 default_tokens: Option<u64> = None, larger;
+    45 default_tokens: Option<u64> = None, larger [Rejected, Forbidden, Evaluated];
     /// The number of stopped runs at which an agent cannot start new runs.
-    60 max_stopped_runs: u32 = DEFAULT_MAX_STOPPED_RUNS, smaller, not_zero;
+    60 max_stopped_runs: u32 = DEFAULT_MAX_STOPPED_RUNS, smaller, not_zero [Rejected, Forbidden, Indirect];
     /// The number of idle runs with labels at which an agent cannot start new runs.
-    61 max_labeled_runs: u32 = DEFAULT_MAX_LABELED_RUNS, smaller, not_zero;
+    61 max_labeled_runs: u32 = DEFAULT_MAX_LABELED_RUNS, smaller, not_zero [Rejected, Forbidden, Indirect];
     /// The number of levels of delegated sessions below a root. Zero forbids delegation.
-    87 max_delegation_depth: u32 = 3, smaller, valid_delegation_depth;
+    87 max_delegation_depth: u32 = 3, smaller, valid_delegation_depth [Merged, Editable, Evaluated];
     /// The maximum number of open children of one session.
-    88 max_delegation_fanout: u32 = 16, smaller, valid_delegation_fanout;
+    88 max_delegation_fanout: u32 = 16, smaller, valid_delegation_fanout [Merged, Editable, Indirect];
     /// The longest lifetime of a delegated session.
-    89 max_delegation_ttl: DurationNs = DurationNs::from_secs(3600), smaller;
+    89 max_delegation_ttl: DurationNs = DurationNs::from_secs(3600), smaller [Merged, Editable, Indirect];
     /// Whether an error marker in a call's parameters lowers the repeat limit by one.
-    62 error_signals_in_params: bool = false, either;
+    62 error_signals_in_params: bool = false, either [Merged, Editable, Evaluated];
     /// The models that may be called. `None` allows every model, and an empty list allows none.
-    64 allowed_models: Option<Vec<Pattern>> = None, not_merged, bounded_optional_list;
+    64 allowed_models: Option<Vec<Pattern>> = None, not_merged, bounded_optional_list
+        [Layered, Editable, Evaluated];
     /// The directories in which the agent may change files and run project code. The item `.`
     /// stands for the project directory that a call reports.
-    65 workspace: Option<Vec<String>> = None, not_merged, bounded_optional_list;
+    65 workspace: Option<Vec<String>> = None, not_merged, bounded_optional_list
+        [Layered, Reserved, Evaluated];
     /// The highest risk level that a call may have.
-    81 max_level: Option<u32> = None, min_limit;
+    81 max_level: Option<u32> = None, min_limit [Merged, Editable, Evaluated];
     /// The approvers and the evidence that calls need at each risk level, in ascending order.
-    82 levels: Vec<Level> = Vec::new(), not_merged, valid_levels;
+    82 levels: Vec<Level> = Vec::new(), not_merged, valid_levels [Rejected, Editable, Evaluated];
     /// The Ed25519 public keys whose signed statements this guard counts as evidence.
-    83 evidence_keys: Option<Vec<[u8; 32]>> = None, not_merged, bounded_optional_list;
+    83 evidence_keys: Option<Vec<[u8; 32]>> = None, not_merged, bounded_optional_list
+        [Rejected, Editable, Evaluated];
     /// The tools whose successful calls this guard counts as evidence. `None` means every tool.
-    84 evidence_tools: Option<Vec<ToolPattern>> = None, not_merged, bounded_optional_list;
+    84 evidence_tools: Option<Vec<ToolPattern>> = None, not_merged, bounded_optional_list
+        [Rejected, Editable, Evaluated];
     /// The users who may edit this named guard without being operators.
-    85 owners: Vec<Pattern> = Vec::new(), not_merged, bounded_list;
+    85 owners: Vec<Pattern> = Vec::new(), not_merged, bounded_list [Rejected, Reserved, Evaluated];
     /// The tool calls whose arguments are recorded.
-    100 record_arguments: RecordArguments = RecordArguments::Approvals, larger;
+    100 record_arguments: RecordArguments = RecordArguments::Approvals, larger
+        [Rejected, Forbidden, NoEffect];
     /// The number of days for which recorded arguments are stored.
-    101 argument_retention_days: u32 = 30, larger, valid_retention;
+    101 argument_retention_days: u32 = 30, larger, valid_retention [Rejected, Forbidden, NoEffect];
     /// What happens if the outcome of a call with side effects is unknown.
-    93 unresolved: UnresolvedPolicy = UnresolvedPolicy::Ignore, larger;
+    93 unresolved: UnresolvedPolicy = UnresolvedPolicy::Ignore, larger [Rejected, Forbidden, Indirect];
     /// The time after which a tool call that has not been reported is aborted.
-    94 call_deadline: Option<DurationNs> = None, min_limit;
+    94 call_deadline: Option<DurationNs> = None, min_limit [Merged, Editable, Indirect];
     /// Whether this row only records that the guard was deleted. It keeps the version, so that an
     /// old signed change cannot be replayed, and the parent, which ended sessions still need.
-    63 deleted: bool = false, not_merged;
+    63 deleted: bool = false, not_merged [Rejected, Forbidden, NoEffect];
 
     parts {
-        46 name_streak = breakers.name_streak, min_limit;
-        47 storm = breakers.storm, stricter_storm;
-        48 cycle = breakers.cycle, stricter_cycle;
-        49 error_rate = breakers.error_rate, stricter_error_rate;
-        50 denials = breakers.denials, min_limit;
-        51 result_aware = breakers.result_aware, smaller;
-        52 polling_tools = breakers.polling_tools, common_patterns;
-        80 ignore_subagents = breakers.ignore_subagents, either;
-        23 tool_prices = prices.tools, not_merged;
-        26 model_prices = prices.models, not_merged;
-        70 other_models = prices.other_models, higher_token_price;
-        110 priced_by_operator = prices.by_operator, not_merged;
+        46 name_streak = breakers.name_streak, min_limit [Merged, Editable, LoopDetector];
+        47 storm = breakers.storm, stricter_storm [Merged, Editable, LoopDetector];
+        48 cycle = breakers.cycle, stricter_cycle [Merged, Editable, LoopDetector];
+        49 error_rate = breakers.error_rate, stricter_error_rate [Merged, Editable, Indirect];
+        50 denials = breakers.denials, min_limit [Merged, Editable, Indirect];
+        51 result_aware = breakers.result_aware, smaller [Merged, Editable, Evaluated];
+        52 polling_tools = breakers.polling_tools, common_patterns [Rejected, Reserved, Evaluated];
+        80 ignore_subagents = breakers.ignore_subagents, either [Merged, Reserved, Evaluated];
+        23 tool_prices = prices.tools, not_merged [Rejected, Forbidden, Evaluated];
+        26 model_prices = prices.models, not_merged [Rejected, Forbidden, ModelCost];
+        70 other_models = prices.other_models, higher_token_price [Rejected, Forbidden, ModelCost];
     }
     loops {
-        53 warnings_before_trip, smaller;
-        54 repeats, min_limit;
-        55 max_repeats_same_result, min_limit;
-        56 max_repeats_any_result, min_limit;
-        57 max_polling_repeats, min_limit;
-        58 unreported_streak_threshold, min_limit;
-        59 failure_excess_threshold, min_limit;
+        53 warnings_before_trip, smaller [Merged, Editable, Indirect];
+        54 repeats, min_limit [Merged, Editable, LoopDetector];
+        55 max_repeats_same_result, min_limit [Merged, Editable, LoopDetector];
+        56 max_repeats_any_result, min_limit [Merged, Editable, LoopDetector];
+        57 max_polling_repeats, min_limit [Merged, Editable, LoopDetector];
+        58 unreported_streak_threshold, min_limit [Merged, Editable, LoopDetector];
+        59 failure_excess_threshold, min_limit [Merged, Editable, LoopDetector];
+    }
+}
+
+/// Declares the values of a column of the settings table.
+macro_rules! setting_classes {
+    ($($(#[$doc:meta])* $field:ident: $name:ident { $($(#[$class_doc:meta])* $class:ident,)* })*) => {$(
+        $(#[$doc])*
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum $name {
+            $($(#[$class_doc])* $class,)*
+        }
+
+        impl $name {
+            /// Returns the settings of this class.
+            pub const fn settings(self) -> SettingSet {
+                let (mut bits, mut remaining) = (0, Setting::ALL);
+                while let [setting, rest @ ..] = remaining {
+                    if matches!((self, setting.$field), $((Self::$class, Self::$class))|*) {
+                        bits |= setting.bit();
+                    }
+                    remaining = rest;
+                }
+                SettingSet(bits)
+            }
+        }
+    )*};
+}
+
+setting_classes! {
+    /// How a setting is treated in the limits that a caller supplies for its run.
+    in_run_limits: InRunLimits {
+        /// Its value is tightened in the first layer.
+        Merged,
+        /// It applies separately for each layer.
+        Layered,
+        /// It could loosen a guard or affect another run.
+        Rejected,
+    }
+
+    /// How a setting is treated in a guard that has `owners`.
+    in_owned_guard: InOwnedGuard {
+        /// The listed users may change it.
+        Editable,
+        /// Only an operator may change it. It grants access, or can exempt a call from the rules and
+        /// limits of lower guards.
+        Reserved,
+        /// The guard cannot have it.
+        Forbidden,
+    }
+
+    /// How the policy simulator accounts for a setting.
+    in_simulation: InSimulation {
+        /// The simulator recomputes facts from it.
+        Evaluated,
+        /// It belongs to a loop detector, whose state is not in the audit log.
+        LoopDetector,
+        /// It determines the output limit or the cost of a model call.
+        ModelCost,
+        /// It changes the state in which later calls arrive. The user gets a warning.
+        Indirect,
+        /// It has the effects of both `ModelCost` and `Indirect`.
+        UsageLimit,
+        /// It never affects a verdict.
+        NoEffect,
     }
 }
 
@@ -335,6 +428,9 @@ pub struct Setting {
     /// Whether the values of several guards are combined into one. Otherwise the setting describes
     /// only its own guard, or each guard's value is applied separately.
     pub is_merged: bool,
+    in_run_limits: InRunLimits,
+    in_owned_guard: InOwnedGuard,
+    in_simulation: InSimulation,
     is_equal: fn(&Guard, &Guard) -> bool,
     copy: fn(&mut Guard, &Guard),
     tighten: fn(&mut Guard, &Guard),
@@ -436,16 +532,20 @@ impl PartialEq for Guard {
 
 impl Eq for Guard {}
 
-/// A guard is stored as its [body](Guard::body), which has only the settings that it sets.
+/// A guard is stored as its [body](Guard::body), which has only the settings that it sets, or as
+/// a pair of its source and its body.
 impl<C> Encode<C> for Guard {
     fn encode<W: encode::Write>(&self, e: &mut Encoder<W>, _: &mut C) -> Result<(), encode::Error<W::Error>> {
+        if let Some(source) = &self.source {
+            e.array(2)?.str(source)?;
+        }
         e.bytes(&self.body())?.ok()
     }
 }
 
 impl<'b, C> Decode<'b, C> for Guard {
     fn decode(d: &mut Decoder<'b>, _: &mut C) -> Result<Self, decode::Error> {
-        Self::from_body(d.bytes()?).ok_or_else(|| decode::Error::message("invalid guard"))
+        Self::decode_with_size(d).map(|(guard, _)| guard)
     }
 }
 
@@ -474,6 +574,16 @@ haltgate_decision::stored! {
         2 Denials,
         /// All tool calls.
         3 All,
+    }
+
+    /// The source of the permission for a shared session. Such a session represents many runs, so
+    /// loops are detected only within its conversations.
+    #[derive(Copy)]
+    pub enum SharedBy {
+        /// A guard that sets `shared_session`. The permission ends when that setting is removed.
+        0 Guard,
+        /// The API key that opened the session, which this party issued.
+        1 ApiKey(Owner),
     }
 
     /// What a tripped circuit breaker blocks.
@@ -585,6 +695,19 @@ impl Guard {
         (guard.body() == body).then_some(guard)
     }
 
+    /// Decodes a stored guard, and also returns the size of its body in bytes.
+    pub(crate) fn decode_with_size(d: &mut Decoder<'_>) -> Result<(Self, usize), decode::Error> {
+        let invalid = || decode::Error::message("invalid guard");
+        let source = match d.datatype()? {
+            Type::Bytes => None,
+            _ if d.array()? == Some(2) => Some(d.str()?.into()),
+            _ => return Err(invalid()),
+        };
+        let body = d.bytes()?;
+        let guard = Self::from_body(body).ok_or_else(invalid)?;
+        Ok((Self { source, ..guard }, body.len()))
+    }
+
     /// Returns the settings that the guard's author set.
     pub fn explicit_settings(&self) -> SettingSet {
         let default = Self::default();
@@ -678,7 +801,10 @@ impl Guard {
 
     /// Checks the encoded size. Every call reads all guards on its path, so a large guard would
     /// slow down other tenants.
-    pub(crate) fn check_size(&self) -> Result<(), InvalidError> {
+    ///
+    /// # Errors
+    /// Fails if the size exceeds [`GUARD_BYTES_MAX`].
+    pub fn check_size(&self) -> Result<(), InvalidError> {
         let bytes = minicbor::to_vec(self).map_or(usize::MAX, |bytes| bytes.len());
         if bytes > GUARD_BYTES_MAX {
             return Err(InvalidError::GuardTooLarge(bytes, GUARD_BYTES_MAX));

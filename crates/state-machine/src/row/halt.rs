@@ -6,10 +6,14 @@
 use haltgate_audit::signed_command::user_name;
 use haltgate_decision::{DurationNs, HaltMode, Timestamp};
 
+use crate::owner::Owner;
+
 /// The time within which a second user must confirm a release under the two-person rule.
 pub const SECOND_APPROVAL_TIMEOUT: DurationNs = DurationNs::from_secs(3600);
 /// The number of changes that are retained in a halt's row.
 pub const HALT_HISTORY_MAX: usize = 32;
+/// The incident ID of a *suspension*, which is a halt that `haltgate apply` engages and releases.
+pub const SUSPENSION_INCIDENT: &str = "haltgate-apply";
 
 haltgate_decision::stored! {
     /// The kill switch at one scope, which is called a halt while it is engaged. The row remains
@@ -39,15 +43,25 @@ haltgate_decision::stored! {
         10 release_requested: Option<PendingRelease>,
         /// Whether the halt has been engaged in drain mode, even if `mode` is now stricter.
         11 drains: bool,
-        /// The identity of the first cluster operator who engaged this halt, if any did. A tenant
-        /// cannot release such a halt, even if the tenant engaged it first.
-        12 cluster_operator: Option<String>,
+        /// The cluster if one of its operators has engaged this halt, even if a tenant did so first.
+        12 owner: Owner,
         /// The strictest mode that a detector has engaged, which determines the scope's integrity.
         13 detector_mode: Option<HaltMode>,
     }
 }
 
 impl Halt {
+    /// Returns whether every engagement since the last release was a suspension by `owner`.
+    pub fn is_only_suspended_by(&self, owner: Owner) -> bool {
+        let mut engagements = self.history.iter().rev().take_while(|change| change.engaged);
+        // A full history may have lost another engagement.
+        engagements.clone().count() < HALT_HISTORY_MAX
+            && self.detector_mode.is_none()
+            && engagements.all(|change| {
+                change.incident_id == SUSPENSION_INCIDENT && Owner::of_identity(&change.by) == owner
+            })
+    }
+
     /// Returns whether the halt was already engaged before the change with this epoch.
     pub fn was_engaged_before(&self, epoch: u64) -> bool {
         let previous = self.history.iter().rfind(|change| change.epoch < epoch);

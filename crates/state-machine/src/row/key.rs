@@ -2,7 +2,9 @@
 //!
 //! A drain is a [halt](crate::row::Halt) that only refuses new sessions.
 
-use haltgate_decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};
+use haltgate_decision::{
+    AgentId, ApprovalId, Attribution, CredentialId, OrganizationId, RequestId, SessionId, Timestamp,
+};
 
 use crate::principal::Principal;
 use crate::row::budget_id::{BalanceId, BalanceKey, BudgetId};
@@ -119,6 +121,8 @@ haltgate_decision::stored! {
         184 Override(BalanceKey),
         /// An index of the balances that have run out.
         185 ExhaustedBalance(BalanceKey),
+        /// A stored channel, by the text of its ID.
+        193 StoredChannel(String),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
@@ -221,6 +225,12 @@ pub(crate) fn check_in_range(organization: Option<&OrganizationId>) -> (Key, Key
     )
 }
 
+/// Returns the bounds for scanning the stored channels whose IDs start with `prefix`.
+pub(crate) fn channel_range(prefix: &str) -> (Key, Key) {
+    let until = format!("{prefix}{}", char::MAX);
+    (Key::StoredChannel(prefix.to_owned()), Key::StoredChannel(until))
+}
+
 /// Returns the bounds for scanning all pending actions.
 pub(crate) fn pending_action_range() -> (Key, Key) {
     let (first, last) = PendingAction::bounds();
@@ -250,7 +260,12 @@ pub(crate) fn revocation_range(organization: Option<&OrganizationId>) -> (Key, K
 impl Requester {
     /// Returns the namespace for the commands of an identity.
     pub fn identity(by: &Principal) -> Self {
-        Self::Identity(by.name.clone())
+        Self::acting_for(by, by.attribution())
+    }
+
+    /// Returns the namespace for the commands that an identity sends for a team and a user.
+    pub(crate) fn acting_for(by: &Principal, attribution: &Attribution) -> Self {
+        Self::Identity(by.name_for(attribution))
     }
 }
 

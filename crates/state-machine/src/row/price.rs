@@ -15,9 +15,6 @@ haltgate_decision::stored! {
         1 models: Vec<ModelPrice>,
         /// The token price of unlisted models.
         2 other_models: TokenPrice,
-        /// Whether a cluster-wide user wrote `models` into a tenant's guard, so that they can be
-        /// lower than the price table. The state machine sets it whenever the guard is written.
-        3 by_operator: bool,
     }
 
     /// The price of one call to a tool.
@@ -134,7 +131,6 @@ impl Default for Prices {
         Self {
             tools: Vec::new(),
             models: Vec::new(),
-            by_operator: false,
             other_models: TokenPrice {
                 // These are 15 and 75 USD per million tokens. The cache prices have the usual
                 // ratios to the input price: 0.1, 1.25 and 2.

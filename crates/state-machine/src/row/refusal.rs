@@ -115,23 +115,15 @@ haltgate_decision::stored! {
         #[error("approval/{0}: a requester cannot decide on its own call")]
         12 SelfApproval(ApprovalId),
         #[error("guard {0}: the change must be signed with one of the policy_keys of {1}")]
-        13 GuardSignatureMissing(GuardScope, GuardScope),
+        13 GuardSignatureMissing(GuardScope, Box<GuardScope>),
         #[error("{0}: it belongs to the cluster, so only a cluster operator can change it")]
         14 OwnedByCluster(String),
-        #[error("{0}: a cluster operator engaged this halt, so only a cluster operator can release it")]
-        16 HaltedByClusterOperator(Scope),
-        #[error("session/{0}: a cluster operator paused it, so only a cluster operator can resume it")]
-        17 PausedByClusterOperator(SessionId),
-        #[error("identity {0}: a cluster operator revoked it, so only a cluster operator can reinstate it")]
-        20 RevokedByClusterOperator(String),
         #[error("{0}: the caller's role does not permit this command")]
         21 Role(CommandKind),
         #[error("{0}: {1}")]
         22 Signature(CommandKind, ProofError),
         #[error("identity {0}: the caller's own certificate was revoked")]
         23 RevokedCaller(String),
-        #[error("the detector {0}: a cluster operator set its check-in requirement, so only a cluster operator can change it")]
-        160 CheckInSetByClusterOperator(String),
         #[error("issuing the service token {0}: a token cannot have a permission that its issuer lacks; choose your own role and organization")]
         80 TokenExceedsIssuer(String),
         #[error("service token {0}: only its issuer or an admin can revoke it")]
@@ -309,6 +301,8 @@ haltgate_decision::stored! {
         130 Levels(String),
         #[error("owners can be set only in a named guard (org/ORG/guard/NAME) whose settings cannot loosen other guards")]
         131 Owners,
+        #[error("the channel's URL or signing secret is malformed or too long")]
+        193 ChannelDestination,
     }
 
     /// An invalid budget setting. Each message follows the name of the invalid
@@ -376,6 +370,8 @@ haltgate_decision::stored! {
         7 Call,
         #[error("service token {0} not found; run `haltgate access token list` to see the IDs")]
         80 Token(CredentialId),
+        #[error("{0} not found; run `haltgate budget channel list`, or give a URL to create it")]
+        193 Channel(String),
     }
 
     /// The part of the current state that prevents a command.
@@ -461,7 +457,7 @@ haltgate_decision::stored! {
         #[error("cannot delete guard {0}, because its kill switch is engaged; release it first")]
         38 GuardHalted(GuardScope),
         #[error("cannot delete guard {0}, because guard {1} names it in parent_guard_id or required_guard; change or delete that guard first")]
-        39 GuardHasDependent(GuardScope, GuardScope),
+        39 GuardHasDependent(GuardScope, Box<GuardScope>),
         #[error("cannot delete guard {0}, because it has open sessions ({1}); remove its `agents` key to keep new sessions out, and end the open ones with `haltgate session terminate`")]
         40 GuardHasSessions(GuardScope, u32),
         #[error("cannot create guard {0} under a different parent yet, because the cluster still stores ended sessions of the deleted guard with that name; use another name, or wait until those sessions are removed")]
@@ -486,6 +482,8 @@ haltgate_decision::stored! {
         144 DelegatedBudget(NanoUsd, NanoUsd),
         #[error("cannot change the budget of {0}, because it was delegated; terminate the session to return the budget")]
         145 IsDelegatedBudget(ScopeId),
+        #[error("someone else has also halted {0}; review the halt and release it with `haltgate kill release`")]
+        61 NotOnlySuspended(Scope),
         #[error("cannot edit the call of approval {0}, because it needs several approvers; reject it with a note that tells the agent what to change")]
         130 EditNeedsSeveralApprovers(ApprovalId),
         #[error("cannot escalate approval {0}, because the guards permit no level above {1}; approve, reject or defer it")]
@@ -494,6 +492,8 @@ haltgate_decision::stored! {
         132 NotGranted(ApprovalId),
         #[error("approval {0} has enough votes from your group; it still needs {1}")]
         133 VoteNotNeeded(ApprovalId, String),
+        #[error("the limit of {0} channels has been reached; delete one first")]
+        193 TooManyChannels(usize),
     }
 }
 

@@ -4,6 +4,7 @@
 
 use haltgate_decision::Timestamp;
 
+use crate::owner::Owner;
 use crate::row::halt::PendingRelease;
 
 /// The maximum number of revocations. Every node stores all of them in memory.
@@ -31,5 +32,12 @@ haltgate_decision::stored! {
         3 two_person: bool,
         /// The first user's request to reinstate.
         4 reinstate_requested: Option<PendingRelease>,
+    }
+}
+
+impl Revoked {
+    /// Returns the party that made the revocation.
+    pub fn owner(&self) -> Owner {
+        Owner::of_identity(&self.by)
     }
 }

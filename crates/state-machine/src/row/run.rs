@@ -15,15 +15,13 @@
 //! Several sessions of a worker run can be open at once, so none of them is "the open session": the
 //! run keeps the labels, and each call reads the stops from its row.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use haltgate_decision::breaker::session_limits::{RateWindow, Window};
-use haltgate_decision::{
-    Digest, DurationNs, Labels, NanoUsd, Reason, SessionId, SessionKey, Timestamp, ToolName,
-};
+use haltgate_decision::{Digest, DurationNs, Labels, NanoUsd, SessionId, SessionKey, Timestamp};
 
-use crate::row::session::{Session, SessionStatus, Trip};
-use crate::scope::RunId;
+use crate::row::counters::Counters;
+use crate::row::session::{Pause, Session, SessionStatus, Trip};
+use crate::scope::{RunId, SessionOwner};
 
 /// How long a run without stops or labels is remembered after its session has ended. During this
 /// time, an operator can still stop the run through the ID of that session.
@@ -84,26 +82,9 @@ haltgate_decision::stored! {
         1 is_retained: bool,
         /// What the run has used. It is out of date while a session is open, because that session
         /// continues the counts.
-        2 used: RunUsage,
-    }
-
-    /// What the ended sessions of a run have used of its limits.
-    #[derive(Default)]
-    pub struct RunUsage {
-        /// The amount that is spent or held from the run's budget.
-        0 spent: NanoUsd,
-        /// The number of calls that count toward `max_total_calls`.
-        1 calls: u64,
-        /// The tokens that count toward `max_tokens`.
-        2 tokens: u64,
-        /// The cost that counts toward `max_cost`.
-        3 cost: NanoUsd,
-        /// The log time from which `timeout` is measured.
-        4 first_call_at: Option<Timestamp>,
-        /// The calls that count toward the rate limit.
-        5 rate: RateWindow,
-        /// The current call windows by tool and length.
-        6 windows: BTreeMap<(ToolName, DurationNs), Window>,
+        2 used: Counters,
+        /// The amount that the ended sessions have spent or hold from the run's budget.
+        3 spent: NanoUsd,
     }
 
     /// Records that the kill switch is engaged for a run.
@@ -116,8 +97,8 @@ haltgate_decision::stored! {
     pub struct RunPause {
         /// The session that the operator named.
         0 session: SessionId,
-        /// The cluster operator who paused the run. If this is set, a tenant cannot resume it.
-        1 cluster_operator: Option<String>,
+        /// Who paused the run, when and why.
+        1 pause: Pause,
     }
 }
 
@@ -176,23 +157,9 @@ impl Run {
             status: SessionStatus::Terminated,
             ended_at: Some(self.changed_at),
             key: Some(id.key.clone()),
+            attribution: id.attribution(),
             limit_layers: self.limit_layers(),
             ..Session::new(organization, agent, Default::default(), self.changed_at)
-        }
-    }
-}
-
-impl RunUsage {
-    /// Clears the counter that tripped the circuit breaker for the given reason, if there is one.
-    pub(crate) fn reset(&mut self, reason: &Reason) {
-        match reason {
-            Reason::GlobalLimit => self.calls = 0,
-            Reason::TokenCeiling => self.tokens = 0,
-            Reason::CostCeiling => self.cost = NanoUsd::ZERO,
-            Reason::Timeout => self.first_call_at = None,
-            Reason::RateExceeded => self.rate = RateWindow::default(),
-            Reason::WindowExceeded => self.windows.clear(),
-            _ => {}
         }
     }
 }
@@ -216,6 +183,7 @@ impl Session {
             organization: self.organization.clone(),
             agent: self.agent.clone(),
             key,
+            owner: SessionOwner::of(self.attribution()),
         }
     }
 }

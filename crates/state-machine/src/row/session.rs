@@ -5,23 +5,24 @@
 //! per session after an outage. Idle time under an earlier leader does not count, because the agent
 //! may have been unable to reach the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use haltgate_decision::breaker::session_limits::{self, RateWindow};
 use haltgate_decision::policy::{Prerequisite, Successes};
 use haltgate_decision::{
-    AgentId, ApprovalId, DurationNs, GuardId, Labels, NanoUsd, OrganizationId, Outcomes, Reason, SessionId,
-    SessionKey, Timestamp, ToolName,
+    AgentId, ApprovalId, AttributeValue, Attribution, DurationNs, GuardId, Labels, NanoUsd, OrganizationId,
+    Outcomes, Reason, SessionId, SessionKey, Timestamp, ToolName,
 };
 
+use crate::owner::Owner;
 use crate::principal::Principal;
 use crate::row::budget_hold::HeldTotals;
 use crate::row::call_history::CallHistories;
 use crate::row::cluster::Cluster;
 use crate::row::conversation::Conversations;
 use crate::row::copy_on_write::CopyOnWrite;
+use crate::row::counters::Counters;
 use crate::row::delegation::Delegation;
-use crate::row::guard::BudgetScope;
+use crate::row::guard::{BudgetScope, SharedBy};
 use crate::row::outcome::AbortedCall;
 use crate::row::shared_guard::SharedGuard;
 use crate::scope::ScopeId;
@@ -73,16 +74,12 @@ haltgate_decision::stored! {
         5 metadata: BTreeMap<String, String>,
         /// The number of allowed calls.
         6 total_calls: u64,
-        /// The value of `total_calls` when an operator last reset a circuit breaker that
-        /// `max_total_calls` had tripped. Only the calls since then count toward that limit.
-        7 total_calls_base: u64,
-        /// The log time of the first allowed call, since the session was opened or its timeout was
-        /// reset.
-        8 first_call_at: Option<Timestamp>,
+        /// What counts toward the session's limits.
+        7 counters: Counters,
+        /// The names above `guard` in either owner's tree when the session was opened, if any.
+        8 guard_ancestors: Option<BTreeSet<GuardId>>,
         /// The recent allowed calls of the agent and of its subagents.
         9 histories: CopyOnWrite<CallHistories>,
-        /// The current call windows by tool and length. [`WINDOWS_MAX`] limits their number.
-        10 windows: BTreeMap<(ToolName, DurationNs), session_limits::Window>,
         /// Set while the circuit breaker is tripped.
         11 trip: Option<Trip>,
         /// The highest call number so far, or 0 before the first call.
@@ -93,26 +90,18 @@ haltgate_decision::stored! {
         /// The log time at which the session ended. Its rows are deleted after
         /// [`Session::retention`].
         14 ended_at: Option<Timestamp>,
-        /// Whether an operator paused the session. The end of an approval does not lift such a
+        /// Set if an operator paused the session. The end of an approval does not lift such a
         /// pause.
-        15 paused_by_operator: bool,
+        15 pause: Option<Box<Pause>>,
         /// The named guard that the session registered under.
         16 guard: Option<GuardId>,
-        /// The allowed calls within the longest sliding rate window.
-        18 rate: RateWindow,
         /// The outcomes of the latest calls, for the error rate.
         19 outcomes: Outcomes,
         /// The number of consecutive denials.
         20 denials: u32,
-        /// The input and output tokens that have been reported.
-        21 tokens: u64,
-        /// The total cost of the settled calls.
-        22 cost: NanoUsd,
         /// Tickets whose verdict has an audit sequence number up to this one can no longer be
         /// redeemed.
         24 tickets_void_to: u64,
-        /// The cluster operator who paused the session. If this is set, a tenant cannot resume it.
-        25 paused_by_cluster_operator: Option<String>,
         /// The aborted calls that the agent has not reported yet, oldest first.
         26 aborted_calls: Option<Vec<AbortedCall>>,
         /// The number of calls that were reported as paused or not started since the last completed
@@ -151,17 +140,8 @@ haltgate_decision::stored! {
         42 conversations: Option<Conversations>,
         /// The part of `cost` for model requests that were denied after they had been sent.
         43 denied_cost: Option<NanoUsd>,
-    }
-
-    /// The source of the permission for a shared session. Such a session represents many runs, so
-    /// loops are detected only within its conversations.
-    #[derive(Copy)]
-    #[cbor(index_only)]
-    pub enum SharedBy {
-        /// A guard that sets `shared_session`. The permission ends when that setting is removed.
-        0 Guard,
-        /// The API key that opened the session.
-        1 ApiKey,
+        /// The team and the user, which never change, and the tags of the registration.
+        44 attribution: Option<Box<Attribution>>,
     }
 }
 
@@ -181,18 +161,16 @@ impl Session {
             last_activity: now,
             metadata,
             total_calls: 0,
-            total_calls_base: 0,
-            first_call_at: None,
+            counters: Counters::default(),
+            guard_ancestors: None,
             histories: CopyOnWrite::default(),
-            windows: BTreeMap::new(),
             trip: None,
             highest_call: 0,
             waiting: Vec::new(),
             ended_at: None,
-            paused_by_operator: false,
             guard: None,
             tickets_void_to: 0,
-            paused_by_cluster_operator: None,
+            pause: None,
             incomplete_calls: 0,
             aborted_calls: None,
             predecessors: None,
@@ -203,6 +181,7 @@ impl Session {
             held: HeldTotals::default(),
             undeleted_from: None,
             denied_cost: None,
+            attribution: None,
             conversations: None,
             blocks_key: false,
             settled_below: None,
@@ -210,11 +189,8 @@ impl Session {
             rejected: None,
             shared_by: None,
             labels: None,
-            rate: RateWindow::default(),
             outcomes: Outcomes::default(),
             denials: 0,
-            tokens: 0,
-            cost: NanoUsd::ZERO,
         }
     }
 
@@ -313,6 +289,11 @@ impl Session {
             .is_some_and(|successes| successes.satisfy(prerequisite, now))
     }
 
+    /// Iterates over the named guards of which the session makes its agent a member.
+    pub(crate) fn guard_names(&self) -> impl Iterator<Item = &GuardId> {
+        self.guard_ancestors.iter().flatten().chain(&self.guard)
+    }
+
     /// Returns the sessions above a delegated session, from its parent to the root.
     pub fn ancestors(&self) -> &[SessionId] {
         self.delegation
@@ -330,12 +311,27 @@ impl Session {
         self.children.as_deref().unwrap_or_default()
     }
 
+    /// Returns the team, the user and the tags of the registration.
+    pub fn attribution(&self) -> &Attribution {
+        self.attribution.as_deref().unwrap_or(Attribution::EMPTY)
+    }
+
+    /// Returns the session's team.
+    pub fn team(&self) -> Option<&AttributeValue> {
+        self.attribution().team.as_ref()
+    }
+
+    /// Returns the session's user.
+    pub fn user(&self) -> Option<&AttributeValue> {
+        self.attribution().user.as_ref()
+    }
+
     /// Returns whether the caller may make requests for this session, whose ID is `id`.
     pub fn is_usable_by(&self, id: &SessionId, by: &Principal) -> bool {
         match by.delegated_session() {
             Some(own) => own == id || self.ancestors().contains(own),
             None if by.is_proxy_itself() => by.may_access(&self.organization),
-            None => by.may_act_as(&self.organization, &self.agent),
+            None => by.may_act_as(&self.organization, &self.agent) && by.may_act_for(self.attribution()),
         }
     }
 
@@ -392,6 +388,18 @@ haltgate_decision::stored! {
         /// The earlier session of the same run in which the circuit breaker tripped. It is `None`
         /// if the breaker tripped in this session.
         3 origin: Option<SessionId>,
+    }
+
+    /// An operator's pause. A later pause replaces it only if its owner ranks higher.
+    pub struct Pause {
+        /// The party that can lift the pause.
+        0 owner: Owner,
+        /// The identity of the operator.
+        1 by: String,
+        /// The log time.
+        2 at: Timestamp,
+        /// The operator's reason.
+        3 reason: String,
     }
 
     /// A call that is pending approval.

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use haltgate_decision::Digest;
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
-use crate::row::guard::{Guard, SettingSet};
+use crate::row::guard::{Guard, SettingSet, SharedBy};
 use crate::row::steps::GuardSteps;
 use crate::scope::GuardScope;
 
@@ -55,9 +55,8 @@ struct CombinationKey {
 /// The properties of a session that affect how its guards are combined.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct CombinationVariant {
-    /// `None` if the session is not shared. Otherwise, whether an API key, and not a guard,
-    /// permitted the sharing.
-    pub is_granted_by_key: Option<bool>,
+    /// What permitted the session to be shared, if it is.
+    pub shared_by: Option<SharedBy>,
     /// The number of guards at the end of the path that are the limits of a run or a delegation.
     pub limit_layers: usize,
     /// Whether the guards are combined for one conversation of a shared session.
@@ -165,9 +164,9 @@ impl<C> Encode<C> for SharedGuard {
 }
 
 impl<'b, C> Decode<'b, C> for SharedGuard {
-    fn decode(d: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, decode::Error> {
-        let bytes = d.probe().bytes()?.len();
-        let guard = Self::from(Guard::decode(d, ctx)?);
+    fn decode(d: &mut Decoder<'b>, _: &mut C) -> Result<Self, decode::Error> {
+        let (guard, bytes) = Guard::decode_with_size(d)?;
+        let guard = Self::from(guard);
         guard.0.steps.get_or_init(|| GuardSteps::new(&guard, bytes));
         Ok(guard)
     }
@@ -177,7 +176,7 @@ impl<'b, C> Decode<'b, C> for SharedGuard {
 mod tests {
     use std::cell::Cell;
 
-    use super::{Combination, CombinationVariant, SharedGuard};
+    use super::{Combination, CombinationVariant, SharedBy, SharedGuard};
     use crate::row::guard::Guard;
     use crate::scope::GuardScope;
 
@@ -185,10 +184,10 @@ mod tests {
     fn combination_is_reused_only_for_the_same_guards_scopes_and_variant() {
         let new_guard = || SharedGuard::from(Guard::default());
         let (outer, inner, computed) = (new_guard(), new_guard(), Cell::new(0));
-        let count_after = |scope: GuardScope, outer: &SharedGuard, is_granted_by_key| {
+        let count_after = |scope: GuardScope, outer: &SharedGuard, shared_by| {
             let guards = [(scope, outer.clone()), (GuardScope::Ceiling, inner.clone())];
             let variant = CombinationVariant {
-                is_granted_by_key,
+                shared_by,
                 limit_layers: 0,
                 in_conversation: false,
             };
@@ -206,7 +205,7 @@ mod tests {
         };
         assert_eq!(count_after(GuardScope::Default, &outer, None), 1);
         assert_eq!(count_after(GuardScope::Default, &outer, None), 1);
-        assert_eq!(count_after(GuardScope::Default, &outer, Some(true)), 2);
+        assert_eq!(count_after(GuardScope::Default, &outer, Some(SharedBy::Guard)), 2);
         assert_eq!(count_after(GuardScope::Ceiling, &outer, None), 3);
         // A replaced guard is dropped, and its successor must not be mistaken for it.
         for expected in 4..40 {

@@ -8,19 +8,33 @@
 //! Agents choose their own names and those of their models and tools, so each day has a limit on
 //! all three. Usage beyond a limit is counted under the name [`OTHER`].
 //!
+//! An agent has separate rows for each combination of a team, a user and tags, so a call is counted
+//! once and a report can group by any of them. Each combination uses up the daily quota of only one
+//! attribute, its most varied one. If that quota is exhausted, only that value becomes [`OTHER`].
+//! A tag with a million values therefore leaves the totals of the other attributes exact.
+//!
 //! Updating the large row of a period directly would encode it again for every call. The key of a
 //! current row omits the hour, so keys are reused and scans skip few RocksDB tombstones.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use haltgate_decision::{DurationNs, NanoUsd, OrganizationId, Period, Timestamp, ToolName};
+use haltgate_decision::{
+    Attribute, Attribution, Digest, DurationNs, NanoUsd, OrganizationId, Period, Timestamp, ToolName,
+};
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 /// The name that replaces names beyond a limit. It is not a valid agent ID.
 pub const OTHER: &str = "(other)";
 /// The number of agents of one organization that are counted separately on one day.
 pub const AGENTS_MAX: u32 = 1_000;
+/// The corresponding number of combinations for the team, the user and each tag.
+pub const COMBINATIONS_MAX: u32 = 5_000;
+/// The number of attributes of one organization that have a quota on one day.
+const QUOTAS_MAX: usize = 64;
+/// The number of bits with which the variety of an attribute's values is estimated.
+const VARIETY_BITS: usize = 1_024;
 /// The number of models and tools of one agent that are counted separately on one day.
 pub const NAMES_MAX: usize = 32;
 /// How many of these names may be tools without a model. The rest are kept for models, which cause
@@ -48,6 +62,8 @@ haltgate_decision::stored! {
         0 organization: OrganizationId,
         /// The agent's ID. It is empty for adjustments.
         1 agent: Label,
+        /// The text form of the team, the user and the tags for which usage is kept.
+        2 attribution: Option<Box<str>>,
     }
 
     /// The model or tool that usage is counted for. Both are empty for an adjustment.
@@ -95,12 +111,21 @@ haltgate_decision::stored! {
     }
 
     /// The number of agents of an organization that have their own usage rows on one day.
-    #[derive(Copy, Default)]
+    #[derive(Default)]
     pub struct UsageAgents {
         /// The start of the last day on which the organization had any usage.
         0 day: Timestamp,
-        /// The number of agents on that day.
-        1 count: u32,
+        /// What each attribute has used of its quota on that day.
+        1 quotas: BTreeMap<Attribute, UsageQuota>,
+    }
+
+    /// The use of one attribute's daily quota.
+    #[derive(Copy, Default)]
+    pub struct UsageQuota {
+        /// The number of combinations.
+        0 used: u32,
+        /// A bitmap in which each value of the attribute sets the bit that its hash selects.
+        1 values: [u64; VARIETY_BITS / 64],
     }
 }
 
@@ -146,20 +171,85 @@ impl Interval {
 }
 
 impl UsageOwner {
+    /// Returns the team, the user and the tags.
+    pub fn attribution(&self) -> Attribution {
+        self.attribution
+            .as_ref()
+            .and_then(|text| text.parse().ok())
+            .unwrap_or_default()
+    }
+
+    /// Returns the upper bound for scanning the rows of exactly this owner.
+    pub(crate) fn successor(&self) -> Self {
+        let after = format!("{}\0", self.attribution.as_deref().unwrap_or_default());
+        Self {
+            attribution: Some(after.into()),
+            ..self.clone()
+        }
+    }
+
     /// Returns the bounds for scanning the rows of one agent, of one organization, or of all
     /// organizations. The upper bound is excluded.
     pub(crate) fn range(organization: Option<&OrganizationId>, agent: Option<&Label>) -> (Self, Self) {
         let first = Self {
             organization: organization.cloned().unwrap_or_else(OrganizationId::below_all),
             agent: agent.cloned().unwrap_or_default(),
+            attribution: None,
         };
         // No name lies between a name and the same name followed by a zero byte.
         let after = agent.map_or_else(|| char::MAX.to_string(), |agent| format!("{agent}\0"));
         let until = Self {
             organization: organization.cloned().unwrap_or_else(OrganizationId::above_all),
             agent: Label::new(&after),
+            attribution: None,
         };
         (first, until)
+    }
+}
+
+impl UsageAgents {
+    /// Returns a key that is greater for an attribute that has had more different values.
+    pub(crate) fn variety(&self, attribute: &Attribute) -> (u32, u32) {
+        let variety = |quota: &UsageQuota| {
+            (
+                quota.values.iter().map(|word| word.count_ones()).sum(),
+                quota.used,
+            )
+        };
+        self.quotas.get(attribute).map(variety).unwrap_or_default()
+    }
+
+    /// Records a value for [`variety`](Self::variety).
+    pub(crate) fn observe(&mut self, attribute: &Attribute, value: &str) {
+        let [high, low, ..] = *Digest::sha256(value.as_bytes()).as_bytes();
+        let bit = usize::from(u16::from_be_bytes([high, low])) % VARIETY_BITS;
+        if let Some(word) = self
+            .quota(attribute)
+            .and_then(|quota| quota.values.get_mut(bit / 64))
+        {
+            *word |= 1 << (bit % 64);
+        }
+    }
+
+    /// Counts a new combination. Returns `false` if the attribute's quota is exhausted.
+    pub(crate) fn try_use(&mut self, attribute: &Attribute) -> bool {
+        let max = if *attribute == Attribute::Agent {
+            AGENTS_MAX
+        } else {
+            COMBINATIONS_MAX
+        };
+        let Some(quota) = self.quota(attribute).filter(|quota| quota.used < max) else {
+            return false;
+        };
+        quota.used = quota.used.saturating_add(1);
+        true
+    }
+
+    fn quota(&mut self, attribute: &Attribute) -> Option<&mut UsageQuota> {
+        if self.quotas.len() >= QUOTAS_MAX && matches!(attribute, Attribute::Tag(_)) {
+            return self.quotas.get_mut(attribute);
+        }
+        Some(self.quotas.entry(attribute.clone()).or_default())
     }
 }
 

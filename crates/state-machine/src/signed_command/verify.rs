@@ -102,6 +102,9 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
             AdminCommand::new(CommandKind::ChangeMembers).with("change", change)
         }
         (Kind::AuthoritiesSet, _) => with_request(CommandKind::SetAuthorities),
+        (_, Detail::ChannelChanged { channel, change }) => with_request(CommandKind::ChangeChannel)
+            .with("channel", channel)
+            .with("change", change),
         (Kind::CheckInChanged, change) => with_request(CommandKind::RequireCheckIn).with("change", change),
         (Kind::PriceTableSet, table) => with_request(CommandKind::SetPriceTable).with("table", table),
         (Kind::ConsoleSignedIn, _) => AdminCommand::new(CommandKind::OpenConsole),
@@ -117,10 +120,8 @@ pub(super) fn is_drill(name: &str, organization: &str) -> bool {
 }
 
 /// Identifies a guard by its scope and digest. The version is left out, because it differs between
-/// the command and the stored guard. The same is true of the parent of a deleted guard, and of
-/// whether an operator wrote its prices.
-pub(super) fn guard_identifier(scope: impl std::fmt::Display, mut guard: Guard) -> String {
-    guard.prices.by_operator = false;
+/// the command and the stored guard. The same is true of the parent of a deleted guard.
+pub(super) fn guard_identifier(scope: impl std::fmt::Display, guard: Guard) -> String {
     let guard = if guard.deleted {
         Guard::deletion(0)
     } else {

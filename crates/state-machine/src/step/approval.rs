@@ -48,7 +48,7 @@ pub(crate) fn open(
         session: call.session.clone(),
         organization: session.organization.clone(),
         agent: session.agent.clone(),
-        requested_by: call.by.name.clone(),
+        requested_by: call.by.name_for(session.attribution()),
         call_number: call.call_number,
         tool: call.tool.clone(),
         digest: call.digest,
@@ -66,6 +66,7 @@ pub(crate) fn open(
         calls_before: session.total_calls,
         subagent: call.subagent_name().map(str::to_owned),
         tags: call.tags,
+        attribution: session.attribution_of(Some(call)).to_text(),
         // INVARIANT: the level's requirements apply even if the request has another reason.
         ballot: levels::ballot(path, risk.level, risk.points),
         proposal: call
@@ -128,7 +129,7 @@ fn stop_waiting(ctx: &ApplyContext<'_>, session: &mut Session, call_number: u64)
         .retain(|waiting| waiting.call_number != call_number);
     if session.waiting.is_empty() {
         session.last_activity = session.last_activity.max(ctx.now());
-        if session.status == SessionStatus::Paused && !session.paused_by_operator {
+        if session.status == SessionStatus::Paused && session.pause.is_none() {
             session.status = SessionStatus::Active;
         }
     }
@@ -297,6 +298,7 @@ pub(crate) fn entry(ctx: &ApplyContext<'_>, kind: Kind, approval: &Record<Approv
     Entry {
         session_id: approval.session.as_str().to_owned(),
         agent_id: approval.agent.as_str().to_owned(),
+        attribution: approval.attribution.clone(),
         organization_id: approval.organization.as_str().to_owned(),
         call_number: approval.call_number,
         tool_name: approval.tool.as_str().to_owned(),

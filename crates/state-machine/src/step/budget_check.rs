@@ -144,7 +144,8 @@ impl<'c> BudgetCheck<'c> {
         self.demand = demand;
         for (index, view) in self.balances.iter().enumerate() {
             // `decide` checks the own balance too, and is the only one to do so if it is exclusive.
-            if !self.is_covered_by(view) && !(self.is_own_exclusive && self.own_index == Some(index)) {
+            let is_left_to_decide = self.is_own_exclusive && self.own_index == Some(index);
+            if !self.is_covered_by(view) && !is_left_to_decide {
                 self.blockers.add_balance(view);
             }
         }

@@ -68,7 +68,8 @@ pub(crate) fn identical_last_call<'h>(history: &'h CallHistory, call: &PreExec) 
 /// the limits of guards in observe mode.
 pub fn count_allowed_call(session: &mut Session, call: &PreExec, path: &GuardPath, now: Timestamp) {
     session.total_calls = session.total_calls.saturating_add(1);
-    session.first_call_at = session.first_call_at.or(Some(now));
+    session.counters.calls = session.counters.calls.saturating_add(1);
+    session.counters.first_call_at = session.counters.first_call_at.or(Some(now));
     // A model call between two denied tool calls does not end the streak of denials.
     if call.model_call.is_none() {
         session.denials = 0;
@@ -76,7 +77,7 @@ pub fn count_allowed_call(session: &mut Session, call: &PreExec, path: &GuardPat
     count_in_windows(session, call, path, now);
     let rates = Vec::from_iter(path.rates(Mode::Observe));
     if !rates.is_empty() {
-        session.rate.record_call(now, &rates);
+        session.counters.rate.record_call(now, &rates);
     }
 }
 
@@ -122,14 +123,15 @@ fn count_in_windows(session: &mut Session, call: &PreExec, path: &GuardPath, now
     if lengths.is_empty() {
         return;
     }
-    if session.windows.len().saturating_add(lengths.len()) > WINDOWS_MAX {
-        let mode = if session.windows.len() > 2 * WINDOWS_MAX {
+    if session.counters.windows.len().saturating_add(lengths.len()) > WINDOWS_MAX {
+        let mode = if session.counters.windows.len() > 2 * WINDOWS_MAX {
             Mode::Enforce
         } else {
             Mode::Observe
         };
         let is_open = open_window_test(path, mode, now);
         session
+            .counters
             .windows
             .retain(|(_, length), window| is_open(*length, window));
     }
@@ -141,8 +143,11 @@ fn count_in_windows(session: &mut Session, call: &PreExec, path: &GuardPath, now
         let (key, is_enforced) = ((tool.clone(), length), enforced.contains(&length));
         // `window_exceeded` limits the number of enforced windows. It denies nothing for a guard in
         // observe mode, so such a guard's windows are limited here.
-        if is_enforced || session.windows.len() < WINDOWS_MAX || session.windows.contains_key(&key) {
-            let window = session.windows.entry(key).or_default();
+        if is_enforced
+            || session.counters.windows.len() < WINDOWS_MAX
+            || session.counters.windows.contains_key(&key)
+        {
+            let window = session.counters.windows.entry(key).or_default();
             *window = window.at(now, length).with_call();
             window.is_enforced = is_enforced;
         }
@@ -202,7 +207,7 @@ pub fn window_exceeded(
 ) -> bool {
     let tool = call.lowercase_tool();
     let current = |length| {
-        let stored = session.windows.get(&(tool.clone(), length));
+        let stored = session.counters.windows.get(&(tool.clone(), length));
         stored.copied().unwrap_or_default().at(now, length)
     };
     if path
@@ -214,10 +219,11 @@ pub fn window_exceeded(
     let lengths = window_lengths(path, &call.tool, mode).into_iter();
     let new = lengths.filter(|length| current(*length).calls == 0).count();
     let is_too_many = |existing: usize| new > 0 && existing.saturating_add(new) > WINDOWS_MAX;
-    is_too_many(session.windows.len()) && {
+    is_too_many(session.counters.windows.len()) && {
         let is_open = open_window_test(path, mode, now);
         is_too_many(
             session
+                .counters
                 .windows
                 .iter()
                 .filter(|((_, length), window)| is_open(*length, window))
@@ -236,14 +242,14 @@ pub(crate) fn retry_after(
 ) -> Option<DurationNs> {
     let tool = call.lowercase_tool();
     let until_window_ends = |limit: Window| {
-        let window = session.windows.get(&(tool.clone(), limit.duration))?;
+        let window = session.counters.windows.get(&(tool.clone(), limit.duration))?;
         let is_full = window.at(now, limit.duration).is_full(limit.max_calls);
         is_full.then(|| window.retry_after(now, limit.duration))
     };
     match reason {
         Reason::RateExceeded => path
             .rates(Mode::Enforce)
-            .map(|rate| session.rate.retry_after(now, rate))
+            .map(|rate| session.counters.rate.retry_after(now, rate))
             .max(),
         Reason::WindowExceeded => path
             .windows(&call.tool, Mode::Enforce)
@@ -280,13 +286,17 @@ pub(crate) fn warnings(
             Some(nanos(initial)),
         );
     }
-    let calls = session.total_calls.saturating_sub(session.total_calls_base);
+    let calls = session.counters.calls;
     check(Warning::TotalCalls, calls, guard.max_total_calls.map(u64::from));
     let max_repeats = guard.max_repeat_calls.map(u64::from);
     check(Warning::Repeats, repeats.into(), max_repeats);
-    check(Warning::Tokens, session.tokens, guard.max_tokens);
-    check(Warning::Cost, nanos(session.cost), guard.max_cost.map(nanos));
-    if let Some(first_call_at) = session.first_call_at {
+    check(Warning::Tokens, session.counters.tokens, guard.max_tokens);
+    check(
+        Warning::Cost,
+        nanos(session.counters.cost),
+        guard.max_cost.map(nanos),
+    );
+    if let Some(first_call_at) = session.counters.first_call_at {
         let elapsed = now.since(first_call_at).nanos();
         check(Warning::Timeout, elapsed, guard.timeout.map(DurationNs::nanos));
     }
@@ -360,9 +370,9 @@ pub(crate) fn trip_if_over_limit(
     guard: &Guard,
     call_number: u64,
 ) -> Result<(), Fault> {
-    let reason = if guard.max_tokens.is_some_and(|max| session.tokens >= max) {
+    let reason = if guard.max_tokens.is_some_and(|max| session.counters.tokens >= max) {
         Reason::TokenCeiling
-    } else if guard.max_cost.is_some_and(|max| session.cost >= max) {
+    } else if guard.max_cost.is_some_and(|max| session.counters.cost >= max) {
         Reason::CostCeiling
     } else if guard.breakers.error_rate_exceeded(&session.outcomes) {
         Reason::ErrorRateExceeded

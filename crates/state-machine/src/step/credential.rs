@@ -9,6 +9,7 @@ use haltgate_decision::{CredentialId, OrganizationId};
 use crate::apply_context::ApplyContext;
 use crate::command::Command;
 use crate::principal::Principal;
+use crate::row::credential::LAST_USE_INTERVAL;
 use crate::row::{
     CONSOLE_SESSIONS_MAX, Credential, Fault, Key, PendingAction, Record, RevokedCredential, Timer,
     TokenAccess,
@@ -21,7 +22,7 @@ use crate::step::pending_actions;
 /// INVARIANT: no command runs with a credential that expired or was revoked earlier in the log,
 /// even if the node that received the command had not applied that change yet.
 pub(crate) fn is_valid(
-    ctx: &ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     id: &CredentialId,
     by: &Principal,
     command: &Command,
@@ -34,11 +35,24 @@ pub(crate) fn is_valid(
     {
         return Ok(false);
     }
+    let last_used_at = found.as_ref().and_then(|found| found.last_used_at);
+    ctx.is_last_use_outdated = last_used_at.is_none_or(|at| at.plus(LAST_USE_INTERVAL) <= ctx.now());
     let opens_console = matches!(command, Command::OpenConsole(_));
     Ok(found.is_some_and(|found| {
         let is_link = found.console.as_ref().is_some_and(|console| console.is_link);
         found.holder.name == by.name && ctx.now() < found.expires_at && is_link == opens_console
     }))
+}
+
+/// Updates the last use of the API key with which a command was sent.
+pub(crate) fn record_use(ctx: &mut ApplyContext<'_>, command: &Command) -> Result<(), Fault> {
+    if let Some(id) = command.by().and_then(|by| by.credential.as_ref())
+        && let Some(mut key) = ctx.find::<Credential>(id)?
+    {
+        key.last_used_at = Some(ctx.now());
+        ctx.save(key);
+    }
+    Ok(())
 }
 
 /// Returns whether a command is within the limits of the service token that its caller presented.

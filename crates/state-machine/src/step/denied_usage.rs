@@ -5,10 +5,11 @@
 
 use haltgate_decision::{NanoUsd, Verdict};
 
-use crate::apply_context::ApplyContext;
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::budget::matching::CallAttributes;
-use crate::command::{Execution, Params, PostExec, PreExec};
+use crate::command::{Execution, PostExec, PreExec};
 use crate::guard::applicable_guards::GuardPath;
+use crate::row::refusal::PreconditionError;
 use crate::row::{Call, Fault, Hold, Phase, Record, Session};
 use crate::step::approval;
 use crate::step::budget_check::BudgetCheck;
@@ -31,7 +32,16 @@ pub(crate) fn prepare(
     session: &mut Record<Session>,
     call: &mut Record<Call>,
     path: &GuardPath,
-) -> Result<(), Fault> {
+) -> ApplyResult<()> {
+    // A stopped agent can open new sessions, but cannot have had a request under way in them.
+    let stops = Stops::load(&*ctx.rows, &session.id, session, path, ctx.now())?;
+    let halt = stops
+        .halts
+        .blocking_halt(&*ctx.rows, &session.id, session, path)?;
+    let stopped_at = [halt.map(|(_, halt)| halt.at), stops.trip.map(|trip| trip.at)];
+    if stopped_at.into_iter().flatten().any(|at| at <= session.opened_at) {
+        return Err(PreconditionError::CallNotAllowed(call.id.1).into());
+    }
     if let (Phase::AwaitingApproval, Some(id)) = (call.phase, &call.approval) {
         approval::cancel(ctx, id, "its request had already been sent")?;
         *session = ctx.require::<Session>(&call.id.0)?;
@@ -42,38 +52,22 @@ pub(crate) fn prepare(
     };
     mark_nonce_used(ctx, &session.id, call.nonce)?;
     let usage = report.usage.clone().unwrap_or_default();
+    // The tags of the verdict apply, even if the report comes with another credential.
+    let mut by = report.by.clone();
+    by.attribution = call
+        .attribution
+        .as_ref()
+        .map(|stored| Box::new(stored.values.clone()));
     let request = PreExec {
-        by: report.by.clone(),
-        session: session.id.clone(),
-        call_number: call.id.1,
-        tool: call.tool.clone(),
-        digest: call.digest,
-        params: Params::HashOnly,
-        estimate: None,
-        nonce: call.nonce,
-        request: None,
-        parent_guard: None,
-        approval: None,
-        numbers: Vec::new(),
-        rules: None,
-        attempt: None,
-        subagent: None,
-        follow_approval: false,
         model: Some(usage.model).filter(|model| !model.is_empty()),
-        tokens: None,
-        has_error_signal: false,
-        tags: None,
-        model_call: None,
-        proposal: None,
         model_aliases: usage.model_aliases,
-        conversation: None,
-        appears_read_only: None,
+        ..PreExec::new(by, session.id.clone(), call.id.1, call.tool.clone(), call.digest)
     };
     // The report is not lost if too many budgets have been created since the verdict.
     let (budgets, _) = CallAttributes::new(session, path, Some(&request))
         .budgets(&*ctx.rows)?
         .unwrap_or_default();
-    BudgetCheck::load(ctx, &request, session, path, &budgets)?.hold(ctx, path)
+    Ok(BudgetCheck::load(ctx, &request, session, path, &budgets)?.hold(ctx, path)?)
 }
 
 /// Returns the most that the report can charge. A stopped agent can collect any number of denials,
@@ -81,19 +75,9 @@ pub(crate) fn prepare(
 pub(crate) fn max_charge(
     ctx: &ApplyContext<'_>,
     session: &Record<Session>,
-    path: &GuardPath,
     hold: &Hold,
     max_overdraft: NanoUsd,
 ) -> Result<NanoUsd, Fault> {
-    // A stopped agent can open new sessions, but cannot have had a request under way in them.
-    let stops = Stops::load(&*ctx.rows, &session.id, session, path, ctx.now())?;
-    let halt = stops
-        .halts
-        .blocking_halt(&*ctx.rows, &session.id, session, path)?;
-    let stopped_at = [halt.map(|(_, halt)| halt.at), stops.trip.map(|trip| trip.at)];
-    if stopped_at.into_iter().flatten().any(|at| at <= session.opened_at) {
-        return Ok(NanoUsd::ZERO);
-    }
     let unused = max_overdraft.saturating_sub(session.denied_cost.unwrap_or_default());
     Ok(unused.min(max_delegated_charge(ctx, hold, max_overdraft)?))
 }

@@ -7,6 +7,7 @@ use haltgate_decision::{Digest, HaltMode, RequestId, Timestamp};
 
 use crate::apply_context::{ApplyContext, ApplyError, ApplyResult};
 use crate::command::{DetectorReport, Engage, Principal, Request};
+use crate::owner::Owner;
 use crate::row::detector::Severity;
 use crate::row::{CheckInRequirement, DetectorId, Fault, Halt, Read as _, Record, Timer};
 use crate::step::engage::{engage_once, resolve};
@@ -63,9 +64,10 @@ pub(crate) fn handle_deadline(ctx: &mut ApplyContext<'_>, id: &DetectorId) -> Re
         return Ok(());
     }
     // A halt that the tenant can release does not replace the pause for a cluster operator.
-    let is_stopped = ctx.rows.halt(&requirement.scope)?.is_some_and(|halt| {
-        halt.detector_mode.is_some() && (halt.cluster_operator.is_some() || !requirement.by_cluster_operator)
-    });
+    let is_stopped = ctx
+        .rows
+        .halt(&requirement.scope)?
+        .is_some_and(|halt| halt.detector_mode.is_some() && halt.owner >= requirement.owner);
     if !(requirement.is_overdue && is_stopped) {
         match stop_scope(ctx, missed_check_in(&requirement)) {
             Err(ApplyError::Fault(fault)) => return Err(fault),
@@ -84,7 +86,7 @@ fn missed_check_in(requirement: &Record<CheckInRequirement>) -> DetectorReport {
     DetectorReport {
         by: Principal {
             // A tenant cannot release a pause whose principal has no organization.
-            organization: (!requirement.by_cluster_operator).then(|| organization.clone()),
+            organization: (requirement.owner == Owner::Organization).then(|| organization.clone()),
             ..Principal::cluster_wide(format!("org/{organization}/detector/{name}"))
         },
         scope: requirement.scope.clone(),

@@ -6,6 +6,7 @@ use haltgate_decision::HaltMode;
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{Engage, Principal};
 use crate::event::Event;
+use crate::owner::Owner;
 use crate::row::refusal::{InvalidError, NotFoundError, PreconditionError};
 use crate::row::reply::{HaltReply, Reply};
 use crate::row::{Halt, Read as _, Record, Run, RunHalt, Timer};
@@ -40,12 +41,7 @@ pub(crate) fn engage_once(
     // Remember a drain separately from the mode, so that new sessions stay refused even if a
     // stricter mode is also engaged.
     halt.drains |= engage.mode == HaltMode::Drain;
-    // A caller without an organization is a cluster operator. A tenant cannot release a halt that a
-    // cluster operator has engaged.
-    if engage.by.organization.is_none() {
-        halt.cluster_operator
-            .get_or_insert_with(|| engage.by.name.clone());
-    }
+    halt.owner = halt.owner.max(Owner::of(&engage.by));
     // Engaging the halt again cancels a pending two-person release.
     halts::cancel_release_request(ctx, &mut halt)?;
     if let Some(until) = halt.until {
@@ -94,7 +90,7 @@ fn new_halt(ctx: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Hal
         until: engage.ttl.map(|ttl| ctx.now().plus(ttl)),
         two_person: engage.two_person,
         release_requested: None,
-        cluster_operator: None,
+        owner: Owner::of(&engage.by),
         detector_mode: None,
     }
 }
@@ -132,11 +128,15 @@ pub(crate) fn resolve(
     }
     // Check access first, so that a caller cannot learn which guards another organization has.
     let organization_id = ctx.check_scope_access(by, scope)?;
-    if let Scope::Guard(organization, guard) = scope {
-        let guard_scope = GuardScope::Named(organization.clone(), guard.clone());
-        if ctx.rows.guard(&guard_scope)?.is_none() {
-            return Err(NotFoundError::Guard(guard_scope).into());
-        }
+    if let Scope::Guard(organization, guard) = scope
+        && ctx.rows.named_guard(organization, guard)?.is_none()
+    {
+        return Err(NotFoundError::Guard(GuardScope::Named(
+            organization.clone(),
+            guard.clone(),
+            Owner::Cluster,
+        ))
+        .into());
     }
     Ok((scope.clone(), organization_id))
 }

@@ -420,7 +420,7 @@ impl CallFacts<'_> {
         let denied = select_denial(matched());
         let needs_params = guard.require_params || matched().any(|found| found.params_needed);
         let root = self.path.root().unwrap_or(session);
-        let calls = root.total_calls.saturating_sub(root.total_calls_base);
+        let calls = root.counters.calls;
         let risk = match mode {
             Mode::Enforce => &self.evaluation.risk,
             Mode::Observe => &self.evaluation.observed_risk,
@@ -460,11 +460,11 @@ impl CallFacts<'_> {
             invalid_amount: balances.invalid_amount.as_deref(),
             timed_out: guard
                 .timeout
-                .is_some_and(|limit| timed_out(session.first_call_at, self.now, limit)),
+                .is_some_and(|limit| timed_out(session.counters.first_call_at, self.now, limit)),
             rate_exceeded: self
                 .path
                 .rates(mode)
-                .any(|rate| session.rate.is_full(self.now, rate)),
+                .any(|rate| session.counters.rate.is_full(self.now, rate)),
             window_exceeded: window_exceeded(session, call, self.path, mode, self.now),
             total_calls_reached: guard
                 .max_total_calls

@@ -8,6 +8,7 @@ use haltgate_audit::{Detail, Entry, Kind};
 
 use crate::apply_context::ApplyContext;
 use crate::event::Event;
+use crate::owner::Owner;
 use crate::row::{Fault, HALT_HISTORY_MAX, Halt, HaltChange, PendingAction, Record, Run, Timer};
 use crate::scope::Scope;
 use crate::step::{pending_actions, runs};
@@ -49,7 +50,7 @@ pub(crate) fn disengage(
     halt.until = None;
     halt.drains = false;
     halt.two_person = false;
-    halt.cluster_operator = None;
+    halt.owner = Owner::Organization;
     halt.detector_mode = None;
     cancel_release_request(ctx, halt)?;
     record_change(ctx, halt, by, reason, incident_id);

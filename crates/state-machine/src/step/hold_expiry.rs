@@ -76,6 +76,7 @@ pub(crate) fn expire_hold(
             held: hold.amount,
             charged: hold.charged,
         },
+        attribution: call.attribution_text(),
         ..ctx.session_entry(Kind::HoldExpired, &session)
     };
     ctx.record(entry);
@@ -88,9 +89,9 @@ pub(crate) fn expire_hold(
         ..UsageTotals::default()
     };
     let name = UsageName::for_call(&call.tool, hold.model.as_deref());
-    usage::count(ctx, &session, name, totals)?;
+    usage::count(ctx, &session, call.attribution.as_deref(), name, totals)?;
     // Count the charge, so that an agent cannot evade `max_cost` by not reporting.
-    session.cost = session.cost.saturating_add(charged);
+    session.counters.cost = session.counters.cost.saturating_add(charged);
     if let Some(mut root) = tree_counters::root(ctx, &session)? {
         root.held.release(unsettled.released(&hold), hold.model_tokens);
         // The root cannot find this hold after the session has ended, so it counts the tokens now.

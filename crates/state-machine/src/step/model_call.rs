@@ -264,7 +264,10 @@ fn largest(mut low: u64, mut high: u64, fits: impl Fn(u64) -> bool) -> Option<u6
 /// uses the totals of the root `session`.
 fn session_headrooms(session: &Session, guard: &Guard) -> Vec<Headroom> {
     let (cost_held, tokens_held) = (session.held.total_cost(), session.held.tokens);
-    let tokens_spent = session.tokens.saturating_add(session.held.unreported_tokens);
+    let tokens_spent = session
+        .counters
+        .tokens
+        .saturating_add(session.held.unreported_tokens);
     let balance = |name: &str, unit, amount: i64, spent, held| Headroom {
         name: name.to_owned(),
         unit,
@@ -281,7 +284,7 @@ fn session_headrooms(session: &Session, guard: &Guard) -> Vec<Headroom> {
             name,
             Unit::Usd,
             max.nanos(),
-            session.cost.nanos(),
+            session.counters.cost.nanos(),
             cost_held.nanos(),
         )
     });

@@ -20,6 +20,7 @@ use crate::command::{Params, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
 use crate::guard::levels;
+use crate::row::call::CallAttribution;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session};
 use crate::step::facts::{UNBOUND_TRANSITION, call_metadata, decide_on, hitl_rule, select_denial, status};
@@ -101,7 +102,13 @@ pub(crate) fn answer_retry(
         ..verdict_audit::entry(ctx, session, call, &path, facts)
     };
     let sequence = ctx.record(entry.decided(&decision));
-    usage::count_verdict(ctx, session, call, decision.verdict)?;
+    usage::count_verdict(
+        ctx,
+        session,
+        CallAttribution::new(session, call).as_deref(),
+        call,
+        decision.verdict,
+    )?;
     // Rule R4 denies a call because of its approval. For a canceled call, that denial is final,
     // whereas a denial by a halt or a pause is not.
     let is_by_approval = decision.rule == Rule::R4;

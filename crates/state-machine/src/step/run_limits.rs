@@ -18,7 +18,7 @@ use crate::apply_context::ApplyContext;
 use crate::budget::session_balances::scope_balance;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::balance::RunBudget;
-use crate::row::run::{LIMITED_RUNS_MAX, RunUsage};
+use crate::row::run::{LIMITED_RUNS_MAX, RunLimits};
 use crate::row::{Balance, BalanceId, Fault, Guard, Hold, Read as _, Record, Run, Session, SharedGuard};
 use crate::scope::{GuardScope, RunId, ScopeId};
 use crate::step::{guard_audit, runs};
@@ -66,30 +66,30 @@ pub(crate) fn enter(
         return Ok(());
     }
     let run = runs::of_session(ctx, session)?;
-    let used = run.and_then(|run| run.row.limits).unwrap_or_default().used;
+    let RunLimits { used, spent, .. } = *run.and_then(|run| run.row.limits).unwrap_or_default();
     if let Some(budget) = path.run_limits().find_map(|limits| limits.budget) {
-        limit_balance(ctx, session, path, budget, used.spent)?;
+        limit_balance(ctx, session, path, budget, spent)?;
     }
     // The guards use the same counters, so only those that the limits need are continued.
     let needs = |is_set: fn(&Guard) -> bool| path.run_limits().any(is_set);
     if needs(|limits| limits.max_total_calls.is_some()) {
-        session.total_calls = used.calls;
+        (session.total_calls, session.counters.calls) = (used.calls, used.calls);
     }
     if needs(|limits| limits.max_tokens.is_some()) {
-        session.tokens = used.tokens;
+        session.counters.tokens = used.tokens;
     }
     if needs(|limits| limits.max_cost.is_some()) {
-        session.cost = used.cost;
+        session.counters.cost = used.cost;
     }
     if needs(|limits| limits.timeout.is_some()) {
-        session.first_call_at = used.first_call_at;
+        session.counters.first_call_at = used.first_call_at;
     }
     if needs(|limits| limits.rate.is_some()) {
-        session.rate = used.rate;
+        session.counters.rate = used.rate;
     }
     if needs(|limits| limits.window.is_some() || limits.tool_limits.iter().any(|tool| tool.window.is_some()))
     {
-        session.windows = used.windows;
+        session.counters.windows = used.windows;
     }
     Ok(())
 }
@@ -103,17 +103,8 @@ pub(crate) fn leave(ctx: &mut ApplyContext<'_>, session: &Record<Session>) -> Re
     let agent = ctx.rows.scope_state(&session.agent_scope())?.unwrap_or_default();
     let limits = run.limits.get_or_insert_default();
     limits.is_retained |= agent.limited_runs.unwrap_or(0) < LIMITED_RUNS_MAX;
-    limits.used = RunUsage {
-        spent: balance.map_or(NanoUsd::ZERO, |balance| {
-            NanoUsd::new(balance.spent.saturating_add(balance.held))
-        }),
-        calls: session.total_calls.saturating_sub(session.total_calls_base),
-        tokens: session.tokens,
-        cost: session.cost,
-        first_call_at: session.first_call_at,
-        rate: session.rate.clone(),
-        windows: session.windows.clone(),
-    };
+    limits.used.clone_from(&session.counters);
+    limits.spent = NanoUsd::new(balance.map_or(0, |balance| balance.spent.saturating_add(balance.held)));
     runs::save(ctx, run)
 }
 
@@ -162,9 +153,9 @@ impl BeforeSettlement {
         };
         let add = |sum: NanoUsd, amount| sum.saturating_add(amount).max(NanoUsd::ZERO);
         let Some(mut open) = runs::open_session(ctx, &run)? else {
-            let used = &mut run.limits.get_or_insert_default().used;
-            (used.spent, used.cost) = (add(used.spent, spent), add(used.cost, cost));
-            used.tokens = used.tokens.saturating_add(tokens);
+            let limits = run.limits.get_or_insert_default();
+            (limits.spent, limits.used.cost) = (add(limits.spent, spent), add(limits.used.cost, cost));
+            limits.used.tokens = limits.used.tokens.saturating_add(tokens);
             return runs::save(ctx, run);
         };
         if let Some(mut balance) = run_balance(ctx, &open)? {
@@ -173,10 +164,10 @@ impl BeforeSettlement {
         }
         let path = GuardPath::for_session(&*ctx.rows, &open)?;
         if path.run_limits().any(|limits| limits.max_tokens.is_some()) {
-            open.tokens = open.tokens.saturating_add(tokens);
+            open.counters.tokens = open.counters.tokens.saturating_add(tokens);
         }
         if path.run_limits().any(|limits| limits.max_cost.is_some()) {
-            open.cost = add(open.cost, cost);
+            open.counters.cost = add(open.counters.cost, cost);
         }
         ctx.save(open);
         Ok(())
@@ -213,7 +204,7 @@ fn limit_balance(
         .filter(|row| !row.is_observed)
         .map(|row| NanoUsd::new(row.amount));
     let mut balance = stored.unwrap_or_else(|| Balance {
-        spent: session.cost.nanos().max(0),
+        spent: session.counters.cost.nanos().max(0),
         ..Balance::default()
     });
     balance.is_observed = false;

@@ -120,10 +120,7 @@ pub(crate) fn enter(
     };
     if let Some(pause) = &run.pause {
         session.status = SessionStatus::Paused;
-        session.paused_by_operator = true;
-        session
-            .paused_by_cluster_operator
-            .clone_from(&pause.cluster_operator);
+        session.pause = Some(Box::new(pause.pause.clone()));
     }
     session.trip.clone_from(&run.trip);
     session.labels = run.labels.take();
@@ -151,8 +148,7 @@ pub(crate) fn leave(ctx: &mut ApplyContext<'_>, session: &mut Session) -> Result
     let Some(mut run) = of_session(ctx, session)? else {
         return Ok(());
     };
-    session.paused_by_operator = false;
-    session.paused_by_cluster_operator = None;
+    session.pause = None;
     session.trip = session.own_trip().cloned();
     if session.delegation.is_none() {
         run.labels.clone_from(&session.labels);

@@ -15,7 +15,7 @@ use haltgate_decision::{GuardId, RequestId, SessionId, Timestamp};
 use crate::active_halts;
 use crate::apply_context::ApplyContext;
 use crate::event::Event;
-use crate::guard::applicable_guards::{GuardPath, ancestry};
+use crate::guard::applicable_guards::GuardPath;
 use crate::row::delegation::credential_id;
 use crate::row::{
     Balance, BalanceId, Credential, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, Row,
@@ -59,10 +59,9 @@ fn update_memberships(
     if session.guard.is_none() {
         return Ok(());
     }
-    let named = ancestry(&*ctx.rows, &session.organization, session.guard.as_ref())?;
     update_scopes(ctx, session, |scope, state| {
         if matches!(scope, ScopeId::Agent(..)) {
-            for guard in named.iter().filter_map(|(scope, _)| scope.named()) {
+            for guard in session.guard_names() {
                 change(state, guard);
             }
         }
@@ -335,10 +334,8 @@ fn ties_agent_to_halt(ctx: &ApplyContext<'_>, session: &Session) -> Result<bool,
         left_at: session.ended_at,
         ..GuardMembership::default()
     };
-    for (scope, _) in ancestry(&*ctx.rows, &session.organization, session.guard.as_ref())? {
-        if let Some(guard) = scope.named()
-            && active_halts::guard_halt(&*ctx.rows, &session.organization, guard, &membership)?.is_some()
-        {
+    for guard in session.guard_names() {
+        if active_halts::guard_halt(&*ctx.rows, &session.organization, guard, &membership)?.is_some() {
             return Ok(true);
         }
     }

@@ -17,10 +17,10 @@ use crate::step::counters_and_breaker::{record_activity, trip, trip_if_over_limi
 /// Copies the counters that the sessions of a tree share. Like the subagents of one session, they
 /// share their call history only if a guard sets a repeat limit or a loop detector.
 pub(crate) fn copy(from: &Session, to: &mut Session, path: &GuardPath) {
-    (to.first_call_at, to.denials) = (from.first_call_at, from.denials);
+    (to.counters.first_call_at, to.denials) = (from.counters.first_call_at, from.denials);
     to.held = from.held;
-    to.rate.clone_from(&from.rate);
-    to.windows.clone_from(&from.windows);
+    to.counters.rate.clone_from(&from.counters.rate);
+    to.counters.windows.clone_from(&from.counters.windows);
     if path.ignores_subagents() {
         to.histories.clone_from(&from.histories);
     }
@@ -64,6 +64,7 @@ pub(crate) fn count_verdict(
     };
     copy(session, &mut root, path);
     root.total_calls = root.total_calls.saturating_add(is_allowed.into());
+    root.counters.calls = root.counters.calls.saturating_add(is_allowed.into());
     record_activity(&mut root, ctx.now());
     if let Some(new) = session.trip.as_ref().filter(|new| trips_root(&new.reason, path)) {
         trip(ctx, &mut root, new.reason.clone(), 0)?;
@@ -106,8 +107,8 @@ pub(crate) fn count_usage(
     cost: NanoUsd,
     tokens: u64,
 ) -> Result<(), Fault> {
-    root.cost = root.cost.saturating_add(cost);
-    root.tokens = root.tokens.saturating_add(tokens);
+    root.counters.cost = root.counters.cost.saturating_add(cost);
+    root.counters.tokens = root.counters.tokens.saturating_add(tokens);
     trip_if_over_limit(ctx, &mut root, path.effective(), 0)?;
     ctx.save(root);
     Ok(())

@@ -29,6 +29,7 @@ pub(crate) fn entry(
         nonce: Some(call.nonce),
         request_id: request.map_or(String::new(), |request| request.id.as_str().to_owned()),
         policy_digest: path.digest().as_bytes().to_vec(),
+        attribution: session.attribution_of(Some(call)).to_text(),
         ..ctx.session_entry(Kind::Verdict, session)
     }
 }

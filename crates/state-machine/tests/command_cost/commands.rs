@@ -1,19 +1,18 @@
 //! Classifies every command, and sends those that are not part of an agent's ordinary work.
 
-use haltgate_decision::{AgentId, CredentialId, Digest, DurationNs, NanoUsd, SessionId};
+use haltgate_decision::{AgentId, CredentialId, Digest, DurationNs, SessionId};
 use haltgate_state_machine::command::{
-    AbortCall, AdjustSpend, AllocateBudget, ClearLabels, ControlSession, DeleteBudget, EraseArguments,
-    IssueCredential, IssueToken, ReconcileCall, Redeem, ReturnAllocation, RevokeCredential, RevokeToken,
-    SessionAction,
+    AbortCall, BudgetAction, ClearLabels, ControlSession, EraseArguments, IssueCredential, IssueToken,
+    ReconcileCall, Redeem, RevokeCredential, RevokeToken, SessionAction,
 };
 use haltgate_state_machine::row::delegation::credential_id;
 use haltgate_state_machine::row::erasure::{ERASURES_PER_ORGANIZATION_MAX, Erasure, ErasureScope};
 use haltgate_state_machine::row::outcome::ReconciledOutcome;
 use haltgate_state_machine::row::{CREDENTIAL_TTL_MAX, CREDENTIALS_MAX, Key, Row, TOKENS_MAX, TokenAccess};
-use haltgate_state_machine::{ScopeId, Command, Reply, Scope};
+use haltgate_state_machine::{Command, Reply, Scope};
 
 use crate::inputs::keywords;
-use crate::tenant::{Tenant, agent, agent_id, guard_id, organization, user};
+use crate::tenant::{Tenant, agent, agent_id, organization, user};
 
 /// Returns the name under which the search reports a command, or `None` if it does not search for
 /// it. A new command must either be sent by a trial or be listed here with a reason.
@@ -30,9 +29,7 @@ pub fn kind(command: &Command) -> Option<&'static str> {
         Command::Redeem(_) => "ticket",
         Command::EndSession(_) => "end session",
         Command::FireTimers => "timers",
-        Command::SetBudget(_) | Command::AdjustSpend(_) | Command::DeleteBudget(_) => "budget",
-        Command::AllocateBudget(_) | Command::ReturnAllocation(_) => "allocation",
-        Command::SetMeter(_) => "meter",
+        Command::ChangeBudget(_) => "budget",
         Command::PutGuard(_) => "guard",
         Command::PutBundle(_) => "bundle",
         Command::Engage(_) => "halt",
@@ -43,14 +40,12 @@ pub fn kind(command: &Command) -> Option<&'static str> {
         Command::IssueCredential(_) | Command::RevokeCredential(_) => "API key",
         Command::IssueToken(_) | Command::RevokeToken(_) => "token",
         Command::EraseArguments(_) => "erasure",
-        // These use the same rows as `SetBudget`, `Engage` or `Decide`.
-        Command::GrantBudget(_)
-        | Command::Release(_)
-        | Command::DetectorReport(_)
-        | Command::RevealSecrets(_) => return None,
+        // These use the same rows as `Engage` or `Decide`.
+        Command::Release(_) | Command::DetectorReport(_) | Command::RevealSecrets(_) => return None,
         // These use only a few small rows, or a list of at most 64.
         Command::ResetLatch(_)
         | Command::CheckIn(_)
+        | Command::ChangeChannel(_)
         | Command::RequireCheckIn(_)
         | Command::OpenConsole(_)
         | Command::TouchConsoleSession(_)
@@ -110,6 +105,7 @@ impl Tenant {
             valid_for: CREDENTIAL_TTL_MAX,
             request: self.request(),
             shared_sessions: false,
+            label: None,
         }));
         for number in 1..ERASURES_PER_ORGANIZATION_MAX {
             let scope =
@@ -207,35 +203,19 @@ impl Tenant {
         }));
     }
 
-    /// Changes the agent's account, and allocates a part of the organization's to a new guard.
-    pub fn manage_budgets(&mut self, guard: usize) {
-        let (account, amount) = (ScopeId::Agent(organization(), agent_id()), NanoUsd::new(1));
-        self.measure(&Command::AdjustSpend(AdjustSpend {
-            by: user("operator"),
-            account: account.clone(),
-            amount,
-            request: self.request(),
-            justification: "test".into(),
-        }));
-        self.measure(&Command::DeleteBudget(DeleteBudget {
-            by: user("operator"),
-            account,
-            request: self.request(),
-            justification: "test".into(),
-        }));
-        self.send(Command::AllocateBudget(AllocateBudget {
-            by: user("operator"),
-            account: ScopeId::Organization(organization()),
-            guard: guard_id(guard),
-            amount,
-            request: self.request(),
-            justification: "test".into(),
-        }));
-        self.send(Command::ReturnAllocation(ReturnAllocation {
-            by: user("operator"),
-            account: ScopeId::Guard(organization(), guard_id(guard)),
-            request: self.request(),
-            justification: "test".into(),
-        }));
+    /// Measures the changes to the first budget.
+    pub fn manage_budgets(&mut self) {
+        let amount = || "1".to_owned();
+        for action in [
+            BudgetAction::Adjust(Default::default(), amount()),
+            BudgetAction::Override {
+                balance: Default::default(),
+                amount: Some(amount()),
+                ttl: Some(DurationNs::from_secs(1)),
+            },
+            BudgetAction::Delete,
+        ] {
+            self.measure(&self.change_budget(0, action));
+        }
     }
 }

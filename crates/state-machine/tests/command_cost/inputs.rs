@@ -1,14 +1,15 @@
-//! Builds guards and meters whose lists are as long as possible.
+//! Builds guards and budgets whose lists are as long as possible.
 
 use haltgate_decision::breaker::session_limits::Rate;
 use haltgate_decision::policy::{Effect, LabelTest, Prerequisite, Rule, StateCondition};
 use haltgate_decision::tool_catalog::{Catalog, DecisionType, Inspect, Kind, ToolFact};
 use haltgate_decision::value::time_zone::TransitionSeries;
 use haltgate_decision::{
-    DurationNs, Keyword, MeterName, NanoUsd, Pattern, Period, RuleId, TimeZone, ToolPattern,
+    Attribute, DurationNs, Keyword, NanoUsd, Pattern, Period, RuleId, TimeZone, ToolPattern,
 };
+use haltgate_state_machine::command::BudgetSettings;
+use haltgate_state_machine::row::budget::{Filter, Unit};
 use haltgate_state_machine::row::level::Level;
-use haltgate_state_machine::row::meter::{Meter, Unit};
 use haltgate_state_machine::row::price::{ModelPrice, ToolPrice};
 use haltgate_state_machine::{Guard, ToolLimit, Window};
 
@@ -184,9 +185,9 @@ pub fn guard_with(list: &str, pattern: &str, size: usize, variant: usize) -> Gua
     guard
 }
 
-/// Returns a meter that counts every call. `size` is 64 for the longest lists.
-pub fn meter(number: usize, pattern: &str, size: usize) -> Meter {
-    let count = ((size - 1) / 4).min(511 / pattern.len());
+/// Returns a budget that counts every call. `size` is 64 for the longest lists.
+pub fn budget(number: usize, pattern: &str, size: usize) -> BudgetSettings {
+    let count = ((size - 1) / 4).min(14).min(479 / pattern.len());
     let patterns = [vec![text_pattern(pattern); count], vec![text_pattern("*")]].concat();
     let series = TransitionSeries {
         first: 0,
@@ -194,25 +195,30 @@ pub fn meter(number: usize, pattern: &str, size: usize) -> Meter {
         phase: 0,
         offset_minutes: 60,
     };
-    Meter {
-        name: MeterName::parse(&format!("{number:064}")).unwrap(),
-        unit: Unit::Calls,
-        period: Period::Day,
-        offset_minutes: 0,
-        tools: if number.is_multiple_of(2) {
-            patterns.clone()
-        } else {
-            Vec::new()
-        },
-        models: patterns,
-        amount: 10_000,
-        alerts: (1..=16).collect(),
+    let mut filter = Filter::from([(Attribute::Model, patterns.clone())]);
+    if number.is_multiple_of(2) {
+        filter.insert(Attribute::Tool, patterns);
+    }
+    // One row of the index has room for only 32 budgets.
+    if number >= 32 {
+        filter.insert(
+            Attribute::Agent,
+            vec![text_pattern(crate::tenant::agent_id().as_str())],
+        );
+    }
+    BudgetSettings {
+        amount: Some("10000".into()),
+        unit: Some([Unit::Usd, Unit::Tokens, Unit::Calls][number % 3]),
+        period: Some(Period::Day),
+        filter: Some(filter),
+        each: Some(Attribute::Tool),
+        alerts: Some((1..=32).collect()),
         time_zone: Some(TimeZone {
             name: "Zone".into(),
             initial_offset_minutes: 0,
             transitions: vec![series; size * 4],
         }),
-        argument: None,
+        ..BudgetSettings::default()
     }
 }
 

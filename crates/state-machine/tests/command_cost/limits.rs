@@ -1,15 +1,16 @@
 //! One test for each way in which a tenant could multiply the work of a command.
 
-use haltgate_decision::{HitlRule, NanoUsd, Reason, SessionId, ToolName, ToolPattern, Verdict};
-use haltgate_state_machine::command::{PostExec, PreExec, PutBundle, RecordHeartbeats};
+use haltgate_decision::{
+    Attribute, HitlRule, NanoUsd, Pattern, Period, Reason, SessionId, ToolName, ToolPattern, Verdict,
+};
+use haltgate_state_machine::command::{BudgetSettings, PostExec, PreExec, PutBundle, RecordHeartbeats};
 use haltgate_state_machine::reply::VerdictReply;
-use haltgate_state_machine::row::meter::Meter;
 use haltgate_state_machine::row::{Credential, Key, Read as _, TOKENS_MAX};
-use haltgate_state_machine::{ScopeId, Command, Guard, Reply};
+use haltgate_state_machine::{Command, Guard, Reply};
 
 use crate::commands::key_id;
-use crate::inputs::{LISTS, guard_with, meter};
-use crate::tenant::{Tenant, guard_id, named, organization, session_id, user};
+use crate::inputs::{LISTS, budget, guard_with};
+use crate::tenant::{Tenant, guard_id, named, session_id, user};
 
 /// The most bytes of rows that a command may read and write in these tests.
 const BYTES_MAX: usize = 2 << 20;
@@ -125,13 +126,9 @@ fn branch_has_one_limit_in_whichever_order_it_grows() {
 }
 
 #[test]
-fn expensive_meters_and_bundles_are_refused() {
+fn expensive_budgets_and_bundles_are_refused() {
     let mut tenant = Tenant::start();
-    let account = ScopeId::Organization(organization());
-    assert_refused(
-        tenant.set_meter(&account, meter(0, &"*_".repeat(60), 64)),
-        "meter: ",
-    );
+    assert_refused(tenant.set_budget(0, budget(0, &"*_".repeat(60), 64)), "where: ");
     let bundle = PutBundle {
         by: user("operator"),
         guards: (0..16)
@@ -166,18 +163,69 @@ fn names_that_multiply_the_matching_are_refused() {
     );
 
     let (mut tenant, session) = start_run(Guard::default());
-    for number in [0, 2, 4] {
-        let meter = Meter {
-            time_zone: None,
-            ..meter(number, "*a*b*", 32)
+    for number in 0..16 {
+        let filter = [(Attribute::Tool, vec![Pattern::parse("*a*b*").unwrap(); 8])].into();
+        let settings = BudgetSettings {
+            amount: Some("1".into()),
+            filter: Some(filter),
+            ..BudgetSettings::default()
         };
-        tenant.set_meter(&ScopeId::Session(session.clone()), meter.clone());
-        tenant.set_meter(&ScopeId::Organization(organization()), meter);
+        assert!(matches!(tenant.set_budget(number, settings), Reply::Done(_)));
     }
+    verdict(tenant.call(tenant.tool_call(&session, "search")));
     assert_refused(
         tenant.call(tenant.tool_call(&session, &ambiguous_name())),
-        "tool_name: ",
+        "budgets: ",
     );
+}
+
+#[test]
+fn call_does_not_read_the_budgets_of_other_agents() {
+    let bytes = [1, 500].map(|count| {
+        let (mut tenant, session) = start_run(Guard::default());
+        for number in 0..count {
+            let filter = [(
+                Attribute::Agent,
+                vec![Pattern::parse(&format!("bot-{number}")).unwrap()],
+            )]
+            .into();
+            let settings = BudgetSettings {
+                amount: Some("0".into()),
+                filter: Some(filter),
+                ..BudgetSettings::default()
+            };
+            assert!(matches!(tenant.set_budget(number, settings), Reply::Done(_)));
+        }
+        assert_eq!(
+            verdict(tenant.call(tenant.tool_call(&session, "search"))).verdict,
+            Verdict::Allow
+        );
+        tenant.bytes
+    });
+    assert!(bytes[1] < bytes[0] + 100, "{bytes:?}");
+}
+
+#[test]
+fn balances_of_an_ended_period_are_deleted_over_several_commands() {
+    let (mut tenant, session) = start_run(Guard::default());
+    let settings = BudgetSettings {
+        amount: Some("1".into()),
+        period: Some(Period::Minute),
+        each: Some(Attribute::Tool),
+        ..BudgetSettings::default()
+    };
+    tenant.set_budget(0, settings);
+    for number in 0..600 {
+        verdict(tenant.call(tenant.tool_call(&session, &format!("tool-{number}"))));
+    }
+    let count = |tenant: &Tenant| tenant.store.count(|key| matches!(key, Key::Balance(_)));
+    tenant.wait(60, 1);
+    assert!((1..600).contains(&count(&tenant)));
+    assert_consistent(&tenant);
+    for _ in 0..20 {
+        tenant.wait(1, 1);
+    }
+    assert_eq!(count(&tenant), 0);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Searches for the command that takes the state machine longest.
 //!
-//! A trial builds a tenant from a list of choices. Each guard and meter starts with lists of the
+//! A trial builds a tenant from a list of choices. Each guard and budget starts with lists of the
 //! maximum length, which shrink until the state machine accepts them. The tenant then sends each
 //! kind of command. Half of the trials are random, and the others vary a trial that set a record.
 
@@ -16,15 +16,16 @@ use std::time::{Duration, Instant};
 use haltgate_decision::facts::Mode;
 use haltgate_decision::policy::{Effect, Rule};
 use haltgate_decision::{Digest, DurationNs, NanoUsd, Number, RuleId, SessionId, ToolName, ToolPattern};
+use haltgate_state_machine::Owner;
 use haltgate_state_machine::command::{
     AgentPattern, PostExec, PreExec, PutBundle, RecordHeartbeats, RenewHolds, Usage,
 };
 use haltgate_state_machine::guard::run_limits::forbidden_setting;
 use haltgate_state_machine::row::conversation::{ConversationMarkers, PREVIOUS_MARKERS_MAX};
 use haltgate_state_machine::row::proposal::{Evidence, Proposal};
-use haltgate_state_machine::{ScopeId, Command, Guard, GuardScope, Reply, Setting, SettingSet, Window};
+use haltgate_state_machine::{Command, Guard, GuardScope, Reply, Setting, SettingSet, Window};
 
-use crate::inputs::{LISTS, fill, keywords, meter};
+use crate::inputs::{LISTS, budget, fill, keywords};
 use crate::tenant::{Cost, Tenant, agent, agent_id, guard_id, named, organization, session_id, user};
 
 const TIME_MAX: Duration = Duration::from_millis(10);
@@ -112,9 +113,10 @@ struct Trial {
     /// Indexes into [`patterns`] and [`names`].
     pattern: usize,
     name: usize,
-    /// The first size that is tried for the lists of a guard, and for those of a meter.
+    /// The first size that is tried for the lists of a guard, and for those of a budget.
     guard_size: usize,
-    meter_size: usize,
+    budget_size: usize,
+    budget_count: usize,
     guard_depth: usize,
     delegation_depth: usize,
     observes: bool,
@@ -169,7 +171,8 @@ impl Trial {
             pattern: choices[3] % patterns().len(),
             name: choices[4] % names().len(),
             guard_size: [64, 64, 16, 4][choices[5] % 4],
-            meter_size: [0, 1, 16, 64][choices[6] % 4],
+            budget_size: [1, 16, 64][choices[6] % 3],
+            budget_count: [0, 4, 16, 64][choices[6] % 4],
             guard_depth: [1, 5, 15][choices[7] % 3],
             delegation_depth: [0, 1, 8][choices[8] % 3],
             observes: choices[9].is_multiple_of(2),
@@ -203,7 +206,7 @@ impl Trial {
         tenant.call(early.clone());
         tenant.times = times;
 
-        self.fill_lists(tenant, &branch);
+        self.fill_lists(tenant);
         // The windows that the history has filled must end first.
         tenant.wait(1, 0);
         tenant.manage_call(&leaf);
@@ -212,7 +215,7 @@ impl Trial {
         for session in [&branch[0], &leaf].into_iter().chain(sessions.get(branch.len())) {
             tenant.measure_controls(session);
         }
-        tenant.manage_budgets(101);
+        tenant.manage_budgets();
         let tool = ToolPattern::parse(&names()[self.name]).unwrap();
         shrink(64, |size| {
             tenant.delegate(
@@ -273,10 +276,13 @@ impl Trial {
             });
         }
         let limits = limits.with_explicit(SettingSet::of(&[Setting::ignore_subagents]));
-        guards.push((GuardScope::Organization(organization()), limits));
+        guards.push((
+            GuardScope::Organization(organization(), Owner::Organization),
+            limits,
+        ));
         let parent = Some(guard_id(depth * 3 - 1));
         guards.push((
-            GuardScope::Agent(organization(), agent_id()),
+            GuardScope::Agent(organization(), agent_id(), Owner::Organization),
             Guard {
                 parent,
                 ..Guard::default()
@@ -323,21 +329,13 @@ impl Trial {
         }
     }
 
-    fn fill_lists(&self, tenant: &mut Tenant, branch: &[SessionId]) {
+    fn fill_lists(&self, tenant: &mut Tenant) {
         let pattern = &patterns()[self.pattern];
         let filled = |mut guard: Guard, size, variant| {
             self.lists
                 .iter()
                 .for_each(|list| fill(&mut guard, list, pattern, size, variant));
             guard
-        };
-        let add_meters = |tenant: &mut Tenant, account| {
-            (0..8).all(|number| {
-                shrink(self.meter_size, |size| {
-                    tenant.set_meter(&account, meter(number, pattern, size))
-                })
-                .is_some()
-            })
         };
         for (number, (scope, guard)) in self
             .guard_tree()
@@ -348,14 +346,11 @@ impl Trial {
             shrink(self.guard_size, |size| {
                 tenant.put(scope.clone(), filled(guard.clone(), size, number))
             });
-            add_meters(tenant, ScopeId::Guard(organization(), guard_id(number)));
         }
-        let shared = [
-            ScopeId::Organization(organization()),
-            ScopeId::Agent(organization(), agent_id()),
-        ];
-        for account in branch.iter().cloned().map(ScopeId::Session).chain(shared) {
-            add_meters(tenant, account);
+        for number in 0..self.budget_count {
+            shrink(self.budget_size, |size| {
+                tenant.set_budget(number, budget(number, pattern, size))
+            });
         }
         for variant in 48..56 {
             shrink(self.guard_size, |size| {

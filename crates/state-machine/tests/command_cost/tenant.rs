@@ -6,19 +6,20 @@ use std::time::Duration;
 
 use haltgate_decision::params::json::Value;
 use haltgate_decision::{
-    AgentId, ApprovalId, Digest, DurationNs, GuardId, Limit, NanoUsd, OrganizationId, RequestId, SessionId,
+    AgentId, ApprovalId, Digest, DurationNs, GuardId, NanoUsd, OrganizationId, RequestId, SessionId,
     SessionKey, Timestamp, ToolName, ToolPattern,
 };
 use haltgate_pipeline::argument_rules::evaluate_arguments;
+use haltgate_state_machine::Owner;
 use haltgate_state_machine::command::{
-    ApprovalDecision, Decide, Delegate, EndSession, Engage, Execution, HaltMode, Init, MeterChange,
-    ModelCall, PostExec, PreExec, Principal, PutGuard, Register, Request, SetBudget, SetMeter, SetRevocation,
+    ApprovalDecision, BudgetAction, BudgetSettings, ChangeBudget, Decide, Delegate, EndSession, Engage,
+    Execution, HaltMode, Init, ModelCall, PostExec, PreExec, Principal, PutGuard, Register, Request,
+    SetRevocation,
 };
-use haltgate_state_machine::row::meter::Meter;
 use haltgate_state_machine::row::{Fault, Key, Read as _, Row, Rows, bytes};
 use haltgate_state_machine::{
-    ScopeId, Batch, Command, Guard, GuardPath, GuardScope, Overlay, Position, Quote, Reply, RowsMut as _,
-    Scope, VERSION,
+    Batch, Command, Guard, GuardPath, GuardScope, Overlay, Position, Quote, Reply, RowsMut as _, Scope,
+    VERSION,
 };
 
 use crate::commands::kind;
@@ -233,25 +234,20 @@ impl Tenant {
         self.send(Command::PutGuard(put))
     }
 
-    pub fn set_meter(&mut self, account: &ScopeId, meter: Meter) -> Reply {
-        if self.store.account(account).unwrap().is_none() {
-            let set = SetBudget {
-                by: user("operator"),
-                account: account.clone(),
-                limit: Limit::Amount(NanoUsd::new(1 << 50)),
-                request: self.request(),
-                justification: String::new(),
-            };
-            self.send(Command::SetBudget(set));
-        }
-        let set = SetMeter {
+    pub fn set_budget(&mut self, number: usize, settings: BudgetSettings) -> Reply {
+        self.send(self.change_budget(number, BudgetAction::Set(Box::new(settings))))
+    }
+
+    pub fn change_budget(&self, number: usize, action: BudgetAction) -> Command {
+        Command::ChangeBudget(ChangeBudget {
             by: user("operator"),
-            account: account.clone(),
-            change: MeterChange::Put(meter),
+            target: format!("org/{}/own/budget/{number:064}", organization())
+                .parse()
+                .unwrap(),
+            action,
             request: self.request(),
-            justification: String::new(),
-        };
-        self.send(Command::SetMeter(set))
+            justification: "test".into(),
+        })
     }
 
     pub fn register(&mut self, key: &str, guard: Option<GuardId>, limits: Option<Guard>) -> Reply {
@@ -268,6 +264,7 @@ impl Tenant {
             renew_daily: false,
             limits: limits.map(Box::new),
             software: None,
+            attribution: None,
         };
         self.send(Command::Register(register))
     }
@@ -481,5 +478,5 @@ pub fn guard_id(number: usize) -> GuardId {
 }
 
 pub fn named(number: usize) -> GuardScope {
-    GuardScope::Named(organization(), guard_id(number))
+    GuardScope::Named(organization(), guard_id(number), Owner::Organization)
 }

@@ -86,6 +86,7 @@ pub(crate) fn root() -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 

@@ -6,16 +6,14 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use haltgate_decision::{
-    AgentId, BudgetFacts, Digest, Facts, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp, ToolName,
-    Verdict, decide,
+    AgentId, BudgetFacts, Digest, Facts, NanoUsd, OrganizationId, SessionId, Timestamp, ToolName, Verdict,
+    decide,
 };
-use haltgate_state_machine::command::{
-    AgentPattern, Init, Limit, PreExec, Principal, Register, Request, SetBudget,
-};
+use haltgate_state_machine::command::{AgentPattern, Init, PreExec, Principal, Register};
 use haltgate_state_machine::row::{Fault, Key, Row, Rows, bytes};
-use haltgate_state_machine::{
-    ScopeId, Batch, Change, Command, Guard, Overlay, Position, Reply, VERSION, apply,
-};
+use haltgate_state_machine::{Batch, Change, Command, Guard, Overlay, Position, Reply, VERSION, apply};
+
+use crate::sample_budgets::set_budget;
 
 /// In-memory rows that count reads and scans.
 #[derive(Default)]
@@ -88,7 +86,7 @@ impl CountingRows {
         (replies.pop().unwrap(), self.reads.get(), encoded)
     }
 
-    /// Opens a session and gives it a budget.
+    /// Opens a session with a budget.
     fn register(&mut self) -> SessionId {
         let (reply, ..) = self.apply(vec![Command::Register(Register {
             by: bot(),
@@ -103,11 +101,11 @@ impl CountingRows {
             renew_daily: false,
             limits: None,
             software: None,
+            attribution: None,
         })]);
         let Reply::Registered(registered) = reply else {
             unreachable!("{reply:?}")
         };
-        self.apply(vec![fund(ScopeId::Session(registered.session.clone()))]);
         registered.session
     }
 }
@@ -125,6 +123,7 @@ fn bot() -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 
@@ -137,20 +136,8 @@ fn root() -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
-}
-
-fn fund(account: ScopeId) -> Command {
-    Command::SetBudget(SetBudget {
-        by: root(),
-        request: Request {
-            id: RequestId::parse(&format!("fund-{}", account.to_string().replace('/', "-"))).unwrap(),
-            payload: Digest::sha256(b"fund"),
-        },
-        account,
-        limit: Limit::Amount(NanoUsd::new(1_000_000)),
-        justification: String::new(),
-    })
 }
 
 fn call(session: &SessionId, number: u64) -> Command {
@@ -171,13 +158,16 @@ fn funded_cluster() -> CountingRows {
     rows.apply(vec![Command::Init(Init {
         chain_id: "chain".into(),
         by: root(),
-        default_guard: Guard::default(),
+        default_guard: Guard {
+            budget: Some(NanoUsd::new(1_000_000)),
+            ..Guard::default()
+        },
         allow_unbudgeted_organizations: false,
         authorities: None,
     })]);
     rows.apply(vec![
-        fund(ScopeId::Organization(acme())),
-        fund(ScopeId::Agent(acme(), AgentId::parse("bot").unwrap())),
+        set_budget("org/acme/budget/total", "1", "total"),
+        set_budget("org/acme/budget/agents", "1 each=agent", "agents"),
     ]);
     rows
 }
@@ -215,11 +205,11 @@ fn long_session_does_not_scan_for_old_calls() {
 
 /// The rows that a call reads: the cluster, the audit chain, the session, the call, four guards
 /// (those of the agent and the organization, the default and the cluster operator's), three
-/// accounts, four halts, the nonces, the state that the agent's sessions share, the
+/// balances, four halts, the nonces, the state that the agent's sessions share, the
 /// organization's audit usage, and the usage totals of the agent and tool.
 const MAX_ROWS_READ: usize = 19;
 /// The rows that a call writes: the cluster, the chain, the session, the call, the hold, three
-/// accounts, the nonces, the organization's audit usage, and the usage totals.
+/// balances, the nonces, the organization's audit usage, and the usage totals.
 const ROWS_WRITTEN: usize = 11;
 
 /// The number of sessions that send a call in each batch, and the number of measured batches.

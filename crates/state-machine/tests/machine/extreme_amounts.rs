@@ -1,10 +1,11 @@
 //! Replaces the small amounts of random commands with amounts at and around the limits of the
 //! 64-bit integers that store them.
 
-use haltgate_decision::{Limit, NanoUsd, Pattern, ToolPattern};
-use haltgate_state_machine::command::{Execution, MeterChange};
+use haltgate_decision::{NanoUsd, Pattern, ToolPattern};
+use haltgate_state_machine::command::{BudgetAction, Execution};
+use haltgate_state_machine::row::budget::AMOUNT_MAX;
 use haltgate_state_machine::row::price::{ModelPrice, TokenPrice, ToolPrice};
-use haltgate_state_machine::row::{Account, Row};
+use haltgate_state_machine::row::{Balance, Row};
 use haltgate_state_machine::{Command, Guard};
 use proptest::prelude::*;
 
@@ -16,14 +17,7 @@ pub fn step_with_amounts() -> impl Strategy<Value = Step> {
     let has_amount = |step: &Step| {
         matches!(
             step,
-            Step::Call(_)
-                | Step::Report(_)
-                | Step::Budget { .. }
-                | Step::Grant { .. }
-                | Step::Adjust { .. }
-                | Step::Meter { .. }
-                | Step::Allocation { .. }
-                | Step::Guard { .. }
+            Step::Call(_) | Step::Report(_) | Step::Budget { .. } | Step::Guard { .. }
         )
     };
     (step(), step()).prop_map(move |(first, second)| if has_amount(&first) { first } else { second })
@@ -48,13 +42,15 @@ pub fn replace_amounts(command: &mut Command, rows: &Rows, seed: u64) {
                 report.execution = Execution::ALL[source.below(Execution::ALL.len())];
             }
         }
-        Command::SetBudget(set) => set.limit = source.amount().map_or(set.limit, Limit::Amount),
-        Command::GrantBudget(grant) => source.replace(&mut grant.amount),
-        Command::AdjustSpend(adjust) => source.replace(&mut adjust.amount),
-        Command::AllocateBudget(allocate) => source.replace(&mut allocate.amount),
-        Command::SetMeter(set) => {
-            if let MeterChange::Put(meter) = &mut set.change {
-                meter.amount = source.amount().map_or(meter.amount, NanoUsd::nanos);
+        Command::ChangeBudget(change) => {
+            let text = match &mut change.action {
+                BudgetAction::Set(settings) => settings.amount.as_mut(),
+                BudgetAction::Override { amount, .. } => amount.as_mut(),
+                BudgetAction::Add(_, amount) | BudgetAction::Adjust(_, amount) => Some(amount),
+                BudgetAction::Delete => None,
+            };
+            if let (Some(text), Some(amount)) = (text, source.amount()) {
+                *text = amount.to_string();
             }
         }
         Command::PutGuard(put) => replace_in_guard(&mut put.guard, &mut source),
@@ -85,25 +81,25 @@ fn replace_in_guard(guard: &mut Guard, source: &mut Source) {
     }
 }
 
-/// Returns the number of accounts that cannot store any further charge.
-pub fn full_accounts(rows: &Rows) -> usize {
-    accounts(rows).filter(|account| room(account) == 0).count()
+/// Returns the number of balances that cannot store any further charge.
+pub fn full_balances(rows: &Rows) -> usize {
+    balances(rows).filter(|balance| room(balance) == 0).count()
 }
 
-fn accounts(rows: &Rows) -> impl Iterator<Item = &Account> {
+fn balances(rows: &Rows) -> impl Iterator<Item = &Balance> {
     rows.values().filter_map(|row| match row {
-        Row::Account(account) => Some::<&Account>(account),
+        Row::Balance(balance) => Some::<&Balance>(balance),
         _ => None,
     })
 }
 
-fn room(account: &Account) -> i64 {
-    i64::MAX - account.spent.saturating_add(account.held).nanos()
+fn room(balance: &Balance) -> i64 {
+    i64::MAX - balance.spent.saturating_add(balance.held)
 }
 
 /// A deterministic source of extreme amounts.
 struct Source {
-    /// Fixed extremes, and the amounts that exactly fill or exceed each existing account.
+    /// Fixed extremes, and the amounts that exactly fill or exceed each existing balance.
     amounts: Vec<i64>,
     /// The random bits that have not been used yet.
     bits: u64,
@@ -111,10 +107,18 @@ struct Source {
 
 impl Source {
     fn new(rows: &Rows, bits: u64) -> Self {
-        let mut amounts = vec![i64::MAX, i64::MAX / 2, i64::MAX / 2 + 1, i64::MIN, -i64::MAX];
-        for account in accounts(rows) {
-            let (room, spent) = (room(account), account.spent.nanos());
-            amounts.extend([room, room.saturating_add(1), room - 3, i64::MAX - spent]);
+        let mut amounts = vec![
+            i64::MAX,
+            i64::MAX / 2,
+            i64::MAX / 2 + 1,
+            i64::MIN,
+            -i64::MAX,
+            AMOUNT_MAX,
+            -AMOUNT_MAX,
+        ];
+        for balance in balances(rows) {
+            let (room, spent) = (room(balance), balance.spent);
+            amounts.extend([room, room.saturating_add(1), room - 3, AMOUNT_MAX - spent]);
         }
         Self { amounts, bits }
     }

@@ -7,26 +7,25 @@ use std::collections::BTreeMap;
 
 use haltgate_audit::{Entry, Signer};
 use haltgate_decision::{
-    AgentId, ApprovalId, Digest, DurationNs, NanoUsd, OrganizationId, SessionId, SessionKey, ToolName,
+    AgentId, ApprovalId, AttributeValue, Attribution, Digest, DurationNs, Keyword, NanoUsd, OrganizationId,
+    SessionId, SessionKey, ToolName,
 };
 use haltgate_state_machine::command::{
-    AdjustSpend, ControlSession, EndSession, Engage, GrantBudget, Init, Limit, Params, PostExec, PreExec,
-    PutGuard, RecordAuthFailure, RecordHeartbeats, RecordMembership, Redeem, Register, RegisterKey, Release,
-    SetBudget,
+    ControlSession, EndSession, Engage, Init, Params, PostExec, PreExec, PutGuard, RecordAuthFailure,
+    RecordHeartbeats, RecordMembership, Redeem, Register, RegisterKey, Release,
 };
 use haltgate_state_machine::reply::Reply;
 use haltgate_state_machine::row::Approval;
 use haltgate_state_machine::row::{Key, Read as _, Row};
-use haltgate_state_machine::{ScopeId, Command, GuardScope, Scope};
+use haltgate_state_machine::{Command, GuardScope, Scope};
 
+use super::sample_budgets::{self, BUDGETS, change_budget, set_budget};
 use super::sample_values::{
-    ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, admin_request, agent_principal, allocation, digest, guard_at,
-    guards, request, root, set_meter, user,
+    AGENTS, GUARD_SCOPES, SCOPES, admin_request, agent_principal, digest, guard_at, guards, model_call,
+    request, root, user,
 };
-use super::state_lookup::{
-    amount_in_use, approval_at, decide_approval, halted_scope, hold_at, rule_results, seal,
-};
-use super::step::{Call, Report, SESSIONS, Step};
+use super::state_lookup::{approval_at, decide_approval, halted_scope, hold_at, rule_results, seal};
+use super::step::{BudgetChange, Call, Report, SESSIONS, Step};
 
 pub type Rows = BTreeMap<Key, Row>;
 
@@ -37,8 +36,7 @@ pub struct Generator {
     /// The sessions that steps can refer to, each with the index of its agent in `AGENTS`.
     sessions: Vec<(SessionId, usize)>,
     recent_commands: Vec<Command>,
-    /// Whether some steps delete a guard or an account instead of changing it. It is off by
-    /// default, because the oracle's accounting assumes that accounts are permanent.
+    /// Whether some steps delete a guard instead of changing it.
     pub deletes: bool,
 }
 
@@ -76,15 +74,6 @@ impl Generator {
     /// Returns the commands that initialize a cluster with the given default guard, budgets for two
     /// organizations, a guard tree and three sessions.
     pub fn initial_commands(guard: usize) -> Vec<Command> {
-        let fund = |account: &str, limit| {
-            Command::SetBudget(SetBudget {
-                by: root(),
-                account: account.parse().unwrap(),
-                limit,
-                request: request(&format!("initial-{account}"), ""),
-                justification: String::new(),
-            })
-        };
         let put_guard = |scope: &str, index| {
             let scope: GuardScope = scope.parse().unwrap();
             Command::PutGuard(PutGuard {
@@ -110,6 +99,7 @@ impl Generator {
                 renew_daily: false,
                 limits: None,
                 software: None,
+                attribution: None,
             })
         };
         vec![
@@ -120,8 +110,8 @@ impl Generator {
                 allow_unbudgeted_organizations: false,
                 authorities: None,
             }),
-            fund("org/acme", Limit::Amount(NanoUsd::new(400))),
-            fund("org/globex", Limit::Unlimited),
+            set_budget("org/acme/budget/total", "0.0000004", "fund-acme"),
+            set_budget("org/globex/budget/total", "unlimited", "fund-globex"),
             // Test guard 10 has no limits, and `left` becomes a child of `team`.
             put_guard("org/acme/guard/team", 10),
             put_guard("org/acme/guard/left", 10),
@@ -219,6 +209,7 @@ impl Generator {
                     renew_daily: false,
                     limits: None,
                     software: None,
+                    attribution: None,
                 })
             }
             Step::Call(call) => Command::PreExec(self.pre_exec(rows, call)?),
@@ -244,20 +235,11 @@ impl Generator {
                     session,
                 })
             }
-            Step::Budget { .. } | Step::Grant { .. } | Step::Adjust { .. } => {
-                self.budget_command(rows, step)?
-            }
-            Step::Meter {
-                account,
-                meter,
-                amount,
+            Step::Budget {
+                target,
+                change,
                 request,
-            } => set_meter(self.account(*account)?, *meter, *amount, *request),
-            Step::Allocation {
-                kind,
-                amount,
-                request,
-            } => allocation(*kind, *amount, *request),
+            } => self.budget_command(rows, *target, *change, *request)?,
             Step::Guard {
                 scope,
                 guard,
@@ -375,6 +357,7 @@ impl Generator {
             renew_daily: false,
             limits: None,
             software: None,
+            attribution: None,
         })
     }
 
@@ -452,6 +435,20 @@ impl Generator {
                 (params != Params::Malformed).then(|| digest(call.digest)),
             )
         };
+        if call.tool == 2 {
+            let model = format!("model-{}", call.digest);
+            pre_exec.model_call = Some(model_call(call.cost.unwrap_or(1), 4));
+            (pre_exec.tool, pre_exec.model) = (ToolName::for_model_call(&model), Some(model));
+            (pre_exec.estimate, pre_exec.tokens, pre_exec.proposal) = (None, None, None);
+        }
+        if (4..10).contains(&call.params) {
+            let customer = AttributeValue::parse(&format!("c{}", call.params % 3)).unwrap();
+            let tags = [(Keyword::parse("customer").unwrap(), customer)].into();
+            pre_exec.attribution = Some(Box::new(Attribution {
+                tags,
+                ..Attribution::default()
+            }));
+        }
         pre_exec.rules = rule_results(rows, &pre_exec, call.digest, call.stale);
         pre_exec.request = call.request.map(|id| call_request(&pre_exec, id));
         Some(pre_exec)
@@ -559,85 +556,20 @@ impl Generator {
         })
     }
 
-    fn budget_command(&self, rows: &Rows, step: &Step) -> Option<Command> {
-        let (by, justification) = (root(), String::new());
-        Some(match step {
-            Step::Budget {
-                account,
-                limit,
-                request,
-            } => {
-                let account = self.account(*account)?;
-                let amount_in_use = amount_in_use(rows, &account);
-                let headroom = i64::from(*limit) * 3;
-                // The step's `limit` is 0 for suspended, 1 for unlimited, and otherwise scales the
-                // headroom.
-                let limit = match (limit, &account) {
-                    (0, _) => Limit::Suspended,
-                    (1, _) => Limit::Unlimited,
-                    // Set the limit near the amount in use. An organization gets more, so that its
-                    // budget lasts through the test.
-                    (_, ScopeId::Organization(_)) => {
-                        Limit::Amount(amount_in_use.saturating_add(NanoUsd::new(headroom * 50)))
-                    }
-                    _ => Limit::Amount(amount_in_use.saturating_add(NanoUsd::new(headroom - 6))),
-                };
-                let request = admin_request(*request, &format!("{account} {limit:?}"));
-                Command::SetBudget(SetBudget {
-                    by,
-                    account,
-                    limit,
-                    request,
-                    justification,
-                })
+    fn budget_command(&self, rows: &Rows, target: usize, change: BudgetChange, id: u16) -> Option<Command> {
+        let session;
+        let sample = match BUDGETS.get(target) {
+            Some(sample) => *sample,
+            None => {
+                session = format!("session/{}", self.session_at(target - BUDGETS.len())?.0);
+                (session.as_str(), "", "")
             }
-            Step::Grant {
-                account,
-                amount,
-                request,
-            } => {
-                let account = self.account(*account)?;
-                let request = admin_request(*request, &format!("grant {account} {amount}"));
-                if self.deletes && *amount < 3 {
-                    return Some(Command::DeleteBudget(
-                        haltgate_state_machine::command::DeleteBudget {
-                            by,
-                            account,
-                            request,
-                            justification,
-                        },
-                    ));
-                }
-                Command::GrantBudget(GrantBudget {
-                    by,
-                    account,
-                    amount: NanoUsd::new(*amount),
-                    request,
-                    justification,
-                })
-            }
-            Step::Adjust {
-                account,
-                amount,
-                request,
-            } => {
-                let account = self.account(*account)?;
-                let total_spent = rows
-                    .account(&account)
-                    .unwrap()
-                    .map_or(NanoUsd::ZERO, |account| account.spent);
-                let amount = amount.map_or(NanoUsd::ZERO.saturating_sub(total_spent), NanoUsd::new);
-                let request = admin_request(*request, &format!("adjust {account} {amount}"));
-                Command::AdjustSpend(AdjustSpend {
-                    by,
-                    account,
-                    amount,
-                    request,
-                    justification,
-                })
-            }
-            _ => return None,
-        })
+        };
+        Some(change_budget(
+            sample.0,
+            sample_budgets::action(rows, sample, change),
+            &format!("o{id}"),
+        ))
     }
 
     /// Converts an `Engage` or `Release` step into a kill switch command. A release prefers a scope
@@ -691,16 +623,6 @@ impl Generator {
             call_number,
             ticket,
         })
-    }
-
-    /// Returns one of `ACCOUNTS`, or a session's account if the index is past the end of that list.
-    fn account(&self, index: usize) -> Option<ScopeId> {
-        match ACCOUNTS.get(index) {
-            Some(account) => Some(account.parse().unwrap()),
-            None => Some(ScopeId::Session(
-                self.session_at(index - ACCOUNTS.len())?.0.clone(),
-            )),
-        }
     }
 
     /// Returns one of `SCOPES`, or a session's scope if the index is past the end of that list.

@@ -4,6 +4,7 @@
 //! A trip policy selects the denials that open a session's circuit breaker. A golden script is a
 //! file of commands and their expected output in `tests/scripts`.
 
+mod attribution;
 mod conversations;
 mod erasure_limits;
 mod fixture;

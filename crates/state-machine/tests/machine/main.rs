@@ -22,6 +22,7 @@ mod queries;
 mod rare_commands;
 mod restore_helpers;
 mod rule_precedence;
+mod sample_budgets;
 mod sample_values;
 mod scripts;
 mod seed;

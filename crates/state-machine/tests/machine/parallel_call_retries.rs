@@ -80,6 +80,7 @@ fn principal(name: &str, agents: &[&str]) -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 
@@ -124,6 +125,7 @@ fn cluster_with_session() -> (TestCluster, SessionId) {
         renew_daily: false,
         limits: None,
         software: None,
+        attribution: None,
     }));
     let Reply::Registered(registered) = registered else {
         panic!("{registered:?}")

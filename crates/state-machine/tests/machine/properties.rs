@@ -58,10 +58,8 @@ proptest! {
                 (_, Some(Row::Approval(approval))) => prop_assert!(approval.status.is_final()),
                 (_, Some(Row::Credential(credential))) => prop_assert!(credential.console.is_none()),
                 (Row::Seal(_) | Row::ChannelCursor(_), after) => prop_assert_eq!(after, None),
-                (Row::Account(before), Some(Row::Account(after))) => {
-                    // No call holds budget any more. Only the sub-budgets (`allocated`) remain
-                    // reserved.
-                    prop_assert_eq!(after.held, after.allocated.unwrap_or_default());
+                (Row::Balance(before), Some(Row::Balance(after))) => {
+                    prop_assert_eq!(after.held, 0);
                     prop_assert!(after.spent >= before.spent);
                 }
                 (Row::Hold(before), Some(Row::Hold(after))) => {
@@ -165,7 +163,8 @@ const EXPECTED_OUTCOMES: &[&str] = &[
     "circuit_tripped ",
     "budget_alert ",
     "period_closed ",
-    "allocation ",
+    "budget_deleted ",
+    "budget_exceeded",
     "key_registered ",
 ];
 

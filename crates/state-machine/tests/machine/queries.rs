@@ -7,19 +7,22 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use haltgate_decision::{
-    AgentId, ApprovalId, Digest, NanoUsd, OrganizationId, Reason, SessionId, Timestamp, ToolName,
+    AgentId, ApprovalId, Attribute, Digest, NanoUsd, OrganizationId, Reason, SessionId, Timestamp, ToolName,
 };
 use haltgate_state_machine::Guard;
-use haltgate_state_machine::command::{Limit, Principal};
+use haltgate_state_machine::Owner;
+use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::query::{
-    AccountFilter, Listed, Page, SessionFilter, accounts, approvals, guards, halted, halts, latched,
-    open_holds, revoked, sessions,
+    BalanceFilter, Listed, Page, SessionFilter, approvals, balances, budgets, guards, halted, halts, latched,
+    revoked, scope_balance, sessions,
 };
+use haltgate_state_machine::row::budget::BudgetNumber;
+use haltgate_state_machine::row::usage::Label;
 use haltgate_state_machine::row::{
-    Account, Approval, ApprovalStatus, Halt, HaltMode, Hold, Key, Latch, Revoked, Row, ScopeState, Session,
-    SessionStatus,
+    Approval, ApprovalStatus, Balance, BalanceId, Budget, BudgetTarget, Halt, HaltMode, Key, Latch, Revoked,
+    Row, ScopeState, Session, SessionStatus, SharedBudget,
 };
-use haltgate_state_machine::{ScopeId, GuardScope, Scope, Unsettled};
+use haltgate_state_machine::{GuardScope, Scope};
 
 type Table = BTreeMap<Key, Row>;
 
@@ -35,7 +38,7 @@ fn id(name: &str) -> SessionId {
     SessionId::parse(name).unwrap()
 }
 
-fn principal(organization: Option<&str>) -> Principal {
+pub fn principal(organization: Option<&str>) -> Principal {
     Principal {
         name: "p".to_owned(),
         organization: organization.map(org),
@@ -44,6 +47,7 @@ fn principal(organization: Option<&str>) -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 
@@ -75,12 +79,27 @@ fn halt(engaged: bool) -> Row {
         two_person: false,
         release_requested: None,
         drains: false,
-        cluster_operator: None,
+        owner: Default::default(),
     })
 }
 
+/// Adds a budget that has a balance for each user.
+fn insert_budget(rows: &mut Table, name: &str) -> SharedBudget {
+    let Ok(BudgetTarget::Budget(id)) = name.parse() else {
+        panic!("{name}")
+    };
+    let number = u64::try_from(rows.len()).unwrap();
+    let budget = SharedBudget::from(Budget {
+        each: Some(Attribute::User),
+        ..Budget::new(id.clone(), number, 5, Timestamp::ZERO)
+    });
+    rows.insert(Key::BudgetNumber(id), Row::BudgetNumber(BudgetNumber { number }));
+    rows.insert(Key::Budget(number), Row::SharedBudget(budget.clone()));
+    budget
+}
+
 /// Returns rows for two organizations: acme has two agents and three sessions, and globex has one
-/// of each. The rows also include guards, accounts and halts. The halt of `org/acme` is released,
+/// of each. The rows also include guards, budgets and halts. The halt of `org/acme` is released,
 /// and all others are engaged.
 fn sample_rows() -> Table {
     let mut rows = Table::new();
@@ -89,11 +108,11 @@ fn sample_rows() -> Table {
         Row::SharedGuard(Guard::default().into()),
     );
     rows.insert(
-        Key::Guard(GuardScope::Organization(org("acme"))),
+        Key::Guard(GuardScope::Organization(org("acme"), Owner::Cluster)),
         Row::SharedGuard(Guard::default().into()),
     );
     rows.insert(
-        Key::Guard(GuardScope::Organization(org("globex"))),
+        Key::Guard(GuardScope::Organization(org("globex"), Owner::Cluster)),
         Row::SharedGuard(Guard::default().into()),
     );
     for (name, organization, agent_id) in [
@@ -108,14 +127,18 @@ fn sample_rows() -> Table {
             Row::Empty,
         );
         rows.insert(Key::Session(id(name)), Row::Session(Box::new(row)));
-        let account = Account::new(Limit::Amount(NanoUsd::new(5)));
-        rows.insert(Key::Account(ScopeId::Session(id(name))), Row::Account(account));
-    }
-    for account in ["org/acme", "org/globex", "org/acme/agent/bot-1"] {
         rows.insert(
-            Key::Account(account.parse().unwrap()),
-            Row::Account(Account::new(Limit::Unlimited)),
+            Key::Balance(BalanceId::session(&id(name))),
+            Row::Balance(Balance::new(NanoUsd::new(5))),
         );
+    }
+    for name in [
+        "budget/all",
+        "org/acme/budget/total",
+        "org/acme/own/budget/total",
+        "org/globex/budget/total",
+    ] {
+        insert_budget(&mut rows, name);
     }
     for scope in [
         "global",
@@ -150,38 +173,28 @@ fn lists_are_limited_to_the_callers_organization() {
         ["global", "org/globex", "session/s4"]
     );
 
-    let accounts_visible_to = |caller_org, below: Option<&str>| {
-        let filter = AccountFilter {
-            below: below.map(|text| text.parse().unwrap()),
-            page: page(10, None),
-        };
-        let listed = accounts(&rows, &principal(caller_org), filter).unwrap();
-        listed
-            .items
-            .into_iter()
-            .map(|(id, _)| id.to_string())
-            .collect::<Vec<_>>()
+    let budgets_visible_to = |caller_org, selected: Option<&str>| {
+        let listed = budgets(
+            &rows,
+            &principal(caller_org),
+            selected.map(org).as_ref(),
+            page(10, None),
+        );
+        Vec::from_iter(listed.unwrap().items.iter().map(|budget| budget.id.to_string()))
     };
-    assert_eq!(accounts_visible_to(None, None).len(), 7);
-    assert_eq!(
-        accounts_visible_to(Some("acme"), None),
-        [
-            "org/acme",
-            "org/acme/agent/bot-1",
-            "session/s1",
-            "session/s3",
-            "session/s2"
-        ]
-    );
-    assert_eq!(
-        accounts_visible_to(None, Some("org/acme/agent/bot-1")),
-        ["org/acme/agent/bot-1", "session/s1", "session/s3"]
-    );
-    assert_eq!(accounts_visible_to(None, Some("session/s2")), ["session/s2"]);
-    assert_eq!(
-        accounts_visible_to(Some("globex"), Some("org/acme")),
-        Vec::<String>::new()
-    );
+    let of_acme = ["budget/all", "org/acme/own/budget/total", "org/acme/budget/total"];
+    assert_eq!(budgets_visible_to(None, None).len(), 4);
+    assert_eq!(budgets_visible_to(Some("acme"), None), of_acme);
+    assert_eq!(budgets_visible_to(None, Some("acme")), of_acme);
+    assert_eq!(budgets_visible_to(Some("globex"), Some("acme")), ["budget/all"]);
+    for (caller_org, is_visible) in [("acme", true), ("globex", false)] {
+        let found = scope_balance(
+            &rows,
+            &principal(Some(caller_org)),
+            &"session/s1".parse().unwrap(),
+        );
+        assert_eq!(found.unwrap().is_some(), is_visible);
+    }
 
     let guards_visible_to = |caller_org| {
         let listed = guards(&rows, &principal(caller_org), page(10, None)).unwrap();
@@ -193,6 +206,37 @@ fn lists_are_limited_to_the_callers_organization() {
     };
     assert_eq!(guards_visible_to(Some("acme")), ["default", "org/acme"]);
     assert_eq!(guards_visible_to(None), ["default", "org/acme", "org/globex"]);
+}
+
+#[test]
+fn guards_of_both_owners_are_listed_once_at_every_page_size() {
+    let mut rows = sample_rows();
+    let expected = [
+        "default",
+        "org/acme/own",
+        "org/acme",
+        "org/acme/own/team/a",
+        "org/acme/team/a",
+        "org/acme/own/agent/a",
+        "org/acme/own/guard/a",
+        "org/acme/guard/a",
+    ];
+    for scope in expected.iter().chain(&["org/globex/own", "org/globex/team/a"]) {
+        rows.insert(
+            Key::Guard(scope.parse().unwrap()),
+            Row::SharedGuard(Guard::default().into()),
+        );
+    }
+    for limit in 1..=expected.len() {
+        let list = |after| guards(&rows, &principal(Some("acme")), page(limit, after)).unwrap();
+        let pages = std::iter::successors(Some(list(None)), |last| {
+            last.next.clone().map(|next| list(Some(next)))
+        });
+        let scopes = pages
+            .flat_map(|listed| listed.items)
+            .map(|(scope, _)| scope.to_string());
+        assert_eq!(Vec::from_iter(scopes), expected, "{limit}");
+    }
 }
 
 #[test]
@@ -318,12 +362,16 @@ fn listed_items(rows: &Table, caller: &Principal, limit: usize) -> Vec<String> {
         |page| halts(rows, caller, page).unwrap(),
         |(scope, _)| scope.to_string(),
     );
-    collect_pages(
-        &mut listed_items,
-        limit,
-        |page| accounts(rows, caller, AccountFilter { below: None, page }).unwrap(),
-        |(id, _)| id.to_string(),
-    );
+    let mut after = None;
+    loop {
+        let listed = budgets(rows, caller, None, page(limit, after)).unwrap();
+        listed_items.extend(listed.items.iter().map(|budget| budget.id.to_string()));
+        listed_items.push(format!("token {:?}", listed.next));
+        after = listed.next;
+        if after.is_none() {
+            break;
+        }
+    }
     collect_pages(
         &mut listed_items,
         limit,
@@ -387,6 +435,7 @@ fn pending_approval(organization: &str) -> Row {
         subagent: None,
         tags: None,
         metering: Box::default(),
+        attribution: None,
     }))
 }
 
@@ -398,21 +447,21 @@ fn approval_metering_encoding_is_stable() {
     let id = haltgate_decision::ApprovalId::parse("a").unwrap();
     let before = approval.review_bytes(&id);
     let metering = &mut approval.metering;
-    // The meter is the CBOR array ["a", "b", ["1", "2", "3", "usd"]].
-    let meter = "83616161628461316132613363757364";
+    // The balance is the CBOR array ["a", "b", "1", "2", "3", "usd"].
+    let balance = "866161616261316132613363757364";
     (metering.model, metering.tokens) = ("m".to_owned(), 7);
-    metering.exceeded_meter = minicbor::decode(&haltgate_decision::unhex(meter).unwrap()).unwrap();
-    // The stored encoding is the CBOR array ["m", 7, meter].
+    metering.exceeded_budget = minicbor::decode(&haltgate_decision::unhex(balance).unwrap()).unwrap();
+    // The stored encoding is the CBOR array ["m", 7, balance].
     assert_eq!(
         haltgate_decision::hex(&minicbor::to_vec(metering).unwrap()),
-        format!("83616d07{meter}")
+        format!("83616d07{balance}")
     );
     // The reviewed details gain the same three fields, each with a 4-byte length prefix.
     assert_eq!(
         haltgate_decision::hex(approval.review_bytes(&id).strip_prefix(&*before).unwrap()),
         format!(
-            "000000016d00000008000000000000000700000024{}",
-            haltgate_decision::hex(b"a#b spent 1 held 2 of 3 usd in total")
+            "000000016d00000008000000000000000700000028{}",
+            haltgate_decision::hex(b"a for b spent 1 held 2 of 3 usd in total")
         )
     );
 }
@@ -420,11 +469,9 @@ fn approval_metering_encoding_is_stable() {
 #[test]
 fn lists_are_unaffected_by_other_tenants_rows() {
     let belongs_to_acme = |key: &Key| match key {
-        Key::Session(id) | Key::Account(ScopeId::Session(id)) | Key::Halt(Scope::Session(id)) => {
-            !["s4"].contains(&id.as_str())
-        }
+        Key::Session(id) | Key::Halt(Scope::Session(id)) => !["s4"].contains(&id.as_str()),
         Key::SessionIndex(owner, ..) | Key::ApprovalIndex(owner, _) => *owner == org("acme"),
-        Key::Account(id) => id.organization() == Some(&org("acme")),
+        Key::BudgetNumber(id) => id.organization.as_ref().is_none_or(|owner| *owner == org("acme")),
         Key::Halt(scope) => scope.organization().is_none_or(|owner| *owner == org("acme")),
         Key::Guard(scope) => scope.organization().is_none_or(|owner| *owner == org("acme")),
         _ => true,
@@ -460,11 +507,7 @@ fn lists_are_unaffected_by_other_tenants_rows() {
     for number in 0..8_000_u32 {
         for other in ["aaa", "acme-2", "zzz"] {
             let (other, name) = (org(other), id(&format!("s{number:04}")));
-            let account = ScopeId::Agent(other.clone(), agent(&format!("b{number}")));
-            shared.insert(
-                Key::Account(account),
-                Row::Account(Account::new(Limit::Unlimited)),
-            );
+            insert_budget(&mut shared, &format!("org/{other}/budget/b{number}"));
             let approval = ApprovalId::parse(&format!("apr_{number}")).unwrap();
             shared.insert(Key::ApprovalIndex(other.clone(), approval), Row::Empty);
             shared.insert(Key::Halt(Scope::Session(name)), halt(true));
@@ -484,31 +527,39 @@ fn lists_are_unaffected_by_other_tenants_rows() {
 }
 
 #[test]
-fn long_list_is_paginated_without_gaps() {
+fn balances_are_paginated_without_gaps_or_other_tenants() {
     let mut rows = Table::new();
-    for number in 0..1_234_u32 {
-        let key = Key::Account(ScopeId::Session(id(&format!("s{number:04}"))));
-        rows.insert(key, Row::Account(Account::new(Limit::Unlimited)));
-    }
-    let mut after = None;
-    let mut count = 0;
-    loop {
-        let listed = accounts(
-            &rows,
-            &principal(None),
-            AccountFilter {
-                below: None,
-                page: page(1_000, after),
-            },
-        )
-        .unwrap();
-        count += listed.items.len();
-        after = listed.next;
-        if after.is_none() {
-            break;
+    let budget = insert_budget(&mut rows, "budget/users");
+    for organization in ["acm", "acme", "acme-2"] {
+        for number in 0..1_234 {
+            let key = budget.balance_key(
+                Some(&org(organization)),
+                Label::new(&format!("u{number}")),
+                Timestamp::ZERO,
+            );
+            rows.insert(
+                Key::Balance(BalanceId::Budget(key)),
+                Row::Balance(Balance::default()),
+            );
         }
     }
-    assert_eq!(count, 1_234);
+    let count = |caller_org, first_cursor: &str| {
+        let (mut after, mut count) = (Some((Label::new(first_cursor), Label::default())), 0);
+        while after.is_some() {
+            let filter = BalanceFilter {
+                organization: None,
+                search: String::new(),
+                page: page(1_000, after),
+            };
+            let listed = balances(&rows, &principal(caller_org), &budget, &filter, Timestamp::ZERO).unwrap();
+            count += listed.items.len();
+            after = listed.next;
+        }
+        count
+    };
+    assert_eq!(count(None, ""), 3 * 1_234);
+    assert_eq!(count(Some("acme"), "acm"), 1_234);
+    assert_eq!(count(Some("acme"), "acme-2"), 0);
 }
 
 #[test]
@@ -540,54 +591,6 @@ fn scope_without_a_guard_inherits_the_higher_ones() {
             haltgate_state_machine::GuardPath::for_scope(&rows, &scope.parse().unwrap(), None).unwrap();
         assert_eq!(path.enforced().last().unwrap().0.to_string(), lowest, "{scope}");
     }
-}
-
-#[test]
-fn open_holds_are_counted_on_every_account_of_their_path() {
-    let mut rows = sample_rows();
-    let hold = |open| {
-        Row::Hold(Hold {
-            model: None,
-            model_tokens: None,
-            margin: None,
-            amount: NanoUsd::new(3),
-            open: NanoUsd::new(open),
-            charged: NanoUsd::ZERO,
-            accounts: vec![ScopeId::Session(id("s1")), ScopeId::Organization(org("acme"))],
-            expires_at: Timestamp::ZERO,
-            unsettled: Unsettled::Charge,
-            at_least: false,
-            metered: None,
-            allocations: None,
-            taken: 0,
-        })
-    };
-    rows.insert(Key::Hold(id("s1"), 1), hold(3));
-    rows.insert(Key::Hold(id("s1"), 2), hold(3));
-    rows.insert(Key::Hold(id("s1"), 3), hold(0));
-    // Another tenant's holds sort first, and are more than one count examines.
-    rows.extend((0..100_000).map(|number| (Key::Hold(id("a-session"), number), hold(0))));
-    let with_holds = Account {
-        held: NanoUsd::new(6),
-        ..Account::new(Limit::Unlimited)
-    };
-    for (account, expected) in [
-        ("session/s1", 2),
-        ("org/acme", 2),
-        ("org/globex", 0),
-        ("session/s2", 0),
-    ] {
-        assert_eq!(
-            open_holds(&rows, &account.parse().unwrap(), &with_holds).unwrap(),
-            expected,
-            "{account}"
-        );
-    }
-    let without_holds = Account::new(Limit::Unlimited);
-    assert_eq!(
-        open_holds(&rows, &"org/acme".parse().unwrap(), &without_holds).unwrap(),
-        0
-    );
 }
 
 #[test]

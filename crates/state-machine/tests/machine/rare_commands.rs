@@ -4,9 +4,10 @@
 use haltgate_decision::{AgentId, CredentialId, Digest, DurationNs, OrganizationId, Timestamp};
 use haltgate_state_machine::Command;
 use haltgate_state_machine::command::{
-    AdvanceChannelCursor, EndConsole, IssueCredential, OpenConsole, Principal, PutBundle, RetireKey,
-    RevokeCredential, SetPriceTable, SetRevocation, TouchConsoleSession,
+    AdvanceChannelCursor, ChangeChannel, ChannelAction, EndConsole, IssueCredential, OpenConsole, Principal,
+    PutBundle, RetireKey, RevokeCredential, SetPriceTable, SetRevocation, TouchConsoleSession,
 };
+use haltgate_state_machine::row::channel::{ChannelEvent, ChannelFormat, Destination, Secret};
 use haltgate_state_machine::row::price::PriceFile;
 
 use super::sample_values::{GUARDS, guards, request, root, user};
@@ -25,7 +26,7 @@ pub fn rare_command(number: u32) -> Command {
         "test".to_owned(),
     );
     let (by, request) = (root(), request(&format!("rare-{number}"), ""));
-    match random(2, 10) {
+    match random(2, 11) {
         0 => Command::IssueCredential(IssueCredential {
             by,
             id,
@@ -37,6 +38,7 @@ pub fn rare_command(number: u32) -> Command {
             valid_for: DurationNs::from_secs(3_600),
             shared_sessions: false,
             request,
+            label: None,
         }),
         1 => Command::RevokeCredential(RevokeCredential {
             by,
@@ -88,6 +90,24 @@ pub fn rare_command(number: u32) -> Command {
                 gzip: hash.as_bytes().to_vec(),
                 date: Timestamp::from_nanos(1),
             }),
+            justification: text,
+            request,
+        }),
+        9 => Command::ChangeChannel(ChangeChannel {
+            by,
+            id: "org/acme/own/channel/chat".parse().unwrap(),
+            action: match random(3, 3) {
+                0 => ChannelAction::Delete,
+                _ => ChannelAction::Set {
+                    destination: Some(Destination {
+                        url: Secret::new("https://a.example/hook"),
+                        format: ChannelFormat::Slack,
+                        signing_secret: Some(Secret::new("secret")),
+                    }),
+                    events: [ChannelEvent::Halts].into(),
+                    salt: Secret::new("salt"),
+                },
+            },
             justification: text,
             request,
         }),

@@ -14,7 +14,7 @@ use haltgate_decision::breaker::session_limits::Rate;
 use haltgate_decision::breaker::settings_and_detectors::{Cycle, Storm};
 use haltgate_decision::policy::{Denied, Effect, Matched, Rule as PolicyRule};
 use haltgate_decision::{ApprovalId, DurationNs, HitlRule, NanoUsd, PerBillion, Rule, RuleId, Verdict};
-use haltgate_state_machine::command::{Limit, Params, PreExec};
+use haltgate_state_machine::command::{Params, PreExec};
 use haltgate_state_machine::reply::VerdictReply;
 use haltgate_state_machine::row::HaltMode;
 use haltgate_state_machine::{Guard, PauseScope, Window};
@@ -65,7 +65,7 @@ const ASK: RuleSetup = RuleSetup {
 
 /// The rules in order of precedence, highest first.
 #[rustfmt::skip]
-const PRECEDENCE: [RuleSetup; 28] = [
+const PRECEDENCE: [RuleSetup; 29] = [
     RuleSetup { name: "K1", reason_code: "run_halted:global", prepare: |world| world.engage("global", HaltMode::Halt), ..DENY },
     RuleSetup { name: "K2", reason_code: "session_terminated", prepare: World::terminate, ..DENY },
     RuleSetup { name: "R1", reason_code: "policy_violation:malformed_input", call: |call| call.params = Params::Malformed, ..DENY },
@@ -79,10 +79,11 @@ const PRECEDENCE: [RuleSetup; 28] = [
     RuleSetup { name: "P3 price", reason_code: "call_limit_exceeded", guard: |guard| guard.max_call = Some(NanoUsd::new(4)), ..DENY },
     // The fixture's earlier calls reserve 3 nanodollars, and the call under test costs 5. A limit
     // of 3 therefore leaves nothing (R5), and a limit of 7 leaves too little (R5b).
-    RuleSetup { name: "R5", reason_code: "budget_exhausted", prepare: |world| world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(3))), ..SESSION_LIMIT },
-    RuleSetup { name: "R5b", reason_code: "budget_overrun", prepare: |world| world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(7))), ..SESSION_LIMIT },
-    RuleSetup { name: "Q1", reason_code: "parent_guard_denied:org/acme/agent/bot-1", on_deny_eligible: true, prepare: |world| world.fund("org/acme/agent/bot-1", Limit::Suspended), ..DENY },
-    RuleSetup { name: "Q2", reason_code: "organization_quota_exceeded", prepare: |world| world.fund("org/acme", Limit::Suspended), ..DENY },
+    RuleSetup { name: "R5", reason_code: "budget_exhausted", prepare: |world| world.fund_session(3), ..SESSION_LIMIT },
+    RuleSetup { name: "R5b", reason_code: "budget_overrun", prepare: |world| world.fund_session(7), ..SESSION_LIMIT },
+    RuleSetup { name: "Q1", reason_code: "parent_guard_denied:g", on_deny_eligible: true, guard: |guard| guard.budget = Some(NanoUsd::new(3)), ..DENY },
+    RuleSetup { name: "Q2 unfunded", reason_code: "organization_quota_exceeded", prepare: World::remove_funds, ..DENY },
+    RuleSetup { name: "Q2", reason_code: "budget_exceeded", prepare: |world| world.fund("org/acme/own/budget/empty", "0"), ..DENY },
     RuleSetup { name: "Q3", reason_code: "timeout", guard: |guard| guard.timeout = Some(DurationNs::ZERO), ..SESSION_LIMIT },
     RuleSetup { name: "Q4 rate", reason_code: "rate_exceeded", guard: |guard| guard.rate = Some(Rate { calls: 1, span: DurationNs::from_secs(60) }), ..SESSION_LIMIT },
     RuleSetup { name: "Q4 window", reason_code: "window_exceeded", guard: |guard| guard.window = Some(Window { duration: DurationNs::from_secs(60), max_calls: 1 }), ..SESSION_LIMIT },
@@ -107,7 +108,7 @@ const RANDOM_DENIAL: RuleSetup = RuleSetup {
     prepare: |world| {
         // Leave one nanodollar of a large budget, because random denial becomes more likely as the
         // budget runs out.
-        world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(1_000_000_003)));
+        world.fund_session(1_000_000_003);
         world.adjust(999_999_999);
     },
     guard: |guard| guard.probabilistic = Some(PerBillion::ONE),
@@ -120,7 +121,7 @@ const EXCLUSIVE: [(&str, &str, &str); 6] = [
     (
         "R5",
         "R5b",
-        "an account is either exhausted or has too little left",
+        "a balance is either exhausted or has too little left",
     ),
     ("R7", "R8", "a guard has one HITL mode"),
     ("R1", "P3 params", "missing parameters cannot be malformed"),
@@ -377,7 +378,7 @@ fn lower_denial_overrides_an_on_deny_approval_request() {
         ..guard
     };
     let by_name = |name: &str| PRECEDENCE.iter().find(|setup| setup.name == name).unwrap();
-    // These are the limits of outer accounts (Q1 and Q2), the timeout (Q3), the total call limit
+    // These are the limits of shared balances (Q1 and Q2), the timeout (Q3), the total call limit
     // (Q5), the repeat limit (R6) and loop detection (Q6). Each ranks below a budget overrun (R5b).
     for lower_rule in ["Q1", "Q2", "Q3", "Q5", "R6", "Q6 loop"] {
         let mut world = World::with_default_guard(on_deny(Guard::unlimited()));

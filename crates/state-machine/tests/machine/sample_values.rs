@@ -11,19 +11,17 @@ use haltgate_decision::policy::{
 };
 use haltgate_decision::tool_catalog::{Catalog, ToolFact};
 use haltgate_decision::{
-    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, OrganizationId, PerBillion, Period,
-    RequestId, Rule, RuleId, ToolPattern,
+    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, OrganizationId, PerBillion, RequestId,
+    Rule, RuleId, ToolPattern,
 };
-use haltgate_state_machine::command::{
-    AgentPattern, AllocateBudget, MeterChange, Principal, Request, ReturnAllocation, SetMeter,
-};
+use haltgate_state_machine::command::{AgentPattern, ModelCall, Principal, Request};
 use haltgate_state_machine::row::level::Level;
-use haltgate_state_machine::row::meter::{Meter, Unit};
 use haltgate_state_machine::row::outcome::UnresolvedPolicy;
+use haltgate_state_machine::row::price::ListPrice;
 use haltgate_state_machine::row::proposal::{Evidence, Proposal};
 use haltgate_state_machine::{
-    ScopeId, BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy,
-    Unsettled, Window,
+    BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, Quote, ToolLimit, TripPolicy, Unsettled,
+    Window,
 };
 
 /// The agents, as pairs of organization and agent ID.
@@ -45,16 +43,6 @@ pub const SCOPES: [&str; 6] = [
     "org/acme",
     "global",
 ];
-/// The accounts that steps change, in addition to session accounts.
-pub const ACCOUNTS: [&str; 7] = [
-    "org/acme",
-    "org/globex",
-    "org/acme/agent/bot-1",
-    "org/acme/agent/bot-2",
-    "org/globex/agent/bot-1",
-    "org/acme/guard/team",
-    "org/acme/guard/left",
-];
 
 pub fn root() -> Principal {
     principal("cluster/admin/root", None)
@@ -69,6 +57,7 @@ fn principal(name: &str, organization: Option<&str>) -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 
@@ -119,15 +108,15 @@ pub fn digest(number: u8) -> Digest {
 pub fn guard_at(scope: &GuardScope, index: usize) -> Guard {
     let mut guard = guards(index);
     match scope {
-        GuardScope::Named(_, id) => {
+        GuardScope::Named(_, id, _) => {
             guard.parent = (id.as_str() == "left").then(|| GuardId::parse("team").unwrap());
             // Guard 9 lists no agents, which denies the sessions that already use the scope.
             if index != 9 {
                 guard.agents = vec![AgentPattern::Prefix("bot".into())];
             }
         }
-        GuardScope::Organization(_) if index.is_multiple_of(2) => guard.parent = GuardId::parse("team").ok(),
-        GuardScope::Organization(_) | GuardScope::Agent(..) => {}
+        GuardScope::Organization(..) if index.is_multiple_of(2) => guard.parent = GuardId::parse("team").ok(),
+        GuardScope::Organization(..) | GuardScope::Team(..) | GuardScope::Agent(..) => {}
         GuardScope::Default | GuardScope::Ceiling | GuardScope::Run(..) | GuardScope::Delegation(..) => {}
     }
     guard
@@ -357,65 +346,30 @@ pub fn detector_command(kind: usize, scope: haltgate_state_machine::Scope, id: u
     }
 }
 
-/// Returns a command that sets the Nth test meter or, if `amount` is zero, removes it.
-pub fn set_meter(account: ScopeId, index: usize, amount: i64, id: u16) -> Command {
-    let name = haltgate_decision::MeterName::parse(&format!("m{index}")).unwrap();
-    let pattern_if_index = |wanted, text| {
-        Vec::from_iter((index == wanted).then(|| haltgate_decision::Pattern::parse(text).unwrap()))
+/// Returns a model request in which every token costs one nanodollar.
+pub fn model_call(input_tokens: i64, max_output_tokens: u64) -> Box<ModelCall> {
+    let listed = ListPrice {
+        tokens: NanoUsd::new(input_tokens),
+        output_price: NanoUsd::new(1_000_000),
+        ..ListPrice::default()
     };
-    let meter = Meter {
-        name: name.clone(),
-        unit: [Unit::Usd, Unit::Tokens, Unit::Calls, Unit::Usd, Unit::Argument][index],
-        period: [Period::Hour, Period::Hour, Period::Day, Period::Week, Period::Day][index],
-        // With this offset, the first hourly period ends one minute after log time starts.
-        time_zone: None,
-        offset_minutes: -1,
-        tools: [pattern_if_index(2, "*-1"), pattern_if_index(4, "tool-*")].concat(),
-        argument: (index == 4).then(|| "a".to_owned()),
-        models: pattern_if_index(3, "model-*"),
-        amount: if index == 4 {
-            amount.saturating_mul(250_000)
-        } else {
-            amount
+    Box::new(ModelCall {
+        input_tokens: input_tokens.unsigned_abs(),
+        min_output_tokens: 1,
+        preferred_output_tokens: 1,
+        max_output_tokens,
+        candidates: 1,
+        hosted_tools: Vec::new(),
+        quote: Quote {
+            listed: Some(listed),
+            ..Quote::default()
         },
-        alerts: vec![50, 100],
-    };
-    Command::SetMeter(SetMeter {
-        by: root(),
-        request: admin_request(id, &format!("meter {account} {index} {amount}")),
-        account,
-        change: if amount > 0 {
-            MeterChange::Put(meter)
-        } else {
-            MeterChange::Remove(name)
-        },
-        justification: String::new(),
+        writes_cache: false,
+        writes_long_cache: false,
+        is_exclusive: false,
+        context_reads: 0,
+        fee: NanoUsd::ZERO,
     })
-}
-
-/// Returns a command that allocates budget to a guard. If `amount` is `None`, the command gives the
-/// allocation back to its source instead. `kind` selects the source account and the guard.
-pub fn allocation(kind: usize, amount: Option<i64>, id: u16) -> Command {
-    // The source is an index into `ACCOUNTS`: 0 is the organization and 5 is the guard `team`.
-    let (source, guard) = [(0, "team"), (0, "left"), (5, "left")][kind];
-    let (by, justification) = (root(), String::new());
-    let request = admin_request(id, &format!("allocation {kind} {amount:?}"));
-    match amount {
-        Some(amount) => Command::AllocateBudget(AllocateBudget {
-            by,
-            account: ACCOUNTS[source].parse().unwrap(),
-            guard: haltgate_decision::GuardId::parse(guard).unwrap(),
-            amount: NanoUsd::new(amount),
-            request,
-            justification,
-        }),
-        None => Command::ReturnAllocation(ReturnAllocation {
-            by,
-            account: format!("org/acme/guard/{guard}").parse().unwrap(),
-            request,
-            justification,
-        }),
-    }
 }
 
 /// Adds approval levels to a guard. The tool, the arguments and the proposal each add 10 points.

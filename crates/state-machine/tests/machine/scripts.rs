@@ -15,8 +15,8 @@ use goldenscript::{ArgumentConsumer, Command as Line, Context};
 use haltgate_audit::chain::follows;
 use haltgate_audit::{ChainHead, Entry, seal};
 use haltgate_decision::{
-    AgentId, ApprovalId, AttemptToken, CredentialId, Digest, GuardId, Number, OrganizationId, RequestId,
-    SessionId, SessionKey, Timestamp, ToolName,
+    AgentId, ApprovalId, AttemptToken, Attribution, CredentialId, Digest, GuardId, Number, OrganizationId,
+    RequestId, SessionId, SessionKey, Timestamp, ToolName,
 };
 use haltgate_state_machine::command::{
     AdvanceChannelCursor, AgentPattern, ControlSession, EndSession, Engage, Execution, Init, IssueCredential,
@@ -38,8 +38,11 @@ use test_each_file::test_each_path;
 use crate::restore_helpers;
 
 mod approvals;
+mod budget_model;
 mod budgets;
+mod channels;
 mod detectors;
+mod hostile_tenant;
 mod labels_and_rules;
 mod model_calls;
 mod outcomes;
@@ -77,6 +80,8 @@ struct Script {
     /// The IDs of sessions and approvals, in creation order. Scripts refer to them by number.
     sessions: Vec<SessionId>,
     approvals: Vec<ApprovalId>,
+    /// The commands that [`Script::send`] has run, with their replies as comments.
+    transcript: String,
 }
 
 impl Default for Script {
@@ -93,6 +98,7 @@ impl Default for Script {
             audited_usage: Default::default(),
             sessions: Vec::new(),
             approvals: Vec::new(),
+            transcript: String::new(),
         }
     }
 }
@@ -114,7 +120,8 @@ impl goldenscript::Runner for Script {
                 self.term += 1;
                 String::new()
             }
-            "dump" => self.dump(args.next_pos().unwrap_or("accounts")),
+            "dump" => self.dump(args.next_pos().unwrap_or("balances")),
+            "blocked" => self.blocked(args.next_pos()),
             "from-backup" => {
                 self.restore_from_backup(args.take_key("key").ok_or("missing argument `key`")?.parse()?)?
             }
@@ -158,7 +165,9 @@ impl Script {
                 if let Some(child) = args.take_key("worker") {
                     by.agents = vec![AgentPattern::Delegated(self.session(child)?)];
                 }
+                by.attribution = attribution(args)?;
                 Command::Register(Register {
+                    attribution: by.attribution.clone(),
                     by,
                     resume: args
                         .take_key("resume")
@@ -206,9 +215,7 @@ impl Script {
             }
             "report" | "check-in" | "require-check-in" => self.detector_command(name, args)?,
             "fire-timers" => Command::FireTimers,
-            "budget" | "grant" | "adjust" | "meter" | "allocate" | "return-allocation" | "delete-budget" => {
-                self.budget_command(name, args)?
-            }
+            "budget" | "override" | "add" | "adjust" | "delete-budget" => self.budget_command(name, args)?,
             "guard" => {
                 let by = operator(args)?;
                 let scope = args.next_pos().ok_or("missing guard scope")?.parse()?;
@@ -287,9 +294,11 @@ impl Script {
                         .map_or(Ok(CREDENTIAL_TTL_MIN), parse_duration)?,
                     shared_sessions: flag(args, "shared")?,
                     request: required(request(args)?, &format!("issue{}", self.index)),
+                    label: None,
                 })
             }
             "console-link" | "console-open" | "console-touch" | "console-end" => console_command(name, args)?,
+            "channel" | "delete-channel" => self.channel_command(name, args)?,
             "advance-cursor" => Command::AdvanceChannelCursor(AdvanceChannelCursor {
                 channel: args.next_pos().ok_or("missing channel name")?.to_owned(),
                 to: args.take_key("to").ok_or("missing argument `to`")?.parse()?,
@@ -376,6 +385,7 @@ impl Script {
             attempt: args.take_key("attempt").map(AttemptToken::parse).transpose()?,
             model: args.take_key("model").map(str::to_owned),
             tokens: args.take_key("tokens").map(str::parse).transpose()?,
+            attribution: attribution(args)?,
         })
     }
 
@@ -489,7 +499,10 @@ impl Script {
     /// Returns the agent that owns the session, unless the line specifies `by=`.
     fn owner(&self, args: &mut ArgumentConsumer<'_>, session: &SessionId) -> Result<Principal, ScriptError> {
         match self.rows.get(&Key::Session(session.clone())) {
-            Some(Row::Session(row)) => self.agent(args, row.organization.as_str(), row.agent.as_str()),
+            Some(Row::Session(row)) => Ok(Principal {
+                attribution: row.attribution.clone(),
+                ..self.agent(args, row.organization.as_str(), row.agent.as_str())?
+            }),
             _ => self.agent(args, "acme", "bot-1"),
         }
     }
@@ -521,12 +534,22 @@ impl Script {
             signature: None,
             certificate_keys: None,
             proxy: None,
+            attribution: None,
         })
     }
 }
 
 // Applying commands and formatting the results.
 impl Script {
+    /// Runs one generated command, and returns its reply without the audit entries.
+    fn send(&mut self, command: &str) -> String {
+        let output = goldenscript::generate(self, &format!("{command}\n---\n"));
+        let output = output.unwrap_or_else(|error| panic!("{error}, after:\n{}{command}", self.transcript));
+        let reply = output.lines().nth(2).unwrap_or_default();
+        self.transcript += &format!("{command} # {reply}\n");
+        reply.to_owned()
+    }
+
     fn apply(&mut self, commands: Vec<Command>) -> Result<String, ScriptError> {
         let applied = self.apply_and_check(commands)?;
         let mut output = String::new();
@@ -738,4 +761,16 @@ impl Script {
         (new_seal.from, new_seal.to) = (from, to);
         self.apply(vec![Command::Seal(new_seal)])
     }
+}
+
+/// Parses `team=TEAM`, `user=USER` and `tag=NAME:VALUE`.
+fn attribution(args: &mut ArgumentConsumer<'_>) -> Result<Option<Box<Attribution>>, ScriptError> {
+    let mut pairs = Vec::new();
+    for name in ["team", "user"] {
+        pairs.extend(args.take_key(name).map(|value| format!("{name}={value}")));
+    }
+    while let Some(tag) = args.take_key("tag") {
+        pairs.push(format!("tag:{}", tag.replacen(':', "=", 1)));
+    }
+    Ok(pairs.join(",").parse::<Attribution>()?.into_stored())
 }

@@ -16,9 +16,9 @@ use haltgate_audit::signed_command::{
     CommandKind, Signature, TrustStore, browser_key, parse_user, revocation_keys,
 };
 use haltgate_audit::{Detail, Entry, Kind};
-use haltgate_decision::{CredentialId, Digest, NanoUsd, OrganizationId, Timestamp};
+use haltgate_decision::{CredentialId, Digest, OrganizationId, Timestamp};
 use haltgate_state_machine::command::{
-    EndConsole, GrantBudget, OpenConsole, Principal, SetAuthorities, SetRevocation,
+    BudgetAction, ChangeBudget, EndConsole, OpenConsole, Principal, SetAuthorities, SetRevocation,
 };
 use haltgate_state_machine::signed_command::{self, SignedCommandError, SignedCommandVerifier};
 use haltgate_state_machine::{Command, Reply};
@@ -124,10 +124,10 @@ fn principal(name: &str) -> Principal {
 
 /// Returns a command that increases the budget of the organization `acme`. `id` is the request ID.
 fn grant(by: Principal, id: &str) -> Command {
-    Command::GrantBudget(GrantBudget {
+    Command::ChangeBudget(ChangeBudget {
         by,
-        account: "org/acme".parse().unwrap(),
-        amount: NanoUsd::new(5),
+        target: "org/acme/budget/total".parse().unwrap(),
+        action: BudgetAction::Add(Default::default(), "5".to_owned()),
         request: request(id, ""),
         justification: "more".into(),
     })
@@ -142,9 +142,23 @@ fn set_authorities(authorities: TrustStore, id: &str) -> Command {
     })
 }
 
+/// A kind of command and, for a budget, the first word of the change.
+type Variant = (CommandKind, String);
+
+fn variant(command: &Command) -> Option<Variant> {
+    let change = match command {
+        Command::ChangeBudget(change) => change.action.to_string(),
+        _ => String::new(),
+    };
+    Some((
+        signed_command::from_command(command)?.kind,
+        change.split(' ').next()?.to_owned(),
+    ))
+}
+
 /// Applies random, correctly signed commands. Returns the final state and, for each kind of
 /// command, the first successful one with the state before it.
-fn apply_random_signed_commands(authority: &Authority) -> (World, BTreeMap<CommandKind, (World, Command)>) {
+fn apply_random_signed_commands(authority: &Authority) -> (World, BTreeMap<Variant, (World, Command)>) {
     let (mut runner, steps) = (TestRunner::deterministic(), vec(step::step(), 1..9));
     let (mut world, mut generator, mut first_by_kind) = (
         World::initialized(authority, Some(authority.trust_store())),
@@ -159,8 +173,7 @@ fn apply_random_signed_commands(authority: &Authority) -> (World, BTreeMap<Comma
                 decide.by.name = decide.by.name.replace("/admin/", "/approver/");
             }
             // If no command of this kind has succeeded yet, save the state before the command.
-            let kind = signed_command::from_command(&command).map(|admin_command| admin_command.kind);
-            let before = kind
+            let before = variant(&command)
                 .filter(|kind| !first_by_kind.contains_key(kind))
                 .map(|kind| (kind, world.clone()));
             let signed = world.signed(authority, command.clone());
@@ -185,14 +198,14 @@ fn signed_commands_are_applied_and_cannot_be_altered() {
     let (world, first_by_kind) = apply_random_signed_commands(&Authority::new());
     let (signed, unsigned) = verify_export(&world.chain).unwrap();
     assert!(signed > 500 && unsigned == 0, "{signed}, {unsigned}");
-    assert!(first_by_kind.contains_key(&CommandKind::DeleteBudget));
+    assert!(first_by_kind.contains_key(&(CommandKind::ChangeBudget, "delete".to_owned())));
     assert!(world.chain.iter().any(|entry| entry.kind == Kind::GuardDeleted));
     assert_eq!(
         haltgate_state_machine::invariants::violations(&world.rows),
         [""; 0]
     );
     assert!(first_by_kind.len() >= 14, "{:?}", first_by_kind.keys());
-    for (verb, (mut before, original)) in first_by_kind {
+    for ((verb, _), (mut before, original)) in first_by_kind {
         // Discard the audit log, so that it contains only the entries of the command under test.
         // None of these commands reads earlier entries.
         before.chain.clear();
@@ -254,12 +267,7 @@ fn forged_commands_in_an_export_are_detected() {
                 | Detail::LatchReset { scope: target, .. }
                 | Detail::CheckIn { scope: target, .. }
                 | Detail::ArgumentsErased { scope: target, .. }
-                | Detail::AccountLimit { account: target, .. }
-                | Detail::AccountDeleted { account: target, .. }
-                | Detail::Allocated { account: target, .. }
-                | Detail::Returned { account: target, .. }
-                | Detail::MeterSet { account: target, .. }
-                | Detail::MeterRemoved { account: target, .. }
+                | Detail::BudgetChanged { budget: target, .. }
                 | Detail::GuardVersion { guard: target, .. }
                 | Detail::Note { note: target, .. }
                 | Detail::ApiKeyIssued { holder: target, .. }
@@ -276,7 +284,7 @@ fn forged_commands_in_an_export_are_detected() {
             entry.session_id.push('x');
         },
     ];
-    for (verb, (before, _)) in first_by_kind {
+    for ((verb, _), (before, _)) in first_by_kind {
         let mut verifier = SignedCommandVerifier::default();
         before
             .chain

@@ -4,11 +4,11 @@
 
 use haltgate_audit::{Entry, Seal, Signer};
 use haltgate_decision::params::json::Value;
-use haltgate_decision::{ApprovalId, Digest, NanoUsd, SessionId};
+use haltgate_decision::{ApprovalId, Digest, SessionId};
 use haltgate_state_machine::command::{ApprovalDecision, Decide, Params, PreExec, RuleFacts, Successor};
 use haltgate_state_machine::row::Approval;
 use haltgate_state_machine::row::{Key, Read as _, Row};
-use haltgate_state_machine::{ScopeId, Command, Entries as _, GuardPath, Scope};
+use haltgate_state_machine::{Command, Entries as _, GuardPath, Scope};
 
 use super::generator::Rows;
 use super::sample_values::{admin_request, arguments, digest, user};
@@ -33,7 +33,7 @@ pub fn rule_results(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Opt
         &mut Default::default(),
     );
     let session = haltgate_state_machine::row::Record::new(call.session.clone(), session);
-    haltgate_state_machine::guard::argument_amounts::add_amounts(
+    haltgate_state_machine::budget::argument_amounts::add_amounts(
         rows,
         &session,
         &guard_path,
@@ -85,14 +85,6 @@ pub fn halted_scope(rows: &Rows, index: usize) -> Option<Scope> {
     };
     let scopes: Vec<_> = rows.iter().filter_map(engaged).collect();
     scopes.get(index.checked_rem(scopes.len())?).cloned()
-}
-
-/// Returns the amount that an account has spent or reserved.
-pub fn amount_in_use(rows: &Rows, account: &ScopeId) -> NanoUsd {
-    let account = rows.account(account).unwrap();
-    account.map_or(NanoUsd::ZERO, |account| {
-        account.spent.saturating_add(account.held)
-    })
 }
 
 /// Converts a `Decide` step into an approver's command.

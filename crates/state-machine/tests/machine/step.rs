@@ -6,7 +6,8 @@ use haltgate_state_machine::command::SessionAction;
 use haltgate_state_machine::row::HaltMode;
 use proptest::prelude::*;
 
-use super::sample_values::{ACCOUNTS, GUARD_SCOPES, GUARDS, SCOPES, USERS};
+use super::sample_budgets::BUDGETS;
+use super::sample_values::{GUARD_SCOPES, GUARDS, SCOPES, USERS};
 
 /// An abstract command that refers to sessions, approvals and other objects by index. A step is
 /// skipped if its object does not exist.
@@ -53,36 +54,10 @@ pub enum Step {
     Restart(usize),
     /// Fires the timers that are due.
     FireTimers,
-    /// Sets an account's limit. A `limit` of 0 suspends the account, 1 makes it unlimited, and
-    /// larger values give an amount that grows with the value.
+    /// Changes one of `BUDGETS`, or a session's balance if `target` is past the end of that list.
     Budget {
-        account: usize,
-        limit: u8,
-        request: u16,
-    },
-    Grant {
-        account: usize,
-        amount: i64,
-        request: u16,
-    },
-    /// Adjusts an account's spending. If `amount` is `None`, all spending is refunded.
-    Adjust {
-        account: usize,
-        amount: Option<i64>,
-        request: u16,
-    },
-    /// Sets one of four meters. An amount of zero removes it.
-    Meter {
-        account: usize,
-        meter: usize,
-        amount: i64,
-        request: u16,
-    },
-    /// Allocates budget to the guard `team` or to its child guard `left`. `kind` selects the source
-    /// and the recipient. If `amount` is `None`, the allocation is returned to its source.
-    Allocation {
-        kind: usize,
-        amount: Option<i64>,
+        target: usize,
+        change: BudgetChange,
         request: u16,
     },
     /// Writes the test guard with the index `guard` at one of `GUARD_SCOPES`.
@@ -150,6 +125,19 @@ pub enum Step {
     Init,
 }
 
+/// A change to a budget. A *headroom* is the difference between a new amount and what is in use.
+#[derive(Debug, Clone, Copy)]
+pub enum BudgetChange {
+    /// Creates the budget or changes its amount, with this headroom.
+    Set(i64),
+    Delete,
+    /// Overrides the amount with a headroom for a number of seconds, or removes the override.
+    Override(Option<i64>, u64),
+    Add(i64),
+    /// Adjusts the spend. `None` refunds all of it.
+    Adjust(Option<i64>),
+}
+
 /// An approver's decision.
 #[derive(Debug, Clone, Copy)]
 pub enum DecisionKind {
@@ -173,6 +161,7 @@ pub struct Call {
     pub nonce: u64,
     /// Whether the cluster assigns the number and the nonce. This requires a request ID.
     pub unnumbered: bool,
+    /// The number of the tool, or 2 for a model call.
     pub tool: u8,
     /// Selects one of the sample argument sets.
     pub digest: u8,
@@ -303,25 +292,23 @@ fn cost() -> impl Strategy<Value = Option<i64>> {
 }
 
 fn budget_steps() -> impl Strategy<Value = Step> {
-    let account = || 0..ACCOUNTS.len() + SESSIONS;
-    prop_oneof![
-        1 => (account(), 0..5_usize, 0..40_i64, request())
-            .prop_map(|(account, meter, amount, request)| Step::Meter { account, meter, amount, request }),
-        1 => (0..3_usize, proptest::option::of(0..30_i64), request())
-            .prop_map(|(kind, amount, request)| Step::Allocation { kind, amount, request }),
-        2 => (account(), 0..12_u8, request()).prop_map(|(account, limit, request)| Step::Budget {
-            account,
-            limit,
-            request,
-        }),
-        1 => (account(), 0..9_i64, request()).prop_map(|(account, amount, request)| Step::Grant {
-            account,
-            amount,
-            request,
-        }),
-        1 => (account(), proptest::option::of(-4..5_i64), request())
-            .prop_map(|(account, amount, request)| Step::Adjust { account, amount, request }),
-    ]
+    // The budgets that fund the organizations are set most often.
+    let budget = || prop_oneof![1 => 0..2_usize, 3 => 0..BUDGETS.len()];
+    let balance = || 0..BUDGETS.len() + SESSIONS;
+    let headroom = || prop_oneof![10 => -2..40_i64, 1 => Just(i64::MAX)];
+    let change = prop_oneof![
+        6 => (budget(), headroom().prop_map(BudgetChange::Set)),
+        2 => (0..BUDGETS.len(), Just(BudgetChange::Delete)),
+        1 => (budget(), (proptest::option::of(headroom()), waits())
+            .prop_map(|(headroom, seconds)| BudgetChange::Override(headroom, seconds))),
+        1 => (balance(), (-2..9_i64).prop_map(BudgetChange::Add)),
+        2 => (balance(), proptest::option::of(-4..5_i64).prop_map(BudgetChange::Adjust)),
+    ];
+    (change, request()).prop_map(|((target, change), request)| Step::Budget {
+        target,
+        change,
+        request,
+    })
 }
 
 fn engage_steps() -> impl Strategy<Value = Step> {
@@ -393,7 +380,7 @@ fn calls() -> impl Strategy<Value = Call> {
         flag(0.2),
     );
     let arguments = (
-        0..2_u8,
+        prop_oneof![5 => 0..2_u8, 1 => Just(2)],
         0..3_u8,
         0..20_u8,
         cost(),

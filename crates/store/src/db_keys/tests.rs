@@ -1,9 +1,12 @@
 //! Tests that keys survive a round trip, keep their order and keep their encoding on disk.
 
-use haltgate_decision::{AgentId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey, Timestamp};
+use haltgate_decision::{
+    AgentId, AttributeValue, BudgetName, CredentialId, OrganizationId, RequestId, SessionId, SessionKey,
+    Timestamp,
+};
 use haltgate_state_machine::row::usage::{Interval, Label, UsageName, UsageOwner};
-use haltgate_state_machine::row::{Key, PendingAction, Requester, Timer};
-use haltgate_state_machine::{GuardScope, Scope, ScopeId};
+use haltgate_state_machine::row::{BalanceId, BalanceKey, BudgetId, Key, PendingAction, Requester, Timer};
+use haltgate_state_machine::{GuardScope, Owner, Scope, ScopeId};
 use proptest::prelude::*;
 
 use super::{decode, encode};
@@ -29,14 +32,26 @@ fn session_key() -> impl Strategy<Value = SessionKey> {
     "[!a~]{1,3}".prop_map(|text| SessionKey::parse(&text).unwrap())
 }
 
+fn team_or_user() -> impl Strategy<Value = Option<AttributeValue>> {
+    "[!a~]{0,2}".prop_map(|text| AttributeValue::parse(&text).ok())
+}
+
 fn run() -> impl Strategy<Value = haltgate_state_machine::RunId> {
-    (organization(), agent(), session_key()).prop_map(|(organization, agent, key)| {
-        haltgate_state_machine::RunId {
-            organization,
-            agent,
-            key,
-        }
-    })
+    (
+        organization(),
+        agent(),
+        session_key(),
+        team_or_user(),
+        team_or_user(),
+    )
+        .prop_map(
+            |(organization, agent, key, team, user)| haltgate_state_machine::RunId {
+                organization,
+                agent,
+                key,
+                owner: haltgate_state_machine::SessionOwner::new(team, user),
+            },
+        )
 }
 
 fn pending_action() -> impl Strategy<Value = PendingAction> {
@@ -69,7 +84,16 @@ fn label() -> impl Strategy<Value = Label> {
 }
 
 fn usage_owner() -> impl Strategy<Value = UsageOwner> {
-    (organization(), label()).prop_map(|(organization, agent)| UsageOwner { organization, agent })
+    (
+        organization(),
+        label(),
+        proptest::option::of("[a=]{1,2}".prop_map(String::into_boxed_str)),
+    )
+        .prop_map(|(organization, agent, attribution)| UsageOwner {
+            organization,
+            agent,
+            attribution,
+        })
 }
 
 fn usage_period() -> impl Strategy<Value = (Interval, Timestamp)> {
@@ -77,6 +101,35 @@ fn usage_period() -> impl Strategy<Value = (Interval, Timestamp)> {
         proptest::sample::select(Interval::ALL),
         number().prop_map(Timestamp::from_nanos),
     )
+}
+
+fn budget() -> impl Strategy<Value = BudgetId> {
+    let name = "[ab]{1,3}".prop_map(|text| BudgetName::parse(&text).unwrap());
+    (
+        proptest::option::of(organization()),
+        proptest::sample::select(Owner::ALL),
+        name,
+    )
+        .prop_map(|(organization, owner, name)| BudgetId {
+            organization,
+            owner,
+            name,
+        })
+}
+
+fn balance() -> impl Strategy<Value = BalanceKey> {
+    (
+        number(),
+        number().prop_map(Timestamp::from_nanos),
+        label(),
+        label(),
+    )
+        .prop_map(|(budget, start, organization, value)| BalanceKey {
+            budget,
+            start,
+            organization,
+            value,
+        })
 }
 
 fn timer() -> impl Strategy<Value = Timer> {
@@ -93,7 +146,9 @@ fn timer() -> impl Strategy<Value = Timer> {
         usage_owner().prop_map(Timer::UsageHourEnd),
         usage_period().prop_map(|(interval, start)| Timer::UsageExpiry(interval, start)),
         Just(Timer::RestoredGuards),
-        session().prop_map(|id| Timer::PeriodEnd(ScopeId::Session(id))),
+        balance().prop_map(Timer::BalanceRemoval),
+        balance().prop_map(Timer::OverrideRemoval),
+        balance().prop_map(Timer::OverrideExpiry),
     ]
 }
 
@@ -103,18 +158,34 @@ fn key() -> impl Strategy<Value = Key> {
         Just(Key::Chain),
         Just(Key::Keys),
         Just(Key::Guard(GuardScope::Default)),
-        organization().prop_map(|org| Key::Guard(GuardScope::Organization(org))),
-        (organization(), agent()).prop_map(|(org, agent)| Key::Guard(GuardScope::Agent(org, agent))),
+        organization().prop_map(|org| Key::Guard(GuardScope::Organization(org, Owner::Cluster))),
+        (organization(), agent()).prop_map(|(org, agent)| Key::Guard(GuardScope::Agent(
+            org,
+            agent,
+            Owner::Cluster
+        ))),
         (run(), 0..3_u8).prop_map(|(run, layer)| Key::Guard(GuardScope::Run(run, layer))),
         (organization(), session()).prop_map(|(id, session)| Key::Guard(GuardScope::Delegation(id, session))),
+        (organization(), "(/own)?(/(team|agent|guard)/[ab]{1,2})?").prop_filter_map(
+            "invalid scope",
+            |(org, rest)| format!("org/{org}{rest}").parse().ok().map(Key::Guard)
+        ),
         Just(Key::Guard(GuardScope::Ceiling)),
         Just(Key::Halt(Scope::Global)),
         organization().prop_map(|org| Key::Halt(Scope::Organization(org))),
         (organization(), agent()).prop_map(|(org, agent)| Key::Halt(Scope::Agent(org, agent))),
         session().prop_map(|id| Key::Halt(Scope::Session(id))),
-        organization().prop_map(|org| Key::Account(ScopeId::Organization(org))),
-        (organization(), agent()).prop_map(|(org, agent)| Key::Account(ScopeId::Agent(org, agent))),
-        session().prop_map(|id| Key::Account(ScopeId::Session(id))),
+        organization().prop_map(|org| Key::Balance(BalanceId::Scope(ScopeId::Organization(org)))),
+        (organization(), agent())
+            .prop_map(|(org, agent)| Key::Balance(BalanceId::Scope(ScopeId::Agent(org, agent)))),
+        session().prop_map(|id| Key::Balance(BalanceId::Scope(ScopeId::Session(id)))),
+        balance().prop_map(|key| Key::Balance(BalanceId::Budget(key))),
+        balance().prop_map(Key::Override),
+        balance().prop_map(Key::ExhaustedBalance),
+        number().prop_map(Key::Budget),
+        budget().prop_map(Key::BudgetNumber),
+        (proptest::option::of(organization()), "[a=]{0,3}")
+            .prop_map(|(org, term)| Key::BudgetIndex(org, term)),
         session().prop_map(Key::Session),
         (organization(), agent(), session()).prop_map(|(org, agent, id)| Key::SessionIndex(org, agent, id)),
         (session(), number()).prop_map(|(id, number)| Key::Call(id, number)),
@@ -145,6 +216,7 @@ fn key() -> impl Strategy<Value = Key> {
         ("[ab]{0,3}", credential()).prop_map(|(org, id)| Key::TokenIndex(org, id)),
         "[\u{0}a/]{0,3}".prop_map(Key::Erasure),
         "[\u{0}a/]{0,3}".prop_map(Key::Channel),
+        "[\u{0}a/]{0,3}".prop_map(Key::StoredChannel),
     ]
 }
 
@@ -184,7 +256,10 @@ fn encoding_is_stable() {
         (Key::Chain, "02"),
         (Key::Guard(GuardScope::Default), "0300"),
         (Key::Halt(Scope::Global), "0400"),
-        (Key::Account(ScopeId::Session(session.clone())), "0502730000"),
+        (
+            Key::Balance(BalanceId::Scope(ScopeId::Session(session.clone()))),
+            "050002730000",
+        ),
         (Key::Session(session.clone()), "06730000"),
         (Key::Call(session.clone(), 258), "087300000000000000000102"),
         (Key::Hold(session.clone(), 1), "097300000000000000000001"),

@@ -14,9 +14,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use haltgate_audit::Kind;
-use haltgate_decision::{SessionId, Timestamp, Verdict};
+use haltgate_decision::{Attribute, SessionId, Timestamp, Verdict};
 use haltgate_state_machine::command::Principal;
-use haltgate_state_machine::query::{self, Dimension, UsageFilter};
+use haltgate_state_machine::query::{self, UsageFilter};
 use haltgate_state_machine::row::usage::Interval;
 use haltgate_store::{Entry, Store};
 use openraft::EntryPayload;
@@ -82,10 +82,10 @@ async fn measure_usage_queries() {
     for number in 0..30 {
         apply(&mut store, vec![day_of_calls(4 + number, day(number), &sessions)]).await;
     }
-    let (agent, model) = (Dimension::Agent, Dimension::Model);
+    let (agent, model) = (Attribute::Agent, Attribute::Model);
     for (days, interval, group_by) in [
-        (28..29, None, vec![agent, model]),
-        (0..30, None, vec![agent, model]),
+        (28..29, None, vec![agent.clone(), model.clone()]),
+        (0..30, None, vec![agent.clone(), model.clone()]),
         (0..30, Some(Interval::Day), vec![agent]),
     ] {
         let filter = UsageFilter {
@@ -94,6 +94,7 @@ async fn measure_usage_queries() {
             range: Interval::Day.start(day(days.start))..Interval::Day.start(day(days.end)),
             interval,
             group_by,
+            conditions: Vec::new(),
         };
         let (by, started) = (Principal::cluster_wide("benchmark"), Instant::now());
         let report = store

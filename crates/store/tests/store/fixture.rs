@@ -12,11 +12,10 @@ use haltgate_decision::{
     AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp, ToolName,
 };
 use haltgate_state_machine::command::{
-    AgentPattern, Engage, Init, Limit, Params, PostExec, PreExec, Principal, Register, Release, Request,
-    SetBudget,
+    AgentPattern, Engage, Init, Params, PostExec, PreExec, Principal, Register, Release, Request,
 };
 use haltgate_state_machine::row::HaltMode;
-use haltgate_state_machine::{ScopeId, Batch, Command, Guard, Overlay, Position, Reply, Scope};
+use haltgate_state_machine::{Batch, Command, Guard, Overlay, Position, Reply, Scope};
 use haltgate_store::{Entry, LogId, Member, Membership, MemoryNode, Options, Payload, StateHash, Store};
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine, StorageHelper};
@@ -155,6 +154,7 @@ pub fn register_agents(index: u64, agents: std::ops::Range<u64>) -> Entry {
                     renew_daily: false,
                     limits: None,
                     software: None,
+                    attribution: None,
                 })
             })
             .collect(),
@@ -170,6 +170,7 @@ fn sidecar_identity() -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 
@@ -252,11 +253,12 @@ fn register(number: u64) -> Command {
         renew_daily: false,
         limits: None,
         software: None,
+        attribution: None,
     })
 }
 
 /// Returns a tool call. The sessions take turns in making the calls.
-fn pre_exec(index: u64) -> Command {
+pub fn pre_exec(index: u64) -> Command {
     Command::PreExec(PreExec {
         params: Params::HashOnly,
         estimate: Some(NanoUsd::new(1_000_000)),
@@ -274,7 +276,7 @@ fn pre_exec(index: u64) -> Command {
 
 /// Reports the cost of the call at `index`, or of the call 7 or 14 entries earlier. Some calls are
 /// never reported, so that their budget reservations expire.
-fn post_exec(index: u64) -> Command {
+pub fn post_exec(index: u64) -> Command {
     let settled = index.saturating_sub(index % 3 * 7);
     Command::PostExec(PostExec {
         by: agent_identity(),
@@ -317,13 +319,11 @@ fn admin_command(index: u64) -> Command {
             request: request(index),
             incident_id: String::new(),
         }),
-        _ => Command::SetBudget(SetBudget {
-            by: operator_identity(),
-            account: ScopeId::Organization(organization()),
-            limit: Limit::Amount(NanoUsd::new(1_000_000_000_000)),
-            request: request(index),
-            justification: String::new(),
-        }),
+        _ => crate::sample_budgets::set_budget(
+            &format!("org/{}/budget/total", organization()),
+            "1000",
+            request(index).id.as_str(),
+        ),
     }
 }
 
@@ -343,6 +343,7 @@ fn operator_identity() -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 
@@ -355,6 +356,7 @@ fn agent_identity() -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 

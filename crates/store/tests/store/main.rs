@@ -11,6 +11,7 @@
 
 mod backup;
 mod benchmarks;
+mod budget_benchmark;
 mod corruption;
 mod data_directory;
 mod fixture;
@@ -25,6 +26,8 @@ mod raft_storage;
 mod random_logs;
 mod recorded_arguments;
 mod replay;
+#[path = "../../../state-machine/tests/machine/sample_budgets.rs"]
+mod sample_budgets;
 #[path = "../../../state-machine/tests/machine/sample_values.rs"]
 mod sample_values;
 #[path = "../../../state-machine/tests/machine/seed.rs"]

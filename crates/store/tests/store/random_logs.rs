@@ -224,7 +224,7 @@ fn is_accepted(command: &Command, reply: &Reply) -> bool {
 }
 
 /// The kinds of commands that the log with the fixed seed must have accepted at least once.
-const KINDS: [&str; 21] = [
+const KINDS: [&str; 18] = [
     "Init",
     "Register",
     "PreExec",
@@ -232,9 +232,7 @@ const KINDS: [&str; 21] = [
     "RecordHeartbeats",
     "EndSession",
     "FireTimers",
-    "SetBudget",
-    "SetMeter",
-    "GrantBudget",
+    "ChangeBudget",
     "PutGuard",
     "Engage",
     "Release",
@@ -244,7 +242,6 @@ const KINDS: [&str; 21] = [
     "RecordMembership",
     "RecordAuthFailure",
     "Decide",
-    "AdjustSpend",
     "Redeem",
 ];
 
@@ -258,8 +255,7 @@ fn kind(command: &Command) -> &'static str {
         Command::RecordHeartbeats(_) => "RecordHeartbeats",
         Command::EndSession(_) => "EndSession",
         Command::FireTimers => "FireTimers",
-        Command::SetBudget(_) => "SetBudget",
-        Command::GrantBudget(_) => "GrantBudget",
+        Command::ChangeBudget(_) => "ChangeBudget",
         Command::PutGuard(_) => "PutGuard",
         Command::PutBundle(_) => "PutBundle",
         Command::ClearLabels(_) => "ClearLabels",
@@ -279,11 +275,6 @@ fn kind(command: &Command) -> &'static str {
         Command::ViewArguments(_) => "ViewArguments",
         Command::EraseArguments(_) => "EraseArguments",
         Command::RenewHolds(_) => "RenewHolds",
-        Command::DeleteBudget(_) => "DeleteBudget",
-        Command::SetMeter(_) => "SetMeter",
-        Command::AllocateBudget(_) => "AllocateBudget",
-        Command::ReturnAllocation(_) => "ReturnAllocation",
-        Command::AdjustSpend(_) => "AdjustSpend",
         Command::Redeem(_) => "Redeem",
         Command::ActivateVersion(_) => "ActivateVersion",
         Command::ResetLatch(_) => "ResetLatch",
@@ -298,6 +289,7 @@ fn kind(command: &Command) -> &'static str {
         Command::OpenConsole(_) => "OpenConsole",
         Command::TouchConsoleSession(_) => "TouchConsoleSession",
         Command::EndConsole(_) => "EndConsole",
+        Command::ChangeChannel(_) => "ChangeChannel",
         Command::AdvanceChannelCursor(_) => "AdvanceChannelCursor",
         Command::SetAuthorities(_) => "SetAuthorities",
         Command::SetPriceTable(_) => "SetPriceTable",

@@ -7,7 +7,7 @@
 //! `info_digest` is a hash of the information that the approver saw. `Fingerprint` hashes a
 //! request's fields, so that a retry can be recognized.
 
-use haltgate_audit::detail::{ExceededMeter, MeterUsage};
+use haltgate_audit::detail::BalanceReading;
 use haltgate_decision::params::secret::MarkedParams;
 use haltgate_decision::session_labels::Findings;
 use haltgate_decision::{
@@ -148,9 +148,9 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
         labels: labels::counts(&findings.labels),
         model: metering.model,
         estimated_tokens: metering.tokens,
-        exceeded_meter: metering
-            .exceeded_meter
-            .map(|meter| exceeded_meter_message(*meter)),
+        exceeded_budget: metering
+            .exceeded_budget
+            .map(|budget| exceeded_budget_message(*budget)),
         rule_message: findings.message.unwrap_or_default(),
         subagent: approval.subagent.clone().unwrap_or_default(),
         info_digest: approval.info_digest.as_bytes().to_vec(),
@@ -232,37 +232,29 @@ pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError>
     digest_of_fields(message)
 }
 
-fn exceeded_meter_message(
-    ExceededMeter {
-        account,
-        meter,
-        usage,
-    }: ExceededMeter,
-) -> admin::ExceededMeter {
-    admin::ExceededMeter {
-        account,
-        meter,
-        spent: usage.spent,
-        held: usage.held,
-        limit: usage.limit,
-        unit: usage.unit,
-        since_ns: usage.since.map(|start| start.nanos()),
+fn exceeded_budget_message(reading: BalanceReading) -> admin::ExceededBudget {
+    admin::ExceededBudget {
+        budget: reading.budget,
+        value: reading.value,
+        spent: reading.spent,
+        held: reading.held,
+        amount: reading.amount,
+        unit: reading.unit,
+        until_ns: reading.until.map(|end| end.nanos()),
     }
 }
 
-/// Returns the meter whose limit made an approval necessary, if there is one.
-pub fn exceeded_meter(approval: &admin::Approval) -> Option<ExceededMeter> {
-    let message = approval.exceeded_meter.clone()?;
-    Some(ExceededMeter {
-        account: message.account,
-        meter: message.meter,
-        usage: Box::new(MeterUsage {
-            spent: message.spent,
-            held: message.held,
-            limit: message.limit,
-            unit: message.unit,
-            since: message.since_ns.map(Timestamp::from_nanos),
-        }),
+/// Returns the balance whose limit made an approval necessary, if there is one.
+pub fn exceeded_budget(approval: &admin::Approval) -> Option<BalanceReading> {
+    let message = approval.exceeded_budget.clone()?;
+    Some(BalanceReading {
+        budget: message.budget,
+        value: message.value,
+        spent: message.spent,
+        held: message.held,
+        amount: message.amount,
+        unit: message.unit,
+        until: message.until_ns.map(Timestamp::from_nanos),
     })
 }
 
@@ -317,8 +309,9 @@ fn digest_of_fields(message: &admin::Approval) -> Result<Digest, ValidationError
         metering: Box::new(Metering {
             model: message.model.clone(),
             tokens: message.estimated_tokens,
-            exceeded_meter: exceeded_meter(message).map(Box::new),
+            exceeded_budget: exceeded_budget(message).map(Box::new),
         }),
+        attribution: None,
     };
     let proposal = proposal::parse(
         message.proposal.as_ref(),

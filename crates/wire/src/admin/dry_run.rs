@@ -3,7 +3,7 @@
 //! The call is evaluated as a PreExec request, which is the request that an agent sends to ask
 //! whether it may call a tool.
 
-use haltgate_decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, SessionId};
+use haltgate_decision::{AgentId, Attribution, Digest, GuardId, NanoUsd, OrganizationId, SessionId};
 use haltgate_state_machine::guard::evaluate::RuleEvaluation;
 use haltgate_state_machine::reply::VerdictReply;
 use haltgate_state_machine::{GuardPath, Scope};
@@ -27,6 +27,8 @@ pub enum Subject {
         agent: AgentId,
         /// The named guard under which the agent would register.
         guard: Option<GuardId>,
+        /// The team and the user of the session.
+        attribution: Option<Box<Attribution>>,
     },
 }
 
@@ -41,6 +43,7 @@ pub fn check(
 ) -> Result<(Subject, shackle::PreExecRequest), ValidationError> {
     use proto::guards_check_request::Subject as ProtoSubject;
     let guard = optional("guard_id", &message.guard_id, GuardId::parse)?;
+    let attribution = crate::attribution::parse(&message.team, &message.user, [])?.into_stored();
     let subject = match message.subject {
         Some(ProtoSubject::SessionId(session)) => {
             if guard.is_some() {
@@ -49,6 +52,9 @@ pub fn check(
                     "must be empty if session_id is set, because the session already has its guards",
                 );
             }
+            if attribution.is_some() {
+                return reject("team", "and user must be empty if session_id is set");
+            }
             Subject::Session(id("session_id", SessionId::parse(&session))?)
         }
         Some(ProtoSubject::Agent(agent)) => match agent.parse() {
@@ -56,11 +62,9 @@ pub fn check(
                 organization,
                 agent,
                 guard,
+                attribution,
             },
-            Ok(
-                Scope::Global | Scope::Organization(_) | Scope::Guard(..) | Scope::Session(_) | Scope::Run(_),
-            )
-            | Err(_) => {
+            Ok(_) | Err(_) => {
                 return reject("agent", "must be org/ORG/agent/AGENT");
             }
         },

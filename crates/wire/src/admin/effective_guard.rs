@@ -14,6 +14,7 @@ use haltgate_state_machine::row::{SharedGuard, Window};
 use haltgate_state_machine::{BudgetScope, Guard, GuardPath, GuardScope, Setting, SettingSet};
 use serde_json::Value;
 
+use crate::guard_config::file::key_path;
 use crate::guard_config::guard_config;
 use crate::money;
 use crate::proto::haltgate::admin::v1 as proto;
@@ -39,12 +40,7 @@ const CALL_RATES: [(&Setting, &str); 2] = [
 ];
 
 /// The settings that are not reported, because they describe a guard and are not inherited.
-const NOT_REPORTED: SettingSet = SettingSet::of(&[
-    Setting::version,
-    Setting::mode,
-    Setting::deleted,
-    Setting::priced_by_operator,
-]);
+const NOT_REPORTED: SettingSet = SettingSet::of(&[Setting::version, Setting::mode, Setting::deleted]);
 
 /// One key of a merged setting, or one item of a guard's list.
 #[derive(Clone)]
@@ -356,7 +352,7 @@ fn render(guard: &Guard, setting: &Setting) -> Vec<(String, Value)> {
 
 fn describe(guard: &Guard, setting: &Setting) -> String {
     let pairs = render(guard, setting).into_iter();
-    Vec::from_iter(pairs.map(|(key, value)| format!("{key} = {value}"))).join(", ")
+    Vec::from_iter(pairs.map(|(key, value)| format!("{} = {value}", key_path(&key)))).join(", ")
 }
 
 /// Returns the differences between two guard paths. An entry that only moves to another guard is
@@ -467,7 +463,7 @@ impl Entry {
 
     fn message(&self) -> proto::EffectiveSetting {
         proto::EffectiveSetting {
-            key: self.key.clone(),
+            key: key_path(&self.key),
             value: self.value.to_string(),
             sources: self.sources.iter().map(ToString::to_string).collect(),
             observed: self.is_observed,

@@ -89,7 +89,8 @@ pub fn guards(messages: &[proto::Guard]) -> Result<Vec<(GuardScope, Guard)>, Val
     let mut guards: Vec<(GuardScope, Guard)> = Vec::new();
     for (index, message) in messages.iter().enumerate() {
         let at_index = |error: ValidationError| error.nested_in(&format!("guards[{index}]"));
-        let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref()).map_err(at_index)?;
+        let (scope, guard) =
+            scoped_guard(&message.scope, message.config.as_ref(), &message.source).map_err(at_index)?;
         add(&mut guards, scope, guard).map_err(at_index)?;
     }
     Ok(guards)
@@ -115,6 +116,7 @@ pub fn from_single_put(put: proto::GuardsPutRequest) -> proto::GuardsPutBundleRe
         guards: vec![proto::Guard {
             scope: put.scope,
             config: put.config,
+            source: put.source,
         }],
         justification: put.justification,
         signature: put.signature,

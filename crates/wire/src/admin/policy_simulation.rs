@@ -1,6 +1,7 @@
 //! Conversion for `Guards.Simulate`, and the summary of its response that users see.
 
 use haltgate_state_machine::GuardScope;
+use haltgate_state_machine::Owner;
 use haltgate_state_machine::command::{Principal, PutGuard};
 
 use crate::admin::scoped_guard;
@@ -27,16 +28,18 @@ pub fn request(
         "" => caller
             .organization
             .clone()
-            .map_or(GuardScope::Default, GuardScope::Organization)
+            .map_or(GuardScope::Default, |id| {
+                GuardScope::Organization(id, Owner::Organization)
+            })
             .to_string(),
         given => given.to_owned(),
     };
-    let (scope, mut guard) = scoped_guard(&scope, message.config.as_ref())?;
+    let (scope, mut guard) = scoped_guard(&scope, message.config.as_ref(), "")?;
     guard.version = 0;
     let filter = Filter {
         organization: scope.organization().cloned(),
         agent: match &scope {
-            GuardScope::Agent(_, agent) => Some(agent.clone()),
+            GuardScope::Agent(_, agent, _) => Some(agent.clone()),
             _ => None,
         },
         ..time_range(message.since_ns, message.until_ns)?
@@ -59,7 +62,7 @@ haltgate_decision::string_enum! {
     pub enum Undecidable {
         /// A rule reads arguments or other inputs that were not recorded in full.
         0 Arguments "arguments",
-        /// The call would reserve another amount, or other accounts would apply.
+        /// The call would reserve another amount, or other balances would apply.
         1 Balances "balances",
         /// The settings of the repeat or loop detectors differ.
         2 LoopState "loop_state",
@@ -111,7 +114,7 @@ const fn explanation(cause: Undecidable) -> &'static str {
             "A rule reads arguments, tags or labels that were redacted or not recorded. The setting record_arguments selects the recorded calls."
         }
         Undecidable::Balances => {
-            "The candidate changes the cost or the accounts of the call, and the balances of shared budgets were not recorded."
+            "The candidate changes the cost or the balances of the call, and the balances of shared budgets were not recorded."
         }
         Undecidable::LoopState => {
             "The candidate changes loop detection, and the verdict depends on the results of earlier calls, which were not recorded."

@@ -43,7 +43,10 @@ pub fn erase(
     caller: Principal,
 ) -> Result<EraseArguments, ValidationError> {
     let scope: Scope = parse_scope(&message.scope)?;
-    if matches!(scope, Scope::Guard(..) | Scope::Run(_)) {
+    if matches!(
+        scope,
+        Scope::Guard(..) | Scope::Run(_) | Scope::Team(..) | Scope::User(..)
+    ) {
         return reject(
             "scope",
             "must be session/ID, org/ORG/agent/AGENT, org/ORG or global",

@@ -16,7 +16,7 @@ pub fn session_or_run(text: &str) -> Result<Scope, ValidationError> {
     run.map_err(|_| {
         ValidationError::new(
             "session_id",
-            "must be a session ID or org/ORG/agent/AGENT/run/KEY",
+            "must be a session ID or org/ORG[/team/TEAM][/user/USER]/agent/AGENT/run/KEY",
         )
     })
 }

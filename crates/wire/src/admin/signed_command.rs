@@ -54,16 +54,15 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
     };
     match_request! {
         HaltsReleaseRequest: |request| to_signable(admin::release(request, caller()).map(Command::Release));
+        // A node could use the signature of a dry run to make the change.
+        ChannelsSetRequest: |request| to_signable(admin::channel::set(request, caller()).map(Command::ChangeChannel)).filter(|_| !request.dry_run);
+        ChannelsDeleteRequest: |request| to_signable(admin::channel::delete(request, caller()).map(Command::ChangeChannel));
         DetectorsRequireRequest: |request| to_signable(admin::detector::require(request, caller()).map(Command::RequireCheckIn));
-        BudgetsSetRequest: |request| to_signable(match admin::set_meter(request, caller()).transpose() {
-            Some(meter) => meter.map(Command::SetMeter),
-            None => admin::set_budget(request, caller()).map(Command::SetBudget),
-        });
-        BudgetsGrantRequest: |request| to_signable(admin::grant_budget(request, caller()).map(Command::GrantBudget));
-        BudgetsAdjustRequest: |request| to_signable(admin::adjust_budget(request, caller()).map(Command::AdjustSpend));
-        BudgetsAllocateRequest: |request| to_signable(admin::allocate(request, caller()).map(Command::AllocateBudget));
-        BudgetsReturnRequest: |request| to_signable(admin::return_allocation(request, caller()).map(Command::ReturnAllocation));
-        BudgetsDeleteRequest: |request| to_signable(admin::delete_budget(request, caller()).map(Command::DeleteBudget));
+        BudgetsSetRequest: |request| to_signable(admin::budget::set(request, caller()).map(Command::ChangeBudget));
+        BudgetsDeleteRequest: |request| to_signable(admin::budget::delete(request, caller()).map(Command::ChangeBudget));
+        BudgetsOverrideRequest: |request| to_signable(admin::budget::set_override(request, caller()).map(Command::ChangeBudget));
+        BudgetsAddRequest: |request| to_signable(admin::budget::add(request, caller()).map(Command::ChangeBudget));
+        BudgetsAdjustRequest: |request| to_signable(admin::budget::adjust(request, caller()).map(Command::ChangeBudget));
         GuardsDeleteRequest: |request| to_signable(guard_bundle::delete_guard(request, caller()).map(Command::PutBundle));
         GuardsPutRequest: |request| for_request(&guard_bundle::from_single_put(request.clone()));
         GuardsPutBundleRequest: |request| to_signable(guard_bundle::put_bundle(request, caller()).map(Command::PutBundle));
@@ -82,7 +81,10 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
         IdentitiesSetAuthoritiesRequest: |request| to_signable(set_authorities(request, caller()).map(Command::SetAuthorities));
         CredentialsIssueRequest: |request| {
             let valid_for = DurationNs::from_secs(request.ttl_seconds.into());
-            Some(signed_command::issue_key(&request.request_id, &request.identity, &request.agents, valid_for, request.shared_sessions))
+            let attribution = crate::attribution::parse(&request.team, &request.user, &request.tags).ok()?;
+            Some(signed_command::issue_key(
+                &request.request_id, &request.identity, &request.agents, valid_for, request.shared_sessions, &attribution, &request.label,
+            ))
         };
         // The node generates the ID and the secret, so they are not part of the text.
         TokensIssueRequest: |request| {

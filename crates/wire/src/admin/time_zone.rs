@@ -9,11 +9,34 @@ use std::ops::Range;
 use haltgate_decision::TimeZone;
 use jiff::tz::{Offset, TimeZoneDatabase};
 
+use crate::validate::ValidationError;
+
 /// The years 2025 to 2099, whose transitions are stored, in seconds since the Unix epoch.
 const COVERED: Range<i64> = 1_735_689_600..4_102_444_800;
 
+/// Parses the name of a time zone, or a fixed offset such as `+05:30`.
+pub(super) fn parse(text: &str) -> Result<TimeZone, ValidationError> {
+    let reason = "must be a name such as Europe/Berlin, or an offset from -14:00 to +14:00";
+    fixed(text)
+        .or_else(|| find(text))
+        .ok_or_else(|| ValidationError::new("time_zone", reason))
+}
+
+fn fixed(text: &str) -> Option<TimeZone> {
+    let (hours, minutes) = text.strip_prefix(['+', '-'])?.split_once(':')?;
+    let (hours, minutes) = (hours.parse::<u8>().ok()?, minutes.parse::<u8>().ok()?);
+    let size = i16::from(hours) * 60 + i16::from(minutes);
+    let (sign, offset) = if text.starts_with('-') {
+        ('-', -size)
+    } else {
+        ('+', size)
+    };
+    (minutes < 60 && size <= 14 * 60)
+        .then(|| TimeZone::new(format!("{sign}{hours:02}:{minutes:02}"), offset, BTreeMap::new()))
+}
+
 /// Returns the time zone with this name, ignoring case.
-pub(super) fn find(name: &str) -> Option<TimeZone> {
+fn find(name: &str) -> Option<TimeZone> {
     let zone = TimeZoneDatabase::bundled().get(name).ok()?;
     let start = jiff::Timestamp::from_second(COVERED.start).ok()?;
     let minutes = |offset: Offset| i16::try_from(offset.seconds() / 60).ok();
@@ -35,7 +58,7 @@ pub(super) fn find(name: &str) -> Option<TimeZone> {
 #[cfg(test)]
 mod tests {
     use haltgate_decision::{Period, Timestamp};
-    use haltgate_state_machine::row::meter::TRANSITION_SERIES_MAX;
+    use haltgate_state_machine::row::budget::TRANSITION_SERIES_MAX;
 
     use super::{COVERED, TimeZoneDatabase, find};
 

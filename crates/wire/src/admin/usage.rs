@@ -2,16 +2,16 @@
 
 use std::ops::Bound;
 
-use haltgate_decision::{OrganizationId, Timestamp};
+use haltgate_decision::{Attribute, OrganizationId, Timestamp};
 use haltgate_state_machine::Scope;
-use haltgate_state_machine::query::{Dimension, Page, UsageFilter, UsageGroup, UsageLimitError, UsageReport};
+use haltgate_state_machine::query::{Page, UsageFilter, UsageGroup, UsageLimitError, UsageReport};
 use haltgate_state_machine::row::UsageTotals;
 use haltgate_state_machine::row::usage::{Interval, Label, UsageName};
 use prost::Message as _;
 
 use crate::agent::nanoseconds;
 use crate::proto::haltgate::admin::v1 as proto;
-use crate::validate::{ValidationError, max_items, parse_enum, reject, text_or_empty};
+use crate::validate::{ValidationError, bounded, max_items, parse_enum, reject, text_or_empty};
 
 /// The default number of rows in a page. It is larger than for other lists, because the node adds
 /// up the whole time range again for each page.
@@ -20,8 +20,10 @@ const USAGE_PAGE_DEFAULT: u32 = 1_000;
 pub const USAGE_PAGE_MAX: u32 = 10_000;
 /// The size at which a page ends early, so that it fits gRPC's default limit of 4 MiB.
 const PAGE_BYTES_MAX: usize = 3 << 20;
-/// The number of different properties to group by.
-const GROUP_BY_MAX: usize = 4;
+/// The maximum number of attributes to group by, and of conditions.
+const ATTRIBUTES_MAX: usize = 16;
+/// The maximum length of a condition, whose values are compared with every stored total.
+const CONDITION_BYTES_MAX: usize = 1_024;
 
 /// Parses the scope, the time range and the grouping of a request.
 pub fn filter(message: &proto::UsageGetRequest) -> Result<UsageFilter, ValidationError> {
@@ -56,24 +58,44 @@ pub fn filter(message: &proto::UsageGetRequest) -> Result<UsageFilter, Validatio
         proto::UsageInterval::Hour => Some(Interval::Hour),
         proto::UsageInterval::Day => Some(Interval::Day),
     };
-    max_items("group_by", message.group_by.len(), GROUP_BY_MAX)?;
-    let group_by = message.group_by.iter().copied().map(dimension);
+    max_items("group_by", message.group_by.len(), ATTRIBUTES_MAX)?;
+    max_items("filter", message.filter.len(), ATTRIBUTES_MAX)?;
+    let group_by = message.group_by.iter().map(|name| attribute("group_by", name));
     Ok(UsageFilter {
         organization,
         agent,
         range: since..until,
         interval,
+        conditions: message
+            .filter
+            .iter()
+            .map(|text| condition(text))
+            .collect::<Result<_, _>>()?,
         group_by: group_by.collect::<Result<_, _>>()?,
     })
 }
 
-fn dimension(number: i32) -> Result<Dimension, ValidationError> {
-    match parse_enum("group_by", number)? {
-        proto::UsageGroup::Organization => Ok(Dimension::Organization),
-        proto::UsageGroup::Agent => Ok(Dimension::Agent),
-        proto::UsageGroup::Model => Ok(Dimension::Model),
-        proto::UsageGroup::Tool => Ok(Dimension::Tool),
-        proto::UsageGroup::Unspecified => reject("group_by", "must be ORGANIZATION, AGENT, MODEL or TOOL"),
+fn attribute(field: &'static str, name: &str) -> Result<Attribute, ValidationError> {
+    match name.parse() {
+        Ok(Attribute::Guard) | Err(_) => reject(
+            field,
+            "must name one of: org, team, user, agent, model, tool, tag:NAME",
+        ),
+        Ok(attribute) => Ok(attribute),
+    }
+}
+
+fn condition(text: &str) -> Result<(Attribute, Vec<String>), ValidationError> {
+    bounded("filter", text, 0, CONDITION_BYTES_MAX)?;
+    match text.split_once('=').filter(|(_, values)| !values.contains('*')) {
+        Some((name, values)) => Ok((
+            attribute("filter", name)?,
+            values.split(',').map(str::to_owned).collect(),
+        )),
+        None => reject(
+            "filter",
+            "must have the form ATTRIBUTE=VALUE,VALUE, without wildcards",
+        ),
     }
 }
 
@@ -87,16 +109,18 @@ pub fn page(message: &proto::UsageGetRequest) -> Result<Page<UsageGroup>, Valida
 fn token(group: &UsageGroup) -> String {
     let (organization, name) = (text_or_empty(group.organization.as_ref()), &group.name);
     format!(
-        "{}\n{organization}\n{}\n{}\n{}",
-        group.start, group.agent, name.tool, name.model
+        "{}\n{organization}\n{}\n{}\n{}\n{}",
+        group.start, group.attribution, group.agent, name.tool, name.model
     )
 }
 
 fn parse_token(token: &str) -> Option<UsageGroup> {
-    let [start, organization, agent, tool, model] = Vec::from_iter(token.splitn(5, '\n')).try_into().ok()?;
+    let [start, organization, attribution, agent, tool, model] =
+        Vec::from_iter(token.splitn(6, '\n')).try_into().ok()?;
     Some(UsageGroup {
         start: Timestamp::from_nanos(start.parse().ok()?),
         organization: OrganizationId::parse(organization).ok(),
+        attribution: attribution.parse().ok()?,
         agent: Label::new(agent),
         name: UsageName {
             model: Label::new(model),
@@ -137,6 +161,7 @@ pub fn response(report: &UsageReport, page: &Page<UsageGroup>, log_index: u64) -
         since_ns: nanoseconds(report.range.start),
         until_ns: nanoseconds(report.range.end),
         log_index,
+        tag_names: report.tag_names.iter().map(ToString::to_string).collect(),
     }
 }
 
@@ -144,6 +169,9 @@ fn row(group: &UsageGroup, totals: &UsageTotals) -> proto::UsageRow {
     proto::UsageRow {
         start_ns: nanoseconds(group.start),
         organization_id: text_or_empty(group.organization.as_ref()),
+        team: text_or_empty(group.attribution.team.as_ref()),
+        user: text_or_empty(group.attribution.user.as_ref()),
+        tags: group.attribution.tag_texts().collect(),
         agent_id: group.agent.to_string(),
         model: group.name.model.to_string(),
         tool: group.name.tool.to_string(),

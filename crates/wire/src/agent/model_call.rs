@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use haltgate_decision::NanoUsd;
 use haltgate_state_machine::Quote;
 use haltgate_state_machine::command::ModelCall;
-use haltgate_state_machine::row::meter::CALL_TOKENS_MAX;
+use haltgate_state_machine::row::budget::CALL_TOKENS_MAX;
 
 use crate::agent::tool_name;
 use crate::proto::shackle::v1 as proto;
@@ -20,7 +20,7 @@ pub const PARAMS_JSON: &[u8] = b"{}";
 
 /// The maximum number of candidate responses, which is well above what providers accept.
 const CANDIDATES_MAX: u32 = 1_024;
-/// The most context reads that count. It keeps one hold from filling an account without a limit.
+/// The most context reads that count. It keeps one hold from filling a balance without a limit.
 const CONTEXT_READS_MAX: u32 = 1_024;
 /// The maximum number of hosted tools, which is the maximum length of `allowed_tools`.
 const HOSTED_TOOLS_MAX: usize = 64;

@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 
+use haltgate_decision::NanoUsd;
 use haltgate_decision::breaker::session_limits::Window;
 use haltgate_decision::{Timestamp, ToolName};
 use haltgate_state_machine::Guard;
@@ -33,7 +34,7 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
     let SessionView {
         id,
         session,
-        account,
+        balance,
         guard,
         guard_path,
         limits,
@@ -42,7 +43,7 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
         now,
         log_index,
     } = view;
-    let account = account.as_ref();
+    let balance = balance.as_ref();
     let last_call = session.histories.last_call();
     let trip = session.trip.as_ref();
     let windows = open_windows(session, guard, *now);
@@ -54,15 +55,13 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
         agent_id: session.agent.as_str().to_owned(),
         organization_id: session.organization.as_str().to_owned(),
         status: enum_map::session_status(session.status).into(),
-        budget_initial_usd: account
-            .and_then(|account| account.granted())
-            .map_or(0.0, money::to_dollars),
-        budget_remaining_usd: account
-            .and_then(|account| account.available())
-            .map_or(0.0, money::to_dollars),
-        // A session may have no account, for example if it spends from its organization's budget.
+        budget_initial_usd: balance.map_or(0.0, |balance| money::to_dollars(NanoUsd::new(balance.amount))),
+        budget_remaining_usd: balance.map_or(0.0, |balance| money::to_dollars(balance.available())),
+        // A session may have no balance, for example if it spends from its organization's budget.
         // In that case, report the total cost of the session's own calls.
-        budget_spent_usd: money::to_dollars(account.map_or(session.cost, |account| account.spent)),
+        budget_spent_usd: money::to_dollars(
+            balance.map_or(session.counters.cost, |balance| NanoUsd::new(balance.spent)),
+        ),
         total_calls: session.total_calls,
         circuit_tripped: trip.is_some(),
         circuit_trip_reason: text_or_empty(trip.map(|trip| trip.reason.code())),
@@ -75,15 +74,19 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
         last_tool_name: text_or_empty(last_call.map(|call| call.tool.as_str())),
         last_tool_params_hash: digest_bytes(last_call.and_then(|call| call.digest)),
         last_activity_ns: nanoseconds(session.last_activity),
-        budget_held_nanos: account.map_or(0, |account| account.held.nanos()),
-        overdraft_nanos: account.map_or(0, |account| account.overdraft().nanos()),
+        budget_held_nanos: balance.map_or(0, |balance| balance.held.saturating_add(balance.reserved)),
+        overdraft_nanos: balance.map_or(0, |balance| balance.available().nanos().saturating_neg().max(0)),
         open_approvals: u32::try_from(session.waiting.len()).unwrap_or(u32::MAX),
         guard_path: guard_path.iter().map(ToString::to_string).collect(),
         labels: labels::counts(labels),
         log_index: *log_index,
         halted_by: text_or_empty(halted_by.as_ref()),
+        team: text_or_empty(session.team()),
+        user: text_or_empty(session.user()),
+        tags: session.attribution().tag_texts().collect(),
+        run: text_or_empty(session.run_id().as_ref()),
         session_key: text_or_empty(session.key.as_ref()),
-        paused_by_operator: session.paused_by_operator,
+        paused_by_operator: session.pause.is_some(),
         ancestor_session_ids: session.ancestors().iter().map(ToString::to_string).collect(),
         child_session_ids: session.children().iter().map(ToString::to_string).collect(),
         delegation_expires_at_ns: session
@@ -129,7 +132,7 @@ fn open_windows<'s>(session: &'s Session, guard: &Guard, now: Timestamp) -> Vec<
         return Vec::new();
     };
     let open = |usage: &Window| usage.at(now, window.duration).calls > 0;
-    let windows = session.windows.iter();
+    let windows = session.counters.windows.iter();
     windows
         .filter(|((_, length), usage)| *length == window.duration && open(usage))
         .map(|((tool, _), usage)| (tool, usage))

@@ -57,7 +57,7 @@ fn parse(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
     })
 }
 
-/// Returns the key with which a guard file expresses a setting, such as `breakers.polling_tools`.
+/// Returns the key with which `GuardConfig` expresses a setting, such as `breakers.polling_tools`.
 pub fn key(limits: &Guard, setting: &Setting) -> String {
     let config = guard_config(&limits.only(SettingSet::of(&[*setting])));
     let config = serde_json::to_value(config).unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Presets, which are the built-in guard files that a guard names in `extends`.
 //!
-//! A guard is resolved once, when it is parsed, and only the result is stored. The audit log
+//! A guard is resolved once, when it is parsed, and only the result is enforced. The audit log
 //! therefore shows the rules that were really applied, and an upgrade never changes a stored guard.
 //!
 //! A guard is placed on top of its presets in the same way as a preset is placed on top of those
@@ -46,7 +46,7 @@ const EXCLUSIVE: [&str; 3] = ["solo", "team", "repo"];
 /// The presets by name. A preset is a built-in guard that other guards can extend.
 static PRESETS: LazyLock<Vec<(&str, GuardConfig)>> = LazyLock::new(|| {
     #[expect(clippy::expect_used, reason = "the files are built in, and tests parse them")]
-    let parse = |text: &&str| toml::from_str(text).expect("a preset should be a valid guard file");
+    let parse = |text: &&str| super::file::parse(text).expect("a preset should be a valid guard file");
     let combine = |files: &[&str]| files.iter().map(parse).rfold(GuardConfig::default(), overlay);
     FILES
         .iter()

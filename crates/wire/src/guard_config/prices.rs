@@ -44,7 +44,6 @@ impl Setting<Tables> for Prices {
                     price: token_price(price).map_err(|invalid| invalid.nested_in("price"))?,
                 })
             })?,
-            by_operator: false,
             other_models: match other_models {
                 Some(price) => token_price(price).map_err(|invalid| invalid.nested_in("other_models"))?,
                 None => default.other_models,

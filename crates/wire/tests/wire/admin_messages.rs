@@ -6,9 +6,9 @@
 use haltgate_audit::{Entry, Kind, Seal, Signer, link, seal};
 use haltgate_decision::{DenyReason, NanoUsd, OrganizationId, Timestamp, Verdict};
 use haltgate_state_machine::Scope;
-use haltgate_state_machine::command::{Limit, Principal, SessionAction};
+use haltgate_state_machine::command::{Principal, SessionAction};
 use haltgate_state_machine::query::ScopeCursor;
-use haltgate_state_machine::row::{Account, Halt, HaltChange, HaltMode, SessionStatus};
+use haltgate_state_machine::row::{Halt, HaltChange, HaltMode, SessionStatus};
 use haltgate_wire::proto::haltgate::admin::v1 as proto;
 use haltgate_wire::proto::haltgate::audit::v1 as chain;
 use haltgate_wire::proto::shackle::v1 as shackle;
@@ -23,6 +23,7 @@ fn root() -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 
@@ -80,49 +81,6 @@ fn halt_requests_report_invalid_field() {
         admin::release(&unjustified, root()).unwrap_err().field,
         "justification"
     );
-}
-
-#[test]
-fn budget_limit_is_positive_unlimited_or_suspended() {
-    use proto::budgets_set_request::Limit as ProtoLimit;
-    let rows = [
-        (
-            Some(ProtoLimit::AmountNanos(1)),
-            Ok(Limit::Amount(NanoUsd::new(1))),
-        ),
-        (Some(ProtoLimit::Unlimited(())), Ok(Limit::Unlimited)),
-        (Some(ProtoLimit::Suspended(())), Ok(Limit::Suspended)),
-        (Some(ProtoLimit::AmountNanos(0)), Err("amount_nanos")),
-        (Some(ProtoLimit::AmountNanos(-1)), Err("amount_nanos")),
-        (Some(ProtoLimit::AmountNanos(i64::MIN)), Err("amount_nanos")),
-        (Some(ProtoLimit::AmountNanos(i64::MAX)), Err("amount_nanos")),
-        (None, Err("limit")),
-    ];
-    for (limit, expected) in rows {
-        let message = proto::BudgetsSetRequest {
-            request_id: "r".to_owned(),
-            scope: "org/acme".to_owned(),
-            limit: limit.clone(),
-            justification: String::new(),
-        };
-        let parsed = admin::set_budget(&message, root())
-            .map(|set| set.limit)
-            .map_err(|error| error.field.into_owned());
-        assert_eq!(parsed, expected.map_err(str::to_owned), "{limit:?}");
-    }
-    for (scope, amount_nanos, field) in [
-        ("global", 1, "scope"),
-        ("org/acme", 0, "amount_nanos"),
-        ("default", 1, "scope"),
-    ] {
-        let message = proto::BudgetsGrantRequest {
-            request_id: "r".to_owned(),
-            scope: scope.to_owned(),
-            amount_nanos,
-            justification: String::new(),
-        };
-        assert_eq!(admin::grant_budget(&message, root()).unwrap_err().field, field);
-    }
 }
 
 #[test]
@@ -190,6 +148,7 @@ fn put_guard_reports_path_of_invalid_field() {
         }),
         justification: String::new(),
         signature: Vec::new(),
+        source: String::new(),
     };
     assert_eq!(
         admin::put_guard(&message, root()).unwrap_err().field,
@@ -292,7 +251,7 @@ fn halt_reports_epoch_of_first_engagement() {
         two_person: false,
         release_requested: None,
         drains: false,
-        cluster_operator: None,
+        owner: Default::default(),
     };
     let message = admin::halt(
         &Scope::Organization(OrganizationId::parse("acme").unwrap()),
@@ -302,31 +261,6 @@ fn halt_reports_epoch_of_first_engagement() {
         (message.scope.as_str(), message.epoch, message.history.len()),
         ("org/acme", 5, 4)
     );
-}
-
-#[test]
-fn available_amount_is_set_only_for_numeric_limit() {
-    let id = "org/acme".parse().unwrap();
-    let account_with_limit = |limit| Account {
-        spent: NanoUsd::new(7),
-        held: NanoUsd::new(5),
-        ..Account::new(limit)
-    };
-    // Each row is a limit, the expected available amount and the expected overdraft.
-    let rows = [
-        (Limit::Amount(NanoUsd::new(20)), Some(8), 0),
-        (Limit::Amount(NanoUsd::new(10)), Some(-2), 2),
-        (Limit::Suspended, None, 12),
-        (Limit::Unlimited, None, 0),
-    ];
-    for (limit, available, overdraft) in rows {
-        let message = admin::account(&id, &account_with_limit(limit), 1, Timestamp::ZERO);
-        assert_eq!(
-            (message.available_nanos, message.overdraft_nanos),
-            (available, overdraft),
-            "{limit:?}"
-        );
-    }
 }
 
 fn entries() -> Vec<Entry> {
@@ -453,48 +387,36 @@ fn audit_range_is_validated() {
 }
 
 #[test]
-fn invalid_meter_reports_its_field() {
-    use haltgate_wire::proto::haltgate::admin::v1::Meter;
-    let valid = Meter {
-        name: "daily".to_owned(),
-        // The protobuf values 1 and 3 mean USD and one day.
-        unit: 1,
-        period: 3,
-        offset_minutes: -840,
-        amount: 1,
-        alerts: vec![100, 1],
-        ..Meter::default()
-    };
-    assert_eq!(
-        haltgate_wire::admin::meter::read(&valid).unwrap().alerts,
-        [1, 100]
-    );
-    let assert_rejected = |field: &str, change: fn(&mut Meter)| {
-        let mut meter = valid.clone();
-        change(&mut meter);
-        assert_eq!(
-            haltgate_wire::admin::meter::read(&meter).unwrap_err().field,
-            field
-        );
-    };
-    assert_rejected("name", |meter| meter.name = "total".to_owned());
-    assert_rejected("name", |meter| meter.name = "a#b".to_owned());
-    assert_rejected("unit", |meter| meter.unit = 0);
-    assert_rejected("period", |meter| meter.period = 6);
-    assert_rejected("offset_minutes", |meter| meter.offset_minutes = 841);
-    assert_rejected("offset_minutes", |meter| meter.offset_minutes = i32::MIN);
-    assert_rejected("time_zone", |meter| meter.time_zone = "Europe/Berlin".to_owned());
-    assert_rejected("time_zone", |meter| {
-        (meter.offset_minutes, meter.time_zone) = (0, "Berlin".to_owned())
-    });
-    assert_rejected("amount", |meter| meter.amount = 0);
-    assert_rejected("amount", |meter| meter.amount = -1);
-    assert_rejected("tools", |meter| meter.tools = vec![String::new()]);
-    assert_rejected("tools", |meter| meter.tools = vec!["a".to_owned(); 17]);
-    assert_rejected("models", |meter| meter.models = vec!["a".repeat(200); 3]);
-    assert_rejected("alerts", |meter| meter.alerts = vec![0]);
-    assert_rejected("alerts", |meter| meter.alerts = vec![256 + 80]);
-    assert_rejected("alerts", |meter| meter.alerts = vec![80, 80]);
+fn invalid_budget_setting_reports_its_field_and_the_valid_values() {
+    let rows: [(&str, &str, Change<proto::BudgetSettings>); 7] = [
+        ("unit", "usd, tokens, calls", |settings| {
+            settings.unit = "euro".to_owned()
+        }),
+        ("period", "minute, hour, day", |settings| {
+            *settings = admin::budget::settings_with_amount("1/year")
+        }),
+        ("each", "org, team, user", |settings| {
+            settings.each = "customer".to_owned()
+        }),
+        ("where", "tag:NAME", |settings| {
+            settings.filter = admin::budget::parse_filter(&["group=a"]).ok()
+        }),
+        ("where", "team=a,b", |settings| {
+            settings.filter = admin::budget::parse_filter(&["team=a", "team=b"]).ok()
+        }),
+        ("time_zone", "Europe/Berlin", |settings| {
+            settings.time_zone = "Berlin".to_owned()
+        }),
+        ("time_zone", "+14:00", |settings| {
+            settings.time_zone = "+14:01".to_owned()
+        }),
+    ];
+    for (field, valid, change) in rows {
+        let mut settings = proto::BudgetSettings::default();
+        change(&mut settings);
+        let error = admin::budget::parse_settings(&settings).unwrap_err();
+        assert!(error.field == field && error.reason.contains(valid), "{error}");
+    }
 }
 
 #[test]

@@ -39,6 +39,7 @@ fn bot() -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 
@@ -548,6 +549,7 @@ fn verdict_reply(verdict: Verdict, reason: Reason) -> VerdictReply {
         argument_retention: None,
         max_output_tokens: None,
         covered_input_tokens: None,
+        balance: None,
         explanation: None,
         replayed: false,
         position: CommitPosition {

@@ -14,7 +14,7 @@ use haltgate_state_machine::row::price::{ModelPrice, Prices, TokenPrice, ToolPri
 use haltgate_state_machine::{
     BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window,
 };
-use haltgate_wire::guard_config::{guard, guard_config};
+use haltgate_wire::guard_config::{file, guard, guard_config};
 use haltgate_wire::proto::shackle::v1 as proto;
 
 /// A function that changes one field of a message.
@@ -171,7 +171,6 @@ fn fully_configured_guard() -> Guard {
                 price: price(100),
             }],
             other_models: price(300),
-            by_operator: false,
         },
         tool_limits: vec![ToolLimit {
             tool: tool("mail.send"),
@@ -229,12 +228,8 @@ fn guard_round_trips_through_message() {
 fn guard_round_trips_through_toml_and_json() {
     for original in guards() {
         let config = guard_config(&original);
-        let file = toml::to_string(&config).unwrap();
-        assert_eq!(
-            toml::from_str::<proto::GuardConfig>(&file).unwrap(),
-            config,
-            "{file}"
-        );
+        let file = file::format(&config).unwrap();
+        assert_eq!(file::parse(&file).unwrap(), config, "{file}");
         let text = serde_json::to_string(&config).unwrap();
         assert_eq!(serde_json::from_str::<proto::GuardConfig>(&text).unwrap(), config);
     }
@@ -242,7 +237,7 @@ fn guard_round_trips_through_toml_and_json() {
 
 #[test]
 fn omitted_keys_take_default_values() {
-    let parse = |text: &str| guard(&toml::from_str(text).unwrap()).unwrap();
+    let parse = |text: &str| guard(&file::parse(text).unwrap()).unwrap();
     assert_eq!(parse(""), Guard::default());
     let breakers = parse("breakers = { name_streak = 20 }").breakers;
     let expected = Breakers {
@@ -269,22 +264,22 @@ fn guard_keeps_exactly_the_keys_that_were_set() {
     // Most of these values are the defaults, which must not be mistaken for omitted keys.
     let files = [
         "",
-        "approval_ttl_seconds = 300\n",
+        "[approvals]\napproval_ttl_seconds = 300\n",
         "max_total_calls = 0\n",
-        "error_amplification = true\n",
-        "hitl_mode = \"never\"\n",
+        "[breakers]\nerror_amplification = true\n",
+        "[approvals]\nhitl_mode = \"never\"\n",
         "mode = \"enforce\"\n",
-        "on_deny_rules = []\n",
+        "[approvals]\non_deny_rules = []\n",
         "[breakers]\nloop_repeats = 5\n",
         "[breakers]\nstorm_calls = 5\npolling_tools = []\n",
-        "[other_models]\ninput_usd = 15.0\noutput_usd = 75.0\ncached_input_usd = 1.5\n\
+        "[prices.other_models]\ninput_usd = 15.0\noutput_usd = 75.0\ncached_input_usd = 1.5\n\
          cache_write_usd = 18.75\ncache_write_1h_usd = 30.0\n",
     ];
     let mut digests = std::collections::BTreeSet::new();
     for file in files {
-        let parsed = guard(&toml::from_str(file).unwrap()).unwrap();
+        let parsed = guard(&file::parse(file).unwrap()).unwrap();
         let stored = Guard::from_body(&parsed.body()).unwrap();
-        assert_eq!(toml::to_string(&guard_config(&stored)).unwrap(), file);
+        assert_eq!(file::format(&guard_config(&stored)).unwrap(), file);
         assert!(digests.insert(stored.digest()), "{file}");
     }
 }
@@ -292,14 +287,14 @@ fn guard_keeps_exactly_the_keys_that_were_set() {
 #[test]
 fn parameter_without_its_main_key_is_rejected() {
     for (file, main_key) in [
-        ("window_duration_s = 60", "window_max_calls"),
-        ("rate_window_seconds = 60", "rate_max_calls"),
-        ("hitl_budget_threshold = 0.5", "hitl_mode"),
-        ("deny_jitter_ratio = 0.5", "probabilistic_deny"),
+        ("usage.window_duration_s = 60", "window_max_calls"),
+        ("usage.rate_window_seconds = 60", "rate_max_calls"),
+        ("approvals.hitl_budget_threshold = 0.5", "hitl_mode"),
+        ("usage.deny_jitter_ratio = 0.5", "probabilistic_deny"),
         ("breakers.storm_window = 20", "storm_calls"),
         ("breakers.cycle_rounds = 3", "cycle_longest"),
     ] {
-        let error = guard(&toml::from_str(file).unwrap()).unwrap_err().to_string();
+        let error = guard(&file::parse(file).unwrap()).unwrap_err().to_string();
         assert!(error.contains(main_key), "{file}: {error}");
     }
 }
@@ -309,22 +304,20 @@ fn guard_file_with_typo_is_rejected() {
     // Each row is an invalid file and a part of the expected error message.
     let rows = [
         ("budget = 5.0", "budget"),
-        ("hitl_mode = \"sometimes\"", "never, on_deny"),
-        ("hitl_mode = \"HITL_ALWAYS\"", "always"),
-        ("hitl_mode = 3", "string"),
+        ("approvals.hitl_mode = \"sometimes\"", "never, on_deny"),
+        ("approvals.hitl_mode = \"HITL_ALWAYS\"", "always"),
+        ("approvals.hitl_mode = 3", "string"),
         ("breakers = { storm = 5 }", "storm"),
         ("[[rules]]\nid = \"a\"\nefect = \"ask\"", "efect"),
         (
             "[[rules]]\nid = \"a\"\nwhen = [{ path = [\"a\"], op = \"unspecified\" }]",
             "exists",
         ),
-        ("other_models = { input_usd = 1.0 }", "output_usd"),
-        ("[[tool_prices]]\ntool = \"a\"", "cost_usd"),
+        ("prices.other_models = { input_usd = 1.0 }", "output_usd"),
+        ("[[prices.tool_prices]]\ntool = \"a\"", "cost_usd"),
     ];
     for (file, expected_text) in rows {
-        let error = toml::from_str::<proto::GuardConfig>(file)
-            .unwrap_err()
-            .to_string();
+        let error = file::parse(file).unwrap_err().to_string();
         assert!(error.contains(expected_text), "{file}: {error}");
     }
 }

@@ -8,7 +8,7 @@
 //! A guard's breakers are the detectors for loops and repeated failures.
 
 use haltgate_state_machine::{Guard, Setting, SettingSet, ToolLimit};
-use haltgate_wire::guard_config::{effective_config, guard, guard_config, keys};
+use haltgate_wire::guard_config::{effective_config, file, guard, guard_config, keys};
 use haltgate_wire::proto::shackle::v1::GuardConfig;
 use serde_json::{Map, Value, json};
 
@@ -235,7 +235,7 @@ fn every_setting_round_trips() {
         for (index, original) in guards.iter().enumerate() {
             let message = guard_config(original);
             assert_eq!(&guard(&message).unwrap(), original, "{key}");
-            let file: GuardConfig = toml::from_str(&toml::to_string(&message).unwrap()).unwrap();
+            let file: GuardConfig = file::parse(&file::format(&message).unwrap()).unwrap();
             assert_eq!(&guard(&file).unwrap(), original, "{key}");
             // Distinct values must produce distinct guards, which shows that the key is not
             // ignored.
@@ -306,6 +306,6 @@ fn invalid_catalog_or_rule_reports_its_field() {
     let too_many = format!("tools | {}", "[[tools]]\ntool = 'a'\n".repeat(257));
     for line in INVALID_FILES.trim().lines().chain([too_many.as_str()]) {
         let (field, file) = line.split_once(" | ").unwrap();
-        assert_eq!(guard(&toml::from_str(file).unwrap()).unwrap_err().field, field);
+        assert_eq!(guard(&file::parse(file).unwrap()).unwrap_err().field, field);
     }
 }

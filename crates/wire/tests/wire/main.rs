@@ -12,6 +12,7 @@ mod admin_messages;
 mod agent_messages;
 mod confusable_names;
 mod guard_conversion;
+mod guard_files;
 mod guard_settings;
 mod money;
 mod presets;

@@ -36,7 +36,7 @@ fn stored_guard_has_the_content_of_its_presets_and_survives_a_round_trip() {
     assert!(first.extends.is_empty());
     assert_eq!(first.label_hold_seconds, Some(86_400));
     assert_eq!(rule(&first, "unlisted-tool").effect(), RuleEffect::Ask);
-    assert_eq!(stored(&toml::to_string(&first).unwrap()), first);
+    assert_eq!(stored(&file::format(&first).unwrap()), first);
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn own_rule_replaces_the_rule_with_its_id() {
 
 #[test]
 fn own_setting_replaces_that_of_a_preset() {
-    let config = stored("extends = ['prod', 'sp1']\nlabel_hold_seconds = 0\nbreakers.loop_repeats = 4");
+    let config = stored("extends = ['prod', 'sp1']\nrisk.label_hold_seconds = 0\nbreakers.loop_repeats = 4");
     assert_eq!(
         (config.label_hold_seconds, config.max_repeat_calls),
         (Some(0), Some(3))
@@ -183,7 +183,11 @@ fn appended_presets_give_the_same_guard_as_extends() {
         twice.rules.len(),
         stored("extends = ['flow', 'team']").rules.len()
     );
-    let error = file::parse(&format!("latch_scope = 'session'\n{}", appended(&["prod"]))).unwrap_err();
+    let error = file::parse(&format!(
+        "breakers.latch_scope = 'session'\n{}",
+        appended(&["prod"])
+    ))
+    .unwrap_err();
     assert!(
         error.to_string().starts_with("`latch_scope` is set both"),
         "{error}"
@@ -228,8 +232,9 @@ fn errors_name_the_cause() {
 
 #[test]
 fn level_inherits_from_the_preset_and_raises_its_higher_levels() {
-    let config =
-        stored("extends = ['risk']\nlevels = [{ level = 3, evidence = 2, eligible = ['approver/lead-*'] }]");
+    let config = stored(
+        "extends = ['risk']\nrisk.levels = [{ level = 3, evidence = 2, eligible = ['approver/lead-*'] }]",
+    );
     let rows = config.levels.iter().map(|row| {
         (
             row.level,

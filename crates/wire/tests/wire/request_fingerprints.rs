@@ -54,6 +54,7 @@ fn caller() -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 
@@ -125,7 +126,7 @@ fn fingerprint_covers_every_relevant_field() {
     check_session_commands(&mut unchecked);
     check_open_call_commands(&mut unchecked);
     check_budget_commands(&mut unchecked);
-    check_allocation_commands(&mut unchecked);
+    check_deletions(&mut unchecked);
     check_other_admin_commands(&mut unchecked);
     check_api_key_commands(&mut unchecked);
     let unchecked: Vec<_> = unchecked.into_keys().collect();
@@ -204,6 +205,11 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             ("shared_session", Changed, |message| message.shared_session = true),
             // A lookup is not a command, so its response is never recorded.
             ("lookup_only", Unchanged, |message| message.lookup_only = true),
+            ("team", Changed, |message| message.team = text("data")),
+            ("user", Changed, |message| message.user = text("ada")),
+            ("tags", Changed, |message| {
+                message.tags = [(text("a"), text("1"))].into()
+            }),
             ("renew_daily", Changed, |message| message.renew_daily = true),
         ],
     );
@@ -541,74 +547,7 @@ fn check_session_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
     }
 }
 
-fn meter(amount: i64) -> admin::Meter {
-    admin::Meter {
-        name: text("m"),
-        unit: 1,
-        period: 1,
-        amount,
-        ..Default::default()
-    }
-}
-
-fn check_allocation_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
-    let base = admin::BudgetsAllocateRequest {
-        request_id: text("r"),
-        scope: text("org/acme"),
-        guard_id: text("a"),
-        amount_nanos: 1,
-        justification: text("test"),
-    };
-    let rows: [Row<admin::BudgetsAllocateRequest>; 4] = [
-        ("scope", Changed, |message| message.scope = text("org/globex")),
-        ("guard_id", Changed, |message| message.guard_id = text("b")),
-        ("amount_nanos", Changed, |message| message.amount_nanos = 2),
-        ("justification", Changed, |message| {
-            message.justification = text("other")
-        }),
-    ];
-    let request = |message: &_| haltgate_wire::admin::allocate(message, caller()).unwrap().request;
-    check_fields(unchecked, "BudgetsAllocateRequest", &base, request, &rows);
-    let base = admin::BudgetsReturnRequest {
-        request_id: text("r"),
-        scope: text("org/acme/guard/a"),
-        justification: text("test"),
-    };
-    let rows: [Row<admin::BudgetsReturnRequest>; 2] = [
-        ("scope", Changed, |message| {
-            message.scope = text("org/acme/guard/b")
-        }),
-        ("justification", Changed, |message| {
-            message.justification = text("other")
-        }),
-    ];
-    let request = |message: &_| {
-        haltgate_wire::admin::return_allocation(message, caller())
-            .unwrap()
-            .request
-    };
-    check_fields(unchecked, "BudgetsReturnRequest", &base, request, &rows);
-    check_deletions(unchecked);
-}
-
 fn check_deletions(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
-    let base = admin::BudgetsDeleteRequest {
-        request_id: text("r"),
-        scope: text("org/acme"),
-        justification: text("test"),
-    };
-    let rows: [Row<admin::BudgetsDeleteRequest>; 2] = [
-        ("scope", Changed, |message| message.scope = text("org/other")),
-        ("justification", Changed, |message| {
-            message.justification = text("other")
-        }),
-    ];
-    let request = |message: &_| {
-        haltgate_wire::admin::delete_budget(message, caller())
-            .unwrap()
-            .request
-    };
-    check_fields(unchecked, "BudgetsDeleteRequest", &base, request, &rows);
     let base = admin::GuardsDeleteRequest {
         request_id: text("r"),
         scope: text("org/acme"),
@@ -631,101 +570,33 @@ fn check_deletions(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
 }
 
 fn check_budget_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
-    use admin::budgets_set_request::Limit;
-    let base = admin::BudgetsSetRequest {
-        request_id: text("r"),
-        scope: text("org/acme"),
-        limit: Some(Limit::AmountNanos(1)),
-        justification: text("test"),
-    };
-    let request = |message: &_| match haltgate_wire::admin::set_meter(message, caller()).unwrap() {
-        Some(set) => set.request,
-        None => {
-            haltgate_wire::admin::set_budget(message, caller())
-                .unwrap()
-                .request
-        }
-    };
-    check_fields(
-        unchecked,
-        "BudgetsSetRequest",
-        &base,
-        request,
-        &[
-            ("scope", Changed, |message| message.scope = text("org/globex")),
-            ("amount_nanos", Changed, |message| {
-                message.limit = Some(Limit::AmountNanos(2))
-            }),
-            ("unlimited", Changed, |message| {
-                message.limit = Some(Limit::Unlimited(()))
-            }),
-            ("suspended", Changed, |message| {
-                message.limit = Some(Limit::Suspended(()))
-            }),
-            ("meter", Changed, |message| {
-                message.limit = Some(Limit::Meter(meter(1)))
-            }),
-            ("meter", Changed, |message| {
-                message.limit = Some(Limit::Meter(meter(2)))
-            }),
-            ("remove_meter", Changed, |message| {
-                message.limit = Some(Limit::RemoveMeter(text("m")))
-            }),
-            ("justification", Changed, |message| {
-                message.justification = text("other")
-            }),
-        ],
-    );
-
-    let base = admin::BudgetsGrantRequest {
-        request_id: text("r"),
-        scope: text("org/acme"),
-        amount_nanos: 1,
-        justification: text("test"),
-    };
-    let request = |message: &_| {
-        haltgate_wire::admin::grant_budget(message, caller())
-            .unwrap()
-            .request
-    };
-    check_fields(
-        unchecked,
-        "BudgetsGrantRequest",
-        &base,
-        request,
-        &[
-            ("scope", Changed, |message| message.scope = text("org/globex")),
-            ("amount_nanos", Changed, |message| message.amount_nanos = 2),
-            ("justification", Changed, |message| {
-                message.justification = text("other")
-            }),
-        ],
-    );
-
-    let base = admin::BudgetsAdjustRequest {
-        request_id: text("r"),
-        scope: text("org/acme"),
-        amount_nanos: 1,
-        justification: text("test"),
-    };
-    let request = |message: &_| {
-        haltgate_wire::admin::adjust_budget(message, caller())
-            .unwrap()
-            .request
-    };
-    check_fields(
-        unchecked,
-        "BudgetsAdjustRequest",
-        &base,
-        request,
-        &[
-            ("scope", Changed, |message| message.scope = text("org/globex")),
-            ("amount_nanos", Changed, |message| message.amount_nanos = -1),
-            ("justification", Changed, |message| {
-                message.justification = text("other")
-            }),
-        ],
-    );
+    use haltgate_wire::admin::budget;
+    /// Checks the common fields of a request, and each `field: base value => other value`.
+    macro_rules! check {
+        ($message:ident, $parse:path $(, $field:ident: $base:expr => $other:expr)* $(; $flag:ident: $row:expr)?) => {
+            let base = admin::$message {
+                request_id: text("r"), budget: text("budget/a"), justification: text("test"),
+                $($field: $base.into(),)* $($flag: false,)?
+            };
+            let rows: &[Row<admin::$message>] = &[
+                ("budget", Changed, |message| message.budget = text("budget/b")),
+                ("justification", Changed, |message| message.justification = text("other")),
+                $((stringify!($field), Changed, |message| message.$field = $other.into()),)*
+                $((stringify!($flag), Changed, $row),)?
+            ];
+            let request = |message: &_| $parse(message, caller()).unwrap().request;
+            check_fields(unchecked, stringify!($message), &base, request, rows);
+        };
+    }
+    check!(BudgetsDeleteRequest, budget::delete);
+    check!(BudgetsSetRequest, budget::set,
+        settings: budget::settings_with_amount("1") => budget::settings_with_amount("1/day"));
+    check!(BudgetsAddRequest, budget::add, organization_id: "" => "a", value: "" => "a", amount: "1" => "2");
+    check!(BudgetsAdjustRequest, budget::adjust,
+        organization_id: "" => "a", value: "" => "a", amount: "1" => "-1");
+    check!(BudgetsOverrideRequest, budget::set_override,
+        organization_id: "" => "a", value: "" => "a", amount: "1" => "2", ttl_seconds: 0_u8 => 1_u8;
+        remove: |message| (message.remove, message.amount) = (true, String::new()));
 }
 
 fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
@@ -735,6 +606,7 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         agents: vec![text("bot-1")],
         ttl_seconds: 3_600,
         shared_sessions: false,
+        ..Default::default()
     };
     let generated = || (CredentialId::parse("k1").unwrap(), Digest::sha256(b""));
     let request = |message: &_| {
@@ -752,6 +624,12 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             }),
             ("agents", Changed, |message| message.agents.push(text("bot-2"))),
             ("ttl_seconds", Changed, |message| message.ttl_seconds = 7_200),
+            ("team", Changed, |message| message.team = text("data")),
+            ("user", Changed, |message| message.user = text("ada")),
+            ("tags", Changed, |message| {
+                message.tags = [(text("a"), text("1"))].into()
+            }),
+            ("label", Changed, |message| message.label = text("laptop")),
             ("shared_sessions", Changed, |message| {
                 message.shared_sessions = true
             }),
@@ -1010,6 +888,7 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         )),
         justification: text("test"),
         signature: Vec::new(),
+        source: String::new(),
     };
     let request = |message: &_| {
         haltgate_wire::admin::put_guard(message, caller())
@@ -1023,6 +902,9 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         request,
         &[
             ("scope", Changed, |message| message.scope = text("default")),
+            ("source", Unchanged, |message| {
+                message.source = guard_config::file::format(message.config.as_ref().unwrap()).unwrap()
+            }),
             // A signed request is handled as a bundle, whose fingerprint is checked below.
             ("signature", Unchanged, |message| message.signature = vec![1; 64]),
             // `guard_settings.rs` tests the individual settings. The fingerprint includes the
@@ -1248,6 +1130,61 @@ fn check_detector_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
                 message.set_severity(admin::Severity::High)
             }),
             ("reason", Changed, |message| message.reason = text("other")),
+        ],
+    );
+
+    let base = admin::ChannelsSetRequest {
+        request_id: text("r"),
+        channel: text("channel/a"),
+        url: text("https://a/1"),
+        ..Default::default()
+    };
+    let request = |message: &_| {
+        haltgate_wire::admin::channel::set(message, caller())
+            .unwrap()
+            .request
+    };
+    check_fields(
+        unchecked,
+        "ChannelsSetRequest",
+        &base,
+        request,
+        &[
+            ("channel", Changed, |message| message.channel = text("channel/b")),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
+            ("url", Changed, |message| message.url = text("https://a/2")),
+            ("format", Changed, |message| message.format = text("slack")),
+            ("signing_secret", Changed, |message| {
+                message.signing_secret = text("s")
+            }),
+            ("salt", Changed, |message| message.salt = text("s")),
+            ("events", Changed, |message| message.events = vec![text("halts")]),
+            ("dry_run", Unchanged, |message| message.dry_run = true),
+        ],
+    );
+
+    let base = admin::ChannelsDeleteRequest {
+        request_id: text("r"),
+        channel: text("channel/a"),
+        ..Default::default()
+    };
+    let request = |message: &_| {
+        haltgate_wire::admin::channel::delete(message, caller())
+            .unwrap()
+            .request
+    };
+    check_fields(
+        unchecked,
+        "ChannelsDeleteRequest",
+        &base,
+        request,
+        &[
+            ("channel", Changed, |message| message.channel = text("channel/b")),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
         ],
     );
 

@@ -25,13 +25,13 @@ use haltgate_decision::{
     AgentId, ApprovalId, BudgetFacts, Decision, Digest, Facts, HitlRule, HumanDecision, NanoUsd,
     OrganizationId, Reason, SessionId, Terminal, Timestamp, ToolName, Transition, decide,
 };
-use haltgate_state_machine::command::{AgentPattern, Init, Limit, Params, PreExec, Principal, Successor};
+use haltgate_state_machine::command::{AgentPattern, Init, Params, PreExec, Principal, Successor};
 use haltgate_state_machine::reply::{CommitPosition, Reply, VerdictReply};
-use haltgate_state_machine::row::{
-    Account, Call, CallHistories, Key, LastCall, Nonces, PendingCall, Phase, Row, Session, Trip,
-};
 use haltgate_state_machine::row::{Approval, ApprovalStatus};
-use haltgate_state_machine::{ScopeId, Batch, Command, Guard, GuardScope, Position, VERSION, apply};
+use haltgate_state_machine::row::{
+    Balance, BalanceId, Call, CallHistories, Key, LastCall, Nonces, PendingCall, Phase, Row, Session, Trip,
+};
+use haltgate_state_machine::{Batch, Command, Guard, GuardScope, Position, VERSION, apply};
 use haltgate_state_machine::{Change, Overlay};
 
 type Rows = BTreeMap<Key, Row>;
@@ -46,7 +46,7 @@ const CALL_NUMBER: u64 = 2;
 
 /// The guard of the preset `sp1`, to which each case adds its own settings.
 static SP1: LazyLock<Guard> = LazyLock::new(|| {
-    let config = toml::from_str(include_str!("../../presets/sp1.toml")).unwrap();
+    let config = haltgate_wire::guard_config::file::parse(include_str!("../../presets/sp1.toml")).unwrap();
     haltgate_wire::guard_config::guard(&config).unwrap()
 });
 
@@ -203,10 +203,10 @@ fn rows_and_call(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(
     if facts.nonce_seen {
         mark_nonce_seen(&mut rows, nonce);
     }
-    if let Some(account) = account(facts)? {
+    if let Some(balance) = balance(facts)? {
         rows.insert(
-            Key::Account(ScopeId::Session(session_id())),
-            Row::Account(account),
+            Key::Balance(BalanceId::session(&session_id())),
+            Row::Balance(balance),
         );
     }
     rows.insert(
@@ -273,9 +273,9 @@ fn session(facts: &Facts<'_>, tool: &ToolName) -> Session {
     }
 }
 
-/// Returns an account that matches the budget facts. The initial amount matters only for a
+/// Returns a balance that matches the budget facts. The initial amount matters only for a
 /// threshold.
-fn account(facts: &Facts<'_>) -> Result<Option<Account>, SkipReason> {
+fn balance(facts: &Facts<'_>) -> Result<Option<Balance>, SkipReason> {
     let BudgetFacts { initial, available } = facts.budget.unwrap();
     let threshold = matches!(facts.hitl, HitlRule::OnThreshold(_));
     if facts.budget_off {
@@ -289,20 +289,17 @@ fn account(facts: &Facts<'_>) -> Result<Option<Account>, SkipReason> {
     } else {
         initial.max(available)
     };
-    let limit = match granted {
-        amount if amount > NanoUsd::ZERO => Limit::Amount(amount),
-        NanoUsd::ZERO => Limit::Suspended,
-        _ if threshold => return Err("a threshold on a negative budget"),
-        _ => Limit::Suspended,
-    };
-    // An account stores the spent amount, so derive it from the remaining amount.
+    if threshold && granted.is_negative() {
+        return Err("a threshold on a negative budget");
+    }
+    // A balance stores the spent amount, so derive it from the remaining amount.
     let spent = granted.max(NanoUsd::ZERO).checked_sub(available).unwrap();
     if spent.is_negative() {
         return Err("a threshold on a budget whose remainder exceeds its initial amount");
     }
-    Ok(Some(Account {
-        spent,
-        ..Account::new(limit)
+    Ok(Some(Balance {
+        spent: spent.nanos(),
+        ..Balance::new(granted.max(NanoUsd::ZERO))
     }))
 }
 
@@ -369,6 +366,7 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         subagent: None,
         tags: None,
         metering: Box::default(),
+        attribution: None,
     };
     // Skip the case unless the stored approval converts back to an equivalent transition.
     let stored = approval.transition(Timestamp::from_nanos(1));
@@ -476,6 +474,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
             argument_retention: None,
             max_output_tokens: None,
             covered_input_tokens: None,
+            balance: None,
             explanation: None,
             findings: None,
         },
@@ -487,11 +486,13 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
         labels_added: false,
         attempt: None,
         allowed_under: None,
+        denied_cost: None,
         owner: None,
         ticket_holder: None,
         fingerprints: None,
         succeeded: None,
         supervision: None,
+        attribution: None,
     };
     rows.insert(Key::Call(session_id(), 1), Row::Call(Box::new(stored)));
     rows.insert(Key::Approval(approval_id), Row::Approval(Box::new(approval)));
@@ -554,6 +555,7 @@ fn bot() -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from haltgate._http import exchange
 from haltgate._http.exchange import FIELD_MASK, Metering, Stream, without_length
+from haltgate._tags import TAGS_HEADER
 
 
 def send(metering: Metering, original: Callable[..., Any], transport: Any, request: Any) -> Any:
@@ -42,7 +43,10 @@ class _Request:
         return self._request.body
 
     def forward(self) -> Any:
-        return self._original(self._transport, self._request)
+        request = self._request
+        if TAGS_HEADER in self.headers:
+            request = dataclasses.replace(request, headers=list(self.headers.items()))
+        return self._original(self._transport, request)
 
     def send(self, body: bytes) -> Any:
         return _Response(self._send(body))

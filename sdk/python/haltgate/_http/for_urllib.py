@@ -14,6 +14,7 @@ from typing import Any
 from haltgate._adapters.interception import assigned
 from haltgate._http import exchange
 from haltgate._http.exchange import FIELD_MASK, Metering, Stream, without_length
+from haltgate._tags import TAGS_HEADER
 
 _CHUNK_BYTES = 64 << 10
 is_checked: ContextVar[bool] = ContextVar("haltgate_is_checked", default=False)
@@ -95,7 +96,7 @@ def send_urllib(
 
     def send(parts: Any) -> Any:
         request = req
-        if parts is not head or head.body is not req.data:
+        if parts is not head or head.body is not req.data or TAGS_HEADER in headers:
             request = copy.copy(req)
             request.headers, request.unredirected_hdrs = parts.headers, {}
             request.data = parts.body

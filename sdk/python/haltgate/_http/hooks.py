@@ -20,7 +20,7 @@ from haltgate import _context
 from haltgate._adapters.interception import assigned, intercept, is_intercepted
 from haltgate._http import for_httpx, for_lm15, for_urllib, unmetered
 from haltgate._http.exchange import Metering
-from haltgate._models.call import announced_call, enclosing_call
+from haltgate._models.call import announced_call, enclosing_call, proxied_session
 from haltgate._models.providers import Provider, provider_with_id
 
 # The provider ID at each URL that the application has named, or `None` while metering is off.
@@ -197,7 +197,7 @@ def _metered(
 ) -> Any:
     """Calls a library's replacement for `original`, unless metering is off."""
     named, adapter, announced = _named, enclosing_call.get(), announced_call()
-    if named is None and not adapter:
+    if named is None and not (adapter or proxied_session.get()):
         return original(*args, **kwargs)
     providers: dict[str, Provider | None] = {
         url: provider_with_id(id) if id else None for url, id in (named or {}).items()
@@ -207,7 +207,7 @@ def _metered(
     counts_anything = named is None or bool(announced and announced._is_counting)
     metering = Metering(
         # An adapter can have its own session.
-        outer._session if outer else _CurrentSession(),
+        outer._session if outer else proxied_session.get() or _CurrentSession(),
         outer._fields.get("subagent") if outer else None,
         providers=providers,
         model_host=_sdk_host.get() if send in (for_httpx.send, for_httpx.send_async) else None,

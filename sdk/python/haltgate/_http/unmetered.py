@@ -12,6 +12,7 @@ from haltgate._http.exchange import Metering, Target
 from haltgate._http.for_urllib import is_checked
 from haltgate._models.providers import provider_at
 from haltgate._models.request import not_metered
+from haltgate._tags import TAGS_HEADER
 from haltgate._transport.http import log
 
 
@@ -25,14 +26,18 @@ def put_request(
     **kwargs: Any,
 ) -> Any:
     """Replaces `HTTPConnection.putrequest`, which urllib3 and httplib2 also call."""
+    added: dict[str, str] = {}
     if not is_checked.get() and url.startswith("/"):
         host, port, proxy = connection.host, connection.port, None
         if connection._tunnel_host:
             proxy = f"http://{host}:{port}"
             host, port = connection._tunnel_host, connection._tunnel_port
         origin = _origin(connection.default_port == 443, host, port)
-        _refuse(metering, method, origin + url, {}, proxy)
-    return original(connection, method, url, *args, **kwargs)
+        _refuse(metering, method, origin + url, added, proxy)
+    result = original(connection, method, url, *args, **kwargs)
+    if TAGS_HEADER in added:
+        connection.putheader(TAGS_HEADER, added[TAGS_HEADER])
+    return result
 
 
 def open_websocket(

@@ -13,6 +13,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from haltgate._local.guard_tables import GUARD_TABLES
 from haltgate._local.limits import Limits, guard_file_path, with_max_repeats
 from haltgate._local.private_node import NodeAddress
 from haltgate._transport.http import StrPath
@@ -35,7 +36,7 @@ def store_guards(
     """Stores the guards that are needed, and returns their settings."""
     guards = []
     if limits := with_max_repeats(limits, max_repeats):
-        _run_on_file(node, ["set", _LIMITS_SCOPE], _toml(limits), "limits")
+        _run_on_file(node, ["set", _LIMITS_SCOPE], _guard_file(limits), "limits")
         guards.append(limits)
     if guard_file is not None:
         path = guard_file_path(guard_file)
@@ -48,7 +49,7 @@ def store_guards(
         guard = {key: value for key, value in stored.items() if key not in ("scope", "version")}
         if max_repeats and "max_repeat_calls" in guard:
             guard["max_repeat_calls"] = max_repeats
-            _run_on_file(node, ["set", _FILE_SCOPE], _toml(guard), f"guard_file: {path}")
+            _run_on_file(node, ["set", _FILE_SCOPE], _guard_file(guard), f"guard_file: {path}")
         # In a guard file, zero means that there is no limit.
         guards.append({key: value for key, value in guard.items() if value})
     return guards
@@ -65,7 +66,7 @@ def numeric_limits(node: NodeAddress, guard: Limits) -> Limits:
     numbers.pop("max_repeat_calls", None)
     while numbers and guard.get("mode") != "observe":
         try:
-            accepted: Limits = _run_on_file(node, ["limits"], _toml(numbers), "limits")
+            accepted: Limits = _run_on_file(node, ["limits"], _guard_file(numbers), "limits")
             return accepted
         except ValueError as error:
             refused = re.search(r"limits\.(\w+)\W+cannot be set", str(error))
@@ -83,6 +84,17 @@ def _run_on_file(node: NodeAddress, arguments: list[str], text: str, source: str
             return node.command("guard", *arguments, path)
         except ValueError as error:
             raise ValueError(f"invalid {source}: {str(error).replace(f'{path}: ', '')}") from None
+
+
+def _guard_file(limits: Limits) -> str:
+    """Formats flat limits as a guard file, which has most keys in tables."""
+    file = {key: value for key, value in limits.items() if key not in GUARD_TABLES}
+    for key, table in GUARD_TABLES.items():
+        if table in limits and table != "breakers":
+            raise ValueError(f"invalid limits: move the keys of `{table}` to the top level")
+        if key in limits:
+            file[table] = {**(file.get(table) or {}), key: limits[key]}
+    return _toml(file)
 
 
 def _toml(table: Limits, separator: str = "\n") -> str:

@@ -206,7 +206,7 @@ def _environment() -> dict[str, str]:
     return {
         name: value
         for name, value in os.environ.items()
-        if not name.startswith("HALTGATE_") or name == "HALTGATE_GUARD_RECORD_ARGUMENTS"
+        if not name.startswith("HALTGATE_") or name == "HALTGATE_GUARD_AUDIT_RECORD_ARGUMENTS"
     }
 
 

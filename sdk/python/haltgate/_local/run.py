@@ -6,7 +6,7 @@ import itertools
 import json
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -20,9 +20,16 @@ from haltgate._adapters.interception import assigned
 from haltgate._local.approvals import Approver
 from haltgate._local.default_rules import DEFAULT_RULES
 from haltgate._local.limits import Limits, has_prices, read_guard_file
-from haltgate._local.totals import Balance, Total, lowest_budget, warn_about_worker
+from haltgate._local.totals import (
+    Balance,
+    Total,
+    lowest_budget,
+    refuse_budget_behind_proxy,
+    warn_about_worker,
+)
 from haltgate._models.call import ENCLOSING_BUDGET
-from haltgate._models.run_proxy import proxy_url, shares_budgets
+from haltgate._models.run_proxy import shares_budgets
+from haltgate._tags import session_tags
 from haltgate._transport.blocking import Transport
 from haltgate._transport.client_logic import Steps, Wait, encode_json, new_id, parse_wait
 from haltgate._transport.http import Request, StrPath, log
@@ -55,10 +62,15 @@ class Run(Session):
     """
 
     def __init__(
-        self, transport: Transport, key: str | None, limits: list[Limits], approver: Approver | None
+        self,
+        transport: Transport,
+        key: str | None,
+        limits: list[Limits],
+        approver: Approver | None,
+        tags: Mapping[str, str] | None = None,
     ) -> None:
         self._key, self._limits, self._approver = key or new_id(), limits, approver
-        super().__init__(transport, self._key, {})
+        super().__init__(transport, self._key, {"tags": tags})
         self._has_caller_key, self._owner_pid = bool(key), getpid()
         self._entries: list[_context.Entry] = []
         # A cluster can have prices that this program does not know.
@@ -108,19 +120,19 @@ class Run(Session):
     def _new_delegate(self) -> Self:
         return type(self)(self._transport, None, [], self._approver)
 
-    def _child(self, key: str | None, limits: list[Limits], guard_file: StrPath | None) -> Run:
-        """Returns a new run that has this run's limits and further ones."""
+    def _child(
+        self, key: str | None, limits: list[Limits], guard_file: StrPath | None, tags: object
+    ) -> Run:
+        """Returns a new run that has this run's limits and tags, and further ones."""
         all_limits = self._limits_with(limits, guard_file)
-        child = Run(self._transport, key, all_limits, self._approver)
+        child = Run(
+            self._transport, key, all_limits, self._approver, session_tags(tags, self._tags)
+        )
         # An inherited budget is already a total of an enclosing run.
         if not lowest_budget([e for e in all_limits if all(e is not own for own in self._limits)]):
             child._total = None
-        elif proxy_url() and shares_budgets(self):
-            raise ValueError(
-                "the budget of run() cannot limit model requests on a cluster, because the "
-                "enclosing `haltgate run` counts them; start the program without that command, or "
-                "move the budget to init() or to the option --budget"
-            )
+        elif shares_budgets(self):
+            refuse_budget_behind_proxy("run")
         child._enclosing = [*self._enclosing, *([self] if self._total else [])]
         if any(outer._owner_pid != getpid() for outer in child._enclosing):
             warn_about_worker(getpid())
@@ -184,7 +196,8 @@ class Run(Session):
     def _register(self) -> Steps[str]:
         # Registering with the same key again tightens the limits. The session counts as open only
         # after the last request, so no call is evaluated with a part of them.
-        bodies = [{"session_key": self._key, "limits": each} for each in self._limits or [{}]]
+        fields = {"session_key": self._key, "tags": self._tags or None}
+        bodies = [{**fields, "limits": each} for each in self._limits or [{}]]
         requests = [Request("POST", "/v1/sessions", body=encode_json(body)) for body in bodies]
         self._register_request = request = requests[0]
         try:
@@ -240,6 +253,7 @@ class Run(Session):
             model_message=message,
             blocked_by=ENCLOSING_BUDGET,
             ticket=None,
+            balance=None,
         )
 
     def _finish(self) -> Steps[None]:

@@ -36,11 +36,13 @@ from haltgate._local.private_node import LocalClient, NodeAddress, PrivateNode
 from haltgate._local.run import Run
 from haltgate._local.totals import (
     lowest_budget,
-    set_agent_budget,
-    tighten_enclosing_run,
+    refuse_budget_behind_proxy,
+    set_node_budget,
     warn_about_worker,
 )
+from haltgate._models.call import all_background_requests
 from haltgate._proposal import Proposal
+from haltgate._tags import session_tags
 from haltgate._transport.client_logic import Money, Wait, parse_wait
 from haltgate._transport.http import StrPath, log
 from haltgate.client import Haltgate
@@ -74,6 +76,7 @@ def init(
     approvals: Literal["terminal", "console"] | ApprovalCallback | None = None,
     data_dir: StrPath | None = None,
     key: str | None = None,
+    tags: Mapping[str, str] | None = None,
     meter_models: bool = True,
     providers: Mapping[str, str | None] | None = None,
 ) -> None:
@@ -111,6 +114,9 @@ def init(
         key: A name for the default session. Using the same key again continues with the same
             limits and spending. The default is `"default"` for a private node with `data_dir`, and
             otherwise a new key.
+        tags: Up to 16 tags for all calls, such as `{"customer": "c-1042"}`. Budgets, reports and
+            rules can use them, and they are written to the audit log. A worker keeps the tags of
+            its parent's session.
         meter_models: Whether the model requests that the process sends with `httpx`, `requests`,
             `aiohttp`, `urllib` or botocore count against the current session, as with
             `Session.wrap`. Adapters meter their requests in either case.
@@ -144,6 +150,7 @@ def init(
     )
     limits = copy_limits(limits)
     _check_key(key)
+    tags = session_tags(tags)
     requested = (sets.copy(), limits, None if guard_file is None else guard_file_path(guard_file))
     if (default := _context.default()) and default._owner_pid != os.getpid():
         # This process is a worker that already shares its parent's session.
@@ -155,6 +162,8 @@ def init(
     if client := _cluster_client():
         sets += [limits] if limits else []
         sets += [] if guard_file is None else [read_guard_file(guard_file)]
+        if meter_models and lowest_budget(sets):
+            refuse_budget_behind_proxy("init")
     _stop()
     try:
         approver = None
@@ -168,14 +177,12 @@ def init(
             sets = [{k: v for k, v in each.items() if k != "max_repeat_calls"} for each in sets]
             sets += [numeric_limits(_node.address, each) for each in guards]
         sets = [*filter(None, sets), *([DEFAULT_RULES] if default_rules else [])]
-        session = Run(client, key, sets, approver)
+        session = Run(client, key, sets, approver, tags)
         session._start()
         budget = lowest_budget(sets)
         if _node:
-            set_agent_budget(_node.address, budget, data_dir, key)
+            set_node_budget(_node.address, budget, data_dir, key)
             session._total = None
-        else:
-            tighten_enclosing_run(client, budget if meter_models else None)
     except BaseException:
         _stop()
         raise
@@ -198,12 +205,14 @@ def run(
     guard_file: StrPath | None = None,
     limits: Mapping[str, Any] | None = None,
     key: str | None = None,
+    tags: Mapping[str, str] | None = None,
 ) -> Run:
     """Returns a context manager whose block has its own session, for `with` or `async with`.
 
     The run inherits the limits of `init` and of an enclosing run, and its arguments can only
     tighten them. It starts with no spending and no history. What it spends also counts against the
-    budgets of `init` and of the enclosing runs.
+    budgets of `init` and of the enclosing runs. It also inherits their tags, except for those that
+    `tags` replaces.
 
     The run covers the asyncio tasks, threads and processes that its block starts, and the work that
     the block submits to a `ThreadPoolExecutor`. The arguments are those of `init`. Concurrent runs
@@ -218,7 +227,7 @@ def run(
         budget_usd, allowed_tools, allowed_models, max_repeats, max_calls, timeout, limits
     )
     _check_key(key)
-    return _current(warns=False)._child(key, sets, guard_file)
+    return _current(warns=False)._child(key, sets, guard_file, tags)
 
 
 @overload
@@ -381,6 +390,7 @@ def _stop() -> None:
     node, _node = _node, None
     try:
         if session := _context.set_default(None):
+            all_background_requests.cut()
             session._exit()
             session._transport.close()
     finally:
@@ -412,6 +422,7 @@ class _Inheritance:
         return _join_parent, (
             session._key,
             session._limits,
+            session._tags,
             _init_limits,
             local,
             providers,
@@ -422,6 +433,7 @@ class _Inheritance:
 def _join_parent(
     key: str,
     sets: list[Limits],
+    tags: Mapping[str, str],
     init_limits: object,
     local: tuple[NodeAddress, str, str | None] | None,
     providers: Mapping[str, str | None] | None,
@@ -438,7 +450,9 @@ def _join_parent(
         approver.mode, approver.terminal = mode, terminal
         # The main module may be imported only after this function has returned.
         approver.find_callback = lambda: _worker_callback
-    session = Run(LocalClient(local[0]) if local else Haltgate.from_env(), key, sets, approver)
+    session = Run(
+        LocalClient(local[0]) if local else Haltgate.from_env(), key, sets, approver, tags
+    )
     # Only the parent may end the session.
     session._owner_pid = -1
     session._total = session._total if has_total else None

@@ -4,15 +4,14 @@ Each run has its own session, and the cluster knows no relation between them. De
 provide one, but its children are few and short-lived, and cannot have their own rules. Charging a
 call to several sessions would count it several times for the agent and the organization.
 
-On a private node, the budget of `init` is therefore also that of the agent, which the node enforces
-for all sessions. Every other enclosing budget is a `Total`, which this process checks.
+On a private node, the budget of `init` is therefore also the node's budget `total`, which applies
+to all sessions. Every other enclosing budget is a `Total`, which this process checks.
 """
 
 from __future__ import annotations
 
 import functools
 import json
-import os
 import threading
 from decimal import Decimal
 from pathlib import Path
@@ -21,13 +20,10 @@ from typing import NamedTuple
 from haltgate._local.limits import Limits, dollars
 from haltgate._local.private_node import NodeAddress
 from haltgate._models.run_proxy import proxy_url
-from haltgate._transport.blocking import Transport
-from haltgate._transport.client_logic import encode_json
-from haltgate._transport.http import Request, StrPath, log
-from haltgate.verdict import Unavailable
+from haltgate._transport.http import StrPath, log
 
-_AGENT_SCOPE = "org/local/agent/app"
-# The file in a data directory that has the agent's spending at the first use of each key.
+_NODE_BUDGET = "org/local/budget/total"
+# The file in a data directory that has the node's spending at the first use of each key.
 _STARTS_FILE = "budget-starts.json"
 
 
@@ -96,37 +92,28 @@ def lowest_budget(sets: list[Limits]) -> Decimal | None:
     return min((Decimal(dollars("budget_usd", each)) for each in budgets), default=None)
 
 
-def set_agent_budget(
+def set_node_budget(
     node: NodeAddress, budget: Decimal | None, data_dir: StrPath | None, key: str | None
 ) -> None:
     """Limits the total of all sessions on a private node. A new key starts a new total."""
     if data_dir is not None:
         file = Path(data_dir).expanduser() / _STARTS_FILE
         starts = json.loads(file.read_text()) if file.exists() else {}
-        account = node.command("budget", "set", _AGENT_SCOPE, "unlimited")
+        balance = node.command("budget", "set", _NODE_BUDGET, "unlimited")
         if key not in starts:
-            starts[key] = account["spent"]
+            starts[key] = balance["spent"]
             file.with_suffix(".new").write_text(json.dumps(starts))
             file.with_suffix(".new").replace(file)
         budget = budget and budget + Decimal(starts[key])
     if budget:
-        node.command("budget", "set", _AGENT_SCOPE, f"{budget:f}")
+        node.command("budget", "set", _NODE_BUDGET, f"{budget:f}")
 
 
-def tighten_enclosing_run(client: Transport, budget: Decimal | None) -> None:
-    """Gives a budget to an enclosing `haltgate run` on a cluster, whose proxy counts the calls."""
-    if not (budget and proxy_url()):
-        return
-    try:
-        with open(os.environ["HALTGATE_RUN"], encoding="utf-8") as record:
-            run = json.loads(record.readline())
-        if run["cluster"] is None:
-            raise ValueError("it uses the local node, and this program uses a cluster")
-        body = {"session_key": run["session_key"], "limits": {"budget_usd": float(budget)}}
-        request = Request("POST", "/v1/sessions", body=encode_json(body))
-        client._run(client._cluster.send(request, dict))
-    except (OSError, KeyError, ValueError, Unavailable) as error:
+def refuse_budget_behind_proxy(function: str) -> None:
+    """Raises `ValueError` inside `haltgate run`, whose session on a cluster has the model calls."""
+    if proxy_url():
         raise ValueError(
-            f"cannot add the budget of init() to the enclosing `haltgate run` ({error}); remove "
-            "that budget, and set the option --budget of that command"
-        ) from error
+            f"the budget of {function}() cannot limit model requests on a cluster, because the "
+            "enclosing `haltgate run` counts them; start the program without that command, or "
+            "give the budget to the agent with `haltgate budget set`"
+        )

@@ -39,6 +39,8 @@ LIMIT_ERROR = re.compile("|".join(map("_?".join, LIMIT_ERRORS)), re.IGNORECASE)
 """Matches the messages with which providers reject an output limit."""
 ENCLOSING_BUDGET = "enclosing run"
 """The `blocked_by` of a denial by a total that the SDK checks. See `haltgate._local.totals`."""
+BACKGROUND_SECONDS = 600.0
+"""How long a request may outlive its caller. It is the default timeout of OpenAI and Anthropic."""
 # While other calls hold the budget, a call waits for this output limit for `_PREFER_SECONDS`. It
 # then accepts any useful limit, and it gives up after `_GIVE_UP_SECONDS`.
 _PREFERRED_OUTPUT_TOKENS = 32_000
@@ -58,6 +60,8 @@ _COSTLY_OPTIONS = ("candidates", "hosted_tools", "price_context", "usage_details
 
 enclosing_call: ContextVar[ModelCall | None] = ContextVar("haltgate_model_call", default=None)
 """The call that a framework adapter has opened for the request that this context is sending."""
+proxied_session: ContextVar[object] = ContextVar("haltgate_proxied_session", default=None)
+"""The session of an adapter that opens no call, because `haltgate run` counts its request."""
 # The last call or batch entered in this context. Weak references let dropped calls be reported.
 _announced: ContextVar[tuple[weakref.ref[ModelCall], ...]] = ContextVar("haltgate_announced_calls")
 # The model calls of this process that hold money, in any session.
@@ -83,13 +87,18 @@ class _ExpectedRequest(NamedTuple):
     """The input that the adapter did not see."""
     hidden_max_input_tokens: int
     """The worst case of that input."""
+    tags: Mapping[str, str]
+    """The tags that all such requests have had, which name their end user."""
 
 
 class _Session(Protocol):
+    id: str
     _transport: Transport
     _renewer: HoldRenewer
     _pending_ids: set[str]
+    _tags: dict[str, str]
     _open_streams: OpenStreams
+    _background_requests: OpenStreams
     _expected_requests: dict[object, _ExpectedRequest]
 
     @property
@@ -110,7 +119,7 @@ class ModelCall:
     def __init__(
         self, session: _Session, fields: Mapping[str, Any], request: Mapping[str, Any], wait: float
     ) -> None:
-        # The request that the cluster allowed, until its outcome has been reported.
+        # The request that was allowed or had already been sent, until it has been reported.
         self._allowed: CallRequest | None = None
         self.id = ""
         """The call's ID. Empty until the call has been entered."""
@@ -130,6 +139,7 @@ class ModelCall:
         # The model that the hold is for, and whether it comes from an `_ExpectedRequest`.
         self._held_model: str = fields["model"]
         self._is_expected = False
+        self._tags: Mapping[str, str] = fields.get("tags") or {}
         self._rate_limit_wait = 0.0
         self._pid = os.getpid()
         self._ignore_halts_until, self._is_announced = 0.0, False
@@ -188,6 +198,30 @@ class ModelCall:
         if report := self._take_report(error):
             self._session._transport._outbox.put(report)
 
+    def _continue_in_background(self, request: Any) -> None:
+        """Lets a halt or a shutdown cut a request whose caller has stopped waiting."""
+        self._session._background_requests.add(request)
+        all_background_requests.add(request)
+        if self._session.halted:
+            request.cut()
+
+    def _adopt_denial(self, denied: Denied) -> Steps[None]:
+        """Prepares the report of a request that was sent and then denied. This allows nothing."""
+        self._claim()
+        request, verdict = self._new_request(accepts_less=True), denied.verdict
+        request.session_id = self._session.id
+        if verdict is not None and verdict.blocked_by != ENCLOSING_BUDGET:
+            self.id = request.id = verdict.request_id
+            # The report cancels the approval request, if there is one.
+            self._session._pending_ids.discard(self.id)
+        else:
+            # The cluster has no such denial. It accepts the usage of a new call with any verdict.
+            ask = Request(
+                "POST", f"{session_path(request.session_id)}/calls", self.id, request.body
+            )
+            yield from self._session._transport._cluster.decide(ask, 0)
+        self._allowed = request
+
     @property
     def _is_counting(self) -> bool:
         """Whether this call will be charged unless the HTTP layer takes it over."""
@@ -215,13 +249,16 @@ class ModelCall:
             "max_input_tokens": worst_case,
             "max_output_tokens": limit,
         }
-        if (yield from self._would_be_allowed(expected.model, request)):
+        if (yield from self._would_be_allowed(expected, request)):
             self._held_model, self._request, self.max_output_tokens = expected.model, request, limit
-            self._is_expected = True
+            self._is_expected, self._tags = True, expected.tags
 
-    def _would_be_allowed(self, model: str, request: Mapping[str, Any]) -> Steps[bool]:
+    def _would_be_allowed(
+        self, expected: _ExpectedRequest, request: Mapping[str, Any]
+    ) -> Steps[bool]:
         """Returns whether a dry run allows a call, or shows that it would only have to wait."""
-        body = encode_json({**self._fields, "model": model, "model_call": request, "dry_run": True})
+        fields = {**self._fields, "model": expected.model, "tags": expected.tags or None}
+        body = encode_json({**fields, "model_call": request, "dry_run": True})
         try:
             call = CallRequest(new_id(), new_attempt_token(), body)
             verdict = yield from self._session._ask(call, 0)
@@ -229,8 +266,7 @@ class ModelCall:
             if error.reason == "BUDGET_HELD":
                 return True
             raise
-        reason = verdict.reason.removeprefix("dry_run:")
-        return verdict.reason_class == "allowed" or reason == "rate_exceeded"
+        return verdict.reason_class == "allowed" or _is_rate_limit(verdict)
 
     def _claim(self) -> None:
         if not self._entered.acquire(blocking=False):
@@ -238,8 +274,10 @@ class ModelCall:
 
     def _authorize(self) -> Steps[None]:
         """Returns if the request may be sent, and raises `Denied` otherwise."""
-        if (outer := self._call_for_same_request()) and (yield from self._take_over(outer)):
-            return
+        if outer := self._call_for_same_request():
+            self._tags = {**self._tags, **(outer._fields.get("tags") or {})}
+            if (yield from self._take_over(outer)):
+                return
         start, backoff = monotonic(), _MIN_BACKOFF
         request, requested_limit = None, self.max_output_tokens
         wait = max(self._wait, outer._wait) if outer else self._wait
@@ -251,7 +289,7 @@ class ModelCall:
             was_halted = self._session.halted
             try:
                 self.verdict = verdict = yield from self._session._ask(request, wait)
-                delay = verdict.retry_after_ms / 1000 if verdict.reason == "rate_exceeded" else 0
+                delay = verdict.retry_after_ms / 1000 if _is_rate_limit(verdict) else 0
                 if 0 < delay <= rate_limit_deadline - monotonic():
                     yield delay
                     start = monotonic()
@@ -307,6 +345,7 @@ class ModelCall:
         is_covered = (
             outer._session is self._session
             and outer._held_model == self._held_model
+            and {**outer._tags, **self._session._tags} == {**self._tags, **self._session._tags}
             and held.get("provider") in (None, needed.get("provider"))
             and outer.max_output_tokens >= self.max_output_tokens
             and all(held.get(name) == needed.get(name) for name in _COSTLY_OPTIONS)
@@ -320,7 +359,9 @@ class ModelCall:
                 visible = outer._visible_input_tokens
                 hidden = max(0, needed["input_tokens"] - visible)
                 hidden_max = max(0, worst_case - visible * BYTES_PER_ESTIMATED_TOKEN)
-                expected = _ExpectedRequest(self._held_model, needed, hidden, hidden_max)
+                earlier = outer._session._expected_requests.get(outer._model_key)
+                tags = {} if earlier and earlier.tags != self._tags else self._tags
+                expected = _ExpectedRequest(self._held_model, needed, hidden, hidden_max, tags)
                 outer._session._expected_requests[outer._model_key] = expected
             outer.not_started()
             yield from outer._settle(None)
@@ -344,7 +385,7 @@ class ModelCall:
         preferred = 0 if accepts_less else min(self.max_output_tokens, _PREFERRED_OUTPUT_TOKENS)
         self.id, attempt = new_id(), new_attempt_token()
         model_call = {**self._request, "preferred_output_tokens": preferred}
-        fields = {**self._fields, "model": self._held_model}
+        fields = {**self._fields, "model": self._held_model, "tags": self._tags or None}
         body = encode_json({**fields, "model_call": model_call, "attempt": attempt})
         return CallRequest(self.id, attempt, body)
 
@@ -470,7 +511,7 @@ class HoldRenewer:
 
 
 class OpenStreams:
-    """The streamed responses of a session, which a halt must cut."""
+    """Responses that are still arriving, and that can be cut together."""
 
     def __init__(self) -> None:
         # Unlike a `WeakSet`, a dictionary can be copied while other threads change it.
@@ -485,6 +526,10 @@ class OpenStreams:
                 stream.cut(reason)
 
 
+all_background_requests = OpenStreams()
+"""The requests without a caller in all sessions. They must be reported before the node stops."""
+
+
 def stopped_error(reason: str) -> RunStopped:
     """Returns the error for a halt that the session learned of without asking for a verdict."""
     return RunStopped(
@@ -492,6 +537,12 @@ def stopped_error(reason: str) -> RunStopped:
         reason=reason,
         model_message=f"Haltgate stopped this run ({reason}).",
     )
+
+
+def _is_rate_limit(verdict: Verdict) -> bool:
+    reason = verdict.reason.removeprefix("dry_run:")
+    is_temporary = verdict.reason_class == "temporary"
+    return reason == "rate_exceeded" or (reason == "budget_exceeded" and is_temporary)
 
 
 def _model_denial_error(verdict: Verdict) -> Denied:

@@ -24,7 +24,7 @@ from urllib.parse import quote
 from haltgate._params import EncodedParams, dump_json, parse_number
 from haltgate._transport.http import Endpoint, Request, Response, RetryableError
 from haltgate._transport.network import Route
-from haltgate.verdict import Approval, Denied, Successor, Unavailable, Verdict
+from haltgate.verdict import Approval, Balance, Denied, Successor, Unavailable, Verdict
 
 T = TypeVar("T")
 
@@ -336,6 +336,19 @@ def parse_verdict(body: Any, request_id: str) -> Verdict:
         covered_input_tokens=int(body.get("covered_input_tokens") or 0),
         hold_ttl_ms=int(body.get("hold_ttl_ms") or 0),
         await_report=body.get("await_report") is True,
+        balance=_parse_balance(body["balance"]) if body.get("balance") else None,
+    )
+
+
+def _parse_balance(fields: Any) -> Balance:
+    return Balance(
+        budget=fields["budget"],
+        value=fields["value"] or None,
+        unit=fields["unit"],
+        period=fields["period"],
+        amount=fields["amount"],
+        remaining=fields["remaining"],
+        resets_at=fields["resets_at"],
     )
 
 

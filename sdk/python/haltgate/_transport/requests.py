@@ -64,10 +64,9 @@ def denial_error(verdict: Verdict) -> Denied:
 
 def ends_run(verdict: Verdict) -> bool:
     """Returns whether the verdict of a tool call means that the run cannot continue."""
-    # The money may only be held by other calls, or a meter may cover only this tool. If the agent
-    # really cannot continue, its next model call ends the run.
-    is_transient = verdict.retry_after_ms > 0 or "#" in (verdict.blocked_by or "")
-    if verdict.reason_class == "exhausted" and is_transient:
+    # The money may only be held by other calls. If the agent really cannot continue, its next model
+    # call ends the run.
+    if verdict.reason_class == "exhausted" and verdict.retry_after_ms > 0:
         return False
     return stops_run(verdict)
 

@@ -187,8 +187,8 @@ def _halt_reason(scope: str) -> str:
             return "run_halted:global"
         case ["org", _]:
             return "run_halted:organization"
-        case ["org", _, "agent", _]:
-            return "run_halted:agent"
+        case ["org", _, "agent" | "team" | "user" as kind, _]:
+            return f"run_halted:{kind}"
         case ["org", _, "guard", *guard]:
             return f"run_halted:guard:{'/'.join(guard)}"
     return "run_halted:session"

@@ -216,13 +216,13 @@ def test_reported_usage_equals_the_bill(run: Run, stream: bool, session: Any, cl
 
 
 def test_looping_agent_stops_within_its_token_cap(
-    run: Run, stream: bool, session: Any, cluster: Any
+    run: Run, stream: bool, client: Any, cluster: Any
 ) -> None:
     if run is agent_framework:
         # The hold for a conversation that the provider stores would exceed the token cap.
         run = partial(run, store=False)
+    session = client.session(guard=cluster.guard, tags=cluster.cap_tokens(5_000))
     with session, ModelServer(searching) as server, pytest.raises(RunStopped):
-        cluster.cap_tokens(session.id, 5_000)
         run(session, server, stream)
     assert 3_000 < server.bill.input_tokens + server.bill.output_tokens <= 5_000
 

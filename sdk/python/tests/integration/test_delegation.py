@@ -48,9 +48,8 @@ def read_status(node: DevNode, session: str | None, credential: str) -> int:
 
 
 def balance(admin: ClusterAdmin, session: Session) -> tuple[Decimal | int, Decimal | int]:
-    accounts = admin.cli("budget", "show", f"session/{session.id}")
-    account = accounts[0] if isinstance(accounts, list) else accounts
-    return Decimal(account["spent"]), Decimal(account["held"])
+    shown = admin.cli("budget", "show", f"session/{session.id}")
+    return Decimal(shown["spent"]), Decimal(shown["held"])
 
 
 def test_concurrent_tree_spends_exactly_its_budget(dev_node: DevNode, root: Session) -> None:
@@ -102,7 +101,7 @@ def test_child_has_a_maximum_level_and_its_ancestors_evidence(
     dev_node: DevNode, root: Session
 ) -> None:
     dev_node.put_guard(
-        'tools = [{ tool = "deploy", level = 2 }]\nlevels = [{ level = 2, evidence = 1 }]'
+        'tools = [{ tool = "deploy", level = 2 }]\nrisk.levels = [{ level = 2, evidence = 1 }]'
     )
     with root.call("scan", {}) as inherited:
         pass
@@ -119,7 +118,7 @@ def test_child_has_a_maximum_level_and_its_ancestors_evidence(
 
 
 def test_unknown_outcome_of_a_child_blocks_the_tree(dev_node: DevNode, root: Session) -> None:
-    dev_node.put_guard('unresolved = "block"')
+    dev_node.put_guard('calls.unresolved = "block"')
     with root.delegate() as child, child.call("pay", {}) as call:
         call.unknown()
     with root.delegate() as other:
@@ -313,7 +312,7 @@ def test_worker_cannot_leave_the_key_that_its_parent_chose(
 
 
 def test_new_child_does_not_evade_the_latch_of_its_agent(dev_node: DevNode) -> None:
-    dev_node.put_guard('latch_scope = "agent"', "org/acme/agent/latched")
+    dev_node.put_guard('breakers.latch_scope = "agent"', "org/acme/agent/latched")
     key = dev_node.cli("access", "api-key", "issue", "org/acme/agent/latched")["key"]
     with connect(dev_node, key) as client, client.session() as session:
         with session.delegate() as child:

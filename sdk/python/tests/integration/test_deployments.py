@@ -155,7 +155,7 @@ def test_client_works_in_a_preloaded_gevent_worker(
             return response.read()
 
     dev_node.put_guard(
-        'pause_scope = "call"\nrules = [{ id = "pay", effect = "ask", tools = ["pay"] }]'
+        'approvals.pause_scope = "call"\nrules = [{ id = "pay", effect = "ask", tools = ["pay"] }]'
     )
     (tmp_path / "app.py").write_text(APPLICATION.format(preload=preload))
     port, (spent, _) = free_port(), dev_node.balance()

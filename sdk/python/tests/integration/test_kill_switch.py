@@ -30,7 +30,7 @@ FRAMEWORKS = {
     "google_adk": "google-adk",
 }
 AGENTS_PER_FRAMEWORK = 4
-FREE_MODELS = 'model_prices = [{ model = "*", price = { input_usd = 0, output_usd = 0 } }]'
+FREE_MODELS = 'prices.model_prices = [{ model = "*", price = { input_usd = 0, output_usd = 0 } }]'
 ENVIRONMENTS = Path(sys.prefix).parent
 
 
@@ -85,7 +85,7 @@ class Agent:
 
 @pytest.fixture
 def agents(dev_node: DevNode) -> Iterator[list[Agent]]:
-    dev_node.cli("budget", "set", "org/acme", "unlimited")
+    dev_node.set_budget("org/acme", "unlimited")
     dev_node.put_guard(NO_LOOP_DETECTION)
     with ExitStack() as stack:
         yield [

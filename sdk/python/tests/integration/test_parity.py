@@ -51,7 +51,7 @@ def replay_on_cluster() -> list[Call]:
     cluster = ThreeNodeCluster()
     with ExitStack() as stack:
         stack.callback(cluster.stop)
-        cluster.cli("budget", "set", "org/acme", "1000")
+        cluster.set_budget("org/acme", "1000")
         cluster.put_guard((DATA / "guard.toml").read_text())
         clients = [
             stack.enter_context(

@@ -86,7 +86,7 @@ def test_next_process_reports_for_a_killed_agent(dev_node: DevNode, tmp_path: Pa
 
 
 def test_hold_expires_if_a_killed_agent_has_no_journal(dev_node: DevNode) -> None:
-    dev_node.put_guard("hold_ttl_seconds = 10")
+    dev_node.put_guard("calls.hold_ttl_seconds = 10")
     spent, held = dev_node.balance()
     assert run(dev_node, KILLED_AGENT, "").returncode == -9
     until(lambda: dev_node.balance() == (spent + Decimal("0.25"), held))

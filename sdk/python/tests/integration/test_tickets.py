@@ -24,7 +24,7 @@ from haltgate import AsyncHaltgate, Denied, Haltgate, Unavailable
 @pytest.fixture(scope="module")
 def dev() -> Iterator[DevNode]:
     with DevNode() as node:
-        node.put_guard("ticket_ttl_seconds = 300")
+        node.put_guard("calls.ticket_ttl_seconds = 300")
         # A new node rejects its own tickets until it has registered its signing key.
         until(lambda: node.cli("audit", "key", "list"))
         yield node

@@ -17,7 +17,7 @@ from support.polling import until
 
 from haltgate import AsyncHaltgate, Denied, Haltgate, Session
 
-GUARD = 'unresolved = "block"\ntools = [{ tool = "balance", read_only = true }]\n'
+GUARD = 'calls.unresolved = "block"\ntools = [{ tool = "balance", read_only = true }]\n'
 PAYING_AGENT = """
 import sys
 from haltgate import Haltgate
@@ -67,7 +67,7 @@ def test_killed_payment_blocks_writes_on_every_node(cluster: ThreeNodeCluster) -
         with client, client.session() as session:
             return [attempt(session, tool) for tool in tools]
 
-    cluster.put_guard(f"{GUARD}hold_ttl_seconds = 2")
+    cluster.put_guard(f"{GUARD}calls.hold_ttl_seconds = 2")
     kill_during_payment(cluster)
     until(lambda: states(cluster) == ["not_reported"])
     cluster.put_guard(GUARD)
@@ -143,7 +143,7 @@ def test_abort_cancels_only_one_call_and_charges_its_cost(dev: DevNode) -> None:
 def test_deadline_aborts_a_call(
     dev: DevNode, has_stream: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    dev.put_guard(f"{GUARD}call_deadline_seconds = 1")
+    dev.put_guard(f"{GUARD}calls.call_deadline_seconds = 1")
     with Haltgate(dev.url, api_key=dev.api_key, ca=dev.ca, timeout=60) as client:
         if not has_stream:
             monkeypatch.setattr(client, "_connect", None)

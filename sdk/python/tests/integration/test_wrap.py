@@ -150,7 +150,7 @@ def test_guard_limits_models_and_hosted_tools(
 def test_hold_outlasts_its_lifetime_while_the_response_runs(
     dev_node: DevNode, haltgate: Haltgate, server: ModelServer
 ) -> None:
-    dev_node.put_guard("hold_ttl_seconds = 8")
+    dev_node.put_guard("calls.hold_ttl_seconds = 8")
     server.script = Reply("A name.", gate=(gate := threading.Event()))
     with haltgate.session() as session:
         stream = session.wrap(claude(server)).messages.create(**SONNET, stream=True)

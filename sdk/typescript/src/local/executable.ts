@@ -66,7 +66,7 @@ export function findExecutable(): string {
 export function cleanEnvironment(): NodeJS.ProcessEnv {
   const variables = Object.entries(process.env);
   const isKept = (name: string) =>
-    !name.startsWith("HALTGATE_") || name === "HALTGATE_GUARD_RECORD_ARGUMENTS";
+    !name.startsWith("HALTGATE_") || name === "HALTGATE_GUARD_AUDIT_RECORD_ARGUMENTS";
   return Object.fromEntries(variables.filter(([name]) => isKept(name)));
 }
 

@@ -14,8 +14,10 @@ import { getEnvironmentData, isMainThread, setEnvironmentData } from "node:worke
 
 import { current, currentRun } from "./current.js";
 import { checkOptions, warn } from "../errors.js";
+import { abortBackgroundRequests } from "../models/background.js";
 import { checkProviders, type NamedProviders } from "../models/routes.js";
 import type { Session } from "../session.js";
+import { sessionTags, type Tags } from "../tags.js";
 import { type Approvals, askParent, chooseApprover } from "./approvals.js";
 import { DEFAULT_RULES } from "./default-rules.js";
 import { absolutePath } from "./executable.js";
@@ -33,7 +35,7 @@ import type { NodeAddress } from "./private-node.js";
 import { Run } from "./run.js";
 import { Runtime } from "./runtime.js";
 import { type GuardSources, numericLimits } from "./stored-guards.js";
-import { lowestBudget, setAgentBudget, tightenEnclosingRun } from "./totals.js";
+import { lowestBudget, refuseBudgetBehindProxy, setNodeBudget } from "./totals.js";
 
 /** The options of `run`. */
 export interface RunOptions extends LimitOptions {
@@ -42,6 +44,12 @@ export interface RunOptions extends LimitOptions {
    * Concurrent runs with the same key share one session, which ends with the last of them.
    */
   key?: string | undefined;
+  /**
+   * Up to 16 tags for all calls, such as `{ customer: "c-1042" }`. Budgets, reports and rules can
+   * use them, and they are written to the audit log. A run inherits the enclosing tags that it does
+   * not replace. In a worker thread, `init` keeps the tags of the parent's session.
+   */
+  tags?: Tags | undefined;
 }
 
 /** The options of `init`. */
@@ -72,6 +80,7 @@ export interface InitOptions extends RunOptions {
 /** What a worker thread needs to share the session in which it was started. */
 interface Inheritance {
   key: string;
+  tags: Tags | undefined;
   /** This is missing if the parent had not finished starting. */
   limits: Limits[] | undefined;
   isLocal: boolean;
@@ -82,7 +91,7 @@ interface Inheritance {
   providers: NamedProviders;
 }
 
-const RUN_OPTIONS = [...LIMIT_OPTIONS, "key"];
+const RUN_OPTIONS = [...LIMIT_OPTIONS, "key", "tags"];
 const INIT_OPTIONS = [
   ...RUN_OPTIONS,
   "approvals",
@@ -130,6 +139,7 @@ export async function init(options: InitOptions = {}): Promise<void> {
   const dataDir =
     options.dataDir === undefined ? undefined : absolutePath("dataDir", options.dataDir);
   const key = checkKey(options.key);
+  const tags = sessionTags(options.tags);
   const providers = checkProviders(options.providers ?? {});
   const sets = collectLimits(options);
   const limits = copyLimits(options.limits ?? {});
@@ -157,20 +167,20 @@ export async function init(options: InitOptions = {}): Promise<void> {
     const numbers = await Promise.all(guards.map((guard) => numericLimits(runtime.node!, guard)));
     const own = [...sessionSets, ...numbers.flat()];
     const stored = dataDir ? { dataDir, key: root.key } : undefined;
-    await setAgentBudget(runtime.node!, lowestBudget(own), stored);
+    await setNodeBudget(runtime.node!, lowestBudget(own), stored);
     return own;
   };
   const joinCluster = async () => {
     const own = await withGuardFile(sets, guardFile);
+    if (meterModels) refuseBudgetBehindProxy("init", own);
     root.joinTotals([], own);
-    await tightenEnclosingRun(runtime.transport, lowestBudget(own));
     return own;
   };
   const ready = stopped
     .then(() => (isLocal ? startLocal() : joinCluster()))
     .then((own) => (defaultRules ? [...own, DEFAULT_RULES] : own));
   const root: Run = activate(
-    new Run(runtime, isLocal && dataDir ? (key ?? "default") : key, ready),
+    new Run(runtime, { key: isLocal && dataDir ? (key ?? "default") : key, tags }, ready),
   );
   // A cluster limits the number of open sessions, so this one is ended at exit. A session with a
   // key stays open, because another process may share it.
@@ -209,20 +219,14 @@ export async function run(...args: unknown[]): Promise<unknown> {
   if (typeof fn !== "function") throw new TypeError("the last argument of run must be a function");
   checkOptions("run", options, RUN_OPTIONS);
   const [key, sets, parent] = [checkKey(options.key), collectLimits(options), currentRun()];
+  const tags = sessionTags(options.tags, parent.session.tags);
   const limits = Promise.all([parent.ready, withGuardFile(sets, options.guardFile)]);
   const ready = limits.then(([enclosing, own]) => {
-    if (!parent.runtime.isLocal && process.env.HALTGATE_PROXY_URL && lowestBudget(own) < Infinity) {
-      // Counting the requests in this session too would charge the agent and its organization twice.
-      throw new Error(
-        "a run cannot have its own budget inside `haltgate run` on a cluster, because the proxy " +
-          "charges all model calls to the command; give the budget to init, or start the program " +
-          "without `haltgate run`",
-      );
-    }
+    if (!parent.runtime.isLocal) refuseBudgetBehindProxy("a run", own);
     child.joinTotals(parent.totals, own);
     return [...enclosing, ...own];
   });
-  const child: Run = new Run(parent.runtime, key, ready);
+  const child: Run = new Run(parent.runtime, { key, tags }, ready);
   let isStreaming = false;
   try {
     await child.open();
@@ -258,6 +262,8 @@ export async function shutdown(): Promise<void> {
   current.root = undefined;
   if (root?.runtime.metersModels) interceptFetch({ isPermanent: false });
   const stop = async (run: Run) => {
+    // Their reports must arrive before the node stops.
+    abortBackgroundRequests();
     await Promise.allSettled([run.ready, run.end()]);
     await run.runtime.stop();
   };
@@ -308,6 +314,7 @@ function activate(root: Run): Run {
       const { key, limits } = run;
       return {
         key,
+        tags: run.session.tags,
         limits,
         isLocal,
         node,
@@ -332,7 +339,7 @@ function joinParent(parent: Inheritance, ownLimits: Promise<Limits[]>): Run {
     if (parent.limits) return [...parent.limits, ...own];
     throw new Error("this worker was started too early; await haltgate.init() before starting it");
   });
-  return new Run(runtime, parent.key, limits, true);
+  return new Run(runtime, parent, limits, true);
 }
 
 function endAtExit(session: Session): void {

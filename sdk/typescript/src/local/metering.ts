@@ -80,7 +80,10 @@ function metered(original: Fetch): Fetch {
 function selectMeter(method: string, address: string, headers: string) {
   const owner = currentOwner();
   if (owner && !owner.adapter) return undefined;
-  const kind = meteredSession() && classify(method, address, headers);
+  const session = meteredSession();
+  // A request that only the proxy counts needs nothing but the tags.
+  if (!session || (isOnlyForProxy(address) && !session.tags)) return undefined;
+  const kind = classify(method, address, headers);
   if (!kind) return undefined;
   // Other runtimes implement these modules differently.
   if (kind === "unknown" || process.versions.bun || process.versions.deno)
@@ -91,7 +94,7 @@ function selectMeter(method: string, address: string, headers: string) {
 
 function onRequest(method: string, address: string, headers: string): void {
   const runtime = current.root?.runtime;
-  if (!runtime?.metersModels || currentOwner()) return;
+  if (!runtime?.metersModels || currentOwner() || isOnlyForProxy(address)) return;
   const kind = classify(method, address, headers);
   if (!kind) return;
   const advice =
@@ -110,6 +113,10 @@ function onRequest(method: string, address: string, headers: string): void {
   );
 }
 
+function isOnlyForProxy(address: string): boolean {
+  return URL.canParse(address) && isProxied(address) && !current.root?.runtime.isLocal;
+}
+
 /**
  * Classifies a request without reading its body. It is `billable` if `init` must count or refuse it,
  * and `unknown` if it has an unknown path on a host that also serves other things than models.
@@ -117,7 +124,6 @@ function onRequest(method: string, address: string, headers: string): void {
 function classify(method: string, address: string, headers: string) {
   const runtime = current.root?.runtime;
   if (!runtime || method === "CONNECT" || !URL.canParse(address)) return undefined;
-  if (isProxied(address) && !runtime.isLocal) return undefined;
   const url = new URL(address);
   const named = proxiedProvider(address) ?? namedProvider(runtime.providers, url);
   const own = providerOfHost(url.hostname);

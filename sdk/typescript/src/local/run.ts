@@ -5,6 +5,7 @@ import { isDeepStrictEqual } from "node:util";
 import { newId } from "../channel.js";
 import { Denied, Unavailable, unavailable, warn } from "../errors.js";
 import type { Session } from "../session.js";
+import type { Tags } from "../tags.js";
 import type { PendingApproval } from "../verdict.js";
 import { DEFAULT_RULES } from "./default-rules.js";
 import type { Limits } from "./limits.js";
@@ -30,7 +31,7 @@ export class Run {
   /** `ready` resolves to the sets of limits when the node is running. Calls wait for it. */
   constructor(
     readonly runtime: Runtime,
-    key: string | undefined,
+    { key, tags }: { key: string | undefined; tags: Tags | undefined },
     readonly ready: Promise<Limits[]>,
     /** Whether this is a worker thread's view of a session that its parent will end. */
     readonly isInherited = false,
@@ -39,6 +40,7 @@ export class Run {
     this.#hasCallerKey = key !== undefined;
     this.session = runtime.client.session({
       key: this.key,
+      tags,
       wait: runtime.approver || !runtime.isLocal ? UNTIL_EXPIRY_MS : 0,
       onApproval: (approval) => this.#present(approval),
     });
@@ -113,7 +115,7 @@ export class Run {
     // disable a later rule for `tool.unlisted`.
     const rank = (limits: Limits) => Number(isDeepStrictEqual(limits, DEFAULT_RULES));
     for (const limits of sets.toSorted((a, b) => rank(a) - rank(b))) {
-      const body = JSON.stringify({ session_key: this.key, limits });
+      const body = JSON.stringify({ session_key: this.key, limits, tags: this.session.tags });
       try {
         await this.runtime.transport.send({ method: "POST", path: "/v1/sessions", body }, () => {});
       } catch (error) {

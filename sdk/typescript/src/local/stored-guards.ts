@@ -10,6 +10,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 
 import { isRecord } from "../json.js";
+import { GUARD_TABLES } from "./guard-tables.js";
 import { type Limits, withMaxRepeats } from "./limits.js";
 import { administer, type NodeAddress } from "./private-node.js";
 
@@ -38,7 +39,7 @@ export async function storeGuards(node: NodeAddress, sources: GuardSources): Pro
   const limits = withMaxRepeats(sources.limits, maxRepeats);
   const guards = Object.keys(limits).length > 0 ? [limits] : [];
   if (guards.length > 0) {
-    await guardCommand(node, ["set", LIMITS_SCOPE], toml(limits), "invalid limits");
+    await guardCommand(node, ["set", LIMITS_SCOPE], fileText(limits), "invalid limits");
   }
   if (guardFile === undefined) return guards;
 
@@ -51,7 +52,7 @@ export async function storeGuards(node: NodeAddress, sources: GuardSources): Pro
   const stored = await put(text.replace(/^version *= *\d+/m, ""));
   const guard = filter(stored, (key) => key !== "scope" && key !== "version");
   if (maxRepeats && "max_repeat_calls" in guard) {
-    await put(toml({ ...guard, max_repeat_calls: maxRepeats }));
+    await put(fileText({ ...guard, max_repeat_calls: maxRepeats }));
   }
   // In a guard file, zero means that there is no limit.
   return [...guards, filter(guard, (_, value) => value !== 0)];
@@ -68,7 +69,7 @@ export async function numericLimits(node: NodeAddress, guard: Limits): Promise<L
   const numbers = filter(guard, (key, v) => typeof v === "number" && key !== "max_repeat_calls");
   while (Object.keys(numbers).length > 0 && guard.mode !== "observe") {
     try {
-      return [await guardCommand(node, ["limits"], toml(numbers), "invalid limits")];
+      return [await guardCommand(node, ["limits"], fileText(numbers), "invalid limits")];
     } catch (error) {
       const refused = /limits\.(\w+)\W+cannot be set/.exec((error as Error).message)?.[1];
       if (!refused || !(refused in numbers)) throw error;
@@ -94,6 +95,18 @@ async function guardCommand(node: NodeAddress, args: string[], text: string, pro
 
 function filter(table: Limits, keeps: (key: string, value: unknown) => boolean) {
   return Object.fromEntries(Object.entries(table).filter(([key, value]) => keeps(key, value)));
+}
+
+/** Formats flat limits as a guard file, which has most keys in tables. */
+function fileText(limits: Limits): string {
+  const file = filter(limits, (key) => !Object.hasOwn(GUARD_TABLES, key));
+  for (const [key, table] of Object.entries(GUARD_TABLES)) {
+    if (table in limits && table !== "breakers") {
+      throw new Error(`invalid limits: move the keys of \`${table}\` to the top level`);
+    }
+    if (key in limits) file[table] = { ...(file[table] as Limits), [key]: limits[key] };
+  }
+  return toml(file);
 }
 
 function toml(table: Limits, separator = "\n"): string {

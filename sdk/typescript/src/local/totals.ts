@@ -1,8 +1,8 @@
 /**
  * Makes the budgets of `init` and of enclosing runs apply to the runs inside them.
  *
- * Each run is a session of its own. On a private node, the budget of `init` is also the limit of the
- * agent's account, which all sessions draw on. For every other enclosing budget, a `Total` adds up
+ * Each run is a session of its own. On a private node, the budget of `init` is also the node's
+ * budget `total`, which all sessions draw on. For every other enclosing budget, a `Total` adds up
  * what the inner sessions have used, and a call that the cluster has allowed is taken back if it
  * does not fit.
  */
@@ -10,15 +10,13 @@
 import { readFile, rename, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 
-import { object, parseObject } from "../models/json.js";
 import type { Session } from "../session.js";
-import type { Transport } from "../transport.js";
 import { formatDollars, toNanos } from "../units.js";
 import type { Limits } from "./limits.js";
 import { administer, type NodeAddress } from "./private-node.js";
 
-const AGENT_SCOPE = "org/local/agent/app";
-// The file in a data directory that has the agent's spending at the first use of each key.
+const NODE_BUDGET = "org/local/budget/total";
+// The file in a data directory that has the node's spending at the first use of each key.
 const STARTS_FILE = "budget-starts.json";
 
 /** What a session has neither spent nor reserved, in nano-USD. */
@@ -107,13 +105,13 @@ export function lowestBudget(sets: Limits[]): number {
 }
 
 /** Limits the total of all sessions on a private node. In a data directory, each key has a total. */
-export async function setAgentBudget(
+export async function setNodeBudget(
   node: NodeAddress,
   budget: number,
   stored: { dataDir: string; key: string } | undefined,
 ): Promise<void> {
   const set = (limit: string) =>
-    administer<{ spent: string }>(node, "budget", "set", AGENT_SCOPE, limit);
+    administer<{ spent: string }>(node, "budget", "set", NODE_BUDGET, limit);
   let start = "0";
   if (stored) {
     const file = join(stored.dataDir, STARTS_FILE);
@@ -132,20 +130,13 @@ export async function setAgentBudget(
   if (budget < Infinity) await set(formatDollars(toNanos(start) + toNanos(budget.toFixed(9))));
 }
 
-/** Lowers the budget of an enclosing `haltgate run` on a cluster, whose proxy meters this program. */
-export async function tightenEnclosingRun(transport: Transport, budget: number): Promise<void> {
-  const path = process.env.HALTGATE_RUN;
-  if (!path || budget === Infinity) return;
-  try {
-    const { session_key, cluster } = parseObject((await readFile(path, "utf8")).split("\n")[0]!);
-    if (!cluster) throw new Error("that command uses a local node, and this program a cluster");
-    const body = JSON.stringify({ session_key, limits: { budget_usd: budget } });
-    await transport.send({ method: "POST", path: "/v1/sessions", body }, () => {});
-  } catch (error) {
-    throw new Error(
-      `cannot add the budget of init to the enclosing \`haltgate run\` (${object(error).message}); ` +
-        "remove that budget, and set the option --budget of that command",
-      { cause: error },
-    );
-  }
+/** Throws for a budget inside `haltgate run`, whose session on a cluster has the model calls. */
+export function refuseBudgetBehindProxy(owner: string, sets: Limits[]): void {
+  if (!process.env.HALTGATE_PROXY_URL || lowestBudget(sets) === Infinity) return;
+  // Counting the requests in this session too would charge the agent and its organization twice.
+  throw new Error(
+    `${owner} cannot have its own budget inside \`haltgate run\` on a cluster, because the proxy ` +
+      "charges all model calls to the command; start the program without that command, or give " +
+      "the budget to the agent with `haltgate budget set`",
+  );
 }

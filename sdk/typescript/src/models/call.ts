@@ -70,7 +70,10 @@ export interface ModelCallOptions {
   hostedTools?: readonly string[] | undefined;
   /** Upper estimates of other billed units, such as `web_searches`. */
   usageDetails?: Readonly<Record<string, number>> | undefined;
-  /** Up to 32 key-value pairs that policy rules can match. */
+  /**
+   * Up to 32 key-value pairs for rules, budgets and reports. They are written to the audit log, and
+   * cannot override the session's tags.
+   */
   tags?: Readonly<Record<string, string>> | undefined;
   /** How long to wait for an approver. The default is the `wait` of the session. */
   wait?: Wait | undefined;

@@ -1,5 +1,6 @@
 /** The arguments of one call of `fetch`, in a form that can be read and then sent. */
 
+import { setTagsHeader, type Tags } from "../tags.js";
 import { type Json, object } from "./json.js";
 import type { RequestBody } from "./request.js";
 
@@ -43,6 +44,12 @@ export class HttpRequest {
 
   read(): Promise<RequestBody> {
     return (this.#body ??= this.#read());
+  }
+
+  /** Adds tags to a request that goes to the proxy of `haltgate run`. */
+  addTags(tags: Tags): void {
+    setTagsHeader(this.headers, tags);
+    this.init = this.#options;
   }
 
   /** Returns the options of `fetch` with another signal, and with another body if there is one. */

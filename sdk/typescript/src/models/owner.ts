@@ -9,14 +9,16 @@ import { AsyncLocalStorage } from "node:async_hooks";
 
 import type { Denied } from "../errors.js";
 import { shared } from "../shared.js";
+import type { Tags } from "../tags.js";
 import type { ModelCall, ModelCallOptions } from "./call.js";
 
 /** The members of `Session` that metering uses. */
 export interface MeteringSession {
   readonly halted: string | undefined;
   readonly isPrivate: boolean;
+  readonly tags?: Tags | undefined;
   modelCall(model: string, options: ModelCallOptions): Promise<ModelCall>;
-  checkToolModel(model: string, options: ModelCallOptions): Promise<void>;
+  checkOtherModel(model: string, options: ModelCallOptions): Promise<void>;
 }
 
 /** A request that a framework is about to send, as its adapter knows it. */

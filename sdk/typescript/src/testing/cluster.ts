@@ -19,9 +19,9 @@ export const SHORT_TTL_GUARD = "conformance-short-ttl";
 
 const LARGE_AMOUNT = "has(args.amount) && args.amount > 100";
 const RULES = `
-agents = ["*"]
+access.agents = ["*"]
 max_repeat_calls = 0
-pause_scope = "call"
+approvals.pause_scope = "call"
 rules = [
   { id = "banned", effect = "deny", tools = ["banned", "*.banned"] },
   { id = "gated", effect = "ask", tools = ["gated*", "*.gated*"] },
@@ -57,7 +57,7 @@ export class Cluster {
     const cluster = new Cluster(binary, directory, shell, socket, apiKey);
     try {
       if (output.done) throw new Error(`\`${binary} dev\` failed to start; see its error output`);
-      await cluster.cli("admin", "budget", "set", "org/acme", "unlimited");
+      await cluster.cli("admin", "budget", "set", "total", "unlimited", "--org=acme");
       await cluster.putGuard(GUARD, 300);
       await cluster.putGuard(SHORT_TTL_GUARD, 3);
       return cluster;
@@ -79,12 +79,11 @@ export class Cluster {
     return this.cli("admin", "kill", "engage", `session/${session}`, "--reason", "conformance");
   }
 
-  /** Gives a session a meter of `limit` tokens. */
-  async capTokens(session: string, limit: number): Promise<void> {
-    const scope = `session/${session}`;
-    await this.cli("admin", "budget", "set", scope, "unlimited");
-    const options = ["--unit", "tokens", "--period", "total"];
-    await this.cli("admin", "budget", "meter", "set", scope, "cap", `${limit}`, ...options);
+  /** Returns new tags, whose calls have a budget of `limit` tokens. */
+  async capTokens(limit: number): Promise<Record<string, string>> {
+    const options = ["--org=acme", "--unit=tokens", "--where=tag:capped=yes", "--each=tag:trial"];
+    await this.cli("admin", "budget", "set", "conformance", `${limit}`, ...options);
+    return { capped: "yes", trial: crypto.randomUUID() };
   }
 
   /** Stops the node and deletes its directory. */
@@ -96,7 +95,7 @@ export class Cluster {
 
   private async putGuard(name: string, approvalTtlSeconds: number): Promise<void> {
     const file = join(this.directory, `${name}.toml`);
-    await writeFile(file, `approval_ttl_seconds = ${approvalTtlSeconds}${RULES}`);
+    await writeFile(file, `approvals.approval_ttl_seconds = ${approvalTtlSeconds}${RULES}`);
     await this.cli("admin", "guard", "set", `org/acme/guard/${name}`, file);
   }
 

@@ -26,8 +26,8 @@ export async function metering(target: Target): Promise<void> {
 
 export async function modelBudget(target: Target): Promise<void> {
   for (const stream of [false, true]) {
-    const { modelCalls } = await target.trial(async (trial) => {
-      await trial.capTokens(TOKEN_CAP);
+    const tags = await target.cluster.capTokens(TOKEN_CAP);
+    const { modelCalls } = await target.trial({ tags }, async (trial) => {
       for (let amount = 1; amount <= 5 && !trial.error; amount++) {
         await trial.run([["free", amount]], { stream });
       }

@@ -58,7 +58,7 @@ const CHECKS: Record<string, Check> = {
   "metering": [model.metering,
     "The tokens of each model call are reported once, whether or not it is streamed."],
   "model-budget": [model.modelBudget,
-    "A token meter lowers the output limit, and ends the run before it is exceeded.",
+    "A token budget lowers the output limit, and ends the run before it is exceeded.",
     "output limit"],
   "model-halt": [model.modelHalt,
     "After a halt, no model call starts, and the run ends with `RunStopped`."],

@@ -39,6 +39,8 @@ export interface RunOptions
 }
 
 interface TrialOptions {
+  /** The tags of the session. */
+  tags?: Record<string, string>;
   /** Whether approval requests expire after three seconds. */
   shortTtl?: boolean;
   /** The client's timeout. */
@@ -95,12 +97,12 @@ export class Trial {
 
   constructor(
     private readonly target: Target,
-    { shortTtl, timeoutMs = 20_000 }: TrialOptions,
+    { shortTtl, tags, timeoutMs = 20_000 }: TrialOptions,
   ) {
     const { socket, apiKey } = (this.cluster = target.cluster);
     const { fetch } = (this.recorder = new Recorder());
     this.client = new Haltgate({ endpoints: `unix://${socket}`, apiKey, timeoutMs, fetch });
-    this.session = this.client.session({ guard: shortTtl ? SHORT_TTL_GUARD : GUARD });
+    this.session = this.client.session({ guard: shortTtl ? SHORT_TTL_GUARD : GUARD, tags });
     this.tools = new Tools(target.driver);
   }
 
@@ -152,12 +154,6 @@ export class Trial {
   /** Engages the kill switch for this session, which must already be registered. */
   halt(): Promise<void> {
     return this.cluster.halt(this.session.id);
-  }
-
-  /** Registers this session, and gives it a meter of `limit` tokens. */
-  async capTokens(limit: number): Promise<void> {
-    await this.session.open();
-    await this.cluster.capTokens(this.session.id, limit);
   }
 
   /** Fails the check unless exactly these executions happened, in any order. */

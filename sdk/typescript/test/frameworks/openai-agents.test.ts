@@ -150,21 +150,24 @@ trialTest(
   },
 );
 
-trialTest("a response that the budget cuts short ends the run", async (trial) => {
-  await trial.capTokens(2_000);
-  const fetch = async (_: unknown, init?: RequestInit) => {
-    const { model, max_output_tokens: limit } = JSON.parse(init?.body as string);
-    assert.ok(limit < 2_000);
-    const usage = { input_tokens: 10, output_tokens: limit };
-    return Response.json({ id: "r", model, status: "incomplete", output: [], usage });
-  };
-  const model = new agents.OpenAIResponsesModel(
-    new OpenAI({ apiKey: "-", fetch }) as any,
-    "gpt-4o",
-  );
-  const agent = guard(new Agent({ name: "a", model }), { session: trial.session });
-  await assert.rejects(runner().run(agent, "go"), RunStopped);
-});
+trialTest(
+  "a response that the budget cuts short ends the run",
+  async (trial) => {
+    const fetch = async (_: unknown, init?: RequestInit) => {
+      const { model, max_output_tokens: limit } = JSON.parse(init?.body as string);
+      assert.ok(limit < 2_000);
+      const usage = { input_tokens: 10, output_tokens: limit };
+      return Response.json({ id: "r", model, status: "incomplete", output: [], usage });
+    };
+    const model = new agents.OpenAIResponsesModel(
+      new OpenAI({ apiKey: "-", fetch }) as any,
+      "gpt-4o",
+    );
+    const agent = guard(new Agent({ name: "a", model }), { session: trial.session });
+    await assert.rejects(runner().run(agent, "go"), RunStopped);
+  },
+  { tokenCap: 2_000 },
+);
 
 trialTest("the CommonJS build of the SDK is guarded", async ({ session, recorder }) => {
   const sdk: typeof agents = createRequire(import.meta.url)("@openai/agents");

@@ -37,7 +37,7 @@ AXE = os.environ.get("AXE", "")
 DESKTOP, PHONE = (1280, 800), (360, 740)
 # A guard (a set of rules) under which every call needs approval. A waiting call does not block the
 # rest of its session, and calls may repeat.
-ALWAYS_REQUIRE_APPROVAL = 'hitl_mode = "always"\npause_scope = "call"\nmax_repeat_calls = 0\n'
+ALWAYS_REQUIRE_APPROVAL = 'approvals.hitl_mode = "always"\napprovals.pause_scope = "call"\nmax_repeat_calls = 0\n'
 BUILD_DIRECTORY = tempfile.TemporaryDirectory()
 
 
@@ -59,7 +59,7 @@ class Cluster(ThreeNodeCluster):
         super().__init__(settings)
         self.id_counter = count(1)
         self.agents = ThreadPoolExecutor(32)
-        self.cli("budget", "set", "org/acme", "500.00")
+        self.cli("budget", "set", "total", "--org=acme", "500.00")
         self.put_guard(ALWAYS_REQUIRE_APPROVAL)
 
     def __enter__(self) -> Self:

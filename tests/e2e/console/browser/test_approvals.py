@@ -67,8 +67,8 @@ def test_approval_shows_the_working_directory(cluster: Cluster, signed_in: OpenP
 
 def test_two_leads_review_a_proposal_vote_and_revoke(cluster: Cluster, signed_in: OpenPage) -> None:
     (cluster.directory / "levels.toml").write_text(
-        'agents = ["*"]\ntools = [{ tool = "deploy", level = 3 }]\n'
-        'levels = [{ level = 3, approvers = 2, eligible = ["approver/lead-*"] }]'
+        'access.agents = ["*"]\ntools = [{ tool = "deploy", level = 3 }]\n'
+        'risk.levels = [{ level = 3, approvers = 2, eligible = ["approver/lead-*"] }]'
     )
     cluster.shell("haltgate guard set org/acme/guard/levels levels.toml").check_returncode()
     proposal = {"purpose": "Fix the <b>outage</b>.", "evidence": [{"request_id": "unknown"}]}
@@ -182,7 +182,7 @@ def test_request_that_expires_while_displayed_cannot_be_approved(
     cluster: Cluster, signed_in: OpenPage
 ) -> None:
     live_page, static_page = signed_in("approver"), signed_in("approver", script=False)
-    cluster.put_guard(f"{ALWAYS_REQUIRE_APPROVAL}approval_ttl_seconds = 8")
+    cluster.put_guard(f"{ALWAYS_REQUIRE_APPROVAL}approvals.approval_ttl_seconds = 8")
     response = cluster.submit_call("brief")
     live_page.get_by_role("link", name="brief").click()
     cluster.put_guard(ALWAYS_REQUIRE_APPROVAL)

@@ -31,7 +31,11 @@ PAGES = [
     "/stop",
     "/sessions",
     "/sessions?status=active",
+    "/sessions?status=tripped",
+    "/stop/choose",
+    "/spend",
     "/budgets",
+    "/budgets/show?id=org/acme/budget/total",
     "/guards",
     "/guards/edit?scope=org/acme",
     "/audit",
@@ -272,6 +276,23 @@ def test_guard_can_be_previewed_saved_and_checked(cluster: Cluster, signed_in: O
     page.get_by_role("button", name="Save guard").click()
     expect(page.get_by_text("The guard for org/acme/agent/bot-2 was saved.")).to_be_visible()
     assert "max_total_calls = 7" in cluster.shell("haltgate guard show org/acme/agent/bot-2").stdout
+
+
+def test_guard_is_shown_as_written_and_resolved_on_request(
+    cluster: Cluster, signed_in: OpenPage
+) -> None:
+    scope, text = "org/acme/agent/written", "# Reviewed by Ada.\nextends = ['team']\n"
+    page = signed_in("admin")
+    page.goto(f"{cluster.url}/console/guards/edit?scope={scope}")
+    page.get_by_label("Guard file").fill(text)
+    for version in 1, 2:
+        page.locator("[name=justification]").fill("a trial")
+        page.get_by_role("button", name="Save guard").click()
+        expect(page.get_by_label("Guard file")).to_have_value(f"version = {version}\n{text}")
+    page.get_by_role("button", name="Show resolved").click()
+    expect(page.get_by_text("[[rules]]")).to_be_visible()
+    assert cluster.shell(f"haltgate guard show {scope}").stdout.endswith(text)
+    assert "[[rules]]" in cluster.shell(f"haltgate guard show {scope} --resolved").stdout
 
 
 def test_audit_page_filters_by_session_and_verifies_entries(

@@ -24,7 +24,7 @@ def cluster() -> Iterator[Cluster]:
 def client(cluster: Cluster) -> Iterator[Haltgate]:
     cluster.put_guard(
         """
-        levels = [{ level = 3, points = 50, approvers = 2 }]
+        risk.levels = [{ level = 3, points = 50, approvers = 2 }]
         rules = [{ id = "release", effect = "note", tools = ["deploy"], points = 56 }]
         """
     )
@@ -46,9 +46,9 @@ def test_guard_put_warns_about_implicit_denials_and_summarizes_presets(cluster: 
 
 
 def test_meter_and_report_commands_explain_mistakes(cluster: Cluster) -> None:
-    meter = "org/acme refunds 10 --period day --tool refund --argument args.amount"
-    assert "`--argument amount`" in cluster.shell(f"haltgate budget meter set {meter}").stderr
-    assert "deleted" in cluster.shell("haltgate budget meter delete org/acme refunds").stdout
+    budget = "refunds 10/day --org acme --where tool=refund --argument args.amount"
+    assert "`--argument amount`" in cluster.shell(f"haltgate budget set {budget}").stderr
+    assert "deleted" in cluster.shell("haltgate budget delete refunds --org acme").stdout
     report = "haltgate audit report soc2 a.jsonl --keys k.json --out r.pdf"
     assert "only as HTML or JSON" in cluster.shell(report).stderr
 
@@ -88,7 +88,7 @@ def test_parent_and_ended_child_link_to_each_other(
 def test_stop_page_shows_circuits_and_detectors(
     cluster: Cluster, client: Haltgate, signed_in: OpenPage
 ) -> None:
-    cluster.put_guard('max_total_calls = 1\ntrip_policy = "every_denial"')
+    cluster.put_guard('max_total_calls = 1\nbreakers.trip_policy = "every_denial"')
     session = client.session("looping")
     until(lambda: session.ask("read", {}).reason == "circuit_open")
     token = cluster.cli("access", "token", "issue", "fraud", "--role=detector", "--org=acme")

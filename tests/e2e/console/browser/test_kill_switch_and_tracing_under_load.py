@@ -80,7 +80,7 @@ def background_load(cluster: Cluster, **headers: str) -> Iterator[list[Call]]:
             calls.append(Call(started, time.monotonic() - started, verdict))
 
     cluster.put_guard(NO_LOOP_DETECTION)
-    cluster.cli("budget", "set", "org/acme", "unlimited")
+    cluster.cli("budget", "set", "total", "--org=acme", "unlimited")
     agents = [cluster.agents.submit(agent, index) for index in range(AGENTS)]
     try:
         yield calls

@@ -15,7 +15,7 @@ def test_aborted_call_blocks_its_agent_until_it_is_reconciled(signed_in: OpenPag
         return cluster.send({"session_key": "run", "tool": "pay", "params": {}}, id).result(30)
 
     with Cluster() as cluster:
-        cluster.put_guard('unresolved = "block"')
+        cluster.put_guard('calls.unresolved = "block"')
         page = signed_in("operator", on_cluster=cluster)
         page.goto(f"{cluster.url}/console/sessions/{pay('first')['session']}")
         page.get_by_text("Abort", exact=True).click()

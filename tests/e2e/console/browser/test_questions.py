@@ -19,7 +19,7 @@ from e2e.console.browser.console_harness import Cluster, OpenPage
 
 pytestmark = pytest.mark.suite("console")
 
-GUARD = """record_arguments = "all"
+GUARD = """audit.record_arguments = "all"
 rules = [
   { id = "large-refund", tools = ["refund"], effect = "ask" },
   { id = "keep-customers", tools = ["delete_customer"], message = "Close the account instead." },
@@ -43,7 +43,7 @@ def history() -> Iterator[Cluster]:
             urlopen(request, context=ssl.create_default_context(cafile=cluster.ca)).close()
 
         cluster.put_guard(GUARD)
-        cluster.cli("budget", "set", "org/acme/agent/bot-1", "10.00")
+        cluster.cli("budget", "set", "bot-1", "--org=acme", "--where=agent=bot-1", "10.00")
         call("summarize", order="A-1042")
         report("summarize", cost="7.50", model="claude-sonnet-4-5")
         assert call("delete_customer", id=88)["verdict"] == "DENY"
@@ -101,7 +101,7 @@ def test_which_budget_will_run_out_first(overview: Page) -> None:
 
 
 def test_overdrawn_budget_is_announced_on_the_overview(history: Cluster, overview: Page) -> None:
-    history.cli("budget", "set", "org/acme/agent/bot-1", "4.30")
+    history.cli("budget", "set", "bot-1", "--org=acme", "--where=agent=bot-1", "4.30")
     overview.reload()
-    history.cli("budget", "set", "org/acme/agent/bot-1", "10.00")
-    expect(overview.get_by_text("bot-1 is overdrawn by $3.20")).to_be_visible()
+    history.cli("budget", "set", "bot-1", "--org=acme", "--where=agent=bot-1", "10.00")
+    expect(overview.get_by_text("Overdrawn by $3.20")).to_be_visible()

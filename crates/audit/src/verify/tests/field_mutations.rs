@@ -94,6 +94,9 @@ pub(crate) const MUTATIONS: &[(&str, Signed, Mutation)] = &[
     ("authenticated_by_node", Signed::No, |entry| {
         entry.authenticated_by_node.push('x')
     }),
+    ("attribution", Signed::No, |entry| {
+        entry.attribution = Some("team=x".to_owned())
+    }),
     ("credential_id", Signed::No, |entry| entry.credential_id.push('x')),
     ("signed_command", Signed::No, |entry| {
         entry.signed_command.get_or_insert_default().push('x')

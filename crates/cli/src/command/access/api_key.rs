@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use crate::args::{ApiKey, IssueApiKey, Output};
 use crate::error::CliError;
 
-const COLUMNS: &str = "id identity agents issued_at issued_by expires_at shared_sessions";
+const COLUMNS: &str =
+    "id label identity agents team user tags issued_by last_used_at expires_at shared_sessions";
 
 pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
     match command {
@@ -17,6 +18,10 @@ pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
                 remote,
                 identity,
                 agents,
+                team,
+                user,
+                tag,
+                label,
                 ttl,
                 shared_sessions,
             } = args;
@@ -24,6 +29,10 @@ pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
                 request_id: request_id(),
                 identity,
                 agents,
+                team: team.unwrap_or_default(),
+                user: user.unwrap_or_default(),
+                tags: tag.into_iter().collect(),
+                label: label.unwrap_or_default(),
                 ttl_seconds: u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX),
                 shared_sessions,
             };
@@ -58,8 +67,12 @@ pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
 }
 
 fn row(key: &admin::Credential) -> Value {
+    let mut tags = Vec::from_iter(key.tags.iter().map(|(name, value)| format!("{name}={value}")));
+    tags.sort();
     json!({
         "id": key.key_id, "identity": key.identity, "agents": key.agents, "issued_at_ns": key.issued_at_ns,
         "issued_by": key.issued_by, "expires_at_ns": key.expires_at_ns, "shared_sessions": key.shared_sessions,
+        "label": key.label, "team": key.team, "user": key.user, "tags": tags,
+        "last_used_at_ns": (key.last_used_at_ns > 0).then_some(key.last_used_at_ns),
     })
 }

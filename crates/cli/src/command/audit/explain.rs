@@ -13,7 +13,7 @@ use haltgate_decision::session_labels::Findings;
 use haltgate_decision::{Rule, hex};
 use haltgate_state_machine::Guard;
 use haltgate_terminal::output::{self, Style};
-use haltgate_wire::guard_config::guard_config;
+use haltgate_wire::guard_config::{file, guard_config};
 use serde_json::{Value, json};
 
 use crate::args::{Explain, Output};
@@ -59,11 +59,11 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
         labels: metadata.labels,
         ..Findings::default()
     };
-    // R5, R5b, Q1 and Q2 are the built-in rules that check the budget accounts (see
+    // R5, R5b, Q1 and Q2 are the built-in rules that check the budgets (see
     // docs/internals/specification.md).
-    let explanation = decision.map(|decision| match (decision.rule, facts.get("exceeded_meter")) {
+    let explanation = decision.map(|decision| match (decision.rule, facts.get("exceeded_budget")) {
         (Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2, Some(_)) => {
-            "The call exceeds a meter, and possibly a budget; see `exceeded meter` below."
+            "The call exceeds a budget; see `exceeded budget` below."
         }
         _ => decision.reason.explanation(),
     });
@@ -104,7 +104,7 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     match guard {
         _ if output == Output::Json => {}
         Some(guard) => {
-            let text = toml::to_string(&guard).map_err(CliError::failure)?;
+            let text = file::format(&guard).map_err(CliError::failure)?;
             output::outln!("\n{}", text.trim_end());
         }
         None if entry.facts.is_none() => output::outln!("\nThis entry has no recorded facts."),

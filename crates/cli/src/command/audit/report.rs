@@ -5,7 +5,7 @@ use haltgate_local_node::files::AtomicFile;
 use haltgate_terminal::output::outln;
 use serde_json::json;
 
-use crate::args::{Framework, Output, ReportAudit};
+use crate::args::{Framework, Output, RemoteArgs, ReportAudit};
 use crate::error::{CliError, file_error};
 
 pub async fn run(args: ReportAudit, output: Output) -> Result<(), CliError> {
@@ -19,7 +19,22 @@ pub async fn run(args: ReportAudit, output: Output) -> Result<(), CliError> {
                 .with_hint("write an .html file, and print it to PDF in a browser"),
         );
     }
+    let (mut organization, mut remote) = (args.only_organization, None);
+    if args.export.is_none() && args.archive.is_none() {
+        let own = args
+            .remote
+            .as_ref()
+            .and_then(RemoteArgs::own_organization)
+            .map(|id| id.to_string());
+        if own.is_none() || args.checkpoint.is_some() || organization.is_some() && organization != own {
+            return Err(CliError::usage("pass an export, --archive or both").with_hint(
+                "without them, an organization's auditor can report on that organization, using --keys",
+            ));
+        }
+        (organization, remote) = (own, args.remote.as_ref().map(RemoteArgs::connect).transpose()?);
+    }
     let options = Options {
+        organization,
         framework: match args.framework {
             Framework::Soc2 => report::Framework::Soc2,
             Framework::Iso27001 => report::Framework::Iso27001,
@@ -36,7 +51,7 @@ pub async fn run(args: ReportAudit, output: Output) -> Result<(), CliError> {
         archive: args.archive,
         first_entry: args.first_entry,
     };
-    let report = report::build(&options).await?;
+    let report = report::build(&options, remote.as_ref()).await?;
     let Some(path) = &args.out else {
         match output {
             Output::Json => output.summary(json!(report), ""),

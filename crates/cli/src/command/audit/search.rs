@@ -99,11 +99,16 @@ fn request(args: &SearchAudit) -> Result<proto::AuditSearchRequest, CliError> {
         reason: text(&args.reason),
         kind: text(&args.kind),
         approval_id: text(&args.approval),
+        attributes: args.attributes.clone(),
         oldest_first: args.oldest,
         ..Default::default()
     };
     haltgate_wire::audit_search::search(&request).map_err(|error| {
-        let option = error.field.trim_end_matches("_id").trim_end_matches("_ns");
+        let option = error
+            .field
+            .trim_end_matches("_id")
+            .trim_end_matches("_ns")
+            .replace("attributes", "where");
         CliError::usage(format!("--{option} {}", error.reason))
     })?;
     Ok(request)

@@ -1,10 +1,11 @@
 //! `haltgate status`: shows one node's state and the problems of the cluster as a whole.
 //!
 //! The first node that responds reports its own state and its view of the members. Unless `--local`
-//! is given, the command also queries the other nodes for their warnings, and lists active halts
-//! and tripped circuit breakers. `haltgate status check` reports the same problems. A user who
-//! belongs to an organization gets a summary of that organization instead.
+//! is given, the command also queries the other nodes for their warnings, and lists what is blocked
+//! now. `haltgate status check` reports the same problems. A user who belongs to an organization
+//! gets a summary of that organization instead.
 
+mod blocked;
 mod organization;
 
 use haltgate_decision::hex;
@@ -38,15 +39,21 @@ pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
     }
     let cluster = remote.options();
     let (status, mut problems) = query_node(&cluster, args.state_hash).await?;
-    if !args.local {
-        problems.extend(query_cluster(&cluster, &status).await?);
-    }
+    let (cluster_problems, blocks) = match args.local {
+        true => Default::default(),
+        false => query_cluster(&cluster, &status).await?,
+    };
+    problems.extend(cluster_problems);
     let old_prices = status
         .price_table
         .as_ref()
         .and_then(|table| check_prices(table, &remote));
     if output == Output::Json {
-        outln!("{}", status_json(&status, &problems, old_prices.as_ref()));
+        let mut value = status_json(&status, &problems, old_prices.as_ref());
+        if !args.local {
+            output::add_fields(&mut value, blocked::json_fields(&blocks));
+        }
+        outln!("{value}");
         return check_health(&status, &problems, args.local);
     }
     let (style, health) = match (problems.is_empty(), status.members.len()) {
@@ -54,11 +61,16 @@ pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
         (true, _) => (Style::Good, "healthy (all members are reachable)"),
         (false, _) => (Style::Bad, "needs attention"),
     };
-    output::headline(style, &format!("node {}: {health}", status.node_id));
+    let (style, suffix) = match blocks.blocks.is_empty() {
+        true => (style, ""),
+        false => (Style::Bad, "; some calls are blocked"),
+    };
+    output::headline(style, &format!("node {}: {health}{suffix}", status.node_id));
     problems.iter().for_each(print_problem);
     if !problems.is_empty() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
         output::hint(KUBERNETES_HINT);
     }
+    blocked::print(&blocks);
     outln!("");
     for (name, value) in status_fields(&status) {
         outln!("{name:15}  {}", output::one_line(&value));

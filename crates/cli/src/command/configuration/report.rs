@@ -22,12 +22,7 @@ pub fn print(change: &Change) {
         Action::Change => ('~', usize::MAX),
         Action::Remove => ('-', usize::MAX),
     };
-    let values = match (change.before.as_str(), change.after.as_str()) {
-        (Some(before), Some(after)) => format!(": {before} -> {after}"),
-        (None, Some(after)) => format!(": {after}"),
-        (_, None) => String::new(),
-    };
-    outln!("{mark} {} {}{values}", change.kind, change.name);
+    outln!("{mark} {} {}", change.kind, change.name);
     let [old, new] = &change.texts;
     let (diff, mut lines) = (TextDiff::from_lines(old, new), Vec::new());
     for group in diff.grouped_ops(CONTEXT_LINES) {

@@ -12,8 +12,8 @@ use haltgate_state_machine::command::PutBundle;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
-use super::files;
 use super::preview::{print_lint_warnings, print_preview};
+use super::{files, scopes};
 use crate::args::{self, Bundle, Output};
 use crate::error::{CliError, file_error};
 
@@ -22,11 +22,15 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
         Bundle::Set(args) => {
             let args::SetBundle {
                 remote,
-                guards,
+                mut guards,
+                owner,
                 dry_run,
                 reason,
                 signature,
             } = args;
+            for (scope, _) in &mut guards {
+                *scope = scopes::to_write(scope, &owner, &remote).await?;
+            }
             if dry_run {
                 let request = admin::GuardsPreviewRequest {
                     guards: read(guards)?,
@@ -87,9 +91,11 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
 /// Reads the guard file of each `(scope, path)` pair.
 fn read(guards: Vec<(String, String)>) -> Result<Vec<admin::Guard>, CliError> {
     let read_one = |(scope, path): (String, String)| {
+        let (config, source) = files::read_with_source(Path::new(&path))?;
         Ok(admin::Guard {
             scope,
-            config: Some(files::read(Path::new(&path))?),
+            config: Some(config),
+            source,
         })
     };
     guards.into_iter().map(read_one).collect()

@@ -13,12 +13,17 @@ use crate::error::{CliError, file_error};
 
 /// Reads a guard file and validates it as a node would, so that an error can name the file.
 pub fn read(path: &Path) -> Result<GuardConfig, CliError> {
+    read_with_source(path).map(|(config, _)| config)
+}
+
+/// Like [`read`], but also returns the text of the file.
+pub fn read_with_source(path: &Path) -> Result<(GuardConfig, String), CliError> {
     let text = input_file::read_text(path)?;
     let config = file::parse_and_validate(&text).map_err(|error| {
         file_error(path)(error).with_hint("docs/reference/guard-file.md describes the format")
     })?;
     warn_about_implicit_denials(&text);
-    Ok(config)
+    Ok((config, text))
 }
 
 /// Warns about rules that set a risk but have no `effect`. This needs the text of the file, because

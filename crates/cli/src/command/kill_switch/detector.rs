@@ -76,7 +76,7 @@ async fn report(
     let response = remote.call(request).await?;
     let engaged = response.engaged.unwrap_or_default();
     if engaged.scope_not_found {
-        let message = format!("the report was recorded, but {scope} matches no session, account or guard");
+        let message = format!("the report was recorded, but {scope} matches no session, budget or guard");
         return Err(CliError::new(ExitStatus::ScopeNotFound, message).with_hint("check the spelling"));
     }
     let state = match engaged.halt.map(|halt| describe_mode(halt.mode())) {

@@ -99,7 +99,7 @@ fn print(node: &DevNode, selected_context: Option<&str>) {
     } else {
         outln!("Other commands, including `haltgate console`, find this node automatically:");
     }
-    outln!("  haltgate budget show org/{ORGANIZATION}");
+    outln!("  haltgate budget list");
 }
 
 const CURL: &str = r#"  curl --cacert "$HALTGATE_CA" "$HALTGATE_URL/v1/calls" -H "Authorization: Bearer $HALTGATE_API_KEY" \

@@ -24,6 +24,10 @@ struct Cases {
     guard: Option<PathBuf>,
     org: Option<String>,
     agent: Option<String>,
+    #[serde(default)]
+    team: String,
+    #[serde(default)]
+    user: String,
     calls: Vec<Case>,
 }
 
@@ -75,7 +79,7 @@ fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> 
     let (mut sessions, mut failed) = (BTreeMap::new(), Vec::new());
     let organization = cases.org.as_deref().unwrap_or("local");
     let agent = cases.agent.as_deref().unwrap_or("agent");
-    let open = || OfflineSession::new(guard, organization, agent);
+    let open = || OfflineSession::for_user(guard, organization, agent, &cases.team, &cases.user);
     for (number, case) in (1..).zip(cases.calls) {
         let label = format!("call {number} ({})", case.tool);
         let invalid = |failure: haltgate_wire::RpcError| CliError::usage(format!("{label}: {failure}"));

@@ -6,7 +6,7 @@ use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 
 use crate::args::{Output, SimulatePolicy};
-use crate::command::guard::files;
+use crate::command::guard::{files, scopes};
 use crate::error::CliError;
 use crate::results;
 
@@ -14,8 +14,14 @@ pub async fn run(args: SimulatePolicy, output: Output) -> Result<(), CliError> {
     if args.until.is_some_and(|until| until <= args.since) {
         return Err(CliError::usage("--until must be later than --since"));
     }
+    let default = || {
+        args.remote
+            .own_organization()
+            .map_or("default".to_owned(), |id| format!("org/{id}"))
+    };
+    let scope = args.scope.unwrap_or_else(default);
     let request = admin::GuardsSimulateRequest {
-        scope: args.scope.unwrap_or_default(),
+        scope: scopes::to_write(&scope, &args.owner, &args.remote).await?,
         config: Some(files::read(&args.file)?),
         since_ns: args.since,
         until_ns: args.until.unwrap_or(0),

@@ -158,7 +158,7 @@ fn rates_json(
 fn read_guard(path: &Path) -> Result<Guard, CliError> {
     let text = input_file::read_text(path)?;
     let config = haltgate_wire::guard_config::file::parse(&text).map_err(file_error(path))?;
-    haltgate_wire::guard_config::guard(&config).map_err(file_error(path))
+    haltgate_wire::guard_config::file::validate(&config).map_err(file_error(path))
 }
 
 /// Reads the sessions twice: with their original tool names, and as if a single shell tool made

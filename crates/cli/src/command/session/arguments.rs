@@ -51,7 +51,7 @@ async fn show(args: ShowArguments, output: Output) -> Result<(), CliError> {
     if calls.is_empty() {
         outln!("no recorded arguments");
         output::hint(
-            "the guard setting `record_arguments` selects the calls that are recorded; their arguments may also have expired or been erased",
+            "the guard setting `audit.record_arguments` selects the calls that are recorded; their arguments may also have expired or been erased",
         );
     }
     for (index, call) in calls.iter().enumerate() {

@@ -84,7 +84,7 @@ pub async fn reconcile(args: CallAction, outcome: String, output: Output) -> Res
         format!("reconciled call {number} of session {session} as {outcome} (log index {log_index})"),
     );
     if outcome == "not_started" {
-        output::note("the call still counts toward budgets and meters, including the totals of arguments");
+        output::note("the call still counts toward budgets, including the totals of arguments");
     }
     if calls
         .iter()

@@ -124,6 +124,8 @@ impl<'a> Evaluator<'a> {
             // The estimate is stored in billionths of a dollar, but expressions use dollars.
             Variable::Estimate => Operand::Number(format!("{}e-9", context.estimate.nanos()).into()),
             Variable::Agent => text(context.agent),
+            Variable::Team => text(context.team),
+            Variable::User => text(context.user),
             Variable::Org => text(context.organization),
             Variable::Guard => text(context.guard),
         })

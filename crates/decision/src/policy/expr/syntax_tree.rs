@@ -42,6 +42,8 @@ crate::string_enum! {
         8 Org "org",
         /// The ID of the guard (a set of limits and rules) under which the session registered.
         9 Guard "guard",
+        10 Team "team",
+        11 User "user",
     }
 
     /// An operator or a built-in function.

@@ -61,6 +61,10 @@ pub async fn register(
         );
         return Err(state.admission.deny(ctx, "agent", reason));
     }
+    if !register.is_permitted() {
+        let reason = "the team and the user come from the API key; only a sidecar may supply those that its credential omits";
+        return Err(state.admission.deny(ctx, "agent", reason.to_owned()));
+    }
     let registered = match find_existing(state, ctx, &register, message.lookup_only).await? {
         Some(registered) => registered,
         None if message.lookup_only => return Err(Refusal::SessionNotFound.into()),
@@ -212,6 +216,38 @@ pub async fn get_session_state(
     let found = found.ok_or(Refusal::SessionNotFound)?;
     state.admission.check_may_act_on(ctx, &id, &found.session)?;
     Ok(haltgate_wire::agent::session::state(&found, DetailLevel::Full))
+}
+
+pub async fn list_balances(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::ListBalancesRequest,
+) -> Result<proto::ListBalancesResponse, RpcError> {
+    state.limits.check_identity(ctx)?;
+    let (caller, cluster) = (ctx.principal(), &state.cluster);
+    let balances = if let Some(id) = caller.delegated_session() {
+        cluster
+            .read(ctx, |view| query::balances_of_session(view, id, cluster.now()))
+            .await?
+    } else {
+        let (organization, agent) =
+            haltgate_wire::agent::named_agent(&message.organization_id, &message.agent_id, &caller)?;
+        if !caller.may_act_as(&organization, &agent) {
+            let reason = format!("{} may not act as org/{organization}/agent/{agent}", ctx.identity);
+            return Err(state.admission.deny(ctx, "agent", reason));
+        }
+        let attribution = caller.attribution.clone().unwrap_or_default();
+        cluster
+            .read(ctx, |view| {
+                query::caller_balances(view, &organization, &agent, &attribution, cluster.now())
+            })
+            .await?
+    };
+    let balances = balances
+        .iter()
+        .map(|view| haltgate_wire::agent::balance_status(&view.status()))
+        .collect();
+    Ok(proto::ListBalancesResponse { balances })
 }
 
 pub async fn end_session(

@@ -57,7 +57,9 @@ pub async fn wait_approval(
     let found = found.filter(|found| match &session {
         Some(session) => found.session == *session,
         None => {
+            let attribution = found.attribution.as_deref().unwrap_or_default().parse();
             principal.may_act_as(&found.organization, &found.agent)
+                && attribution.is_ok_and(|attribution| principal.may_act_for(&attribution))
                 || owner.is_some_and(|owner| owner.is_usable_by(&found.session, &principal))
         }
     });
@@ -204,9 +206,10 @@ async fn stream_control(
 fn affects(scope: &Scope, ids: &[SessionId], agents: &BTreeSet<(OrganizationId, AgentId)>) -> bool {
     match scope {
         Scope::Global => true,
-        Scope::Organization(organization) | Scope::Guard(organization, _) => {
-            agents.iter().any(|(watched, _)| watched == organization)
-        }
+        Scope::Organization(organization)
+        | Scope::Guard(organization, _)
+        | Scope::Team(organization, _)
+        | Scope::User(organization, _) => agents.iter().any(|(watched, _)| watched == organization),
         Scope::Agent(organization, agent) => agents.contains(&(organization.clone(), agent.clone())),
         Scope::Session(id) => ids.contains(id),
         Scope::Run(run) => agents.contains(&(run.organization.clone(), run.agent.clone())),

@@ -1,163 +1,117 @@
-//! The `Budgets` service, which manages the accounts of organizations, guards, agents and sessions.
+//! The `Budgets` service, which manages budgets and reports their balances.
+
+mod warnings;
 
 use std::sync::Arc;
 
-use haltgate_decision::Timestamp;
+use haltgate_decision::{OrganizationId, Timestamp};
+use haltgate_state_machine::command::{BalanceSelector, BudgetAction, ChangeBudget};
+use haltgate_state_machine::refusal::NotFoundError;
 use haltgate_state_machine::reply::CommitPosition;
-use haltgate_state_machine::row::{Account, Fault, Read as _};
-use haltgate_state_machine::{ScopeId, query};
+use haltgate_state_machine::row::{BudgetTarget, Fault, Read as _, SharedBudget};
+use haltgate_state_machine::{Refusal, ScopeId, query};
 use haltgate_store::StateView;
+use haltgate_wire::RpcError;
+use haltgate_wire::admin::budget as wire;
 use haltgate_wire::proto::haltgate::admin::v1 as proto;
-use haltgate_wire::scope::parse_scope;
-use haltgate_wire::{Code, RpcError, admin};
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac;
 use crate::state::ServerState;
-use crate::state::cluster_access::ClusterAccess;
-use crate::state::proposal_target::TargetedProposal;
 
-/// Sets or removes a meter if the message describes one, and otherwise sets the account's limit.
 pub async fn set(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::BudgetsSetRequest,
 ) -> Result<proto::BudgetsSetResponse, RpcError> {
-    let (account, log_index) = if let Some(set) = admin::set_meter(&message, ctx.principal())? {
-        change(state, ctx, set.account.clone(), set).await?
-    } else {
-        let set = admin::set_budget(&message, ctx.principal())?;
-        change(state, ctx, set.account.clone(), set).await?
-    };
-    Ok(proto::BudgetsSetResponse { account, log_index })
-}
-
-/// Raises the limit of an account.
-pub async fn grant(
-    state: &Arc<ServerState>,
-    ctx: &RequestContext,
-    message: proto::BudgetsGrantRequest,
-) -> Result<proto::BudgetsGrantResponse, RpcError> {
-    let grant = admin::grant_budget(&message, ctx.principal())?;
-    let (account, log_index) = change(state, ctx, grant.account.clone(), grant).await?;
-    Ok(proto::BudgetsGrantResponse { account, log_index })
-}
-
-/// Corrects the amount that an account has spent.
-pub async fn adjust(
-    state: &Arc<ServerState>,
-    ctx: &RequestContext,
-    message: proto::BudgetsAdjustRequest,
-) -> Result<proto::BudgetsAdjustResponse, RpcError> {
-    let adjust = admin::adjust_budget(&message, ctx.principal())?;
-    let (account, log_index) = change(state, ctx, adjust.account.clone(), adjust).await?;
-    Ok(proto::BudgetsAdjustResponse { account, log_index })
-}
-
-/// Sets part of an account's budget aside for a guard. The response contains both the source
-/// account, from which the money comes, and the guard's account, which is the allocation.
-pub async fn allocate(
-    state: &Arc<ServerState>,
-    ctx: &RequestContext,
-    message: proto::BudgetsAllocateRequest,
-) -> Result<proto::BudgetsAllocateResponse, RpcError> {
-    let allocate = admin::allocate(&message, ctx.principal())?;
-    let (id, guard) = (allocate.account.clone(), allocate.guard.clone());
-    let (source, allocation, position) = state.propose(ctx, allocate).await?;
-    let (account, log_index) = updated_account(&state.cluster, ctx, &id, &source, position).await?;
-    let guard_account = id
-        .organization()
-        .map(|organization| ScopeId::Guard(organization.clone(), guard));
-    // The allocation is reported with an open hold count of 0.
-    let allocation = guard_account.map(|id| admin::account(&id, &allocation, 0, position.time));
-    Ok(proto::BudgetsAllocateResponse {
-        account,
-        allocation,
-        log_index,
+    let position = commit(state, ctx, wire::set(&message, ctx.principal())?).await?;
+    let id = wire::budget_id(&message.budget)?;
+    let (budget, warnings) = state.cluster.read_local(|view| {
+        let Some(budget) = view.budget(&id)? else {
+            return Ok((None, Vec::new()));
+        };
+        let message = budget_message(view, &budget, position.time)?;
+        let mut warnings = warnings::after_change(view, &ctx.principal(), &budget, position.time)?;
+        warnings.extend(wire::unmatched_warning(&message));
+        Ok((Some(message), warnings))
+    })?;
+    Ok(proto::BudgetsSetResponse {
+        budget,
+        log_index: position.log_index,
+        warnings,
     })
 }
 
-/// Returns an allocation to the source account from which it came, and responds with that account.
-pub async fn r#return(
-    state: &Arc<ServerState>,
-    ctx: &RequestContext,
-    message: proto::BudgetsReturnRequest,
-) -> Result<proto::BudgetsReturnResponse, RpcError> {
-    let command = admin::return_allocation(&message, ctx.principal())?;
-    let (id, source, position) = state.propose(ctx, command).await?;
-    let (account, log_index) = updated_account(&state.cluster, ctx, &id, &source, position).await?;
-    Ok(proto::BudgetsReturnResponse { account, log_index })
-}
-
-/// Deletes an account, and responds with the account as it was.
 pub async fn delete(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::BudgetsDeleteRequest,
 ) -> Result<proto::BudgetsDeleteResponse, RpcError> {
-    let delete = admin::delete_budget(&message, ctx.principal())?;
-    let (account, log_index) = change(state, ctx, delete.account.clone(), delete).await?;
-    Ok(proto::BudgetsDeleteResponse { account, log_index })
+    let log_index = commit(state, ctx, wire::delete(&message, ctx.principal())?)
+        .await?
+        .log_index;
+    Ok(proto::BudgetsDeleteResponse { log_index })
 }
 
-/// Checks whether an account can be deleted, and describes the effect.
-pub async fn preview_delete(
+pub async fn r#override(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
-    message: proto::BudgetsPreviewDeleteRequest,
-) -> Result<proto::BudgetsPreviewDeleteResponse, RpcError> {
-    let id: ScopeId = parse_scope(&message.scope)?;
-    // `get` checks that the caller may access the account.
-    let account = get(state, ctx, proto::BudgetsGetRequest { scope: message.scope })
-        .await?
-        .account;
-    let read = |view: &StateView<'_>, _| {
-        let allows_unbudgeted = view.cluster()?.unwrap_or_default().allow_unbudgeted_organizations;
-        Ok((
-            query::preview_budget_deletion(view, &ctx.principal(), &id)?,
-            allows_unbudgeted,
-        ))
-    };
-    let ((deleted, allows_unbudgeted), log_index) = state.cluster.read_at(ctx, read).await?;
-    let has_limit = deleted?.granted().is_some();
-    let (less_strict, effect) = match id {
-        ScopeId::Organization(_) if !allows_unbudgeted => {
-            (false, "every call of the organization is denied")
-        }
-        _ => (has_limit, "calls are limited only by their other accounts"),
-    };
-    Ok(proto::BudgetsPreviewDeleteResponse {
-        account,
-        less_strict,
-        effect: format!("without this account, {effect}"),
-        log_index,
-    })
+    message: proto::BudgetsOverrideRequest,
+) -> Result<proto::BudgetsOverrideResponse, RpcError> {
+    let (balance, log_index) =
+        change_balance(state, ctx, wire::set_override(&message, ctx.principal())?).await?;
+    Ok(proto::BudgetsOverrideResponse { balance, log_index })
 }
 
-/// Commits a change to an account and returns the updated account and the log index.
-async fn change(
+pub async fn add(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::BudgetsAddRequest,
+) -> Result<proto::BudgetsAddResponse, RpcError> {
+    let (balance, log_index) = change_balance(state, ctx, wire::add(&message, ctx.principal())?).await?;
+    Ok(proto::BudgetsAddResponse { balance, log_index })
+}
+
+pub async fn adjust(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::BudgetsAdjustRequest,
+) -> Result<proto::BudgetsAdjustResponse, RpcError> {
+    let (balance, log_index) = change_balance(state, ctx, wire::adjust(&message, ctx.principal())?).await?;
+    Ok(proto::BudgetsAdjustResponse { balance, log_index })
+}
+
+/// Commits a change, and waits until this node has applied it.
+async fn commit(
     state: &ServerState,
     ctx: &RequestContext,
-    id: ScopeId,
-    command: impl TargetedProposal<Output = (Account, CommitPosition)>,
-) -> Result<(Option<proto::Account>, u64), RpcError> {
-    let (account, position) = state.propose(ctx, command).await?;
-    updated_account(&state.cluster, ctx, &id, &account, position).await
+    change: ChangeBudget,
+) -> Result<CommitPosition, RpcError> {
+    let position = state.propose(ctx, change).await?;
+    state.cluster.wait_applied(ctx, position.log_index).await;
+    Ok(position)
 }
 
-/// Waits until this node has applied a change, and returns the account with its open holds and the
-/// log index.
-async fn updated_account(
-    cluster: &ClusterAccess,
+/// Commits a change to one balance, and returns that balance and the log index.
+async fn change_balance(
+    state: &ServerState,
     ctx: &RequestContext,
-    id: &ScopeId,
-    account: &Account,
-    position: CommitPosition,
-) -> Result<(Option<proto::Account>, u64), RpcError> {
-    cluster.wait_applied(ctx, position.log_index).await;
-    let open_holds = cluster.read_local(|view| query::open_holds(view, id, account))?;
-    let account = admin::account(id, account, open_holds, position.time);
-    Ok((Some(account), position.log_index))
+    change: ChangeBudget,
+) -> Result<(Option<proto::Balance>, u64), RpcError> {
+    let position = commit(state, ctx, change.clone()).await?;
+    let selector = match change.action {
+        BudgetAction::Override { balance, .. }
+        | BudgetAction::Add(balance, _)
+        | BudgetAction::Adjust(balance, _) => balance,
+        BudgetAction::Set(_) | BudgetAction::Delete => BalanceSelector::default(),
+    };
+    let balance = state.cluster.read_local(|view| match &change.target {
+        BudgetTarget::Scope(scope) => query::scope_balance(view, &change.by, scope),
+        BudgetTarget::Budget(id) => view.budget(id)?.map_or(Ok(None), |budget| {
+            query::selected_balance(view, &budget, &selector, position.time)
+        }),
+    })?;
+    Ok((balance.as_ref().map(wire::balance), position.log_index))
 }
 
 pub async fn get(
@@ -165,31 +119,53 @@ pub async fn get(
     ctx: &RequestContext,
     message: proto::BudgetsGetRequest,
 ) -> Result<proto::BudgetsGetResponse, RpcError> {
-    let id: ScopeId = parse_scope(&message.scope)?;
-    state.admission.check_role(ctx, rbac::account_target(&id))?;
-    let principal = ctx.principal();
-    let ((accessible, found), log_index) = state
+    let filter = wire::balance_filter(
+        &message.organization_id,
+        &message.search,
+        message.page_size,
+        &message.page_token,
+    )?;
+    check_access(state, ctx, filter.organization.as_ref())?;
+    let id = match wire::target(&message.budget)? {
+        BudgetTarget::Budget(id) => id,
+        BudgetTarget::Scope(scope) => return get_scope(state, ctx, scope).await,
+    };
+    check_access(state, ctx, id.organization.as_ref())?;
+    let read = |view: &StateView<'_>, log_index| {
+        let Some(budget) = view.budget(&id)? else {
+            return Ok(None);
+        };
+        let now = state.cluster.now();
+        let listed = query::balances(view, &ctx.principal(), &budget, &filter, now)?;
+        Ok(Some(proto::BudgetsGetResponse {
+            budget: Some(budget_message(view, &budget, now)?),
+            balances: listed.items.iter().map(wire::balance).collect(),
+            next_page_token: wire::page_token(listed.next),
+            log_index,
+        }))
+    };
+    let (response, _) = state.cluster.read_at(ctx, read).await?;
+    Ok(response.ok_or(Refusal::from(NotFoundError::Budget(id)))?)
+}
+
+/// Returns the balance of a scope. Another organization's session looks like a missing one.
+async fn get_scope(
+    state: &ServerState,
+    ctx: &RequestContext,
+    scope: ScopeId,
+) -> Result<proto::BudgetsGetResponse, RpcError> {
+    check_access(state, ctx, scope.organization())?;
+    let (balance, log_index) = state
         .cluster
         .read_at(ctx, |view, _| {
-            let found = match view.account(&id)? {
-                Some(account) => {
-                    let open_holds = query::open_holds(view, &id, &account)?;
-                    Some(admin::account(&id, &account, open_holds, now(view)?))
-                }
-                None => None,
-            };
-            Ok((query::may_access_account(view, &principal, &id)?, found))
+            query::scope_balance(view, &ctx.principal(), &scope)
         })
         .await?;
-    if !accessible {
-        let reason = format!("this identity may not access {id}");
-        return Err(state.admission.deny(ctx, "organization", reason));
-    }
-    let account =
-        found.ok_or_else(|| RpcError::new(Code::NotFound, format!("{id} has no budget account")))?;
+    let balance = balance.ok_or(Refusal::from(NotFoundError::Balance(scope)))?;
     Ok(proto::BudgetsGetResponse {
-        account: Some(account),
+        balances: vec![wire::balance(&balance)],
         log_index,
+        ..Default::default()
     })
 }
 
@@ -198,37 +174,77 @@ pub async fn list(
     ctx: &RequestContext,
     message: proto::BudgetsListRequest,
 ) -> Result<proto::BudgetsListResponse, RpcError> {
-    let filter = admin::account_filter(&message)?;
-    if let Some(below) = &filter.below {
-        state.admission.check_role(ctx, rbac::account_target(below))?;
-    }
-    let principal = ctx.principal();
-    let ((accounts, next), log_index) = state
-        .cluster
-        .read_at(ctx, |view, _| {
-            let listed = query::accounts(view, &principal, filter)?;
-            let accounts = listed.map_items(|id, account| list_item(view, id, account));
-            Ok((accounts.into_iter().collect::<Result<_, _>>()?, listed.next))
+    let (organization, page) = wire::list(&message)?;
+    check_access(state, ctx, organization.as_ref())?;
+    let read = |view: &StateView<'_>, log_index| {
+        let (listed, now) = (
+            query::budgets(view, &ctx.principal(), organization.as_ref(), page)?,
+            state.cluster.now(),
+        );
+        let budgets = listed
+            .items
+            .iter()
+            .map(|budget| budget_message(view, budget, now));
+        Ok(proto::BudgetsListResponse {
+            budgets: budgets.collect::<Result<_, _>>()?,
+            next_page_token: listed.next.map(|id| id.to_string()).unwrap_or_default(),
+            log_index,
         })
-        .await?;
-    Ok(proto::BudgetsListResponse {
-        accounts,
-        next_page_token: next.map(|id| id.to_string()).unwrap_or_default(),
-        log_index,
-    })
-}
-
-/// Converts an account for a list response.
-fn list_item(view: &StateView<'_>, id: &ScopeId, account: &Account) -> Result<proto::Account, Fault> {
-    // Count open holds only if that takes a single lookup. `Get` counts them for the other
-    // accounts.
-    let open_holds = match id {
-        ScopeId::Session(_) => query::open_holds(view, id, account)?,
-        ScopeId::Organization(_) | ScopeId::Agent(..) | ScopeId::Guard(..) => 0,
     };
-    Ok(admin::account(id, account, open_holds, now(view)?))
+    Ok(state.cluster.read_at(ctx, read).await?.0)
 }
 
-fn now(view: &StateView<'_>) -> Result<Timestamp, Fault> {
-    Ok(view.cluster()?.unwrap_or_default().now)
+pub async fn list_overrides(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::BudgetsListOverridesRequest,
+) -> Result<proto::BudgetsListOverridesResponse, RpcError> {
+    let filter = wire::balance_filter(
+        &message.organization_id,
+        &message.search,
+        message.page_size,
+        &message.page_token,
+    )?;
+    let id = wire::budget_id(&message.budget)?;
+    check_access(state, ctx, filter.organization.as_ref())?;
+    check_access(state, ctx, id.organization.as_ref())?;
+    let read = |view: &StateView<'_>, log_index| {
+        let Some(budget) = view.budget(&id)? else {
+            return Ok(None);
+        };
+        let listed = query::overrides(view, &ctx.principal(), &budget, &filter, state.cluster.now())?;
+        Ok(Some(proto::BudgetsListOverridesResponse {
+            overrides: listed
+                .items
+                .iter()
+                .map(|(key, row)| wire::override_message(budget.unit, key, row))
+                .collect(),
+            next_page_token: wire::page_token(listed.next),
+            log_index,
+        }))
+    };
+    let (response, _) = state.cluster.read_at(ctx, read).await?;
+    Ok(response.ok_or(Refusal::from(NotFoundError::Budget(id)))?)
+}
+
+fn check_access(
+    state: &ServerState,
+    ctx: &RequestContext,
+    organization: Option<&OrganizationId>,
+) -> Result<(), RpcError> {
+    state
+        .admission
+        .check_role(ctx, rbac::organization_target(organization))
+}
+
+fn budget_message(
+    view: &StateView<'_>,
+    budget: &SharedBudget,
+    now: Timestamp,
+) -> Result<proto::Budget, Fault> {
+    let balance = match budget.each {
+        None => query::selected_balance(view, budget, &BalanceSelector::default(), now)?,
+        Some(_) => None,
+    };
+    Ok(wire::message(budget, balance.as_ref()))
 }

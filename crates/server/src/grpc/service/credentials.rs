@@ -94,7 +94,7 @@ pub async fn open_console(
         PresentedCredential::Certificate { not_after, .. } => u64::try_from(*not_after).ok(),
         PresentedCredential::Absent
         | PresentedCredential::Oidc
-        | PresentedCredential::ApiKey(_)
+        | PresentedCredential::ApiKey(..)
         | PresentedCredential::Token(..)
         | PresentedCredential::Delegation(..)
         | PresentedCredential::Console(..) => None,

@@ -60,17 +60,28 @@ pub(super) async fn register_worker(
     // This principal only supplies the defaults for omitted fields.
     let agent = Principal {
         proxy: ctx.caller.proxy.clone(),
+        attribution: session.attribution.clone(),
         ..Principal::agent(&session.organization, &session.agent)
     };
     let (mut register, protocol) = haltgate_wire::agent::register(message, agent)?;
-    if register.organization != session.organization
-        || register.agent != session.agent
+    if !register.is_permitted()
         || register.resume.as_ref().is_some_and(|resumed| resumed != id)
         || register.guard.is_some() && register.guard != session.guard
     {
-        let reason =
-            format!("this credential is valid only for session/{id}; omit the agent, guard and session ID");
+        let reason = format!(
+            "this credential is valid only for session/{id}; omit the agent, team, user, guard and session ID"
+        );
         return Err(state.admission.deny(ctx, "session", reason));
+    }
+    let inherited = &session.attribution().tags;
+    if register
+        .attribution()
+        .tags
+        .iter()
+        .any(|(name, value)| inherited.get(name) != Some(value))
+    {
+        let reason = "cannot be changed with the credential of a delegated session; set them on each call";
+        return Err(ValidationError::new("tags", reason).into());
     }
     if register.limits.is_some() {
         let reason = "cannot be set with the credential of a delegated session; set them on the root session";

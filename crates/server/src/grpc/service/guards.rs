@@ -150,18 +150,17 @@ pub async fn get(
 ) -> Result<proto::GuardsGetResponse, RpcError> {
     let (scope, named) = admin::get_guard(&message)?;
     state.admission.check_role(ctx, rbac::guard_read_target(&scope))?;
-    // A named guard must exist, because a session could not select it otherwise.
-    let required = match (scope.organization(), &named) {
-        (Some(organization), Some(named)) => Some(GuardScope::Named(organization.clone(), named.clone())),
-        _ => Some(scope.clone()).filter(|scope| !message.effective || scope.named().is_some()),
-    };
     let read = |view: &StateView<'_>, _| {
-        if let Some(required) = &required
-            && view.guard(required)?.is_none()
-        {
+        // A named guard must exist, because a session could not select it otherwise.
+        let missing = match scope.organization().zip(named.as_ref().or(scope.named())) {
+            _ if !message.effective => view.guard(&scope)?.is_none().then(|| scope.clone()),
+            Some((organization, id)) if view.named_guard(organization, id)?.is_none() => scope.with_name(id),
+            _ => None,
+        };
+        if let Some(missing) = missing {
             return Ok(Err(RpcError::new(
                 Code::NotFound,
-                format!("no guard is defined for {required}"),
+                format!("no guard is defined for {missing}"),
             )));
         }
         if !message.effective {
@@ -174,6 +173,7 @@ pub async fn get(
         let guard = proto::Guard {
             scope: scope.to_string(),
             config: Some(haltgate_wire::guard_config::effective_config(path.effective())),
+            source: String::new(),
         };
         Ok(Ok((Some(guard), Some(path))))
     };
@@ -260,7 +260,10 @@ fn evaluate_check(
     let guard_path = GuardPath::for_session(&overlay, &session).map_err(storage_error)?;
     let call_number = session.highest_call.saturating_add(1);
     let mut call = PreExec {
-        by: Principal::agent(&session.organization, &session.agent),
+        by: Principal {
+            attribution: session.attribution.clone(),
+            ..Principal::agent(&session.organization, &session.agent)
+        },
         session: id.clone(),
         call_number,
         nonce: evaluate::random_nonce(),
@@ -315,7 +318,13 @@ fn subject_session<R: Rows>(
             organization,
             agent,
             guard,
+            attribution,
         } => Register {
+            by: Principal {
+                attribution: attribution.clone(),
+                ..Principal::agent(organization, agent)
+            },
+            attribution: attribution.clone(),
             guard: guard.clone(),
             ..evaluate::new_session(organization, agent)
         },

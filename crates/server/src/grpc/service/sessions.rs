@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use haltgate_state_machine::command::SessionAction;
+use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::{Refusal, Scope, query};
 use haltgate_wire::admin::{self, SessionCommand};
 use haltgate_wire::agent::session::DetailLevel;
@@ -18,6 +19,7 @@ use haltgate_wire::{RpcError, agent};
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac;
 use crate::state::ServerState;
+use crate::state::cluster_access::{log_index, node_id, storage_error};
 
 pub async fn list(
     state: &Arc<ServerState>,
@@ -45,6 +47,43 @@ pub async fn list(
         sessions: listed.items.iter().map(summary).collect(),
         next_page_token: listed.next.map(|next| next.to_string()).unwrap_or_default(),
         latched: latched.iter().map(ToString::to_string).collect(),
+        log_index,
+    })
+}
+
+pub async fn list_blocked(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    _: proto::SessionsListBlockedRequest,
+) -> Result<proto::SessionsListBlockedResponse, RpcError> {
+    // After this linearizable read, the local state has every acknowledged write.
+    let log_time = state
+        .cluster
+        .read(ctx, |view| view.cluster())
+        .await?
+        .unwrap_or_default()
+        .now;
+    let (node, principal, now) = (state.node.clone(), ctx.principal(), state.cluster.now());
+    let permit = ctx.permit.clone();
+    // There can be many sessions, and this runtime also serves Raft and the kill switch.
+    let read = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        node.reader()
+            .at_time(log_time, |view| {
+                (query::blocked(view, &principal, now), log_index(view))
+            })
+            .map_err(storage_error)
+    });
+    let (blocked, log_index) = read.await.map_err(storage_error)??;
+    let blocked = blocked.map_err(storage_error)?;
+    let emergency = state.emergency.engaged_at();
+    let emergency = emergency.map(|since| admin::block::emergency_stop(node_id(state.node.member()), since));
+    Ok(proto::SessionsListBlockedResponse {
+        blocks: emergency
+            .into_iter()
+            .chain(blocked.blocks.iter().map(admin::block::to_proto))
+            .collect(),
+        incomplete: blocked.is_incomplete,
         log_index,
     })
 }
@@ -91,7 +130,11 @@ pub async fn get(
     if !ctx.principal().may_access(&found.session.organization) {
         return Err(state.admission.deny_foreign_session(ctx, &found.id));
     }
+    let balances = state
+        .cluster
+        .read_local(|view| query::balances_of_session(view, &found.id, state.cluster.now()))?;
     Ok(proto::SessionsGetResponse {
+        balances: balances.iter().map(admin::budget::balance).collect(),
         session: Some(haltgate_wire::agent::session::state(&found, DetailLevel::Full)),
         log_index,
     })

@@ -3,6 +3,7 @@
 //! The test reads every list as the organization `globex`, creates resources in the organization
 //! `acme`, and reads the lists again. Neither the rows nor the page tokens may change.
 
+use haltgate_wire::admin::budget::set_request;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
@@ -90,7 +91,7 @@ async fn all_lists(node: &TestNode) -> Vec<(&'static str, String)> {
         ),
         (
             "budgets",
-            pages!(BudgetsClient::new(admin.clone()), budgets, accounts),
+            pages!(BudgetsClient::new(admin.clone()), budgets, budgets),
         ),
         ("guards", pages!(GuardsClient::new(admin.clone()), guards, guards)),
         ("halts", pages!(HaltsClient::new(admin.clone()), halts, halts)),
@@ -128,13 +129,11 @@ async fn populate_globex(node: &TestNode) {
     };
     for scope in ["org/globex", "org/globex/guard/team"] {
         let request_id = scope.replace('/', "-");
-        // Set a budget of 5 USD, first for the organization and then for its agent.
-        let fund = admin::BudgetsSetRequest {
-            request_id: format!("fund-{request_id}"),
-            scope: scope.replace("guard/team", "agent/bot-1"),
-            limit: Some(admin::budgets_set_request::Limit::AmountNanos(5_000_000_000)),
-            ..Default::default()
-        };
+        let fund = set_request(
+            format!("fund-{request_id}"),
+            &format!("org/globex/budget/{request_id}"),
+            "5",
+        );
         BudgetsClient::new(root.clone()).set(fund).await.unwrap();
         let put = admin::GuardsPutRequest {
             request_id,

@@ -82,7 +82,9 @@ fn open(ctx: &mut ApplyContext<'_>, command: &Delegate, mut parent: Record<Sessi
         .and_then(|parent| parent.budget_owner.clone());
     let child = Session {
         guard: parent.guard.clone(),
+        guard_ancestors: parent.guard_ancestors.clone(),
         shared_by: parent.shared_by,
+        attribution: parent.attribution.clone(),
         delegation: Some(Box::new(Delegation {
             ancestors,
             session: id.clone(),
@@ -295,6 +297,8 @@ fn issue_credential(
         console: None,
         shared_sessions: false,
         token_access: None,
+        label: None,
+        last_used_at: None,
     };
     ctx.save(Record::new(id, credential));
     Ok(())

@@ -130,6 +130,7 @@ pub fn register() -> Command {
         renew_daily: false,
         limits: None,
         software: None,
+        attribution: None,
     })
 }
 
@@ -142,6 +143,7 @@ pub fn root() -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 
@@ -154,6 +156,7 @@ fn bot() -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 

@@ -7,20 +7,17 @@ use haltgate_audit::facts::DecisionInputs;
 use haltgate_decision::breaker::session_limits::Rate;
 use haltgate_decision::policy::{Effect, Expr, Rule};
 use haltgate_decision::{
-    DurationNs, HitlRule, Limit, MeterName, NanoUsd, Pattern, Period, Reason, RuleId, ToolName, ToolPattern,
-    Verdict,
+    DurationNs, HitlRule, NanoUsd, Pattern, Reason, RuleId, ToolName, ToolPattern, Verdict,
 };
 use haltgate_pipeline::argument_rules::evaluate_arguments;
-use haltgate_state_machine::command::{
-    Delegate, MeterChange, ModelCall, PostExec, PreExec, RenewHolds, SetBudget, SetMeter,
-};
+use haltgate_state_machine::command::{Delegate, ModelCall, PostExec, PreExec, RenewHolds};
 use haltgate_state_machine::reply::{VerdictReply, Warning};
-use haltgate_state_machine::row::meter::{Meter, Unit};
 use haltgate_state_machine::row::price::ListPrice;
 use haltgate_state_machine::row::{Read as _, TripPolicy};
 use haltgate_state_machine::{Command, Guard, GuardPath, Quote, Refusal, Reply};
 
-use super::fixture::{World, request, root};
+use super::fixture::{World, request};
+use crate::sample_budgets::set_budget;
 
 /// Returns a call with 100 input tokens and the given minimum, preferred and maximum output limits.
 fn model_call(world: &World, number: u64, [min, preferred, max]: [u64; 3]) -> PreExec {
@@ -102,39 +99,9 @@ fn with_budget() -> World {
     with(|guard| guard.budget = Some(NanoUsd::new(1_000)))
 }
 
-fn with_organization_limit(limit: Limit) -> World {
+fn with_shared_budget(settings: &str) -> World {
     let mut world = with(|_| ());
-    world.apply(Command::SetBudget(SetBudget {
-        by: root(),
-        account: "org/acme".parse().unwrap(),
-        limit,
-        request: request("budget"),
-        justification: String::new(),
-    }));
-    world
-}
-
-fn with_daily_meter(unit: Unit) -> World {
-    let mut world = with_organization_limit(Limit::Unlimited);
-    let meter = Meter {
-        argument: None,
-        name: MeterName::parse("daily").unwrap(),
-        unit,
-        period: Period::Day,
-        time_zone: None,
-        offset_minutes: 0,
-        tools: Vec::new(),
-        models: vec![Pattern::parse("gpt-*").unwrap()],
-        amount: 1_000,
-        alerts: Vec::new(),
-    };
-    world.apply(Command::SetMeter(SetMeter {
-        by: root(),
-        account: "org/acme".parse().unwrap(),
-        change: MeterChange::Put(meter),
-        request: request("meter"),
-        justification: String::new(),
-    }));
+    world.apply(set_budget("org/acme/budget/shared", settings, "budget"));
     world
 }
 
@@ -145,17 +112,14 @@ fn output_limit_fits_every_kind_of_limit() {
     let reset = "It resets at 1970-01-02T00:00:00Z.";
     for (mut world, message) in [
         (with_budget(), format!("The budget of this run {usd}")),
+        (with_shared_budget("0.000001"), format!("The budget shared {usd}")),
         (
-            with_organization_limit(Limit::Amount(NanoUsd::new(1_000))),
-            format!("The budget of org/acme {usd}"),
+            with_shared_budget("0.000001/day where=model:gpt-*"),
+            format!("The budget shared {usd} {reset}"),
         ),
         (
-            with_daily_meter(Unit::Usd),
-            format!("The meter org/acme#daily {usd} {reset}"),
-        ),
-        (
-            with_daily_meter(Unit::Tokens),
-            format!("The meter org/acme#daily {tokens} {reset}"),
+            with_shared_budget("1000/day unit=tokens"),
+            format!("The budget shared {tokens} {reset}"),
         ),
         (
             with(|guard| guard.max_cost = Some(NanoUsd::new(1_000))),
@@ -374,11 +338,11 @@ fn renewed_hold_expires_later() {
 }
 
 #[test]
-fn request_larger_than_a_meter_is_not_told_to_wait_for_the_reset() {
-    let denied = ask(&mut with_daily_meter(Unit::Tokens), 1, [2_000; 3]).unwrap();
+fn request_larger_than_a_budget_is_not_told_to_wait_for_the_reset() {
+    let denied = ask(&mut with_shared_budget("1000/day unit=tokens"), 1, [2_000; 3]).unwrap();
     assert_eq!(
         denied.explanation.as_deref(),
-        Some("This request needs 2100 tokens, but the whole meter org/acme#daily is 1000 tokens.")
+        Some("This request needs 2100 tokens, but the whole budget shared is 1000 tokens.")
     );
 }
 
@@ -438,17 +402,17 @@ fn late_report_of_a_child_counts_its_tokens_once() {
     ask(&mut world, 1, [500; 3]).unwrap();
     world.now += DurationNs::from_secs(10).nanos();
     world.apply(Command::FireTimers);
-    assert_eq!(world.rows.session(&parent).unwrap().unwrap().tokens, 600);
+    assert_eq!(world.rows.session(&parent).unwrap().unwrap().counters.tokens, 600);
     settle(&mut world, 1, 650, true);
-    assert_eq!(world.rows.session(&parent).unwrap().unwrap().tokens, 650);
+    assert_eq!(world.rows.session(&parent).unwrap().unwrap().counters.tokens, 650);
 }
 
 #[test]
 fn exclusive_call_has_a_bounded_allowance_unless_a_guard_sets_the_overdraft() {
     const BILL: i64 = 5_000_000_000_000;
     const OVERDRAFT: i64 = 100_000_000_000;
-    let unlimited = || with_organization_limit(Limit::Unlimited);
-    let limited = with_organization_limit(Limit::Amount(NanoUsd::new(1_000)));
+    let unlimited = || with_shared_budget("unlimited");
+    let limited = with_shared_budget("0.000001");
     // Each call holds 200.
     for (mut world, is_exclusive, expected) in [
         (unlimited(), true, 1_000_000_000_000 + OVERDRAFT + 200),
@@ -460,7 +424,11 @@ fn exclusive_call_has_a_bounded_allowance_unless_a_guard_sets_the_overdraft() {
         (unlimited(), false, OVERDRAFT + 200),
         (limited, true, OVERDRAFT + 1_000),
         (with_budget(), true, OVERDRAFT + 1_000),
-        (with_daily_meter(Unit::Usd), true, OVERDRAFT + 200),
+        (
+            with_shared_budget("0.000001/day where=model:gpt-*"),
+            true,
+            OVERDRAFT + 1_000,
+        ),
     ] {
         let mut call = model_call(&world, 1, [100; 3]);
         call.model_call.as_mut().unwrap().is_exclusive = is_exclusive;

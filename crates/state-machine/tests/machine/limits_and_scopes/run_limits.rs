@@ -4,7 +4,7 @@ use haltgate_decision::{NanoUsd, SessionKey};
 use haltgate_state_machine::command::{EndSession, Register};
 use haltgate_state_machine::row::run::{LIMITED_RUNS_MAX, RUN_LIMITS_RETENTION, RUN_RETENTION};
 use haltgate_state_machine::row::{Key, Row};
-use haltgate_state_machine::{ScopeId, Command, Guard, Reply};
+use haltgate_state_machine::{Command, Guard, Reply, ScopeId};
 
 use super::fixture::{World, register};
 use crate::log_batches::{batch, run};

@@ -2,7 +2,7 @@
 
 use haltgate_decision::{AgentId, OrganizationId};
 use haltgate_state_machine::command::{AgentPattern, Principal};
-use haltgate_state_machine::{ScopeId, GuardScope, Scope};
+use haltgate_state_machine::{GuardScope, Scope, ScopeId};
 
 #[test]
 fn principal_acts_only_as_listed_agents_of_its_organization() {
@@ -32,6 +32,7 @@ fn principal_acts_only_as_listed_agents_of_its_organization() {
             signature: None,
             certificate_keys: None,
             proxy: None,
+            attribution: None,
         };
         let (organization, agent) = (
             OrganizationId::parse(organization).unwrap(),
@@ -52,8 +53,8 @@ fn principal_acts_only_as_listed_agents_of_its_organization() {
 }
 
 #[test]
-fn scope_account_and_guard_names_round_trip() {
-    // Each row has a string and whether it is a valid scope, account and guard scope.
+fn scope_and_guard_names_round_trip() {
+    // Each row has a string and whether it is a valid scope, scope ID and guard scope.
     let rows = [
         ("global", true, false, false),
         ("default", false, false, true),
@@ -75,11 +76,11 @@ fn scope_account_and_guard_names_round_trip() {
         ("session/a/b", false, false, false),
         ("/org/acme", false, false, false),
     ];
-    for (text, scope, account, guard) in rows {
+    for (text, scope, id, guard) in rows {
         let parsed = text.parse::<Scope>().map(|scope| scope.to_string());
         assert_eq!(parsed.as_deref().ok(), scope.then_some(text), "scope {text}");
-        let parsed = text.parse::<ScopeId>().map(|account| account.to_string());
-        assert_eq!(parsed.as_deref().ok(), account.then_some(text), "account {text}");
+        let parsed = text.parse::<ScopeId>().map(|id| id.to_string());
+        assert_eq!(parsed.as_deref().ok(), id.then_some(text), "id {text}");
         let parsed = text.parse::<GuardScope>().map(|guard| guard.to_string());
         assert_eq!(parsed.as_deref().ok(), guard.then_some(text), "guard {text}");
     }

@@ -4,6 +4,7 @@
 //! `Reason::WithinThresholds` is the reason for an ordinary ALLOW.
 
 use haltgate_decision::{Digest, DurationNs, NanoUsd, Reason, ToolName};
+use haltgate_state_machine::Owner;
 use haltgate_state_machine::command::{Engage, PreExec, PutGuard, Register, SessionAction};
 use haltgate_state_machine::row::{Key, Row};
 use haltgate_state_machine::{BudgetScope, Command, Guard, GuardScope, Refusal, Reply, Window};
@@ -184,7 +185,7 @@ fn registrations_under_a_halted_guard_use_the_quota_of_halted_agents() {
     let bot = haltgate_decision::AgentId::parse("bot-1").unwrap();
     world.apply(Command::PutGuard(PutGuard {
         by: root(),
-        scope: GuardScope::Named(acme.clone(), guard_id("team")),
+        scope: GuardScope::Named(acme.clone(), guard_id("team"), Owner::Cluster),
         guard: Guard {
             agents: vec![haltgate_state_machine::command::AgentPattern::Exact(bot)],
             ..Guard::default()

@@ -3,10 +3,11 @@
 //! A guard's trip policy selects the denials that cause a trip.
 
 use haltgate_decision::{DurationNs, HitlRule, NanoUsd, Reason};
-use haltgate_state_machine::command::{Engage, Limit, Params, PreExec, SessionAction, SetBudget};
+use haltgate_state_machine::command::{Engage, Params, PreExec, SessionAction};
 use haltgate_state_machine::{Command, Guard, Reply, Scope, TripPolicy, Window};
 
 use super::fixture::{World, control_session, request, root};
+use crate::sample_budgets::set_budget;
 
 /// A denial by one built-in rule. No denial may trip the breaker under `TripPolicy::Never`.
 struct Case {
@@ -145,23 +146,24 @@ fn each_trip_policy_trips_only_on_its_rules() {
             denied_call: over_budget_call,
         },
         Case {
-            rule: "suspended agent account (Q1)",
-            reason: "parent_guard_denied:org/acme/agent/bot-1",
+            rule: "other parent guard (Q1)",
+            reason: "parent_guard_denied:other",
             trips_on_behavior: false,
             trips_on_every_denial: true,
             guard: guard(),
-            prepare: |world| {
-                suspend(world, "org/acme/agent/bot-1");
+            prepare: |_| {},
+            denied_call: |world| PreExec {
+                parent_guard: Some("other".to_owned()),
+                ..world.default_call(2)
             },
-            denied_call: second_call,
         },
         Case {
-            rule: "suspended organization account (Q2)",
-            reason: "organization_quota_exceeded",
+            rule: "empty budget (Q2)",
+            reason: "budget_exceeded",
             trips_on_behavior: false,
             trips_on_every_denial: true,
             guard: guard(),
-            prepare: |world| suspend(world, "org/acme"),
+            prepare: |world| drop(world.apply(set_budget("org/acme/budget/total", "0", "empty"))),
             denied_call: second_call,
         },
         Case {
@@ -302,14 +304,4 @@ fn terminate_session(world: &mut World) {
 
 fn pause_session(world: &mut World) {
     control_session(world, SessionAction::Pause);
-}
-
-fn suspend(world: &mut World, account: &str) {
-    world.apply(Command::SetBudget(SetBudget {
-        by: root(),
-        account: account.parse().unwrap(),
-        limit: Limit::Suspended,
-        request: request("suspend"),
-        justification: String::new(),
-    }));
 }

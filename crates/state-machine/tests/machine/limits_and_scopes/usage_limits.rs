@@ -2,21 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use haltgate_decision::{AgentId, Limit, NanoUsd, OrganizationId, Timestamp, ToolName};
-use haltgate_state_machine::command::{AdjustSpend, PreExec, SetBudget};
+use haltgate_decision::{AgentId, Attribute, NanoUsd, Timestamp, ToolName};
+use haltgate_state_machine::command::{EndSession, PreExec, Principal};
 use haltgate_state_machine::invariants::AuditedUsage;
-use haltgate_state_machine::query::{self, Dimension, UsageFilter};
+use haltgate_state_machine::query::{self, UsageFilter};
 use haltgate_state_machine::row::usage::{AGENTS_MAX, NAMES_MAX, OTHER};
 use haltgate_state_machine::row::{Key, UsageTotals};
-use haltgate_state_machine::{ScopeId, Command, Guard, Reply};
+use haltgate_state_machine::{Command, Guard, Reply};
 
-use super::fixture::{World, request, root};
+use super::fixture::{World, register, root};
 use crate::log_batches::{batch, run};
 
 const HOUR: u64 = 3_600_000_000_000;
 
 /// Returns the totals for each name, after comparing them with the audit log.
-fn totals(world: &World, dimension: Dimension) -> BTreeMap<String, UsageTotals> {
+fn totals(world: &World, dimension: Attribute) -> BTreeMap<String, UsageTotals> {
     let mut audited = AuditedUsage::default();
     world
         .entries
@@ -29,6 +29,7 @@ fn totals(world: &World, dimension: Dimension) -> BTreeMap<String, UsageTotals> 
         range: Timestamp::ZERO..Timestamp::MAX,
         interval: None,
         group_by: vec![dimension],
+        conditions: Vec::new(),
     };
     let groups = query::usage(&world.rows, &root(), &filter)
         .unwrap()
@@ -62,7 +63,7 @@ fn names_beyond_the_daily_limit_are_counted_as_other() {
     for number in 33..=42 {
         call(&mut world, number, &format!("(model) model-{number}"));
     }
-    let (tools, models) = (totals(&world, Dimension::Tool), totals(&world, Dimension::Model));
+    let (tools, models) = (totals(&world, Attribute::Tool), totals(&world, Attribute::Model));
     assert_eq!((tools["tool-1"].calls(), tools[OTHER].calls()), (2, 7));
     assert_eq!((models["model-40"].calls(), models[OTHER].calls()), (1, 2));
     // Each map also has the names `(other)` and the empty string.
@@ -70,7 +71,7 @@ fn names_beyond_the_daily_limit_are_counted_as_other() {
 
     world.now += 24 * HOUR;
     call(&mut world, 43, "tool-32");
-    assert_eq!(totals(&world, Dimension::Tool)["tool-32"].calls(), 1);
+    assert_eq!(totals(&world, Attribute::Tool)["tool-32"].calls(), 1);
 }
 
 #[test]
@@ -78,7 +79,7 @@ fn long_names_are_cut_between_characters() {
     let mut world = World::with_guard(Guard::default());
     call(&mut world, 1, &"支".repeat(128));
     assert_eq!(
-        Vec::from_iter(totals(&world, Dimension::Tool).into_keys()),
+        Vec::from_iter(totals(&world, Attribute::Tool).into_keys()),
         ["支".repeat(42)]
     );
 }
@@ -86,35 +87,44 @@ fn long_names_are_cut_between_characters() {
 #[test]
 fn agents_beyond_the_daily_limit_are_counted_as_other_and_expire_in_steps() {
     let mut world = World::with_guard(Guard::default());
-    let spend_once = |number: u32| {
-        let agent = AgentId::parse(&format!("agent-{number}")).unwrap();
-        let account = ScopeId::Agent(OrganizationId::parse("acme").unwrap(), agent);
-        let set = SetBudget {
-            by: root(),
-            account: account.clone(),
-            limit: Limit::Unlimited,
-            request: request(&format!("set-{number}")),
-            justification: String::new(),
-        };
-        let adjust = AdjustSpend {
-            by: root(),
-            account,
-            amount: NanoUsd::new(1),
-            request: request(&format!("adjust-{number}")),
-            justification: "test".to_owned(),
-        };
-        [Command::SetBudget(set), Command::AdjustSpend(adjust)]
+    let template = world.default_call(1);
+    // This skips the invariants, which read all rows.
+    let mut apply = |command| {
+        world.index += 1;
+        let mut applied = run(
+            &mut world.rows,
+            &[],
+            world.index,
+            &batch(world.index, world.now, vec![command]),
+        );
+        world.entries.extend(applied.entries);
+        applied.replies.remove(0)
     };
-    let commands = (0..AGENTS_MAX + 3).flat_map(spend_once).collect();
-    let applied = run(&mut world.rows, &[], 3, &batch(3, world.now, commands));
-    world.entries.extend(applied.entries);
-    let agents = totals(&world, Dimension::Agent);
+    for number in 0..AGENTS_MAX + 3 {
+        let Command::Register(mut registration) = register() else {
+            panic!("not a registration")
+        };
+        registration.agent = AgentId::parse(&format!("agent-{number}")).unwrap();
+        let by = Principal::agent(&registration.organization, &registration.agent);
+        registration.by = by.clone();
+        let Reply::Registered(registered) = apply(Command::Register(registration)) else {
+            panic!("not registered")
+        };
+        let session = registered.session;
+        apply(Command::PreExec(PreExec {
+            by: by.clone(),
+            session: session.clone(),
+            ..template.clone()
+        }));
+        apply(Command::EndSession(EndSession { by, session }));
+    }
+    let agents = totals(&world, Attribute::Agent);
     assert_eq!(u32::try_from(agents.len()).unwrap(), AGENTS_MAX + 1);
     assert_eq!(agents[OTHER].cost, NanoUsd::new(3));
 
     // One command deletes fewer rows than a period has, so its timer has to fire repeatedly.
     let now = 402 * 24 * HOUR;
-    for index in 4.. {
+    for index in world.index + 1.. {
         let replies = run(
             &mut world.rows,
             &[],

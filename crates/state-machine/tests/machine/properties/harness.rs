@@ -3,10 +3,10 @@
 //! independent model in `oracle.rs`.
 
 use haltgate_audit::Entry;
-use haltgate_decision::{NanoUsd, SessionId};
+use haltgate_decision::SessionId;
 use haltgate_state_machine::command::{ControlSession, Release, ResetLatch, SessionAction};
-use haltgate_state_machine::row::{Key, Row, Session};
-use haltgate_state_machine::{ScopeId, Applied, Batch, Command, Refusal, Reply, Scope, invariants};
+use haltgate_state_machine::row::{BalanceId, Key, Row, Session};
+use haltgate_state_machine::{Applied, Batch, Command, Refusal, Reply, Scope, ScopeId, invariants};
 
 use super::oracle::{Checked, Oracle, ensure};
 use crate::generator::{Generator, Rows};
@@ -146,15 +146,13 @@ impl Harness {
         // The daily usage totals are kept for 400 days.
         self.now += 401 * 24 * 3_600 * 1_000_000_000;
         self.commit(vec![Command::FireTimers])?;
-        // Only allocations (sub-budgets) may still reserve money, and no temporary row may remain.
+        // Nothing may still be held, and no temporary row may remain.
         for (key, row) in &self.rows {
             match (key, row) {
-                (Key::Account(id), Row::Account(account))
-                    if account.held != account.allocated.unwrap_or(NanoUsd::ZERO) =>
-                {
-                    return Err(format!("{id} still holds {}", account.held));
+                (_, Row::Balance(balance)) if balance.held != 0 => {
+                    return Err(format!("{key:?} still holds {}", balance.held));
                 }
-                (Key::Account(ScopeId::Session(_)) | Key::Halt(Scope::Session(_)), _)
+                (Key::Balance(BalanceId::Scope(ScopeId::Session(_))) | Key::Halt(Scope::Session(_)), _)
                 | (Key::Session(_) | Key::SessionIndex(..) | Key::Call(..) | Key::Hold(..), _)
                 | (Key::Nonces(..) | Key::Request(..) | Key::Timer(..) | Key::ScopeState(_), _)
                 | (Key::Run(_) | Key::RunIndex(_) | Key::Halt(Scope::Run(_)) | Key::PendingAction(_), _)

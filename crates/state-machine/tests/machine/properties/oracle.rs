@@ -10,11 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_audit::chain::follows;
 use haltgate_audit::{ChainHead, Detail, Entry, Kind};
-use haltgate_decision::{HaltMode, NanoUsd, Reason, SessionId, Verdict};
+use haltgate_decision::{Attribute, HaltMode, NanoUsd, Reason, SessionId, Verdict};
 use haltgate_state_machine::command::PreExec;
 use haltgate_state_machine::reply::{Reply, VerdictReply};
-use haltgate_state_machine::row::{Account, Approval, Hold, Key, Read as _, Row};
-use haltgate_state_machine::{ScopeId, Applied, Batch, BudgetScope, Command, GuardPath};
+use haltgate_state_machine::row::budget::{UNLIMITED, Unit};
+use haltgate_state_machine::row::{Approval, BalanceId, Hold, Key, Row};
+use haltgate_state_machine::{Applied, Batch, GuardPath};
 
 use super::harness::session;
 use super::run_oracle::RunOracle;
@@ -43,19 +44,15 @@ pub struct Oracle {
     forbidden: BTreeSet<(String, u64)>,
     /// The approval requests by ID.
     approvals: BTreeMap<String, ApprovalModel>,
-    /// The calls whose ticket has been redeemed. `mark_adjustment_counted` also stores its markers
-    /// here, under a key that is not a session ID.
+    /// The calls whose ticket has been redeemed.
     redeemed: BTreeSet<CallKey>,
     /// The amount charged for each call.
     charged: BTreeMap<CallKey, NanoUsd>,
-    /// Each call's hold, which lists the accounts to charge.
+    /// Each call's hold, which lists the balances to charge.
     holds: BTreeMap<CallKey, Hold>,
-    /// The accounts that have ever received a budget allocation from another account.
-    allocated: BTreeSet<ScopeId>,
-    /// The meter periods that have been closed, each as the meter's name and the period's start.
-    closed: BTreeSet<(String, String, Option<haltgate_decision::Timestamp>)>,
-    /// The sum of the adjustments to each account.
-    adjusted: BTreeMap<ScopeId, i128>,
+    /// The budgets and scopes whose spend is not the sum of their charges, because it was adjusted
+    /// or has reached the largest integer. `../scripts/budget_model.rs` checks adjustments.
+    inexact: BTreeSet<String>,
 }
 
 /// The oracle's model of an approval request.
@@ -83,7 +80,6 @@ impl Oracle {
     /// Updates the model with the audit entries of one batch, and checks the entries and replies.
     pub fn check(&mut self, before: &Rows, rows: &Rows, batch: &Batch, applied: &Applied) -> Checked {
         let halts = self.halts.clone();
-        self.record_adjustments(batch, applied);
         self.runs.learn_sessions(batch, applied);
         labels_only_grow(&self.runs, before, rows, applied)?;
         let guards_unchanged = applied.entries.iter().all(|entry| entry.kind != Kind::GuardPut);
@@ -172,21 +168,7 @@ impl Oracle {
                     "a ticket was redeemed twice".into()
                 })?;
             }
-            // The scope is the account that received or returned the allocation.
-            Kind::Allocation => drop(self.allocated.insert(detail.scope().unwrap().parse().unwrap())),
-            Kind::PeriodClosed => {
-                let Detail::MeterReading {
-                    account,
-                    meter,
-                    usage,
-                } = detail
-                else {
-                    return Err(format!("{:?}", entry.detail));
-                };
-                ensure(self.closed.insert((account, meter, usage.since)), || {
-                    "a meter period was closed twice".into()
-                })?;
-            }
+            Kind::Adjustment => drop(self.inexact.insert(detail.scope().unwrap().to_owned())),
             Kind::Verdict => self.check_verdict(rows, entry, scopes)?,
             _ => {}
         }
@@ -366,37 +348,8 @@ impl Oracle {
         })
     }
 
-    /// Records the adjustments in a batch.
-    fn record_adjustments(&mut self, batch: &Batch, applied: &Applied) {
-        let head = self.head.as_ref().map_or(0, |head| head.sequence);
-        for (command, reply) in batch.commands.iter().zip(&applied.replies) {
-            match (command, reply) {
-                // Count each adjustment once, even if it is retried in this batch or a later one.
-                (Command::AdjustSpend(adjust), Reply::Account(_, position)) if position.sequence > head => {
-                    let entry = applied
-                        .entries
-                        .iter()
-                        .find(|entry| entry.sequence == position.sequence);
-                    if entry.is_some_and(|entry| entry.request_id == adjust.request.id.as_str())
-                        && self.mark_adjustment_counted(position.sequence)
-                    {
-                        *self.adjusted.entry(adjust.account.clone()).or_default() +=
-                            i128::from(adjust.amount.nanos());
-                    }
-                }
-                _ => {}
-            }
-        }
-    }
-
-    /// Marks the adjustment in an audit entry as counted. Returns `false` if it already was.
-    fn mark_adjustment_counted(&mut self, sequence: u64) -> bool {
-        self.redeemed.insert((String::from("adjustment"), sequence))
-    }
-
-    /// Checks that each account's spending equals the charges in the audit log plus its
-    /// adjustments. If the model cannot attribute some charge to its accounts, the whole check is
-    /// skipped.
+    /// Checks that the spend of each balance in US dollars equals its charges in the audit log. If
+    /// the model cannot attribute some charge to its balances, the whole check is skipped.
     fn check_spending(&mut self, rows: &Rows) -> Checked {
         for (key, row) in rows {
             if let (Key::Hold(id, number), Row::Hold(hold)) = (key, row) {
@@ -404,48 +357,52 @@ impl Oracle {
                 self.holds.insert(call, hold.clone());
             }
         }
-        let mut spent = BTreeMap::<&ScopeId, i128>::new();
+        let mut spent = BTreeMap::<&BalanceId, i128>::new();
         for (call, charged) in &self.charged {
             // If a call was allowed and settled in one batch, the oracle never saw its hold.
             let Some(hold) = self.holds.get(call) else {
                 return Ok(());
             };
-            for account in &hold.accounts {
-                // Skip the whole check if the hold predates or outlives the account's time as an
-                // allocation, or if its source has been an allocation. The model does not track
-                // which of an account's charges belong to an allocation.
-                let as_allocation = hold.allocations.iter().flatten().any(|(id, _)| id == account);
-                let source = hold.returned_to(account, rows.account(account).unwrap().as_ref());
-                if self.allocated.contains(account) && !as_allocation
-                    || source.is_some_and(|source| self.allocated.contains(source))
-                {
-                    return Ok(());
-                }
-                let account = source.unwrap_or(account);
-                *spent.entry(account).or_default() += i128::from(charged.nanos());
+            for charge in &hold.charges {
+                *spent.entry(&charge.balance).or_default() += i128::from(charged.nanos());
             }
         }
         for (key, row) in rows {
-            let (Key::Account(id), Row::Account(account)) = (key, row) else {
+            let (Key::Balance(id), Row::Balance(balance)) = (key, row) else {
                 continue;
             };
+            let name = match id {
+                BalanceId::Scope(scope) => scope.to_string(),
+                BalanceId::Budget(key) => match rows.get(&Key::Budget(key.budget)) {
+                    // A hold does not show whether its final report named a model.
+                    Some(Row::SharedBudget(budget))
+                        if budget.unit == Unit::Usd && !budget.filter.contains_key(&Attribute::Model) =>
+                    {
+                        budget.id.to_string()
+                    }
+                    _ => continue,
+                },
+            };
+            if balance.spent == i64::MAX {
+                self.inexact.insert(name.clone());
+            }
             // The sum includes partial charges against holds that are still open.
-            let sum = spent.get(id).copied().unwrap_or_default()
-                + self.adjusted.get(id).copied().unwrap_or_default();
-            ensure(sum == i128::from(account.spent.nanos()), || {
-                format!(
-                    "{id} has spent {}, but its charges add up to {sum} nanodollars",
-                    account.spent
-                )
-            })?;
+            let sum = spent.get(id).copied().unwrap_or_default();
+            ensure(
+                sum == i128::from(balance.spent) || self.inexact.contains(&name),
+                || {
+                    format!(
+                        "{name} has spent {}, but its charges add up to {sum}",
+                        balance.spent
+                    )
+                },
+            )?;
         }
         Ok(())
     }
 
-    /// Checks that every account and meter had enough left to cover the hold of an allowed call.
-    ///
-    /// Two kinds of account may be overdrawn: the session's own account if a user approved the
-    /// call, and accounts whose guard is in observe mode.
+    /// Checks that the hold of an allowed call has overdrawn no balance, except the session's own if
+    /// a user approved the call, and those of guards in observe mode.
     pub fn check_hold_covered(
         &self,
         before: &Rows,
@@ -466,7 +423,7 @@ impl Oracle {
         .unwrap();
         for ancestor in guard_path.ancestors() {
             ensure(
-                ancestor.trip.is_none() && !ancestor.paused_by_operator && ancestor.ended_at.is_none(),
+                ancestor.trip.is_none() && ancestor.pause.is_none() && ancestor.ended_at.is_none(),
                 || {
                     format!(
                         "a call was allowed although its ancestor {} is stopped",
@@ -475,55 +432,26 @@ impl Oracle {
                 },
             )?;
         }
-        let budget_account_id = budget_account(&guard_path, before, &call.session);
         let approved = matches!(verdict.reason, Reason::Approved | Reason::ModifiedSuccessor);
-        let observed = guard_path.observed().is_some();
-        for id in &hold.accounts {
-            let Some(Row::Account(account)) = before.get(&Key::Account(id.clone())) else {
-                return Err(format!("the hold refers to account {id}, which does not exist"));
+        for id in hold
+            .charges
+            .iter()
+            .filter(|charge| charge.counts)
+            .map(|charge| &charge.balance)
+        {
+            let Some(Row::Balance(balance)) = rows.get(&Key::Balance(id.clone())) else {
+                return Err(format!("the hold refers to {id:?}, which does not exist"));
             };
-            let is_budget_account = Some(id) == budget_account_id.as_ref();
-            let is_exempt_account = is_budget_account && approved
-                || account.observed.is_some()
-                || observed && matches!(id, ScopeId::Guard(..));
-            // The call can also use what this account has reserved for its delegated budget.
-            let reserved = hold
-                .accounts
-                .iter()
-                .find_map(|inner| before.account(inner).unwrap()?.reserved_on(id));
-            let covered = Account::available(account)
-                .map(|left| left.saturating_add(reserved.unwrap_or_default()))
-                .is_none_or(|left| left >= hold.amount && left > NanoUsd::ZERO);
-            ensure(covered || is_exempt_account, || {
-                format!("account {id} could not cover the hold of {}", hold.amount)
-            })?;
-        }
-        for (id, charges_to_meters) in hold.metered.iter().flat_map(|metered| &metered.charges) {
-            let is_exempt = approved && matches!(id, ScopeId::Session(_))
-                || observed && matches!(id, ScopeId::Guard(..));
-            for state in rows.account(id).unwrap().unwrap().meters() {
-                let counts = charges_to_meters
-                    .iter()
-                    .any(|charge| charge.meter == state.id && charge.counts);
-                let covered = state.usage.available(&state.meter) >= 0;
-                ensure(covered || !counts || is_exempt, || {
-                    format!("a meter of account {id} could not cover the hold: {state:?}")
-                })?;
-            }
+            let is_exempt = balance.is_observed
+                || balance.amount == UNLIMITED
+                || approved && *id == BalanceId::session(&call.session);
+            ensure(
+                is_exempt || balance.spent.saturating_add(balance.held) <= balance.amount,
+                || format!("{id:?} could not cover the hold: {balance:?}"),
+            )?;
         }
         Ok(())
     }
-}
-
-/// Returns the account that the guard's `budget_scope` selects as the session's own account.
-fn budget_account(guard_path: &GuardPath, rows: &Rows, id: &SessionId) -> Option<ScopeId> {
-    let session = session(rows, id)?;
-    let organization = session.organization.clone();
-    Some(match guard_path.effective().budget_scope {
-        BudgetScope::Session => ScopeId::Session(id.clone()),
-        BudgetScope::Agent => ScopeId::Agent(organization, session.agent.clone()),
-        BudgetScope::Organization => ScopeId::Organization(organization),
-    })
 }
 
 /// Returns the scopes that contain the entry's session. Guard scopes are included only if no guard

@@ -11,14 +11,15 @@ use haltgate_decision::{
 };
 use haltgate_decision::{GuardId, ToolName};
 use haltgate_state_machine::command::{
-    AdjustSpend, AgentPattern, ApprovalDecision, ControlSession, Decide, Engage, Init, Limit, PostExec,
-    PreExec, Principal, PutGuard, Register, Request, RuleFacts, SessionAction, SetBudget,
+    AgentPattern, ApprovalDecision, BudgetAction, ControlSession, Decide, Engage, Init, PostExec, PreExec,
+    Principal, PutGuard, Register, Request, RuleFacts, SessionAction,
 };
 use haltgate_state_machine::reply::{Reply, VerdictReply};
 use haltgate_state_machine::row::{HaltMode, Key, Row, Session};
 use haltgate_state_machine::{Command, Guard, GuardPath, GuardScope, PauseScope, TripPolicy, Window};
 
 use crate::log_batches::{batch, run};
+use crate::sample_budgets::{change_budget, set_budget};
 
 /// An in-memory state machine and the session that the test uses.
 pub struct World {
@@ -29,9 +30,11 @@ pub struct World {
 
 /// The number and nonce of the call under test. The earlier calls use 1, 2 and 3.
 pub const CALL_NUMBER: u64 = 10;
+/// The initial budget of the session and of its guard.
+const FUNDS: i64 = 1_000;
 
 impl World {
-    /// Creates the fixture, with enough money in every account.
+    /// Creates the fixture, with enough money in every balance.
     pub fn with_default_guard(default_guard: Guard) -> Self {
         let mut world = Self {
             rows: BTreeMap::new(),
@@ -41,12 +44,14 @@ impl World {
         world.apply(Command::Init(Init {
             chain_id: "chain".into(),
             by: root(),
-            default_guard,
+            default_guard: Guard {
+                budget: Some(NanoUsd::new(FUNDS)),
+                ..default_guard
+            },
             allow_unbudgeted_organizations: false,
             authorities: None,
         }));
-        world.fund("org/acme", Limit::Amount(NanoUsd::new(1_000)));
-        world.fund("org/acme/agent/bot-1", Limit::Amount(NanoUsd::new(1_000)));
+        world.fund("org/acme/budget/total", "1");
         world.put_guard(lenient_guard());
         let registered = world.apply(Command::Register(Register {
             by: bot(),
@@ -61,12 +66,12 @@ impl World {
             renew_daily: false,
             limits: None,
             software: None,
+            attribution: None,
         }));
         let Reply::Registered(registered) = registered else {
             panic!("{registered:?}")
         };
         world.session = registered.session;
-        world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(1_000)));
         for (number, arguments) in [(1, "a"), (2, "b"), (3, "a")] {
             let call = PreExec {
                 call_number: number,
@@ -132,10 +137,6 @@ impl World {
         }
     }
 
-    pub fn session_account(&self) -> String {
-        format!("session/{}", self.session)
-    }
-
     pub fn put_guard(&mut self, guard: Guard) {
         let request = self.request();
         self.apply(Command::PutGuard(PutGuard {
@@ -147,27 +148,32 @@ impl World {
         }));
     }
 
-    pub fn fund(&mut self, account: &str, limit: Limit) {
-        let request = self.request();
-        self.apply(Command::SetBudget(SetBudget {
-            by: root(),
-            account: account.parse().unwrap(),
-            limit,
-            request,
-            justification: String::new(),
-        }));
+    pub fn fund(&mut self, budget: &str, dollars: &str) {
+        self.apply(set_budget(budget, dollars, budget));
     }
 
-    /// Charges `amount` nanodollars to the session's account.
+    pub fn remove_funds(&mut self) {
+        self.apply(change_budget(
+            "org/acme/budget/total",
+            BudgetAction::Delete,
+            "delete",
+        ));
+    }
+
+    /// Replaces the session's initial budget.
+    pub fn fund_session(&mut self, amount: i64) {
+        let action = BudgetAction::Add(Default::default(), NanoUsd::new(amount - FUNDS).to_string());
+        self.apply(change_budget(&format!("session/{}", self.session), action, "add"));
+    }
+
+    /// Charges the session's balance.
     pub fn adjust(&mut self, amount: i64) {
-        let request = self.request();
-        self.apply(Command::AdjustSpend(AdjustSpend {
-            by: root(),
-            account: self.session_account().parse().unwrap(),
-            amount: NanoUsd::new(amount),
-            request,
-            justification: String::new(),
-        }));
+        let action = BudgetAction::Adjust(Default::default(), NanoUsd::new(amount).to_string());
+        self.apply(change_budget(
+            &format!("session/{}", self.session),
+            action,
+            "adjust",
+        ));
     }
 
     pub fn engage(&mut self, scope: &str, mode: HaltMode) {
@@ -239,6 +245,7 @@ impl World {
                 signature: None,
                 certificate_keys: None,
                 proxy: None,
+                attribution: None,
             },
             approval: id.clone(),
             decision: ApprovalDecision::Approve,
@@ -262,6 +269,7 @@ impl World {
 pub fn lenient_guard() -> Guard {
     Guard {
         agents: vec![AgentPattern::Exact(AgentId::parse("bot-1").unwrap())],
+        budget: Some(NanoUsd::new(FUNDS)),
         trip_policy: TripPolicy::Never,
         pause_scope: PauseScope::Call,
         rate: Some(Rate {
@@ -289,6 +297,7 @@ pub fn root() -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 
@@ -301,6 +310,7 @@ pub fn bot() -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 

@@ -82,6 +82,7 @@ impl Script {
                 signature: None,
                 certificate_keys: args.take_key("certificate").map(|key| vec![key.to_owned()]),
                 proxy: None,
+                attribution: None,
             },
         };
         let decision = match name {
@@ -143,6 +144,7 @@ pub fn console_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Co
             signature: None,
             certificate_keys: None,
             proxy: None,
+            attribution: None,
         })
     };
     let user_organization = args.take_key("user_org").unwrap_or("acme");

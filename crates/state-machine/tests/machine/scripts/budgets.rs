@@ -1,90 +1,128 @@
-//! Script commands for budgets, allocations and meters.
+//! The script commands that change budgets and print balances.
 
 use goldenscript::ArgumentConsumer;
-use haltgate_decision::{GuardId, MeterName, NanoUsd, Pattern, Period};
-use haltgate_state_machine::command::{
-    AdjustSpend, AllocateBudget, DeleteBudget, GrantBudget, Limit, MeterChange, ReturnAllocation, SetBudget,
-    SetMeter,
-};
-use haltgate_state_machine::row::meter::{Meter, Unit};
-use haltgate_state_machine::{ScopeId, Command};
+use haltgate_decision::OrganizationId;
+use haltgate_state_machine::Command;
+use haltgate_state_machine::budget::BalanceView;
+use haltgate_state_machine::command::{BalanceSelector, BudgetAction, ChangeBudget};
+use haltgate_state_machine::query::{self, BalanceFilter, Page};
+use haltgate_state_machine::row::budget::UNLIMITED;
+use haltgate_state_machine::row::usage::Label;
+use haltgate_state_machine::row::{BalanceId, Key};
 
 use super::Script;
-use super::parse::{ScriptError, operator, request, required};
+use super::parse::{ScriptError, operator, parse_duration, request, required, root};
+use crate::sample_budgets::settings;
 
 impl Script {
-    /// Parses `budget ACCOUNT LIMIT`, `grant ACCOUNT AMOUNT`, `adjust ACCOUNT AMOUNT`,
-    /// `allocate ACCOUNT GUARD AMOUNT`, `meter ACCOUNT SETTINGS` or `return-allocation ACCOUNT`.
+    /// Parses `budget`, `override`, `add`, `adjust` or `delete-budget`.
     pub fn budget_command(
         &self,
         name: &str,
         args: &mut ArgumentConsumer<'_>,
     ) -> Result<Command, ScriptError> {
         let by = operator(args)?;
-        let account = args.next_pos().ok_or("missing account")?;
-        let account = match account.strip_prefix("session/") {
-            Some(session) => ScopeId::Session(self.session(session)?),
-            None => account.parse()?,
-        };
         let request = required(request(args)?, &format!("{name}{}", self.index));
-        let justification = if name == "adjust" { "reviewed" } else { "" }.to_owned();
-        let mut argument = || args.next_pos().ok_or("missing positional argument");
-        // Builds a command from the four common fields and the given additional ones.
-        macro_rules! command {
-            ($command:ident $(, $field:ident = $value:expr)*) => {
-                Command::$command($command { by, account, request, justification $(, $field: $value)* })
-            };
-        }
-        Ok(match name {
-            "budget" => command!(SetBudget, limit = limit(argument()?)?),
-            "grant" => command!(GrantBudget, amount = argument()?.parse()?),
-            "adjust" => command!(AdjustSpend, amount = argument()?.parse()?),
-            "allocate" => command!(
-                AllocateBudget,
-                guard = GuardId::parse(argument()?)?,
-                amount = argument()?.parse()?
+        let target = args.next_pos().ok_or("missing budget")?;
+        let (target, mut options) = match (name, &*Vec::from_iter(target.split('/'))) {
+            (_, ["session", session]) => (format!("session/{}", self.session(session)?), String::new()),
+            ("budget", ["org", _]) => (format!("{target}/budget/total"), String::new()),
+            ("budget", ["org", org, "agent", agent]) => (
+                format!("org/{org}/budget/{agent}"),
+                format!("where=agent:{agent}"),
             ),
-            "delete-budget" => command!(DeleteBudget),
-            "meter" => command!(SetMeter, change = meter(args)?),
-            _ => command!(ReturnAllocation),
-        })
+            _ => (target.to_owned(), String::new()),
+        };
+        let mut words = Vec::from_iter(std::iter::from_fn(|| args.next_pos()));
+        let amount = words.pop().unwrap_or_default().to_owned();
+        let balance = BalanceSelector {
+            organization: args.take_key("org").map(OrganizationId::parse).transpose()?,
+            value: Label::new(words.pop().unwrap_or_default()),
+        };
+        let action = match name {
+            "budget" => {
+                while let Some((key, value)) = args.next_key() {
+                    options += &format!(" {key}={value}");
+                }
+                BudgetAction::Set(Box::new(settings(&format!("{amount} {options}"))))
+            }
+            "override" => BudgetAction::Override {
+                balance,
+                amount: Some(amount).filter(|amount| amount != "off"),
+                ttl: args.take_key("ttl").map(parse_duration).transpose()?,
+            },
+            "add" => BudgetAction::Add(balance, amount),
+            "adjust" => BudgetAction::Adjust(balance, amount),
+            _ => BudgetAction::Delete,
+        };
+        let justification = if name == "adjust" { "reviewed" } else { "" }.to_owned();
+        Ok(Command::ChangeBudget(ChangeBudget {
+            by,
+            target: target.parse()?,
+            action,
+            request,
+            justification,
+        }))
+    }
+
+    /// Returns the current balances of all budgets, followed by those of scopes.
+    pub fn balances(&self) -> Vec<BalanceView> {
+        let (rows, by, limit) = (&self.rows, root(), 1_000);
+        let filter = BalanceFilter {
+            organization: None,
+            search: String::new(),
+            page: Page { limit, after: None },
+        };
+        let budgets = query::budgets(rows, &by, None, Page { limit, after: None })
+            .unwrap()
+            .items;
+        let of_budgets = budgets.iter().flat_map(|budget| {
+            query::balances(rows, &by, budget, &filter, self.now)
+                .unwrap()
+                .items
+        });
+        let of_scopes = rows.keys().filter_map(|key| match key {
+            Key::Balance(BalanceId::Scope(scope)) => query::scope_balance(rows, &by, scope).unwrap(),
+            _ => None,
+        });
+        of_budgets.chain(of_scopes).collect()
+    }
+
+    /// Prints `balances`, `estimated` or `exhausted`.
+    pub fn dump_balances(&self, subject: &str) -> String {
+        let views = match subject {
+            "exhausted" => query::exhausted_balances(&self.rows, &root(), None, 100, self.now).unwrap(),
+            _ => self.balances(),
+        };
+        let line = |view: &BalanceView| {
+            let (name, row) = (balance_name(view), &view.row);
+            let [amount, spent, held, estimated, reserved, left] = [
+                row.amount,
+                row.spent,
+                row.held,
+                row.estimated,
+                view.reserved,
+                view.available(),
+            ]
+            .map(|amount| view.unit().format(amount));
+            let reserved = if view.reserved == 0 {
+                String::new()
+            } else {
+                format!(" reserved {reserved}")
+            };
+            let left = if row.amount == UNLIMITED { "-" } else { &left };
+            match subject {
+                "estimated" => format!("{name}: {estimated} of {spent}\n"),
+                _ => format!("{name}: {amount}, spent {spent} held {held}{reserved} left {left}\n"),
+            }
+        };
+        views.iter().map(line).collect()
     }
 }
 
-fn limit(argument: &str) -> Result<Limit, ScriptError> {
-    Ok(match argument {
-        "unlimited" => Limit::Unlimited,
-        "suspended" => Limit::Suspended,
-        amount => Limit::Amount(amount.parse()?),
-    })
-}
-
-/// Parses `daily 1.00 unit=usd period=day tool=… model=… alert=80`, or `daily off`.
-fn meter(args: &mut ArgumentConsumer<'_>) -> Result<MeterChange, ScriptError> {
-    let name = MeterName::parse(args.next_pos().ok_or("missing meter name")?)?;
-    let unit = Unit::from_name(args.take_key("unit").unwrap_or("usd")).ok_or("unknown unit")?;
-    Ok(MeterChange::Put(Meter {
-        amount: match args.next_pos().ok_or("missing meter limit")? {
-            "off" => return Ok(MeterChange::Remove(name)),
-            dollars if unit == Unit::Usd => dollars.parse::<NanoUsd>()?.nanos(),
-            total if unit == Unit::Argument => {
-                haltgate_decision::policy::amount::parse(total).ok_or("invalid total")?
-            }
-            number => number.parse()?,
-        },
-        name,
-        unit,
-        period: Period::from_name(args.take_key("period").unwrap_or("day")).ok_or("unknown period")?,
-        time_zone: None,
-        argument: (unit == Unit::Argument).then(|| "text".to_owned()),
-        offset_minutes: args.take_key("offset").unwrap_or("0").parse()?,
-        tools: Vec::from_iter(args.take_key("tool").map(Pattern::parse).transpose()?),
-        models: Vec::from_iter(args.take_key("model").map(Pattern::parse).transpose()?),
-        alerts: args
-            .take_key("alert")
-            .into_iter()
-            .flat_map(|percentages| percentages.split('/'))
-            .map(str::parse)
-            .collect::<Result<_, _>>()?,
-    }))
+/// Returns the budget or the scope, followed by the organization and the value if it has several.
+pub fn balance_name(view: &BalanceView) -> String {
+    let organization = view.key().map_or("", |key| key.organization.as_str());
+    let name = format!("{} {organization} {}", view.target(), view.value());
+    Vec::from_iter(name.split_whitespace()).join(" ")
 }

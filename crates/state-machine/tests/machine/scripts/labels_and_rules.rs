@@ -53,7 +53,7 @@ impl Script {
                     &mut Default::default(),
                 );
                 let session = haltgate_state_machine::row::Record::new(call.session.clone(), session);
-                haltgate_state_machine::guard::argument_amounts::add_amounts(
+                haltgate_state_machine::budget::argument_amounts::add_amounts(
                     &self.rows,
                     &session,
                     &path,

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use haltgate_audit::Entry;
 use haltgate_decision::{NanoUsd, Timestamp};
 use haltgate_state_machine::Refusal;
-use haltgate_state_machine::command::Limit;
+use haltgate_state_machine::query::{self, BlockCause};
 use haltgate_state_machine::reply::{Reply, VerdictReply};
-use haltgate_state_machine::row::{Account, Cluster, Key, Requester, Row};
+use haltgate_state_machine::row::{Cluster, Key, Requester, Row};
 
 use super::usage::{format_usage_key, is_usage};
 
@@ -27,9 +27,6 @@ pub fn format_reply(reply: &Reply) -> String {
             if settled.replayed { " replayed" } else { "" },
             String::from_iter(settled.warnings.iter().map(|warning| format!(" | {warning}")))
         ),
-        Reply::Account(account, _) | Reply::Allocated(account, ..) | Reply::Returned(_, account, _) => {
-            balance(account)
-        }
         Reply::Guard(guard, _) => format!("guard version {}", guard.version),
         Reply::Bundle(versions, _) => format!("guard versions {versions:?}"),
         Reply::Halt(halt) => format!(
@@ -138,21 +135,6 @@ pub fn format_entry(entry: &Entry) -> String {
     fields.join(" · ")
 }
 
-pub fn balance(account: &Account) -> String {
-    let limit = match account.limit {
-        Limit::Amount(amount) => amount.to_string(),
-        Limit::Unlimited => "unlimited".to_owned(),
-        Limit::Suspended => "suspended".to_owned(),
-    };
-    format!(
-        "{limit}, spent {} held {} left {} overdraft {}",
-        account.spent,
-        account.held,
-        amount(account.available()),
-        account.overdraft()
-    )
-}
-
 pub fn amount(amount: Option<NanoUsd>) -> String {
     amount.map_or("-".to_owned(), |amount| amount.to_string())
 }
@@ -180,26 +162,30 @@ pub fn tables(rows: &BTreeMap<Key, Row>) -> String {
 }
 
 impl super::Script {
+    /// Lists what is blocked, as a user of an organization or a cluster-wide user sees it.
+    pub fn blocked(&self, organization: Option<&str>) -> String {
+        let blocked = query::blocked(&self.rows, &crate::queries::principal(organization), self.now).unwrap();
+        let lines = blocked.blocks.iter().map(|block| match &block.cause {
+            BlockCause::Trip(reason, at) => {
+                format!("  {}: tripped by {reason} at {}\n", block.scope, seconds(*at))
+            }
+            BlockCause::Pause(pause) => format!(
+                "  {}: paused by {} for {:?}\n",
+                block.scope, pause.by, pause.reason
+            ),
+            other => format!("  {}: {other:?}\n", block.scope),
+        });
+        format!("blocked:\n{}", String::from_iter(lines))
+    }
+
     /// Formats the part of the state that `subject` names, for the `dump` command.
     pub fn dump(&self, subject: &str) -> String {
+        if matches!(subject, "balances" | "estimated" | "exhausted") {
+            return self.dump_balances(subject);
+        }
         let mut output = String::new();
         for (key, row) in &self.rows {
             let line = match (subject, key, row) {
-                ("accounts", Key::Account(id), Row::Account(account)) => {
-                    format!("{id}: {}", balance(account))
-                }
-                ("estimated", Key::Account(id), Row::Account(account)) => {
-                    format!("{id}: {} of {}", amount(account.estimated), account.spent)
-                }
-                ("meters", Key::Account(id), Row::Account(account)) if account.meters.is_some() => {
-                    let lines = account.meters().iter().map(|state| {
-                        let usage = state.at(self.now);
-                        let [spent, held] =
-                            [usage.spent, usage.held].map(|value| state.meter.unit.format(value));
-                        format!("{id}#{}: spent {spent} held {held}", state.meter.name)
-                    });
-                    Vec::from_iter(lines).join("\n")
-                }
                 ("session", Key::Session(id), Row::Session(session)) => format!(
                     "{id}: {:?} calls {} highest {} last seen {} trip {} waits {}",
                     session.status,

@@ -85,6 +85,7 @@ pub fn root() -> Principal {
         signature: None,
         certificate_keys: None,
         proxy: None,
+        attribution: None,
     }
 }
 
@@ -102,6 +103,7 @@ pub fn operator(args: &mut ArgumentConsumer<'_>) -> Result<Principal, ScriptErro
             signature: None,
             certificate_keys: None,
             proxy: None,
+            attribution: None,
         },
     };
     Ok(Principal {

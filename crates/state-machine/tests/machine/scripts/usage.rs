@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 
 use goldenscript::ArgumentConsumer;
-use haltgate_decision::{AgentId, OrganizationId, Timestamp};
+use haltgate_decision::{AgentId, Attribute, OrganizationId, Timestamp};
 use haltgate_state_machine::command::Principal;
-use haltgate_state_machine::query::{self, Dimension, UsageFilter};
+use haltgate_state_machine::query::{self, UsageFilter};
 use haltgate_state_machine::row::usage::Interval;
 use haltgate_state_machine::row::{Key, Timer};
 
@@ -17,21 +17,15 @@ impl Script {
     pub fn usage(&self, args: &mut ArgumentConsumer<'_>) -> Result<String, ScriptError> {
         let mut time = |key| args.take_key(key).map(parse_duration).transpose();
         let (since, until) = (time("since")?, time("until")?);
-        let dimension = |name| match name {
-            "org" => Ok(Dimension::Organization),
-            "agent" => Ok(Dimension::Agent),
-            "model" => Ok(Dimension::Model),
-            "tool" => Ok(Dimension::Tool),
-            _ => Err("unknown `by` value"),
-        };
         let group_by = args.take_key("by").into_iter().flat_map(|names| names.split('/'));
         let filter = UsageFilter {
-            group_by: group_by.map(dimension).collect::<Result<_, _>>()?,
+            group_by: group_by.map(str::parse::<Attribute>).collect::<Result<_, _>>()?,
             organization: args.take_key("org").map(OrganizationId::parse).transpose()?,
             agent: args.take_key("agent").map(AgentId::parse).transpose()?,
             range: Timestamp::ZERO.plus(since.unwrap_or_default())
                 ..until.map_or(Timestamp::MAX, |until| Timestamp::ZERO.plus(until)),
             interval: args.take_key("per").and_then(Interval::from_name),
+            conditions: Vec::new(),
         };
         let by = Principal {
             organization: args.take_key("as").map(OrganizationId::parse).transpose()?,

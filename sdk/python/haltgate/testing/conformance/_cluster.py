@@ -32,10 +32,10 @@ from haltgate.testing.conformance import short_name
 from haltgate.verdict import Successor
 
 RULES = """
-agents = ["*"]
-approval_ttl_seconds = {seconds}
+access.agents = ["*"]
+approvals.approval_ttl_seconds = {seconds}
 max_repeat_calls = 0
-pause_scope = "call"
+approvals.pause_scope = "call"
 rules = [
   {{ id = "banned", effect = "deny", tools = ["banned", "*.banned"] }},
   {{ id = "gated", effect = "ask", tools = ["gated*", "*.gated*"] }},
@@ -150,7 +150,7 @@ class RealCluster:
         self._directory = directory
         self.has_admin = bool(directory)
         if directory:
-            self._cli("admin", "budget", "set", "org/acme", "unlimited")
+            self._cli("admin", "budget", "set", "total", "unlimited", "--org=acme")
         self.guard = self._put_guard("conformance", 300) if directory else None
         self.short_ttl_guard = self._put_guard("conformance-short-ttl", 3) if directory else None
 
@@ -171,13 +171,11 @@ class RealCluster:
     def halt(self, session: str) -> None:
         self._cli("admin", "kill", "engage", f"session/{session}", "--reason", "conformance")
 
-    def cap_tokens(self, session: str, limit: int) -> None:
-        """Gives a session a meter of `limit` tokens."""
-        self._cli("admin", "budget", "set", f"session/{session}", "unlimited")
-        options = "--unit", "tokens", "--period", "total"
-        self._cli(
-            "admin", "budget", "meter", "set", f"session/{session}", "cap", str(limit), *options
-        )
+    def cap_tokens(self, limit: int) -> dict[str, str]:
+        """Returns new tags, whose calls have a budget of `limit` tokens."""
+        options = "--org=acme", "--unit=tokens", "--where=tag:capped=yes", "--each=tag:trial"
+        self._cli("admin", "budget", "set", "conformance", str(limit), *options)
+        return {"capped": "yes", "trial": os.urandom(8).hex()}
 
     def _put_guard(self, name: str, seconds: int) -> str:
         with tempfile.NamedTemporaryFile("w", suffix=".toml") as file:

@@ -30,13 +30,12 @@ def check_metering(target: Target) -> None:
 
 
 def check_model_budget(target: Target) -> None:
-    """A token meter lowers the output limit, and ends the run before it is exceeded."""
+    """A token budget lowers the output limit, and ends the run before it is exceeded."""
     if not isinstance(target.cluster, RealCluster) or not target.cluster.has_admin:
         raise CheckSkipped("this check needs a real node, which --dir selects")
     for stream in False, True:
         with target.trial() as trial:
-            trial.client._run(trial.session._open())
-            target.cluster.cap_tokens(trial.session.id, TOKEN_CAP)
+            trial.session = trial.new_session(tags=target.cluster.cap_tokens(TOKEN_CAP))
             for amount in range(1, 6):
                 trial.run(("free", amount), stream=stream)
                 if trial.error:

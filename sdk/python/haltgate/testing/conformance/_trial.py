@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import functools
 import json
 import queue
 import threading
@@ -183,7 +184,8 @@ class Trial:
         is_async = target.mode == "async with AsyncSession"
         client = AsyncRecordingClient(self.client) if is_async else self.client
         guard = self._cluster.short_ttl_guard if short_ttl else self._cluster.guard
-        self.session: Any = client.session(guard=guard)
+        self.new_session: Callable[..., Any] = functools.partial(client.session, guard=guard)
+        self.session = self.new_session()
         self.tools = Tools()
         self.tools.failure_result = getattr(target.driver, "failure_result", None)
         self.model_calls: list[int | None] = []

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use haltgate_audit::{Entry, Kind};
-use haltgate_decision::OrganizationId;
+use haltgate_decision::{CredentialId, OrganizationId};
 use haltgate_pipeline::argument_rules::Surroundings;
 use haltgate_policy_sim::{PolicySimulator, Tally};
 use haltgate_search::{IndexError, SimulationEntries};
 use haltgate_state_machine::command::{PutGuard, ViewArguments};
 use haltgate_state_machine::query::{self, Page};
-use haltgate_state_machine::row::{Fault, Key, Read as _};
-use haltgate_state_machine::{Overlay, Refusal};
+use haltgate_state_machine::row::{Credential, Fault, Key, Read as _};
+use haltgate_state_machine::{Overlay, Owner, Refusal};
 use haltgate_store::{RECORDS_PER_BATCH, StateView};
 use haltgate_wire::RpcError;
 use haltgate_wire::admin::policy_simulation;
@@ -186,10 +186,26 @@ impl Run {
                         *self.records_read.entry(record.organization.clone()).or_default() += 1;
                     }
                 }
+                if entry.kind == Kind::SessionRegistered
+                    && self.key_issuer(&entry.credential_id) == Some(Owner::Cluster)
+                {
+                    self.simulator.cluster_keys.insert(entry.credential_id.clone());
+                }
                 self.simulator.advance(entry);
             }
         }
         Ok(true)
+    }
+
+    /// Returns the party that issued an API key, if the key can still be read.
+    fn key_issuer(&self, id: &str) -> Option<Owner> {
+        let id = CredentialId::parse(id).ok()?;
+        let key = self
+            .state
+            .cluster
+            .read_local(|view| view.get::<Credential>(&id))
+            .ok()??;
+        Some(Owner::of_identity(&key.issued_by))
     }
 
     /// Reads entries, and leaves out those of other organizations.

@@ -1,0 +1,218 @@
+//! The `[channels.NAME]` tables.
+//!
+//! A file names the environment variables that contain a channel's secrets, and a cluster never
+//! returns them. Only the cluster can therefore tell whether a channel differs. Before planning,
+//! the caller sends a dry run for each [`unresolved`] channel.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use haltgate_decision::BudgetName;
+use haltgate_state_machine::GuardScope;
+use haltgate_state_machine::row::channel::{ChannelEvent, ChannelId};
+use haltgate_wire::ValidationError;
+use haltgate_wire::admin::channel::{parse_events, parse_format, parse_id};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use serde::{Deserialize, Serialize};
+
+use crate::state::{State, field_path, invalid, invalid_at};
+
+pub(crate) type Channels = BTreeMap<String, Channel>;
+
+/// A channel in a file or in a cluster.
+#[derive(Debug, Clone)]
+pub struct Channel {
+    pub(crate) id: ChannelId,
+    pub(crate) table: ChannelTable,
+    /// The channel as the cluster shows it after `write`.
+    message: admin::Channel,
+    /// The request to send, if the declared channel differs from the stored one.
+    pub(crate) write: Option<Box<admin::ChannelsSetRequest>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(crate) struct ChannelTable {
+    #[serde(skip_serializing)]
+    url_env: Option<String>,
+    #[serde(skip_serializing)]
+    secret_env: Option<String>,
+    #[serde(skip_serializing)]
+    format: Option<String>,
+    #[serde(default = "all_events")]
+    events: BTreeSet<String>,
+}
+
+fn all_events() -> BTreeSet<String> {
+    ChannelEvent::ALL.iter().map(ToString::to_string).collect()
+}
+
+/// What a diff shows of a channel.
+#[derive(PartialEq, Serialize)]
+pub(crate) struct Summary<'a> {
+    origin: &'a str,
+    format: &'a str,
+    signed: bool,
+    events: &'a [String],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    url_env: Option<&'a String>,
+}
+
+/// Validates the channel tables of a scope.
+pub(crate) fn parse(
+    scope: &GuardScope,
+    tables: BTreeMap<String, ChannelTable>,
+) -> Result<Channels, ValidationError> {
+    if !tables.is_empty() && !matches!(scope, GuardScope::Default | GuardScope::Organization(..)) {
+        return Err(invalid(scope, "channels", "move them to the organization"));
+    }
+    let mut channels = Channels::new();
+    for (name, table) in tables {
+        let path = field_path(scope, &format!("channels.{name}"));
+        table.check().map_err(|error| error.nested_in(&path))?;
+        let id = ChannelId {
+            organization: scope.organization().cloned(),
+            owner: scope.owner(),
+            name: BudgetName::parse(&name)
+                .map_err(|_| invalid_at(path, "the name must be 1 to 64 characters from [A-Za-z0-9._-]"))?,
+        };
+        channels.insert(
+            name,
+            Channel {
+                id,
+                table,
+                message: admin::Channel::default(),
+                write: None,
+            },
+        );
+    }
+    Ok(channels)
+}
+
+impl ChannelTable {
+    fn check(&self) -> Result<(), ValidationError> {
+        if parse_events(&self.events)?.is_empty() {
+            return Err(ValidationError::new("events", "must not be empty"));
+        }
+        self.format.as_deref().map(parse_format).transpose()?;
+        if self.url_env.is_none() && (self.secret_env.is_some() || self.format.is_some()) {
+            return Err(ValidationError::new(
+                "url_env",
+                "is required with `secret_env` or `format`",
+            ));
+        }
+        let is_variable = |name: &str| {
+            !name.starts_with("whsec_") && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+        };
+        for (field, name) in [("url_env", &self.url_env), ("secret_env", &self.secret_env)] {
+            if !name.as_deref().is_none_or(is_variable) {
+                return Err(ValidationError::new(
+                    field,
+                    "must be the name of an environment variable, not its value",
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Adds the channels that a cluster has listed to its state.
+///
+/// # Errors
+/// Fails if an ID is invalid.
+pub fn add_listed(mut state: State, listed: Vec<admin::Channel>) -> Result<State, ValidationError> {
+    for message in listed {
+        let id = parse_id(&message.id)?;
+        let events = message.events.iter().cloned().collect();
+        let table = ChannelTable {
+            url_env: None,
+            secret_env: None,
+            format: None,
+            events,
+        };
+        let channels = &mut state.entry(scope_of(&id)).or_default().channels;
+        channels.insert(
+            id.name.to_string(),
+            Channel {
+                id,
+                table,
+                message,
+                write: None,
+            },
+        );
+    }
+    Ok(state)
+}
+
+fn scope_of(id: &ChannelId) -> GuardScope {
+    id.organization
+        .clone()
+        .map_or(GuardScope::Default, |organization| {
+            GuardScope::Organization(organization, id.owner)
+        })
+}
+
+/// Returns the declared channels that may differ from the cluster's.
+pub fn unresolved<'a>(declared: &'a mut State, current: &State) -> Vec<&'a mut Channel> {
+    let mut found = Vec::new();
+    for (scope, settings) in declared {
+        for (name, channel) in &mut settings.channels {
+            match current.get(scope).and_then(|old| old.channels.get(name)) {
+                Some(old) if old.table == channel.table => channel.clone_from(old),
+                _ => found.push(channel),
+            }
+        }
+    }
+    found
+}
+
+impl Channel {
+    /// Returns the path of the channel's table in the file.
+    pub fn path(&self) -> String {
+        field_path(&scope_of(&self.id), &format!("channels.{}", self.id.name))
+    }
+
+    /// Returns the request for the declared settings. `variable` reads the environment.
+    ///
+    /// # Errors
+    /// Fails if a variable is missing or empty.
+    pub fn request(
+        &self,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Result<admin::ChannelsSetRequest, ValidationError> {
+        let read = |name: &Option<String>| {
+            let Some(name) = name else {
+                return Ok(String::new());
+            };
+            let value = variable(name)
+                .map(|value| value.trim().to_owned())
+                .filter(|value| !value.is_empty());
+            value
+                .ok_or_else(|| invalid_at(self.path(), format!("the environment variable {name} is not set")))
+        };
+        Ok(admin::ChannelsSetRequest {
+            channel: self.id.to_string(),
+            url: read(&self.table.url_env)?,
+            signing_secret: read(&self.table.secret_env)?,
+            format: self.table.format.clone().unwrap_or_default(),
+            events: self.table.events.iter().cloned().collect(),
+            ..Default::default()
+        })
+    }
+
+    /// Records the result of a dry run of `request`.
+    pub fn resolve(&mut self, request: admin::ChannelsSetRequest, response: admin::ChannelsSetResponse) {
+        self.message = response.channel.unwrap_or_default();
+        self.write = response.changed.then(|| Box::new(request));
+    }
+
+    pub(crate) fn summary(&self) -> Summary<'_> {
+        Summary {
+            origin: &self.message.origin,
+            format: &self.message.format,
+            signed: self.message.signed,
+            events: &self.message.events,
+            // This makes a change visible even if only a secret differs.
+            url_env: self.table.url_env.as_ref().filter(|_| self.write.is_some()),
+        }
+    }
+}

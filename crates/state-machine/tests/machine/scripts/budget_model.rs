@@ -1,0 +1,551 @@
+//! Compares the state machine with an independent [model](ledger) of budgets.
+//!
+//! The model predicts every verdict, output limit and refusal, and all balances after every step.
+//! The steps are script commands, so the runner also replays every verdict from the audit log, and
+//! a failure prints a script that reproduces it.
+
+mod ledger;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use ledger::{Attributes, Balance, Budget, CALLS, Charge, Ledger, TOKENS, USD};
+use proptest::prelude::*;
+use proptest::test_runner::{RngSeed, TestRunner};
+
+use super::Script;
+use super::budgets::balance_name;
+use crate::seed::seed;
+
+const HOLD_SECONDS: u64 = 30;
+const DAY: u64 = 86_400;
+
+/// The name, unit, period and `each` of every budget, and the factor of its random amounts.
+const BUDGETS: [(&str, usize, u64, Option<&str>, i64); 12] = [
+    ("org/acme/budget/company", USD, DAY, None, 8),
+    ("budget/tenants", USD, 0, Some("org"), 20),
+    ("org/acme/budget/reserved-data", USD, 0, None, 4),
+    ("org/acme/budget/reserved-ada", USD, 0, None, 4),
+    ("budget/developers", USD, DAY, Some("user"), 3),
+    ("org/acme/own/budget/company", USD, 0, None, 10),
+    ("org/acme/own/budget/teams", USD, 3_600, Some("team"), 4),
+    ("org/acme/own/budget/filtered", USD, 0, Some("agent"), 2),
+    ("budget/customers", USD, DAY, Some("tag:customer"), 2),
+    ("org/acme/own/budget/requests", CALLS, 60, Some("user"), 1),
+    ("org/acme/own/budget/rate", TOKENS, 60, None, 3),
+    ("budget/tokens", TOKENS, 0, Some("model"), 6),
+];
+/// The conditions between which the budget `filtered` changes.
+const FILTERS: [(&str, &str); 5] = [
+    ("team", "data"),
+    ("user", "bob"),
+    ("tag:customer", "c1"),
+    ("model", "large"),
+    ("tool", "search"),
+];
+
+/// The random values of a step. Each kind of step uses those that it needs.
+#[derive(Debug, Clone, Copy)]
+struct Step {
+    kind: u8,
+    /// Selects a budget or a call.
+    target: usize,
+    session: usize,
+    variant: usize,
+    amount: i64,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    (0..40_u8, 0..BUDGETS.len(), 0..60_usize, 0..60_usize, 0..16_i64).prop_map(
+        |(kind, target, session, variant, amount)| Step {
+            kind,
+            target,
+            session,
+            variant,
+            amount,
+        },
+    )
+}
+
+#[test]
+fn verdicts_and_balances_match_the_model() {
+    let config = ProptestConfig {
+        rng_seed: RngSeed::Fixed(seed()),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    };
+    let seen = RefCell::new(BTreeSet::new());
+    let result = TestRunner::new(config).run(&prop::collection::vec(step(), 1..120), |steps| {
+        let mut world = World::new();
+        for step in steps {
+            world.step(step);
+            world.compare_balances();
+        }
+        seen.borrow_mut().extend(
+            world
+                .script
+                .entries
+                .iter()
+                .flat_map(|entry| [entry.reason.clone(), entry.kind.to_string()]),
+        );
+        Ok(())
+    });
+    result.unwrap_or_else(|error| panic!("{error}"));
+    for event in [
+        "budget_exceeded",
+        "budget_overrun",
+        "organization_quota_exceeded",
+        "late",
+        "partial",
+        "too many balances",
+        "period_closed",
+        "budget_deleted",
+        "adjustment",
+        "session_ended",
+    ] {
+        assert!(seen.borrow().contains(event), "no step caused {event}");
+    }
+}
+
+#[derive(Default)]
+struct World {
+    script: Script,
+    ledger: Ledger,
+    /// The sessions that have not ended.
+    sessions: Vec<Session>,
+    /// The calls that have no final report.
+    calls: Vec<Call>,
+}
+
+#[derive(Clone)]
+struct Session {
+    number: usize,
+    attributes: Attributes,
+    /// The index of its budget in the ledger.
+    budget: usize,
+    depth: usize,
+}
+
+struct Call {
+    session: usize,
+    number: u64,
+    /// The index of its charge in the ledger.
+    charge: usize,
+    /// The sum of its partial reports.
+    reported: i64,
+    /// `None` once the hold has expired.
+    expires_at: Option<u64>,
+}
+
+impl World {
+    fn new() -> Self {
+        let mut world = Self::default();
+        world.wait(DAY - 70);
+        world.script.send(&format!(
+            "init repeats=off trip=never budget=0.06 ttl={HOLD_SECONDS}s"
+        ));
+        for caller in [
+            "org=acme agent=a team=data user=ada",
+            "org=acme agent=a team=data user=bob",
+            "org=acme agent=b",
+            "org=globex agent=a team=data user=ada",
+        ] {
+            world.script.send(&format!("register {caller}"));
+            let pairs = caller.split(' ').filter_map(|pair| pair.split_once('='));
+            world.add_session(
+                pairs.map(|(name, value)| (name, value.to_owned())).collect(),
+                60,
+                None,
+            );
+        }
+        for target in [0, 1, 8] {
+            world.set(target, 10, 0);
+        }
+        world
+    }
+
+    fn step(&mut self, step: Step) {
+        let Step {
+            kind,
+            target,
+            variant,
+            amount,
+            ..
+        } = step;
+        let session = self.sessions[step.session % self.sessions.len()].clone();
+        let mut caller = session.attributes.clone();
+        caller.extend((variant % 5 > 0).then(|| ("tag:customer", format!("c{}", variant % 5))));
+        let (attribute, name) = [
+            ("tool", "search"),
+            ("tool", "read"),
+            ("model", "large"),
+            ("model", "small"),
+        ][variant % 4];
+        caller.push((attribute, name.to_owned()));
+        match kind {
+            0..14 => self.call(session.number, &caller, amount / 2),
+            14..20 => self.report(target, amount / 2 + 1, kind == 14),
+            20..25 => self.set(target, amount, variant),
+            25..28 => self.wait([1, 10, 30, 60][variant % 4]),
+            28..30 => self.fire_timers(),
+            30..32 => self.delegate(&session, amount * 3 + 1),
+            32 => self.end(&session),
+            _ => {
+                let Some(budget) = self.ledger.find(BUDGETS[target].0) else {
+                    return self.set(target, amount, variant);
+                };
+                let balance = self.ledger.balance(budget, &caller);
+                match kind {
+                    33 => self.delete(budget),
+                    34 => self.add(balance, amount + 1),
+                    35..37 => self.adjust(balance, amount - 6),
+                    _ => self.set_override(balance, amount * 2, [None, Some(10), Some(60)][variant % 3]),
+                }
+            }
+        }
+    }
+
+    fn compare_balances(&self) {
+        let mut expected = BTreeMap::new();
+        for balance in self.ledger.current_balances() {
+            let (budget, (spent, held)) = (&self.ledger.budgets[balance.budget], self.ledger.used(balance));
+            let name = format!("{} {} {}", budget.name, balance.key.0, balance.key.1);
+            let scale = if budget.unit == USD { 1_000_000 } else { 1 };
+            let figures = [spent, held, self.ledger.available(balance, &[])];
+            expected.insert(
+                Vec::from_iter(name.split_whitespace()).join(" "),
+                figures.map(|figure| figure * scale),
+            );
+        }
+        let views = self.script.balances();
+        let mut actual = BTreeMap::from_iter(views.iter().map(|view| {
+            (
+                balance_name(view),
+                [view.row.spent, view.row.held, view.available()],
+            )
+        }));
+        for balances in [&mut actual, &mut expected] {
+            balances.retain(|_, [spent, held, _]| (*spent, *held) != (0, 0));
+        }
+        assert_eq!(actual, expected, "after:\n{}", self.script.transcript);
+    }
+
+    /// Sends a command, and checks whether its reply contains `text`. Returns `expected`.
+    fn expect(&mut self, command: &str, text: &str, expected: bool) -> bool {
+        let reply = self.script.send(command);
+        assert_eq!(
+            reply.contains(text),
+            expected,
+            "{text:?} in the last reply:\n{}",
+            self.script.transcript
+        );
+        expected
+    }
+
+    fn call(&mut self, session: usize, caller: &Attributes, size: i64) {
+        let number = self.script.index;
+        let tag = caller.iter().find(|(name, _)| *name == "tag:customer");
+        let tag = tag.map_or(String::new(), |(_, value)| format!(" tag='customer:{value}'"));
+        let (kind, name) = caller.last().unwrap();
+        let (command, choices) = match *kind {
+            "tool" => (
+                format!("call cost={} tokens=2", format(USD, size)),
+                vec![[size, 2, 1]],
+            ),
+            _ => (
+                format!("model-call in=1 min=1 out={}", size + 1),
+                (2..=size + 2).rev().map(|tokens| [tokens, tokens, 1]).collect(),
+            ),
+        };
+        let balances = self.ledger.balances_of(caller);
+        let granted = self.ledger.decide(&balances, &choices);
+        let text = granted
+            .filter(|_| *kind == "model")
+            .map_or("ALLOW".to_owned(), |granted| {
+                format!(" output {}", granted[TOKENS] - 1)
+            });
+        self.expect(
+            &format!("{command} session={session} n={number} {kind}={name}{tag}"),
+            &text,
+            granted.is_some(),
+        );
+        if let Some([cost, tokens, _]) = granted {
+            self.calls.push(Call {
+                session,
+                number,
+                charge: self.ledger.charges.len(),
+                reported: 0,
+                expires_at: Some(self.ledger.now + HOLD_SECONDS),
+            });
+            self.ledger.charges.push(Charge {
+                balances,
+                spent: [0, 0, 1],
+                held: [cost, tokens, 0],
+            });
+        }
+    }
+
+    /// Reports `amount` tokens and their cost.
+    fn report(&mut self, index: usize, amount: i64, is_partial: bool) {
+        let Some(index) = index.checked_rem(self.calls.len()) else {
+            return;
+        };
+        let call = &mut self.calls[index];
+        call.reported += amount;
+        let Charge { spent, held, .. } = &mut self.ledger.charges[call.charge];
+        for unit in [USD, TOKENS] {
+            (spent[unit], held[unit]) = match is_partial {
+                true => (spent[unit].max(call.reported), (held[unit] - amount).max(0)),
+                false => (call.reported, 0),
+            };
+        }
+        let (cost, request) = (format(USD, amount), self.script.index);
+        let usage = format!("cost={cost} in={amount} partial={is_partial} req=r{request}");
+        let command = format!("post session={} n={} {usage}", call.session, call.number);
+        self.expect(&command, "settled charged", true);
+        if !is_partial {
+            self.calls.remove(index);
+        }
+    }
+
+    fn wait(&mut self, seconds: u64) {
+        self.ledger.now += seconds;
+        self.script.send(&format!("at {}s", self.ledger.now));
+        for session in &self.sessions {
+            self.script.send(&format!("heartbeat {}", session.number));
+        }
+    }
+
+    fn fire_timers(&mut self) {
+        while self.script.send("fire-timers").ends_with("true") {}
+        let now = self.ledger.now;
+        self.expire(|call| call.expires_at <= Some(now));
+    }
+
+    fn expire(&mut self, is_due: impl Fn(&Call) -> bool) {
+        for call in self.calls.iter_mut().filter(|call| is_due(call)) {
+            call.expires_at = None;
+            let Charge { spent, held, .. } = &mut self.ledger.charges[call.charge];
+            for unit in [USD, TOKENS] {
+                spent[unit] += std::mem::take(&mut held[unit]);
+            }
+        }
+    }
+
+    fn add_session(&mut self, mut attributes: Attributes, amount: i64, parent: Option<&Session>) {
+        let number = self.script.sessions.len();
+        let filter = vec![("session", number.to_string())];
+        attributes.extend(filter.clone());
+        self.sessions.push(Session {
+            number,
+            attributes,
+            budget: self.ledger.budgets.len(),
+            depth: parent.map_or(0, |parent| parent.depth + 1),
+        });
+        let name = format!("session/{}", self.script.sessions[number - 1]);
+        self.ledger.budgets.push(Budget {
+            name,
+            filter,
+            amount,
+            source: parent.map(|parent| parent.budget),
+            ..Budget::default()
+        });
+    }
+
+    fn delegate(&mut self, parent: &Session, amount: i64) {
+        let command = format!(
+            "delegate session={} budget={} ttl=1h",
+            parent.number,
+            format(USD, amount)
+        );
+        // An overdrawn budget stops all new work, unless only some of the session's calls need it.
+        let is_overdrawn = self.ledger.balances_of(&parent.attributes).iter().any(|balance| {
+            let Budget { name, unit, each, .. } = &self.ledger.budgets[balance.budget];
+            name.contains("budget/")
+                && *unit == USD
+                && *each != Some("tag:customer")
+                && self.ledger.unused(balance) < 0
+        });
+        let fits = self
+            .ledger
+            .available(&self.ledger.balance(parent.budget, &Vec::new()), &[])
+            >= amount;
+        if parent.depth < 2
+            && self.sessions.len() < 8
+            && self.expect(&command, "guard version", fits && !is_overdrawn)
+        {
+            self.add_session(parent.attributes.clone(), amount, Some(parent));
+        }
+    }
+
+    /// Ends a delegated session and its descendants.
+    fn end(&mut self, session: &Session) {
+        if session.depth == 0 {
+            return;
+        }
+        self.script.send(&format!("end session={}", session.number));
+        let ancestor = ("session", session.number.to_string());
+        for ended in Vec::from_iter(
+            self.sessions
+                .extract_if(.., |other| other.attributes.contains(&ancestor)),
+        ) {
+            self.expire(|call| call.session == ended.number);
+            self.ledger.budgets[ended.budget].source = None;
+        }
+    }
+
+    /// Creates a budget. An existing one is sent only its amount and its filter.
+    fn set(&mut self, sample: usize, size: i64, variant: usize) {
+        let (name, unit, period, each, factor) = BUDGETS[sample];
+        let (amount, existing) = (size * factor + 1, self.ledger.find(name));
+        let mut command = format!("budget {name} {}", format(unit, amount));
+        let mut filter = Vec::from_iter(name.starts_with("org/").then(|| ("org", "acme".to_owned())));
+        let condition = match name.rsplit('/').next() {
+            Some("reserved-data") => Some(("team", "data")),
+            Some("reserved-ada") => Some(("user", "ada")),
+            Some("filtered") => Some(FILTERS[variant % FILTERS.len()]),
+            _ => None,
+        };
+        if let Some((attribute, value)) = condition {
+            command += &format!(" where='{attribute}:{value}'");
+            filter.push((attribute, value.to_owned()));
+        }
+        let (is_reserved, max_balances) = (
+            name.contains("reserved"),
+            name.ends_with("customers").then_some(2),
+        );
+        if existing.is_none() {
+            let periods = BTreeMap::from([(0, "total"), (60, "minute"), (3_600, "hour"), (DAY, "day")]);
+            command += &format!(
+                " unit={} period={}",
+                ["usd", "tokens", "calls"][unit],
+                periods[&period]
+            );
+            command.extend(each.map(|each| format!(" each='{each}'")));
+            command.extend(max_balances.map(|max| format!(" max_balances={max}")));
+            command.extend(is_reserved.then_some(" from=company"));
+        }
+        let source = self.ledger.find(BUDGETS[0].0).filter(|_| is_reserved);
+        let is_valid =
+            !is_reserved || source.is_some_and(|source| self.can_reserve(source, existing, amount));
+        match (self.expect(&command, "done", is_valid), existing) {
+            (false, _) => {}
+            (true, Some(index)) => {
+                let budget = &mut self.ledger.budgets[index];
+                (budget.amount, budget.filter) = (amount, filter);
+            }
+            (true, None) => self.ledger.budgets.push(Budget {
+                name: name.to_owned(),
+                filter,
+                each,
+                unit,
+                period,
+                amount,
+                max_balances,
+                source,
+                ..Budget::default()
+            }),
+        }
+    }
+
+    /// Returns whether the source has what a new amount would add to a reservation.
+    fn can_reserve(&self, source: usize, budget: Option<usize>, amount: i64) -> bool {
+        let (ledger, nobody) = (&self.ledger, &Vec::new());
+        let added = budget.map_or(amount, |budget| {
+            let unused = ledger.unused(&ledger.balance(budget, nobody));
+            amount - ledger.budgets[budget].amount + unused.min(0)
+        });
+        added <= ledger.available(&ledger.balance(source, nobody), &[]).max(0)
+    }
+
+    fn delete(&mut self, index: usize) {
+        let is_source = self
+            .ledger
+            .budgets
+            .iter()
+            .any(|budget| budget.source == Some(index));
+        if self.expect(
+            &format!("delete-budget {}", self.ledger.budgets[index].name),
+            "done",
+            !is_source,
+        ) {
+            let budget = &mut self.ledger.budgets[index];
+            (budget.is_deleted, budget.source) = (true, None);
+        }
+    }
+
+    /// Returns a command for one balance. Without an amount, it removes an override.
+    fn command(&self, verb: &str, balance: &Balance, amount: Option<i64>) -> String {
+        let (Budget { name, unit, .. }, (organization, value)) =
+            (&self.ledger.budgets[balance.budget], &balance.key);
+        let amount = amount.map_or("off".to_owned(), |amount| format(*unit, amount));
+        let mut command = format!("{verb} {name} '{value}' '{amount}'");
+        command.extend((!organization.is_empty()).then(|| format!(" org={organization}")));
+        command
+    }
+
+    fn set_override(&mut self, balance: Balance, size: i64, seconds: Option<u64>) {
+        if seconds.is_none() && self.ledger.active_override(&balance).is_some() {
+            self.expect(&self.command("override", &balance, None), "done", true);
+            self.ledger.budgets[balance.budget].overrides.remove(&balance.key);
+            return;
+        }
+        let mut command = self.command("override", &balance, Some(size + 1));
+        command.extend(seconds.map(|seconds| format!(" ttl={seconds}s")));
+        if self.expect(
+            &command,
+            "done",
+            self.ledger.budgets[balance.budget].source.is_none(),
+        ) {
+            let expiry = seconds.map_or(u64::MAX, |seconds| self.ledger.now + seconds);
+            self.ledger.budgets[balance.budget]
+                .overrides
+                .insert(balance.key, (size + 1, expiry));
+        }
+    }
+
+    fn add(&mut self, balance: Balance, amount: i64) {
+        let (sum, active) = (
+            self.ledger.amount(&balance) + amount,
+            self.ledger.active_override(&balance),
+        );
+        let Budget {
+            period, each, source, ..
+        } = self.ledger.budgets[balance.budget];
+        let is_valid = period == 0
+            && active.is_none_or(|(_, expiry)| expiry == u64::MAX)
+            && source.is_none_or(|source| self.can_reserve(source, Some(balance.budget), sum));
+        if self.expect(&self.command("add", &balance, Some(amount)), "done", is_valid) {
+            let budget = &mut self.ledger.budgets[balance.budget];
+            match each.is_some() || active.is_some() {
+                true => drop(budget.overrides.insert(balance.key, (sum, u64::MAX))),
+                false => budget.amount = sum,
+            }
+        }
+    }
+
+    fn adjust(&mut self, balance: Balance, amount: i64) {
+        // The script `adjustments` tests the refund of a charge that a late report then replaces.
+        let is_replaceable = |call: &Call| {
+            call.expires_at.is_none() && self.ledger.charges[call.charge].balances.contains(&balance)
+        };
+        if amount < 0 && self.calls.iter().any(is_replaceable) {
+            return;
+        }
+        let is_valid = amount != 0 && self.ledger.used(&balance).0 + amount >= 0;
+        if self.expect(&self.command("adjust", &balance, Some(amount)), "done", is_valid) {
+            self.ledger.charges.push(Charge {
+                balances: vec![balance],
+                spent: [amount; 3],
+                held: [0; 3],
+            });
+        }
+    }
+}
+
+fn format(unit: usize, amount: i64) -> String {
+    match unit {
+        USD => haltgate_decision::NanoUsd::new(amount * 1_000_000).to_string(),
+        _ => amount.to_string(),
+    }
+}

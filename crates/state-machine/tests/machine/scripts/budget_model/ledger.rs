@@ -1,0 +1,176 @@
+//! A model of budgets that shares no code with the state machine. It stores no balances, indexes or
+//! timers. It keeps a list of charges, and adds them up whenever it needs a balance.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The attributes of a call. `session` has one value for its session and one for each ancestor.
+pub type Attributes = Vec<(&'static str, String)>;
+
+/// The indexes of the units in a [`Use`].
+pub const USD: usize = 0;
+pub const TOKENS: usize = 1;
+pub const CALLS: usize = 2;
+/// An amount in each unit. Money is in thousandths of a dollar, which is the price of a token.
+pub type Use = [i64; 3];
+
+/// A budget. That of a session is one whose filter names the session.
+#[derive(Clone, Default)]
+pub struct Budget {
+    pub name: String,
+    pub filter: Attributes,
+    pub each: Option<&'static str>,
+    pub unit: usize,
+    /// The length of a period in seconds, or 0 for none.
+    pub period: u64,
+    pub amount: i64,
+    pub max_balances: Option<usize>,
+    /// The index of the budget in which this one is reserved.
+    pub source: Option<usize>,
+    /// The amount and the expiry time, by organization and value.
+    pub overrides: BTreeMap<(String, String), (i64, u64)>,
+    pub is_deleted: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Balance {
+    pub budget: usize,
+    period: u64,
+    /// The organization and the value.
+    pub key: (String, String),
+}
+
+/// An allowed call or an adjustment.
+pub struct Charge {
+    pub balances: Vec<Balance>,
+    pub spent: Use,
+    pub held: Use,
+}
+
+#[derive(Default)]
+pub struct Ledger {
+    /// The time in seconds.
+    pub now: u64,
+    pub budgets: Vec<Budget>,
+    pub charges: Vec<Charge>,
+}
+
+impl Ledger {
+    pub fn find(&self, name: &str) -> Option<usize> {
+        self.budgets
+            .iter()
+            .position(|budget| budget.name == name && !budget.is_deleted)
+    }
+
+    /// Returns the current balance for a caller's value, whether or not the budget has room for it.
+    pub fn balance(&self, budget: usize, caller: &Attributes) -> Balance {
+        let Budget {
+            name, each, period, ..
+        } = &self.budgets[budget];
+        let value = |wanted| {
+            caller
+                .iter()
+                .find(|(name, _)| Some(*name) == wanted)
+                .map_or(String::new(), |(_, value)| value.clone())
+        };
+        let organization = (name.starts_with("budget/") && each.is_some()).then_some("org");
+        Balance {
+            budget,
+            period: self.now.checked_div(*period).unwrap_or(0),
+            key: (value(organization), value(*each)),
+        }
+    }
+
+    /// Returns the balances that count a call.
+    pub fn balances_of(&self, call: &Attributes) -> Vec<Balance> {
+        let mut balances = Vec::new();
+        for (index, budget) in self.budgets.iter().enumerate() {
+            if budget.is_deleted || !budget.filter.iter().all(|condition| call.contains(condition)) {
+                continue;
+            }
+            let mut balance = self.balance(index, call);
+            let mut existing = self.current_balances();
+            existing.retain(|other| {
+                other.budget == index && other.key.0 == balance.key.0 && !other.key.1.is_empty()
+            });
+            let is_full = budget.max_balances.is_some_and(|max| existing.len() >= max);
+            if is_full && !existing.contains(&balance) && self.active_override(&balance).is_none() {
+                balance.key.1.clear();
+            }
+            balances.push(balance);
+        }
+        balances
+    }
+
+    /// Returns the balances that have been used in their current period.
+    pub fn current_balances(&self) -> BTreeSet<&Balance> {
+        let is_current = |balance: &&Balance| {
+            let budget = &self.budgets[balance.budget];
+            !budget.is_deleted && balance.period == self.now.checked_div(budget.period).unwrap_or(0)
+        };
+        self.charges
+            .iter()
+            .flat_map(|charge| &charge.balances)
+            .filter(is_current)
+            .collect()
+    }
+
+    pub fn active_override(&self, balance: &Balance) -> Option<(i64, u64)> {
+        self.budgets[balance.budget]
+            .overrides
+            .get(&balance.key)
+            .copied()
+            .filter(|(_, expiry)| self.now < *expiry)
+    }
+
+    pub fn amount(&self, balance: &Balance) -> i64 {
+        self.active_override(balance)
+            .map_or(self.budgets[balance.budget].amount, |(amount, _)| amount)
+    }
+
+    /// Returns what is spent and what is held.
+    pub fn used(&self, balance: &Balance) -> (i64, i64) {
+        let unit = self.budgets[balance.budget].unit;
+        let charges = self
+            .charges
+            .iter()
+            .filter(|charge| charge.balances.contains(balance));
+        charges.fold((0, 0), |(spent, held), charge| {
+            (spent + charge.spent[unit], held + charge.held[unit])
+        })
+    }
+
+    pub fn unused(&self, balance: &Balance) -> i64 {
+        let (spent, held) = self.used(balance);
+        self.amount(balance) - spent - held
+    }
+
+    /// Returns what a call with the balances `own` can use, which excludes others' reservations.
+    pub fn available(&self, balance: &Balance, own: &[Balance]) -> i64 {
+        let reserved =
+            (0..self.budgets.len()).filter(|index| self.budgets[*index].source == Some(balance.budget));
+        let others = reserved
+            .map(|index| self.balance(index, &Vec::new()))
+            .filter(|other| !own.contains(other));
+        self.unused(balance) - others.map(|other| self.unused(&other).max(0)).sum::<i64>()
+    }
+
+    /// Returns the first of the `choices` that the budgets cover, if the call is then allowed. A
+    /// rate limit does not take part in the choice, because it never shortens an answer.
+    pub fn decide(&self, balances: &[Balance], choices: &[Use]) -> Option<Use> {
+        let budget = |balance: &Balance| &self.budgets[balance.budget];
+        let fits = |needed: &Use, is_rate_limit: bool| {
+            let mut limits = balances
+                .iter()
+                .filter(|balance| (budget(balance).period == 60) == is_rate_limit);
+            limits.all(|balance| self.available(balance, balances) >= needed[budget(balance).unit].max(1))
+        };
+        let is_funded = balances.iter().map(budget).any(|budget| {
+            budget.unit == USD && budget.name.contains("budget/") && !budget.name.contains("/own/")
+        });
+        choices
+            .iter()
+            .copied()
+            .find(|needed| fits(needed, false))
+            .filter(|needed| is_funded && fits(needed, true))
+    }
+}

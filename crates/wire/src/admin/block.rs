@@ -1,0 +1,151 @@
+//! Describes each [`Block`] and the command that lifts it, for the CLI and the console.
+
+use haltgate_decision::Timestamp;
+use haltgate_state_machine::ScopeId;
+use haltgate_state_machine::budget::BalanceView;
+use haltgate_state_machine::query::{Block, BlockCause};
+
+use crate::agent::nanoseconds;
+use crate::proto::haltgate::admin::v1::{self as proto, BlockKind};
+use crate::validate::text_or_empty;
+
+/// Converts a block to a message.
+pub fn to_proto(block: &Block) -> proto::Block {
+    let scope = block.scope.to_string();
+    let target = shell_word(&scope);
+    let resume = format!("resume {target} --reason TEXT");
+    let details = match &block.cause {
+        BlockCause::Halt(halt) => proto::Block {
+            blocked_by: halt.by.clone(),
+            until_ns: halt.until.map_or(0, nanoseconds),
+            halt_mode: halt.mode.to_string(),
+            ..message(
+                BlockKind::Halt,
+                &halt.reason,
+                halt.at,
+                &format!("kill release {target} --reason TEXT"),
+            )
+        },
+        BlockCause::Unfunded => message(
+            BlockKind::Unfunded,
+            "a cluster operator must give the organization a budget in US dollars",
+            Timestamp::ZERO,
+            &format!(
+                "budget set total AMOUNT --org {}",
+                text_or_empty(block.scope.organization())
+            ),
+        ),
+        BlockCause::Exhausted(view) => exhausted(view),
+        BlockCause::UnknownOutcome(call) => message(
+            BlockKind::UnknownOutcome,
+            &format!("call {} of {} ({})", call.number, call.tool, call.state),
+            call.allowed_at,
+            &format!(
+                "session reconcile {} {} --outcome OUTCOME --reason TEXT",
+                call.session, call.number
+            ),
+        ),
+        BlockCause::Trip(reason, at) => message(BlockKind::Trip, &reason.code(), *at, &resume),
+        BlockCause::Pause(pause) => proto::Block {
+            blocked_by: pause.by.clone(),
+            ..message(BlockKind::Pause, &pause.reason, pause.at, &resume)
+        },
+    };
+    proto::Block {
+        scope,
+        session_id: text_or_empty(block.session.as_ref()),
+        ..details
+    }
+}
+
+/// Returns the block for a node's emergency stop, which is not part of the replicated state.
+pub fn emergency_stop(node_id: u64, since: Timestamp) -> proto::Block {
+    let reason = "this node allows no calls; lift the stop on its host";
+    proto::Block {
+        scope: format!("node/{node_id}"),
+        ..message(
+            BlockKind::EmergencyStop,
+            reason,
+            since,
+            "kill emergency-stop --lift --config FILE",
+        )
+    }
+}
+
+/// Returns a few words for the kind of a block, such as `circuit breaker tripped`.
+pub fn title(block: &proto::Block) -> String {
+    let title = match block.kind() {
+        BlockKind::Halt if block.halt_mode != "halt" => {
+            return format!("kill switch in {} mode", block.halt_mode);
+        }
+        BlockKind::Halt => "kill switch engaged",
+        BlockKind::EmergencyStop => "emergency stop",
+        BlockKind::Unfunded => "no budget",
+        BlockKind::BudgetExhausted => "budget exhausted",
+        BlockKind::UnknownOutcome => "outcome unknown",
+        BlockKind::Trip => "circuit breaker tripped",
+        BlockKind::Pause => "paused",
+        BlockKind::Unspecified => "blocked",
+    };
+    title.to_owned()
+}
+
+fn exhausted(view: &BalanceView) -> proto::Block {
+    let (unit, exhaustion) = (view.unit(), view.exhaustion());
+    let mut reason = format!(
+        "{} of {} {unit} used",
+        unit.format(view.row.spent),
+        unit.format(view.row.amount)
+    );
+    if view.reserved > 0 {
+        reason += &format!(", {} reserved", unit.format(view.reserved));
+    }
+    if let Some(exhaustion) = exhaustion.filter(|_| view.unspent() > 0) {
+        reason += &format!(", and a call needed {}", unit.format(exhaustion.needed));
+    }
+    let since = exhaustion.map_or(Timestamp::ZERO, |exhaustion| exhaustion.at);
+    proto::Block {
+        budget: view.target().to_string(),
+        value: view.value().to_owned(),
+        until_ns: view.resets_at().map_or(0, nanoseconds),
+        ..message(BlockKind::BudgetExhausted, &reason, since, &raise_command(view))
+    }
+}
+
+/// Returns the command that makes more of a balance available.
+fn raise_command(view: &BalanceView) -> String {
+    let target = view.target();
+    let Some(budget) = view.budget() else {
+        return match view.scope() {
+            Some(ScopeId::Session(_)) => format!("budget add {target} AMOUNT"),
+            _ => format!("budget adjust {target} -AMOUNT --reason TEXT"),
+        };
+    };
+    let mut command = match view.resets_at() {
+        Some(_) => format!("budget override {target} --for 1d"),
+        None => format!("budget add {target}"),
+    };
+    if budget.separates_organizations() {
+        command += &format!(" --org {}", view.organization());
+    }
+    match view.value() {
+        "" => format!("{command} AMOUNT"),
+        value if value.starts_with('-') => format!("{command} -- {} AMOUNT", shell_word(value)),
+        value => format!("{command} {} AMOUNT", shell_word(value)),
+    }
+}
+
+fn message(kind: BlockKind, reason: &str, since: Timestamp, arguments: &str) -> proto::Block {
+    proto::Block {
+        kind: kind.into(),
+        reason: reason.to_owned(),
+        since_ns: nanoseconds(since),
+        command: format!("haltgate {arguments}"),
+        ..Default::default()
+    }
+}
+
+/// Quotes a name that an agent can choose, because the user will paste it into a shell.
+fn shell_word(text: &str) -> String {
+    shlex::try_quote(text).unwrap_or_default().into_owned()
+}

@@ -1,0 +1,145 @@
+"""Tests the pages with which an operator manages the keys, budgets and spend of several teams."""
+
+from __future__ import annotations
+
+import json
+import ssl
+from collections.abc import Iterator
+from datetime import datetime, timedelta, timezone
+from urllib.request import Request, urlopen
+
+import pytest
+from playwright.sync_api import Page, expect
+from support.polling import until
+
+from e2e.console.browser.console_harness import Cluster, OpenPage
+from e2e.console.browser.test_approvals import press
+
+pytestmark = pytest.mark.suite("console")
+
+
+class Company(Cluster):
+    """A cluster in which Ada of the team `data` has spent $9, and Bob of `web` has spent $10."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.put_guard("max_repeat_calls = 0")
+        self.cli("budget", "set", "sites", "unlimited", "--each=tag:site", "--org=acme")
+        self.keys = {}
+        for user, team, cost in [("ada", "data", "9"), ("bob", "web", "10")]:
+            flags = [f"--user={user}", f"--team={team}", "--tag=site=oslo", f"--label={user}'s PC"]
+            issued = self.cli("access", "api-key", "issue", "org/acme/agent/coder", *flags)
+            self.keys[user] = issued["key"]
+            assert self.call(user, cost, id=user) == "within_thresholds"
+            outcome = {"session_key": f"Fix-{user}-7", "call": user, "ok": True, "cost": cost}
+            headers = {"x-api-key": self.api_key}
+            report = Request(f"{self.url}/v1/calls/outcome", json.dumps(outcome).encode(), headers)
+            urlopen(report, context=ssl.create_default_context(cafile=self.ca)).close()
+
+    def call(self, user: str, estimate: str, id: str = "") -> str:
+        """Makes a call with a user's key, and returns the reason for its verdict."""
+        self.api_key, id = self.keys[user], id or f"call-{next(self.id_counter)}"
+        body = {"session_key": f"Fix-{user}-7", "tool": "pay", "params": {"id": id}}
+        return self.send(body | {"estimate": estimate}, id).result(30)["reason"]
+
+
+@pytest.fixture(scope="module")
+def company() -> Iterator[Company]:
+    with Company() as company:
+        yield company
+
+
+@pytest.fixture
+def page(company: Company, signed_in: OpenPage) -> Page:
+    return signed_in("operator", script=False, on_cluster=company)
+
+
+def submit(page: Page, region: str, button: str, fields: dict[str, str]) -> int:
+    for label, value in fields.items():
+        page.get_by_role("region", name=region).get_by_label(label, exact=True).fill(value)
+    return press(page, button)
+
+
+def test_budget_is_created_overridden_changed_and_deleted(company: Company, page: Page) -> None:
+    reason, each = {"Justification": "planning"}, "A separate balance for each"
+    fields = {"Name": "people", "Amount": "1", "Alerts in percent": "80", **reason}
+    create = ("Create a budget", "Create this budget")
+    page.goto(f"{company.url}/console/budgets")
+    assert submit(page, *create, fields | {each: "person"}) == 400
+    expect(page.get_by_role("alert")).to_contain_text("team, user")
+    assert submit(page, *create, {each: "user"}) == 200
+    assert submit(page, *create, fields | {"Amount": "999"}) == 400
+    assert company.call("ada", "2") == "budget_exceeded"
+
+    page.goto(f"{company.url}/console")
+    page.get_by_role("link", name="Open the budget").click()
+    assert submit(page, "Change one balance", "Override the limit", {"Amount": "5", **reason}) == 200
+    assert company.call("ada", "2") == "within_thresholds"
+    assert company.call("bob", "2") == "budget_exceeded"
+    assert press(page, "Remove") == 200
+    assert company.call("ada", "2") == "budget_exceeded"
+
+    # Saving the form keeps a change that another user has made since it was loaded.
+    company.cli("budget", "set", "people", "--alert=50", user="operator")
+    assert submit(page, "Change the budget", "Save the budget", {"Amount": "3", **reason}) == 200
+    expect(page.get_by_label("Alerts in percent")).to_have_value("50")
+    assert company.call("bob", "2") == "within_thresholds"
+
+    page.get_by_text("Delete…").click()
+    page.get_by_label("Reason for deleting it").fill("not needed")
+    assert press(page, "Delete this budget") == 200
+    assert company.call("bob", "4") == "within_thresholds"
+
+    page.get_by_role("link", name="total", exact=True).click()
+    expect(page.get_by_text("The cluster owns this budget")).to_be_visible()
+    expect(page.get_by_role("button", name="Save the budget")).to_have_count(0)
+
+
+def test_spend_is_grouped_sorted_and_limited_to_dates(company: Company, page: Page) -> None:
+    names = page.locator("a.name")
+    page.goto(f"{company.url}/console/spend")
+    expect(names).to_have_text(["web", "data"])
+    for order in [["web", "data"], ["data", "web"]]:
+        page.get_by_role("table").get_by_role("link", name="Spend").click()
+        expect(names).to_have_text(order)
+    names.first.click()
+    expect(names).to_have_text(["ada"])
+    page.get_by_role("link", name="tag:site").click()
+    expect(page.get_by_role("row", name="oslo")).to_contain_text("$9.00")
+    today = datetime.now(timezone.utc).date()
+    for first, last, rows in [("2020-01-01", "2020-01-31", 0), (today - timedelta(1), today, 1)]:
+        page.get_by_text("Other dates").click()
+        page.get_by_label("First day").fill(str(first))
+        page.get_by_label("Last day").fill(str(last))
+        assert press(page, "Show these days") == 200
+        expect(page.get_by_role("row", name="$9.00")).to_have_count(rows)
+
+
+def test_picker_stops_one_team(company: Company, page: Page) -> None:
+    page.goto(f"{company.url}/console/stop")
+    page.get_by_role("link", name="Choose a team, user or agent").click()
+    page.get_by_role("region", name="Teams").get_by_role("link", name="data").click()
+    page.get_by_label("Reason").fill("a leaked key")
+    assert press(page, "Stop org/acme/team/data") == 200
+    reasons = [company.call(user, "0") for user in ["ada", "bob"]]
+    page.goto(f"{company.url}/console")
+    company.cli("kill", "release", "org/acme/team/data", "--reason=rotated")
+    assert reasons == ["run_halted:team", "within_thresholds"]
+    expect(page.get_by_role("row", name="a leaked key")).to_contain_text("team in acme")
+
+
+def test_search_finds_any_part_of_a_name(company: Company, page: Page) -> None:
+    names = page.locator("a.name")
+    until(lambda: page.goto(f"{company.url}/console/search?q=BO") and names.count())
+    expect(names).to_have_text(["Fix-bob-7"])
+    expect(page.get_by_role("region", name="Matching")).to_contain_text("bob user in acme")
+
+
+def test_keys_show_their_label_and_last_use(company: Company, signed_in: OpenPage) -> None:
+    page = signed_in("admin", on_cluster=company)
+    page.goto(f"{company.url}/console/keys")
+    fields = {"Identity": "org/acme/agent/coder", "Label": "Spare", "Team": "ops", "Tags": "a=1"}
+    assert submit(page, "Issue a key", "Issue this key", fields) == 200
+    for text in ["ops", "a=1", "never"]:
+        expect(page.get_by_role("row", name="Spare")).to_contain_text(text)
+    expect(page.get_by_role("row", name="ada's PC")).not_to_contain_text("never")
