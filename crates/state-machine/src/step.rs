@@ -8,6 +8,7 @@ pub(crate) mod conversations;
 pub(crate) mod counters_and_breaker;
 pub(crate) mod credential;
 pub(crate) mod dedup;
+pub(crate) mod denied_usage;
 pub(crate) mod detectors;
 pub(crate) mod engage;
 pub(crate) mod facts;

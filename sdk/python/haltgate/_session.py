@@ -131,6 +131,9 @@ class BaseSession(Generic[CallType]):
         self._open_streams = OpenStreams()
         self._halt_listeners.append(self._open_streams.cut)
         self._exit_listeners.append(self._open_streams.cut)
+        # These outlive the session, because a late report corrects the charge of an expired hold.
+        self._background_requests = OpenStreams()
+        self._halt_listeners.append(self._background_requests.cut)
         if (options.get("limits") or {}).get("budget_usd") and proxy_url():
             log.warning(
                 "the budget of this session does not apply to the model requests that the enclosing "

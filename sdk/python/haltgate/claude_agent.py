@@ -103,6 +103,8 @@ def guard(
         can_use_tool=can_use_tool,
         # Only stream events have the final usage of a response. `Turn` removes them again.
         include_partial_messages=True,
+        # The same goes for the last response of a subagent, which has only text.
+        forward_subagent_text=True,
         env={**options.env, **_NO_BARE_MODE},
         settings=_settings(options),
         extra_args={

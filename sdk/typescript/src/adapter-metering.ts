@@ -19,11 +19,13 @@ import { DEFAULT_OUTPUT_TOKENS, LIMIT_ERROR } from "./models/call.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";
 import {
   BYTES_PER_ESTIMATED_TOKEN,
+  TIMEOUT_STATUSES,
   UNDELIVERED_OUTPUT,
   USEFUL_OUTPUT,
 } from "./models/constants.js";
 import { textTokens } from "./models/estimate.js";
 import { anySignal, globalFetches, isUnsent } from "./models/fetch.js";
+import { adoptDenial } from "./models/holds.js";
 import { type Json, object } from "./models/json.js";
 import { type AdapterRequest, announced, withOwner } from "./models/owner.js";
 import { isProxied } from "./models/run-proxy.js";
@@ -107,10 +109,8 @@ export class Meter implements AdapterRequest {
    */
   static async begin(authorizer: Authorizer, options: MeterOptions): Promise<Meter> {
     const meter = new Meter(authorizer, options);
-    const { url, fetch } = options;
-    const hasProxy = process.env["HALTGATE_PROXY_URL"] && !meter.session.isPrivate;
-    if (hasProxy && (!url || isProxied(url))) meter.counter = "proxy";
-    else if (globalFetches.has(Object(fetch))) meter.counter = "expected";
+    if (isCountedByProxy(meter.session, options.url)) meter.counter = "proxy";
+    else if (globalFetches.has(Object(options.fetch))) meter.counter = "expected";
     try {
       await (meter.counter === "adapter" ? meter.hold() : checkRun(authorizer, meter.model));
     } catch (error) {
@@ -198,8 +198,9 @@ export class Meter implements AdapterRequest {
     this.undeliveredTokens = 0;
     if (!usage?.inputTokens && !usage?.outputTokens) return void (await this.failed(undefined));
     this.release();
-    await this.holdIfUnseen(usage);
+    const denial = await this.holdIfUnseen();
     await this.call?.done(usage);
+    if (denial) throw denial;
     if (usage.outputTokens < (this.loweredLimit ?? Infinity)) return;
     const message =
       `Haltgate stopped the run, because its budget paid for only ${this.loweredLimit} tokens of the ` +
@@ -213,9 +214,10 @@ export class Meter implements AdapterRequest {
     this.release();
     if (this.outputTokens !== undefined) {
       const outputTokens = this.outputTokens + this.undeliveredTokens;
-      await this.holdIfUnseen({ outputTokens });
+      const denial = await this.holdIfUnseen();
       await this.call?.done({ inputTokens: this.inputTokens, outputTokens, estimated: true });
-    } else if (chain.some((cause) => status(cause) >= 400 || isUnsent(cause))) {
+      if (denial) throw denial;
+    } else if (chain.some((cause) => isRejection(cause) || isUnsent(cause))) {
       await this.call?.notStarted();
     } else {
       await this.call?.interrupted(error);
@@ -256,18 +258,22 @@ export class Meter implements AdapterRequest {
     else if (this.call.maxOutputTokens !== options.limit) this.limit = this.call.maxOutputTokens;
   }
 
-  /** Counts a response afterward if `fetch` was expected to see its request, and did not. */
-  private async holdIfUnseen(usage: { inputTokens?: number; outputTokens: number }): Promise<void> {
-    if (this.counter !== "expected") return;
+  /**
+   * Counts a response afterward if `fetch` was expected to see its request, and did not. Returns
+   * the denial to throw after the report, if there is one.
+   */
+  private async holdIfUnseen(): Promise<Denied | undefined> {
+    if (this.counter !== "expected") return undefined;
     this.counter = "adapter";
     try {
       await this.hold();
     } catch (error) {
-      const { model, inputTokens } = this;
-      if (error instanceof Denied) warnUncharged(model, { inputTokens, ...usage }, error);
-      throw error;
+      if (!(error instanceof Denied)) throw error;
+      this.call = await afterDenial(this.session, this.model, this.options, error);
+      return error;
     }
     this.loweredLimit = undefined;
+    return undefined;
   }
 
   private isModel(name: string): boolean {
@@ -294,12 +300,26 @@ export async function checkRun(authorizer: Authorizer, model = UNKNOWN_MODEL): P
   throw new RunStopped(message, { reason, modelMessage: `${message}.`, verdict });
 }
 
-/** Logs a request that the provider bills, but whose authorization came too late and was denied. */
-export function warnUncharged(model: string, usage: Usage, denial: Denied): void {
-  warn(
-    `a request to ${model} with about ${usage.inputTokens} input and ${usage.outputTokens} ` +
-      `output tokens was NOT charged, because it was denied after it had been sent (${denial.reason})`,
-  );
+/** Returns the call that charges a request that had been sent before it was denied. */
+export async function afterDenial(
+  session: Session,
+  model: string,
+  { url, provider }: Pick<MeterOptions, "url" | "provider">,
+  denial: Denied,
+): Promise<ModelCall | undefined> {
+  if (isCountedByProxy(session, url)) return undefined;
+  try {
+    return await adoptDenial(session.channel, model, provider, denial);
+  } catch (error) {
+    if (!(error instanceof Denied)) throw error;
+    warn(`a request to ${model} was sent, but was NOT charged: ${error.message}`);
+    return undefined;
+  }
+}
+
+function isCountedByProxy(session: Session, url: string | undefined): boolean {
+  const hasProxy = Boolean(process.env["HALTGATE_PROXY_URL"]) && !session.isPrivate;
+  return hasProxy && (!url || isProxied(url));
 }
 
 async function authorize(session: Session, model: string, options: ModelCallOptions) {
@@ -331,6 +351,10 @@ function causes(error: unknown): Json[] {
 
 function status(error: Json): number {
   return Number(error["statusCode"] ?? error["status"]);
+}
+
+function isRejection(error: Json): boolean {
+  return status(error) >= 400 && !TIMEOUT_STATUSES.includes(status(error));
 }
 
 function isLimitError(error: Json): boolean {

@@ -52,6 +52,8 @@ export function guard(start: typeof query, adapterOptions: AdapterOptions = {}):
         settings: settings(options),
         // Only stream events have the final usage of a response. `observed` removes them again.
         includePartialMessages: true,
+        // The same goes for the last response of a subagent, which has only text.
+        forwardSubagentText: true,
       },
     });
     return observed(running, turn, hooks, options);
@@ -87,6 +89,15 @@ function settings(options: Options): Options["settings"] {
   };
 }
 
+/** Returns whether the application's own options ask for a message. */
+function isWanted(message: SDKMessage, options: Options): boolean | undefined {
+  if (message.type === "assistant" && message.parent_tool_use_id) {
+    const hasTool = message.message.content.some(({ type }) => type === "tool_use");
+    return hasTool || options.forwardSubagentText;
+  }
+  return message.type !== "stream_event" || options.includePartialMessages;
+}
+
 /**
  * Returns a view of `running` whose messages have passed through `turn`.
  *
@@ -105,12 +116,12 @@ function observed(running: Query, turn: Turn, hooks: Hooks, options: Options): Q
       for await (const message of running) {
         await turn.observe(message);
         if (message.type === "result" && turn.denial) throw turn.denial;
-        if (message.type !== "stream_event" || options.includePartialMessages) emit({ message });
+        if (isWanted(message, options)) emit({ message });
       }
     } finally {
       stopWatching();
       hooks.close();
-      await turn.settle();
+      await turn.close();
     }
   }
 

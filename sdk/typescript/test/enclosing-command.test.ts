@@ -9,11 +9,15 @@ import { Fixture } from "./model-fixture.js";
 // Each request costs 0.05 USD.
 const PRELUDE = `
 import { Haltgate, init, run } from "${import.meta.resolve("../src/index.ts")}";
-const body = '{"model": "gpt-4o", "messages": []}';
-const request = { method: "POST", body, headers: { "content-type": "application/json" } };
+const request = (count) => ({
+  method: "POST",
+  body: JSON.stringify({ model: "gpt-4o", messages: [{ role: "user", content: "Say " + count }] }),
+  headers: { "content-type": "application/json" },
+});
 async function spend() {
   let count = 0;
-  while ((await fetch(process.env.OPENAI_BASE_URL + "/chat/completions", request)).ok) count++;
+  while ((await fetch(process.env.OPENAI_BASE_URL + "/chat/completions", request(count))).ok)
+    count++;
   return count;
 }`;
 
@@ -25,10 +29,16 @@ describe("inside haltgate run on a cluster", () => {
       .runProgram(PRELUDE + code, ["--budget", "0.40"])
       .catch((error) => error.stdout || error.stderr);
 
-  test("the budget of init applies, and each request is charged once", async () => {
-    const code = 'await init({ budgetUsd: "0.10" }); console.log(await run(spend));';
-    assert.equal(await output(code), "2\n");
-    assert.equal(await fixture.amount("spent"), toNanos("0.10"));
+  test("each request is charged once", async () => {
+    assert.equal(await output("await init(); console.log(await run(spend));"), "8\n");
+    assert.equal(await fixture.amount("spent"), toNanos("0.40"));
+  });
+
+  test("the budget of init is refused, unless it is only for tools", async () => {
+    const code = `await init({ budgetUsd: "0.10" }).catch((error) => console.log(error.message));
+      await init({ budgetUsd: "0.10", meterModels: false });
+      console.log("started");`;
+    assert.match(await output(code), /^init cannot have its own budget.*\nstarted/);
   });
 
   test("a session with its own budget gets a warning", async () => {

@@ -365,12 +365,6 @@ test("on a cluster, the limits apply and the callback decides nothing", async (t
   await haltgate.init({ budgetUsd: "3" });
   await haltgate.run(buy);
   assert.deepEqual([await haltgate.run(affordable), await affordable()], [2, 0]);
-  process.env.HALTGATE_RUN = write("run.json", '{"session_key": "outer", "cluster": {}}\n');
-  await haltgate.init({ budgetUsd: "1" });
-  await haltgate.init({ key: "outer" });
-  assert.equal(await affordable(), 1);
-  process.env.HALTGATE_RUN = write("run.json", '{"session_key": "outer"}\n');
-  await assert.rejects(haltgate.init({ budgetUsd: "1" }), /cannot add the budget of init/);
   await haltgate.shutdown();
 });
 

@@ -25,6 +25,7 @@ const SERVER = fileURLToPath(new URL("../../../tests/support/model_server.py", i
 // Each request states its own reply in a header. A reply with `above` rejects higher output limits.
 // One with `after_tool` calls a tool, and uses those fields for the next request.
 // One with `attempts` uses the fields of each item for one request, in order.
+// One with `subagent` starts a subagent.
 const SCRIPT = `
 import json
 remaining = {}
@@ -38,6 +39,9 @@ def script(request):
         reply.update(later)
     elif later:
         reply["tool_calls"] = [ToolCall("Glob", {"pattern": "*"})]
+    if reply.pop("subagent", False):
+        task = {"description": "Help", "prompt": "Help.", "run_in_background": False}
+        reply["tool_calls"] = [ToolCall("Agent", task)]
     return Reply(**{"text": "A good name.", **reply})
 `;
 

@@ -210,6 +210,19 @@ describe("a wrapped client", () => {
     });
   }
 
+  test("charges the usage of an aborted request that outlives its session", async () => {
+    const [session, controller] = [fixture.session(), new AbortController()];
+    const [before, spent] = [await received(), await fixture.amount("spent")];
+    const reply = { input_tokens: 1000, output_tokens: 100, delay: 1 };
+    const { messages } = fixture.wrapped(session, reply).anthropic;
+    const response = messages.create(CLAUDE, { signal: controller.signal });
+    await until(async () => (await received()) > before);
+    controller.abort();
+    await assert.rejects(response, /aborted/);
+    await session.end();
+    await until(async () => (await fixture.amount("spent")) - spent === 4_500_000n);
+  });
+
   test("exits without waiting for an aborted request", async () => {
     const program = `
       import { Haltgate } from "${import.meta.resolve("../src/index.ts")}";

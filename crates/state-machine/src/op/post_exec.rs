@@ -41,7 +41,7 @@ use crate::step::counters_and_breaker::{
 use crate::step::dedup::{check_owner, close_call, find_allowed_in_predecessors, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::run_limits::BeforeSettlement;
-use crate::step::{conversations, labels, meters, outcomes, tree_counters, usage};
+use crate::step::{conversations, denied_usage, labels, meters, outcomes, tree_counters, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
     let session = ctx.session_for_agent(&report.by, &report.session)?;
@@ -136,6 +136,11 @@ fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
     let number = report.call_number;
     let unchanged = Settled::default();
     match call.phase {
+        _ if denied_usage::applies(report, call) => Ok(call.denied_cost.map(|charged| Settled {
+            charged,
+            replayed: true,
+            ..unchanged
+        })),
         // Nothing is held for a call that was never allowed, so there is nothing to release.
         Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval | Phase::Cancelled => {
             match report.execution {
@@ -179,6 +184,10 @@ fn settle_call(
     path: &GuardPath,
 ) -> ApplyResult<Settled> {
     let number = report.call_number;
+    let was_allowed = call.phase.was_allowed();
+    if !was_allowed {
+        denied_usage::prepare(ctx, report, &mut session, &mut call, path)?;
+    }
     let available_before = own_available(ctx, path, &session)?;
     let mut hold = ctx.require::<Hold>(&call.id)?;
     let charge = Charge::new(report, path, &call, &hold);
@@ -192,7 +201,7 @@ fn settle_call(
     let (known_labels, unknown_labels) = partition_labels(report, path);
     labels::add_to_session(ctx, &mut session, path, known_labels.iter())?;
     usage.labels = known_labels.into_iter().take(LABELS_MAX).collect();
-    if let Some(succeeded) = usage.success {
+    if let Some(succeeded) = usage.success.filter(|_| was_allowed) {
         let guards = path.guards().iter().map(|(_, guard)| guard);
         session.update_successes(&call.tool, succeeded, ctx.now(), guards);
     }
@@ -227,6 +236,7 @@ fn settle_call(
             .max(NanoUsd::ZERO),
     };
     let kind = match (report.partial, charge.is_late, report.execution) {
+        _ if !was_allowed => "denied",
         (true, _, _) => "partial",
         (false, true, _) => "late",
         (false, false, execution) if execution.has_run() => "settled",
@@ -257,6 +267,14 @@ fn settle_call(
         position: ctx.position(sequence),
         warnings: warnings(&unknown_labels, charge.amount, amount),
     };
+    if let Some(max) = path.effective().max_call.filter(|max| hold.charged > *max)
+        && was_allowed
+        && call.tool.is_model_call()
+    {
+        settled
+            .warnings
+            .push(ReportWarning::CallLimitExceeded(hold.charged, max));
+    }
     // The verdict of a model call has already warned about the fallback price.
     if is_fallback && !call.tool.is_model_call() && !usage.model.is_empty() {
         settled.warnings.push(ReportWarning::FallbackPrice);
@@ -423,9 +441,13 @@ fn save_call_and_hold(
     }
     cancel_timer(ctx, &hold);
     ctx.remove::<Hold>(&hold.id);
-    call.phase = settled_phase(report, hold.charged);
-    call.allowed_under = None;
-    call.succeeded = (report.success && report.execution == Execution::Completed).then_some(true);
+    if call.phase.was_allowed() {
+        call.phase = settled_phase(report, hold.charged);
+        call.allowed_under = None;
+        call.succeeded = (report.success && report.execution == Execution::Completed).then_some(true);
+    } else {
+        call.denied_cost = Some(hold.charged);
+    }
     close_call(ctx, session, call);
 }
 
@@ -441,6 +463,10 @@ fn update_session(
     record_activity(session, ctx.now());
     session.cost = session.cost.saturating_add(amount);
     session.tokens = session.tokens.saturating_add(tokens(report));
+    if !call.phase.was_allowed() {
+        session.denied_cost = Some(session.denied_cost.unwrap_or_default().saturating_add(amount));
+        return Ok(());
+    }
     // A partial report does not tell whether the call succeeded.
     if report.partial {
         return Ok(());
@@ -648,6 +674,7 @@ fn max_charge(
         .saturating_add(max_overdraft)
         .saturating_sub(hold.charged);
     let limit = match session.delegation {
+        _ if !call.phase.was_allowed() => denied_usage::max_charge(ctx, session, path, hold, max_overdraft)?,
         Some(_) => remaining.min(max_delegated_charge(ctx, session, path, hold, max_overdraft)?),
         None if call.is_exclusive() => remaining.saturating_add(exclusive_allowance(ctx, path, hold)?),
         None => remaining,

@@ -364,6 +364,7 @@ impl UnappliedDecision<'_> {
                 attempt: call.attempt.clone().filter(|_| verdict == Verdict::Allow),
                 allowed_under: (verdict == Verdict::Allow).then(|| self.path.digest()),
                 succeeded: None,
+                denied_cost: None,
                 conversation,
                 supervision: match verdict {
                     Verdict::Allow => outcomes::supervise(ctx, &session, self.path, call)?,
@@ -638,7 +639,7 @@ impl UnappliedDecision<'_> {
             covered_input_tokens: self
                 .model
                 .filter(|_| is_allowed)
-                .and_then(|plan| plan.kind.covered_input_tokens()),
+                .and_then(|plan| plan.covered_input_tokens),
             explanation: match (&decision.reason, &self.stops.trip) {
                 (Reason::CircuitOpen, Some(trip)) => explain_open_circuit(&trip.reason),
                 (Reason::CircuitOpen, None) => self

@@ -63,6 +63,8 @@ haltgate_decision::stored! {
         15 fingerprints: Option<Vec<CallFingerprint>>,
         /// The slot of the call's conversation, if it has one.
         17 conversation: Option<u64>,
+        /// The charge for a model request that was denied after it had been sent.
+        18 denied_cost: Option<NanoUsd>,
     }
 
     /// The only party that may report a call or renew its hold.

@@ -149,6 +149,8 @@ haltgate_decision::stored! {
         39 undeleted_from: Option<u64>,
         /// Set once the session tracks a conversation.
         42 conversations: Option<Conversations>,
+        /// The part of `cost` for model requests that were denied after they had been sent.
+        43 denied_cost: Option<NanoUsd>,
     }
 
     /// The source of the permission for a shared session. Such a session represents many runs, so
@@ -200,6 +202,7 @@ impl Session {
             successes: None,
             held: HeldTotals::default(),
             undeleted_from: None,
+            denied_cost: None,
             conversations: None,
             blocks_key: false,
             settled_below: None,

@@ -263,7 +263,8 @@ pub(crate) fn cancel_void(ctx: &mut ApplyContext<'_>, id: &ApprovalId) -> Result
     cancel(ctx, id, "its guard or its level changed")
 }
 
-fn cancel(ctx: &mut ApplyContext<'_>, id: &ApprovalId, reason: &str) -> Result<(), Fault> {
+/// Cancels an approval and its call, and records the reason in the audit log.
+pub(crate) fn cancel(ctx: &mut ApplyContext<'_>, id: &ApprovalId, reason: &str) -> Result<(), Fault> {
     let approval = ctx.require::<Approval>(id)?;
     let mut session = ctx.require::<Session>(&approval.session)?;
     cancel_call(ctx, &mut session, &approval)?;

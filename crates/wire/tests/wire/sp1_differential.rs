@@ -487,6 +487,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
         labels_added: false,
         attempt: None,
         allowed_under: None,
+        denied_cost: None,
         owner: None,
         ticket_holder: None,
         fingerprints: None,

@@ -5,8 +5,9 @@ and after each batch of tools, and its next step is then a request to the model.
 that request in the hook, and reads its usage from the stream events that Claude Code forwards.
 
 The model's name is known only from a response. The first request, and the requests of subagents,
-are therefore only checked beforehand, and are authorized when their response arrives. A request
-that gets neither a response nor an HTTP error is charged an estimate of its input.
+are therefore only checked beforehand, and are authorized when their response arrives. They are
+charged even if they are denied then. A request that gets neither a response nor an HTTP error is
+charged an estimate of its input.
 """
 
 from __future__ import annotations
@@ -15,28 +16,42 @@ import os
 import re
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import inf
 from time import monotonic
 from typing import Any, Literal
 
 from haltgate._adapters.authorizer import Authorizer
-from haltgate._adapters.metering import UNKNOWN_MODEL, Meter, attribute, check_run, count
+from haltgate._adapters.claude_estimates import (
+    BASE_TOKENS,
+    MAX_LOADED_TOOLS,
+    PRESET_PROMPT_TOKENS,
+    SUBAGENT_PROMPT_TOKENS,
+    TOKENS_PER_TOOL,
+    UNSENT_ERROR,
+)
+from haltgate._adapters.metering import Meter, attribute, check_run, count
 from haltgate._models.call import ModelCall
 from haltgate._models.constants import UNDELIVERED_OUTPUT
 from haltgate._models.estimate import text_tokens
 from haltgate._models.usage import Usage, estimate_input_tokens
-from haltgate._transport.http import log
 from haltgate.verdict import Denied
 
-# Claude Code does not show what it adds to a prompt. These sizes were measured and rounded up.
-_BASE_TOKENS = 500
-_PRESET_PROMPT_TOKENS = 7500
-_TOKENS_PER_TOOL = 1000
-# If there are many tools, Claude Code loads most of them on demand.
-_MAX_LOADED_TOOLS = 30
-# After these errors, the provider has not received the request.
-_UNSENT = re.compile("ECONNREFUSED|ENOTFOUND|EAI_AGAIN|E(HOST|NET)UNREACH|certificate")
+
+@dataclass
+class _Subagent:
+    """A running subagent. Claude Code forwards its responses, but not its stream events."""
+
+    latest: Usage
+    """The usage of its latest response, or the estimated size of its system prompt."""
+    new_tokens: int
+    unanswered: int = 1
+    uncharged_output: int = 0
+    """The tokens of the blocks that arrived after their response had been charged."""
+
+    def with_uncharged_output(self, usage: Usage) -> Usage:
+        output, self.uncharged_output = self.uncharged_output, 0
+        return replace(usage, output_tokens=usage.output_tokens + output)
 
 
 class Turn:
@@ -63,6 +78,11 @@ class Turn:
         self._sent_at, self._unanswered = inf, 0
         # The ID of the latest response, by the tool call that started its subagent.
         self._response_ids: dict[str | None, str] = {}
+        self._subagents: dict[str | None, _Subagent] = {}
+        self._env = {**os.environ, **options.env}
+        # Whether an unstreamed request can follow a failed stream, and whether one is failing.
+        self._can_fall_back = not self._env.get("CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK")
+        self._is_retrying_stream = False
         self._is_closed = self._has_result = False
         self._read_messages = query.transport.read_messages
         query.transport.read_messages = self._read
@@ -77,14 +97,19 @@ class Turn:
             elif not self.denial:
                 last = _usage(self._usage, self._model)
                 tokens = last.input_tokens + last.output_tokens
-                self._meter = await self._begin(self._model, new_input, tokens)
+                self._meter = await self._new_meter(self._model, new_input, tokens).__aenter__()
+            if not self.denial and (running := self._subagents.get(subagent)):
+                running.unanswered += 1
+                running.new_tokens += estimate_input_tokens(new_input)
         except Denied as denied:
             self.denial = self.denial or denied
 
     async def close(self) -> None:
-        """Reports the open request, because Claude Code has exited."""
+        """Reports the open requests, because Claude Code has exited."""
         self._is_closed = True
         await self._settle()
+        for id in list(self._subagents):
+            await self._settle_subagent(id, "")
 
     async def _read(self) -> AsyncIterator[dict[str, Any]]:
         async for message in self._read_messages():
@@ -92,8 +117,15 @@ class Turn:
                 await self._observe(message)
             except Denied as denied:
                 self._stop(denied)
-            if message.get("type") != "stream_event" or self._options.include_partial_messages:
+            if self._is_wanted(message):
                 yield message
+
+    def _is_wanted(self, message: dict[str, Any]) -> bool:
+        """Returns whether the application's own options ask for a message."""
+        if message.get("type") == "assistant" and message.get("parent_tool_use_id"):
+            has_tool = any(block["type"] == "tool_use" for block in message["message"]["content"])
+            return has_tool or self._options.forward_subagent_text
+        return message.get("type") != "stream_event" or self._options.include_partial_messages
 
     async def _observe(self, message: dict[str, Any]) -> None:
         kind, parent = message.get("type"), message.get("parent_tool_use_id")
@@ -109,10 +141,16 @@ class Turn:
             # Claude Code repeats the received part of a broken stream under a longer ID.
             if not (latest and response.get("id", "").endswith(latest)):
                 self._response_ids[parent] = response.get("id")
-                await self._report_unstreamed(response, parent)
+                await self._report_unstreamed(response, parent, message.get("agent_id"))
+            elif running := self._subagents.get(message.get("agent_id")):
+                running.uncharged_output += estimate_input_tokens(response.get("content"))
+        elif retry := message.get("subagent_retry"):
+            if running := self._subagents.get(retry["agent_id"]):
+                running.unanswered += not retry.get("error_status")
         elif kind == "result":
             await self._settle()
             self._response_ids.clear()
+            self._is_retrying_stream = False
             if self.denial:
                 message[self.DENIAL_KEY], self.denial = self.denial, None
 
@@ -122,11 +160,19 @@ class Turn:
             # The name can have a suffix such as `[1m]`.
             self._first_model = message.get("model", "").partition("[")[0]
             prompt = self._options.system_prompt
-            preset = _PRESET_PROMPT_TOKENS if attribute(prompt, "type") == "preset" else 0
-            tools = min(len(message.get("tools", ())), _MAX_LOADED_TOOLS) * _TOKENS_PER_TOOL
-            added = _BASE_TOKENS + preset + tools
+            preset = PRESET_PROMPT_TOKENS if attribute(prompt, "type") == "preset" else 0
+            tools = min(len(message.get("tools", ())), MAX_LOADED_TOOLS) * TOKENS_PER_TOOL
+            added = BASE_TOKENS + preset + tools
             self._initial_input_tokens = added + estimate_input_tokens(prompt)
+        elif kind == "task_started" and message.get("task_type") == "local_agent":
+            initial = Usage(self._initial_input_tokens + SUBAGENT_PROMPT_TOKENS, 0)
+            tokens = estimate_input_tokens(message.get("prompt"))
+            self._subagents.setdefault(message["task_id"], _Subagent(initial, tokens))
+        elif kind == "task_notification":
+            error = message.get("summary", "") if message.get("status") == "failed" else ""
+            await self._settle_subagent(message["task_id"], error)
         elif kind == "api_retry":
+            self._is_retrying_stream = not message.get("error_status")
             if self._progress != "none":
                 await self._settle()
             elif self._sent_at < inf and not message.get("error_status"):
@@ -139,18 +185,19 @@ class Turn:
         """Records that the last attempt of a request has failed."""
         may_be_billed = self._sent_at < inf and message["error"] in ("server_error", "unknown")
         # Only the last attempt shows its error, which the earlier ones probably had too.
-        if _UNSENT.search(str(message["message"].get("content"))):
+        if re.search(UNSENT_ERROR, str(message["message"].get("content"))):
             self._unanswered = 0
         elif may_be_billed and not message.get("api_error_status"):
             # No message shows whether an unstreamed request has failed too, so assume that one has.
-            variables = {**os.environ, **self._options.env}
-            can_fall_back = not variables.get("CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK")
-            self._unanswered += 1 + can_fall_back
+            self._unanswered += 1 + self._can_fall_back
+        elif self._is_retrying_stream and self._sent_at < inf:
+            # The stream has probably failed again, and only the unstreamed request was rejected.
+            self._unanswered += self._can_fall_back
         self._sent_at = inf
 
     async def _observe_event(self, event: dict[str, Any]) -> None:
         if event["type"] == "message_start":
-            self._sent_at = inf
+            self._sent_at, self._is_retrying_stream = inf, False
             if self._progress != "none":
                 # Claude Code has repeated a request whose stream failed.
                 await self._settle()
@@ -183,18 +230,26 @@ class Turn:
         output = max(last.output_tokens, self._received_tokens)
         if self._progress == "started":
             return replace(last, output_tokens=output + UNDELIVERED_OUTPUT, estimated=True)
-        tokens = (last.input_tokens or self._initial_input_tokens) + output + self._new_tokens
+        tokens = last.input_tokens or self._initial_input_tokens
+        last = replace(last, input_tokens=tokens, output_tokens=output)
+        return self._estimate_next(last, self._new_tokens)
+
+    def _estimate_next(self, last: Usage, new_tokens: int) -> Usage:
+        """Estimates a request without a response from the usage of the one before it."""
+        tokens = last.input_tokens + last.output_tokens + new_tokens
         reads = last.cache_read_tokens + last.cache_write_tokens
         return Usage(
             tokens,
             UNDELIVERED_OUTPUT,
             cache_read_tokens=reads,
             cache_write_tokens=reads and tokens - reads,
-            model=self._model or self._first_model,
+            model=last.model or self._model or self._first_model,
             estimated=True,
         )
 
-    async def _report_unstreamed(self, response: dict[str, Any], parent: str | None) -> None:
+    async def _report_unstreamed(
+        self, response: dict[str, Any], parent: str | None, agent: str | None
+    ) -> None:
         """Reports a response that had no stream events, and whose output count can be partial."""
         usage = _usage(response.get("usage") or {}, response.get("model"))
         # Claude Code's own error messages have no usage.
@@ -203,11 +258,29 @@ class Turn:
         if parent or not response.get("stop_reason"):
             seen = estimate_input_tokens(response.get("content"))
             usage = replace(usage, output_tokens=max(usage.output_tokens, seen), estimated=True)
+        if running := self._subagents.get(agent):
+            running.latest, running.new_tokens = usage, 0
+            usage = running.with_uncharged_output(usage)
+            running.unanswered -= 1
         if parent:
             await self._charge(usage, None)
         else:
             # The main agent asks for such a response only after a stream has failed.
             await self._settle(usage)
+
+    async def _settle_subagent(self, id: str | None, error: str) -> None:
+        """Charges the requests without a response of a subagent that has ended."""
+        if not (ended := self._subagents.pop(id, None)):
+            return
+        if re.search(UNSENT_ERROR, error):
+            ended.unanswered = 0
+        elif error:
+            ended.unanswered += -1 if re.search(r"HTTP \d", error) else self._can_fall_back
+        usages = [self._estimate_next(ended.latest, ended.new_tokens)] * ended.unanswered
+        if ended.uncharged_output and not usages:
+            usages = [Usage(1, 0, model=ended.latest.model, estimated=True)]
+        for usage in usages:
+            await self._charge(ended.with_uncharged_output(usage), None)
 
     async def _charge(self, usage: Usage, meter: Meter | ModelCall | None) -> None:
         if meter := meter or await self._authorize_sent_request(usage):
@@ -215,36 +288,23 @@ class Turn:
             await meter.__aexit__(None, None, None)
 
     async def _authorize_sent_request(self, usage: Usage) -> Meter | ModelCall | None:
-        """Authorizes a request even if the budget does not cover it. A denial ends the turn."""
-        model = usage.model or UNKNOWN_MODEL
+        """Returns the call that charges a request with any verdict. A denial ends the turn."""
+        meter = self._new_meter(usage.model, None, usage.input_tokens)
         try:
-            return await self._begin(model, None, usage.input_tokens)
+            return await meter.__aenter__()
         except Denied as denied:
             self._stop(denied)
-            if denied.verdict is not None and denied.verdict.reason_class == "unaffordable":
-                with suppress(Denied):
-                    return await self._authorizer.session.model_call(
-                        model, input_tokens=1, max_output_tokens=0, wait=0
-                    ).__aenter__()
-            log.warning(
-                "a request to %s with about %d input and %d output tokens was NOT charged, because "
-                "it was denied after Claude Code had sent it (%s)",
-                model,
-                usage.input_tokens,
-                usage.output_tokens,
-                denied.reason,
-            )
-            return None
+            return await meter.after_denial(denied)
 
-    async def _begin(self, model: str | None, prompt: object, input_tokens: int) -> Meter:
-        return await Meter(
+    def _new_meter(self, model: str | None, prompt: object, input_tokens: int) -> Meter:
+        return Meter(
             self._authorizer,
             model,
             prompt,
             input_tokens=input_tokens,
             can_limit=False,
-            client={**os.environ, **self._options.env}.get("ANTHROPIC_BASE_URL"),
-        ).__aenter__()
+            client=self._env.get("ANTHROPIC_BASE_URL"),
+        )
 
     async def _settle(self, unstreamed: Usage | None = None) -> None:
         """Reports the main agent's requests. The one whose usage is best known gets the hold."""

@@ -32,13 +32,19 @@ from haltgate._models.call import (
     ModelCall,
     enclosing_call,
 )
-from haltgate._models.constants import BYTES_PER_ESTIMATED_TOKEN, UNDELIVERED_OUTPUT, USEFUL_OUTPUT
+from haltgate._models.constants import (
+    BYTES_PER_ESTIMATED_TOKEN,
+    TIMEOUT_STATUSES,
+    UNDELIVERED_OUTPUT,
+    USEFUL_OUTPUT,
+)
 from haltgate._models.estimate import text_tokens
 from haltgate._models.run_proxy import https_proxy, is_proxied, proxy_url, shares_budgets
 from haltgate._models.usage import Usage, estimate_input_tokens
 from haltgate._transport.client_logic import Steps, encode_json, new_attempt_token, new_id
+from haltgate._transport.http import log
 from haltgate._transport.requests import CallRequest
-from haltgate.verdict import RunStopped, Unavailable, stops_run
+from haltgate.verdict import Denied, RunStopped, Unavailable, stops_run
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -220,6 +226,18 @@ class Meter:
                 and usage.output_tokens >= self.limit
             )
 
+    async def after_denial(self, denied: Denied) -> ModelCall | None:
+        """Returns the call that charges the request, if it had been sent before it was denied."""
+        if self._is_proxied and shares_budgets(self._session):
+            return None
+        call = self._session.model_call(self._model, input_tokens=1, max_output_tokens=0)
+        try:
+            await self._session._run_async(call._adopt_denial(denied))
+        except Unavailable as error:
+            log.warning("a request to %s was sent, but was NOT charged: %s", self._model, error)
+            return None
+        return call
+
     def announce(self) -> None:
         """Lets the HTTP layer find the call, for a callback that does not send the request."""
         if self._call:
@@ -365,7 +383,8 @@ def _is_rejection(error: BaseException) -> bool:
     if attempts := _grouped_errors(error):
         return all(map(_is_rejection, attempts))
     return any(
-        _status(cause) >= 400 or type(cause).__name__ in ("ConnectError", "ConnectTimeout")
+        (_status(cause) >= 400 and _status(cause) not in TIMEOUT_STATUSES)
+        or type(cause).__name__ in ("ConnectError", "ConnectTimeout")
         for cause in _causes(error)
     )
 

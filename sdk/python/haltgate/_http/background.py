@@ -12,10 +12,7 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
 
-from haltgate._models.call import ModelCall
-
-# In seconds. This is also the default timeout of the SDKs of OpenAI and Anthropic.
-_TIMEOUT = 600.0
+from haltgate._models.call import BACKGROUND_SECONDS, ModelCall
 
 
 def is_asyncio() -> bool:
@@ -64,15 +61,15 @@ class BackgroundRequest:
         if self._loop.is_closed():
             return self.cut()
         # Closing the loop discards the timer, which also cuts the request.
-        timer = self._loop.call_later(_TIMEOUT, self.cut)
+        timer = self._loop.call_later(BACKGROUND_SECONDS, self.cut)
         self._finalizer = weakref.finalize(timer, self.cut)
         self._task.add_done_callback(self._finish)
-        session: Any = self._call._session
-        session._open_streams.add(self)
         if is_unsent and self._task.cancel():
             self._call.not_started()
-        if is_unsent or session.halted or not session._is_open:
+        if is_unsent:
             self.cut()
+        else:
+            self._call._continue_in_background(self)
 
     def _finish(self, task: asyncio.Task[Any]) -> None:
         if registration := self._finalizer.detach():

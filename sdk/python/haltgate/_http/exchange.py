@@ -10,7 +10,7 @@ import os
 import re
 import socket
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache
@@ -18,8 +18,10 @@ from typing import Any, Protocol
 from urllib.parse import unquote, urlsplit
 
 from haltgate._adapters.interception import assigned
+from haltgate._http.timeouts import LateResponse
 from haltgate._models import providers
 from haltgate._models.call import ModelCall, stopped_error
+from haltgate._models.constants import TIMEOUT_STATUSES
 from haltgate._models.json_values import parse, text
 from haltgate._models.providers import Provider, Route
 from haltgate._models.request import ModelRequest, not_metered
@@ -120,7 +122,8 @@ def send(request: Outgoing, metering: Metering) -> Any:
     metering.session._transport._run(exchange.authorize())
     while True:
         with exchange.sending() as body:
-            response: Incoming = request.send(body)
+            with nullcontext() if exchange.is_incremental else exchange.late.watching():
+                response: Incoming = request.send(body)
             try:
                 if exchange.is_stream(response):
                     return response.with_body(exchange.stream(response, SyncStream))
@@ -144,7 +147,7 @@ async def send_async(request: Outgoing, metering: Metering) -> Any:
     # Synchronous programs do not pay for the import of asyncio.
     from haltgate._http import background
 
-    if parsed.is_streamed or parsed.api == "speech" or not background.is_asyncio():
+    if exchange.is_incremental or not background.is_asyncio():
         return await _attempt_async(request, exchange, lambda: True)
     task = background.BackgroundRequest(exchange.call)
     return await task.run(request, _attempt_async(request, exchange, lambda: task.has_caller))
@@ -215,13 +218,15 @@ class Target:
         is_signed = self._header("authorization").startswith("AWS4-") and not self._request.can_sign
         content_type = self._header("content-type")
         try:
-            return ModelRequest(self._route, content, self._url.query, content_type, is_signed)
+            parsed = ModelRequest(self._route, content, self._url.query, content_type, is_signed)
         except Denied:
             # Any service can have a path such as `/model/NAME/invoke`.
             is_other_service = self.is_guess and self._route.family == "bedrock"
             if is_other_service or self.metering.counts_unknown_options:
                 return None
             raise
+        parsed.read_cloud_options(self._url.path, self._header)
+        return parsed
 
     def _find_route(self) -> tuple[Route | None, bool]:
         """Returns the route, and whether a request without one could be billed by a provider."""
@@ -265,6 +270,11 @@ def _warn_about_unknown_api(host: str) -> None:
     )
 
 
+@cache
+def _warn_once(message: str) -> None:
+    log.warning("%s", message)
+
+
 class _Exchange:
     """The attempts to send a request, which share one model call. The methods perform no I/O."""
 
@@ -275,19 +285,24 @@ class _Exchange:
         self.call: ModelCall = target.metering.session.model_call(
             request.model, subagent=target.metering.subagent, **request.model_call_options()
         )
+        self.is_incremental = request.is_streamed or request.api == "speech"
+        """Whether the response is passed on while it arrives."""
+        self.late = LateResponse(self.call)
 
     def authorize(self) -> Steps[None]:
         """Returns if the request may be sent, and raises `Denied` otherwise."""
-        if (model := self._request.second_model) is not None:
+        for model in self._request.other_models:
             try:
-                yield from self._check_second_model(model)
+                yield from self._check_other_model(model)
             except BaseException:
                 if (outer := self.call._call_for_same_request()) and not outer._outcome:
                     outer.not_started()
                 raise
         yield from self.call._authorize()
+        for warning in self._request.warnings:
+            _warn_once(warning)
 
-    def _check_second_model(self, model: str) -> Steps[None]:
+    def _check_other_model(self, model: str) -> Steps[None]:
         """Raises `Denied` unless a dry run allows the model without approval."""
         request = {"input_tokens": 0, "provider": self._request.price_provider}
         body = encode_json({"model": model, "model_call": request, "dry_run": True})
@@ -295,7 +310,7 @@ class _Exchange:
         verdict = yield from self.call._session._ask(call, 0)
         if verdict.reason_class != "allowed":
             reason = verdict.reason.removeprefix("dry_run:")
-            message = f"Haltgate refused a request whose tool calls the model {model} ({reason})"
+            message = f"Haltgate refused a request that also uses the model {model} ({reason})"
             kind = RunStopped if stops_run(verdict) else Denied
             raise kind(message, reason=reason, model_message=f"{message}.", verdict=verdict)
 
@@ -310,15 +325,22 @@ class _Exchange:
             with assigned(_sending, self._target.address):
                 yield self._request.content(call.max_output_tokens, covered_tokens)
         except BaseException as error:
+            if self.late.finish(self._meter):
+                raise
             # requests wraps the errors of urllib3.
             causes = error, *(getattr(each, "reason", None) for each in error.args[:1])
-            if any(kind.__name__ in _FREE_ERRORS for each in causes for kind in type(each).__mro__):
+            kinds = {kind.__name__ for each in causes for kind in type(each).__mro__}
+            status = getattr(getattr(error, "response", None), "status_code", None)
+            if kinds & _FREE_ERRORS and status not in TIMEOUT_STATUSES:
                 call.not_started()
             call._abandon(error)
             raise
 
     def is_stream(self, response: Incoming) -> bool:
         """Reads the head of a response, and returns whether events follow it."""
+        if response.status in TIMEOUT_STATUSES:
+            self._meter.is_complete = True
+            return False
         if not 200 <= response.status < 300:
             self.call.not_started()
             return False

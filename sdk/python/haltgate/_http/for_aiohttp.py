@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import ExitStack
 from types import SimpleNamespace
 from typing import Any
 
@@ -40,6 +41,7 @@ async def request(
 
 class _Request:
     can_sign = False
+    _on_timeout: Callable[[Exception], None] | None = None
 
     def __init__(self, request: Any, handler: Callable[[Any], Any]) -> None:
         self._request, self._handler = request, handler
@@ -54,7 +56,8 @@ class _Request:
     def forward(self) -> Any:
         return self._handler(self._request)
 
-    def track_progress(self, on_timeout: object) -> Callable[[], bool]:
+    def track_progress(self, on_timeout: Callable[[Exception], None]) -> Callable[[], bool]:
+        self._on_timeout = on_timeout
         # aiohttp creates the response as soon as it starts to write the request.
         return lambda: getattr(self._request, "response", True) is None
 
@@ -63,7 +66,31 @@ class _Request:
         # A session can leave decompression to its caller, as those of Azure's SDK do.
         self._request.headers["Accept-Encoding"] = "identity"
         await self._request.update_body(body)
+        if self._on_timeout:
+            return _Response(await self._forward_past_timeouts(self._on_timeout))
         return _Response(await self.forward())
+
+    async def _forward_past_timeouts(self, on_timeout: Callable[[Exception], None]) -> Any:
+        """Sends the request so that its timeouts reach the caller, and leave the connection open."""
+        request, send = self._request, self._request.send
+        error = aiohttp.SocketTimeoutError("Timeout on reading data from socket")
+
+        def send_on(connection: Any) -> Any:
+            connection.protocol._on_read_timeout = lambda: on_timeout(error)
+            cleanup.callback(delattr, connection.protocol, "_on_read_timeout")
+            return send(connection)
+
+        with ExitStack() as cleanup:
+            # The total timeout still cancels the caller's task.
+            request.send, request._timer = send_on, aiohttp.helpers.TimerNoop()
+            cleanup.callback(delattr, request, "send")
+            response = await self.forward()
+        if response.connection and not response.content.is_eof():
+            response.connection.protocol.start_timeout()
+        # The caller reads a stream of events later, when only this timer enforces the timeout.
+        if "json" in response.content_type and hasattr(response.content, "_timer"):
+            response.content._timer = request._timer
+        return response
 
 
 class _Response:

@@ -20,9 +20,15 @@ from haltgate._adapters.interception import assigned
 from haltgate._local.approvals import Approver
 from haltgate._local.default_rules import DEFAULT_RULES
 from haltgate._local.limits import Limits, has_prices, read_guard_file
-from haltgate._local.totals import Balance, Total, lowest_budget, warn_about_worker
+from haltgate._local.totals import (
+    Balance,
+    Total,
+    lowest_budget,
+    refuse_budget_behind_proxy,
+    warn_about_worker,
+)
 from haltgate._models.call import ENCLOSING_BUDGET
-from haltgate._models.run_proxy import proxy_url, shares_budgets
+from haltgate._models.run_proxy import shares_budgets
 from haltgate._transport.blocking import Transport
 from haltgate._transport.client_logic import Steps, Wait, encode_json, new_id, parse_wait
 from haltgate._transport.http import Request, StrPath, log
@@ -115,12 +121,8 @@ class Run(Session):
         # An inherited budget is already a total of an enclosing run.
         if not lowest_budget([e for e in all_limits if all(e is not own for own in self._limits)]):
             child._total = None
-        elif proxy_url() and shares_budgets(self):
-            raise ValueError(
-                "the budget of run() cannot limit model requests on a cluster, because the "
-                "enclosing `haltgate run` counts them; start the program without that command, or "
-                "move the budget to init() or to the option --budget"
-            )
+        elif shares_budgets(self):
+            refuse_budget_behind_proxy("run")
         child._enclosing = [*self._enclosing, *([self] if self._total else [])]
         if any(outer._owner_pid != getpid() for outer in child._enclosing):
             warn_about_worker(getpid())

@@ -36,10 +36,11 @@ from haltgate._local.private_node import LocalClient, NodeAddress, PrivateNode
 from haltgate._local.run import Run
 from haltgate._local.totals import (
     lowest_budget,
+    refuse_budget_behind_proxy,
     set_agent_budget,
-    tighten_enclosing_run,
     warn_about_worker,
 )
+from haltgate._models.call import all_background_requests
 from haltgate._proposal import Proposal
 from haltgate._transport.client_logic import Money, Wait, parse_wait
 from haltgate._transport.http import StrPath, log
@@ -155,6 +156,8 @@ def init(
     if client := _cluster_client():
         sets += [limits] if limits else []
         sets += [] if guard_file is None else [read_guard_file(guard_file)]
+        if meter_models and lowest_budget(sets):
+            refuse_budget_behind_proxy("init")
     _stop()
     try:
         approver = None
@@ -174,8 +177,6 @@ def init(
         if _node:
             set_agent_budget(_node.address, budget, data_dir, key)
             session._total = None
-        else:
-            tighten_enclosing_run(client, budget if meter_models else None)
     except BaseException:
         _stop()
         raise
@@ -381,6 +382,7 @@ def _stop() -> None:
     node, _node = _node, None
     try:
         if session := _context.set_default(None):
+            all_background_requests.cut()
             session._exit()
             session._transport.close()
     finally:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import functools
 import json
-import os
 import threading
 from decimal import Decimal
 from pathlib import Path
@@ -21,10 +20,7 @@ from typing import NamedTuple
 from haltgate._local.limits import Limits, dollars
 from haltgate._local.private_node import NodeAddress
 from haltgate._models.run_proxy import proxy_url
-from haltgate._transport.blocking import Transport
-from haltgate._transport.client_logic import encode_json
-from haltgate._transport.http import Request, StrPath, log
-from haltgate.verdict import Unavailable
+from haltgate._transport.http import StrPath, log
 
 _AGENT_SCOPE = "org/local/agent/app"
 # The file in a data directory that has the agent's spending at the first use of each key.
@@ -113,20 +109,11 @@ def set_agent_budget(
         node.command("budget", "set", _AGENT_SCOPE, f"{budget:f}")
 
 
-def tighten_enclosing_run(client: Transport, budget: Decimal | None) -> None:
-    """Gives a budget to an enclosing `haltgate run` on a cluster, whose proxy counts the calls."""
-    if not (budget and proxy_url()):
-        return
-    try:
-        with open(os.environ["HALTGATE_RUN"], encoding="utf-8") as record:
-            run = json.loads(record.readline())
-        if run["cluster"] is None:
-            raise ValueError("it uses the local node, and this program uses a cluster")
-        body = {"session_key": run["session_key"], "limits": {"budget_usd": float(budget)}}
-        request = Request("POST", "/v1/sessions", body=encode_json(body))
-        client._run(client._cluster.send(request, dict))
-    except (OSError, KeyError, ValueError, Unavailable) as error:
+def refuse_budget_behind_proxy(function: str) -> None:
+    """Raises `ValueError` inside `haltgate run`, whose session on a cluster has the model calls."""
+    if proxy_url():
         raise ValueError(
-            f"cannot add the budget of init() to the enclosing `haltgate run` ({error}); remove "
-            "that budget, and set the option --budget of that command"
-        ) from error
+            f"the budget of {function}() cannot limit model requests on a cluster, because the "
+            "enclosing `haltgate run` counts them; start the program without that command, or "
+            "give the budget to the agent with `haltgate budget set`"
+        )

@@ -39,6 +39,8 @@ LIMIT_ERROR = re.compile("|".join(map("_?".join, LIMIT_ERRORS)), re.IGNORECASE)
 """Matches the messages with which providers reject an output limit."""
 ENCLOSING_BUDGET = "enclosing run"
 """The `blocked_by` of a denial by a total that the SDK checks. See `haltgate._local.totals`."""
+BACKGROUND_SECONDS = 600.0
+"""How long a request may outlive its caller. It is the default timeout of OpenAI and Anthropic."""
 # While other calls hold the budget, a call waits for this output limit for `_PREFER_SECONDS`. It
 # then accepts any useful limit, and it gives up after `_GIVE_UP_SECONDS`.
 _PREFERRED_OUTPUT_TOKENS = 32_000
@@ -86,10 +88,12 @@ class _ExpectedRequest(NamedTuple):
 
 
 class _Session(Protocol):
+    id: str
     _transport: Transport
     _renewer: HoldRenewer
     _pending_ids: set[str]
     _open_streams: OpenStreams
+    _background_requests: OpenStreams
     _expected_requests: dict[object, _ExpectedRequest]
 
     @property
@@ -110,7 +114,7 @@ class ModelCall:
     def __init__(
         self, session: _Session, fields: Mapping[str, Any], request: Mapping[str, Any], wait: float
     ) -> None:
-        # The request that the cluster allowed, until its outcome has been reported.
+        # The request that was allowed or had already been sent, until it has been reported.
         self._allowed: CallRequest | None = None
         self.id = ""
         """The call's ID. Empty until the call has been entered."""
@@ -187,6 +191,30 @@ class ModelCall:
         """Reports the call in the background, for callers that cannot wait."""
         if report := self._take_report(error):
             self._session._transport._outbox.put(report)
+
+    def _continue_in_background(self, request: Any) -> None:
+        """Lets a halt or a shutdown cut a request whose caller has stopped waiting."""
+        self._session._background_requests.add(request)
+        all_background_requests.add(request)
+        if self._session.halted:
+            request.cut()
+
+    def _adopt_denial(self, denied: Denied) -> Steps[None]:
+        """Prepares the report of a request that was sent and then denied. This allows nothing."""
+        self._claim()
+        request, verdict = self._new_request(accepts_less=True), denied.verdict
+        request.session_id = self._session.id
+        if verdict is not None and verdict.blocked_by != ENCLOSING_BUDGET:
+            self.id = request.id = verdict.request_id
+            # The report cancels the approval request, if there is one.
+            self._session._pending_ids.discard(self.id)
+        else:
+            # The cluster has no such denial. It accepts the usage of a new call with any verdict.
+            ask = Request(
+                "POST", f"{session_path(request.session_id)}/calls", self.id, request.body
+            )
+            yield from self._session._transport._cluster.decide(ask, 0)
+        self._allowed = request
 
     @property
     def _is_counting(self) -> bool:
@@ -470,7 +498,7 @@ class HoldRenewer:
 
 
 class OpenStreams:
-    """The streamed responses of a session, which a halt must cut."""
+    """Responses that are still arriving, and that can be cut together."""
 
     def __init__(self) -> None:
         # Unlike a `WeakSet`, a dictionary can be copied while other threads change it.
@@ -483,6 +511,10 @@ class OpenStreams:
         for reference in self._streams.copy():
             if stream := reference():
                 stream.cut(reason)
+
+
+all_background_requests = OpenStreams()
+"""The requests without a caller in all sessions. They must be reported before the node stops."""
 
 
 def stopped_error(reason: str) -> RunStopped:

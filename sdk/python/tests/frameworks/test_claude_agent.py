@@ -10,8 +10,14 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from claude_agent_sdk import ClaudeAgentOptions, ClaudeSDKClient, StreamEvent, SystemMessage
-from support.model_server import ModelServer, Reply
+from claude_agent_sdk import (
+    AssistantMessage,
+    ClaudeAgentOptions,
+    ClaudeSDKClient,
+    StreamEvent,
+    SystemMessage,
+)
+from support.model_server import ModelServer, Reply, ToolCall
 from support.polling import until
 
 import haltgate
@@ -37,10 +43,10 @@ def _private_node() -> Iterator[None]:
     haltgate.shutdown()
 
 
-def new_client(server: ModelServer, home: Path, **env: str) -> ClaudeSDKClient:
+def new_client(server: ModelServer, home: Path, *tools: str, **env: str) -> ClaudeSDKClient:
     options = ClaudeAgentOptions(
         model=MODEL,
-        tools=[],
+        tools=list(tools),
         setting_sources=[],
         include_partial_messages=True,
         cwd=home,
@@ -128,6 +134,52 @@ def test_failed_fallback_is_charged(tmp_path: Path) -> None:
         assert run.state().calls >= server.bill.requests > 1
 
 
+def test_failed_stream_is_charged_if_its_fallback_is_rejected(tmp_path: Path) -> None:
+    lost = Reply(fault="disconnect", fault_after=0)
+    with ModelServer() as server, haltgate.run() as run:
+        server.script = lambda request: lost if request.number <= 2 else Reply(status=400)
+        asyncio.run(ask_once(server, tmp_path, CLAUDE_CODE_MAX_RETRIES="1"))
+        assert run.state().calls == server.bill.requests == 2
+
+
+SUBAGENT_ENDINGS = {
+    "completes": Reply(TEXT, output_tokens=240),
+    "fails": Reply(fault="disconnect", fault_after=0),
+    "rejected": Reply(status=400),
+    "interrupt": Reply(fault="stall", fault_after=0),
+    "disconnect": Reply(fault="stall", fault_after=0),
+}
+
+
+@pytest.mark.parametrize("ending", SUBAGENT_ENDINGS)
+def test_charge_of_a_subagent_follows_the_bill(ending: str, tmp_path: Path) -> None:
+    def script(request: Any) -> Reply:
+        task = {"description": "Help", "prompt": "Help.", "run_in_background": False}
+        calls = {1: ToolCall("Agent", task), 2: ToolCall("Glob", {"pattern": "a,b" * 300})}
+        if call := calls.get(request.number):
+            return Reply("I will use a tool.", tool_calls=[call])
+        return Reply("Done.") if "Hello." in str(request.body) else SUBAGENT_ENDINGS[ending]
+
+    async def main() -> None:
+        client = new_client(server, tmp_path, "Agent", "Glob", CLAUDE_CODE_MAX_RETRIES="1")
+        async with client:
+            await client.query("Hello.")
+            await asyncio.to_thread(until, lambda: len(server.requests) >= 3)
+            if ending == "disconnect":
+                return
+            if ending == "interrupt":
+                await client.interrupt()
+            async for message in client.receive_response():
+                if isinstance(message, AssistantMessage) and message.parent_tool_use_id:
+                    assert "TextBlock" not in str(message)
+
+    with ModelServer(script) as server, haltgate.run(budget_usd=1) as run:
+        asyncio.run(main())
+        assert 1 <= spent(run) / server.bill.cost("1", "5") <= 3
+        # The two tools also count as calls, and so does output that no later request has carried.
+        assert run.state().calls == server.bill.requests + 2 + (ending == "rejected")
+
+
 def new_turn(run: haltgate.Run, **options: Any) -> Turn:
     query = Mock(spawn_task=lambda coroutine: coroutine.close())
     return Turn(Authorizer(run, None, None), ClaudeAgentOptions(**options), query)
@@ -170,14 +222,18 @@ def test_estimate_includes_the_preset_prompt_the_loaded_tools_and_the_cache() ->
         assert turn._current_usage().cache_write_tokens == 100
 
 
-def test_known_usage_gets_the_hold_and_denied_requests_are_logged(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    with haltgate.run(budget_usd=1, max_calls=2) as run:
+@pytest.mark.parametrize("cause", ["halt", "pause", "rule", "enclosing budget"])
+def test_request_that_is_denied_after_it_was_sent_is_charged(cause: str) -> None:
+    models = ["other"] if cause == "rule" else None
+    with haltgate.run(budget_usd=1) as outer, haltgate.run(allowed_models=models) as run:
+        if cause == "enclosing budget":
+            with outer.call("buy", {}, estimate="0.999"):
+                pass
+        elif cause != "rule":
+            assert run._approver
+            options = f"session/{run.id}", f"--mode={cause}", "--reason=test"
+            run._approver.node.command("kill", "engage", *options)
         turn = new_turn(run)
-        observe(turn, *streamed(input_tokens=1000))
-        before = spent(run)
-        asyncio.run(turn.before_request("Continue.", None))
-        observe(turn, REQUESTING, RETRY, REQUESTING, unstreamed("msg_2", input_tokens=9000))
-        assert spent(run) - before == Decimal("0.009")
-    assert caplog.text.count(f"a request to {MODEL} with about") == 2
+        observe(turn, unstreamed("msg_1", input_tokens=9000))
+        assert turn.denial
+        assert spent(run) == Decimal("0.009")

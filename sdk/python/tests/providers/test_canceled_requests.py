@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import json
 import threading
+import urllib.request
 from collections.abc import Iterator
 from decimal import Decimal
 from typing import Any
@@ -13,6 +15,7 @@ import aiohttp
 import httpx
 import httpx2
 import pytest
+import requests
 from support.model_server import ModelServer, Reply
 from support.polling import until
 
@@ -38,7 +41,7 @@ def gate() -> threading.Event:
 
 @pytest.fixture
 def server(gate: threading.Event) -> Iterator[ModelServer]:
-    with ModelServer(Reply("Hello.", gate=gate)) as server:
+    with ModelServer(Reply("Hello.", gate=gate, compress=True)) as server:
         yield server
 
 
@@ -95,7 +98,7 @@ def test_request_that_times_out_costs_its_bill(
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("cause", ["halt", "end", "deadline", "exit"])
+@pytest.mark.parametrize("cause", ["halt", "deadline", "exit"])
 def test_canceled_request_that_is_cut_costs_its_limit(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch, cause: str
 ) -> None:
@@ -104,13 +107,11 @@ def test_canceled_request_that_is_cut_costs_its_limit(
         if cause == "halt":
             assert run._approver
             run._approver.node.command("kill", "engage", f"session/{run.id}", "--reason=test")
-        if cause == "end":
-            run.end()
         if cause != "exit":
             await asyncio.to_thread(until, lambda: server.requests[0].disconnected)
 
     if cause == "deadline":
-        monkeypatch.setattr("haltgate._http.background._TIMEOUT", 0)
+        monkeypatch.setattr("haltgate._http.background.BACKGROUND_SECONDS", 0)
     with haltgate.run(budget_usd=1) as run:
         asyncio.run(main())
         assert not run._renewer._calls
@@ -125,3 +126,77 @@ def test_closing_the_loop_leaves_no_hold(server: ModelServer) -> None:
         gc.collect()
         assert not run._renewer._calls
         assert spent(run) > LIMIT_COST
+
+
+def test_canceled_request_that_outlives_its_run_costs_its_bill(
+    server: ModelServer, gate: threading.Event
+) -> None:
+    async def main() -> None:
+        async with with_one_connection(httpx) as client:
+            async with haltgate.run(budget_usd=1) as run:
+                await cancel_post(client, server, run)
+            assert spent(run) > LIMIT_COST
+            gate.set()
+            await asyncio.to_thread(until, lambda: spent(run) == server.bill.cost(*PRICES))
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("timeout", [{"total": 1}, {"sock_read": 0.05}])
+def test_aiohttp_request_that_times_out_costs_its_bill(
+    server: ModelServer, gate: threading.Event, timeout: Any
+) -> None:
+    async def main() -> None:
+        async with haltgate.run(budget_usd=1) as run, with_one_connection(aiohttp) as client:
+            with pytest.raises(asyncio.TimeoutError):
+                await post(client, server, timeout=aiohttp.ClientTimeout(**timeout))
+            gate.set()
+            await post(client, server)
+            await asyncio.to_thread(until, lambda: spent(run) == server.bill.cost(*PRICES))
+
+    asyncio.run(main())
+    assert server.bill.requests == 2
+
+
+def time_out(library: Any, server: ModelServer) -> None:
+    url = f"{server.openai_url}/chat/completions"
+    with pytest.raises(TimeoutError if library is urllib else library.ReadTimeout):
+        if library is urllib:
+            urllib.request.urlopen(url, json.dumps(CHAT).encode(), timeout=0.1)
+        else:
+            library.post(url, json=CHAT, timeout=0.1)
+    until(lambda: server.requests)
+
+
+@pytest.mark.parametrize("library", [httpx, httpx2, requests, urllib])
+def test_synchronous_request_that_times_out_costs_its_bill(
+    server: ModelServer, gate: threading.Event, library: Any
+) -> None:
+    with haltgate.run(budget_usd=1) as run:
+        time_out(library, server)
+    assert spent(run) > LIMIT_COST
+    gate.set()
+    until(lambda: spent(run) == server.bill.cost(*PRICES))
+
+
+@pytest.mark.parametrize("cause", ["halt", "deadline"])
+def test_synchronous_request_that_is_cut_costs_its_limit(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    if cause == "deadline":
+        monkeypatch.setattr("haltgate._http.timeouts.BACKGROUND_SECONDS", 0)
+    with haltgate.run(budget_usd=1) as run:
+        time_out(httpx, server)
+        if cause == "halt":
+            assert run._approver
+            run._approver.node.command("kill", "engage", f"session/{run.id}", "--reason=test")
+        until(lambda: server.requests[0].disconnected)
+        assert not run._renewer._calls
+        assert spent(run) > LIMIT_COST
+
+
+def test_shutdown_cuts_the_request_of_an_ended_run(server: ModelServer) -> None:
+    with haltgate.run():
+        time_out(httpx, server)
+    haltgate.init()
+    until(lambda: server.requests[0].disconnected)

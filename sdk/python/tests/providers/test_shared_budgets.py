@@ -61,7 +61,7 @@ def agent_variables(node: DevNode, agent: str, budget: str) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("mode", ["local", "cluster"])
-def test_budget_of_init_applies_inside_haltgate_run(
+def test_budget_of_init_applies_or_is_refused_inside_haltgate_run(
     cluster: DevNode, tmp_path: Path, mode: str
 ) -> None:
     # The command itself uses the cluster in both modes, so that it starts no node of its own.
@@ -80,7 +80,11 @@ def test_budget_of_init_applies_inside_haltgate_run(
             check=False,
         )
     bill = server.bill.cost(*PRICES)
-    assert Decimal("0.09") <= bill <= Decimal("0.10"), result.stderr
+    if mode == "cluster":
+        assert "ValueError: the budget of init() cannot limit model requests" in result.stderr
+        assert not server.requests
+    else:
+        assert Decimal("0.09") <= bill <= Decimal("0.10"), result.stderr
     assert Decimal(cluster.cli("budget", "show", f"org/acme/agent/{mode}")["spent"]) == bill
 
 

@@ -6,7 +6,8 @@
  * authorizes that request in the hook, and reads its usage from the forwarded stream events.
  *
  * The model's name is known only from a response. The first request, and the requests of subagents,
- * are therefore only checked beforehand, and are authorized when their response arrives.
+ * are therefore only checked beforehand, and are authorized when their response arrives. They are
+ * charged even if they are denied then.
  */
 
 import { setImmediate } from "node:timers/promises";
@@ -14,14 +15,14 @@ import { setImmediate } from "node:timers/promises";
 import type { Options, SDKAssistantMessage, SDKMessage } from "@anthropic-ai/claude-agent-sdk";
 import type { SDKPartialAssistantMessage } from "@anthropic-ai/claude-agent-sdk";
 
-import { Meter, checkRun, warnUncharged } from "../adapter-metering.js";
+import { Meter, afterDenial, checkRun } from "../adapter-metering.js";
 import { type Authorizer } from "../adapter.js";
-import { Denied, RunStopped } from "../errors.js";
+import { Denied } from "../errors.js";
 import type { ModelCall } from "../models/call.js";
 import { textTokens } from "../models/estimate.js";
 import { UNDELIVERED_OUTPUT } from "../models/constants.js";
 import { type Usage, estimateInputTokens } from "../models/usage.js";
-import { UnansweredRequests } from "./unanswered.js";
+import { Subagents, UnansweredRequests } from "./unanswered.js";
 
 /** The `usage` of a response of Anthropic's Messages API. */
 type Counts = Record<string, any>;
@@ -44,16 +45,20 @@ export class Turn {
   // The ID of the latest response, by the tool call that started its subagent.
   private readonly responseIds = new Map<string | null, string>();
   private readonly unanswered: UnansweredRequests;
+  private readonly subagents: Subagents;
+  private readonly url: string;
   private observing: Promise<void> = Promise.resolve();
 
   constructor(
     private readonly authorizer: Authorizer,
-    private readonly env: NonNullable<Options["env"]>,
+    env: NonNullable<Options["env"]>,
     private readonly interrupt: () => void,
     systemPrompt: Options["systemPrompt"],
   ) {
     const canFallBack = !TRUE.test(env["CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK"] ?? "");
     this.unanswered = new UnansweredRequests(systemPrompt, canFallBack);
+    this.subagents = new Subagents(this.unanswered);
+    this.url = env["ANTHROPIC_BASE_URL"] ?? DEFAULT_URL;
   }
 
   /** Whether the model is working on a request of the main agent. */
@@ -81,7 +86,9 @@ export class Turn {
         const { inputTokens, outputTokens } = usageOf(this.counts, this.model);
         this.meter = await this.begin(this.model, newInput, inputTokens + outputTokens);
       }
-      if (!subagent && !this.denial) this.unanswered.expect(newInput);
+      if (this.denial) return;
+      if (subagent) this.subagents.expect(subagent, newInput);
+      else this.unanswered.expect(newInput);
     } catch (error) {
       if (!(error instanceof Denied)) throw error;
       this.denial ??= error;
@@ -93,8 +100,21 @@ export class Turn {
     return (this.observing = this.meterMessage(message).catch((error) => this.stop(error)));
   }
 
-  /** Reports the open request, and those that got no response. */
-  async settle(): Promise<void> {
+  /** Reports the open requests, because Claude Code has exited. */
+  async close(): Promise<void> {
+    await this.settle();
+    await this.charge(this.subagents.endAll());
+  }
+
+  private async charge(usages: Usage[]): Promise<void> {
+    for (const usage of usages) {
+      const meter = await this.authorizeSentRequest(usage.model ?? this.unanswered.model, usage);
+      await meter?.done(usage);
+    }
+  }
+
+  /** Reports the main agent's open request, and those that got no response. */
+  private async settle(): Promise<void> {
     if (this.progress !== "none") await this.settleOpen();
     for (const usage of this.unanswered.take(usageOf(this.counts, this.model))) {
       const meter = this.meter ?? (await this.authorizeSentRequest(this.unanswered.model, usage));
@@ -123,6 +143,7 @@ export class Turn {
 
   private async meterMessage(message: SDKMessage): Promise<void> {
     this.unanswered.observe(message);
+    await this.charge(this.subagents.observe(message));
     if (message.type === "stream_event" && !message.parent_tool_use_id) {
       await this.meterEvent(message.event);
     } else if (message.type === "assistant") {
@@ -159,10 +180,16 @@ export class Turn {
   }
 
   /** Reports a response that had no stream events, and whose output count can be partial. */
-  private async meterUnstreamed({ message, parent_tool_use_id: parent }: SDKAssistantMessage) {
+  private async meterUnstreamed({
+    message,
+    parent_tool_use_id: parent,
+    agent_id: agent = "",
+  }: SDKAssistantMessage) {
     // Claude Code repeats the received part of a broken stream under a longer ID.
     const latest = this.responseIds.get(parent);
-    if (latest && message.id.endsWith(latest)) return;
+    if (latest && message.id.endsWith(latest)) {
+      return this.subagents.continued(agent, message.content);
+    }
     this.responseIds.set(parent, message.id);
     const usage = usageOf(message.usage ?? {}, message.model);
     // Claude Code's own error messages have no usage.
@@ -175,34 +202,28 @@ export class Turn {
       [this.model, this.counts] = [message.model, { ...message.usage }];
     }
     const outputTokens = Math.max(usage.outputTokens, estimateInputTokens(message.content));
-    const estimate = { ...usage, outputTokens, estimated: true };
+    const estimate = this.subagents.answered(agent, { ...usage, outputTokens, estimated: true });
     meter ??= await this.authorizeSentRequest(message.model, estimate);
     await meter?.done(estimate);
     if (isLatest) await this.settle();
   }
 
-  /** Authorizes a request even if the budget does not cover it. A denial ends the turn. */
+  /** Returns the call that charges a request with any verdict. A denial ends the turn. */
   private async authorizeSentRequest(
     model: string,
     usage: Usage,
   ): Promise<Meter | ModelCall | undefined> {
     try {
-      return await this.begin(model, undefined, usage.inputTokens).catch((error: unknown) => {
-        this.stop(error);
-        if (!(error instanceof RunStopped)) throw error;
-        // Otherwise the budget would never run out, and each new query would send another request.
-        const smallest = { inputTokens: 1, maxOutputTokens: 0, wait: 0 };
-        return this.authorizer.session.modelCall(model, smallest);
-      });
+      return await this.begin(model, undefined, usage.inputTokens);
     } catch (error) {
       if (!(error instanceof Denied)) throw error;
-      warnUncharged(model, usage, error);
-      return undefined;
+      this.stop(error);
+      return afterDenial(this.authorizer.session, model, { url: this.url }, error);
     }
   }
 
   private begin(model: string, prompt: unknown, inputTokens: number): Promise<Meter> {
-    const url = this.env["ANTHROPIC_BASE_URL"] ?? DEFAULT_URL;
+    const { url } = this;
     return Meter.begin(this.authorizer, { model, prompt, inputTokens, canLimit: false, url });
   }
 }

@@ -14,6 +14,7 @@ import { getEnvironmentData, isMainThread, setEnvironmentData } from "node:worke
 
 import { current, currentRun } from "./current.js";
 import { checkOptions, warn } from "../errors.js";
+import { abortBackgroundRequests } from "../models/background.js";
 import { checkProviders, type NamedProviders } from "../models/routes.js";
 import type { Session } from "../session.js";
 import { type Approvals, askParent, chooseApprover } from "./approvals.js";
@@ -33,7 +34,7 @@ import type { NodeAddress } from "./private-node.js";
 import { Run } from "./run.js";
 import { Runtime } from "./runtime.js";
 import { type GuardSources, numericLimits } from "./stored-guards.js";
-import { lowestBudget, setAgentBudget, tightenEnclosingRun } from "./totals.js";
+import { lowestBudget, refuseBudgetBehindProxy, setAgentBudget } from "./totals.js";
 
 /** The options of `run`. */
 export interface RunOptions extends LimitOptions {
@@ -162,8 +163,8 @@ export async function init(options: InitOptions = {}): Promise<void> {
   };
   const joinCluster = async () => {
     const own = await withGuardFile(sets, guardFile);
+    if (meterModels) refuseBudgetBehindProxy("init", own);
     root.joinTotals([], own);
-    await tightenEnclosingRun(runtime.transport, lowestBudget(own));
     return own;
   };
   const ready = stopped
@@ -211,14 +212,7 @@ export async function run(...args: unknown[]): Promise<unknown> {
   const [key, sets, parent] = [checkKey(options.key), collectLimits(options), currentRun()];
   const limits = Promise.all([parent.ready, withGuardFile(sets, options.guardFile)]);
   const ready = limits.then(([enclosing, own]) => {
-    if (!parent.runtime.isLocal && process.env.HALTGATE_PROXY_URL && lowestBudget(own) < Infinity) {
-      // Counting the requests in this session too would charge the agent and its organization twice.
-      throw new Error(
-        "a run cannot have its own budget inside `haltgate run` on a cluster, because the proxy " +
-          "charges all model calls to the command; give the budget to init, or start the program " +
-          "without `haltgate run`",
-      );
-    }
+    if (!parent.runtime.isLocal) refuseBudgetBehindProxy("a run", own);
     child.joinTotals(parent.totals, own);
     return [...enclosing, ...own];
   });
@@ -258,6 +252,8 @@ export async function shutdown(): Promise<void> {
   current.root = undefined;
   if (root?.runtime.metersModels) interceptFetch({ isPermanent: false });
   const stop = async (run: Run) => {
+    // Their reports must arrive before the node stops.
+    abortBackgroundRequests();
     await Promise.allSettled([run.ready, run.end()]);
     await run.runtime.stop();
   };

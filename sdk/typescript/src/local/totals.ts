@@ -10,9 +10,7 @@
 import { readFile, rename, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 
-import { object, parseObject } from "../models/json.js";
 import type { Session } from "../session.js";
-import type { Transport } from "../transport.js";
 import { formatDollars, toNanos } from "../units.js";
 import type { Limits } from "./limits.js";
 import { administer, type NodeAddress } from "./private-node.js";
@@ -132,20 +130,13 @@ export async function setAgentBudget(
   if (budget < Infinity) await set(formatDollars(toNanos(start) + toNanos(budget.toFixed(9))));
 }
 
-/** Lowers the budget of an enclosing `haltgate run` on a cluster, whose proxy meters this program. */
-export async function tightenEnclosingRun(transport: Transport, budget: number): Promise<void> {
-  const path = process.env.HALTGATE_RUN;
-  if (!path || budget === Infinity) return;
-  try {
-    const { session_key, cluster } = parseObject((await readFile(path, "utf8")).split("\n")[0]!);
-    if (!cluster) throw new Error("that command uses a local node, and this program a cluster");
-    const body = JSON.stringify({ session_key, limits: { budget_usd: budget } });
-    await transport.send({ method: "POST", path: "/v1/sessions", body }, () => {});
-  } catch (error) {
-    throw new Error(
-      `cannot add the budget of init to the enclosing \`haltgate run\` (${object(error).message}); ` +
-        "remove that budget, and set the option --budget of that command",
-      { cause: error },
-    );
-  }
+/** Throws for a budget inside `haltgate run`, whose session on a cluster has the model calls. */
+export function refuseBudgetBehindProxy(owner: string, sets: Limits[]): void {
+  if (!process.env.HALTGATE_PROXY_URL || lowestBudget(sets) === Infinity) return;
+  // Counting the requests in this session too would charge the agent and its organization twice.
+  throw new Error(
+    `${owner} cannot have its own budget inside \`haltgate run\` on a cluster, because the proxy ` +
+      "charges all model calls to the command; start the program without that command, or give " +
+      "the budget to the agent with `haltgate budget set`",
+  );
 }

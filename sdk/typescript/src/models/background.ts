@@ -15,7 +15,7 @@ const requests = shared("backgroundRequests", () => new Set<AbortController>());
 
 /**
  * Returns the response of `send`, or rejects as soon as `signal` is aborted. The request then continues
- * until it ends, `halt` is aborted, the time limit passes or the program has nothing else to do.
+ * until it ends, a halt aborts `halt`, the time limit passes or the program has nothing else to do.
  */
 export function finishInBackground(
   send: (abortSignal: AbortSignal) => Promise<Response>,
@@ -28,8 +28,10 @@ export function finishInBackground(
   return new Promise((resolve, reject) => {
     const detach = async () => {
       reject(signal.reason);
-      if (halt.aborted) return abort();
-      halt.addEventListener("abort", abort);
+      // The request outlives its session, because a late report corrects the charge of its hold.
+      const abortIfHalted = () => halt.reason?.reason !== "session_terminated" && abort();
+      if (halt.aborted) abortIfHalted();
+      halt.addEventListener("abort", abortIfHalted);
       requests.add(controller);
       const timers = [setTimeout(abort, TIME_LIMIT_MS), setInterval(abortIfIdle, IDLE_CHECK_MS)];
       for (const timer of timers) timer.unref?.();
@@ -43,9 +45,14 @@ export function finishInBackground(
   });
 }
 
+/** Cuts the requests of all sessions. Each is then charged its whole output limit. */
+export function abortBackgroundRequests(): void {
+  for (const request of requests) request.abort();
+}
+
 /** `fetch` cannot unreference a connection, so these requests would keep the program from exiting. */
 function abortIfIdle(): void {
-  if (!hasOtherWork()) for (const request of requests) request.abort();
+  if (!hasOtherWork()) abortBackgroundRequests();
 }
 
 function hasOtherWork(): boolean {

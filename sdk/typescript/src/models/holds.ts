@@ -4,7 +4,7 @@ import { type Attempt, type Channel, ENCLOSING_RUN } from "../channel.js";
 import { checkOptions, Denied, denialError, RunStopped, stopsRun, Unavailable } from "../errors.js";
 import { resolvesWithin, sessionPath, sleep } from "../transport.js";
 import { parseWait } from "../units.js";
-import type { Verdict } from "../verdict.js";
+import { parseVerdict, type Verdict } from "../verdict.js";
 import { DEFAULT_OUTPUT_TOKENS, type Hold, ModelCall, type ModelCallOptions } from "./call.js";
 import { isEmpty, tokenCount } from "./json.js";
 
@@ -46,8 +46,8 @@ export async function beginModelCall(
   return new ModelCall(model, options, await authorize(channel, model, options, waitMs));
 }
 
-/** Throws `Denied` unless a hosted tool may call `model` without approval. This holds nothing. */
-export async function checkToolModel(
+/** Throws `Denied` unless a request may also use `model` without approval. This holds nothing. */
+export async function checkOtherModel(
   channel: Channel,
   model: string,
   { provider, signal }: ModelCallOptions,
@@ -57,9 +57,31 @@ export async function checkToolModel(
   const verdict = await channel.request(attempt, 0, signal);
   if (verdict.reasonClass === "allowed") return;
   const reason = verdict.reason.replace(/^dry_run:/, "");
-  const message = `Haltgate refused this request, because one of its tools calls the model ${model}`;
+  const message = `Haltgate refused this request, because it also uses the model ${model}`;
   const type = stopsRun(verdict) ? RunStopped : Denied;
   throw new type(`${message} (${reason})`, { reason, verdict });
+}
+
+/** Returns a call that only serves to report a request that was sent and then denied. */
+export async function adoptDenial(
+  channel: Channel,
+  model: string,
+  provider: string | undefined,
+  { verdict }: Denied,
+): Promise<ModelCall> {
+  const options = { inputTokens: 1, maxOutputTokens: 0, provider };
+  const attempt = { ...channel.newAttempt({}), session: channel.id };
+  if (!verdict || verdict.blockedBy === ENCLOSING_RUN) {
+    // The cluster has no such denial. It accepts the usage of a new call with any verdict.
+    const { id, session, token } = attempt;
+    const body = JSON.stringify({ model, model_call: requestFields(options), attempt: token });
+    const request = { method: "POST", path: `${sessionPath(session)}/calls`, id, body } as const;
+    verdict = await channel.transport.send(request, (body) => parseVerdict(body, id));
+  }
+  // The report cancels the approval request, if there is one.
+  channel.pendingIds.delete(verdict.requestId);
+  const hold = openHold(channel, { ...attempt, id: verdict.requestId }, verdict);
+  return new ModelCall(model, options, hold);
 }
 
 /** Asks for a verdict, and keeps asking while other calls hold the budget. */

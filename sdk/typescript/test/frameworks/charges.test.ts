@@ -132,18 +132,21 @@ describe("the charge of an adapter", () => {
     });
   }
 
-  test("is logged if a request that fetch did not see is denied", async (t) => {
-    const { mock } = t.mock.method(console, "warn", () => {});
-    const authorizer = new Authorizer({ session: fixture.session({ budget: "0.001" }) });
-    const begin = () => Meter.begin(authorizer, { model: MODEL, prompt: PROMPT, fetch });
-    const [complete, broken] = [await begin(), await begin()];
-    await assert.rejects(complete.done({ inputTokens: 20, outputTokens: 30 }), RunStopped);
-    broken.received("word");
-    await assert.rejects(broken.failed(new Error("disconnected")), RunStopped);
-    const warnings = mock.calls.map((call) => call.arguments[0]).join("\n");
-    assert.match(warnings, /gpt-4o with about 20 input and 30 output tokens was NOT charged/);
-    assert.match(warnings, /about [1-9]\d* input and 1\d\d output tokens was NOT charged/);
-  });
+  for (const cause of ["the budget", "a halt", "the end of the session"]) {
+    test(`includes a request that fetch did not see and that ${cause} denies`, async () => {
+      const session = fixture.session({ budget: cause === "the budget" ? "0.001" : "1" });
+      const [authorizer, before] = [new Authorizer({ session }), await fixture.amount("spent")];
+      const begin = () => Meter.begin(authorizer, { model: MODEL, prompt: PROMPT, fetch });
+      const [complete, broken] = [await begin(), await begin()];
+      if (cause === "a halt") await fixture.cluster.halt(session.id);
+      if (cause === "the end of the session") await session.end();
+      await assert.rejects(complete.done({ inputTokens: 20, outputTokens: 30 }), RunStopped);
+      assert.equal((await fixture.amount("spent")) - before, 350_000n);
+      broken.received("word");
+      await assert.rejects(broken.failed(new Error("disconnected")), RunStopped);
+      assert((await fixture.amount("spent")) - before > 1_000_000n);
+    });
+  }
 });
 
 describe("the charge of the adapter for the Claude Agent SDK", () => {
@@ -256,14 +259,37 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
     });
   }
 
-  test("is logged for each sent request that is denied", async (t) => {
-    const { mock } = t.mock.method(console, "warn", () => {});
+  test("includes a failed stream whose unstreamed replacement is rejected", async () => {
+    const attempts = [unanswered, unanswered, ...Array(4).fill({ status: 400 })];
+    const env = { CLAUDE_CODE_MAX_RETRIES: "1", CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK: "" };
+    await assert.rejects(collect(Promise.resolve(start(fixture.session(), { attempts }, { env }))));
+    assert.equal(fixture.reports.filter((report) => report.tokens_in).length, 2);
+  });
+
+  for (const [ending, replies] of Object.entries({
+    completes: [{}],
+    "fails twice": [unanswered, unanswered],
+  })) {
+    test(`follows the bill if the request of a subagent ${ending}`, async () => {
+      const [session, before] = [fixture.session(), await bill()];
+      const attempts = [{ subagent: true }, ...replies, {}];
+      const options = { tools: ["Agent", "Glob"], env: { CLAUDE_CODE_MAX_RETRIES: "1" } };
+      for await (const message of start(session, { attempts }, options)) {
+        assert(message.type !== "assistant" || !message.parent_tool_use_id);
+      }
+      checkRatio(Number(await used(session)) / ((await bill()) - before), "fails");
+      assert.equal(fixture.reports.filter((report) => report.tokens_in).length, attempts.length);
+    });
+  }
+
+  test("includes each sent request that is denied", async () => {
+    const [spent, before] = [await fixture.amount("spent"), await bill()];
     const session = fixture.session({ limits: { allowed_models: [MODEL] } });
     const env = { CLAUDE_CODE_MAX_RETRIES: "1" };
     const turn = start(session, { fault: "disconnect", fault_after: 0 }, { env });
     await assert.rejects(collect(Promise.resolve(turn)));
-    const warning = /claude.* \d+ input and 128 output tokens was NOT charged/;
-    assert.equal(mock.calls.filter((call) => warning.test(call.arguments[0])).length, 2);
+    const charge = Number((await fixture.amount("spent")) - spent);
+    checkRatio(charge / ((await bill()) - before), "fails");
   });
 
   test("is zero for a request that is rejected or cannot connect", async () => {
