@@ -153,6 +153,31 @@ pub const ANTHROPIC_CLIENT_TOOLS: [&str; 7] = [
 ];
 /// The options of the Messages API that select a price.
 pub const PRICE_OPTIONS: [&str; 3] = ["service_tier", "speed", "inference_geo"];
+/// The headers of Amazon Bedrock that select a price, each with the name of its option.
+pub const BEDROCK_PRICE_HEADERS: [(&str, &str); 2] = [
+    ("x-amzn-bedrock-performanceconfig-latency", "latency"),
+    ("x-amzn-bedrock-service-tier", "service_tier"),
+];
+/// The members of a block of the Converse API that show that a system tool has run.
+pub const SYSTEM_TOOL_OUTPUT: [&str; 3] = ["toolResult", "citation", "citationsContent"];
+/// The starts of the names of the Claude models that cost the same in all regions of Vertex AI.
+pub const CLAUDE_WITHOUT_REGIONAL_PRICE: [&str; 4] = [
+    "claude-3",
+    "claude-sonnet-4@",
+    "claude-opus-4@",
+    "claude-opus-4-1@",
+];
+
+// Warnings about costs that are not charged.
+
+pub const GUARDRAIL_WARNING: &str = "budgets do not count the fees for Amazon Bedrock's guardrails, \
+    which depend on the guardrail's policies; to allow for them, raise the model's price with \
+    model_prices in a guard";
+pub const SYSTEM_TOOL_WARNING: &str = "budgets do not count any fee for Amazon Bedrock's system tools \
+    other than nova_grounding; to refuse such tools, leave them out of allowed_tools";
+pub const REGIONAL_PRICE_WARNING: &str = "Vertex AI bills 10% more than the list price for Claude \
+    outside the location `global`; budgets count this only if you set the higher price with \
+    model_prices in a guard";
 
 // Images and audio.
 
@@ -228,6 +253,9 @@ pub const HIDDEN_OUTPUT_MIN: u64 = 8192;
 pub const HIDDEN_OUTPUT_PER_SECOND: u64 = 500;
 /// The estimated number of tokens that a provider generates before it detects a closed stream.
 pub const UNDELIVERED_OUTPUT: u64 = 128;
+/// The HTTP statuses with which a provider or its gateway stops waiting for a model. The model may
+/// still finish, so the request is charged like one whose connection was lost.
+pub const TIMEOUT_STATUSES: [u16; 3] = [408, 504, 524];
 /// Parts of the error codes with which providers reject a request because they lack capacity.
 pub const OVERLOAD_CODES: [&str; 10] = [
     "429",

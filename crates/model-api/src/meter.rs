@@ -65,6 +65,8 @@ pub(crate) struct Meter {
     has_hosted_tools: bool,
     /// The digests of the IDs of the objects that the provider may have stored for this response.
     pub stored_objects: BTreeSet<Digest>,
+    /// See [`Request::stored_objects`].
+    referenced_objects: Vec<Digest>,
     model: String,
     /// See [`Request::ignores_response_model`].
     ignores_response_model: bool,
@@ -126,6 +128,7 @@ impl Meter {
             max_input_tokens: request.has_only_text.then_some(request.max_input_tokens),
             has_hosted_tools: !request.hosted_tools.is_empty(),
             stored_objects: BTreeSet::new(),
+            referenced_objects: request.stored_objects.clone(),
             model: request.model.clone(),
             price_context: request.price_context.clone(),
             reported: None,
@@ -156,6 +159,12 @@ impl Meter {
 
     pub fn record_stored_objects(&mut self, response: &Json) {
         self.stored_objects.extend(stored_objects::created(response));
+    }
+
+    /// Records that a tool ran in a container. One that the request names has been paid for.
+    pub fn record_container(&mut self, id: &Json) {
+        self.has_started_paid_tool |=
+            stored_objects::digest(id).is_none_or(|id| !self.referenced_objects.contains(&id));
     }
 
     pub fn record_price_option(&mut self, key: &str, value: &Json) {

@@ -1,6 +1,6 @@
 //! The parsed form of a request, and the parsing code that the APIs share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_decision::{Digest, NanoUsd};
 
@@ -76,8 +76,11 @@ pub struct Request {
     pub(crate) family: Family,
     /// The model that the client asked for, to which a deployment's name has been resolved.
     pub model: String,
-    /// Another model that a hosted tool of a router asks. The stated cost includes it.
-    pub second_model: Option<String>,
+    /// The model that a router's tool asks, and the router's presets, which can select any model.
+    /// The guards must allow each of these names. The stated cost includes them.
+    pub other_models: Vec<String>,
+    /// The messages about costs of this request that are not charged.
+    pub warnings: BTreeSet<&'static str>,
     /// The name of the model or deployment in the request.
     pub(crate) requested_name: String,
     /// Whether `model` is more specific than the name in the response. The ID of a model at Amazon

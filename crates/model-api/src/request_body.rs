@@ -1,6 +1,6 @@
 //! Parses and rewrites the body of a request, with the help of the module of its API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,12 +22,18 @@ use crate::usage::Usage;
 
 /// The levels of a request that contain output limits. The deepest is `fallbacks[].thinking`.
 const EDITED_LEVELS: usize = 4;
+/// The start of the name of one of OpenRouter's presets. It can follow the name of a model.
+const PRESET: &str = "@preset/";
 
 /// The properties of a metered request that do not depend on its body.
 #[derive(Debug, Clone)]
 pub struct RequestHead {
     /// The endpoint that the path selects.
     pub endpoint: Endpoint,
+    /// The whole path at the provider.
+    pub path: String,
+    /// The headers that start with `x-amzn-bedrock-` and are forwarded, with lowercase names.
+    pub bedrock_headers: Vec<(String, String)>,
     /// The query, without the question mark.
     pub query: String,
     /// The value of the `Content-Type` header.
@@ -94,6 +100,7 @@ impl Request {
             return Err(invalid("model", "the name of a model, of at most 256 bytes"));
         }
         request.read_router_options(&body)?;
+        request.read_cloud_options(head);
         if request.unreported_usage.is_none() {
             request.estimate_input(&body);
         }
@@ -130,22 +137,30 @@ impl Request {
             name.clone_into(&mut request.model);
         }
         // A fixed price must not get around `allowed_models` and `allowed_tools`.
-        let has_other_models = ["models", "fallbacks"].iter().any(|field| body.has(field))
-            || body["providerOptions"]["gateway"].has("models");
-        let has_router_tools = body.has("plugins")
-            || request.model.to_lowercase().contains(":online")
+        let has_other_models = ["models", "fallbacks", "preset"]
+            .iter()
+            .any(|field| body.has(field))
+            || preset_in(&request.model).is_some()
             || body["tools"]
                 .items()
                 .iter()
-                .any(|tool| tool["type"].text().starts_with("openrouter:"));
+                .any(|tool| !generates_images(tool) && request.is_other_model(&tool["model"]))
+            || body["providerOptions"]["gateway"].has("models");
+        let has_router_tools = body.has("plugins")
+            || request.model.to_lowercase().contains(":online")
+            || offers_router_tool(&body)
+            || body["input"].items().iter().any(offers_router_tool);
         if has_other_models || has_router_tools {
             return Err(InvalidRequest::Unsupported(
-                "a fixed price does not cover fallback models or a router's tools and plugins",
+                "a fixed price does not cover further models or a router's presets, tools and plugins",
             ));
         }
         // The cluster checks these names against `allowed_tools`.
         if body["tools"].items().iter().any(generates_images) {
             request.hosted_tools.push("image_generation".to_owned());
+        }
+        if body.has("web_search_options") || request.model.contains("-search-") {
+            request.hosted_tools.push("web_search".to_owned());
         }
         (request.api, request.fee, request.history) = (Api::FixedPrice, price, None);
         request.add_fine_tuned_models(&body);
@@ -187,7 +202,8 @@ impl Request {
                 && !requested_name.contains("prompt-router"),
             model,
             requested_name,
-            second_model: None,
+            other_models: Vec::new(),
+            warnings: BTreeSet::new(),
             is_streamed: head.endpoint.is_streamed.unwrap_or(false),
             is_json_array: false,
             input_tokens: 0,
@@ -256,7 +272,7 @@ impl Request {
         if self.provider.is_router {
             let has_plugins = !body["plugins"].items().is_empty();
             self.raise_context_reads(2 * attachments.unbounded.max(has_plugins.into()));
-            if body.has("preset") || model.contains("@preset/") {
+            if body.has("preset") || model.contains(PRESET) {
                 self.raise_context_reads(constants::SECOND_MODEL_READS);
             }
         }
@@ -278,23 +294,26 @@ impl Request {
         // The worst case of a free model costs nothing, so it cannot cover any other cost.
         let is_free = model.contains(":free") || model.ends_with("/free");
         let mut has_uncovered_model = plugins.iter().any(|plugin| plugin["id"].text() == "fusion")
+            || tools.iter().chain(body["input"].items()).any(offers_router_tool)
             || list(&body["models"], "models")?
                 .iter()
                 .chain(body["providerOptions"]["gateway"]["models"].items())
                 .any(|model| self.is_other_model(model));
         for tool in tools {
             let model = &tool["parameters"]["model"];
-            has_uncovered_model |= match tool["type"].text().strip_prefix("openrouter:") {
-                Some("fusion") => true,
-                Some(_) if !tool["parameters"]["tools"].items().is_empty() => true,
-                // The router would choose the model.
-                Some("advisor" | "subagent" | "image_generation") if model.is_null() => true,
-                Some(_) if self.is_other_model(model) => {
-                    self.raise_context_reads(constants::SECOND_MODEL_READS);
-                    self.second_model.replace(model.text().into_owned()).is_some() || is_free
-                }
-                _ => false,
-            };
+            has_uncovered_model |=
+                match request::without_version(&tool["type"].text()).strip_prefix("openrouter:") {
+                    Some("fusion") => true,
+                    Some(_) if !tool["parameters"]["tools"].items().is_empty() => true,
+                    // The router would choose the model.
+                    Some("advisor" | "subagent" | "image_generation") if model.is_null() => true,
+                    Some(_) if self.is_other_model(model) => {
+                        self.raise_context_reads(constants::SECOND_MODEL_READS);
+                        self.other_models.push(model.text().into_owned());
+                        self.other_models.len() > 1 || is_free
+                    }
+                    _ => false,
+                };
         }
         if has_uncovered_model {
             return Err(InvalidRequest::Unsupported(
@@ -303,7 +322,16 @@ impl Request {
         }
         let is_search =
             |plugin: &Json| plugin["id"].text() == "web" && plugin["enabled"].as_bool() != Some(false);
-        let searches = model.contains(":online") || plugins.iter().any(is_search);
+        let names = || self.other_models.iter().chain([&self.model]);
+        let searches =
+            names().any(|name| name.to_lowercase().contains(":online")) || plugins.iter().any(is_search);
+        let mut presets = Vec::from_iter(names().filter_map(|name| preset_in(name)));
+        if self.provider.is_router && body.has("preset") {
+            let name = body["preset"].text();
+            presets.push(format!("{PRESET}{}", name.strip_prefix(PRESET).unwrap_or(&name)));
+        }
+        self.other_models
+            .extend(presets.into_iter().filter(|name| *name != self.model));
         if searches && !self.usage_details.contains_key("web_searches") {
             self.add_hosted_tool("web_search", None)?;
             // The response states the cost of these searches, and not their number.
@@ -313,6 +341,30 @@ impl Request {
             self.fee = self.fee.max(self.provider.tool_fee("any"));
         }
         Ok(())
+    }
+
+    /// Reads the parts of the path and the headers that raise the price at a cloud.
+    fn read_cloud_options(&mut self, head: &RequestHead) {
+        for (name, value) in &head.bedrock_headers {
+            if name == "x-amzn-bedrock-guardrailidentifier" {
+                self.warnings.insert(constants::GUARDRAIL_WARNING);
+            }
+            for (header, option) in constants::BEDROCK_PRICE_HEADERS {
+                // A header must not cancel a more expensive option in the body.
+                if name == header && ["optimized", "priority"].contains(&value.as_str()) {
+                    self.price_context.insert(option.to_owned(), value.clone());
+                }
+            }
+        }
+        let is_regional =
+            head.path.contains("/publishers/anthropic/") && !head.path.contains("/locations/global/");
+        let name = format!("{}@", self.model);
+        let has_one_price = constants::CLAUDE_WITHOUT_REGIONAL_PRICE
+            .iter()
+            .any(|start| name.starts_with(start));
+        if is_regional && !has_one_price {
+            self.warnings.insert(constants::REGIONAL_PRICE_WARNING);
+        }
     }
 
     /// Sets the lowest output limit that the cluster may grant.
@@ -422,11 +474,23 @@ fn offers_tools(json: &Json) -> bool {
             .is_some_and(|tools| tools.iter().all(generates_images)),
         // An assistant, an agent or a prompt that the provider stores can have its own tools.
         "assistantid" | "agent" | "agentid" | "agentreference" | "preset" | "tooloutputs" => true,
-        "model" if value.text().contains("@preset/") => true,
+        "model" if value.text().contains(PRESET) => true,
         "prompt" if value.has("id") => true,
         _ => offers_tools(value),
     };
     json.members().any(is_offer) || json.items().iter().any(offers_tools)
+}
+
+/// Returns whether the `tools` of `owner`, or those nested in them, include one of OpenRouter's.
+fn offers_router_tool(owner: &Json) -> bool {
+    let mut tools = owner["tools"].items().iter();
+    tools.any(|tool| tool["type"].text().starts_with("openrouter:") || offers_router_tool(tool))
+}
+
+/// Returns the preset with which the name of a model ends, including its prefix.
+fn preset_in(model: &str) -> Option<String> {
+    let start = model.to_ascii_lowercase().find(PRESET)?;
+    model.get(start..).map(str::to_owned)
 }
 
 fn generates_images(tool: &Json) -> bool {

@@ -132,7 +132,7 @@ fn fold(key: &str) -> String {
     key.to_uppercase().to_lowercase().replace('_', "")
 }
 
-fn digest(id: &Json) -> Option<Digest> {
+pub(crate) fn digest(id: &Json) -> Option<Digest> {
     let id = id.escaped().filter(|id| !id.is_empty())?;
     Some(Digest::sha256(id.as_bytes()))
 }

@@ -94,9 +94,15 @@ impl PriceTable {
                 0 => call.max_input_tokens,
                 _ => window,
             };
-            let cost = cost(tokens).map(|cost| with_hidden_costs(cost, tokens, model, call));
+            let cost = cost(tokens).map(|cost| with_hidden_costs(cost, call));
             let listed = self.to_quote(model, entry.as_ref(), cost, &options).listed;
-            quote.max_input = Some(Box::new(MaxInput { tokens, listed }));
+            let has_unlimited_reasoning = call.context_reads > 0
+                && (model.to_ascii_lowercase().contains("grok") || call.provider.starts_with("alibaba"));
+            quote.max_input = Some(Box::new(MaxInput {
+                tokens,
+                listed,
+                has_unlimited_reasoning,
+            }));
         }
         quote
     }
@@ -175,16 +181,8 @@ impl PriceTable {
     }
 }
 
-/// Raises the cost of reading `tokens` once, where the provider can bill more than their input
-/// price.
-fn with_hidden_costs(mut cost: Cost, tokens: u64, model: &str, call: &proto::ModelCall) -> Cost {
-    // The output limit of these models excludes reasoning, which can fill the context window.
-    let is_unlimited = model.to_ascii_lowercase().contains("grok") || call.provider.starts_with("alibaba");
-    if call.context_reads > 0 && is_unlimited {
-        cost.tokens = cost
-            .tokens
-            .max(cost.output_price * float(tokens) * f64::from(call.candidates.max(1)) / float(MILLION));
-    }
+/// Raises the cost of one context read, where the provider can bill more than its input price.
+fn with_hidden_costs(mut cost: Cost, call: &proto::ModelCall) -> Cost {
     if call.context_reads > 1 && call.provider == "openrouter" {
         cost.tokens = cost.tokens.max(ROUTER_READ_USD_MIN);
     }
@@ -291,7 +289,7 @@ impl<'r> Options<'r> {
     fn contexts(&self) -> Vec<Context<'r>> {
         let mut given = self.context.clone();
         // The surcharge covers these options, which the table prices for only some models.
-        given.retain(|key, _| !["speed", "inference_geo"].contains(key));
+        given.retain(|key, _| !["speed", "inference_geo", "latency"].contains(key));
         if self.is_bedrock_priority() {
             given.remove("service_tier");
         }
@@ -309,8 +307,8 @@ impl<'r> Options<'r> {
     }
 
     /// Returns what Anthropic adds to token prices for its fast mode and for inference in a fixed
-    /// region, and what Amazon Bedrock adds for its priority tier. An unknown speed or region
-    /// counts as the expensive one.
+    /// region, and what Amazon Bedrock adds for its priority tier and for optimized latency. An
+    /// unknown speed, region or latency counts as the expensive one.
     fn surcharge_percent(&self, model: &str) -> u32 {
         let is_set = |key, free: &[&str]| self.context.get(key).is_some_and(|value| !free.contains(value));
         let is_early_fast_model = || {
@@ -327,7 +325,12 @@ impl<'r> Options<'r> {
             false => 100,
         };
         let tier: u32 = if self.is_bedrock_priority() { 175 } else { 100 };
-        (tier * speed * region).div_ceil(100) - 100
+        let latency = if is_set("latency", &["", "standard"]) {
+            125
+        } else {
+            100
+        };
+        (tier * speed * region * latency).div_ceil(10_000) - 100
     }
 
     fn is_bedrock_priority(&self) -> bool {

@@ -9,7 +9,7 @@
 //! would be charged when it expires.
 //!
 //! INVARIANT: a request that may have reached the provider is free only if the provider rejected
-//! it.
+//! it. A timeout is not a rejection.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use haltgate_client::Settlement;
 use haltgate_model_api::{
-    Api, EndedBy, Endpoint, InvalidRequest, Request, RequestHead, ResponseFilter, ToolCall, ToolVerdict,
+    Api, EndedBy, Endpoint, InvalidRequest, Request, RequestHead, ResponseFilter, TIMEOUT_STATUSES, ToolCall,
+    ToolVerdict,
 };
 use hyper::StatusCode;
 use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
@@ -112,12 +113,17 @@ impl<'a> ModelCall<'a> {
             organization.check_stored_objects(&upstream.name, &request.stored_objects)?;
         }
         let hold = Box::pin(self.reserve(session, &mut request)).await?;
-        if let Some(model) = &request.second_model
-            && let Err(failure) =
-                verdicts::check_model(&hold.session, model, request.provider.price_provider()).await
-        {
-            self.release(&hold).await;
-            return Err(failure);
+        for model in &request.other_models {
+            let provider = request.provider.price_provider();
+            if let Err(failure) = verdicts::check_model(&hold.session, model, provider).await {
+                self.release(&hold).await;
+                return Err(failure);
+            }
+        }
+        for &warning in &request.warnings {
+            if self.state.totals.record_warning(warning) {
+                tracing::warn!(upstream = upstream.name, "{warning}");
+            }
         }
 
         let (grant, original) = (hold.grant, request.clone());
@@ -143,17 +149,7 @@ impl<'a> ModelCall<'a> {
             .and_then(|value| value.to_str().ok());
         let is_event_stream = request.is_event_stream(content_type);
         let mut filter = self.new_filter(&hold, &request, is_event_stream);
-        self.reply
-            .headers
-            .insert("x-haltgate-max-output-tokens", grant.max_output_tokens.into());
-        let kind = if request.context_reads == 0 && grant.input_tokens.is_none() {
-            "bound"
-        } else {
-            "estimate"
-        };
-        self.reply
-            .headers
-            .insert("x-haltgate-hold", HeaderValue::from_static(kind));
+        self.describe_hold(&hold, &request);
         let mut memory = self.state.response_memory(&hold.session);
         let relay = Box::pin(relay(
             self.forwarder,
@@ -186,9 +182,24 @@ impl<'a> ModelCall<'a> {
         body: &RequestBody,
         threads: &Arc<Semaphore>,
     ) -> Result<Request, Failure> {
-        let (upstream, path) = (&self.forwarder.upstream, self.target.path.clone());
+        let upstream = &self.forwarder.upstream;
+        let bedrock_headers = head
+            .headers
+            .iter()
+            .filter(|(name, _)| {
+                name.as_str().starts_with("x-amzn-bedrock-") && self.forwarder.permits_header(name.as_str())
+            })
+            .map(|(name, value)| {
+                (
+                    name.to_string(),
+                    String::from_utf8_lossy(value.as_bytes()).into_owned(),
+                )
+            })
+            .collect();
         let head = RequestHead {
             endpoint,
+            path: self.target.path.clone(),
+            bedrock_headers,
             query: head.uri.query().unwrap_or_default().to_owned(),
             // Repeated headers become one, which is not a valid type for a form.
             content_type: Vec::from_iter(
@@ -206,7 +217,7 @@ impl<'a> ModelCall<'a> {
             let metered = (head.endpoint.api != Api::FixedPrice).then(|| Request::parse(&head, &bytes));
             Ok(match (metered, price) {
                 (None | Some(Err(InvalidRequest::Unsupported(_))), Some(price)) => {
-                    Request::with_fixed_price(&head, &bytes, &path, price, checks_tool_calls)
+                    Request::with_fixed_price(&head, &bytes, &head.path, price, checks_tool_calls)
                 }
                 (metered, _) => metered.unwrap_or(Err(InvalidRequest::Unsupported("its format is unknown"))),
             })
@@ -334,10 +345,30 @@ impl<'a> ModelCall<'a> {
                     continue;
                 }
             }
-            self.release(hold).await;
+            if TIMEOUT_STATUSES.contains(&self.reply.status.as_u16()) {
+                let reason = "it timed out, and is charged because the provider may bill it";
+                let failure = Failure::upstream(&self.forwarder.upstream.name, "upstream_timeout", reason);
+                let filter = self.new_filter(hold, request, request.is_streamed);
+                self.describe_hold(hold, request);
+                self.settle(hold, &filter, Some(&failure)).await;
+            } else {
+                self.release(hold).await;
+            }
             self.reply.finish(error?);
             return Ok(None);
         }
+    }
+
+    /// Adds the headers that describe the hold. They also tell an SDK that the request is charged.
+    fn describe_hold(&mut self, hold: &Hold, request: &Request) {
+        let is_bound = request.context_reads == 0 && hold.grant.input_tokens.is_none();
+        let kind = if is_bound { "bound" } else { "estimate" };
+        let headers = &mut self.reply.headers;
+        headers.insert(
+            "x-haltgate-max-output-tokens",
+            hold.grant.max_output_tokens.into(),
+        );
+        headers.insert("x-haltgate-hold", HeaderValue::from_static(kind));
     }
 
     fn new_filter(&self, hold: &Hold, request: &Request, is_event_stream: bool) -> ResponseFilter {
@@ -434,12 +465,16 @@ impl<'a> ModelCall<'a> {
         let (state, upstream) = (Arc::clone(self.state), self.forwarder.upstream.name.clone());
         let has_fallback_price = hold.has_fallback_price;
         let record = move |settlement: Option<Settlement>| {
-            let mut warnings = settlement.iter().flat_map(|settlement| &settlement.warnings);
-            if let Some(warning) =
-                warnings.find(|warning| warning.ends_with(haltgate_wire::UNCHARGED_WARNING))
-            {
-                tracing::warn!(%upstream, %warning, "the recorded spend is below the provider's bill");
-                state.totals.record_undercharged();
+            for warning in settlement.iter().flat_map(|settlement| &settlement.warnings) {
+                if warning.ends_with(haltgate_wire::UNCHARGED_WARNING) {
+                    tracing::warn!(%upstream, %warning, "the recorded spend is below the provider's bill");
+                    state.totals.record_undercharged();
+                } else if warning.starts_with("max_call_usd:") {
+                    tracing::warn!(%upstream, "{warning}");
+                    state.totals.record_warning(
+                        "a model call cost more than max_call_usd, because it exceeded its estimate",
+                    );
+                }
             }
             let cost = settlement
                 .and_then(|settlement| settlement.charged)

@@ -27,6 +27,9 @@ def test_hold_and_usage_are_those_of_the_proxy(case: dict[str, Any]) -> None:
     route = provider and providers.route(provider, "POST", url.path)
     assert route
     request = ModelRequest(route, dump(case["request"]), url.query)
+    request.read_cloud_options(url.path, lambda _: "")
+    assert request.other_models == case["expected"].get("other_models", [])
+    assert sorted(request.warnings) == case["expected"].get("warnings", [])
     assert {
         "model": request.model,
         "provider": request.price_provider,

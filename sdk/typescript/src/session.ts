@@ -5,7 +5,7 @@ import { Channel, type ClientState, newId } from "./channel.js";
 import { checkOptions, notify } from "./errors.js";
 import { guardFunction, type GuardOptions } from "./guard.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";
-import { beginModelCall, checkToolModel } from "./models/holds.js";
+import { beginModelCall, checkOtherModel } from "./models/holds.js";
 import { providerById } from "./models/routes.js";
 import { wrapClient } from "./models/wrap.js";
 import { buildOutcome, type Outcome } from "./outcome.js";
@@ -264,8 +264,8 @@ export class Session {
   }
 
   /** @internal */
-  checkToolModel(model: string, options: ModelCallOptions): Promise<void> {
-    return checkToolModel(this.channel, model, options);
+  checkOtherModel(model: string, options: ModelCallOptions): Promise<void> {
+    return checkOtherModel(this.channel, model, options);
   }
 
   /**

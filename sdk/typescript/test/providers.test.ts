@@ -5,6 +5,7 @@ import { readFileSync } from "node:fs";
 import { describe, test, type TestContext } from "node:test";
 
 import { ModelCall, type ModelCallOptions, type Verdict } from "../src/index.js";
+import { shared } from "../src/shared.js";
 import { type Exchange, replay } from "./support/replay.js";
 
 type Json = Record<string, any>;
@@ -34,9 +35,11 @@ async function send(
     response: "{}",
     ...reply,
   };
-  const session = { halted: undefined, isPrivate, modelCall, async checkToolModel() {} };
+  const otherModels: string[] = [];
+  const checkOtherModel = async (model: string) => void otherModels.push(model);
+  const session = { halted: undefined, isPrivate, modelCall, checkOtherModel };
   const { sent } = await replay(session, exchange);
-  return { hold, report, sent: typeof sent === "string" ? JSON.parse(sent) : sent };
+  return { hold, report, otherModels, sent: typeof sent === "string" ? JSON.parse(sent) : sent };
 }
 
 /** Encodes the events of a shared case. The checksums of AWS are left empty. */
@@ -75,8 +78,19 @@ describe("the cases that the proxy and both SDKs share", () => {
       const reply = events ? encode(url, events) : { response: JSON.stringify(response) };
       const limit = expected.hold.max_output_tokens;
       const verdict = { maxOutputTokens: limit ?? 16_384 };
-      const { hold = {}, report = {} } = await send(url, request, { ...reply, verdict });
+      const warnings: string[] = [];
+      t.mock.method(console, "warn", (text: string) =>
+        warnings.push(text.replace("haltgate: ", "")),
+      );
+      shared("costWarnings", () => new Set()).clear();
+      const {
+        hold = {},
+        report = {},
+        otherModels,
+      } = await send(url, request, { ...reply, verdict });
       const actual = {
+        other_models: otherModels,
+        warnings: warnings.sort(),
         hold: {
           model: hold.model,
           provider: hold.provider,
@@ -102,7 +116,7 @@ describe("the cases that the proxy and both SDKs share", () => {
           usage_estimated: report.usage_estimated ?? false,
         },
       };
-      assert.deepEqual(actual, expected);
+      assert.deepEqual(actual, { other_models: [], warnings: [], ...expected });
     });
   }
 });
@@ -169,6 +183,24 @@ test("the duration of a WAV file follows from its samples, and not from its stat
   form.set("file", new Blob([file]));
   const { hold } = await send("api.openai.com/v1/audio/transcriptions", form);
   assert.deepEqual(hold?.usageDetails, { input_audio_seconds: 2 });
+});
+
+test("a gateway timeout is charged, and a rejection is not", async () => {
+  for (const [status, tokens] of [
+    [504, 500],
+    [503, undefined],
+  ]) {
+    const request = { ...CHAT, max_tokens: 500 };
+    const { report } = await send("api.openai.com/v1/chat/completions", request, { status });
+    assert.equal(report?.tokens_out, tokens);
+  }
+});
+
+test("the headers of Bedrock select a price", async () => {
+  const url = "bedrock-runtime.us-east-1.amazonaws.com/model/anthropic.claude/invoke";
+  const headers = { "X-Amzn-Bedrock-PerformanceConfig-Latency": "optimized" };
+  const { report } = await send(url, { messages: [] }, { headers });
+  assert.deepEqual(report?.price_context, { latency: "optimized" });
 });
 
 test("slow speech holds more output", async () => {

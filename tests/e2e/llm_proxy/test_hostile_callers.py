@@ -202,6 +202,14 @@ def test_haltgate_run_records_the_bill_or_warns(
     assert ("below the provider's bill" in result.stderr) == (limit != "unlimited")
 
 
+def test_haltgate_run_warns_if_a_call_exceeds_its_limit(holder: Holder, tmp_path: Any) -> None:
+    holder.node.put_guard("max_call_usd = 0.1", holder.scope)
+    holder.server.script = replace(FILE_REPLY, input_tokens=100_000)
+    command, variables = run_command(holder, tmp_path)
+    result = subprocess.run(command, env=variables, capture_output=True, text=True, check=True)
+    assert "cost more than max_call_usd" in result.stderr
+
+
 def test_command_cannot_settle_the_calls_of_haltgate_run(holder: Holder, tmp_path: Any) -> None:
     holder.server.script = Reply("One two.", input_tokens=10, output_tokens=1000, gate=holder.gate)
     command, variables = run_command(holder, tmp_path)

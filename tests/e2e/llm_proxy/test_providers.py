@@ -113,6 +113,77 @@ def test_stated_cost_is_charged(agent: Agent, server: ModelServer, stream: bool)
     assert agent.balance() == (Decimal("0.022"), 0)
 
 
+@each_mode
+@pytest.mark.parametrize(("status", "is_charged"), [(504, True), (408, True), (503, False)])
+def test_gateway_timeout_is_charged(
+    agent: Agent, server: ModelServer, stream: bool, status: int, is_charged: bool
+) -> None:
+    server.script = Reply("It failed.", status=status)
+    with agent.open("chat", stream) as response:
+        assert (response.status, "x-haltgate-hold" in response.headers) == (status, is_charged)
+        assert "It failed." in read_rest(response)
+    spent, held = agent.balance()
+    assert (spent > 0, held) == (is_charged, 0)
+
+
+def test_paid_options_of_bedrock_are_charged_or_cause_a_warning(
+    agent: Agent, server: ModelServer
+) -> None:
+    messages = [{"role": "user", "content": CONTENT["parts"]}]
+    body = json.dumps({"messages": messages, "performanceConfig": {"latency": "optimized"}})
+    fields = {
+        **headers(agent.key),
+        "X-Amzn-Bedrock-GuardrailIdentifier": "g",
+        # The proxy does not forward this header with its own key, so it must not charge for it.
+        "X-Amzn-Bedrock-Service-Tier": "priority",
+    }
+    path = "/bedrock/model/amazon.nova-pro-v1:0/converse"
+    with agent.proxy.request("POST", path, body.encode(), fields) as response:
+        assert response.status == 200
+    assert agent.balance() == (server.bill.cost("1", "4"), 0)
+    until(lambda: "Bedrock's guardrails" in agent.proxy.log.read_text())
+
+
+def test_limit_per_call_limits_searches_and_warns_if_it_is_exceeded(
+    agent: Agent, server: ModelServer
+) -> None:
+    agent.node.put_guard("max_call_usd = 0.7", agent.scope)
+    server.script = Reply("Found it.", web_searches=10, tokens_per_search=40_000)
+    assert agent.proxy.send(agent.key, *search_request("messages"))[0] == 200
+    assert agent.settled_spend() <= Decimal("0.7")
+    assert "max_call_usd" not in agent.proxy.log.read_text()
+    server.script = Reply("Found it.", web_searches=1, tokens_per_search=300_000)
+    assert agent.proxy.send(agent.key, *search_request("messages"))[0] == 200
+    until(lambda: "max_call_usd" in agent.proxy.log.read_text())
+
+
+def test_worst_case_of_grok_has_the_output_price_of_a_guard(
+    agent: Agent, server: ModelServer
+) -> None:
+    price = "price = { input_usd = 0.1, output_usd = 20 }"
+    agent.node.put_guard(f'[[model_prices]]\nmodel = "*grok*"\n{price}', agent.scope)
+    gate = threading.Event()
+    server.script = Reply("Hello there.", gate=gate)
+    body = model_request("chat", True, limit=100, model="x-ai/grok-code-fast-1")[1]
+    with agent.proxy.open(agent.key, "/openrouter/v1/chat/completions", body) as response:
+        held = agent.balance()[1]
+        gate.set()
+        read_rest(response)
+    # Reasoning can fill the context window, which has at least 250,000 tokens.
+    assert held > 5
+
+
+@pytest.mark.parametrize(("field", "prefix"), [("preset", ""), ("model", "openai/gpt-4o@preset/")])
+def test_preset_must_be_allowed(agent: Agent, server: ModelServer, field: str, prefix: str) -> None:
+    agent.node.cli("budget", "set", agent.scope, "1")
+    agent.node.put_guard('allowed_models = ["openai/gpt-4o*", "@preset/reviewed"]', agent.scope)
+    for preset, expected in [("other", 402), ("reviewed", 200)]:
+        body = {**model_request("chat", model="openai/gpt-4o")[1], field: prefix + preset}
+        status, text = agent.proxy.send(agent.key, "/openrouter/v1/chat/completions", body)
+        assert status == expected, text
+    assert (server.bill.requests, agent.balance()[1]) == (1, 0)
+
+
 def test_second_model_of_a_router_must_be_allowed(agent: Agent, server: ModelServer) -> None:
     agent.node.cli("budget", "set", agent.scope, "0.02")
     agent.node.put_guard('allowed_models = ["openai/gpt-4o*"]', agent.scope)

@@ -101,6 +101,9 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
     for (name, _) in totals.models.iter().filter(|(_, model)| model.has_fallback_price) {
         warn_about_fallback_price(name, is_local);
     }
+    for warning in &totals.warnings {
+        output::warning(warning);
+    }
     if totals.undercharged > 0 {
         warn_about_undercharged_calls(totals.undercharged);
     }
@@ -119,14 +122,20 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
 pub struct Warnings {
     unpriced_models: BTreeSet<String>,
     undercharged: u64,
+    from_proxy: BTreeSet<&'static str>,
     shared_hosts: BTreeSet<String>,
     failed_handshakes: BTreeSet<String>,
 }
 
 impl Warnings {
     /// Warns after the first call of each model that has no price, and after a call that was
-    /// undercharged.
+    /// undercharged or exceeded a limit.
     pub fn about_charges(&mut self, totals: &Totals, is_local: bool) {
+        for &warning in &totals.warnings {
+            if self.from_proxy.insert(warning) {
+                output::warning(warning);
+            }
+        }
         if totals.undercharged > self.undercharged {
             self.undercharged = totals.undercharged;
             warn_about_undercharged_calls(totals.undercharged);

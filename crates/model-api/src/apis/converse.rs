@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use haltgate_decision::NanoUsd;
 use serde_json::json;
 
 use super::messages;
@@ -49,6 +50,10 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
     }
     request.cache_write = request::cache_control(body);
     request.read_price_option(&body["serviceTier"]["type"], "service_tier")?;
+    request.read_price_option(&body["performanceConfig"]["latency"], "latency")?;
+    if body.has("guardrailConfig") {
+        request.warnings.insert(constants::GUARDRAIL_WARNING);
+    }
     request.may_reason = REASONING_FIELDS.iter().any(|field| fields.has(field));
     for field in constants::THINKING_FIELDS {
         messages::read_thinking(request, &fields[field])?;
@@ -56,7 +61,11 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
     messages::read_tools(request, fields)?;
     for tool in request::list(&body["toolConfig"]["tools"], "tools")? {
         if tool.has("systemTool") {
-            request.add_hosted_tool(&tool["systemTool"]["name"].text(), None)?;
+            let name = tool["systemTool"]["name"].text();
+            request.add_hosted_tool(&name, None)?;
+            if request.provider.tool_fee(&name) == NanoUsd::ZERO {
+                request.warnings.insert(constants::SYSTEM_TOOL_WARNING);
+            }
         }
     }
 
@@ -169,6 +178,7 @@ impl Format for Reader {
         // A prompt router chooses the model.
         meter.record_model(&body["trace"]["promptRouter"]["invokedModelId"]);
         meter.record_price_option("service_tier", &body["serviceTier"]["type"]);
+        meter.record_price_option("latency", &body["performanceConfig"]["latency"]);
         if body.has("usage") {
             self.has_usage = true;
             meter.record_usage(read_usage(&body["usage"]));
@@ -299,6 +309,7 @@ impl Format for Reader {
 
 fn read_block(block: &Json, meter: &mut Meter) {
     meter.may_reason |= block.has("reasoningContent");
+    meter.has_started_paid_tool |= constants::SYSTEM_TOOL_OUTPUT.iter().any(|key| block.has(key));
     if !block.has("toolResult") {
         meter.record_output(block);
     }

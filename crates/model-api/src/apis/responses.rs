@@ -449,7 +449,7 @@ impl Reader {
 fn read_item(item: &Json, meter: &mut Meter) {
     match &*item["type"].text() {
         "reasoning" => meter.may_reason = true,
-        "code_interpreter_call" | "shell_call_output" => meter.has_started_paid_tool = true,
+        "code_interpreter_call" | "shell_call_output" => meter.record_container(&item["container_id"]),
         "file_search_call" => meter.record_hosted_tool_use("storage_searches"),
         // Opening a page and searching in it are free.
         "web_search_call" if matches!(&*item["action"]["type"].text(), "" | "search") => {

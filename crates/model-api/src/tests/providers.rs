@@ -291,7 +291,11 @@ fn fixed_price_cannot_hide_tool_calls() {
     assert!(parse(json!({"requests": [{"params": tools}]}), true).is_err());
     assert!(parse(tools.clone(), true).is_err() && parse(tools, false).is_ok());
     assert!(parse(json!({"tools": [{"type": "image_generation"}]}), true).is_ok());
-    for stored in [json!({"assistant_id": "a"}), json!({"prompt": {"id": "p"}})] {
+    for stored in [
+        json!({"assistant_id": "a"}),
+        json!({"agent": "a"}),
+        json!({"prompt": {"id": "p"}}),
+    ] {
         assert!(parse(stored, true).is_err());
     }
     let (path, price) = ("/v1/conversations/c", "1".parse().unwrap());
@@ -304,18 +308,22 @@ fn fixed_price_does_not_hide_other_models_or_tools() {
         head("openrouter.ai/api/v1/chat/completions"),
         "1".parse().unwrap(),
     );
-    let is_accepted =
-        |body: &'static str| Request::with_fixed_price(&head, &body.into(), "/", price, true).is_ok();
-    assert!(is_accepted(r#"{"model": "m"}"#));
+    let parse = |body: &'static str| Request::with_fixed_price(&head, &body.into(), "/", price, false);
+    assert_eq!(
+        parse(r#"{"web_search_options": {}}"#).unwrap().hosted_tools,
+        ["web_search"]
+    );
     for body in [
         r#"{"models": ["other"]}"#,
         r#"{"plugins": [{"id": "web"}]}"#,
         r#"{"model": "@preset/x"}"#,
-        r#"{"agent": "a"}"#,
+        r#"{"preset": "x"}"#,
+        r#"{"tools": [{"type": "advisor_20260301", "model": "other"}]}"#,
+        r#"{"input": [{"tools": [{"type": "openrouter:advisor"}]}]}"#,
         r#"{"fallbacks": [{"model": "other"}]}"#,
         r#"{"model": "m:online"}"#,
     ] {
-        assert!(!is_accepted(body), "{body}");
+        assert!(parse(body).is_err(), "{body}");
     }
 }
 
@@ -330,6 +338,9 @@ fn router_may_ask_only_a_second_model_that_the_request_names() {
             false,
         ),
         (advisor(None), false),
+        (json!({"tools": [advisor(Some("other"))]}), false),
+        (json!({"input": [advisor(Some("other"))]}), false),
+        (json!({"tools": [{"type": "openrouter:advisor_20260301"}]}), false),
         (json!({"tools": [{"type": "openrouter:fusion"}]}), false),
         (json!({"plugins": [{"id": "fusion"}]}), false),
         (

@@ -46,7 +46,7 @@ fn run(case: &Value) -> Value {
     // A truncated stream is one of the cases.
     let _ = filter.finish();
     let usage = filter.usage(Duration::ZERO, EndedBy::Provider, 0);
-    json!({
+    let mut result = json!({
         "hold": {
             "model": request.model,
             "provider": request.provider.price_provider(),
@@ -71,7 +71,14 @@ fn run(case: &Value) -> Value {
             "fee_nanos": usage.fee.nanos(),
             "usage_estimated": usage.is_estimated,
         },
-    })
+    });
+    if !request.other_models.is_empty() {
+        result["other_models"] = json!(request.other_models);
+    }
+    if !request.warnings.is_empty() {
+        result["warnings"] = json!(request.warnings);
+    }
+    result
 }
 
 fn encode(request: &Request, events: &[Value]) -> Vec<u8> {

@@ -445,12 +445,11 @@ fn worst_case_of_a_cheap_model_covers_what_its_provider_adds() {
             ..ModelCall::default()
         };
         let max = table().quote(model, &call).max_input.unwrap();
-        (max.tokens.cast_signed(), max.listed.unwrap().tokens.nanos())
+        (max.has_unlimited_reasoning, max.listed.unwrap().tokens.nanos())
     };
+    assert!(one_read("x-ai", "grok-code-fast-1", 1).0 && !one_read("openai", "gpt-5", 1).0);
     assert!(one_read("openrouter", "openai/gpt-oss-20b", 1).1 < 100_000_000);
     assert_eq!(one_read("openrouter", "openai/gpt-oss-20b", 2).1, 1_000_000_000);
-    let (window, cost) = one_read("x-ai", "grok-code-fast-1", 1);
-    assert!(cost >= window * 1_500);
 }
 
 #[test]

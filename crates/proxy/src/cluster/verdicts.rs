@@ -57,9 +57,8 @@ pub async fn check_model(session: &Session, model: &str, provider: &str) -> Resu
         return Ok(());
     }
     let reason = verdict.reason.trim_start_matches("dry_run:");
-    let message = format!(
-        "Haltgate refused this request ({reason}), because one of its tools calls the model {model}."
-    );
+    let message =
+        format!("Haltgate refused this request ({reason}), because it also uses the model {model}.");
     Err(Failure::new(StatusCode::PAYMENT_REQUIRED, reason, message))
 }
 

@@ -214,6 +214,11 @@ impl Forwarder {
         url
     }
 
+    /// Returns whether a client may send this header with the upstream's credentials.
+    pub fn permits_header(&self, name: &str) -> bool {
+        !self.upstream.is_managed() || MANAGED_KEY_HEADERS.contains(&name)
+    }
+
     /// Selects the headers to forward. If `is_signed`, their values must not change.
     fn request_headers(&self, received: &HeaderMap, is_signed: bool) -> HeaderMap {
         let mut headers = forwarding::request_headers(received);
@@ -224,13 +229,8 @@ impl Forwarder {
                 }
             }
         }
-        if self.upstream.is_managed() {
-            for name in received
-                .keys()
-                .filter(|name| !MANAGED_KEY_HEADERS.contains(&name.as_str()))
-            {
-                headers.remove(name);
-            }
+        for name in received.keys().filter(|name| !self.permits_header(name.as_str())) {
+            headers.remove(name);
         }
         if !is_signed {
             headers.remove(header::CONTENT_ENCODING);

@@ -28,6 +28,8 @@ pub struct Totals {
     pub shortened: u64,
     /// The number of calls whose charge the overdraft cap has reduced.
     pub undercharged: u64,
+    /// The messages about costs that were not counted or not limited.
+    pub warnings: BTreeSet<&'static str>,
     /// The number of model calls that were refused with status 402 since one was last served.
     pub refusals_in_a_row: u64,
     /// The hosts that model calls were meant for.
@@ -110,6 +112,11 @@ impl TotalsHandle {
 
     pub(crate) fn record_undercharged(&self) {
         self.0.lock().undercharged += 1;
+    }
+
+    /// Returns whether the warning is new.
+    pub(crate) fn record_warning(&self, warning: &'static str) -> bool {
+        self.0.lock().warnings.insert(warning)
     }
 
     pub(crate) fn record_failure(&self, reason: &str) {

@@ -39,6 +39,9 @@ impl<'c> ModelCost<'c> {
         if let Some(listed) = max.listed.as_ref().filter(|_| reads > 1) {
             worst.rate.input = worst.rate.input.max(listed.tokens);
         }
+        if max.has_unlimited_reasoning {
+            worst.rate.input = worst.rate.input.max(worst.output_cost(max.tokens));
+        }
         worst.input_tokens = max.tokens.saturating_mul(reads.into());
         worst.rate.input = NanoUsd::new(worst.rate.input.nanos().saturating_mul(reads.into()));
         Some(worst)
@@ -97,14 +100,17 @@ impl<'c> ModelCost<'c> {
     }
 
     fn cost_without_input(&self, output_limit: u64) -> NanoUsd {
+        let fee = self.request.fee.max(NanoUsd::ZERO);
+        self.output_cost(output_limit)
+            .saturating_add(self.request.quote.other_units)
+            .saturating_add(fee)
+    }
+
+    fn output_cost(&self, output_limit: u64) -> NanoUsd {
         let nanos = unsigned(self.rate.output_price)
             .saturating_mul(self.output_tokens(output_limit).into())
             .div_ceil(PRICED_TOKENS.into());
-        let output = i64::try_from(nanos).map_or(NanoUsd::MAX, NanoUsd::new);
-        let fee = self.request.fee.max(NanoUsd::ZERO);
-        output
-            .saturating_add(self.request.quote.other_units)
-            .saturating_add(fee)
+        i64::try_from(nanos).map_or(NanoUsd::MAX, NanoUsd::new)
     }
 
     fn output_tokens(&self, output_limit: u64) -> u64 {

@@ -80,6 +80,8 @@ haltgate_decision::stored! {
         0 tokens: u64,
         /// The list price, or `None` if the model is not in the table.
         1 listed: Option<ListPrice>,
+        /// Whether the output limit excludes reasoning, which can then fill the context window.
+        2 has_unlimited_reasoning: bool,
     }
 
     /// A price table that replaces the one that is built into the nodes.

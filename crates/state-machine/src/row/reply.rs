@@ -205,7 +205,7 @@ haltgate_decision::stored! {
         4 warnings: Vec<ReportWarning>,
     }
 
-    /// A part of a report that was not applied as it was sent.
+    /// A part of a report that was not applied as it was sent, or that exceeds a limit.
     #[derive(thiserror::Error)]
     #[expect(missing_docs, reason = "the message describes each variant")]
     pub enum ReportWarning {
@@ -221,6 +221,8 @@ haltgate_decision::stored! {
         4 NotRefunded(NanoUsd),
         #[error("model_used: charged at the fallback price, because neither the price table nor model_prices lists the model")]
         5 FallbackPrice,
+        #[error("max_call_usd: the model call cost {0} USD, which exceeds its estimate and the limit of {1} USD")]
+        6 CallLimitExceeded(NanoUsd, NanoUsd),
     }
 
     /// The state of a halt after a command.

@@ -33,6 +33,8 @@ pub(crate) struct ModelPlan {
     pub output_tokens: u64,
     pub is_fallback_price: bool,
     pub kind: HoldKind,
+    /// The input tokens that the call can afford, if they are fewer than in its worst case.
+    pub covered_input_tokens: Option<u64>,
     /// Set if the call cannot be granted a limit now.
     pub shortage: Option<Shortage>,
 }
@@ -44,8 +46,8 @@ pub(crate) enum HoldKind {
     Bound,
     /// The provider adds input, and the hold covers the worst case.
     WorstCase,
-    /// The hold does not cover the worst case, and pays for only this many input tokens.
-    Estimate(u64),
+    /// The hold does not cover the worst case.
+    Estimate,
 }
 
 impl HoldKind {
@@ -54,14 +56,7 @@ impl HoldKind {
         match self {
             Self::Bound => "bound",
             Self::WorstCase => "worst_case",
-            Self::Estimate(_) => "estimate",
-        }
-    }
-
-    pub const fn covered_input_tokens(self) -> Option<u64> {
-        match self {
-            Self::Bound | Self::WorstCase => None,
-            Self::Estimate(tokens) => Some(tokens),
+            Self::Estimate => "estimate",
         }
     }
 }
@@ -154,17 +149,26 @@ impl ModelPlan {
             0 => HoldKind::Bound,
             _ => HoldKind::WorstCase,
         };
+        let mut covered_input_tokens = None;
         if let Some(worst_case) = &worst_case {
             let hold = match short_balances(output_tokens).map(Balance::available).min() {
                 None => worst_cost(output_tokens),
                 // An empty balance would also deny free tool calls, so one nano-USD is left.
                 Some(available) => {
-                    let hold = NanoUsd::new(available.saturating_sub(1)).max(granted.cost);
-                    kind = HoldKind::Estimate(worst_case.covered_input_tokens(hold, output_tokens));
-                    hold
+                    kind = HoldKind::Estimate;
+                    NanoUsd::new(available.saturating_sub(1)).max(granted.cost)
                 }
             };
             granted.margin = hold.saturating_sub(granted.cost);
+            // Denying every call whose worst case exceeds `max_call` would deny most searches. The
+            // caller limits the uses of hosted tools instead.
+            let max_call = path
+                .effective()
+                .max_call
+                .filter(|_| !request.hosted_tools.is_empty());
+            let affordable = max_call.map_or(hold, |max| hold.min(max));
+            covered_input_tokens = (affordable < hold || matches!(kind, HoldKind::Estimate))
+                .then(|| worst_case.covered_input_tokens(affordable, output_tokens));
         }
         let shortage = match exhausted.or_else(|| first_blocking(wanted)) {
             None => None,
@@ -187,6 +191,7 @@ impl ModelPlan {
             output_tokens,
             is_fallback_price: price.is_fallback(),
             kind,
+            covered_input_tokens,
             shortage,
         };
         let accounts = match output_tokens == max && granted.margin == NanoUsd::ZERO {

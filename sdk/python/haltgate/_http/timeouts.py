@@ -21,6 +21,7 @@ from typing import Any
 
 from haltgate._adapters.interception import assigned, intercept, is_intercepted
 from haltgate._models.call import BACKGROUND_SECONDS, ModelCall
+from haltgate._models.constants import TIMEOUT_STATUSES
 from haltgate._models.response import ResponseMeter
 
 _current: ContextVar[LateResponse | None] = ContextVar("haltgate_late_response", default=None)
@@ -83,7 +84,9 @@ class LateResponse:
             timer.start()
             tcp.settimeout(None)
             response.begin()
-            if response.status >= 300:
+            if response.status in TIMEOUT_STATUSES:
+                meter.is_complete = True
+            elif response.status >= 300:
                 self._call.not_started()
             elif "json" in response.headers.get_content_type():
                 body = response.read()

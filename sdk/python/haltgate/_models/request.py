@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import re
 import struct
+from collections.abc import Callable
 from dataclasses import replace
 from decimal import Decimal
 from typing import Any
@@ -88,8 +89,12 @@ class ModelRequest:
         self.cache_write = "none"
         self.price_context: dict[str, str] = {}
         self.hosted_tools: list[str] = []
-        self.second_model: str | None = None
-        """Another model that a router's tool calls."""
+        self.other_models: list[str] = []
+        """The model that a router's tool calls, and the router's presets."""
+        self.warnings: set[str] = set()
+        """The messages about costs that are not charged."""
+        self.containers: set[str] = set()
+        """The IDs of the containers that the request names, which have been paid for."""
         self.usage_details: dict[str, int] = {}
         self.unreported_usage: Usage | None = None
         """The usage that is charged unless the response reports one, for images and audio."""
@@ -122,6 +127,18 @@ class ModelRequest:
     @property
     def price_provider(self) -> str:
         return str(self.provider.get("price_provider", self.provider["id"]))
+
+    def read_cloud_options(self, path: str, header: Callable[[str], str]) -> None:
+        """Reads the parts of the path and the headers that raise the price at a cloud."""
+        if header("x-amzn-bedrock-guardrailidentifier"):
+            self.warnings.add(constants.GUARDRAIL_WARNING)
+        for name, option in constants.BEDROCK_PRICE_HEADERS:
+            if header(name) in ("optimized", "priority"):
+                self.price_context[option] = header(name)
+        is_regional = "/publishers/anthropic/" in path and "/locations/global/" not in path
+        has_one_price = f"{self.model}@".startswith(tuple(constants.CLAUDE_WITHOUT_REGIONAL_PRICE))
+        if is_regional and not has_one_price:
+            self.warnings.add(constants.REGIONAL_PRICE_WARNING)
 
     def model_call_options(self) -> Json:
         """Returns the keyword arguments for `Session.model_call`."""
@@ -227,6 +244,9 @@ class ModelRequest:
         self._read_openai_options(body, text(body, "reasoning", "effort"))
         self._read_limit(body, "max_output_tokens")
         inputs = items(body, "input")
+        owners = (each for field in ("input", "tools") for each in objects(body.get(field)))
+        self.containers = {text(each, "container_id") or text(each, "container") for each in owners}
+        self.containers.discard("")
         if has(body, "previous_response_id", "conversation", "prompt") or any(
             text(item, "type") == "item_reference"
             or (has(item, "id") and not has(item, "type", "role"))
@@ -311,6 +331,9 @@ class ModelRequest:
                 raise not_metered(f"a request with {key} in additionalModelRequestFields")
         self.cache_write = _cache_write(body)
         self._read_price_option("service_tier", at(body, "serviceTier", "type"))
+        self._read_price_option("latency", at(body, "performanceConfig", "latency"))
+        if has(body, "guardrailConfig"):
+            self.warnings.add(constants.GUARDRAIL_WARNING)
         self.may_reason = has(
             fields, "thinking", "reasoning_config", "reasoningConfig", "reasoning_effort"
         )
@@ -319,7 +342,9 @@ class ModelRequest:
         self._read_anthropic_tools(fields)
         for tool in items(body, "toolConfig", "tools"):
             if has(tool, "systemTool"):
-                self._add_hosted_tool(text(tool, "systemTool", "name"))
+                self._add_hosted_tool(name := text(tool, "systemTool", "name"))
+                if not self._tool_fee(name):
+                    self.warnings.add(constants.SYSTEM_TOOL_WARNING)
 
     def _read_generate_content(self, body: Json) -> None:
         query = {name.lstrip("$"): value for name, value in self._query}
@@ -459,11 +484,17 @@ class ModelRequest:
                     raise not_metered(f"a request whose tool {tool['type']} chooses its own model")
                 if items(tool, "parameters", "tools"):
                     raise not_metered(f"a request whose tool {tool['type']} has its own tools")
-                if is_free or self.second_model is not None:
+                if is_free or self.other_models:
                     self._refuse_other_models([model])
                 elif model not in (None, self._name):
-                    self.second_model, self.context_reads = str(model), constants.SECOND_MODEL_READS
-        plugins, searches = items(body, "plugins"), ":online" in self.model.lower()
+                    self.other_models.append(str(model))
+                    self._may_read_context(constants.SECOND_MODEL_READS)
+        names = [*self.other_models, self.model]
+        presets = [preset for name in names for preset in re.findall("(?i)@preset/.*", name)]
+        if self.provider.get("is_router") and has(body, "preset"):
+            presets.append("@preset/" + text(body, "preset").removeprefix("@preset/"))
+        self.other_models += [preset for preset in presets if preset != self.model]
+        plugins, searches = items(body, "plugins"), any(":online" in name.lower() for name in names)
         for plugin in plugins:
             if text(plugin, "id") == "fusion":
                 raise not_metered("a request with the plugin fusion")

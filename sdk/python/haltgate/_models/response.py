@@ -262,8 +262,10 @@ class ResponseMeter:
     def _read_item(self, item: Any) -> None:
         kind = text(item, "type")
         self._may_reason |= kind == "reasoning"
-        self._has_started_paid_tool |= kind in ("code_interpreter_call", "shell_call_output")
-        if kind == "file_search_call":
+        if kind in ("code_interpreter_call", "shell_call_output"):
+            is_new = text(item, "container_id") not in self._request.containers
+            self._has_started_paid_tool |= is_new
+        elif kind == "file_search_call":
             self._tool_uses["storage_searches"] += 1
         elif kind == "web_search_call" and text(item, "action", "type") in ("", "search"):
             self._tool_uses["web_searches"] += 1
@@ -299,11 +301,13 @@ class ResponseMeter:
             self._read_converse_block(block)
         self._record_model(text(body, "trace", "promptRouter", "invokedModelId"))
         self._record_price_option("service_tier", at(body, "serviceTier", "type"))
+        self._record_price_option("latency", at(body, "performanceConfig", "latency"))
         if has(body, "usage"):
             self._record_usage(_converse_usage, body["usage"])
 
     def _read_converse_block(self, block: Any) -> None:
         self._may_reason |= has(block, "reasoningContent")
+        self._has_started_paid_tool |= has(block, *constants.SYSTEM_TOOL_OUTPUT)
         if not has(block, "toolResult"):
             self._record_output(block)
 

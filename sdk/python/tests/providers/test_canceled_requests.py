@@ -200,3 +200,20 @@ def test_shutdown_cuts_the_request_of_an_ended_run(server: ModelServer) -> None:
         time_out(httpx, server)
     haltgate.init()
     until(lambda: server.requests[0].disconnected)
+
+
+@pytest.mark.parametrize(("status", "is_charged"), [(504, True), (503, False)])
+def test_late_error_is_charged_only_if_it_is_a_timeout(
+    server: ModelServer, gate: threading.Event, status: int, is_charged: bool
+) -> None:
+    def answer(_: object) -> Reply:
+        gate.wait(30)
+        return Reply(status=status)
+
+    server.script = answer
+    with haltgate.run(budget_usd=1) as run:
+        time_out(httpx, server)
+        held = spent(run)
+        gate.set()
+        until(lambda: spent(run) < held)
+        assert (spent(run) > LIMIT_COST) == is_charged

@@ -254,6 +254,31 @@ def test_provider_can_be_named_for_another_url(server: ModelServer) -> None:
         haltgate.init(providers={"https://llm.example.com": "grok"})
 
 
+@pytest.mark.parametrize("library", ["httpx", "requests", "urllib", "aiohttp"])
+def test_gateway_timeout_is_charged(server: ModelServer, library: str) -> None:
+    server.script, received = Reply("timed out", status=504), list[Any]()
+    with haltgate.run(budget_usd=1) as run:
+        POSTS[library](GROQ, CHAT, received.append)
+    assert "timed out" in str(received)
+    assert spent(run) > 0
+
+
+def test_paid_options_of_bedrock_are_charged_or_cause_a_warning(
+    server: ModelServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    body = {"anthropic_version": "bedrock-2023-05-31", "messages": CHAT["messages"]}
+    with haltgate.run(budget_usd=1) as run:
+        for _ in range(2):
+            bedrock().invoke_model(
+                modelId=CLAUDE,
+                body=json.dumps({**body, "max_tokens": 100}),
+                performanceConfigLatency="optimized",
+                guardrailIdentifier="g",
+            )
+    assert spent(run) == bill(server, "botocore") * 5 / 4
+    assert caplog.text.count("Bedrock's guardrails") == 1
+
+
 def test_stated_cost_is_charged(server: ModelServer) -> None:
     server.script = Reply(TEXT, stated_prices=("2", "8"))
     with haltgate.run(budget_usd=1) as run:
@@ -269,7 +294,7 @@ def test_second_model_of_a_router_must_be_allowed(server: ModelServer) -> None:
         httpx.post("https://openrouter.ai/api/v1/chat/completions", json=body)
 
     with haltgate.run(allowed_models=["openai/gpt-4o*"]) as run:
-        with pytest.raises(haltgate.Denied, match="calls the model openai/o1"):
+        with pytest.raises(haltgate.Denied, match="uses the model openai/o1"):
             ask("openai/o1")
         ask("openai/gpt-4o")
     assert len(server.requests) == run.state().calls == 1

@@ -75,6 +75,18 @@ export const ANTHROPIC_CLIENT_TOOLS = ["bash", "text_editor", "computer", "compu
 // prettier-ignore
 export const PRICE_OPTIONS = ["service_tier", "speed", "inference_geo"];
 // prettier-ignore
+export const BEDROCK_PRICE_HEADERS = [["x-amzn-bedrock-performanceconfig-latency", "latency"], ["x-amzn-bedrock-service-tier", "service_tier"]];
+// prettier-ignore
+export const SYSTEM_TOOL_OUTPUT = ["toolResult", "citation", "citationsContent"];
+// prettier-ignore
+export const CLAUDE_WITHOUT_REGIONAL_PRICE = ["claude-3", "claude-sonnet-4@", "claude-opus-4@", "claude-opus-4-1@"];
+// prettier-ignore
+export const GUARDRAIL_WARNING = "budgets do not count the fees for Amazon Bedrock's guardrails, which depend on the guardrail's policies; to allow for them, raise the model's price with model_prices in a guard";
+// prettier-ignore
+export const SYSTEM_TOOL_WARNING = "budgets do not count any fee for Amazon Bedrock's system tools other than nova_grounding; to refuse such tools, leave them out of allowed_tools";
+// prettier-ignore
+export const REGIONAL_PRICE_WARNING = "Vertex AI bills 10% more than the list price for Claude outside the location `global`; budgets count this only if you set the higher price with model_prices in a guard";
+// prettier-ignore
 export const IMAGE_TOKENS_HELD = 8000;
 // prettier-ignore
 export const IMAGE_TOKENS_UNREPORTED = 1600;
@@ -102,6 +114,8 @@ export const HIDDEN_OUTPUT_MIN = 8192;
 export const HIDDEN_OUTPUT_PER_SECOND = 500;
 // prettier-ignore
 export const UNDELIVERED_OUTPUT = 128;
+// prettier-ignore
+export const TIMEOUT_STATUSES = [408, 504, 524];
 // prettier-ignore
 export const OVERLOAD_CODES = ["429", "503", "529", "overloaded", "rate_limit", "resource_exhausted", "slow_down", "throttling", "too_many_requests", "unavailable"];
 // prettier-ignore

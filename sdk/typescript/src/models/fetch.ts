@@ -5,11 +5,12 @@
  * metering there covers them all.
  */
 
-import { Denied, stoppedError } from "../errors.js";
+import { Denied, stoppedError, warn } from "../errors.js";
 import { current } from "../local/current.js";
 import { shared } from "../shared.js";
 import { finishInBackground } from "./background.js";
 import type { ModelCall } from "./call.js";
+import { TIMEOUT_STATUSES } from "./constants.js";
 import { type Fetch, HttpRequest } from "./http-request.js";
 import { asList, object, parseObject, text } from "./json.js";
 import { type AdapterRequest, announced, currentOwner, type MeteringSession } from "./owner.js";
@@ -48,6 +49,7 @@ const UNSENT_CODES =
 // This is how often a request is repeated with a lower output limit.
 const MAX_LOWERED_LIMITS = 3;
 
+const warnings = shared("costWarnings", () => new Set<string>());
 const denials = shared("deniedResponses", () => new WeakMap<object, Denied>());
 
 /** The replacements of the global `fetch`, which meter the requests of adapters too. */
@@ -163,10 +165,14 @@ class MeteredRequest {
     }
     if (found === "unsupported") throw notMetered(`the request ${method} ${url.pathname}`);
     const request = new ModelRequest(found, url.searchParams, body!, http.isSigned);
+    request.readCloudOptions(url.pathname, http.headers);
     const options = { ...request.modelCallOptions(), subagent, signal: http.signal };
-    const { secondModel } = request;
-    if (secondModel !== undefined) await session.checkToolModel(secondModel, options);
+    for (const other of request.otherModels) await session.checkOtherModel(other, options);
     const call = await (this.adapter ?? session).modelCall(request.model, options);
+    for (const warning of request.warnings) {
+      if (!warnings.has(warning)) warn(warning);
+      warnings.add(warning);
+    }
     const send = (abortSignal?: AbortSignal) =>
       this.#exchange(call, request, abortSignal, call.maxOutputTokens, MAX_LOWERED_LIMITS);
     // These two kinds of response are passed on while they arrive.
@@ -205,6 +211,12 @@ class MeteredRequest {
         isSent = false;
         const lower = request.limitAfterError(limit, await response.clone().text());
         if (lower) return await this.#exchange(call, request, abortSignal, lower, retries - 1);
+      }
+      if (TIMEOUT_STATUSES.includes(response.status) && !isChargedByRun(response)) {
+        meter.isStream = request.isStreamed;
+        await call.interrupted();
+        release();
+        return response;
       }
       if (!response.ok || isChargedByRun(response)) {
         await call.notStarted();

@@ -16,7 +16,7 @@ export interface MeteringSession {
   readonly halted: string | undefined;
   readonly isPrivate: boolean;
   modelCall(model: string, options: ModelCallOptions): Promise<ModelCall>;
-  checkToolModel(model: string, options: ModelCallOptions): Promise<void>;
+  checkOtherModel(model: string, options: ModelCallOptions): Promise<void>;
 }
 
 /** A request that a framework is about to send, as its adapter knows it. */

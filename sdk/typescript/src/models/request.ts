@@ -49,8 +49,12 @@ export class ModelRequest {
   readonly model: string;
   /** Whether `model` is more specific than the name in the response, as it is at Bedrock. */
   readonly isModelFinal: boolean;
-  /** Another model that a hosted tool of a router asks. */
-  secondModel: string | undefined;
+  /** The model that a router's tool asks, and the router's presets. */
+  readonly otherModels: string[] = [];
+  /** The messages about costs that are not charged. */
+  readonly warnings = new Set<string>();
+  /** The IDs of the containers that the request names, which have been paid for. */
+  readonly containers = new Set<string>();
   readonly isEmbedding: boolean;
   isStreamed: boolean;
   /** Whether the stream gets an event with the usage that the application did not ask for. */
@@ -132,6 +136,23 @@ export class ModelRequest {
     if (!this.unreportedUsage) this.#estimateInput(body);
     this.addsUsageChunk &&= this.#canLimit;
     if (this.maxOutputTokens === undefined && !this.#canLimit) this.#mayReadContext(1);
+  }
+
+  /** Reads the parts of the path and the headers that raise the price at a cloud. */
+  readCloudOptions(path: string, headers: Headers): void {
+    if (headers.has("x-amzn-bedrock-guardrailidentifier")) {
+      this.warnings.add(constants.GUARDRAIL_WARNING);
+    }
+    for (const [name, option] of constants.BEDROCK_PRICE_HEADERS) {
+      const value = headers.get(name!);
+      if (value === "optimized" || value === "priority") this.priceContext[option!] = value;
+    }
+    const isRegional =
+      path.includes("/publishers/anthropic/") && !path.includes("/locations/global/");
+    const isModel = (start: string) => `${this.model}@`.startsWith(start);
+    if (isRegional && !constants.CLAUDE_WITHOUT_REGIONAL_PRICE.some(isModel)) {
+      this.warnings.add(constants.REGIONAL_PRICE_WARNING);
+    }
   }
 
   /** Returns the options for `Session.modelCall`. */
@@ -254,6 +275,10 @@ export class ModelRequest {
     this.#readOpenAiOptions(body, object(body.reasoning).effort);
     this.#readLimit(body, "max_output_tokens");
     const input = objects(body.input);
+    for (const each of walk([body.input, body.tools])) {
+      const id = text(each.container_id ?? each.container);
+      if (id) this.containers.add(id);
+    }
     const isReference = ({ type, id, role }: Json) =>
       type === "item_reference" || (id != null && (type ?? role) == null);
     const stored = body.previous_response_id ?? body.conversation ?? body.prompt;
@@ -336,11 +361,16 @@ export class ModelRequest {
     if (name) throw notMetered(`a request with ${name} instead of inferenceConfig.maxTokens`);
     this.cacheWrite = cacheWrite(body);
     this.#readPriceOption("service_tier", object(body.serviceTier).type);
+    this.#readPriceOption("latency", object(body.performanceConfig).latency);
+    if (body.guardrailConfig != null) this.warnings.add(constants.GUARDRAIL_WARNING);
     this.mayReason = Object.keys(fields).some((key) => /^(thinking$|reasoning)/.test(key));
     for (const name of constants.THINKING_FIELDS) this.#readThinking(fields[name]);
     this.#readAnthropicTools(fields);
     for (const { systemTool } of objects(object(body.toolConfig).tools)) {
-      if (systemTool) this.#addHostedTool(text(object(systemTool).name));
+      if (!systemTool) continue;
+      const tool = text(object(systemTool).name);
+      this.#addHostedTool(tool);
+      if (!this.#toolFee(tool)) this.warnings.add(constants.SYSTEM_TOOL_WARNING);
     }
   }
 
@@ -485,17 +515,23 @@ export class ModelRequest {
       if (choosesModel || type === "openrouter:fusion") {
         throw notMetered(`a request whose tool ${type} chooses its own model`);
       }
-      if (isFree || this.secondModel !== undefined) this.#checkModel(model);
+      if (isFree || this.otherModels.length > 0) this.#checkModel(model);
       else if (model != null && model !== this.model) {
-        this.secondModel = text(model);
+        this.otherModels.push(text(model));
         this.#mayReadContext(constants.SECOND_MODEL_READS);
       }
     }
     if (plugins.some(({ id }) => id === "fusion")) {
       throw notMetered("a request with the plugin fusion");
     }
+    const names = [...this.otherModels, this.model];
+    const presets = names.flatMap((name) => name.match(/@preset\/.*/i) ?? []);
+    if (this.endpoint.provider.is_router && body.preset != null) {
+      presets.push(text(body.preset).replace(/^(@preset\/)?/, "@preset/"));
+    }
+    this.otherModels.push(...presets.filter((preset) => preset !== this.model));
     const searches =
-      /:online/i.test(this.model) ||
+      names.some((name) => /:online/i.test(name)) ||
       plugins.some(({ id, enabled }) => id === "web" && enabled !== false);
     if (searches && !this.usageDetails.web_searches) {
       this.#addHostedTool("web_search");

@@ -246,9 +246,11 @@ export class ResponseMeter {
     if (usage != null) this.#recordUsage(openAiUsage(object(usage), "input", "output"), usage);
   }
 
-  #readItem({ type, action }: Json): void {
+  #readItem({ type, action, container_id }: Json): void {
     this.#mayReason ||= type === "reasoning";
-    this.#hasStartedPaidTool ||= type === "code_interpreter_call" || type === "shell_call_output";
+    if (type === "code_interpreter_call" || type === "shell_call_output") {
+      this.#hasStartedPaidTool ||= !this.#request.containers.has(text(container_id));
+    }
     if (type === "file_search_call") add(this.#uses, "storage_searches", 1);
     // Opening a page and searching in it are free.
     const isSearch = type === "web_search_call" && (object(action).type ?? "search") === "search";
@@ -320,11 +322,13 @@ export class ResponseMeter {
     for (const block of blocks) this.#readConverseBlock(block);
     this.#recordModel(object(object(body.trace).promptRouter).invokedModelId);
     this.#recordPriceOption("service_tier", object(body.serviceTier).type);
+    this.#recordPriceOption("latency", object(body.performanceConfig).latency);
     if (body.usage != null) this.#recordUsage(converseUsage(object(body.usage)));
   }
 
   #readConverseBlock(block: Json): void {
     this.#mayReason ||= block.reasoningContent != null;
+    this.#hasStartedPaidTool ||= constants.SYSTEM_TOOL_OUTPUT.some((key) => block[key] != null);
     if (block.toolResult == null) this.#recordOutput(block);
   }
 

@@ -38,6 +38,7 @@ pub fn model_call(call: PreExec, args: &mut ArgumentConsumer<'_>) -> Result<PreE
             Box::new(MaxInput {
                 tokens,
                 listed: listed(tokens, price),
+                has_unlimited_reasoning: false,
             })
         }),
         ..Quote::default()
