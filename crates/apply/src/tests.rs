@@ -42,14 +42,14 @@ fn describe_plan(plan: &Plan) -> Vec<String> {
 
 /// Returns a file with a default guard and more organizations than fit in one bundle.
 fn many(default: &str, each: &str) -> String {
-    let tables =
-        (0..17).map(|number| format!("[organizations.o{number}]\nbudget = 1\nguard = {{ {each} }}\n"));
+    let tables = (0..17)
+        .map(|number| format!("[organizations.o{number}]\nbudgets.total.amount = 1\nguard = {{ {each} }}\n"));
     format!("default = {{ {default} }}\n{}", String::from_iter(tables))
 }
 
 #[test]
 fn invalid_file_is_rejected_with_the_path_of_the_field() {
-    let current = parse("[organizations.a]\nbudget = 1\nbudgets.m = { amount = '1/day' }");
+    let current = parse("[organizations.a]\nbudgets.total.amount = 1\nbudgets.m = { amount = '1/day' }");
     for (text, field) in [
         ("budgets = 1", "budgets"),
         ("budgets.n.amount = -1", "budgets.n.amount"),
@@ -192,7 +192,7 @@ fn policy_key_of_a_tenant_blocks_neither_its_suspension_nor_other_tenants() {
         haltgate_decision::hex(&haltgate_audit::Signer::from_seed(&[7; 32]).public())
     );
     let old = parse(&format!(
-        "[organizations.a]\nbudget = 5\n{key}\n[organizations.b]\nbudget = 5"
+        "[organizations.a]\nbudgets.total.amount = 5\n{key}\n[organizations.b]\nbudgets.total.amount = 5"
     ));
     for (new, expected) in [
         (
@@ -316,4 +316,10 @@ fn check_intermediate_states(old: &State, new: &State) {
         }
     }
     assert!(diff::changes(&state, new).unwrap().is_empty());
+}
+
+#[test]
+fn channel_url_in_a_file_is_rejected_without_being_quoted() {
+    let error = file::parse("channels.c.url = 'https://a.example/hunter2'", Cluster).unwrap_err();
+    assert!(error.reason.contains("url_env") && !error.reason.contains("hunter2"));
 }

@@ -28,7 +28,7 @@ pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<GuardCo
 #[derive(Clone, Copy, PartialEq)]
 struct Section(Option<&'static str>);
 
-/// What a key stands for.
+/// The kind of a key.
 #[derive(Clone, Copy)]
 enum Kind {
     Table,
