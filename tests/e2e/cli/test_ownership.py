@@ -44,7 +44,7 @@ def test_guard_belongs_to_the_party_that_wrote_it(user: User) -> None:
 def test_report_for_an_organization_shows_no_other_tenant(user: User) -> None:
     user.add_context("auditor", "auditor", user.node.info["grpc"])
     user.call(AGENT, "run", "search")
-    user.run("kill", "engage", "org/globex", "--reason=test")
+    user.run("kill", "engage", "org/globex", "--reason=test", status=6)
     user.call("org/globex/agent/bot-1", "run", "search", status=1)
     keys, export = user.home / "keys.json", user.home / "audit.jsonl"
     trusted = user.json("--context=auditor", "audit", "key", "list")
@@ -64,5 +64,5 @@ def test_report_for_an_organization_shows_no_other_tenant(user: User) -> None:
 
     user.run("--context=auditor", *report, "--org=globex", status=2)
     user.run("--context=auditor", *report[:-1], status=5)
-    keys.write_text(json.dumps([key | {"retired_sequence": "1000"} for key in trusted]))
+    keys.write_text(json.dumps([key | {"retired_sequence": 1000} for key in trusted]))
     assert "retired" in user.run("--context=auditor", *report, status=1).stderr

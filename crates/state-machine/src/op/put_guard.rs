@@ -76,7 +76,9 @@ pub(crate) fn apply_bundle(ctx: &mut ApplyContext<'_>, bundle: &PutBundle) -> Ap
 fn check_author(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult<()> {
     let PutGuard { by, scope, .. } = put;
     ctx.check_access(by, scope.organization(), || AccessError::Guard(scope.clone()))?;
+    // `check_ownership` restricts the callers in the last two cases.
     if scope.owner().permits(by)
+        || needs_ownership(&by.name)
         || ctx
             .rows
             .guard(scope)?
