@@ -165,6 +165,11 @@ pub fn openapi_document() -> Value {
             }
         }
     }
+    // A session's tags have stricter limits than those of a call.
+    let tags = &mut document["components"]["schemas"]["Run"]["properties"]["tags"];
+    tags["propertyNames"]["pattern"] = json!("^[A-Za-z0-9_-][A-Za-z0-9._-]{0,31}$");
+    tags["additionalProperties"] = json!({ "type": "string", "pattern": format!("^{ATTRIBUTE_VALUE}$") });
+    tags["maxProperties"] = json!(haltgate_wire::attribution::TAGS_MAX);
     crate::admin::openapi::add_to(&mut document);
     document
 }

@@ -9,7 +9,7 @@ use crate::validate::{ValidationError, id, max_items, optional, reject};
 /// The header in which a client of a proxy sends tags, such as `customer=42,feature=search`.
 pub const TAGS_HEADER: &str = "x-haltgate-tags";
 /// The maximum number of tags of an API key, of a session, and in [`TAGS_HEADER`].
-pub(crate) const TAGS_MAX: usize = 16;
+pub const TAGS_MAX: usize = 16;
 /// The tags that carry the annotations of an MCP tool. Only rules read them.
 const ANNOTATION_TAGS: [&str; 5] = [
     "readOnlyHint",

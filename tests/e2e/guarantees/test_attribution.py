@@ -14,7 +14,7 @@ from support.cluster import DevNode
 from support.mcp_harness import Home, HttpProxy
 from support.model_server import ModelServer, Reply, ToolCall
 from support.polling import until
-from support.proxy_process import ProxyProcess, headers, model_request, read_rest
+from support.proxy_process import ProxyProcess, headers, issue_certificate, model_request, read_rest
 
 
 class Tenant:
@@ -70,6 +70,7 @@ def test_users_with_one_agent_name_are_isolated(tenant: Tenant) -> None:
 def test_sidecar_names_users_who_can_be_halted_separately(tenant: Tenant) -> None:
     key = tenant.key("--agents=bot", "--team=data", identity="sidecar/gateway")
     assert tenant.call(key, team="other")["status"] == 403
+    assert [tenant.call(key, user=user)["verdict"] for user in ("ada", "bob")] == ["ALLOW"] * 2
     scopes = {f"{tenant.scope}/user/ada", f"{tenant.scope}/team/data/user/bob/agent/bot/run/job"}
     for scope in scopes:
         tenant.node.cli("kill", "engage", scope, "--reason=test")
@@ -79,7 +80,7 @@ def test_sidecar_names_users_who_can_be_halted_separately(tenant: Tenant) -> Non
     assert tenant.call(key, "one", user="cy")["verdict"] == "ALLOW"
     outcome = {"session_key": "job", "user": "cy", "call": "one", "ok": True}
     assert tenant.send(key, "/v1/calls/outcome", outcome).status == 200
-    assert tenant.calls_by("team", "--where=user=ada,cy") == {"data": 2}
+    assert tenant.calls_by("team", "--where=user=ada,cy") == {"data": 3}
 
 
 def test_rules_and_search_see_the_tags_of_the_key(tenant: Tenant) -> None:
@@ -111,13 +112,15 @@ def test_child_keeps_the_tags_of_its_parent(tenant: Tenant) -> None:
 def test_proxy_attributes_model_calls_and_their_tool_calls(tenant: Tenant) -> None:
     tenant.budget("people", "5", "--each=tag:end_user", "--where=tag:plan=free")
     fields = headers(tenant.key("--agents=bot", identity="sidecar/gateway"))
-    with ModelServer() as model, ProxyProcess(tenant.node.url, tenant.node.ca, model.url) as proxy:
+    node, files = tenant.node, issue_certificate(tenant.node, "cluster/proxy/shared")
+    with ModelServer() as model, ProxyProcess(node.url, node.ca, model.url, **files) as proxy:
         model.script = Reply(tool_calls=[ToolCall("pay")])
-        for api, extra, user, tags, status in [
+        cases: list[Any] = [
             ("chat", {"user": "u-1"}, "ada", "plan=free", 200),
             ("messages", {"metadata": {"user_id": "a b"}}, "bob", "plan=free", 200),
             ("chat", {}, "ada", "plan", 400),
-        ]:
+        ]
+        for api, extra, user, tags, status in cases:
             path, body = model_request(api)
             fields |= {"x-haltgate-tags": tags, "x-haltgate-user": user}
             response = proxy.request("POST", path, json.dumps({**body, **extra}).encode(), fields)

@@ -25,7 +25,7 @@ const FIELDS: &str = "session name status halted_by circuit labels open_approval
      budget_remaining_usd budget_spent_usd budget_held_usd budget_initial_usd last_tool last_activity \
      repeat_counts window_counts";
 
-const COLUMNS: &str = "session name organization agent status last_activity halted_by total_calls budget_spent_usd \
+const COLUMNS: &str = "session name organization team user agent status last_activity halted_by total_calls budget_spent_usd \
      budget_remaining_usd open_approvals circuit guards";
 
 pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
@@ -86,6 +86,11 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
                 !session.ancestor_session_ids.is_empty() || !session.child_session_ids.is_empty()
             };
             let mut fields = FIELDS.to_owned();
+            if state.as_ref().is_some_and(|state| {
+                !(state.team.is_empty() && state.user.is_empty() && state.tags.is_empty())
+            }) {
+                fields.push_str(" team user tags");
+            }
             if state.as_ref().is_some_and(is_in_tree) {
                 fields.push_str(" parent children expires_at");
             }
@@ -132,7 +137,14 @@ async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), CliErr
     if output == Output::Table {
         rows.iter_mut().for_each(adapt_for_table);
     }
-    output.list(&rows, COLUMNS);
+    let is_set = |name: &&str| {
+        rows.iter()
+            .any(|row| row.get(name).is_some_and(|value| value != ""))
+    };
+    let columns = COLUMNS
+        .split(' ')
+        .filter(|name| !["team", "user"].contains(name) || is_set(name));
+    output.list(&rows, &Vec::from_iter(columns).join(" "));
     latched.iter().for_each(|scope| warn_latched(scope));
     Ok(())
 }
@@ -207,6 +219,9 @@ fn session_json(state: &sp::SessionState) -> Value {
         "session": state.session_id,
         "organization": state.organization_id,
         "agent": state.agent_id,
+        "team": state.team,
+        "user": state.user,
+        "tags": state.tags,
         "session_key": (!state.session_key.is_empty()).then_some(&state.session_key),
         "paused_by_operator": state.paused_by_operator,
         "status": status_name(state.status),

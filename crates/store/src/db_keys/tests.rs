@@ -275,8 +275,8 @@ fn encoding_is_stable() {
         (Key::Keys, "0d"),
         (Key::Seal(7), "0e0000000000000007"),
         (
-            Key::Run("org/o/agent/a/run/r".parse().unwrap()),
-            "136f0000610000720000",
+            Key::Run("org/o/user/u/agent/a/run/r".parse().unwrap()),
+            "136f00006100007200000000750000",
         ),
         (Key::Credential(CredentialId::parse("k").unwrap()), "146b0000"),
         (
