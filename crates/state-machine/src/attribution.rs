@@ -13,7 +13,7 @@ use crate::row::Session;
 use crate::row::call::CallAttribution;
 
 impl Session {
-    /// Returns what a call in this session is attributed to. The credential's tags take precedence
+    /// Returns the attribution of a call in this session. The credential's tags take precedence
     /// over the session's, and those over the call's.
     pub fn attribution_of(&self, call: Option<&PreExec>) -> Cow<'_, Attribution> {
         let mut all = Cow::Borrowed(self.attribution());

@@ -3,9 +3,7 @@
 use std::fmt;
 
 use haltgate_audit::signed_command::{Signature, TOKEN_SEPARATOR, parse_user};
-use haltgate_decision::{AgentId, Attribution, CredentialId, OrganizationId, SessionId};
-
-use crate::scope::SessionOwner;
+use haltgate_decision::{AgentId, AttributeValue, Attribution, CredentialId, OrganizationId, SessionId};
 
 /// The reserved organization in which kill switch drills run. No certificate belongs to it.
 pub const PROBE_ORGANIZATION: &str = "haltgate.probe";
@@ -36,6 +34,16 @@ haltgate_decision::stored! {
         7 attribution: Option<Box<Attribution>>,
     }
 
+    /// The team and the user whose sessions, runs and request IDs are separate from those of others
+    /// with the same agent name. Its text form is the part of a path, such as `/team/data/user/ada`.
+    #[derive(Default, PartialOrd, Ord, Hash)]
+    pub struct SessionOwner {
+        /// The team.
+        0 team: Option<AttributeValue>,
+        /// The user.
+        1 user: Option<AttributeValue>,
+    }
+
     /// A set of agents within one organization.
     pub enum AgentPattern {
         /// The agent with this ID.
@@ -45,6 +53,25 @@ haltgate_decision::stored! {
         /// Permits only this delegated session and its descendants. The pattern matches no agent
         /// ID, so `may_act_as` rejects the caller.
         140 Delegated(SessionId),
+    }
+}
+
+impl SessionOwner {
+    /// Returns the team and the user of an attribution, or `None` if it has neither.
+    pub fn of(attribution: &Attribution) -> Option<Box<Self>> {
+        Self::new(attribution.team.clone(), attribution.user.clone())
+    }
+
+    /// Creates an owner, unless both the team and the user are missing.
+    pub fn new(team: Option<AttributeValue>, user: Option<AttributeValue>) -> Option<Box<Self>> {
+        (team.is_some() || user.is_some()).then(|| Box::new(Self { team, user }))
+    }
+}
+
+impl fmt::Display for SessionOwner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.team.iter().try_for_each(|team| write!(f, "/team/{team}"))?;
+        self.user.iter().try_for_each(|user| write!(f, "/user/{user}"))
     }
 }
 

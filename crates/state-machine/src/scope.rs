@@ -7,6 +7,7 @@ use haltgate_decision::value::id::GuardId;
 use haltgate_decision::{AgentId, AttributeValue, Attribution, OrganizationId, SessionId, SessionKey};
 
 use crate::owner::Owner;
+use crate::principal::SessionOwner;
 
 haltgate_decision::stored! {
     /// The scope of a halt. Its text form is `global`, `org/acme`, `org/acme/agent/bot-1`,
@@ -29,16 +30,6 @@ haltgate_decision::stored! {
         6 Team(OrganizationId, AttributeValue),
         /// The sessions of a user in any team, written as `org/acme/user/ada`.
         7 User(OrganizationId, AttributeValue),
-    }
-
-    /// The team and the user whose sessions, runs and request IDs are separate from those of others
-    /// with the same agent name. Its text form is the part of a path, such as `/team/data/user/ada`.
-    #[derive(Default, PartialOrd, Ord, Hash)]
-    pub struct SessionOwner {
-        /// The team.
-        0 team: Option<AttributeValue>,
-        /// The user.
-        1 user: Option<AttributeValue>,
     }
 
     /// Identifies a run. Its text form is `org/acme/agent/bot-1/run/job-7`, or with an owner
@@ -115,25 +106,6 @@ impl Scope {
             Self::Run(run) => Some(&run.organization),
             Self::Global | Self::Session(_) => None,
         }
-    }
-}
-
-impl SessionOwner {
-    /// Returns the team and the user of an attribution, or `None` if it has neither.
-    pub fn of(attribution: &Attribution) -> Option<Box<Self>> {
-        Self::new(attribution.team.clone(), attribution.user.clone())
-    }
-
-    /// Creates an owner, unless both the team and the user are missing.
-    pub fn new(team: Option<AttributeValue>, user: Option<AttributeValue>) -> Option<Box<Self>> {
-        (team.is_some() || user.is_some()).then(|| Box::new(Self { team, user }))
-    }
-}
-
-impl fmt::Display for SessionOwner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.team.iter().try_for_each(|team| write!(f, "/team/{team}"))?;
-        self.user.iter().try_for_each(|user| write!(f, "/user/{user}"))
     }
 }
 

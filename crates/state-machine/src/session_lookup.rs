@@ -10,10 +10,11 @@ use crate::command::Register;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::run_limits;
 use crate::owner::Owner;
+use crate::principal::SessionOwner;
 use crate::row::guard::SharedBy;
 use crate::row::refusal::{InvalidError, Refusal};
 use crate::row::{Credential, Fault, Guard, Read as _, Rows, Run, Session};
-use crate::scope::{RunId, SessionOwner};
+use crate::scope::RunId;
 
 const DAY: DurationNs = DurationNs::from_secs(24 * 3600);
 

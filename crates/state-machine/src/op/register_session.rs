@@ -19,6 +19,7 @@ use crate::command::Register;
 use crate::event::Event;
 use crate::guard::applicable_guards::{GuardPath, named_branches};
 use crate::owner::Owner;
+use crate::principal::SessionOwner;
 use crate::row::guard::{DEFAULT_MAX_AGENT_SESSIONS, DEFAULT_MAX_ORGANIZATION_SESSIONS};
 use crate::row::key::session_index_range;
 use crate::row::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
@@ -30,7 +31,7 @@ use crate::row::{
     Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Run, Session,
     SessionStatus, StoredReply, Timer,
 };
-use crate::scope::{GuardScope, RunId, Scope, ScopeId, SessionOwner};
+use crate::scope::{GuardScope, RunId, Scope, ScopeId};
 use crate::session_lookup;
 use crate::step::counters_and_breaker::trip;
 use crate::step::{balances, run_limits, runs, session};

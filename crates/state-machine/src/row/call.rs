@@ -67,7 +67,7 @@ haltgate_decision::stored! {
         17 conversation: Option<u64>,
         /// The charge for a model request that was denied after it had been sent.
         18 denied_cost: Option<NanoUsd>,
-        /// What the call was attributed to when it got its verdict.
+        /// The call's attribution at the time of its verdict.
         19 attribution: Option<Box<CallAttribution>>,
     }
 

@@ -19,9 +19,10 @@ use std::collections::BTreeSet;
 
 use haltgate_decision::{Digest, DurationNs, Labels, NanoUsd, SessionId, SessionKey, Timestamp};
 
+use crate::principal::SessionOwner;
 use crate::row::counters::Counters;
 use crate::row::session::{Pause, Session, SessionStatus, Trip};
-use crate::scope::{RunId, SessionOwner};
+use crate::scope::RunId;
 
 /// How long a run without stops or labels is remembered after its session has ended. During this
 /// time, an operator can still stop the run through the ID of that session.

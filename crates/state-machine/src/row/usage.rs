@@ -30,7 +30,7 @@ pub const OTHER: &str = "(other)";
 /// The number of agents of one organization that are counted separately on one day.
 pub const AGENTS_MAX: u32 = 1_000;
 /// The corresponding number of combinations for the team, the user and each tag.
-pub const COMBINATIONS_MAX: u32 = 5_000;
+pub const USAGE_COMBINATIONS_MAX: u32 = 5_000;
 /// The number of attributes of one organization that have a quota on one day.
 const QUOTAS_MAX: usize = 64;
 /// The number of bits with which the variety of an attribute's values is estimated.
@@ -115,7 +115,7 @@ haltgate_decision::stored! {
     pub struct UsageAgents {
         /// The start of the last day on which the organization had any usage.
         0 day: Timestamp,
-        /// What each attribute has used of its quota on that day.
+        /// The use of each attribute's quota on that day.
         1 quotas: BTreeMap<Attribute, UsageQuota>,
     }
 
@@ -236,7 +236,7 @@ impl UsageAgents {
         let max = if *attribute == Attribute::Agent {
             AGENTS_MAX
         } else {
-            COMBINATIONS_MAX
+            USAGE_COMBINATIONS_MAX
         };
         let Some(quota) = self.quota(attribute).filter(|quota| quota.used < max) else {
             return false;
@@ -290,7 +290,11 @@ impl UsageTotals {
     /// Adds other totals to these.
     pub fn add(&mut self, other: &Self) {
         *self = Self {
-            cost: self.cost.saturating_add(other.cost),
+            // A saturated sum has dropped charges, so a refund must not lower it.
+            cost: match self.cost.max(other.cost) == NanoUsd::MAX {
+                true => NanoUsd::MAX,
+                false => self.cost.saturating_add(other.cost),
+            },
             adjusted: self.adjusted.saturating_add(other.adjusted),
             estimated: self.estimated.saturating_add(other.estimated),
             fallback: self.fallback.saturating_add(other.fallback),

@@ -6,7 +6,7 @@ use haltgate_decision::{Attribution, CredentialId, Digest, DurationNs, SessionId
 use haltgate_state_machine::command::{IssueCredential, PreExec, Register};
 use haltgate_state_machine::query::{self, UsageFilter};
 use haltgate_state_machine::row::credential::LAST_USE_INTERVAL;
-use haltgate_state_machine::row::usage::COMBINATIONS_MAX;
+use haltgate_state_machine::row::usage::USAGE_COMBINATIONS_MAX;
 use haltgate_state_machine::{Command, Guard, Reply, Scope};
 
 use super::fixture::{World, register, request, root};
@@ -105,7 +105,7 @@ fn settlement_has_the_tags_of_its_verdict() {
 fn tag_with_many_values_leaves_the_other_totals_exact() {
     let mut world = World::with_guard(Guard::default());
     world.session = open(&mut world, registration("user=ada", "user=ada")).unwrap();
-    let calls = u64::from(COMBINATIONS_MAX) + 100;
+    let calls = u64::from(USAGE_COMBINATIONS_MAX) + 100;
     for number in 1..=calls {
         // The second cost center first appears when the customers have used up their quota.
         let credential = format!("user=ada,tag:center={},tag:customer={number}", number / calls);
