@@ -111,16 +111,13 @@ async fn daily_period_closes_once_despite_failover_and_clock_skew() {
     let (allowed_before_midnight, denied) = send_concurrently(calls).await;
     assert_eq!(allowed_before_midnight.len(), 10);
 
-    // Each denial must name the budget and the time until it resets. Retry each denied call across
+    // Each denial must name the budget and the time when it resets. Retry each denied call across
     // midnight.
     let midnight_ns = i64::try_from(midnight.as_nanos()).unwrap();
     let mut retries = JoinSet::new();
     for (call, response) in denied {
         assert_eq!(response.blocked_by_scope, "org/acme/budget/daily");
-        assert_eq!(
-            response.retry_after_ms,
-            midnight_ns.abs_diff(response.daemon_time_ns).div_ceil(1_000_000)
-        );
+        assert_eq!(response.balance.unwrap().resets_at_ns, midnight_ns);
         let client = agent(&cluster);
         retries.spawn(async move {
             // Sleep until one second before the budget's day ends. There is no event to wait for.
@@ -243,7 +240,7 @@ async fn budget_alert_is_raised_once_across_failovers() {
     );
     let data = &cluster.wait_for("the alert", || find_message("budget.alert"))["data"];
     assert_eq!(data["budget"], "org/acme/budget/all");
-    assert_eq!(data["percent"], 80);
+    assert_eq!(data["alerts"][0]["reason"], "80%");
     std::fs::remove_file(&inbox).unwrap();
 }
 
@@ -420,6 +417,10 @@ async fn cli_keeps_options_and_warns_about_weak_budgets() {
         ["6.00 USD/month", "9.00", "0.10"]
     );
     assert_eq!(shown["alerts"][0], 80);
+    run("set teams 5/day --org acme", 0);
+    assert!(run("set teams 6", 0).contains("changed org/acme/budget/teams: 6.00 USD/day"));
+    run("set teams 5/day --org globex", 0);
+    assert!(run("set teams 7", 2).contains("--all-orgs"));
     // A command for one organization must not change the total of all organizations.
     assert!(run("add company 1 --org acme", 1).contains("that you mean: budget/company"));
 }

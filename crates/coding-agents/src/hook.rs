@@ -240,11 +240,8 @@ impl HookCall<'_> {
         };
         self.connection.announce(&Announcement::Denial {
             tool: self.input.event.tool_name.clone(),
-            reason: haltgate_proxy::Totals::counted_reason(
-                &decision.reason,
-                decision.reason_class == "temporary",
-            )
-            .to_owned(),
+            reason: haltgate_proxy::counted_reason(&decision.reason, decision.reason_class == "temporary")
+                .to_owned(),
         });
         Ok(if hook::stops_turn(&decision) {
             let notice = format!("{}{}", hook::stop_reason(&decision), self.resume_hint(&decision));

@@ -127,6 +127,16 @@ impl Failure {
     }
 }
 
+/// Returns the reason under which a denial is counted. A budget per minute counts as a rate
+/// limit, so that the run is not taken to be out of budget.
+pub fn counted_reason(reason: &str, is_temporary: bool) -> &str {
+    if is_temporary && reason == "budget_exceeded" {
+        "rate_exceeded"
+    } else {
+        reason
+    }
+}
+
 impl From<Status> for Failure {
     fn from(error: Status) -> Self {
         let detail = haltgate_client::error_detail(&error).unwrap_or_default();

@@ -26,6 +26,7 @@ mod telemetry;
 
 pub use cluster::sessions::{Delegation, SingleRun};
 pub use config::{Config, Secret, StartError, TlsFiles, Traces, Upstream, is_request_pattern};
+pub use failure::counted_reason;
 pub use interception::is_intercepted;
 pub use server::{HttpsProxy, Proxy};
 pub use telemetry::totals::{ModelTotals, Totals, TotalsHandle};

@@ -35,7 +35,7 @@ use crate::cluster::interrupts::{self, Interrupts};
 use crate::cluster::sessions::Session;
 use crate::cluster::tool_calls::{AllowedCall, RESULTS_MAX, ToolCalls};
 use crate::cluster::verdicts;
-use crate::failure::Failure;
+use crate::failure::{Failure, counted_reason};
 use crate::http::credential::Signature;
 use crate::http::forwarder::{Forwarder, PendingBody};
 use crate::http::inbound::{Caller, RequestBody};
@@ -43,7 +43,6 @@ use crate::http::reply::Reply;
 use crate::http::target::Target;
 use crate::state::State;
 use crate::telemetry::spans::Span;
-use crate::telemetry::totals::Totals;
 
 /// The interval between keep-alives while the proxy holds back a tool call.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -282,7 +281,7 @@ impl<'a> ModelCall<'a> {
             {
                 state.totals.record_denial(
                     &request.model,
-                    Totals::counted_reason(&failure.code, failure.retry_after.is_some()),
+                    counted_reason(&failure.code, failure.retry_after.is_some()),
                 );
                 self.is_denied = true;
             }

@@ -1,11 +1,13 @@
 //! Arguments of `budget`.
 
+mod channel;
+
 use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 
-use super::channel::ChannelCommand;
+pub use self::channel::{ChannelChange, ChannelCommand, NamedChannel, SetChannel};
 use super::prices::Prices;
 use super::{OwnerArgs, RemoteArgs, parse_duration};
 
@@ -25,8 +27,8 @@ pub enum BudgetCommand {
 pub enum Budget {
     /// Create a budget, or change it.
     ///
-    /// Every budget that matches a call applies. A change keeps what was spent, and the options
-    /// that you do not give.
+    /// Every budget that matches a call applies. A change keeps the spend and the options that you
+    /// do not give. If only one organization has a budget with this name, `--org` is optional.
     #[command(after_help = examples![
         "haltgate budget set company 20000/month --alert 50,80",
         "haltgate budget set developers 10/day --each user",

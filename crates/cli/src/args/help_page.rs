@@ -163,8 +163,10 @@ pub mod tests {
     #[test]
     fn one_idea_has_one_name() {
         for (path, command) in all_commands(&command()) {
+            // `budget add` adds an amount, and is not another name for `set`.
             assert!(
-                !["add", "put", "get", "remove"].contains(&command.get_name()),
+                path == "haltgate budget add"
+                    || !["add", "put", "get", "remove"].contains(&command.get_name()),
                 "{path}"
             );
             assert_eq!(command.get_all_aliases().next(), None, "{path}");

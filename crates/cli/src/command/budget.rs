@@ -58,8 +58,8 @@ async fn set(args: SetBudget, output: Output) -> Result<(), CliError> {
     let settings = settings(&args)?;
     parse_settings(&settings).map_err(CliError::usage)?;
     let BudgetChange { budget, reason } = args.change;
-    let (remote, id) = (budget.remote.connect()?, names::id(&budget)?);
-    let is_new = names::get(&remote, &id).await?.is_none();
+    let remote = budget.remote.connect()?;
+    let (id, is_new) = names::find_or_new(&remote, &budget).await?;
     let request = admin::BudgetsSetRequest {
         request_id: request_id(),
         budget: id,

@@ -23,8 +23,7 @@ use crate::cluster::interrupts::Interrupts;
 use crate::cluster::reports::Reporter;
 use crate::cluster::sessions::Session;
 use crate::cluster::verdicts;
-use crate::failure::Failure;
-use crate::telemetry::totals::Totals;
+use crate::failure::{Failure, counted_reason};
 
 /// The proxy remembers at most twice this number of keys. A call has up to three.
 const GENERATION_SIZE: usize = 49_152;
@@ -318,8 +317,7 @@ fn deny_or_cut(call: &ToolCall, denied: Denial, verdict: &sp::PreExecResponse) -
     if denied.class == sp::ReasonClass::Stopped {
         return Err(Failure::denied(verdict));
     }
-    let reason =
-        Totals::counted_reason(&denied.reason, denied.class == sp::ReasonClass::Temporary).to_owned();
+    let reason = counted_reason(&denied.reason, denied.class == sp::ReasonClass::Temporary).to_owned();
     Ok(Checked {
         reason,
         ..denial(call, denied.reason, &denied.message)

@@ -131,18 +131,6 @@ impl TotalsHandle {
     }
 }
 
-impl Totals {
-    /// Returns the reason under which a denial is counted. A budget per minute counts as a rate
-    /// limit, so that the run is not taken to be out of budget.
-    pub fn counted_reason(reason: &str, is_temporary: bool) -> &str {
-        if is_temporary && reason == "budget_exceeded" {
-            "rate_exceeded"
-        } else {
-            reason
-        }
-    }
-}
-
 fn insert(names: &mut BTreeSet<String>, name: &str) {
     if !names.contains(name) {
         names.insert(truncate(if names.len() < ROWS_MAX { name } else { OTHER }));

@@ -190,7 +190,7 @@ async fn invalid_amounts_are_rejected_without_changing_state() {
             assert_eq!(RpcError::from_status(&status).code, Code::InvalidRequest);
         }
     }
-    for amount in ["", "0", "-6", "NaN", "9223372036"] {
+    for amount in ["", "inf", "--1", "NaN", "1e308"] {
         let add = admin::BudgetsAddRequest {
             request_id: "add".to_owned(),
             budget: "org/acme/budget/total".to_owned(),

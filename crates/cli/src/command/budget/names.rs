@@ -15,7 +15,7 @@ use crate::lookup::{self, Among};
 /// The most budgets that an error suggests.
 const SUGGESTIONS_MAX: usize = 5;
 
-/// What a command does to a budget. This limits which other budget of that name it may use.
+/// The purpose of a lookup. It determines whether [`find`] may use another budget with that name.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     Read,
@@ -24,7 +24,7 @@ pub enum Purpose {
 }
 
 /// Returns the ID that the name, `--org` and `--owner` specify.
-pub fn id(args: &NamedBudget) -> Result<String, CliError> {
+fn id(args: &NamedBudget) -> Result<String, CliError> {
     if args.name.contains('/') {
         return Ok(args.name.clone());
     }
@@ -111,7 +111,30 @@ pub async fn find(
     Err(CliError::failure(format!("NOT_FOUND: {id} does not exist")).with_hint(hint))
 }
 
-pub async fn get(remote: &Remote, id: &str) -> Result<Option<admin::Budget>, CliError> {
+/// Returns the ID for `budget set`, and whether that budget is new. If an organization has a budget
+/// with this name, a forgotten `--org` must not create one that limits all organizations.
+pub async fn find_or_new(remote: &Remote, args: &NamedBudget) -> Result<(String, bool), CliError> {
+    let id = id(args)?;
+    let is_new = get(remote, &id).await?.is_none();
+    if !is_new || args.selection.all_orgs || id != format!("budget/{}", args.name) {
+        return Ok((id, is_new));
+    }
+    let mut others = list(remote, None).await?;
+    others.retain(|other| other.name == args.name);
+    match others.as_slice() {
+        [] => Ok((id, true)),
+        [only] if only.owner == Owner::Cluster.as_str() => Ok((only.id.clone(), false)),
+        [first, ..] => Err(CliError::usage(format!(
+            "the name {} is ambiguous, because {} exists",
+            args.name, first.id
+        ))
+        .with_hint(
+            "select an organization with --org, or add --all-orgs for a budget that covers all of them",
+        )),
+    }
+}
+
+async fn get(remote: &Remote, id: &str) -> Result<Option<admin::Budget>, CliError> {
     let request = admin::BudgetsGetRequest {
         budget: id.to_owned(),
         page_size: 1,
