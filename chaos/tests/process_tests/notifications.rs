@@ -73,7 +73,12 @@ fn new_leader_resends_unrecorded_notification() {
             request_id: haltgate_client::request_id(),
             ..sp::PreExecRequest::default()
         };
-        let response = cluster.client_on(other, "agent").pre_exec(call).await.unwrap();
+        let response = cluster
+            .client_on(other, "agent")
+            .timeout(WAIT_TIMEOUT)
+            .pre_exec(call)
+            .await
+            .unwrap();
         assert_eq!(response.verdict(), sp::Verdict::Hitl);
     });
     cluster.wait_for("the leader to exit", || cluster.has_exited(leader).then_some(()));

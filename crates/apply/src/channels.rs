@@ -1,61 +1,21 @@
-//! The `[channels.NAME]` tables.
+//! Compares the channels of a file with those of a cluster.
 //!
 //! A file names the environment variables that contain a channel's secrets, and a cluster never
 //! returns them. Only the cluster can therefore tell whether a channel differs. Before planning,
 //! the caller sends a dry run for each [`unresolved`] channel.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use haltgate_decision::BudgetName;
 use haltgate_state_machine::GuardScope;
-use haltgate_state_machine::row::channel::{ChannelEvent, ChannelId};
+use haltgate_state_machine::row::channel::ChannelId;
 use haltgate_wire::ValidationError;
-use haltgate_wire::admin::channel::{parse_events, parse_format, parse_id};
+use haltgate_wire::admin::channel::parse_id;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
-use serde::{Deserialize, Serialize};
 
+pub use crate::channel_table::Channel;
+use crate::channel_table::{ChannelTable, Channels, Summary};
 use crate::state::{State, field_path, invalid, invalid_at};
-
-pub(crate) type Channels = BTreeMap<String, Channel>;
-
-/// A channel in a file or in a cluster.
-#[derive(Debug, Clone)]
-pub struct Channel {
-    pub(crate) id: ChannelId,
-    pub(crate) table: ChannelTable,
-    /// The channel as the cluster shows it after `write`.
-    message: admin::Channel,
-    /// The request to send, if the declared channel differs from the stored one.
-    pub(crate) write: Option<Box<admin::ChannelsSetRequest>>,
-}
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, expecting = "a table")]
-pub(crate) struct ChannelTable {
-    #[serde(skip_serializing)]
-    url_env: Option<String>,
-    #[serde(skip_serializing)]
-    secret_env: Option<String>,
-    #[serde(skip_serializing)]
-    format: Option<String>,
-    #[serde(default = "all_events")]
-    events: BTreeSet<String>,
-}
-
-fn all_events() -> BTreeSet<String> {
-    ChannelEvent::ALL.iter().map(ToString::to_string).collect()
-}
-
-/// What a diff shows of a channel.
-#[derive(PartialEq, Serialize)]
-pub(crate) struct Summary<'a> {
-    origin: &'a str,
-    format: &'a str,
-    signed: bool,
-    events: &'a [String],
-    #[serde(skip_serializing_if = "Option::is_none")]
-    url_env: Option<&'a String>,
-}
 
 /// Validates the channel tables of a scope.
 pub(crate) fn parse(
@@ -88,33 +48,6 @@ pub(crate) fn parse(
     Ok(channels)
 }
 
-impl ChannelTable {
-    fn check(&self) -> Result<(), ValidationError> {
-        if parse_events(&self.events)?.is_empty() {
-            return Err(ValidationError::new("events", "must not be empty"));
-        }
-        self.format.as_deref().map(parse_format).transpose()?;
-        if self.url_env.is_none() && (self.secret_env.is_some() || self.format.is_some()) {
-            return Err(ValidationError::new(
-                "url_env",
-                "is required with `secret_env` or `format`",
-            ));
-        }
-        let is_variable = |name: &str| {
-            !name.starts_with("whsec_") && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
-        };
-        for (field, name) in [("url_env", &self.url_env), ("secret_env", &self.secret_env)] {
-            if !name.as_deref().is_none_or(is_variable) {
-                return Err(ValidationError::new(
-                    field,
-                    "must be the name of an environment variable, not its value",
-                ));
-            }
-        }
-        Ok(())
-    }
-}
-
 /// Adds the channels that a cluster has listed to its state.
 ///
 /// # Errors
@@ -124,6 +57,7 @@ pub fn add_listed(mut state: State, listed: Vec<admin::Channel>) -> Result<State
         let id = parse_id(&message.id)?;
         let events = message.events.iter().cloned().collect();
         let table = ChannelTable {
+            url: None,
             url_env: None,
             secret_env: None,
             format: None,

@@ -13,7 +13,8 @@ use haltgate_wire::proto::shackle::v1::GuardConfig;
 use serde::{Deserialize, Serialize};
 
 use crate::budget_table::BudgetTable;
-use crate::channels::{self, ChannelTable};
+use crate::channel_table::ChannelTable;
+use crate::channels;
 use crate::guard_order;
 use crate::state::{Settings, State, field_path, guard_rows, invalid, invalid_at};
 use crate::unique_keys::unique_keys;

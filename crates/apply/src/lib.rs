@@ -15,6 +15,7 @@
 
 mod budget_order;
 mod budget_table;
+mod channel_table;
 pub mod channels;
 pub mod diff;
 pub mod file;

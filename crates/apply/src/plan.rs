@@ -19,7 +19,7 @@ use haltgate_wire::ValidationError;
 use haltgate_wire::proto::haltgate::admin::v1::{BudgetSettings, ChannelsSetRequest};
 
 use crate::budget_order;
-use crate::channels::Channels;
+use crate::channel_table::Channels;
 use crate::guard_order::{self, Bundle};
 use crate::state::{Budgets, Settings, State, guard_rows, invalid};
 

@@ -16,7 +16,7 @@ use haltgate_wire::proto::shackle::v1::GuardConfig;
 use haltgate_wire::scope::parse_scope;
 
 use crate::budget_table;
-use crate::channels::Channels;
+use crate::channel_table::Channels;
 
 /// The settings of every scope. What covers all organizations is under [`GuardScope::Default`].
 pub type State = BTreeMap<GuardScope, Settings>;

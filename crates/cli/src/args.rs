@@ -18,7 +18,6 @@ mod arguments;
 mod audit;
 mod budget;
 mod call;
-mod channel;
 mod cluster;
 mod coding_agents;
 mod configuration;
@@ -52,7 +51,6 @@ pub use arguments::*;
 pub use audit::*;
 pub use budget::*;
 pub use call::*;
-pub use channel::*;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 pub use cluster::*;
 pub use coding_agents::*;
@@ -437,7 +435,7 @@ pub struct OwnerArgs {
 
 // The properties of a call, other than its cost, that budgets count.
 #[derive(Debug, Args)]
-pub struct MeterArgs {
+pub struct ModelUsageArgs {
     /// Name of the model that the call uses.
     #[arg(long)]
     pub model: Option<String>,

@@ -25,7 +25,7 @@ haltgate_decision::stored! {
         0 id: ChannelId,
         /// Where the notifications are sent.
         1 destination: Destination,
-        /// What the channel is notified about.
+        /// The events that the channel receives.
         2 events: BTreeSet<ChannelEvent>,
     }
 
