@@ -116,5 +116,5 @@ def test_budget_that_cannot_limit_the_proxy_is_refused(monkeypatch: pytest.Monke
     haltgate.run(max_calls=1)
     for start in haltgate.run, haltgate.init:
         is_cluster = "HALTGATE_URL" in os.environ
-        with pytest.raises(ValueError, match="--budget") if is_cluster else nullcontext():
+        with pytest.raises(ValueError, match="cannot limit model") if is_cluster else nullcontext():
             start(budget_usd=1)

@@ -24,6 +24,12 @@ NOT_ALLOWED = "escalation:tool_not_allowed"
 DELETE_ROOT = "policy:shell.delete_root"
 
 
+@pytest.fixture(autouse=True)
+def _shut_down() -> Iterator[None]:
+    yield
+    haltgate.shutdown()
+
+
 @contextmanager
 def only(*tools: str) -> Iterator[None]:
     with haltgate.run(allowed_tools=tools):

@@ -50,7 +50,7 @@ def test_balances_equal_their_charges_after_a_leader_failure() -> None:
         run = {"session_key": f"run-{client}"}
         for number in range(CALLS):
             tool, customer = draw.choice(["search", "fetch"]), f"c{draw.randrange(5)}"
-            call = {"tool": tool, "params": {"page": number}, "estimated_cost": "0.01"}
+            call = {"tool": tool, "params": {"page": number}, "estimate": "0.01"}
             attribution = {"tags": {"customer": customer}}
             verdict = post(keys[user], "/v1/calls", f"call-{number}", run | call | attribution)
             reasons.append(verdict["reason"])

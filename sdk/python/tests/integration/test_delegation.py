@@ -48,8 +48,9 @@ def read_status(node: DevNode, session: str | None, credential: str) -> int:
 
 
 def balance(admin: ClusterAdmin, session: Session) -> tuple[Decimal | int, Decimal | int]:
+    """Returns what is spent, and what is held or reserved for children."""
     shown = admin.cli("budget", "show", f"session/{session.id}")
-    return Decimal(shown["spent"]), Decimal(shown["held"])
+    return Decimal(shown["spent"]), Decimal(shown["held"]) + Decimal(shown["reserved"])
 
 
 def test_concurrent_tree_spends_exactly_its_budget(dev_node: DevNode, root: Session) -> None:

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -58,6 +59,10 @@ for name, send in senders.items():
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[DevNode]:
+    # A new node can be slow on a busy machine.
+    monkeypatch.setattr(
+        haltgate.Haltgate, "from_env", partial(haltgate.Haltgate.from_env, timeout=60)
+    )
     with DevNode() as node:
         for name, value in ("URL", node.url), ("CA", node.ca), ("API_KEY", node.api_key):
             monkeypatch.setenv(f"HALTGATE_{name}", str(value))
@@ -205,12 +210,13 @@ def test_tags_reach_the_proxy_of_haltgate_run(
 @pytest.mark.parametrize("scope", ["team/data", "user/ada"])
 def test_only_a_sidecar_names_the_team_and_user(cluster: DevNode, scope: str) -> None:
     key = cluster.cli("access", "api-key", "issue", "org/acme/sidecar/web", "--agents=bot")["key"]
-    cluster.cli("kill", "engage", f"org/acme/{scope}", "--reason=test")
     reason = f"run_halted:{scope.partition('/')[0]}"
     with (
         haltgate.Haltgate(cluster.url, api_key=key, ca=cluster.ca) as client,
         client.session(agent="bot", team="data", user="ada") as session,
     ):
+        assert session.ask("read", {}).allowed
+        cluster.cli("kill", "engage", f"org/acme/{scope}", "--reason=test")
         assert session.ask("search", {}).reason == until(lambda: session.halted) == reason
     with (
         haltgate.Haltgate.from_env() as client,
