@@ -168,7 +168,9 @@ def test_certificate_of_the_development_node_replaces_the_admin(developer: User)
     ["ENDPOINTS", "CA", "CERT", "KEY", "URL", "API_KEY", "API_KEY_FILE", "CONTEXT"],
 )
 def test_any_setting_for_another_cluster_prevents_discovery(developer: User, name: str) -> None:
-    result = developer.haltgate("budget", "show", "total", "--org=acme", **{f"HALTGATE_{name}": "/etc/hosts"})
+    result = developer.haltgate(
+        "budget", "show", "total", "--org=acme", **{f"HALTGATE_{name}": "/etc/hosts"}
+    )
     assert result.returncode == 2 and "using the" not in result.stderr, result
 
 

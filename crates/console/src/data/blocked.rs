@@ -14,7 +14,7 @@ pub fn block_table<'a>(blocks: impl IntoIterator<Item = &'a Block>, empty: Marku
     let columns = [
         Column::primary("What"),
         Column::wide("Why"),
-        Column::text("Since"),
+        Column::text("Started"),
         Column::wide("How to lift it"),
     ];
     let rows = blocks.into_iter().map(|block| {
@@ -31,7 +31,11 @@ pub fn block_table<'a>(blocks: impl IntoIterator<Item = &'a Block>, empty: Marku
             },
             html! {
                 @if let Some((label, target)) = action(block) { a href=(target) { (label) } " " }
-                code.note.command { (block.command) }
+                // A live update identifies an open section by its title, so each title is unique.
+                details {
+                    summary { "Command" span.visually-hidden { " for " (block.scope) " " (block.budget) " " (block.value) } }
+                    code.command { (block.command) }
+                }
             },
         ]
     });

@@ -40,7 +40,7 @@ pub struct Balance {
     limit: Option<i64>,
     spent: i64,
     held: i64,
-    /// What calls can still use. It is negative after an overdraft.
+    /// The amount that calls can still use. It is negative after an overdraft.
     pub available: i64,
 }
 
@@ -95,7 +95,7 @@ pub async fn load(ctx: &PageContext) -> Result<Vec<Balance>, RpcError> {
     Ok(balances)
 }
 
-/// Returns the balances that apply to an agent whatever its team, user and tags are.
+/// Returns the balances that apply to an agent regardless of its team, user and tags.
 pub async fn for_agent(ctx: &PageContext, organization: &str, agent: &str) -> Result<Vec<Balance>, RpcError> {
     let mut balances = Vec::new();
     for budget in list(ctx, organization).await? {

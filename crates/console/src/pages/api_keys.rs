@@ -88,7 +88,6 @@ async fn page(ctx: &PageContext, query: &QueryParams, notice: Option<Notice>) ->
         let columns = [
             Column::primary("Key"),
             Column::text("Acts as"),
-            Column::text("Team and user"),
             Column::text("Issued"),
             Column::number("Last used"),
             Column::number("Expires"),
@@ -113,7 +112,7 @@ async fn page(ctx: &PageContext, query: &QueryParams, notice: Option<Notice>) ->
     ctx.page("API keys", Refresh::Never, notice, body)
 }
 
-fn row(ctx: &PageContext, key: &admin::Credential) -> [Cell; 7] {
+fn row(ctx: &PageContext, key: &admin::Credential) -> [Cell; 6] {
     let revoke_fields = html! {
         (hidden("key", &key.key_id))
         (required_field("Reason", "reason", "", "For the audit log"))
@@ -123,9 +122,7 @@ fn row(ctx: &PageContext, key: &admin::Credential) -> [Cell; 7] {
         (identity(&key.identity))
         @if !key.agents.is_empty() { span.note { "For the agents " (key.agents.join(", ")) } }
         @if key.shared_sessions { span.note { "May open shared sessions" } }
-    };
-    let attribution = html! {
-        (key.team)
+        @if !key.team.is_empty() { " " span.note { "Team " (key.team) } }
         @for note in [&key.user, &tags(&key.tags)] { @if !note.is_empty() { " " span.note { (note) } } }
     };
     let last_used = html! { (relative_time(key.last_used_at_ns)) @if key.last_used_at_ns == 0 { span.quiet { "never" } } };
@@ -138,7 +135,6 @@ fn row(ctx: &PageContext, key: &admin::Credential) -> [Cell; 7] {
             html! { b { (key.label) } " " code.note { (key.key_id) } },
         ),
         Cell::text(&key.identity, holder),
-        Cell::text(&format!("{} {}", key.team, key.user), attribution),
         Cell::number(
             key.issued_at_ns,
             html! { (relative_time(key.issued_at_ns)) " " span.note { "by " (identity(&key.issued_by)) } },

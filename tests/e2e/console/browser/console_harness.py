@@ -37,7 +37,9 @@ AXE = os.environ.get("AXE", "")
 DESKTOP, PHONE = (1280, 800), (360, 740)
 # A guard (a set of rules) under which every call needs approval. A waiting call does not block the
 # rest of its session, and calls may repeat.
-ALWAYS_REQUIRE_APPROVAL = 'approvals.hitl_mode = "always"\napprovals.pause_scope = "call"\nmax_repeat_calls = 0\n'
+ALWAYS_REQUIRE_APPROVAL = (
+    'approvals.hitl_mode = "always"\napprovals.pause_scope = "call"\nmax_repeat_calls = 0\n'
+)
 BUILD_DIRECTORY = tempfile.TemporaryDirectory()
 
 

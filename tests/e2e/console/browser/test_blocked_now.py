@@ -31,7 +31,9 @@ def test_each_block_is_listed_with_a_command_that_lifts_it(signed_in: OpenPage) 
         assert "acme" not in cluster.shell("haltgate status", stranger).stdout
         page.goto(f"{cluster.url}/console")
         expect(page.get_by_role("region", name="Blocked now")).to_contain_text(title)
-        command = re.sub("|".join(PLACEHOLDERS), lambda word: PLACEHOLDERS[word[0]], block["command"])
+        command = re.sub(
+            "|".join(PLACEHOLDERS), lambda word: PLACEHOLDERS[word[0]], block["command"]
+        )
         result = cluster.shell(command)
         assert cluster.cli("status", user="operator")["blocked"] == [], result
         return block
@@ -54,14 +56,21 @@ def test_each_block_is_listed_with_a_command_that_lifts_it(signed_in: OpenPage) 
         cluster.cli("kill", "engage", f"session/{session}", "--reason=runaway")
         lift("halt", f"{AGENT}/run/job", "runaway")
 
-        for name, amount, each in [("daily", "1/day", "agent"), ("prepaid", "1", "org")]:
+        for name, amount, each, value in [
+            ("daily", "3/day", "agent", "bot-1"),
+            ("prepaid", "3", "org", "acme"),
+        ]:
             cluster.cli("budget", "set", name, amount, f"--each={each}", "--all-orgs")
+            cluster.cli(
+                "budget", "adjust", f"budget/{name}", value, "2", "--org=acme", "--reason=x"
+            )
             assert call("job", estimate="2.00")["reason"] == "budget_exceeded"
             lift("budget_exhausted", "org/acme", "a call needed 2.00")
             assert call("job", estimate="2.00")["verdict"] == "ALLOW"
             cluster.cli("budget", "delete", name, "--all-orgs")
 
-        cluster.put_guard("budget_usd = 1.0")
+        cluster.put_guard("budget_usd = 3.0")
+        cluster.cli("budget", "adjust", f"session/{call('small')['session']}", "2", "--reason=x")
         assert call("small", estimate="2.00")["verdict"] == "DENY"
         lift("budget_exhausted", f"{AGENT}/run/small", "small")
         assert call("small", estimate="2.00")["verdict"] == "ALLOW"

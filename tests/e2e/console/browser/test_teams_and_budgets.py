@@ -69,11 +69,16 @@ def test_budget_is_created_overridden_changed_and_deleted(company: Company, page
     expect(page.get_by_role("alert")).to_contain_text("team, user")
     assert submit(page, *create, {each: "user"}) == 200
     assert submit(page, *create, fields | {"Amount": "999"}) == 400
+    page.get_by_role("link", name="people").click()
+    spend = {"Value of user": "ada", "Amount": "1", **reason}
+    assert submit(page, "Change one balance", "Adjust the spend", spend) == 200
     assert company.call("ada", "2") == "budget_exceeded"
 
     page.goto(f"{company.url}/console")
     page.get_by_role("link", name="Open the budget").click()
-    assert submit(page, "Change one balance", "Override the limit", {"Amount": "5", **reason}) == 200
+    assert (
+        submit(page, "Change one balance", "Override the limit", {"Amount": "5", **reason}) == 200
+    )
     assert company.call("ada", "2") == "within_thresholds"
     assert company.call("bob", "2") == "budget_exceeded"
     assert press(page, "Remove") == 200
