@@ -53,7 +53,7 @@ def test_doctor_reports_each_fault_until_it_is_fixed(tmp_path: Path) -> None:
         )
 
         cluster.pending_call_url("pay")
-        assert "restart" in wait_for_finding(cluster, "channel pager has not accepted")
+        assert "budget channel set" in wait_for_finding(cluster, "channel pager has not accepted")
         (tmp_path / "fixed").touch()
 
         cluster.put_guard('mode = "observe"')
