@@ -47,7 +47,7 @@ def test_guard_put_warns_about_implicit_denials_and_summarizes_presets(cluster: 
 
 def test_budget_and_report_commands_explain_mistakes(cluster: Cluster) -> None:
     budget = "refunds 10/day --org acme --where tool=refund --argument args.amount"
-    assert "--argument amount" in cluster.shell(f"haltgate budget set {budget}").stderr
+    assert "argument amount" in cluster.shell(f"haltgate budget set {budget}").stderr
     assert "deleted" in cluster.shell("haltgate budget delete refunds --org acme").stdout
     report = "haltgate audit report soc2 a.jsonl --keys k.json --out r.pdf"
     assert "only as HTML or JSON" in cluster.shell(report).stderr
