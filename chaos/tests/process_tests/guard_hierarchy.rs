@@ -80,8 +80,8 @@ async fn guard_tree_shares_root_budget_and_halt() {
         100 * CENT_IN_NANOS,
         "the agents should spend exactly one dollar"
     );
-    let account = cluster.cli_json("operator", &["budget", "show", "org/acme/guard/root"]);
-    assert_eq!(account["available"], "0.00", "{account}");
+    let balance = cluster.cli_json("operator", &["budget", "show", "org/acme/guard/root"]);
+    assert_eq!(balance["available"], "0.00", "{balance}");
 
     // With more budget, all agents are allowed again. After the root is halted, every node denies
     // them.

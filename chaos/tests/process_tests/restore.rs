@@ -67,8 +67,8 @@ async fn call(cluster: &Cluster) -> (sp::PreExecRequest, sp::PreExecResponse) {
 /// Returns the amount that `acme` has spent and the amount that is reserved for its unfinished
 /// calls, in nanodollars.
 fn spent_and_held(cluster: &Cluster) -> [Value; 2] {
-    let account = cluster.cli_json("admin", &["budget", "show", "org/acme/budget/total"]);
-    ["spent_nanos", "held_nanos"].map(|name| account[name].clone())
+    let balance = cluster.cli_json("admin", &["budget", "show", "org/acme/budget/total"]);
+    ["spent_nanos", "held_nanos"].map(|name| balance[name].clone())
 }
 
 fn run_json(cluster: &Cluster, line: &str) -> Value {

@@ -50,9 +50,9 @@ haltgate_decision::stored! {
         10 verdict: Option<Verdict>,
         /// The SP/1.0 code for a DENY verdict, and `Unspecified` otherwise.
         11 deny_reason: DenyReason,
-        /// The amount that was available in the session's account before this entry.
+        /// The amount that was available in the session's balance before this entry.
         12 budget_before: NanoUsd,
-        /// The amount that was available in the session's account after this entry.
+        /// The amount that was available in the session's balance after this entry.
         13 budget_after: NanoUsd,
         /// The operator, approver or node that acted, or empty if an agent's call caused the entry.
         14 operator_id: String,

@@ -230,7 +230,7 @@ haltgate_decision::stored! {
         5 sources: Vec<String>,
     }
 
-    /// An operator's change to the amount that an account has spent.
+    /// An operator's change to the spend of a balance.
     #[derive(Default)]
     pub struct Adjustment {
         /// The amount that was added. It is negative for a refund.

@@ -28,7 +28,7 @@ use crate::verdict::HaltScope;
 macro_rules! fact_table {
     ($callback:ident) => {
         $callback! {
-            /// R5, R5b, R8, X: the account's balance, or `None` if there is no account.
+            /// R5, R5b, R8, X: the session's own balance, or `None` if it has none.
             0 budget: Option<BudgetFacts>, simulated = true;
             /// R5b: the estimated cost of the call.
             1 estimate: NanoUsd, simulated = true;
@@ -90,12 +90,12 @@ macro_rules! fact_table {
             25 call_limit_exceeded: bool, simulated = true;
             /// P3: the guard requires the arguments, but the request does not contain them.
             26 params_missing: bool, simulated = true;
-            /// Q1: the first enforcing account between the session and its organization that cannot
+            /// Q1: the first enforced balance between the session and its organization that cannot
             /// cover the call.
             27 ancestor_denied: Option<&'a str>, simulated = true;
-            /// Q1: the first account that cannot cover the call and whose guard is in observe mode.
+            /// Q1: the first balance that cannot cover the call and whose guard is in observe mode.
             28 ancestor_observed: Option<&'a str>, simulated = true;
-            /// Q2: the organization's account cannot cover the call.
+            /// Q2: the call is unfunded, or the organization's balance cannot cover it.
             29 organization_exceeded: bool, simulated = true;
             /// Q3: the session has timed out.
             30 timed_out: bool, simulated = true;
@@ -177,10 +177,10 @@ crate::stored! {
         3 Stale,
     }
 
-    /// The balance of the session's account, or of the account that `budget_scope` selects.
+    /// The session's balance, or the balance that `budget_scope` selects.
     #[derive(Copy)]
     pub struct BudgetFacts {
-        /// The account's limit.
+        /// The balance's limit.
         0 initial: NanoUsd,
         /// The limit minus the amounts that are spent or reserved for running calls. It can be
         /// negative.

@@ -111,8 +111,8 @@ fn keeps_plain_rules(call: &PastCall<'_>) -> bool {
         && old.all(|rule| !rule.applies_to(&call.command.tool) || new.clone().any(|other| other == rule))
 }
 
-/// Updates the amount that the call reserves, and the results of checking its accounts. An entry
-/// has the balance of only the session's own account.
+/// Updates the amount that the call reserves, and the results of checking its balances. An entry
+/// records only the session's own balance.
 fn update_budgets(facts: &mut Facts<'_>, call: &PastCall<'_>, evaluation: &RuleEvaluation, is_strict: bool) {
     let (paths, command, recorded) = (call.paths, &call.command, &call.inputs.enforced);
     let rules = cost_rules(&paths.new, &command.tool);
@@ -133,10 +133,10 @@ fn update_budgets(facts: &mut Facts<'_>, call: &PastCall<'_>, evaluation: &RuleE
         .is_some_and(|max| facts.estimate > max);
 
     let [old_tokens, tokens] = [&paths.old, &paths.new].map(|path| path.expected_tokens(command.tokens));
-    let has_other_account = !paths.have_same(|path| path.effective().budget_scope);
-    let modes = || enforced_accounts(&paths.old).zip(enforced_accounts(&paths.new));
+    let has_other_balance = !paths.have_same(|path| path.effective().budget_scope);
+    let modes = || enforced_balances(&paths.old).zip(enforced_balances(&paths.new));
     if is_strict {
-        // The enforced facts omit the balance of an account that was only observed.
+        // The enforced facts omit a balance that was only observed.
         if modes().any(|(old, new)| new && !old) {
             facts.budget =
                 facts
@@ -146,10 +146,10 @@ fn update_budgets(facts: &mut Facts<'_>, call: &PastCall<'_>, evaluation: &RuleE
                 || facts.budget.is_none() && call.entry.budget_before != NanoUsd::ZERO;
         }
         facts.organization_exceeded |=
-            has_other_account || facts.estimate > recorded.estimate || tokens > old_tokens;
+            has_other_balance || facts.estimate > recorded.estimate || tokens > old_tokens;
         return;
     }
-    if has_other_account || modes().any(|(old, new)| old && !new) {
+    if has_other_balance || modes().any(|(old, new)| old && !new) {
         (facts.budget, facts.limit_shortfall, facts.ancestor_denied) = (None, None, None);
         facts.invalid_amount = None;
     }
@@ -163,9 +163,9 @@ fn update_budgets(facts: &mut Facts<'_>, call: &PastCall<'_>, evaluation: &RuleE
     }
 }
 
-/// Returns whether a guard enforces each of these accounts: the session's, the agent's, and those
+/// Returns whether a guard enforces each of these balances: the session's, the agent's, and those
 /// of the named guards.
-fn enforced_accounts(path: &GuardPath) -> impl Iterator<Item = bool> {
+fn enforced_balances(path: &GuardPath) -> impl Iterator<Item = bool> {
     let own = [BudgetScope::Session, BudgetScope::Agent]
         .map(|scope| matches!(path.budget(scope), Some((_, Mode::Enforce))));
     own.into_iter()

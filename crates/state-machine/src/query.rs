@@ -146,7 +146,7 @@ impl fmt::Display for SessionCursor {
     }
 }
 
-/// A position in a list of halts, accounts or guards.
+/// A position in a list of halts or guards.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ScopeCursor {
     /// A position at a scope.
@@ -254,7 +254,7 @@ pub fn revoked<R: Rows>(
     Ok(list.listed())
 }
 
-/// Returns whether a scope has any session, run, account or guard. A command with a misspelled
+/// Returns whether a scope has any session, run, budget or guard. A command with a misspelled
 /// scope succeeds like any other, so the API uses this to warn the user.
 pub fn exists<R: Rows>(rows: &R, scope: &Scope) -> Result<bool, Fault> {
     let (organization, agent) = match scope {

@@ -14,6 +14,7 @@ use crate::budget::matching::CallAttributes;
 use crate::budget::session_balances::{caller_balances, scope_balances};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::unresolved::check_allowed_call;
+use crate::row::balance::BalanceStatus;
 use crate::row::budget::Unit;
 use crate::row::{Call, Fault, Hold, Phase, Read as _, Record, Rows, Run, Session, SessionStatus, Trip};
 use crate::scope::ScopeId;
@@ -204,6 +205,11 @@ impl StartCheck {
         self.blockers.restrict(self.facts.clone())
     }
 
+    /// Returns the balance of a budget that stops the call.
+    pub fn blocking_balance(&self) -> Option<Box<BalanceStatus>> {
+        self.blockers.budget.clone()
+    }
+
     /// Returns whether the call has been reported or its hold has expired.
     pub fn is_over(&self) -> bool {
         self.facts.nonce_seen
@@ -216,7 +222,7 @@ pub(crate) fn denial(facts: &Facts<'_>) -> Option<Reason> {
     (decision.verdict != Verdict::Allow).then_some(decision.reason)
 }
 
-/// What blocks a call among the balances and guards that its session shares with others.
+/// The shared balances and latched guards that block a call.
 #[derive(Clone, Default)]
 pub(crate) struct Blockers {
     /// The first enforced guard or scope below the organization.
@@ -225,14 +231,16 @@ pub(crate) struct Blockers {
     observed_ancestor: Option<String>,
     /// Whether the organization has no funds.
     pub organization: bool,
-    budget: bool,
+    /// A balance of a budget.
+    budget: Option<Box<BalanceStatus>>,
 }
 
 impl Blockers {
     /// Records that a balance does not cover the call.
     pub fn add_balance(&mut self, view: &BalanceView) {
         match view.scope() {
-            None => self.budget |= view.is_enforced(),
+            None if view.is_enforced() => self.budget = Some(Box::new(view.status())),
+            None => {}
             Some(ScopeId::Organization(_)) => self.organization = true,
             Some(scope) if view.is_enforced() => self.add_ancestor(Self::name(scope), Mode::Enforce),
             Some(scope) => self.add_ancestor(Self::name(scope), Mode::Observe),
@@ -260,13 +268,14 @@ impl Blockers {
             ancestor_denied: self.ancestor.as_deref(),
             ancestor_observed: self.observed_ancestor.as_deref(),
             organization_exceeded: self.organization,
-            budget_exceeded: self.budget,
+            budget_exceeded: self.budget.is_some(),
             ..facts
         }
     }
 }
 
-/// Returns what stops even a call that has its hold: an overdraft of US dollars, or a latched guard.
+/// Returns what stops even a call that has its hold: a latched guard, or a balance of US dollars
+/// that is overdrawn or has an amount of zero.
 fn start_blockers(
     rows: &(impl Rows + ?Sized),
     session: &Record<Session>,
@@ -274,26 +283,27 @@ fn start_blockers(
     hold: Option<&Hold>,
     now: Timestamp,
 ) -> Result<Blockers, Fault> {
+    // A budget can be newer than the hold. Only the hold shows the budgets that depend on the call.
     let mut views = scope_balances(rows, session, path)?;
-    if let Some(hold) = hold {
-        for charge in hold.charges.iter().filter(|charge| charge.counts) {
-            let is_current =
-                |view: &BalanceView| view.budget().is_some() && view.resets_at().is_none_or(|end| now < end);
-            views.extend(BalanceView::load(rows, &charge.balance, now)?.filter(is_current));
-        }
-    } else {
-        views.extend(caller_balances(
-            rows,
-            &CallAttributes::new(session, path, None),
-            now,
-        )?);
-        let depends_on_call = |attribute: &Attribute| {
-            matches!(attribute, Attribute::Tool | Attribute::Model | Attribute::Tag(_))
-        };
-        views.retain(|view| {
-            view.budget()
-                .is_none_or(|budget| !budget.filter.keys().chain(&budget.each).any(depends_on_call))
-        });
+    views.extend(caller_balances(
+        rows,
+        &CallAttributes::new(session, path, None),
+        now,
+    )?);
+    let depends_on_call =
+        |attribute: &Attribute| matches!(attribute, Attribute::Tool | Attribute::Model | Attribute::Tag(_));
+    views.retain(|view| {
+        view.budget()
+            .is_none_or(|budget| !budget.filter.keys().chain(&budget.each).any(depends_on_call))
+    });
+    for charge in hold
+        .iter()
+        .flat_map(|hold| &hold.charges)
+        .filter(|charge| charge.counts)
+    {
+        let is_current =
+            |view: &BalanceView| view.budget().is_some() && view.resets_at().is_none_or(|end| now < end);
+        views.extend(BalanceView::load(rows, &charge.balance, now)?.filter(is_current));
     }
     let mut blockers = Blockers::default();
     // An approver can permit a call to overdraw a session's balance.
@@ -301,7 +311,7 @@ fn start_blockers(
         .iter()
         .filter(|view| view.is_enforced() && !view.is_session() && !view.is_rate_limit())
     {
-        if view.unit() == Unit::Usd && view.row.unused() < 0 {
+        if view.unit() == Unit::Usd && (view.row.unused() < 0 || view.row.amount == 0) {
             blockers.add_balance(view);
         }
     }

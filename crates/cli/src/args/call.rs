@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{DirectoryArgs, MeterArgs, parse_duration, parse_pair};
+use super::{DirectoryArgs, ModelUsageArgs, parse_duration, parse_pair};
 
 #[derive(Debug, Args)]
 pub struct Call {
@@ -36,7 +36,7 @@ pub struct Call {
     #[arg(long, value_name = "USD")]
     pub cost: Option<String>,
     #[command(flatten)]
-    pub metered: MeterArgs,
+    pub usage: ModelUsageArgs,
     #[command(flatten)]
     pub directories: DirectoryArgs,
     /// Sequence number of the call within its session. By default, the next number is used.

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::time::parse_time;
-use super::{MeterArgs, OwnerArgs, RemoteArgs, parse_pair};
+use super::{ModelUsageArgs, OwnerArgs, RemoteArgs, parse_pair};
 
 #[derive(Debug, Subcommand)]
 pub enum GuardCommand {
@@ -361,7 +361,7 @@ pub struct CheckPolicy {
     #[arg(long, value_name = "USD")]
     pub cost: Option<String>,
     #[command(flatten)]
-    pub metered: MeterArgs,
+    pub usage: ModelUsageArgs,
     #[command(flatten)]
     pub directories: DirectoryArgs,
     /// Tag that policy rules can match. Can be repeated.

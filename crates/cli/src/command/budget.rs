@@ -187,11 +187,20 @@ async fn delete(args: BudgetChange, output: Output) -> Result<(), CliError> {
                 .as_ref()
                 .is_some_and(|settings| settings.unit == "usd")
     };
+    let counts_all_calls = |budget: &admin::Budget| {
+        let filter = budget
+            .settings
+            .as_ref()
+            .and_then(|settings| settings.filter.as_ref());
+        filter.is_none_or(|filter| *filter == admin::BudgetFilter::default())
+    };
     if let Some(deleted) = budget.filter(is_funding)
         && let Ok(others) = names::list(&remote, Some(&deleted.organization_id)).await
-        && !others.iter().any(is_funding)
+        && !others
+            .iter()
+            .any(|other| is_funding(other) && counts_all_calls(other))
     {
-        output::warning("no other budget funds these calls, and unfunded calls are denied by default");
+        output::warning("no other budget funds all calls, and unfunded calls are denied by default");
     }
     Ok(())
 }
@@ -219,6 +228,29 @@ async fn change_balance(args: BalanceChange, operation: Operation, output: Outpu
     }
     let [value, organization_id, justification] =
         [value, named.selection.org, reason].map(Option::unwrap_or_default);
+    // A change for a misspelled value or for a model's alias would have no effect.
+    if let Some(each) = each(found.as_ref()).filter(|_| !remove && !value.is_empty()) {
+        let search = if matches!(each, "model" | "tool") {
+            value.to_ascii_lowercase()
+        } else {
+            value.clone()
+        };
+        let request = admin::BudgetsGetRequest {
+            budget: budget.clone(),
+            search: search.clone(),
+            ..Default::default()
+        };
+        if remote
+            .list(request)
+            .await?
+            .iter()
+            .all(|balance| balance.value != search)
+        {
+            output::warning(&format!(
+                "no call has been counted under the {each} {value} in this period; `haltgate budget show {budget}` lists the exact names"
+            ));
+        }
+    }
     let ttl_seconds = match operation {
         Operation::Override(Some(duration)) => u32::try_from(duration.as_secs().max(1))
             .map_err(|_| CliError::usage("--for is too long; leave it out for a permanent override"))?,

@@ -57,8 +57,8 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
         tags: check.tag.into_iter().collect(),
         cwd: check.directories.cwd.unwrap_or_default(),
         project_dir: check.directories.project_dir.unwrap_or_default(),
-        model: check.metered.model.unwrap_or_default(),
-        estimated_tokens: check.metered.tokens.unwrap_or_default(),
+        model: check.usage.model.unwrap_or_default(),
+        estimated_tokens: check.usage.tokens.unwrap_or_default(),
         drafts: Vec::new(),
     };
     let response = remote.call(request).await?;

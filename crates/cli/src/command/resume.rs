@@ -187,7 +187,7 @@ async fn latched_scopes(remote: &Remote, state: &SessionState) -> Vec<String> {
         scopes.push(agent);
     }
     // A latched guard causes the reason `parent_guard_denied:GUARD`. The same prefix followed by a
-    // scope, which contains `/`, refers to an exhausted account instead.
+    // scope, which contains `/`, refers to an exhausted balance instead.
     let dry_run = remote
         .call(check(Subject::SessionId(state.session_id.clone())))
         .await;

@@ -206,7 +206,7 @@ pub fn status_name(status: i32) -> String {
         .to_lowercase()
 }
 
-/// Returns whether the session has its own balance, with either a grant or a debt.
+/// Returns whether the session has its own balance, with either an amount or a debt.
 fn has_balance(state: &sp::SessionState) -> bool {
     let amounts = [state.budget_initial_usd, state.budget_remaining_usd];
     amounts.iter().any(|amount| *amount != 0.0) || state.budget_held_nanos != 0

@@ -15,7 +15,7 @@
 //!
 //! `docs/internals/loop-detection.md` gives the measured false positive rates.
 
-use minicbor::{Decode, Encode};
+use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 use crate::value::digest::Digest;
 use crate::value::id::ToolName;
@@ -121,20 +121,51 @@ pub struct LoopState {
 }
 
 /// An allowed call in the history.
-#[derive(Encode, Decode, Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct PastCall {
     /// The number of the call within its session.
-    #[n(0)]
     number: u64,
     /// The fingerprint of the tool and arguments.
-    #[n(1)]
     call: u64,
     /// The first eight bytes of the digest of the result, if one was reported.
-    #[n(2)]
     result: Option<u64>,
     /// Whether the tool is a polling tool, which is expected to be called repeatedly.
-    #[n(3)]
     polling: bool,
+}
+
+/// Encodes the call as one byte string: `polling`, `number`, `call`, and `result` if there is one.
+/// Every call encodes its session's whole history, and four CBOR items would take much longer.
+impl<C> Encode<C> for PastCall {
+    fn encode<W: encode::Write>(&self, e: &mut Encoder<W>, _: &mut C) -> Result<(), encode::Error<W::Error>> {
+        let mut bytes = [u8::from(self.polling); 25];
+        bytes[1..9].copy_from_slice(&self.number.to_be_bytes());
+        bytes[9..17].copy_from_slice(&self.call.to_be_bytes());
+        bytes[17..].copy_from_slice(&self.result.unwrap_or(0).to_be_bytes());
+        e.bytes(if self.result.is_some() {
+            &bytes
+        } else {
+            &bytes[..17]
+        })?
+        .ok()
+    }
+}
+
+impl<'b, C> Decode<'b, C> for PastCall {
+    fn decode(d: &mut Decoder<'b>, _: &mut C) -> Result<Self, decode::Error> {
+        let parts = d
+            .bytes()?
+            .split_first()
+            .map(|(polling, numbers)| (*polling, numbers.as_chunks::<8>()));
+        let Some((polling @ 0..=1, ([number, call, result @ ..], []))) = parts else {
+            return Err(decode::Error::message("malformed call in a loop history"));
+        };
+        Ok(Self {
+            number: u64::from_be_bytes(*number),
+            call: u64::from_be_bytes(*call),
+            result: result.first().copied().map(u64::from_be_bytes),
+            polling: polling == 1,
+        })
+    }
 }
 
 /// The call that is being decided.

@@ -3,7 +3,7 @@
 //! Time zone databases can differ between replicas, so the state machine never looks up a name. A
 //! command contains the times at which the zone's offset from UTC changes.
 //!
-//! A time zone is part of an account's row, which is rewritten for every call. Transitions that
+//! A time zone is part of a budget's row, which every matching call reads. Transitions that
 //! follow a yearly rule, such as "the last Sunday in March", are therefore stored as one series.
 
 use std::collections::BTreeMap;

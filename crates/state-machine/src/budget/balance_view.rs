@@ -19,7 +19,7 @@ pub struct BalanceView {
     pub row: Balance,
     /// The override that determines the amount, if there is one.
     pub active_override: Option<Override>,
-    /// What is set aside for other balances.
+    /// The amount that is set aside for other balances.
     pub reserved: i64,
     origin: Origin,
     /// Whether the row does not exist yet.
@@ -218,7 +218,7 @@ impl BalanceView {
         }
     }
 
-    /// Returns what is left for new holds. It is negative after an overdraft.
+    /// Returns the amount available for new holds. It is negative after an overdraft.
     pub fn available(&self) -> i64 {
         self.row.unused().saturating_sub(self.reserved)
     }
@@ -277,13 +277,12 @@ fn find_override(
     if budget.overrides == 0 {
         return Ok(None);
     }
-    // The timer that deletes an expired override may not have fired yet.
-    let is_active = |found: &Override| found.expires_at.is_none_or(|end| now < end);
+    let in_effect = |found: Override| found.in_effect(now);
     let mut key = key.without_period();
-    let found = rows.get(&key)?.filter(is_active);
+    let found = rows.get(&key)?.and_then(in_effect);
     if found.is_some() || key.organization.is_empty() {
         return Ok(found);
     }
     key.organization = Label::default();
-    Ok(rows.get(&key)?.filter(is_active))
+    Ok(rows.get(&key)?.and_then(in_effect))
 }

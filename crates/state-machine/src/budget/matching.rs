@@ -140,7 +140,9 @@ fn resolved_model(call: &PreExec) -> Option<&str> {
         .model_call
         .as_ref()
         .and_then(|call| call.quote.listed.as_ref());
-    let listed = listed.and_then(|listed| listed.model.rsplit('/').next());
+    let listed = listed
+        .and_then(|listed| listed.model.rsplit('/').next())
+        .filter(|name| !name.is_empty());
     listed
         .or(call.model_aliases.unprefixed.as_deref())
         .or(call.model.as_deref())

@@ -54,7 +54,9 @@ pub(crate) fn scope_balance(
         ScopeId::Session(_) => {
             let mut view = BalanceView::of_scope(rows, scope)?;
             if view.row.is_observed {
-                view.row.is_observed = !matches!(path.budget(BudgetScope::Session), Some((_, Mode::Enforce)));
+                let enforcing = path.guard_with_budget(BudgetScope::Session);
+                view.row.is_observed = enforcing.is_none();
+                view.row.guard_owner = enforcing.map(GuardScope::owner).unwrap_or_default();
             }
             return Ok(Some(view).filter(|view| !view.is_new));
         }
@@ -112,7 +114,7 @@ pub(crate) fn caller_balances(
     Ok(balances)
 }
 
-/// Makes what is set aside for one of a call's balances available in its source.
+/// Lets a call use its own reservations, by subtracting each from its source's `reserved`.
 pub(crate) fn use_reservations(balances: &mut [BalanceView]) {
     for reserved in Vec::from_iter(balances.iter().filter(|view| view.row.source.is_some()).cloned()) {
         if let Some(source) = balances.iter_mut().find(|view| view.is_source_of(&reserved)) {

@@ -172,13 +172,13 @@ impl GuardPath {
         self.enforced().any(|(_, guard)| limits_repeats(guard))
     }
 
-    /// Returns whether the effective value of `setting` may reduce the charges of a hold. A balance
+    /// Returns whether the effective value of `setting` may change the charges of a hold. A balance
     /// other than a session's can have an amount that the author of a tenant's guard does not
-    /// control, so only the ceiling and the default guard can permit that.
-    pub(crate) fn may_reduce_charges(&self, setting: &Setting, charges: &[HoldCharge]) -> bool {
+    /// control, so only the cluster's guards can permit that.
+    pub(crate) fn may_change_charges(&self, setting: &Setting, charges: &[HoldCharge]) -> bool {
         charges.iter().all(|charge| charge.balance.is_session())
             || self.enforced().any(|(scope, guard)| {
-                scope.organization().is_none() && guard.explicit_settings().contains(setting)
+                scope.owner() == Owner::Cluster && guard.explicit_settings().contains(setting)
             })
     }
 
@@ -569,13 +569,17 @@ pub(crate) fn ancestry(
     from: &GuardScope,
     named: Option<&GuardId>,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
-    let mut ancestry = Vec::new();
+    let mut ancestry: Vec<(GuardScope, SharedGuard)> = Vec::new();
     let mut next = named.cloned();
     while let Some(scope) = next.take().and_then(|id| from.with_name(&id)) {
         let key = Key::Guard(scope.clone());
         // INVARIANT: a parent is created before its children and never changes, and no tree is
         // deeper than the limit. Anything else means that the rows are corrupt.
         if ancestry.len() >= GUARD_DEPTH_MAX {
+            // The parent of a deleted guard can be created again at any depth.
+            if ancestry.iter().any(|(_, guard)| guard.deleted) {
+                break;
+            }
             return Err(Fault::Missing(key));
         }
         // An ended session can outlive its guard. The row that records the deletion has the parent.

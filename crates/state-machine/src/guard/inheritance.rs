@@ -25,8 +25,8 @@ use crate::row::outcome::UnresolvedPolicy;
 use crate::row::shared_guard::SharedGuard;
 use crate::scope::GuardScope;
 
-/// The settings that select and open the session's own account.
-const OWN_ACCOUNT: SettingSet = SettingSet::of(&[Setting::budget, Setting::budget_scope]);
+/// The settings that select and open the session's own balance.
+const OWN_BALANCE: SettingSet = SettingSet::of(&[Setting::budget, Setting::budget_scope]);
 
 /// The detectors from which `polling_tools` exempts a tool.
 const LOOP_DETECTORS: SettingSet = SettingSet::of(&[
@@ -108,14 +108,14 @@ pub(super) fn fixed_defaults(scope: &GuardScope) -> SettingSet {
     }
 }
 
-/// Returns the lowest `budget` that `guards` set for one kind of account.
+/// Returns the lowest `budget` that `guards` set for one kind of scope.
 ///
-/// A guard's budget is for the account that its own `budget_scope` selects, or else the one that it
-/// inherits. The organization's account is never selected by inheritance, because a budget that was
+/// A guard's budget is for the balance that its own `budget_scope` selects, or else the one that it
+/// inherits. The organization's balance is never selected by inheritance, because a budget that was
 /// meant for one agent could otherwise fund the whole organization.
 pub(super) fn lowest_budget<'g>(
     guards: impl Iterator<Item = &'g (GuardScope, SharedGuard)>,
-    account: BudgetScope,
+    kind: BudgetScope,
 ) -> Option<NanoUsd> {
     let mut inherited = BudgetScope::Session;
     let budgets = guards.filter_map(|(scope, guard)| {
@@ -127,7 +127,7 @@ pub(super) fn lowest_budget<'g>(
                 inherited = selected;
             }
         }
-        let applies = selected == account && settings.contains(&Setting::budget);
+        let applies = selected == kind && settings.contains(&Setting::budget);
         guard.budget.filter(|_| applies)
     });
     budgets.min()
@@ -172,12 +172,12 @@ pub(super) fn conversation_settings() -> SettingSet {
 }
 
 /// Returns the settings that a guard contributes to the combination. The budget of a named guard is
-/// for its shared account, and the ceiling has none, so neither affects the session's own account.
-/// The budget of a run is applied to that account separately.
+/// for its shared balance, and the ceiling has none, so neither affects the session's own balance.
+/// The budget of a run is applied to that balance separately.
 pub(super) fn inherited_settings(scope: &GuardScope, guard: &SharedGuard) -> SettingSet {
     match scope {
         GuardScope::Named(..) | GuardScope::Ceiling | GuardScope::Run(..) | GuardScope::Delegation(..) => {
-            guard.explicit_settings().without(OWN_ACCOUNT)
+            guard.explicit_settings().without(OWN_BALANCE)
         }
         GuardScope::Default | GuardScope::Organization(..) | GuardScope::Team(..) | GuardScope::Agent(..) => {
             guard.explicit_settings()

@@ -60,7 +60,7 @@ pub(super) fn tightened(guard: &Guard, layers: &[(GuardScope, SharedGuard)]) -> 
     let mut guard = guard.clone();
     for (_, layer) in layers {
         for setting in layer.explicit_settings().iter() {
-            // The run's budget is for the session's account, which may not be the guard's own.
+            // The run's budget is for the session's balance, which may not be the guard's own.
             if *setting != Setting::budget || guard.budget_scope == BudgetScope::Session {
                 setting.tighten(&mut guard, layer);
             }

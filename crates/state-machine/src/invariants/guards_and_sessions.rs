@@ -1,4 +1,4 @@
-//! Invariants of [guard](crate::Guard) trees, the account paths of [holds](crate::row::Hold),
+//! Invariants of [guard](crate::Guard) trees, the balances of [holds](crate::row::Hold),
 //! session counts, labels, halts and timers.
 //!
 //! Guards form trees through their parents. A drain is a [halt](crate::row::Halt) that only refuses

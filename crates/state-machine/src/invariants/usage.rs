@@ -78,7 +78,8 @@ impl AuditedUsage {
             (Kind::Verdict, Some(Verdict::Allow)) => totals.allowed = 1,
             (Kind::Verdict, Some(Verdict::Deny)) => totals.denied = 1,
             (Kind::Verdict, Some(Verdict::Hitl)) => totals.approval_requests = 1,
-            (Kind::Adjustment, _) => {
+            // Only an adjustment of one organization's money has facts.
+            (Kind::Adjustment, _) if entry.facts.is_some() => {
                 let amount = Adjustment::from_entry(entry).ok_or_else(malformed)?.amount;
                 totals.adjusted = amount;
             }

@@ -7,17 +7,19 @@ use haltgate_decision::{Attribute, DurationNs, NanoUsd, OrganizationId, Period, 
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::budget::BalanceView;
+use crate::budget::session_balances::scope_balance;
 use crate::command::{BalanceSelector, BudgetAction, BudgetSettings, ChangeBudget, Principal};
+use crate::guard::applicable_guards::GuardPath;
 use crate::owner::Owner;
 use crate::row::budget::{AMOUNT_MAX, BudgetNumber, OVERRIDES_MAX, Override, UNLIMITED, Unit};
 use crate::row::refusal::{BudgetError, NotFoundError, PreconditionError};
 use crate::row::reply::Reply;
 use crate::row::usage::Label;
 use crate::row::{
-    Balance, BalanceId, BalanceKey, Budget, BudgetId, BudgetTarget, Read as _, Record, Requester,
-    SharedBudget, Timer,
+    BalanceId, BalanceKey, Budget, BudgetId, BudgetTarget, Fault, Read as _, Record, Requester, SharedBudget,
+    Timer,
 };
-use crate::scope::{Scope, ScopeId};
+use crate::scope::{GuardScope, Scope, ScopeId};
 use crate::step::{balances, usage};
 use crate::work_limit::{self, BUDGET_STEPS_MAX};
 
@@ -71,10 +73,10 @@ fn check_access(ctx: &mut ApplyContext<'_>, by: &Principal, target: &BudgetTarge
             id.organization.clone().map_or(Scope::Global, Scope::Organization),
             id.owner,
         ),
-        BudgetTarget::Scope(scope) => {
-            let balance = ctx.find_or_default::<Balance>(&BalanceId::Scope(scope.clone()))?;
-            (scope.clone().into(), balance.guard_owner)
-        }
+        BudgetTarget::Scope(scope) => (
+            scope.clone().into(),
+            load_scope_balance(ctx, scope)?.row.guard_owner,
+        ),
     };
     if scope == Scope::Global {
         ctx.check_owner(by, Owner::Cluster, target)?;
@@ -224,7 +226,8 @@ fn set_override(
     if budget.reserve_from.is_some() {
         return Err(BudgetError::ReservedBudget.into());
     }
-    match (ctx.find::<Override>(&key)?, amount) {
+    let old = ctx.rows.get::<Override>(&key)?;
+    match (&old, amount) {
         (None, None) => return Err(NotFoundError::Override(id.clone()).into()),
         (None, Some(_)) if budget.overrides >= OVERRIDES_MAX => {
             return Err(PreconditionError::TooManyOverrides(OVERRIDES_MAX).into());
@@ -232,11 +235,22 @@ fn set_override(
         _ => {}
     }
     let expires_at = ttl.map(|ttl| ctx.now().plus(ttl));
-    Ok(balances::put_override(
-        ctx,
-        &key,
-        amount.map(|amount| Override { amount, expires_at }),
-    )?)
+    let old = old.and_then(|old| old.in_effect(ctx.now()));
+    let new = match amount {
+        Some(amount) => {
+            let replaced = expires_at.and(old).and_then(Override::permanent);
+            Some(Override {
+                amount,
+                expires_at,
+                replaced: replaced.map(|permanent| permanent.amount),
+            })
+        }
+        // Removing a temporary override has the same effect as its expiry.
+        None => old
+            .filter(|old| old.expires_at.is_some())
+            .and_then(Override::permanent),
+    };
+    Ok(balances::put_override(ctx, &key, new)?)
 }
 
 /// Adds to a prepaid total. For one value of a budget, the sum becomes an override.
@@ -322,15 +336,40 @@ fn find_balance(
             }
             Ok(BalanceView::of_budget(&*ctx.rows, budget, key, ctx.now())?)
         }
-        BudgetTarget::Scope(scope) => match BalanceView::of_scope(&*ctx.rows, scope.clone())? {
+        BudgetTarget::Scope(scope) => match load_scope_balance(ctx, scope)? {
             _ if !balance.value.is_empty() => Err(BudgetError::Value.into()),
-            view if view.is_new => Err(NotFoundError::Balance(scope.clone()).into()),
+            view if view.is_new && view.row.amount == 0 => Err(NotFoundError::Balance(scope.clone()).into()),
             view if view.row.source.is_some() => {
                 Err(PreconditionError::IsDelegatedBudget(scope.clone()).into())
             }
             view => Ok(view),
         },
     }
+}
+
+/// Loads a scope's balance with the amount and the owner that its guards set now, because they may
+/// have changed since the last call.
+fn load_scope_balance(ctx: &ApplyContext<'_>, scope: &ScopeId) -> Result<BalanceView, Fault> {
+    if let ScopeId::Session(id) = scope
+        && let Some(session) = ctx.rows.session(id)?
+        && let Some(view) = scope_balance(
+            &*ctx.rows,
+            scope.clone(),
+            &GuardPath::for_session(&*ctx.rows, &session)?,
+        )?
+    {
+        return Ok(view);
+    }
+    if let Some(guard) = GuardScope::from_scope(scope.clone().into())
+        && let Some(view) = scope_balance(
+            &*ctx.rows,
+            scope.clone(),
+            &GuardPath::for_scope(&*ctx.rows, &guard, None)?,
+        )?
+    {
+        return Ok(view);
+    }
+    BalanceView::of_scope(&*ctx.rows, scope.clone())
 }
 
 /// Returns the key of the selected balance in the current period.

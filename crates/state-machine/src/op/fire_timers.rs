@@ -48,7 +48,7 @@ fn fire(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Result<u
         Timer::RestoredGuards => return guard_audit::record_restored(ctx),
         Timer::BalanceRemoval(from) => return balances::remove_balances(ctx, &from, row_budget),
         Timer::OverrideRemoval(from) => return balances::remove_overrides(ctx, &from, row_budget),
-        Timer::OverrideExpiry(key) => balances::put_override(ctx, &key, None)?,
+        Timer::OverrideExpiry(key) => balances::expire_override(ctx, &key)?,
         Timer::UsageHourEnd(owner) => return usage::end_hours(ctx, &owner),
         Timer::UsageExpiry(interval, start) => return usage::expire(ctx, interval, start, row_budget),
         Timer::HoldExpiry(id, number) => _ = hold_expiry::expire_hold(ctx, &id, number, "hold expired")?,

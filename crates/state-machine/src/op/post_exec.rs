@@ -41,7 +41,7 @@ use crate::step::counters_and_breaker::{
 use crate::step::dedup::{check_owner, close_call, find_allowed_in_predecessors, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::run_limits::BeforeSettlement;
-use crate::step::settlement::{Settlement, SettlementKind, exclusive_allowance, max_delegated_charge};
+use crate::step::settlement::{Settlement, SettlementKind, exclusive_allowance, max_shared_charge};
 use crate::step::{conversations, denied_usage, labels, outcomes, tree_counters, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
@@ -194,7 +194,10 @@ fn settle_call(
     let charge = Charge::new(report, path, &call, &hold);
     let before = BeforeSettlement::of(&hold);
     // The audit entry records the part of the cost that exceeds this limit as `uncharged`.
-    let limit = max_charge(ctx, report, &session, path, &call, &hold)?;
+    let limit = match charge.amount <= hold.open {
+        true => hold.open,
+        false => max_charge(ctx, report, &session, path, &call, &hold)?,
+    };
     let (amount, mut usage) = charge_balances(ctx, report, &mut hold, &charge, limit)?;
     before.carry_over(ctx, &session, &hold, tokens(report))?;
     let remaining = own_available(&*ctx.rows, &session, path, ctx.now())?;
@@ -665,7 +668,7 @@ fn usage_cost<'p>(path: &'p GuardPath, report: &PostExec, hold: &Hold) -> Option
 }
 
 /// Returns the most that can still be charged for a call: its hold plus the guard's
-/// `max_overdraft`, minus earlier charges. The calls of a delegation also share that overdraft.
+/// `max_overdraft`, minus earlier charges. The denied calls of a session share that overdraft.
 fn max_charge(
     ctx: &ApplyContext<'_>,
     report: &PostExec,
@@ -679,18 +682,25 @@ fn max_charge(
         return Ok(NanoUsd::MAX);
     }
     let mut max_overdraft = path.effective().max_overdraft;
-    if !path.may_reduce_charges(&Setting::max_overdraft, &hold.charges) {
-        max_overdraft = max_overdraft.max(DEFAULT_MAX_OVERDRAFT);
+    if !path.may_change_charges(&Setting::max_overdraft, &hold.charges) {
+        max_overdraft = DEFAULT_MAX_OVERDRAFT;
     }
     let remaining = hold
         .amount
         .saturating_add(max_overdraft)
         .saturating_sub(hold.charged);
-    let limit = match session.delegation {
-        _ if !call.phase.was_allowed() => denied_usage::max_charge(ctx, session, hold, max_overdraft)?,
-        Some(_) => remaining.min(max_delegated_charge(ctx, hold, max_overdraft)?),
+    let of_call = match session.delegation {
+        _ if !call.phase.was_allowed() => {
+            max_overdraft.saturating_sub(session.denied_cost.unwrap_or_default())
+        }
         None if call.is_exclusive() => remaining.saturating_add(exclusive_allowance(ctx, path, hold)?),
-        None => remaining,
+        Some(_) | None => remaining,
+    };
+    // Other calls do not share the overdraft, because real charges would be lost after an operator
+    // has lowered a budget.
+    let limit = match session.delegation.is_some() || !call.phase.was_allowed() {
+        true => of_call.min(max_shared_charge(ctx, hold, max_overdraft)?),
+        false => of_call,
     };
     Ok(limit.max(NanoUsd::ZERO))
 }

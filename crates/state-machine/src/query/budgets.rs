@@ -153,7 +153,7 @@ pub fn overrides<R: Rows>(
         Key::Override,
         |key, row| {
             Ok(match row {
-                Row::Override(found) if found.expires_at.is_none_or(|end| now < end) => Some((key, found)),
+                Row::Override(found) => found.in_effect(now).map(|found| (key, found)),
                 _ => None,
             })
         },

@@ -1,4 +1,4 @@
-//! Balances, which count what calls have used (section 11 of the specification).
+//! Balances, which record the usage of calls (section 11 of the specification).
 
 use haltgate_decision::{NanoUsd, Period, Timestamp};
 
@@ -7,7 +7,7 @@ use crate::row::budget::Unit;
 use crate::row::budget_id::{BalanceId, BudgetTarget};
 
 haltgate_decision::stored! {
-    /// What has been used of an amount. It belongs to one value and period of a
+    /// The usage of a limited amount. It belongs to one value and period of a
     /// [`Budget`](crate::row::Budget), and is then in that budget's unit. Otherwise it belongs to a
     /// session or to a guard's `budget_usd`, and is in billionths of a US dollar.
     #[derive(Default)]
@@ -47,7 +47,7 @@ haltgate_decision::stored! {
     pub struct Exhaustion {
         /// The log time.
         0 at: Timestamp,
-        /// What the denied call needed, or 0 if a report used up the balance.
+        /// The amount that the denied call needed, or 0 if a report used up the balance.
         1 needed: i64,
     }
 
@@ -60,7 +60,7 @@ haltgate_decision::stored! {
         1 session_limit: Option<NanoUsd>,
     }
 
-    /// What a verdict tells its caller about a balance.
+    /// The summary of a balance in a verdict.
     pub struct BalanceStatus {
         /// The budget or the scope that the balance belongs to.
         0 budget: BudgetTarget,
@@ -72,7 +72,7 @@ haltgate_decision::stored! {
         3 period: Period,
         /// The limit.
         4 amount: i64,
-        /// What is neither spent nor set aside, and at least zero. Open holds are not subtracted.
+        /// The unspent and unreserved amount, at least zero. Open holds are not subtracted.
         5 remaining: i64,
         /// The end of the period.
         6 resets_at: Option<Timestamp>,
@@ -93,7 +93,7 @@ impl Balance {
         NanoUsd::new(self.unused().saturating_sub(self.reserved))
     }
 
-    /// Returns what the [source](Self::source) sets aside for this balance.
+    /// Returns the amount that the [source](Self::source) sets aside for this balance.
     pub fn reservation(&self) -> i64 {
         self.source.as_ref().map_or(0, |_| self.unused().max(0))
     }

@@ -35,7 +35,7 @@ pub const CALL_TOKENS_MAX: i64 = 100_000_000;
 /// follow a lunar calendar need one for each transition.
 pub const TRANSITION_SERIES_MAX: usize = 256;
 /// The most patterns in a filter, and the most alerts. Every matching call examines them.
-const LIST_MAX: usize = 32;
+const BUDGET_LIST_MAX: usize = 32;
 /// The maximum total length of a filter's patterns.
 const FILTER_BYTES_MAX: usize = 1_024;
 /// The largest offset of any time zone from UTC.
@@ -69,7 +69,7 @@ haltgate_decision::string_enum! {
 }
 
 haltgate_decision::stored! {
-    /// A limit on what the calls that match a filter can use in a period. What they have used is
+    /// A limit on the total usage, in one period, of the calls that match a filter. The usage is
     /// stored in [balances](crate::row::Balance), so a new amount applies to all of them at once.
     pub struct Budget {
         /// The organization, the owner and the name.
@@ -116,8 +116,10 @@ haltgate_decision::stored! {
     pub struct Override {
         /// The amount, in the budget's unit, or [`UNLIMITED`].
         0 amount: i64,
-        /// The log time from which the budget's amount applies again.
+        /// The log time at which a temporary override ends.
         1 expires_at: Option<Timestamp>,
+        /// The amount of the permanent override that applies again at that time.
+        2 replaced: Option<i64>,
     }
 
     /// The budgets that a call with one attribute value must examine.
@@ -224,11 +226,11 @@ impl Budget {
     /// Validates the settings.
     pub fn check(&self) -> Result<(), BudgetError> {
         let patterns = || self.filter.values().flatten();
-        if patterns().count() > LIST_MAX
+        if patterns().count() > BUDGET_LIST_MAX
             || patterns().map(|pattern| pattern.as_str().len()).sum::<usize>() > FILTER_BYTES_MAX
             || self.filter.values().any(Vec::is_empty)
         {
-            return Err(BudgetError::FilterSize(LIST_MAX, FILTER_BYTES_MAX));
+            return Err(BudgetError::FilterSize(BUDGET_LIST_MAX, FILTER_BYTES_MAX));
         }
         if self.filter.contains_key(&Attribute::Organization) {
             return Err(BudgetError::FilterOrganization);
@@ -249,8 +251,9 @@ impl Budget {
             }
         }
         let are_percentages = self.alerts.iter().all(|percent| (1..=100).contains(percent));
-        if self.alerts.len() > LIST_MAX || !are_percentages || !self.alerts.is_sorted_by(|a, b| a < b) {
-            return Err(BudgetError::Alerts(LIST_MAX));
+        if self.alerts.len() > BUDGET_LIST_MAX || !are_percentages || !self.alerts.is_sorted_by(|a, b| a < b)
+        {
+            return Err(BudgetError::Alerts(BUDGET_LIST_MAX));
         }
         if self.is_rate_limit() && !self.alerts.is_empty() {
             return Err(BudgetError::RateLimitAlerts);
@@ -274,6 +277,26 @@ fn is_well_formed(zone: &TimeZone) -> bool {
         && offsets
             .chain([zone.initial_offset_minutes])
             .all(|offset| offset.unsigned_abs() <= OFFSET_MINUTES_MAX)
+}
+
+impl Override {
+    /// Returns the override that is in effect at the time `now`, whether or not a timer has fired.
+    pub(crate) fn in_effect(self, now: Timestamp) -> Option<Self> {
+        match self.expires_at.is_some_and(|end| end <= now) {
+            true => self.permanent(),
+            false => Some(self),
+        }
+    }
+
+    /// Returns this override if it is permanent, and otherwise the one that it has replaced.
+    pub(crate) fn permanent(self) -> Option<Self> {
+        let amount = self.expires_at.map_or(Some(self.amount), |_| self.replaced)?;
+        Some(Self {
+            amount,
+            expires_at: None,
+            replaced: None,
+        })
+    }
 }
 
 impl BudgetIndex {

@@ -22,7 +22,7 @@ haltgate_decision::stored! {
         2 name: BudgetName,
     }
 
-    /// What a budget command applies to.
+    /// The target of a budget command.
     pub enum BudgetTarget {
         /// A budget.
         0 Budget(BudgetId),
@@ -44,7 +44,7 @@ haltgate_decision::stored! {
     pub struct BalanceKey {
         /// The budget's [number](crate::row::Budget::number).
         0 budget: u64,
-        /// The start of the period. It is zero for what belongs to no period.
+        /// The start of the period. It is zero for a row without a period.
         1 start: Timestamp,
         /// The organization, if the budget counts all organizations and has `each`. Otherwise empty.
         2 organization: Label,

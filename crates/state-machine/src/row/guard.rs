@@ -184,11 +184,10 @@ macro_rules! is_merged {
 guard! {
     /// The number of times that this guard has been written. The state machine sets it.
     0 version: u64 = 0, not_merged [Rejected, Editable, NoEffect];
-    /// The initial limit of the account that `budget_scope` selects. Registering a session creates
-    /// that account if it does not exist. For a named guard, this is instead the initial limit of
-    /// the guard's shared account, which is created when the guard is written.
+    /// The amount of the balance that `budget_scope` selects. For a named guard, this is instead
+    /// the amount of the balance that its sessions share.
     1 budget: Option<NanoUsd> = None, min_limit, positive [Merged, Reserved, Indirect];
-    /// The account that `budget` applies to.
+    /// The balance that `budget` applies to.
     2 budget_scope: BudgetScope = BudgetScope::Session, keep_first [Rejected, Forbidden, Evaluated];
     /// The number of identical consecutive calls that may run.
     3 max_repeat_calls: Option<u32> = Some(4), min_limit [Merged, Editable, Evaluated];
@@ -605,14 +604,14 @@ haltgate_decision::stored! {
         1 max_calls: u32,
     }
 
-    /// Selects the account that is a session's own budget.
+    /// Selects a session's own balance.
     #[derive(Copy)]
     pub enum BudgetScope {
-        /// Each session has its own account.
+        /// Each session has its own balance.
         0 Session,
-        /// The sessions of an agent share an account.
+        /// The sessions of an agent share a balance.
         1 Agent,
-        /// The sessions of an organization share an account.
+        /// The sessions of an organization share a balance.
         2 Organization,
     }
 

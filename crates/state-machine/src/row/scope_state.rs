@@ -1,5 +1,5 @@
 //! The state that an organization, agent or named guard shares across its sessions. Each of these
-//! scopes is identified by the same `ScopeId` as its budget account.
+//! scopes is identified by the same `ScopeId` as its balance.
 //!
 //! When a session's circuit breaker trips, it can also block other sessions of its agent or guard
 //! until an operator resets it. Such a scope is called latched. An organization counts its tripped

@@ -10,6 +10,7 @@ use crate::guard::applicable_guards::GuardPath;
 use crate::row::balance::Exhaustion;
 use crate::row::budget::Override;
 use crate::row::{Balance, BalanceId, BalanceKey, BudgetScope, Fault, Key, Record, Row, SharedBudget, Timer};
+use crate::scope::GuardScope;
 
 /// The value of [`Balance::alerted`] after the alert "exhausted".
 const EXHAUSTED: u8 = 101;
@@ -134,13 +135,17 @@ pub(crate) fn open_for_session(ctx: &mut ApplyContext<'_>, session: &SessionId, 
     if let Some((amount, mode)) = path.budget(BudgetScope::Session) {
         let balance = Balance {
             is_observed: mode == Mode::Observe,
+            guard_owner: path
+                .guard_with_budget(BudgetScope::Session)
+                .map(GuardScope::owner)
+                .unwrap_or_default(),
             ..Balance::new(amount)
         };
         ctx.save(Record::new(BalanceId::session(session), balance));
     }
 }
 
-/// Returns what is left of a balance to its source, if it has one.
+/// Ends a balance's reservation, if it has one, so that its source can use the amount again.
 pub(crate) fn release_reservation(ctx: &mut ApplyContext<'_>, id: &BalanceId) -> Result<(), Fault> {
     let mut balance = ctx.find_or_default::<Balance>(id)?;
     let reservation = balance.reservation();
@@ -225,6 +230,12 @@ fn remove_rows(
         ctx.delete_key(stored_key);
     }
     Ok(deleted)
+}
+
+/// Ends a temporary override.
+pub(crate) fn expire_override(ctx: &mut ApplyContext<'_>, key: &BalanceKey) -> Result<(), Fault> {
+    let permanent = ctx.find::<Override>(key)?.and_then(|found| found.row.permanent());
+    put_override(ctx, key, permanent)
 }
 
 /// Replaces the override of a value, or removes it if `new` is `None`.

@@ -23,6 +23,9 @@ use crate::scope::{GuardScope, ScopeId};
 use crate::step::balances;
 use crate::stops::{Blockers, latched_guards};
 
+/// The spend from which a balance that has denied a call stays listed as exhausted.
+const NEARLY_SPENT_PERCENT: u8 = 90;
+
 /// The balances of a call, and the result of checking whether they cover it.
 #[derive(Clone)]
 pub(crate) struct BudgetCheck<'c> {
@@ -43,7 +46,7 @@ pub(crate) struct BudgetCheck<'c> {
     pub invalid_amount: Option<String>,
 }
 
-/// What a call would hold.
+/// The amounts that a call would hold.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Demand {
     pub cost: NanoUsd,
@@ -143,7 +146,7 @@ impl<'c> BudgetCheck<'c> {
     pub fn check(mut self, demand: Demand) -> Self {
         self.demand = demand;
         for (index, view) in self.balances.iter().enumerate() {
-            // `decide` checks the own balance too, and is the only one to do so if it is exclusive.
+            // Only `decide` checks an exclusive own balance, because an approval can exceed it.
             let is_left_to_decide = self.is_own_exclusive && self.own_index == Some(index);
             if !self.is_covered_by(view) && !is_left_to_decide {
                 self.blockers.add_balance(view);
@@ -152,7 +155,7 @@ impl<'c> BudgetCheck<'c> {
         self
     }
 
-    /// Returns what the call needs of a balance, in the unit of that balance.
+    /// Returns the amount that the call needs from a balance, in the unit of that balance.
     fn needed(&self, view: &BalanceView) -> i64 {
         match view.budget().and_then(|budget| budget.argument.as_ref()) {
             Some(argument) => amount_of(argument, self.call).unwrap_or(0),
@@ -292,8 +295,8 @@ impl<'c> BudgetCheck<'c> {
         self.demand.needed(Unit::Tokens).unsigned_abs()
     }
 
-    /// Marks the balances that have denied the call as exhausted. A call that exceeds a whole
-    /// amount does not show that.
+    /// Marks the balances that have denied the call as exhausted. A balance that has something left
+    /// is not marked if the call needs more than its whole amount.
     pub fn record_denial(&self, ctx: &mut ApplyContext<'_>) -> Result<(), Fault> {
         self.mark_matched(ctx);
         for view in self
@@ -339,7 +342,7 @@ impl<'c> BudgetCheck<'c> {
         // expire.
         let must_charge = call.is_exclusive()
             || guard.settle_at_least_hold
-            || !path.may_reduce_charges(&Setting::unsettled, &charges);
+            || !path.may_change_charges(&Setting::unsettled, &charges);
         let hold = Hold {
             model: call.model.clone(),
             amount: self.reserved(),
@@ -367,7 +370,8 @@ impl<'c> BudgetCheck<'c> {
     /// Adds the call to one balance. Returns `None` if that leaves nothing to settle.
     fn hold_on(&self, view: &mut BalanceView) -> Option<HoldCharge> {
         let needed = self.needed(view);
-        if needed > 0 {
+        // A small call can fit into a balance that still denies ordinary ones.
+        if needed > 0 && view.row.spent_percent() < NEARLY_SPENT_PERCENT {
             view.row.exhaustion = None;
         }
         let margin = match view.unit() {

@@ -3,19 +3,23 @@
 //! Some adapters learn of a request only from its response, and the provider bills it whatever the
 //! verdict is. Its report is settled against an empty hold, and the call can never be allowed.
 
-use haltgate_decision::{NanoUsd, Verdict};
+use haltgate_decision::{DurationNs, Verdict};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::budget::matching::CallAttributes;
 use crate::command::{Execution, PostExec, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::refusal::PreconditionError;
-use crate::row::{Call, Fault, Hold, Phase, Record, Session};
+use crate::row::{Call, Phase, Record, Session};
 use crate::step::approval;
 use crate::step::budget_check::BudgetCheck;
 use crate::step::dedup::mark_nonce_used;
-use crate::step::settlement::max_delegated_charge;
 use crate::stops::Stops;
+
+/// The most tokens that such a report can state. No model accepts a larger request.
+const DENIED_TOKENS_MAX: u64 = 2_000_000;
+/// How long a request that was under way when its agent was stopped can take.
+const REQUEST_DURATION_MAX: DurationNs = DurationNs::from_secs(15 * 60);
 
 /// Returns whether the report states the usage of an agent's own model call that was not allowed.
 /// A proxy always has the verdict before it sends a request.
@@ -39,18 +43,10 @@ pub(crate) fn prepare(
         .halts
         .blocking_halt(&*ctx.rows, &session.id, session, path)?;
     let stopped_at = [halt.map(|(_, halt)| halt.at), stops.trip.map(|trip| trip.at)];
-    if stopped_at.into_iter().flatten().any(|at| at <= session.opened_at) {
-        return Err(PreconditionError::CallNotAllowed(call.id.1).into());
-    }
-    if let (Phase::AwaitingApproval, Some(id)) = (call.phase, &call.approval) {
-        approval::cancel(ctx, id, "its request had already been sent")?;
-        *session = ctx.require::<Session>(&call.id.0)?;
-    }
-    call.phase = match call.reply.verdict {
-        Verdict::Deny => Phase::Denied,
-        Verdict::Allow | Verdict::Hitl => Phase::Cancelled,
-    };
-    mark_nonce_used(ctx, &session.id, call.nonce)?;
+    let was_stopped = stopped_at
+        .into_iter()
+        .flatten()
+        .any(|at| at <= session.opened_at || at.plus(REQUEST_DURATION_MAX) < ctx.now());
     let usage = report.usage.clone().unwrap_or_default();
     // The tags of the verdict apply, even if the report comes with another credential.
     let mut by = report.by.clone();
@@ -67,17 +63,21 @@ pub(crate) fn prepare(
     let (budgets, _) = CallAttributes::new(session, path, Some(&request))
         .budgets(&*ctx.rows)?
         .unwrap_or_default();
-    Ok(BudgetCheck::load(ctx, &request, session, path, &budgets)?.hold(ctx, path)?)
-}
-
-/// Returns the most that the report can charge. A stopped agent can collect any number of denials,
-/// so they share one overdraft. Otherwise it could use up the budgets that it shares with others.
-pub(crate) fn max_charge(
-    ctx: &ApplyContext<'_>,
-    session: &Record<Session>,
-    hold: &Hold,
-    max_overdraft: NanoUsd,
-) -> Result<NanoUsd, Fault> {
-    let unused = max_overdraft.saturating_sub(session.denied_cost.unwrap_or_default());
-    Ok(unused.min(max_delegated_charge(ctx, hold, max_overdraft)?))
+    let mut balances = BudgetCheck::load(ctx, &request, session, path, &budgets)?;
+    // A caller that may not spend at all must not use up the budgets that it shares with others.
+    let is_barred =
+        was_stopped || balances.blockers.organization || balances.headrooms().any(|limit| limit.amount == 0);
+    if is_barred || report.tokens_in.saturating_add(report.tokens_out) > DENIED_TOKENS_MAX {
+        return Err(PreconditionError::CallNotAllowed(call.id.1).into());
+    }
+    if let (Phase::AwaitingApproval, Some(id)) = (call.phase, &call.approval) {
+        approval::cancel(ctx, id, "its request had already been sent")?;
+        *session = ctx.require::<Session>(&call.id.0)?;
+    }
+    call.phase = match call.reply.verdict {
+        Verdict::Deny => Phase::Denied,
+        Verdict::Allow | Verdict::Hitl => Phase::Cancelled,
+    };
+    mark_nonce_used(ctx, &session.id, call.nonce)?;
+    Ok(balances.hold(ctx, path)?)
 }

@@ -43,10 +43,11 @@ pub(crate) fn answer_retry(
     let path = GuardPath::for_session(&*ctx.rows, session)?;
     let stops = Stops::load(&*ctx.rows, &session.id, session, &path, ctx.now())?;
     let (start, evaluation);
+    let mut balance = None;
     let mut enforced: Facts<'_>;
     if earlier.phase.was_allowed() {
         start = stops.check_start(&*ctx.rows, session, &path, Some(&earlier))?;
-        enforced = start.facts();
+        (enforced, balance) = (start.facts(), start.blocking_balance());
         // Unchanged rules are not evaluated again, because the labels that the call itself added
         // could make them match.
         if !start.is_over() && stops.halts.halt.is_none() && earlier.allowed_under != Some(path.digest()) {
@@ -114,9 +115,12 @@ pub(crate) fn answer_retry(
     let is_by_approval = decision.rule == Rule::R4;
     let is_final =
         earlier.phase == Phase::Cancelled && is_by_approval && decision.reason != Reason::SessionPaused;
+    let balance = balance.filter(|_| decision.reason == Reason::BudgetExceeded);
+    let budget = balance.as_ref().map(|balance| balance.budget.to_string());
     let reply = VerdictReply {
         verdict: decision.verdict,
-        blocked_by: blocked_by(ctx, &decision.reason, session, &path, &stops)?,
+        blocked_by: budget.or(blocked_by(ctx, &decision.reason, session, &path, &stops)?),
+        balance,
         reason: decision.reason,
         also: decision.also,
         remaining: available,

@@ -1,15 +1,16 @@
-//! Replaces a [hold](Hold) with what its call has used (section 11 of the specification).
+//! Replaces a [hold](Hold) with its call's actual usage (section 11 of the specification).
 //!
 //! A hold is settled on the balances and in the period that it was taken from. Each balance is
-//! charged in full, whatever the state of the others is.
+//! charged in full, independently of the others.
 
-use haltgate_decision::NanoUsd;
+use haltgate_decision::{Attribute, NanoUsd};
 
 use crate::apply_context::ApplyContext;
 use crate::budget::BalanceView;
 use crate::budget::matching::counts_model;
 use crate::budget::session_balances::use_reservations;
 use crate::guard::applicable_guards::GuardPath;
+use crate::owner::Owner;
 use crate::row::budget::{CALL_TOKENS_MAX, Unit};
 use crate::row::{Fault, Hold, Unsettled};
 use crate::step::balances;
@@ -19,7 +20,7 @@ const CLOSED_PERIODS_MAX: usize = 8;
 /// The limit of [`exclusive_allowance`], $1,000. It bounds a false report if no budget does.
 const EXCLUSIVE_ALLOWANCE_MAX: NanoUsd = NanoUsd::new(1_000_000_000_000);
 
-/// What a report or an expiry adds to the charges of a call.
+/// The amounts that a report or an expiry adds to the charges of a call.
 pub(crate) struct Settlement<'a> {
     pub kind: SettlementKind,
     /// The cost. It is negative if a late report is lower than the charge at expiry.
@@ -64,9 +65,9 @@ impl Settlement<'_> {
                 continue;
             };
             charge.counts = charge.counts
-                || view
-                    .budget()
-                    .is_some_and(|budget| counts_model(budget, self.model));
+                || view.budget().is_some_and(|budget| {
+                    budget.filter.contains_key(&Attribute::Model) && counts_model(budget, self.model)
+                });
             if !charge.counts {
                 continue;
             }
@@ -82,6 +83,8 @@ impl Settlement<'_> {
             (charge.charged, charge.open) = (total, charge.open.saturating_sub(released));
             view.row.held = view.row.held.saturating_sub(released);
             match unit {
+                // A saturated sum has dropped charges, so a refund would take it below the real spend.
+                _ if view.row.spent == i64::MAX => {}
                 // An adjustment may have removed the charge that a late report refunds.
                 Unit::Usd => view.row.charge(
                     added.max(view.row.estimated.saturating_neg()),
@@ -139,16 +142,23 @@ impl Settlement<'_> {
     }
 }
 
-/// Returns the most that a report of a delegated session can charge without overdrawing an enforced
-/// balance by more than `max_overdraft`. A limit for each call would not bound a worker, which can
-/// open any number of free calls before it reports the first.
-pub(crate) fn max_delegated_charge(
+/// Returns the most that a report can charge without overdrawing a balance by more than
+/// `max_overdraft`. A limit for each call would not bound a worker, which can open any number of
+/// free calls before it reports the first.
+///
+/// An organization's own budgets do not count, because it could lower its charges with them.
+pub(crate) fn max_shared_charge(
     ctx: &ApplyContext<'_>,
     hold: &Hold,
     max_overdraft: NanoUsd,
 ) -> Result<NanoUsd, Fault> {
+    let counts = |view: &&BalanceView| match view.budget() {
+        Some(budget) => budget.id.owner == Owner::Cluster,
+        None => view.is_session() || view.row.guard_owner == Owner::Cluster,
+    };
     let available = enforced_dollars(ctx, hold)?
         .iter()
+        .filter(counts)
         .map(BalanceView::available)
         .min();
     let available = available.map_or(NanoUsd::MAX, NanoUsd::new);
@@ -160,7 +170,7 @@ pub(crate) fn max_delegated_charge(
 
 /// Returns what an exclusive call may be charged beyond the default overdraft, so that a proxy
 /// without a certificate can record a large bill. Any agent can claim to be such a proxy, so the
-/// amount yields to every cost limit except a run's budget, which the agent chooses.
+/// amount is capped by every cost limit except a run's budget, which the agent chooses.
 pub(crate) fn exclusive_allowance(
     ctx: &ApplyContext<'_>,
     path: &GuardPath,

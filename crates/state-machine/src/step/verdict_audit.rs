@@ -56,7 +56,7 @@ pub(crate) fn blocked_by(
             origin.map(|id| format!("session/{id}"))
         }
         Reason::OrganizationQuotaExceeded => Some(format!("org/{organization}")),
-        // The reason has only the ID for a guard, but the full scope for other accounts.
+        // The reason has only the ID for a guard, but the full scope for other balances.
         Reason::ParentGuardDenied(name) if name.contains('/') => Some(name.clone()),
         Reason::ParentGuardDenied(name) => Some(format!("org/{organization}/guard/{name}")),
         _ => None,

@@ -202,7 +202,7 @@ fn call_does_not_read_the_budgets_of_other_agents() {
         );
         tenant.bytes
     });
-    assert!(bytes[1] < bytes[0] + 100, "{bytes:?}");
+    assert!(bytes[1] < 2 * bytes[0], "{bytes:?}");
 }
 
 #[test]

@@ -165,10 +165,7 @@ fn funded_cluster() -> CountingRows {
         allow_unbudgeted_organizations: false,
         authorities: None,
     })]);
-    rows.apply(vec![
-        set_budget("org/acme/budget/total", "1", "total"),
-        set_budget("org/acme/budget/agents", "1 each=agent", "agents"),
-    ]);
+    rows.apply(vec![set_budget("org/acme/budget/total", "1", "total")]);
     rows
 }
 
@@ -203,14 +200,14 @@ fn long_session_does_not_scan_for_old_calls() {
     assert_eq!(rows.scans.get(), 0);
 }
 
-/// The rows that a call reads: the cluster, the audit chain, the session, the call, four guards
-/// (those of the agent and the organization, the default and the cluster operator's), three
-/// balances, four halts, the nonces, the state that the agent's sessions share, the
-/// organization's audit usage, and the usage totals of the agent and tool.
-const MAX_ROWS_READ: usize = 19;
-/// The rows that a call writes: the cluster, the chain, the session, the call, the hold, three
+/// The rows that a call reads: the cluster, the audit chain, the session, the call, six guards (the
+/// default, the ceiling, and both owners' guards for the agent and the organization), two rows of
+/// the budget index, the budget, two balances, four halts, the nonces, the state that the agent's
+/// sessions share, the organization's audit usage, and the usage totals of the agent and tool.
+const MAX_ROWS_READ: usize = 23;
+/// The rows that a call writes: the cluster, the chain, the session, the call, the hold, two
 /// balances, the nonces, the organization's audit usage, and the usage totals.
-const ROWS_WRITTEN: usize = 11;
+const ROWS_WRITTEN: usize = 10;
 
 /// The number of sessions that send a call in each batch, and the number of measured batches.
 const SESSIONS: u64 = 16;
@@ -218,8 +215,8 @@ const BATCHES: u64 = 32;
 
 /// The baseline for instructions and allocations per call, measured with the development profile
 /// (optimization level 1). The test fails at more than 5% above it.
-const BASELINE_INSTRUCTIONS: u64 = 173_491;
-const BASELINE_ALLOCATIONS: u64 = 69;
+const BASELINE_INSTRUCTIONS: u64 = 189_069;
+const BASELINE_ALLOCATIONS: u64 = 73;
 
 /// Marks the measured region. Callgrind counts only the work done inside this function.
 #[inline(never)]

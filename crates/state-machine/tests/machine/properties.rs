@@ -8,7 +8,7 @@ mod harness;
 mod oracle;
 mod run_oracle;
 
-use haltgate_state_machine::row::{Read as _, Row, SessionStatus};
+use haltgate_state_machine::row::{BalanceId, Key, Read as _, Row, SessionStatus};
 use harness::Harness;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -59,7 +59,10 @@ proptest! {
                 (_, Some(Row::Credential(credential))) => prop_assert!(credential.console.is_none()),
                 (Row::Seal(_) | Row::ChannelCursor(_), after) => prop_assert_eq!(after, None),
                 (Row::Balance(before), Some(Row::Balance(after))) => {
-                    prop_assert_eq!(after.held, 0);
+                    // Holds skip the balances of a deleted budget, which a timer removes.
+                    let is_deleted = matches!(key, Key::Balance(BalanceId::Budget(key))
+                        if !rows.contains_key(&Key::Budget(key.budget)));
+                    prop_assert!(after.held == 0 || is_deleted);
                     prop_assert!(after.spent >= before.spent);
                 }
                 (Row::Hold(before), Some(Row::Hold(after))) => {

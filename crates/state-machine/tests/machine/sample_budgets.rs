@@ -19,7 +19,7 @@ pub const BUDGETS: [(&str, &str, &str); 14] = [
     ("org/globex/budget/total", "", ""),
     ("org/acme/budget/left", "where=guard:left from=total", ""),
     ("org/acme/own/budget/hourly", "period=hour offset=-1 alert=50/100", ""),
-    ("org/acme/own/budget/bot-2", "where=agent:bot-2 from=hourly", ""),
+    ("org/acme/budget/bot-2", "where=agent:bot-2 from=total", ""),
     ("org/acme/own/budget/agents", "each=agent", "bot-1"),
     ("org/acme/own/budget/customers", "period=day each=tag:customer max_balances=2 alert=50", "c1"),
     ("org/acme/own/budget/refunds", "period=day unit=units argument=a where=tool:tool-*", ""),

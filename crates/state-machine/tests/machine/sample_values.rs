@@ -27,12 +27,13 @@ use haltgate_state_machine::{
 /// The agents, as pairs of organization and agent ID.
 pub const AGENTS: [(&str, &str); 3] = [("acme", "bot-1"), ("acme", "bot-2"), ("globex", "bot-1")];
 /// The scopes at which steps write guards. `team` is the parent of `left`.
-pub const GUARD_SCOPES: [&str; 5] = [
+pub const GUARD_SCOPES: [&str; 6] = [
     "org/acme/guard/left",
     "org/acme/guard/team",
     "org/acme",
     "org/acme/agent/bot-1",
     "default",
+    "org/acme/own/agent/bot-2",
 ];
 /// The scopes at which steps engage the kill switch, in addition to sessions.
 pub const SCOPES: [&str; 6] = [

@@ -31,7 +31,7 @@ pub(crate) struct StateDb {
     pub timers: Mutex<TimerCache>,
     /// Answers lookups of guard and halt rows that do not exist.
     key_filter: Mutex<KeyFilter>,
-    /// Long-lived rows, such as sessions and accounts.
+    /// Long-lived rows, such as sessions and balances.
     rows: Mutex<Generations>,
 }
 

@@ -200,7 +200,7 @@ async fn measure_many_sessions() {
     let sessions = std::env::var("SESSIONS").map_or(SESSIONS, |sessions| sessions.parse().unwrap());
     let backend = Backend::Rocks(TempDir::new().unwrap());
     let mut store = backend.open();
-    // The last of these entries funds the organization, so every call updates its account.
+    // The last of these entries funds the organization, so every call updates its balance.
     apply(&mut store, entries(0..4)).await;
     let (mut index, mut rng) = (4, Rng(1));
     let mut first_resident = None;

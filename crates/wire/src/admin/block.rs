@@ -129,6 +129,7 @@ fn raise_command(view: &BalanceView) -> String {
         command += &format!(" --org {}", view.organization());
     }
     match view.value() {
+        "" if budget.each.is_some() => format!("{command} '' AMOUNT"),
         "" => format!("{command} AMOUNT"),
         value if value.starts_with('-') => format!("{command} -- {} AMOUNT", shell_word(value)),
         value => format!("{command} {} AMOUNT", shell_word(value)),

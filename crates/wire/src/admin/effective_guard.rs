@@ -22,8 +22,8 @@ use crate::proto::haltgate::admin::v1 as proto;
 /// The maximum number of differences that a preview reports for the guards below the changed one.
 const LOWER_CHANGES_MAX: usize = 500;
 
-/// The kinds of account for which a guard can set a budget, with their names in guard files.
-const ACCOUNTS: [(BudgetScope, &str); 3] = [
+/// The kinds of scope for which a guard can set a budget, with their names in guard files.
+const BUDGET_SCOPES: [(BudgetScope, &str); 3] = [
     (BudgetScope::Session, "per_session"),
     (BudgetScope::Agent, "per_agent"),
     (BudgetScope::Organization, "per_organization"),
@@ -125,14 +125,13 @@ pub fn ineffective_settings(scope: &GuardScope, path: &GuardPath) -> Vec<String>
         .iter()
         .filter(|setting| setting.is_merged)
     {
-        let has_account = |(account, _): &(BudgetScope, &str)| {
-            path.budget(*account).map(|(budget, _)| budget) == guard.budget
-        };
+        let is_lowest_budget =
+            |(kind, _): &(BudgetScope, &str)| path.budget(*kind).map(|(budget, _)| budget) == guard.budget;
         let is_budget = [Setting::budget, Setting::budget_scope].contains(setting) && guard.budget.is_some();
         let has_own_effect = call_rate(guard, setting).is_some_and(|own| !is_implied(own, combined, setting));
         if setting.is_equal(guard, combined)
             || has_own_effect
-            || is_budget && (scope.named().is_some() || ACCOUNTS.iter().any(has_account))
+            || is_budget && (scope.named().is_some() || BUDGET_SCOPES.iter().any(is_lowest_budget))
         {
             continue;
         }
@@ -231,12 +230,12 @@ fn entries(path: &GuardPath) -> Vec<Entry> {
             false,
         );
     }
-    // Guards can also set budgets for accounts other than the one that `budget_scope` selects.
-    for (account, name) in ACCOUNTS
+    // Guards can also set budgets for scopes other than the one that `budget_scope` selects.
+    for (kind, name) in BUDGET_SCOPES
         .into_iter()
-        .filter(|(account, _)| *account != effective.budget_scope)
+        .filter(|(kind, _)| *kind != effective.budget_scope)
     {
-        if let Some((budget, Mode::Enforce)) = path.budget(account) {
+        if let Some((budget, Mode::Enforce)) = path.budget(kind) {
             let guard = Guard {
                 budget: Some(budget),
                 ..Guard::default()
@@ -307,9 +306,9 @@ fn effective_guard(path: &GuardPath) -> Guard {
 /// Returns the guards that gave `combined` its value for a setting: the highest one that sets
 /// exactly that value, or else all that contributed to it. It is empty for a built-in default.
 fn sources(path: &GuardPath, setting: &Setting, combined: &Guard) -> Vec<GuardScope> {
-    let is_own_account = [Setting::budget, Setting::budget_scope].contains(setting);
+    let is_own_balance = [Setting::budget, Setting::budget_scope].contains(setting);
     let setters = path.enforced().filter(|(scope, guard)| {
-        guard.explicit_settings().contains(setting) && !(is_own_account && scope.named().is_some())
+        guard.explicit_settings().contains(setting) && !(is_own_balance && scope.named().is_some())
     });
     match setters
         .clone()

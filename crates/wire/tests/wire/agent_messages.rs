@@ -200,7 +200,7 @@ fn invalid_doubles_are_rejected_in_estimates_and_heartbeats() {
             local_budget_remaining: usd,
             ..Default::default()
         };
-        // A negative balance is valid in a heartbeat, because an account can be overdrawn.
+        // A negative balance is valid in a heartbeat, because it can be overdrawn.
         if usd != -1e-9 {
             assert_eq!(
                 agent::heartbeat(&heartbeat).unwrap_err().field,

@@ -259,7 +259,7 @@ fn each_rule_matches_at_its_boundary() {
             Rule::R10,
         ),
         (
-            "R5b without an account",
+            "R5b without a balance",
             Facts {
                 estimate: NanoUsd::MAX,
                 ..defaults()

@@ -265,7 +265,7 @@ fn observe_mode_allows_and_records_observable_rules() {
             "delegation:x",
         ),
         (
-            "parent account (Q1)",
+            "parent balance (Q1)",
             Facts {
                 ancestor_denied: Some("g"),
                 ..Facts::default()

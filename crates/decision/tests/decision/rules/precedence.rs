@@ -114,7 +114,7 @@ fn approval_overrides_only_session_limits() {
             "hitl_transition:approve",
         ),
         (
-            "parent account (Q1)",
+            "parent balance (Q1)",
             Facts {
                 ancestor_denied: Some("g"),
                 ..approved_call(&approval)

@@ -140,7 +140,7 @@ struct Call {
 impl World {
     fn new() -> Self {
         let mut world = Self::default();
-        world.wait(DAY - 70);
+        world.wait(2 * DAY - 70);
         world.script.send(&format!(
             "init repeats=off trip=never budget=0.06 ttl={HOLD_SECONDS}s"
         ));
@@ -479,15 +479,21 @@ impl World {
         let (Budget { name, unit, .. }, (organization, value)) =
             (&self.ledger.budgets[balance.budget], &balance.key);
         let amount = amount.map_or("off".to_owned(), |amount| format(*unit, amount));
-        let mut command = format!("{verb} {name} '{value}' '{amount}'");
+        let mut command = format!("{verb} {name} {value} '{amount}'");
         command.extend((!organization.is_empty()).then(|| format!(" org={organization}")));
         command
     }
 
     fn set_override(&mut self, balance: Balance, size: i64, seconds: Option<u64>) {
-        if seconds.is_none() && self.ledger.active_override(&balance).is_some() {
+        if seconds.is_none()
+            && let Some((_, removed)) = self.ledger.active_override(&balance)
+        {
             self.expect(&self.command("override", &balance, None), "done", true);
-            self.ledger.budgets[balance.budget].overrides.remove(&balance.key);
+            self.ledger.budgets[balance.budget]
+                .overrides
+                .entry(balance.key)
+                .or_default()
+                .retain(|(_, expiry)| *expiry > removed);
             return;
         }
         let mut command = self.command("override", &balance, Some(size + 1));
@@ -498,9 +504,13 @@ impl World {
             self.ledger.budgets[balance.budget].source.is_none(),
         ) {
             let expiry = seconds.map_or(u64::MAX, |seconds| self.ledger.now + seconds);
-            self.ledger.budgets[balance.budget]
+            let overrides = self.ledger.budgets[balance.budget]
                 .overrides
-                .insert(balance.key, (size + 1, expiry));
+                .entry(balance.key)
+                .or_default();
+            // A permanent override applies again after a temporary one.
+            overrides.retain(|(_, old)| *old == u64::MAX);
+            overrides.push((size + 1, expiry));
         }
     }
 
@@ -518,7 +528,7 @@ impl World {
         if self.expect(&self.command("add", &balance, Some(amount)), "done", is_valid) {
             let budget = &mut self.ledger.budgets[balance.budget];
             match each.is_some() || active.is_some() {
-                true => drop(budget.overrides.insert(balance.key, (sum, u64::MAX))),
+                true => drop(budget.overrides.insert(balance.key, vec![(sum, u64::MAX)])),
                 false => budget.amount = sum,
             }
         }

@@ -53,6 +53,7 @@ const STOPS: &[(&str, &str, &str, [&str; 2])] = &[
     ("tripped root", "", "call n=2 digest=b;post n=2 cost=0 in=10", [ALL; 2]),
     ("latched guard", "", "register guard=top;call session=4 n=1 digest=b;post session=4 n=1 cost=0 in=10", [STARTS; 2]),
     ("withdrawn guard", "", "guard org/acme/guard/team parent=top agents=bot-2", [STARTS; 2]),
+    ("empty budget", "", "budget org/acme 0", [STARTS; 2]),
     ("overdrawn agent", "", "budget org/acme/agent/bot-1 1.00;call n=2 digest=b;post n=2 cost=2.00", [STARTS; 2]),
     ("overdrawn organization", "", "budget org/acme 1.00;call n=2 digest=b;post n=2 cost=2.00", [STARTS; 2]),
     ("revoked identity", "", "revoke org/acme/agent/bot-1", [STARTS; 2]),

@@ -6,7 +6,7 @@ use haltgate_decision::{Attribute, Period, Timestamp};
 use haltgate_state_machine::Owner;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::query::{self, Page};
-use haltgate_state_machine::row::budget::UNLIMITED;
+use haltgate_state_machine::row::budget::{UNLIMITED, Unit};
 use haltgate_state_machine::row::{Budget, Fault, Rows};
 
 /// The most budgets that are searched for an organization's total, which keeps a change fast.
@@ -37,7 +37,7 @@ pub fn after_change(
     for attribute in attributes.into_iter().filter(|_| budget.amount != UNLIMITED) {
         warnings.push(match attribute {
             Attribute::Tag(_) => format!("a caller can get around {id} by changing {attribute}, unless its key sets that tag"),
-            Attribute::Guard => format!("an agent can get around {id} by selecting another guard, unless the guard lists it in `agents`"),
+            Attribute::Guard => format!("an agent can get around {id} by selecting another guard, unless `access.required_guard` requires this one"),
             Attribute::Team | Attribute::User | Attribute::Agent if id.owner == Owner::Cluster && !has_total(rows, by, budget)? => {
                 format!("whoever issues an organization's keys can get around {id} by naming another {attribute}; also set a budget for the whole organization")
             }
@@ -58,6 +58,7 @@ fn has_total(rows: &impl Rows, by: &Principal, budget: &Budget) -> Result<bool, 
         other.id.owner == Owner::Cluster
             && (other.id.organization.is_none() || other.id.organization == budget.id.organization)
             && other.amount != UNLIMITED
+            && (other.unit == budget.unit || other.unit == Unit::Usd)
             && other.filter.is_empty()
             && matches!(other.each, None | Some(Attribute::Organization))
     }))

@@ -26,8 +26,8 @@ pub struct Budget {
     pub max_balances: Option<usize>,
     /// The index of the budget in which this one is reserved.
     pub source: Option<usize>,
-    /// The amount and the expiry time, by organization and value.
-    pub overrides: BTreeMap<(String, String), (i64, u64)>,
+    /// The amounts and expiry times for each organization and value. The last unexpired one applies.
+    pub overrides: BTreeMap<(String, String), Vec<(i64, u64)>>,
     pub is_deleted: bool,
 }
 
@@ -117,9 +117,10 @@ impl Ledger {
     pub fn active_override(&self, balance: &Balance) -> Option<(i64, u64)> {
         self.budgets[balance.budget]
             .overrides
-            .get(&balance.key)
+            .get(&balance.key)?
+            .iter()
             .copied()
-            .filter(|(_, expiry)| self.now < *expiry)
+            .rfind(|(_, expiry)| self.now < *expiry)
     }
 
     pub fn amount(&self, balance: &Balance) -> i64 {
