@@ -110,13 +110,15 @@ test("the node exits after the program is killed", async () => {
 });
 
 for (const ending of ["", "process.exit(0);"]) {
-  test(`the last report arrives if the program ends with "${ending}"`, () => {
+  test(`the last report arrives if the program ends with "${ending}"`, async () => {
     const dataDir = JSON.stringify(join(directory, `data-${count}`));
     const start = `await haltgate.init({ budgetUsd: "5", dataDir: ${dataDir} });
       const session = haltgate.currentSession();`;
     const estimate = '{ estimate: "1" }';
-    runProgram(`${start}
+    const first = runProgram(`${start}
+      console.log(nodePid());
       await session.call("buy", {}, ${estimate}, (call) => call.done({ cost: "3" })); ${ending}`);
+    await waitForExit(Number(first.stdout));
     const { stdout } = runProgram(`${start}
       console.log((await session.ask("probe", {})).budgetRemaining);`);
     assert.equal(Number(stdout), 2);

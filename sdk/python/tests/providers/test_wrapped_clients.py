@@ -190,7 +190,9 @@ def test_abandoned_stream_is_charged_an_estimate(
     run(form, session.wrap(new_client(form, server.url, is_async)), is_async, lambda _: False)
     gc.collect()
     client.close(8)
-    (outcome,) = node.outcomes
+    # A slow collection can outlast an attempt, and the client then sends the same report again.
+    outcome, *retries = node.outcomes
+    assert all(retry == outcome for retry in retries)
     assert outcome["usage_estimated"]
     assert outcome["tokens_in"] > 0 and 0 < outcome["tokens_out"] < 1000
 
