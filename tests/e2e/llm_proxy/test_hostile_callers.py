@@ -78,7 +78,7 @@ def server() -> Iterator[ModelServer]:
 def proxy(dev_node: DevNode, server: ModelServer) -> Iterator[ProxyProcess]:
     for organization in "acme", "globex":
         dev_node.set_budget(f"org/{organization}", "unlimited")
-    dev_node.put_guard(LENIENT_GUARD)
+    dev_node.put_guard(LENIENT_GUARD, "org/acme/own")
     with ProxyProcess(dev_node.url, dev_node.ca, server.url) as proxy:
         yield proxy
 
@@ -191,8 +191,8 @@ def run_command(holder: Holder, tmp_path: Any) -> tuple[list[str], dict[str, str
 def test_haltgate_run_records_the_bill_or_warns(
     holder: Holder, tmp_path: Any, request: pytest.FixtureRequest, limit: str, spent: str
 ) -> None:
-    holder.node.put_guard("")
-    request.addfinalizer(lambda: holder.node.put_guard(LENIENT_GUARD))
+    holder.node.put_guard("", "org/acme/own")
+    request.addfinalizer(lambda: holder.node.put_guard(LENIENT_GUARD, "org/acme/own"))
     holder.node.set_budget(holder.scope, limit)
     holder.server.script = replace(FILE_REPLY, input_tokens=90_000_000)
     command, variables = run_command(holder, tmp_path)
