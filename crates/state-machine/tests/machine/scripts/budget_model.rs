@@ -69,28 +69,31 @@ fn step() -> impl Strategy<Value = Step> {
 
 #[test]
 fn verdicts_and_balances_match_the_model() {
-    let config = ProptestConfig {
-        rng_seed: RngSeed::Fixed(seed()),
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    };
     let seen = RefCell::new(BTreeSet::new());
-    let result = TestRunner::new(config).run(&prop::collection::vec(step(), 1..120), |steps| {
-        let mut world = World::new();
-        for step in steps {
-            world.step(step);
-            world.compare_balances();
-        }
-        seen.borrow_mut().extend(
-            world
-                .script
-                .entries
-                .iter()
-                .flat_map(|entry| [entry.reason.clone(), entry.kind.to_string()]),
-        );
-        Ok(())
-    });
-    result.unwrap_or_else(|error| panic!("{error}"));
+    // The fixed seed causes every event that is required below, which a new one may not.
+    for seed in [1, seed()] {
+        let config = ProptestConfig {
+            rng_seed: RngSeed::Fixed(seed),
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        };
+        let result = TestRunner::new(config).run(&prop::collection::vec(step(), 1..120), |steps| {
+            let mut world = World::new();
+            for step in steps {
+                world.step(step);
+                world.compare_balances();
+            }
+            seen.borrow_mut().extend(
+                world
+                    .script
+                    .entries
+                    .iter()
+                    .flat_map(|entry| [entry.reason.clone(), entry.kind.to_string()]),
+            );
+            Ok(())
+        });
+        result.unwrap_or_else(|error| panic!("{error}"));
+    }
     for event in [
         "budget_exceeded",
         "budget_overrun",
@@ -158,6 +161,14 @@ impl World {
                 None,
             );
         }
+        // Random steps rarely delete every budget, so the first call is made without one.
+        world.step(Step {
+            kind: 0,
+            target: 0,
+            session: 0,
+            variant: 0,
+            amount: 2,
+        });
         for target in [0, 1, 8] {
             world.set(target, 10, 0);
         }

@@ -113,31 +113,34 @@ fn tenant_cannot_escape_the_cluster_or_affect_another_tenant() {
         (prop::sample::select(templates), any::<u32>().no_shrink()),
         1..120,
     );
-    let config = ProptestConfig {
-        rng_seed: RngSeed::Fixed(seed()),
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    };
     let seen = RefCell::new(BTreeSet::new());
-    let result = TestRunner::new(config).run(&(0..LIMITS.len(), steps), |(limit, steps)| {
-        let mut world = World::new(LIMITS[limit]);
-        let (protected, first_entry) = (world.protected_objects(), world.cluster.entries.len());
-        for (template, random) in steps {
-            world.step(&world.expand(template, random.try_into().unwrap()));
-            world.check(
-                world.protected_objects() == protected,
-                "a protected object has changed",
-            );
-            world.check_usage();
-        }
-        let entries = world.cluster.entries[first_entry..]
-            .iter()
-            .filter(|entry| entry.organization_id == "acme");
-        seen.borrow_mut()
-            .extend(entries.flat_map(|entry| [entry.reason.clone(), entry.kind.to_string()]));
-        Ok(())
-    });
-    result.unwrap_or_else(|error| panic!("{error}"));
+    // The fixed seed causes every event that is required below, which a new one may not.
+    for seed in [1, seed()] {
+        let config = ProptestConfig {
+            rng_seed: RngSeed::Fixed(seed),
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        };
+        let result = TestRunner::new(config).run(&(0..LIMITS.len(), &steps), |(limit, steps)| {
+            let mut world = World::new(LIMITS[limit]);
+            let (protected, first_entry) = (world.protected_objects(), world.cluster.entries.len());
+            for (template, random) in steps {
+                world.step(&world.expand(template, random.try_into().unwrap()));
+                world.check(
+                    world.protected_objects() == protected,
+                    "a protected object has changed",
+                );
+                world.check_usage();
+            }
+            let entries = world.cluster.entries[first_entry..]
+                .iter()
+                .filter(|entry| entry.organization_id == "acme");
+            seen.borrow_mut()
+                .extend(entries.flat_map(|entry| [entry.reason.clone(), entry.kind.to_string()]));
+            Ok(())
+        });
+        result.unwrap_or_else(|error| panic!("{error}"));
+    }
     for event in [
         "access_denied",
         "guard_put",
