@@ -168,16 +168,19 @@ pub const CLAUDE_WITHOUT_REGIONAL_PRICE: [&str; 4] = [
     "claude-opus-4-1@",
 ];
 
-// Warnings about costs that are not charged.
+// Warnings about charges that differ from the bill.
 
+pub const WHOLE_LIMIT_WARNING: &str = "a model request ended before its usage arrived, so it is \
+    charged for its whole output limit, which can be far more than the provider bills; to reduce \
+    such charges, stream the response or set a lower output limit";
 pub const GUARDRAIL_WARNING: &str = "budgets do not count the fees for Amazon Bedrock's guardrails, \
     which depend on the guardrail's policies; to allow for them, raise the model's price with \
-    model_prices in a guard";
+    prices.model_prices in a guard";
 pub const SYSTEM_TOOL_WARNING: &str = "budgets do not count any fee for Amazon Bedrock's system tools \
     other than nova_grounding; to refuse such tools, leave them out of allowed_tools";
 pub const REGIONAL_PRICE_WARNING: &str = "Vertex AI bills 10% more than the list price for Claude \
     outside the location `global`; budgets count this only if you set the higher price with \
-    model_prices in a guard";
+    prices.model_prices in a guard";
 
 // Images and audio.
 

@@ -245,6 +245,21 @@ impl Request {
             .unwrap_or(constants::TOOL_ROUNDS_MAX)
             .saturating_add(self.context_reads.max(1).into());
         self.raise_context_reads(rounds.min(constants::TOOL_ROUNDS_MAX + 1));
+        self.add_hosted_tool_name(name)?;
+        let unit = match name {
+            "web_search" => "web_searches",
+            "file_search" => "storage_searches",
+            _ => return Ok(()),
+        };
+        self.usage_details.entry(unit.to_owned()).or_insert(
+            uses.unwrap_or(constants::SEARCHES_DEFAULT)
+                .min(constants::TOOL_ROUNDS_MAX),
+        );
+        Ok(())
+    }
+
+    /// Records the name of a hosted tool without its cost.
+    pub(crate) fn add_hosted_tool_name(&mut self, name: &str) -> Result<(), InvalidRequest> {
         if self.hosted_tools.iter().any(|known| known == name) {
             return Ok(());
         }
@@ -255,16 +270,6 @@ impl Request {
             ));
         }
         self.hosted_tools.push(name.to_owned());
-        let unit = match name {
-            "web_search" => "web_searches",
-            "file_search" => "storage_searches",
-            _ => return Ok(()),
-        };
-        self.usage_details.insert(
-            unit.to_owned(),
-            uses.unwrap_or(constants::SEARCHES_DEFAULT)
-                .min(constants::TOOL_ROUNDS_MAX),
-        );
         Ok(())
     }
 

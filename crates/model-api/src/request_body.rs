@@ -24,6 +24,17 @@ use crate::usage::Usage;
 const EDITED_LEVELS: usize = 4;
 /// The start of the name of one of OpenRouter's presets. It can follow the name of a model.
 const PRESET: &str = "@preset/";
+/// The name under which `allowed_tools` sees the tools that a request with a fixed price may use
+/// without listing them, such as those of a stored assistant or in a batch's file.
+const STORED_TOOLS: &str = "stored_tools";
+/// The normalized keys of the input of a batch, and of Cohere's connectors.
+const OTHER_TOOL_SOURCES: [&str; 5] = [
+    "inputfileid",
+    "inputfiles",
+    "inputconfig",
+    "inputdataconfig",
+    "connectors",
+];
 
 /// The properties of a metered request that do not depend on its body.
 #[derive(Debug, Clone)]
@@ -129,7 +140,8 @@ impl Request {
         };
         check_spelling(&body, &["model", "models", "plugins", "tools"])?;
         // At Mistral, a stored conversation keeps its tools.
-        if checks_tool_calls && (offers_tools(&body) || name.contains("/conversations/")) {
+        let is_conversation = name.contains("/conversations/");
+        if checks_tool_calls && (offers_tools(&body) || is_conversation) {
             return Err(InvalidRequest::UncheckedTools);
         }
         let mut request = Self::new(head, &body);
@@ -155,18 +167,60 @@ impl Request {
                 "a fixed price does not cover further models or a router's presets, tools and plugins",
             ));
         }
-        // The cluster checks these names against `allowed_tools`.
-        if body["tools"].items().iter().any(generates_images) {
-            request.hosted_tools.push("image_generation".to_owned());
+        // The price covers the tools, so only their names are kept, for `allowed_tools`.
+        let mut with_tools = request.clone();
+        with_tools.find_hosted_tools(&body)?;
+        if request.model.contains("-search-") {
+            with_tools.add_hosted_tool_name("web_search")?;
         }
-        if body.has("web_search_options") || request.model.contains("-search-") {
-            request.hosted_tools.push("web_search".to_owned());
+        if is_conversation {
+            with_tools.add_hosted_tool_name(STORED_TOOLS)?;
         }
+        request.hosted_tools = with_tools.hosted_tools;
         (request.api, request.fee, request.history) = (Api::FixedPrice, price, None);
         request.add_fine_tuned_models(&body);
         request.set_unreported_usage(Usage::default());
         request.choose_output_range();
         Ok(request)
+    }
+
+    /// Records the hosted tools at any depth of a request whose format is unknown, such as a batch.
+    fn find_hosted_tools(&mut self, json: &Json) -> Result<(), InvalidRequest> {
+        for (key, value) in json.members().filter(|(_, value)| !value.is_null()) {
+            let mut items = value.as_list().unwrap_or(std::slice::from_ref(value)).iter();
+            match &*normalize_key(key) {
+                "tools" => items.try_for_each(|tool| self.read_tool_of_any_api(tool))?,
+                "mcpservers" => items.try_for_each(|server| self.add_mcp_server(&server["name"]))?,
+                "websearchoptions" => self.add_hosted_tool_name("web_search")?,
+                key => {
+                    if has_stored_tools(key, value) || OTHER_TOOL_SOURCES.contains(&key) {
+                        self.add_hosted_tool_name(STORED_TOOLS)?;
+                    }
+                    self.find_hosted_tools(value)?;
+                }
+            }
+        }
+        json.items()
+            .iter()
+            .try_for_each(|item| self.find_hosted_tools(item))
+    }
+
+    /// Reads a tool by the rules of the API that it resembles. An unknown kind counts as hosted.
+    fn read_tool_of_any_api(&mut self, tool: &Json) -> Result<(), InvalidRequest> {
+        check_spelling(tool, &["type"])?;
+        let is_for_client = ["name", "function", "toolSpec", "cachePoint"]
+            .iter()
+            .any(|key| tool.has(key));
+        match (tool.has("type"), self.family) {
+            _ if tool.has("systemTool") => self.add_hosted_tool_name(&tool["systemTool"]["name"].text()),
+            _ if generates_images(tool) => self.add_hosted_tool_name("image_generation"),
+            (true, Family::Anthropic | Family::Bedrock) if tool["type"].text() != "function" => {
+                messages::read_tool(self, tool)
+            }
+            (true, _) => responses::read_tool(self, tool, None),
+            (false, _) if is_for_client => Ok(()),
+            (false, _) => generate_content::read_tool(self, tool),
+        }
     }
 
     fn new(head: &RequestHead, body: &Json) -> Self {
@@ -475,17 +529,27 @@ impl Request {
 
 /// Returns whether a request, or one that it contains, offers a tool other than image generation.
 fn offers_tools(json: &Json) -> bool {
-    let is_offer = |(key, value): (&str, &Json)| match &*key.to_lowercase().replace('_', "") {
+    let is_offer = |(key, value): (&str, &Json)| match &*normalize_key(key) {
         "tools" | "functions" | "mcpservers" => !value
             .as_list()
             .is_some_and(|tools| tools.iter().all(generates_images)),
-        // An assistant, an agent or a prompt that the provider stores can have its own tools.
-        "assistantid" | "agent" | "agentid" | "agentreference" | "preset" | "tooloutputs" => true,
-        "model" if value.text().contains(PRESET) => true,
-        "prompt" if value.has("id") => true,
-        _ => offers_tools(value),
+        key => has_stored_tools(key, value) || offers_tools(value),
     };
     json.members().any(is_offer) || json.items().iter().any(offers_tools)
+}
+
+/// Returns whether a member names a stored assistant, agent or prompt, which can have its own tools.
+fn has_stored_tools(normalized_key: &str, value: &Json) -> bool {
+    match normalized_key {
+        "assistantid" | "agent" | "agentid" | "agentreference" | "preset" | "tooloutputs" => true,
+        "model" => value.text().contains(PRESET),
+        "prompt" => value.has("id"),
+        _ => false,
+    }
+}
+
+fn normalize_key(key: &str) -> String {
+    key.to_lowercase().replace('_', "")
 }
 
 /// Returns whether the `tools` of `owner`, or those nested in them, include one of OpenRouter's.

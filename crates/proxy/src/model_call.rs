@@ -20,7 +20,7 @@ use bytes::Bytes;
 use haltgate_client::Settlement;
 use haltgate_model_api::{
     Api, EndedBy, Endpoint, InvalidRequest, Request, RequestHead, ResponseFilter, TIMEOUT_STATUSES, ToolCall,
-    ToolVerdict,
+    ToolVerdict, WHOLE_LIMIT_WARNING,
 };
 use hyper::StatusCode;
 use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
@@ -126,9 +126,7 @@ impl<'a> ModelCall<'a> {
             }
         }
         for &warning in &request.warnings {
-            if self.state.totals.record_warning(warning) {
-                tracing::warn!(upstream = upstream.name, "{warning}");
-            }
+            self.warn_once(warning);
         }
 
         let (grant, original) = (hold.grant, request.clone());
@@ -472,6 +470,12 @@ impl<'a> ModelCall<'a> {
         };
         let usage = filter.usage(hold.age(), ended_by, hold.context_window);
         self.span.record_usage(&usage);
+        if failure.is_some()
+            && usage.is_estimated
+            && usage.output_tokens >= hold.grant.max_output_tokens.max(1)
+        {
+            self.warn_once(WHOLE_LIMIT_WARNING);
+        }
         if hold.has_shortened(&usage) {
             self.state.totals.record_shortened();
         }
@@ -500,6 +504,12 @@ impl<'a> ModelCall<'a> {
         self.state
             .reporter
             .send_then(&hold.session.settlement_client, report, record)
+    }
+
+    fn warn_once(&self, warning: &'static str) {
+        if self.state.totals.record_warning(warning) {
+            tracing::warn!(upstream = self.forwarder.upstream.name, "{warning}");
+        }
     }
 
     /// Releases the hold of a request that the provider has rejected or never received.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import os
 import re
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -28,14 +29,19 @@ from claude_agent_sdk import (
 from claude_agent_sdk._internal.query import Query
 from claude_agent_sdk._internal.sdk_mcp_bridge import SdkMcpBridge
 from claude_agent_sdk._internal.transport.subprocess_cli import (
+    SubprocessCLITransport,
     _make_paths_absolute,
     _protect_settings_file,
 )
 
 from haltgate._adapters.arguments import Arguments, canonical, schema_validator
 from haltgate._adapters.authorizer import AnySession, Authorizer, Estimate, Execution, Origin
-from haltgate._adapters.claude_turn import Turn
+from haltgate._adapters.claude_estimates import NO_FALLBACK
+from haltgate._adapters.claude_turn import Turn, is_true
 from haltgate._adapters.interception import assigned, intercept
+from haltgate._models.call import warn_once
+from haltgate._models.run_proxy import is_proxied, proxy_url
+from haltgate._tags import TAGS_HEADER, tags_header
 from haltgate._transport.client_logic import Wait, parse_wait
 from haltgate.verdict import Denied, RunStopped
 
@@ -45,6 +51,7 @@ _HOOK_TIMEOUT_MARGIN = 15.0
 _MODEL_CALL_WAIT = 120.0
 # This variable turns on bare mode, in which Claude Code runs no hooks.
 _NO_BARE_MODE = {"CLAUDE_CODE_SIMPLE": "0"}
+_CLOUD_VARIABLE = re.compile("CLAUDE_CODE_USE_(BEDROCK|MANTLE|VERTEX|FOUNDRY|ANTHROPIC_)")
 _CHANGED_INPUT = "A hook changed the arguments that Haltgate checked."
 
 
@@ -105,7 +112,7 @@ def guard(
         include_partial_messages=True,
         # The same goes for the last response of a subagent, which has only text.
         forward_subagent_text=True,
-        env={**options.env, **_NO_BARE_MODE},
+        env={NO_FALLBACK: os.environ.get(NO_FALLBACK, "1"), **options.env, **_NO_BARE_MODE},
         settings=_settings(options),
         extra_args={
             name: value for name, value in options.extra_args.items() if name != "settings"
@@ -154,11 +161,43 @@ _turn: ContextVar[Turn] = ContextVar("haltgate_turn")
 _TURN_ATTRIBUTE = "_haltgate_turn"
 
 
+def _own_hooks(callbacks: list[Any]) -> _Hooks | None:
+    owners = [getattr(callback, "__self__", None) for callback in callbacks]
+    return next((owner for owner in owners if isinstance(owner, _Hooks)), None)
+
+
+async def _connect(connect: Callable[..., Any], transport: SubprocessCLITransport) -> Any:
+    """Adds the session's tags when Claude Code starts, because runs can share their options."""
+    options = transport._options
+    matchers = (options.hooks or {}).get("UserPromptSubmit", [])
+    hooks = _own_hooks([hook for each in matchers for hook in each.hooks])
+    if hooks and proxy_url() and (tags := hooks.authorizer.session._tags):
+        added = _tag_variables({**os.environ, **options.env}, tags)
+        transport._options = dataclasses.replace(options, env={**options.env, **added})
+    return await connect(transport)
+
+
+def _tag_variables(env: dict[str, str], tags: dict[str, str]) -> dict[str, str]:
+    """Returns the variables with which Claude Code sends tags to the proxy of `haltgate run`."""
+    # Tags must not reach a provider, or become part of a signed request.
+    uses_cloud = any(_CLOUD_VARIABLE.match(name) and is_true(env[name]) for name in env)
+    if uses_cloud or not is_proxied(env.get("ANTHROPIC_BASE_URL", ""), None):
+        warn_once(
+            "the proxy of haltgate run does not get the session's tags, because Claude Code does "
+            "not use its ANTHROPIC_BASE_URL; budgets for these tags may miss its model calls"
+        )
+        return {}
+    lines = env.get("ANTHROPIC_CUSTOM_HEADERS", "").splitlines()
+    own = [line for line in lines if line.partition(":")[0].strip().lower() == TAGS_HEADER]
+    value = tags_header(",".join(line.partition(":")[2].strip() for line in own), tags)
+    others = [line for line in lines if line not in own]
+    return {"ANTHROPIC_CUSTOM_HEADERS": "\n".join([*others, f"{TAGS_HEADER}: {value}"])}
+
+
 async def _start(start: Callable[..., Any], query: Query) -> Any:
     """Sets `_calls` for the task that reads from Claude Code, and for the hooks that it runs."""
     matchers = query.hooks.get("UserPromptSubmit", [])
-    owners = [getattr(hook, "__self__", None) for each in matchers for hook in each["hooks"]]
-    hooks = next((owner for owner in owners if isinstance(owner, _Hooks)), None)
+    hooks = _own_hooks([hook for each in matchers for hook in each["hooks"]])
     if hooks and _TURN_ATTRIBUTE not in vars(query):
         vars(query)[_TURN_ATTRIBUTE] = Turn(hooks.authorizer, hooks.options, query)
     with (
@@ -194,6 +233,7 @@ async def _close(close: Callable[..., Any], query: Query) -> Any:
             await turn.close()
 
 
+intercept(SubprocessCLITransport, "connect", _connect)
 intercept(Query, "start", _start)
 intercept(Query, "receive_frame", _receive_frame)
 intercept(Query, "close", _close)

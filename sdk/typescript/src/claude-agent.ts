@@ -13,12 +13,17 @@ import { EventEmitter, on } from "node:events";
 import type { Options, Query, SDKMessage, query } from "@anthropic-ai/claude-agent-sdk";
 
 import { type AdapterOptions, Authorizer } from "./adapter.js";
+import { NO_FALLBACK } from "./claude-agent/estimates.js";
 import { Hooks } from "./claude-agent/hooks.js";
-import { Turn } from "./claude-agent/turn.js";
+import { TRUE, Turn } from "./claude-agent/turn.js";
+import { warnOnce } from "./models/call.js";
+import { isProxied } from "./models/run-proxy.js";
+import { type Tags, setTagsHeader } from "./tags.js";
 import { resolvesWithin } from "./transport.js";
 
 // This variable turns on bare mode, in which Claude Code runs no hooks.
 const NO_BARE_MODE = { CLAUDE_CODE_SIMPLE: "0" };
+const CLOUD_VARIABLE = /^CLAUDE_CODE_USE_(BEDROCK|MANTLE|VERTEX|FOUNDRY|ANTHROPIC_)/;
 // A query is closed after this time even if Claude Code has not confirmed an interrupt.
 const INTERRUPT_TIMEOUT_MS = 2000;
 
@@ -39,6 +44,8 @@ export function guard(start: typeof query, adapterOptions: AdapterOptions = {}):
     const { session } = new Authorizer(adapterOptions);
     const authorizer = new Authorizer({ ...adapterOptions, session });
     const env = { ...(options.env ?? process.env), ...NO_BARE_MODE } as Record<string, string>;
+    env[NO_FALLBACK] ??= "1";
+    if (session.tags && process.env.HALTGATE_PROXY_URL) addTags(env, session.tags);
     // The turn or the process may already have ended.
     const interrupt = () => void running.interrupt().catch(() => {});
     const turn = new Turn(authorizer, env, interrupt, options.systemPrompt);
@@ -75,6 +82,26 @@ function checkOptions({ extraArgs = {}, permissionPromptToolName, settings }: Op
       "Haltgate must add to Claude Code's settings; pass them as an object in the option settings",
     );
   }
+}
+
+/** Makes Claude Code send tags to the proxy of `haltgate run`. */
+function addTags(env: Record<string, string>, tags: Tags): void {
+  // Tags must not reach a provider, or become part of a signed request.
+  const usesCloud = Object.entries(env).some(
+    ([name, value]) => CLOUD_VARIABLE.test(name) && TRUE.test(value),
+  );
+  if (usesCloud || !isProxied(env.ANTHROPIC_BASE_URL ?? "")) {
+    return warnOnce(
+      "the proxy of haltgate run does not get the session's tags, because Claude Code does " +
+        "not use its ANTHROPIC_BASE_URL; budgets for these tags may miss its model calls",
+    );
+  }
+  const headers = new Headers();
+  for (const [, name, value] of (env.ANTHROPIC_CUSTOM_HEADERS ?? "").matchAll(/^(.+?):(.*)$/gm)) {
+    headers.set(name!.trim(), value!);
+  }
+  setTagsHeader(headers, tags);
+  env.ANTHROPIC_CUSTOM_HEADERS = [...headers].map((header) => header.join(": ")).join("\n");
 }
 
 /** Returns the application's settings, with additions that settings files cannot override. */

@@ -12,6 +12,7 @@ import { promisify } from "node:util";
 import OpenAI, { AzureOpenAI } from "openai";
 
 import { Denied, Haltgate, RunStopped, Unavailable } from "../src/index.js";
+import { shared } from "../src/shared.js";
 import { meteredFetch } from "../src/models/fetch.js";
 import { toNanos } from "../src/units.js";
 import { collect, Fixture, MESSAGES, SONNET, until, used } from "./model-fixture.js";
@@ -190,6 +191,8 @@ describe("a wrapped client", () => {
 
   for (const cause of ["a halt", "the time limit"]) {
     test(`charges the whole limit if ${cause} cuts an aborted request`, async (t) => {
+      shared("costWarnings", () => new Set()).clear();
+      const { mock } = t.mock.method(console, "warn", () => {});
       const [session, controller, before] = [
         fixture.session(),
         new AbortController(),
@@ -207,6 +210,7 @@ describe("a wrapped client", () => {
       await until(async () => (await fixture.held()) === 0n);
       const { tokens_out, usage_estimated } = fixture.reports[0]!;
       assert.deepEqual([tokens_out, usage_estimated], [4000, true]);
+      assert(mock.calls.some((call) => /whole output limit/.test(call.arguments[0])));
     });
   }
 

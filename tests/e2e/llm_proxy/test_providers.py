@@ -124,6 +124,8 @@ def test_gateway_timeout_is_charged(
         assert "It failed." in read_rest(response)
     spent, held = agent.balance()
     assert (spent > 0, held) == (is_charged, 0)
+    if is_charged and not stream:
+        until(lambda: "whole output limit" in agent.proxy.log.read_text())
 
 
 def test_paid_options_of_bedrock_are_charged_or_cause_a_warning(

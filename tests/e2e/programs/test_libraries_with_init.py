@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from support.model_server import ModelRequest, ModelServer, Reply, ToolCall
 from support.paths import BINARY, ROOT
+from support.polling import until
 
 from .test_programs import HERE, PROVIDERS, TIMEOUT, VARIABLES
 
@@ -35,6 +36,26 @@ async def main():
     async with StdlibAsyncTransport().stream(request) as response:
         assert b"[DONE]" in await response.read()
     assert await dspy.LM("openai/gpt-4o").acall("Hello.")
+
+asyncio.run(main())
+print(haltgate.current_session().state().budget_remaining)
+"""
+DSPY_TIMEOUT = """
+import asyncio, pathlib, sys, haltgate
+from dspy._vendor.lm15 import transports
+from support.polling import until
+haltgate.init(budget_usd=1)
+url, body = "https://api.openai.com/v1/chat/completions", b'{"model": "gpt-4o", "messages": []}'
+request = transports.TransportRequest("POST", url, body=body, read_timeout=1)
+
+async def main():
+    try:
+        await getattr(transports, sys.argv[1])().stream(request)
+    except transports.ReadTimeout:
+        pathlib.Path("timed-out").touch()
+    # The bill is far lower than the hold.
+    state = haltgate.current_session().state
+    await asyncio.to_thread(until, lambda: 0.99 < float(state().budget_remaining) < 1)
 
 asyncio.run(main())
 print(haltgate.current_session().state().budget_remaining)
@@ -86,9 +107,25 @@ def test_streams_and_async_calls_of_dspy_are_metered(tmp_path: Path) -> None:
     assert (len(server.requests), remaining) == (3, 1 - server.bill.cost(*provider.prices))
 
 
+@pytest.mark.parametrize("transport", ["StdlibTransport", "StdlibAsyncTransport"])
+def test_request_of_dspy_that_times_out_costs_its_bill(transport: str, tmp_path: Path) -> None:
+    def script(request: ModelRequest) -> Reply:
+        until((tmp_path / "timed-out").exists)
+        return Reply("Hello.")
+
+    provider = PROVIDERS["openai"]
+    with ModelServer(script, hosts=[provider.host]) as server:
+        remaining = run_python([DSPY_TIMEOUT, transport], server, tmp_path)
+    assert remaining == 1 - server.bill.cost(*provider.prices) < 1
+
+
 def run_python(arguments: list[str], server: ModelServer, home: Path) -> Decimal:
     """Runs a program, and returns the remaining budget that it prints last."""
-    own = {"HOME": str(home), "HALTGATE_BIN": str(BINARY), "PYTHONPATH": f"{ROOT}/sdk/python"}
+    own = {
+        "HOME": str(home),
+        "HALTGATE_BIN": str(BINARY),
+        "PYTHONPATH": f"{ROOT}/sdk/python:{ROOT}/tests",
+    }
     # mini-swe-agent would repeat the denied request for four minutes.
     own["MSWEA_MODEL_RETRY_STOP_AFTER_ATTEMPT"] = "2"
     result = subprocess.run(

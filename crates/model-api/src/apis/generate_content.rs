@@ -55,17 +55,7 @@ pub(crate) fn read_request(request: &mut Request, query: &str, body: &Json) -> R
     }
 
     for tool in repeated(field(body, "tools")?) {
-        for (key, value) in tool.members().filter(|(_, value)| !value.is_null()) {
-            match snake_case(key).as_str() {
-                "function_declarations" => {}
-                "computer_use" => request.input_tokens += constants::BUILT_IN_TOOL,
-                "google_search" | "google_search_retrieval" => request.add_hosted_tool("web_search", None)?,
-                "mcp_servers" => repeated(value)
-                    .iter()
-                    .try_for_each(|server| request.add_mcp_server(&server["name"]))?,
-                hosted => request.add_hosted_tool(hosted, None)?,
-            }
-        }
+        read_tool(request, tool)?;
     }
 
     let contents = field(body, "contents")?;
@@ -87,6 +77,21 @@ pub(crate) fn read_request(request: &mut Request, query: &str, body: &Json) -> R
             content,
             is_error,
         ));
+    }
+    Ok(())
+}
+
+pub(crate) fn read_tool(request: &mut Request, tool: &Json) -> Result<(), InvalidRequest> {
+    for (key, value) in tool.members().filter(|(_, value)| !value.is_null()) {
+        match snake_case(key).as_str() {
+            "function_declarations" => {}
+            "computer_use" => request.input_tokens += constants::BUILT_IN_TOOL,
+            "google_search" | "google_search_retrieval" => request.add_hosted_tool("web_search", None)?,
+            "mcp_servers" => repeated(value)
+                .iter()
+                .try_for_each(|server| request.add_mcp_server(&server["name"]))?,
+            hosted => request.add_hosted_tool(hosted, None)?,
+        }
     }
     Ok(())
 }

@@ -117,24 +117,29 @@ pub(crate) fn read_thinking(request: &mut Request, thinking: &Json) -> Result<()
 
 pub(crate) fn read_tools(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
     for tool in request::list(&body["tools"], "tools")? {
-        match request::without_version(&tool["type"].text()) {
-            "" | "custom" => {}
-            "advisor" if request.is_other_model(&tool["model"]) => {
-                return Err(InvalidRequest::Unsupported(
-                    "the hold covers only one model; remove the tool `advisor`",
-                ));
-            }
-            "mcp_toolset" => request.add_mcp_server(&tool["mcp_server_name"])?,
-            kind if constants::ANTHROPIC_CLIENT_TOOLS.contains(&kind) => {
-                request.input_tokens += constants::BUILT_IN_TOOL
-            }
-            hosted => {
-                request.add_hosted_tool(hosted, request::positive_integer(&tool["max_uses"], "max_uses")?)?
-            }
-        }
+        read_tool(request, tool)?;
     }
     for server in request::list(&body["mcp_servers"], "mcp_servers")? {
         request.add_mcp_server(&server["name"])?;
+    }
+    Ok(())
+}
+
+pub(crate) fn read_tool(request: &mut Request, tool: &Json) -> Result<(), InvalidRequest> {
+    match request::without_version(&tool["type"].text()) {
+        "" | "custom" => {}
+        "advisor" if request.is_other_model(&tool["model"]) => {
+            return Err(InvalidRequest::Unsupported(
+                "the hold covers only one model; remove the tool `advisor`",
+            ));
+        }
+        "mcp_toolset" => request.add_mcp_server(&tool["mcp_server_name"])?,
+        kind if constants::ANTHROPIC_CLIENT_TOOLS.contains(&kind) => {
+            request.input_tokens += constants::BUILT_IN_TOOL
+        }
+        hosted => {
+            request.add_hosted_tool(hosted, request::positive_integer(&tool["max_uses"], "max_uses")?)?
+        }
     }
     Ok(())
 }

@@ -151,25 +151,28 @@ pub(crate) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
 }
 
 fn read_tools(request: &mut Request, tools: &Json, uses: Option<u64>) -> Result<(), InvalidRequest> {
-    for tool in request::list(tools, "tools")? {
-        match request::without_version(&tool["type"].text()) {
-            "function" | "custom" => {}
-            "namespace" => read_tools(request, &tool["tools"], uses)?,
-            "mcp" => request.add_mcp_server(&tool["server_label"])?,
-            "shell" if !matches!(&*tool["environment"]["type"].text(), "" | "local") => {
-                let fee = container_fee(request, "shell", &tool["environment"]);
-                request.add_hosted_tool_with_fee("shell", uses, fee)?;
-            }
-            name @ "code_interpreter" => {
-                let fee = container_fee(request, name, &tool["container"]);
-                request.add_hosted_tool_with_fee(name, uses, fee)?;
-            }
-            "shell" | "local_shell" | "apply_patch" | "computer" | "computer_use" => {
-                request.input_tokens += constants::BUILT_IN_TOOL;
-            }
-            "tool_search" | "video_read" if tool["execution"].text() == "client" => {}
-            hosted => request.add_hosted_tool(hosted, uses)?,
+    let mut tools = request::list(tools, "tools")?.iter();
+    tools.try_for_each(|tool| read_tool(request, tool, uses))
+}
+
+pub(crate) fn read_tool(request: &mut Request, tool: &Json, uses: Option<u64>) -> Result<(), InvalidRequest> {
+    match request::without_version(&tool["type"].text()) {
+        "function" | "custom" => {}
+        "namespace" => read_tools(request, &tool["tools"], uses)?,
+        "mcp" => request.add_mcp_server(&tool["server_label"])?,
+        "shell" if !matches!(&*tool["environment"]["type"].text(), "" | "local") => {
+            let fee = container_fee(request, "shell", &tool["environment"]);
+            request.add_hosted_tool_with_fee("shell", uses, fee)?;
         }
+        name @ "code_interpreter" => {
+            let fee = container_fee(request, name, &tool["container"]);
+            request.add_hosted_tool_with_fee(name, uses, fee)?;
+        }
+        "shell" | "local_shell" | "apply_patch" | "computer" | "computer_use" => {
+            request.input_tokens += constants::BUILT_IN_TOOL;
+        }
+        "tool_search" | "video_read" if tool["execution"].text() == "client" => {}
+        hosted => request.add_hosted_tool(hosted, uses)?,
     }
     Ok(())
 }

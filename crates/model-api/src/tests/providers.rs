@@ -328,6 +328,56 @@ fn fixed_price_does_not_hide_other_models_or_tools() {
 }
 
 #[test]
+fn fixed_price_names_the_hosted_tools_of_every_api() {
+    let (anthropic, price) = ("api.anthropic.com/v1/messages", "1".parse().unwrap());
+    let tool = |tool| json!({"tools": [tool]});
+    let batch = |params| json!({"requests": [{"params": params}]});
+    for (url, body, names) in [
+        (OPENAI, tool(json!({"type": "function", "name": "f"})), ""),
+        (OPENAI, tool(json!({"type": "web_search_preview"})), "web_search"),
+        (
+            OPENAI,
+            tool(json!({"type": "code_interpreter"})),
+            "code_interpreter",
+        ),
+        (
+            OPENAI,
+            tool(json!({"type": "image_generation"})),
+            "image_generation",
+        ),
+        (
+            OPENAI,
+            tool(json!({"type": "mcp", "server_label": "a"})),
+            "mcp__a",
+        ),
+        (OPENAI, tool(json!({"systemTool": {"name": "a"}})), "a"),
+        (OPENAI, json!({"tools": {"googleSearch": {}}}), "web_search"),
+        (OPENAI, json!({"assistant_id": "a"}), "stored_tools"),
+        (OPENAI, json!({"input_file_id": "a"}), "stored_tools"),
+        (anthropic, batch(tool(json!({"name": "f"}))), ""),
+        (anthropic, batch(tool(json!({"type": "bash_20250124"}))), ""),
+        (
+            anthropic,
+            batch(tool(json!({"type": "web_fetch_20250910"}))),
+            "web_fetch",
+        ),
+        (
+            anthropic,
+            batch(json!({"mcp_servers": [{"name": "a"}]})),
+            "mcp__a",
+        ),
+    ] {
+        let request =
+            Request::with_fixed_price(&head(url), &body.to_string().into(), "/", price, false).unwrap();
+        assert_eq!(request.hosted_tools.join(","), names, "{body}");
+        assert_eq!(
+            (request.fee, request.context_reads, request.usage_details.len()),
+            (price, 0, 0)
+        );
+    }
+}
+
+#[test]
 fn router_may_ask_only_a_second_model_that_the_request_names() {
     let advisor = |model: Option<&str>| json!({"tools": [{"type": "openrouter:advisor", "parameters": {"model": model}}]});
     for (extra, is_accepted) in [

@@ -25,6 +25,7 @@ from haltgate._adapters.authorizer import Authorizer
 from haltgate._adapters.claude_estimates import (
     BASE_TOKENS,
     MAX_LOADED_TOOLS,
+    NO_FALLBACK,
     PRESET_PROMPT_TOKENS,
     SUBAGENT_PROMPT_TOKENS,
     TOKENS_PER_TOOL,
@@ -81,7 +82,7 @@ class Turn:
         self._subagents: dict[str | None, _Subagent] = {}
         self._env = {**os.environ, **options.env}
         # Whether an unstreamed request can follow a failed stream, and whether one is failing.
-        self._can_fall_back = not self._env.get("CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK")
+        self._can_fall_back = not is_true(self._env.get(NO_FALLBACK, "1"))
         self._is_retrying_stream = False
         self._is_closed = self._has_result = False
         self._read_messages = query.transport.read_messages
@@ -333,6 +334,11 @@ class Turn:
         # The turn or the process may already have ended.
         with suppress(Exception):
             await self._query.interrupt()
+
+
+def is_true(value: str) -> bool:
+    """Returns whether Claude Code takes the value of a variable as true."""
+    return value.lower() in ("1", "true", "yes", "on")
 
 
 def _may_be_billed(error_status: int | None) -> bool:

@@ -20,7 +20,7 @@ from urllib.parse import unquote, urlsplit
 from haltgate._adapters.interception import assigned
 from haltgate._http.timeouts import LateResponse
 from haltgate._models import providers
-from haltgate._models.call import ModelCall, stopped_error
+from haltgate._models.call import ModelCall, stopped_error, warn_once
 from haltgate._models.constants import TIMEOUT_STATUSES
 from haltgate._models.json_values import parse, text
 from haltgate._models.providers import Provider, Route
@@ -273,11 +273,6 @@ def _warn_about_unknown_api(host: str) -> None:
     )
 
 
-@cache
-def _warn_once(message: str) -> None:
-    log.warning("%s", message)
-
-
 class _Exchange:
     """The attempts to send a request, which share one model call. The methods perform no I/O."""
 
@@ -303,7 +298,7 @@ class _Exchange:
                 raise
         yield from self.call._authorize()
         for warning in self._request.warnings:
-            _warn_once(warning)
+            warn_once(warning)
 
     def _check_other_model(self, model: str) -> Steps[None]:
         """Raises `Denied` unless a dry run allows the model without approval."""

@@ -5,11 +5,17 @@ from __future__ import annotations
 import dataclasses
 import sys
 from collections.abc import AsyncIterator, Callable
+from contextvars import ContextVar
 from typing import Any
 
+from haltgate._adapters.interception import assigned
 from haltgate._http import exchange
 from haltgate._http.exchange import FIELD_MASK, Metering, Stream, without_length
+from haltgate._models.call import BACKGROUND_SECONDS
 from haltgate._tags import TAGS_HEADER
+
+_OnTimeout = Callable[[Exception], None]
+_on_timeout: ContextVar[_OnTimeout | None] = ContextVar("haltgate_lm15_timeout", default=None)
 
 
 def send(metering: Metering, original: Callable[..., Any], transport: Any, request: Any) -> Any:
@@ -22,6 +28,17 @@ def send_async(
 ) -> Any:
     """Replaces `StdlibAsyncTransport._do_stream`, which is `original`."""
     return exchange.send_async(_AsyncRequest(original, transport, request), metering)
+
+
+async def read_head(original: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    """Replaces `StdlibAsyncTransport._read_head`, to keep waiting after the caller's timeout."""
+    try:
+        return await original(*args, **options)
+    except Exception as error:
+        if type(error).__name__ != "ReadTimeout" or not (on_timeout := _on_timeout.get()):
+            raise
+        on_timeout(error)
+    return await original(*args, **{**options, "read_timeout": BACKGROUND_SECONDS})
 
 
 class _Request:
@@ -58,15 +75,19 @@ class _Request:
 
 
 class _AsyncRequest(_Request):
+    _on_timeout: _OnTimeout | None = None
+
     async def read(self) -> Any:
         return self._request.body
 
-    def track_progress(self, on_timeout: object) -> Callable[[], bool]:
+    def track_progress(self, on_timeout: _OnTimeout) -> Callable[[], bool]:
         """lm15 does not show how far a request has progressed."""
+        self._on_timeout = on_timeout
         return lambda: False
 
     async def send(self, body: bytes) -> Any:
-        return _AsyncResponse(await self._send(body))
+        with assigned(_on_timeout, self._on_timeout):
+            return _AsyncResponse(await self._send(body))
 
 
 class _Response:

@@ -140,6 +140,8 @@ def _patch_aiohttp(module: ModuleType) -> None:
 def _patch_lm15(module: ModuleType) -> None:
     _intercept(module.StdlibTransport, "stream", partial(_metered, for_lm15.send))
     _intercept(module.StdlibAsyncTransport, "_do_stream", partial(_metered, for_lm15.send_async))
+    if hasattr(module.StdlibAsyncTransport, "_read_head"):
+        _intercept(module.StdlibAsyncTransport, "_read_head", for_lm15.read_head)
 
 
 def _patch_method(cls: str, name: str, send: Callable[..., Any]) -> Callable[[ModuleType], None]:

@@ -139,9 +139,25 @@ def _receive_headers(
         raise
 
 
+def _read_head(
+    original: Callable[..., Any], transport: Any, connection: Any, **options: Any
+) -> Any:
+    """Replaces the method of lm15 that waits for a response. lm15 does not ask for compression."""
+    try:
+        return original(transport, connection, **options)
+    except Exception as error:
+        if (late := _current.get()) and type(error).__name__ == "ReadTimeout":
+            late.keep(connection.sock, lambda body, _: body)
+            # lm15 closes this socket instead.
+            connection.sock = socket.socket()
+        raise
+
+
 _HTTPCORE_METHOD = "HTTP11Connection", "_receive_response_headers"
 _METHODS: list[tuple[str, str, str, Callable[..., Any]]] = [
     ("http.client", "HTTPConnection", "getresponse", _get_response),
     ("httpcore", *_HTTPCORE_METHOD, partial(_receive_headers, "httpx")),
     ("httpcore2", *_HTTPCORE_METHOD, partial(_receive_headers, "httpx2")),
+    ("lm15.transports", "StdlibTransport", "_read_head", _read_head),
+    ("dspy._vendor.lm15.transports", "StdlibTransport", "_read_head", _read_head),
 ]

@@ -15,10 +15,11 @@ import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import cache
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from haltgate._models.constants import BYTES_PER_ESTIMATED_TOKEN, LIMIT_ERRORS
+from haltgate._models.constants import BYTES_PER_ESTIMATED_TOKEN, LIMIT_ERRORS, WHOLE_LIMIT_WARNING
 from haltgate._models.usage import Usage
 from haltgate._outcome import build_outcome, nanos, token_count
 from haltgate._transport.blocking import Transport
@@ -409,14 +410,20 @@ class ModelCall:
             return None
         self._allowed = None
         self._session._renewer.discard(self)
+        if not self._outcome:
+            usage = self._usage_so_far()
+            if usage.estimated and usage.output_tokens >= self.max_output_tokens > 0:
+                warn_once(WHOLE_LIMIT_WARNING)
         return self._report(allowed, error)
 
-    def _report(self, allowed: CallRequest, error: BaseException | None) -> Request:
+    def _usage_so_far(self) -> Usage:
+        if self._current_usage:
+            return self._current_usage()
         limit = self.max_output_tokens * self._request.get("candidates", 1)
-        held = Usage(self._request["input_tokens"], limit, estimated=True)
-        outcome = self._outcome or self._usage_outcome(
-            self._current_usage() if self._current_usage else held
-        )
+        return Usage(self._request["input_tokens"], limit, estimated=True)
+
+    def _report(self, allowed: CallRequest, error: BaseException | None) -> Request:
+        outcome = self._outcome or self._usage_outcome(self._usage_so_far())
         if isinstance(error, Exception) and "execution" not in outcome:
             # Only the type is reported, because a provider's message can quote the prompt.
             outcome = {**outcome, "ok": False, "error": type(error).__name__}
@@ -528,6 +535,11 @@ class OpenStreams:
 
 all_background_requests = OpenStreams()
 """The requests without a caller in all sessions. They must be reported before the node stops."""
+
+
+@cache
+def warn_once(message: str) -> None:
+    log.warning("%s", message)
 
 
 def stopped_error(reason: str) -> RunStopped:

@@ -33,6 +33,7 @@ MODEL = "claude-haiku-4-5"
 INIT = {"type": "system", "subtype": "init", "model": MODEL}
 REQUESTING = {"type": "system", "subtype": "status", "status": "requesting"}
 RETRY = {"type": "system", "subtype": "api_retry", "retry_delay_ms": 3_600_000}
+WITH_FALLBACK = {"CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK": "0"}
 RESULT = {"type": "result"}
 
 
@@ -127,7 +128,6 @@ def test_failed_attempts_are_charged_if_they_connected(connects: bool, tmp_path:
         env = {
             "ANTHROPIC_BASE_URL": server.url if connects else "http://127.0.0.1:2",
             "CLAUDE_CODE_MAX_RETRIES": "1",
-            "CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK": "1",
         }
         asyncio.run(ask_once(server, tmp_path, **env))
         assert run.state().calls == server.bill.requests == (2 if connects else 0)
@@ -138,7 +138,7 @@ def test_failed_fallback_is_charged(tmp_path: Path) -> None:
         server.script = lambda request: Reply(
             TEXT, fault="disconnect", fault_after=170 if request.number == 1 else 0
         )
-        asyncio.run(ask_once(server, tmp_path, CLAUDE_CODE_MAX_RETRIES="1"))
+        asyncio.run(ask_once(server, tmp_path, CLAUDE_CODE_MAX_RETRIES="1", **WITH_FALLBACK))
         assert run.state().calls >= server.bill.requests > 1
 
 
@@ -146,8 +146,40 @@ def test_failed_stream_is_charged_if_its_fallback_is_rejected(tmp_path: Path) ->
     lost = Reply(fault="disconnect", fault_after=0)
     with ModelServer() as server, haltgate.run() as run:
         server.script = lambda request: lost if request.number <= 2 else Reply(status=400)
-        asyncio.run(ask_once(server, tmp_path, CLAUDE_CODE_MAX_RETRIES="1"))
+        asyncio.run(ask_once(server, tmp_path, CLAUDE_CODE_MAX_RETRIES="1", **WITH_FALLBACK))
         assert run.state().calls == server.bill.requests == 2
+
+
+@pytest.mark.parametrize(("status", "env"), [(400, {}), (200, WITH_FALLBACK)])
+def test_empty_first_stream_is_charged(status: int, env: dict[str, str], tmp_path: Path) -> None:
+    empty = Reply(fault="error_event", fault_after=0)
+    with ModelServer() as server, haltgate.run() as run:
+        server.script = lambda request: (
+            empty if request.number == 1 else Reply("Done.", status=status)
+        )
+        asyncio.run(ask_once(server, tmp_path, CLAUDE_CODE_MAX_RETRIES="1", **env))
+        assert run.state().calls == server.bill.requests > 0
+        assert bool(server.requests[1].body.get("stream")) == (not env)
+
+
+@pytest.mark.parametrize("is_proxy", [True, False])
+def test_tags_reach_only_the_proxy(
+    is_proxy: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    with ModelServer() as server, haltgate.run(tags={"customer": "c1"}):
+        monkeypatch.setenv("HALTGATE_PROXY_URL", server.url if is_proxy else "http://127.0.0.1:2")
+        env = {
+            "ANTHROPIC_BASE_URL": f"{server.url}/",
+            "ANTHROPIC_CUSTOM_HEADERS": "x-other: 1\nX-Haltgate-Tags: job=a",
+        }
+        asyncio.run(ask_once(server, tmp_path, **env))
+    headers = server.requests[0].headers
+    assert headers["x-haltgate-tags"] == ("job=a,customer=c1" if is_proxy else "job=a")
+    assert headers["x-other"] == "1"
+    assert ("session's tags" in caplog.text) != is_proxy
 
 
 SUBAGENT_ENDINGS = {

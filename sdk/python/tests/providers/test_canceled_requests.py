@@ -20,6 +20,7 @@ from support.model_server import ModelServer, Reply
 from support.polling import until
 
 import haltgate
+from haltgate._models.call import warn_once
 
 pytestmark = pytest.mark.suite("python", environment="providers")
 
@@ -100,8 +101,13 @@ def test_request_that_times_out_costs_its_bill(
 
 @pytest.mark.parametrize("cause", ["halt", "deadline", "exit"])
 def test_canceled_request_that_is_cut_costs_its_limit(
-    server: ModelServer, monkeypatch: pytest.MonkeyPatch, cause: str
+    server: ModelServer,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    cause: str,
 ) -> None:
+    warn_once.cache_clear()
+
     async def main() -> None:
         await cancel_post(with_one_connection(httpx), server, run)
         if cause == "halt":
@@ -116,6 +122,7 @@ def test_canceled_request_that_is_cut_costs_its_limit(
         asyncio.run(main())
         assert not run._renewer._calls
         assert spent(run) > LIMIT_COST
+    assert "whole output limit" in caplog.text
 
 
 def test_closing_the_loop_leaves_no_hold(server: ModelServer) -> None:

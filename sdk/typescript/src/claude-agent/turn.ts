@@ -22,6 +22,7 @@ import type { ModelCall } from "../models/call.js";
 import { textTokens } from "../models/estimate.js";
 import { UNDELIVERED_OUTPUT } from "../models/constants.js";
 import { type Usage, estimateInputTokens } from "../models/usage.js";
+import { NO_FALLBACK } from "./estimates.js";
 import { Subagents, UnansweredRequests } from "./unanswered.js";
 
 /** The `usage` of a response of Anthropic's Messages API. */
@@ -29,7 +30,8 @@ type Counts = Record<string, any>;
 
 // The URL that Claude Code uses unless `ANTHROPIC_BASE_URL` is set.
 const DEFAULT_URL = "https://api.anthropic.com";
-const TRUE = /^(1|true|yes|on)$/i;
+/** Matches the values of a variable that Claude Code takes as true. */
+export const TRUE = /^(1|true|yes|on)$/i;
 
 /** The state of the current turn of one Claude Code process. */
 export class Turn {
@@ -55,7 +57,7 @@ export class Turn {
     private readonly interrupt: () => void,
     systemPrompt: Options["systemPrompt"],
   ) {
-    const canFallBack = !TRUE.test(env["CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK"] ?? "");
+    const canFallBack = !TRUE.test(env[NO_FALLBACK] ?? "");
     this.unanswered = new UnansweredRequests(systemPrompt, canFallBack);
     this.subagents = new Subagents(this.unanswered);
     this.url = env["ANTHROPIC_BASE_URL"] ?? DEFAULT_URL;

@@ -6,9 +6,11 @@
  * token counts, so this package has no price table, and the cluster never receives the prompt.
  */
 
+import { warn } from "../errors.js";
+import { shared } from "../shared.js";
 import type { Wait } from "../units.js";
 import type { Verdict } from "../verdict.js";
-import { LIMIT_ERRORS } from "./constants.js";
+import { LIMIT_ERRORS, WHOLE_LIMIT_WARNING } from "./constants.js";
 import { type Json, tokenCount } from "./json.js";
 import { withOwner } from "./owner.js";
 import type { Usage } from "./usage.js";
@@ -26,6 +28,14 @@ const MAX_DETAILS = 32;
 const MAX_PRICE_CONTEXT = 8;
 const MAX_NAME_BYTES = 64;
 const MAX_MODEL_BYTES = 256;
+
+const warnings = shared("costWarnings", () => new Set<string>());
+
+/** @internal Logs a warning unless this process has already logged it. */
+export function warnOnce(message: string): void {
+  if (!warnings.has(message)) warn(message);
+  warnings.add(message);
+}
 
 /** The options of `Session.modelCall`. */
 export interface ModelCallOptions {
@@ -157,6 +167,8 @@ export class ModelCall {
    */
   interrupted(error?: unknown): Promise<void> {
     const usage = this.currentUsage?.() ?? this.#heldUsage();
+    const isWholeLimit = usage.estimated && usage.outputTokens >= Math.max(this.maxOutputTokens, 1);
+    if (isWholeLimit && !this.#report) warnOnce(WHOLE_LIMIT_WARNING);
     // Only the type is reported, because a provider's message can quote the prompt.
     const hasFailed = error instanceof Error && error.name !== "AbortError";
     const failure = hasFailed ? { ok: false, error: error.name } : {};

@@ -81,11 +81,13 @@ export const SYSTEM_TOOL_OUTPUT = ["toolResult", "citation", "citationsContent"]
 // prettier-ignore
 export const CLAUDE_WITHOUT_REGIONAL_PRICE = ["claude-3", "claude-sonnet-4@", "claude-opus-4@", "claude-opus-4-1@"];
 // prettier-ignore
-export const GUARDRAIL_WARNING = "budgets do not count the fees for Amazon Bedrock's guardrails, which depend on the guardrail's policies; to allow for them, raise the model's price with model_prices in a guard";
+export const WHOLE_LIMIT_WARNING = "a model request ended before its usage arrived, so it is charged for its whole output limit, which can be far more than the provider bills; to reduce such charges, stream the response or set a lower output limit";
+// prettier-ignore
+export const GUARDRAIL_WARNING = "budgets do not count the fees for Amazon Bedrock's guardrails, which depend on the guardrail's policies; to allow for them, raise the model's price with prices.model_prices in a guard";
 // prettier-ignore
 export const SYSTEM_TOOL_WARNING = "budgets do not count any fee for Amazon Bedrock's system tools other than nova_grounding; to refuse such tools, leave them out of allowed_tools";
 // prettier-ignore
-export const REGIONAL_PRICE_WARNING = "Vertex AI bills 10% more than the list price for Claude outside the location `global`; budgets count this only if you set the higher price with model_prices in a guard";
+export const REGIONAL_PRICE_WARNING = "Vertex AI bills 10% more than the list price for Claude outside the location `global`; budgets count this only if you set the higher price with prices.model_prices in a guard";
 // prettier-ignore
 export const IMAGE_TOKENS_HELD = 8000;
 // prettier-ignore

@@ -5,11 +5,11 @@
  * metering there covers them all.
  */
 
-import { Denied, stoppedError, warn } from "../errors.js";
+import { Denied, stoppedError } from "../errors.js";
 import { current } from "../local/current.js";
 import { shared } from "../shared.js";
 import { finishInBackground } from "./background.js";
-import type { ModelCall } from "./call.js";
+import { type ModelCall, warnOnce } from "./call.js";
 import { TIMEOUT_STATUSES } from "./constants.js";
 import { type Fetch, HttpRequest } from "./http-request.js";
 import { asList, object, parseObject, text } from "./json.js";
@@ -49,7 +49,6 @@ const UNSENT_CODES =
 // This is how often a request is repeated with a lower output limit.
 const MAX_LOWERED_LIMITS = 3;
 
-const warnings = shared("costWarnings", () => new Set<string>());
 const denials = shared("deniedResponses", () => new WeakMap<object, Denied>());
 
 /** The replacements of the global `fetch`, which meter the requests of adapters too. */
@@ -170,10 +169,7 @@ class MeteredRequest {
     const options = { ...request.modelCallOptions(), subagent, signal: http.signal };
     for (const other of request.otherModels) await session.checkOtherModel(other, options);
     const call = await (this.adapter ?? session).modelCall(request.model, options);
-    for (const warning of request.warnings) {
-      if (!warnings.has(warning)) warn(warning);
-      warnings.add(warning);
-    }
+    for (const warning of request.warnings) warnOnce(warning);
     const send = (abortSignal?: AbortSignal) =>
       this.#exchange(call, request, abortSignal, call.maxOutputTokens, MAX_LOWERED_LIMITS);
     // These two kinds of response are passed on while they arrive.

@@ -159,7 +159,6 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
       ANTHROPIC_API_KEY: "key",
       ANTHROPIC_CUSTOM_HEADERS: `x-reply: ${JSON.stringify({ ...REPLY, ...reply })}`,
       CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC: "1",
-      CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK: "1",
       CLAUDE_CODE_MAX_RETRIES: "0",
       ...extra.env,
     };
@@ -258,6 +257,36 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
       assert.deepEqual([charges.length, await fixture.held()], [attempts.length, 0n]);
     });
   }
+
+  test("includes an empty first stream whose retry is rejected", async () => {
+    const attempts = [empty, ...Array(4).fill({ status: 400 })];
+    const env = { CLAUDE_CODE_MAX_RETRIES: "1" };
+    await assert.rejects(collect(Promise.resolve(start(fixture.session(), { attempts }, { env }))));
+    assert.equal(fixture.reports.filter((report) => report.tokens_in).length, 1);
+  });
+
+  test("has the session's tags at the proxy, or causes a warning", (t) => {
+    const { mock } = t.mock.method(console, "warn", () => {});
+    const session = fixture.session({ tags: { customer: "c1" } });
+    process.env.HALTGATE_PROXY_URL = "http://127.0.0.1:2";
+    t.after(() => delete process.env.HALTGATE_PROXY_URL);
+    const own = "a: 1\nX-Haltgate-Tags: job=a";
+    const proxied = { ANTHROPIC_BASE_URL: "http://127.0.0.1:2/anthropic" };
+    const showHeaders: typeof query = ({ options }) => {
+      throw new Error(options?.env?.ANTHROPIC_CUSTOM_HEADERS);
+    };
+    for (const [env, message, warnings] of [
+      [proxied, "a: 1\nx-haltgate-tags: job=a,customer=c1", 0],
+      [{ ...proxied, CLAUDE_CODE_USE_BEDROCK: "1" }, own, 1],
+      [{}, own, 1],
+    ] as const) {
+      const options = { env: { ...env, ANTHROPIC_CUSTOM_HEADERS: own } };
+      assert.throws(() => guardQuery(showHeaders, { session })({ prompt: "", options }), {
+        message,
+      });
+      assert.equal(mock.callCount(), warnings);
+    }
+  });
 
   test("includes a failed stream whose unstreamed replacement is rejected", async () => {
     const attempts = [unanswered, unanswered, ...Array(4).fill({ status: 400 })];
