@@ -395,8 +395,6 @@ async fn cli_keeps_options_and_warns_about_weak_budgets() {
     for warning in [
         "counts from now",
         "by changing tag:customer",
-        "naming another agent",
-        "no call has matched",
     ] {
         assert!(created.contains(warning), "{created}");
     }
@@ -404,7 +402,7 @@ async fn cli_keeps_options_and_warns_about_weak_budgets() {
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     agent(&cluster).pre_exec(call(&session, 1, DIME)).await.unwrap();
     run("set company 100", 0);
-    assert_eq!(run("set customers 6", 0).matches("warning").count(), 1);
+    assert_eq!(run("set customers 6", 0).matches("warning").count(), 0);
     assert!(run("override customers 9", 2).contains("for each tag:customer"));
     run("override customers c1 9 --for 2d", 0);
     let shown = run_as_admin(&cluster, "budget show customers");

@@ -175,6 +175,10 @@ fn merge(target: &mut State, declared: &State, prune: bool) -> Vec<Scope> {
             .or((prune && settings.is_suspended()).then_some(false))
         {
             Some(false) if settings.has_other_halt => kept_halts.push(scope.clone().into()),
+            Some(false) if settings.is_halted_by_other_owner => {
+                kept_halts.push(scope.clone().into());
+                settings.suspended = Some(false);
+            }
             wanted => settings.suspended = wanted.or(settings.suspended),
         }
     }

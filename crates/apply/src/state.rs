@@ -30,8 +30,10 @@ pub struct Settings {
     pub(crate) guard: Option<Guard>,
     /// Whether `apply` halts the scope, or `None` if a file does not say.
     pub(crate) suspended: Option<bool>,
-    /// Whether a person, a detector or the other owner has halted the scope.
+    /// Whether a person or a detector has engaged the halt that `apply` uses for the scope.
     pub(crate) has_other_halt: bool,
+    /// Whether the other owner has halted the scope, which does not keep a suspension from ending.
+    pub(crate) is_halted_by_other_owner: bool,
 }
 
 impl Settings {
@@ -91,8 +93,12 @@ pub fn from_messages(
             continue;
         };
         let settings = state.entry(scope.with_owner(caller)).or_default();
+        if halt.owned_by_cluster != (caller == Owner::Cluster) {
+            settings.is_halted_by_other_owner = true;
+            continue;
+        }
         for event in halt.history.iter().rev().take_while(|event| event.engaged) {
-            match event.incident_id == SUSPENSION_INCIDENT && Owner::of_identity(&event.by) == caller {
+            match event.incident_id == SUSPENSION_INCIDENT {
                 true => settings.suspended = Some(true),
                 false => settings.has_other_halt = true,
             }

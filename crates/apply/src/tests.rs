@@ -1,11 +1,13 @@
 use haltgate_state_machine::GuardScope;
 use haltgate_state_machine::Owner::Cluster;
+use haltgate_state_machine::row::halt::SUSPENSION_INCIDENT;
 use haltgate_wire::admin::budget::format_filter;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use proptest::prelude::{ProptestConfig, proptest};
 
 use crate::file::Syntax;
 use crate::plan::{Plan, Step};
-use crate::state::{State, guard_rows};
+use crate::state::{State, from_messages, guard_rows};
 use crate::{diff, file, guard_order};
 
 fn parse(text: &str) -> State {
@@ -153,6 +155,29 @@ fn budgets_are_tightened_before_guards_change_and_loosened_afterward() {
         "delete org/a/budget/n",
     ];
     assert_eq!(commands(old, new), expected);
+}
+
+#[test]
+fn halt_of_a_tenant_neither_replaces_nor_prolongs_a_suspension() {
+    let halts = [true, false].map(|owned_by_cluster| admin::Halt {
+        scope: "org/a".to_owned(),
+        owned_by_cluster,
+        history: vec![admin::HaltEvent {
+            engaged: true,
+            incident_id: SUSPENSION_INCIDENT.to_owned(),
+            ..Default::default()
+        }],
+        ..Default::default()
+    });
+    let plan = |halts: &[admin::Halt], suspended: bool| {
+        let current = from_messages(&[], &[], halts, Cluster).unwrap();
+        let declared = parse(&format!("organizations.a.suspended = {suspended}"));
+        Plan::new(&current, &declared, Cluster, false).unwrap()
+    };
+    assert_eq!(describe_plan(&plan(&halts[1..], true)), ["suspend org/a"]);
+    let resume = plan(&halts, false);
+    assert_eq!(describe_plan(&resume), ["resume org/a"]);
+    assert_eq!(resume.kept_halts, ["org/a".parse().unwrap()]);
 }
 
 #[test]

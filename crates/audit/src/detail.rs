@@ -141,9 +141,15 @@ details! {
     /// The first of two users requested the release of a halt.
     11 ReleaseRequested for ReleaseRequested { 0 scope: String, 1 incident_id: String }
         => format!("{scope}{}", if_set("incident_id", incident_id));
-    /// A halt was released or expired.
-    12 HaltLifted for HaltReleased | HaltExpired { 0 scope: String, 1 epoch: u64, 2 incident_id: String }
-        => format!("{scope} epoch {epoch}{}", if_set("incident_id", incident_id));
+    /// A halt was released or expired. `still_halted_by` engaged another halt of the same scope,
+    /// which remains in effect.
+    12 HaltLifted for HaltReleased | HaltExpired {
+        0 scope: String, 1 epoch: u64, 2 incident_id: String, 3 still_halted_by: Option<String>,
+    } => format!(
+        "{scope} epoch {epoch}{}{}",
+        if_set("still_halted_by", &still_halted_by.as_deref().unwrap_or_default()),
+        if_set("incident_id", incident_id),
+    );
     /// A detector sent a report.
     13 DetectorReport for DetectorReport { 0 scope: String, 1 severity: String }
         => format!("{scope} severity {severity}");

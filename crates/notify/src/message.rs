@@ -189,6 +189,13 @@ impl Message {
             Detail::Engaged { mode, .. } => mode.as_str(),
             _ => "",
         };
+        let remaining = match &entry.detail {
+            Detail::HaltLifted {
+                still_halted_by: Some(other),
+                ..
+            } => format!(" (the halt by {other} remains)"),
+            _ => String::new(),
+        };
         let (operator, reason) = (&entry.operator_id, &entry.reason);
         let (kind, summary) = match entry.kind {
             // The text avoids "stopped" because the entry does not record which nodes have
@@ -199,11 +206,11 @@ impl Message {
             ),
             Kind::HaltReleased => (
                 "halt.released",
-                format!("{operator} released the kill switch for {scope}: {reason}"),
+                format!("{operator} released the kill switch for {scope}{remaining}: {reason}"),
             ),
             _ => (
                 "halt.expired",
-                format!("The kill switch for {scope} has expired."),
+                format!("The kill switch for {scope} has expired{remaining}."),
             ),
         };
         let data = json!({ "scope": scope, "reason": entry.reason, "detail": entry.detail });

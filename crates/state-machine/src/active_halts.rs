@@ -65,25 +65,25 @@ impl ActiveHalts {
         };
         let guards = path.named().map(|(guard, _)| HaltScope::Guard(guard.to_string()));
         for kind in outer.iter().cloned().chain(guards) {
-            if let Some(scope) = full_scope(&kind, session, id)
-                && let Some(halt) = rows.halt(&scope)?
-            {
-                halts.add(kind, &halt);
+            if let Some(scope) = full_scope(&kind, session, id) {
+                for halt in &rows.halts(&scope)?.all {
+                    halts.add(kind.clone(), halt);
+                }
             }
         }
         for (stored, _) in session_scopes(session, id, path) {
-            if let Some(halt) = rows.halt(&stored)? {
-                halts.add(HaltScope::Session, &halt);
+            for halt in &rows.halts(&stored)?.all {
+                halts.add(HaltScope::Session, halt);
             }
         }
         // The halt of a named guard that is not on the path also applies if the agent has had an
         // open session under that guard at any time since the halt was engaged.
         let agent = rows.scope_state(&session.agent_scope())?.unwrap_or_default();
         for (guard, membership) in agent.guards.iter().flatten() {
-            if !path.contains(guard.as_str())
-                && let Some((kind, halt)) = guard_halt(rows, &session.organization, guard, membership)?
-            {
-                halts.add(kind, &halt);
+            if !path.contains(guard.as_str()) {
+                for halt in &guard_halts(rows, &session.organization, guard, membership)? {
+                    halts.add(HaltScope::Guard(guard.to_string()), halt);
+                }
             }
         }
         Ok(halts)
@@ -130,10 +130,9 @@ impl ActiveHalts {
         };
         let mode = self.halt.as_ref().map_or(HaltMode::Pause, |_| HaltMode::Halt);
         for (stored, owner) in candidates {
-            if let Some(halt) = rows
-                .halt(&stored)?
-                .filter(|halt| halt.engaged && halt.mode == mode)
-            {
+            let halts = rows.halts(&stored)?;
+            let in_mode = halts.engaged().filter(|halt| halt.mode == mode);
+            if let Some(halt) = in_mode.min_by_key(|halt| halt.at).cloned() {
                 return Ok(Some((owner.cloned().map_or(stored, Scope::Session), halt)));
             }
         }
@@ -219,18 +218,19 @@ fn is_new_session_halted(rows: &(impl Rows + ?Sized), register: &Register) -> Re
     Ok(ActiveHalts::load(rows, &session, None)?.halt.is_some())
 }
 
-/// Returns the halt or pause of a named guard, if the agent has been under that guard since it was
+/// Returns each halt or pause of a named guard, if the agent has been under that guard since it was
 /// engaged.
-pub(crate) fn guard_halt(
+pub(crate) fn guard_halts(
     rows: &(impl Rows + ?Sized),
     organization: &OrganizationId,
     guard: &GuardId,
     membership: &GuardMembership,
-) -> Result<Option<(HaltScope, Halt)>, Fault> {
-    let halt = rows.halt(&Scope::Guard(organization.clone(), guard.clone()))?;
-    let blocks_calls = |halt: &Halt| halt.engaged && halt.mode != HaltMode::Drain;
-    let halt = halt.filter(|halt| blocks_calls(halt) && membership.was_member_since(halt.at));
-    Ok(halt.map(|halt| (HaltScope::Guard(guard.to_string()), halt)))
+) -> Result<Vec<Halt>, Fault> {
+    let mut halts = rows
+        .halts(&Scope::Guard(organization.clone(), guard.clone()))?
+        .all;
+    halts.retain(|halt| halt.engaged && halt.mode != HaltMode::Drain && membership.was_member_since(halt.at));
+    Ok(halts)
 }
 
 /// Expands a [`HaltScope`], which omits the IDs of the organization, agent and session, to the full

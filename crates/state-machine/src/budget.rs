@@ -4,6 +4,9 @@
 pub mod argument_amounts;
 pub(crate) mod balance_view;
 pub(crate) mod matching;
+mod model_name;
 pub(crate) mod session_balances;
 
 pub use balance_view::BalanceView;
+pub use matching::CALL_BUDGETS_MAX;
+pub use model_name::canonical_model;

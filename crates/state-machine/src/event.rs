@@ -36,7 +36,7 @@ pub enum Event {
     Engaged {
         /// The scope of the halt.
         scope: Scope,
-        /// The mode that now applies.
+        /// The mode that the halt now has.
         mode: HaltMode,
         /// The halt epoch of the change.
         epoch: u64,

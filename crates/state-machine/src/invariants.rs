@@ -151,7 +151,9 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
             (Key::Timer(at, Timer::DrainEnd(scope)), Row::Empty) => check.drain_timer(*at, scope),
             (Key::ApprovalIndex(organization, id), Row::Empty) => check.approval_index(organization, id),
             (Key::Guard(scope), Row::SharedGuard(guard)) => check.guard(scope, guard),
-            (Key::Halt(scope), Row::Halt(halt)) => check.halt(scope, halt),
+            (Key::Halt(scope), Row::Halts(halts)) => {
+                halts.all.iter().for_each(|halt| check.halt(scope, halt))
+            }
             (
                 Key::Balance(BalanceId::Scope(ScopeId::Session(id)))
                 | Key::Nonces(id, _)

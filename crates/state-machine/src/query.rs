@@ -23,7 +23,7 @@ pub use api_keys::{CredentialCursor, TokenCursor, credential, credentials, token
 pub use blocked::{Block, BlockCause, Blocked, blocked};
 pub use budgets::{
     BalanceFilter, balances, balances_of_session, budgets, caller_balances, exhausted_balances,
-    may_read_budget, overrides, reported_hold, scope_balance, selected_balance,
+    may_read_budget, most_budgets_per_call, overrides, reported_hold, scope_balance, selected_balance,
 };
 pub use channels::channels;
 pub use detectors::{check_in_requirements, detector_mode};
@@ -433,14 +433,15 @@ pub fn approval_for_waiter<R: Rows>(rows: &R, id: &ApprovalId) -> Result<Option<
 }
 
 /// Lists the engaged halts that the caller may access, including a global one, outermost first.
-/// The halt of a run is listed under the scope with which it was first engaged.
+/// The halt of a run is listed under the scope with which it was first engaged. The page's limit
+/// counts scopes, each of which can have two halts.
 pub fn halts<R: Rows>(
     rows: &R,
     by: &Principal,
     page: Page<ScopeCursor>,
 ) -> Result<Listed<(Scope, Halt), ScopeCursor>, Fault> {
     let item = |scope: &Scope, row| match row {
-        Row::Halt(halt) if halt.engaged => Some((scope.clone(), halt)),
+        Row::Halts(halts) if halts.is_engaged() => Some((scope.clone(), halts)),
         _ => None,
     };
     let mut ranges = accessible_ranges(by);
@@ -456,15 +457,20 @@ pub fn halts<R: Rows>(
         teams,
         users,
     ]);
-    let mut listed = list_by_scope(rows, ranges, page, |scope| Some(Key::Halt(scope)), item)?;
-    for (scope, _) in &mut listed.items {
-        if let Scope::Run(id) = scope
+    let listed = list_by_scope(rows, ranges, page, |scope| Some(Key::Halt(scope)), item)?;
+    let mut items = Vec::new();
+    for (mut scope, halts) in listed.items {
+        if let Scope::Run(id) = &scope
             && let Some(session) = rows.get::<Run>(id)?.and_then(|run| run.halt?.session)
         {
-            *scope = Scope::Session(session);
+            scope = Scope::Session(session);
         }
+        items.extend(halts.engaged().map(|halt| (scope.clone(), halt.clone())));
     }
-    Ok(listed)
+    Ok(Listed {
+        items,
+        next: listed.next,
+    })
 }
 
 /// Lists the guards that the caller may access, including the default guard. The ceiling is the

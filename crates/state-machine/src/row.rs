@@ -70,7 +70,7 @@ pub use erasure::Erasure;
 pub use guard::{
     BudgetScope, Guard, LatchScope, PauseScope, RecordArguments, ToolLimit, TripPolicy, Unsettled, Window,
 };
-pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, PendingRelease, SECOND_APPROVAL_TIMEOUT};
+pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, Halts, PendingRelease, SECOND_APPROVAL_TIMEOUT};
 use haltgate_audit::signed_command::TrustStore;
 use haltgate_audit::{KeyRing, Seal};
 use haltgate_decision::GuardId;
@@ -107,8 +107,8 @@ haltgate_decision::stored! {
         1 Chain(Chain),
         /// A guard.
         2 SharedGuard(SharedGuard),
-        /// An engaged or released halt.
-        3 Halt(Halt),
+        /// The engaged or released halts of a scope.
+        3 Halts(Halts),
         /// A balance.
         4 Balance(Balance),
         /// A session.
@@ -327,7 +327,7 @@ tables! {
     KeyRing() by (): |()| Key::Keys;
     Seal() by u64: |to| Key::Seal(*to);
     SharedGuard() by GuardScope: |scope| Key::Guard(scope.clone());
-    Halt() by Scope: |scope| Key::Halt(scope.clone());
+    Halts() by Scope: |scope| Key::Halt(scope.clone());
     Balance() by BalanceId: |id| Key::Balance(id.clone());
     SharedBudget() by u64: |number| Key::Budget(*number);
     BudgetNumber() by BudgetId: |id| Key::BudgetNumber(id.clone());
@@ -414,9 +414,9 @@ pub trait Read: Rows {
         self.get(scope)
     }
 
-    /// Reads the halt of a scope, whether engaged or released.
-    fn halt(&self, scope: &Scope) -> Result<Option<Halt>, Fault> {
-        self.get(scope)
+    /// Reads the halts of a scope, whether engaged or released.
+    fn halts(&self, scope: &Scope) -> Result<Halts, Fault> {
+        Ok(self.get(scope)?.unwrap_or_default())
     }
 
     /// Reads a budget.

@@ -38,7 +38,7 @@ impl Row {
                     .map_or(0, |limits| limits.used.windows.len() * 128),
                 Self::TrackedCalls(tracked) => tracked.calls.len() * ITEM_STEPS,
                 Self::Conversation(conversation) => history_steps(&conversation.history),
-                Self::Halt(halt) => halt.history.len() * 48,
+                Self::Halts(halts) => halts.all.iter().map(|halt| halt.history.len() * 48).sum(),
                 Self::UsagePeriod(period) => period.entries.len() * ITEM_STEPS,
                 _ => 0,
             }

@@ -19,6 +19,7 @@ pub(crate) mod hold_expiry;
 pub(crate) mod labels;
 pub(crate) mod model_call;
 pub(crate) mod outcomes;
+pub(crate) mod overdraft;
 pub(crate) mod pending_actions;
 pub(crate) mod retry;
 pub(crate) mod revocation;

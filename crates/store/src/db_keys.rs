@@ -383,7 +383,7 @@ impl Writer {
     fn pending_action(&mut self, action: &PendingAction) -> &mut Self {
         match action {
             PendingAction::Approval(id) => self.byte(0).text(id.as_str()),
-            PendingAction::Release(scope) => self.byte(1).scope(scope),
+            PendingAction::Release(scope, owner) => self.byte(1).scope(scope).owner(*owner),
             PendingAction::Reinstatement(key) => self.byte(2).text(key),
             PendingAction::ConsoleSession(id) => self.byte(3).text(id.as_str()),
             PendingAction::Token(id) => self.byte(4).text(id.as_str()),
@@ -590,7 +590,7 @@ impl Reader<'_> {
     fn pending_action(&mut self) -> Result<PendingAction, KeyError> {
         match self.byte()? {
             0 => Ok(PendingAction::Approval(self.approval()?)),
-            1 => Ok(PendingAction::Release(self.scope()?)),
+            1 => Ok(PendingAction::Release(self.scope()?, self.owner()?)),
             2 => Ok(PendingAction::Reinstatement(self.text()?)),
             3 => Ok(PendingAction::ConsoleSession(self.credential()?)),
             4 => Ok(PendingAction::Token(self.credential()?)),

@@ -125,6 +125,7 @@ pub fn halt(scope: &Scope, halt: &Halt) -> proto::Halt {
         reason: halt.reason.clone(),
         incident_id: halt.incident_id.clone(),
         engaged_by: halt.by.clone(),
+        owned_by_cluster: halt.owner == haltgate_state_machine::Owner::Cluster,
         engaged_at_ns: nanoseconds(halt.at),
         epoch: first_epoch.unwrap_or(halt.epoch),
         history: halt

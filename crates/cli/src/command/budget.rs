@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
+use haltgate_state_machine::budget::canonical_model;
 use haltgate_terminal::output;
 use haltgate_wire::admin::budget::{parse_filter, parse_settings, settings_with_amount};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
@@ -228,12 +229,12 @@ async fn change_balance(args: BalanceChange, operation: Operation, output: Outpu
     }
     let [value, organization_id, justification] =
         [value, named.selection.org, reason].map(Option::unwrap_or_default);
-    // A change for a misspelled value or for a model's alias would have no effect.
+    // A change for a misspelled value would have no effect.
     if let Some(each) = each(found.as_ref()).filter(|_| !remove && !value.is_empty()) {
-        let search = if matches!(each, "model" | "tool") {
-            value.to_ascii_lowercase()
-        } else {
-            value.clone()
+        let search = match each {
+            "model" => canonical_model(&value),
+            "tool" => value.to_ascii_lowercase(),
+            _ => value.clone(),
         };
         let request = admin::BudgetsGetRequest {
             budget: budget.clone(),

@@ -174,12 +174,14 @@ async fn release(args: ReleaseKill, output: Output) -> Result<(), CliError> {
     let needs_second_approver = response.needs_second_approver;
     let change = Change {
         scope: &scope,
-        engaged: needs_second_approver,
-        messages: released_messages(needs_second_approver).map(str::to_owned),
+        engaged: needs_second_approver || !response.still_halted_by.is_empty(),
+        messages: released_messages(&response),
         log_index: response.log_index,
         epoch: response.halt_epoch,
         awaits_second_user: needs_second_approver,
-        extra_fields: json!({ "needs_second_approver": needs_second_approver }),
+        extra_fields: json!({
+            "needs_second_approver": needs_second_approver, "still_halted_by": response.still_halted_by,
+        }),
     };
     report(output, change, &response.nodes);
     if needs_second_approver {
@@ -329,7 +331,7 @@ fn millis(micros: u64) -> f64 {
 /// The result of engaging or releasing a halt.
 struct Change<'a> {
     scope: &'a str,
-    /// Whether the halt is engaged after the change.
+    /// Whether the scope has an engaged halt after the change.
     engaged: bool,
     /// The summary to print if every node has confirmed the change, and the one to print otherwise.
     messages: [String; 2],

@@ -131,7 +131,7 @@ async fn show(args: &ShowPrices, output: Output) -> Result<(), CliError> {
             output::hint(&format!("did you mean {}?", similar.join(" or ")));
         }
         output::hint(
-            "check the name, give --provider, load a newer table, or add the model to model_prices in a guard",
+            "check the name, give --provider, load a newer table, or add the model to prices.model_prices in a guard",
         );
     }
     let source = match prices.source.as_str() {
@@ -139,8 +139,8 @@ async fn show(args: &ShowPrices, output: Output) -> Result<(), CliError> {
             "the price table {}, as {}/{}",
             prices.table, prices.table_provider, prices.table_model
         ),
-        "guard" => format!("model_prices of the guard {}", prices.guard),
-        _ => "the fallback price (other_models)".to_owned(),
+        "guard" => format!("prices.model_prices of the guard {}", prices.guard),
+        _ => "the fallback price (prices.other_models)".to_owned(),
     };
     output.object(&json!({ "model": args.model, "source": source }), "model source");
     outln!("\nUSD per million tokens:");

@@ -174,7 +174,7 @@ impl Warnings {
 
 fn warn_about_undercharged_calls(calls: u64) {
     output::warning(&format!(
-        "the recorded spend is below the provider's bill, because max_overdraft_usd reduced the charge for {}",
+        "the recorded spend is below the provider's bill, because calls.max_overdraft_usd reduced the charge for {}",
         count(calls, "call")
     ));
     output::hint("an admin can find the amount in the audit log and correct it; see docs/runbooks/costs.md");

@@ -130,7 +130,7 @@ impl RecordedArguments {
 
 /// Explains why a call has no arguments.
 pub const NOT_RECORDED: &str = "The arguments were not recorded, have expired or were erased. The guard \
-    setting record_arguments selects the calls that keep them.";
+    setting audit.record_arguments selects the calls that keep them.";
 
 fn expandable(json: &[u8], is_truncated: bool) -> Markup {
     html! {

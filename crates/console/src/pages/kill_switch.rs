@@ -157,9 +157,10 @@ async fn release(ctx: &PageContext, fields: &CsrfForm) -> Result<Notice, RpcErro
     };
     let response = ctx.call(request).await?;
     // The first of the two messages is for a release that all nodes have confirmed.
-    let [result_text, _] = released_messages(response.needs_second_approver);
+    let [result_text, _] = released_messages(&response);
     let missing = not_confirmed(&response.nodes, response.halt_epoch);
-    Ok(match (response.needs_second_approver, missing.is_empty()) {
+    let is_still_halted = response.needs_second_approver || !response.still_halted_by.is_empty();
+    Ok(match (is_still_halted, missing.is_empty()) {
         (true, _) => Notice::warning(format!("{scope}: {result_text}.")),
         (false, true) => Notice::success(format!("{scope}: {result_text}.")),
         (false, false) => Notice::warning(unconfirmed_message(&scope, "released", &missing)),
@@ -192,7 +193,12 @@ async fn body(ctx: &PageContext, mut draft: Draft) -> Result<Markup, RpcError> {
         false => empty_state("Your role cannot stop agents.", "Ask an operator or an admin."),
     };
     let halts = html! {
-        @for halt in &response.halts { div.halt { (active_halt(ctx, halt, &response.nodes)) } }
+        @for halt in &response.halts {
+            div.halt {
+                (active_halt(halt, &response.nodes))
+                @if can_release(ctx, halt, &response.halts) { (release_form(ctx, halt)) }
+            }
+        }
         @if response.halts.is_empty() {
             (empty_state("There are no active halts.", "A halt appears here with the nodes that have confirmed it."))
         }
@@ -363,7 +369,7 @@ async fn describe_impact(ctx: &PageContext, scope: &str) -> Option<String> {
 
 /// Renders an active halt with each node's confirmation. The scope is described as stopped only if
 /// all nodes have confirmed.
-fn active_halt(ctx: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Markup {
+fn active_halt(halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Markup {
     // `state` is the word for a scope in this mode: "stopped", "paused" or "drained".
     let [_, state, _] = describe_mode(halt.mode());
     let missing = not_confirmed(nodes, halt.epoch);
@@ -401,7 +407,6 @@ fn active_halt(ctx: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEp
             p.quiet { (unreachable_message(&unreachable)) ". An unreachable node cannot allow calls on its own." }
         }
         (properties)
-        @if ctx.can_call(Rpc::HaltsRelease) { (release_form(ctx, halt)) }
     }
 }
 
@@ -414,6 +419,15 @@ pub fn halt_banner(ctx: &PageContext, halt: &admin::Halt) -> Markup {
         a href="/console/stop" { @if ctx.can_call(Rpc::HaltsRelease) { "Review or release" } @else { "Review" } }
     };
     banner(Tone::Bad, message)
+}
+
+/// Returns whether the user's release of the scope would apply to this halt.
+fn can_release(ctx: &PageContext, halt: &admin::Halt, all: &[admin::Halt]) -> bool {
+    let has_cluster_halt = all
+        .iter()
+        .any(|other| other.scope == halt.scope && other.owned_by_cluster);
+    let releases_cluster_halt = has_cluster_halt && ctx.user.organization.is_none();
+    ctx.can_call(Rpc::HaltsRelease) && halt.owned_by_cluster == releases_cluster_halt
 }
 
 fn release_form(ctx: &PageContext, halt: &admin::Halt) -> Markup {

@@ -13,7 +13,8 @@ crate::stored! {
     pub struct ModelAliases {
         /// The caller's name without its prefix, if that prefix is the model's provider.
         0 unprefixed: Option<String>,
-        /// The other names in lowercase, such as the table's ID with and without the provider.
+        /// The other names in lowercase, such as the table's ID with and without the provider. The
+        /// last one is a form of that ID.
         1 others: Vec<String>,
     }
 }
@@ -22,6 +23,11 @@ impl ModelAliases {
     /// Iterates over the aliases, starting with the one that is valid for permissions.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.unprefixed.iter().chain(&self.others).map(String::as_str)
+    }
+
+    /// Returns the table's ID, which can have a prefix, or `model` if it has no other name.
+    pub fn listed_name<'a>(&'a self, model: &'a str) -> &'a str {
+        self.names().last().unwrap_or(model)
     }
 
     /// Returns the names in lowercase to which restrictions apply, including the caller's name.

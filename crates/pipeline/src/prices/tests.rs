@@ -4,6 +4,7 @@
 use std::time::{Duration, SystemTime};
 
 use haltgate_decision::Timestamp;
+use haltgate_state_machine::budget::canonical_model;
 use haltgate_state_machine::row::price::{PriceFile, Quote, Tokens};
 use haltgate_wire::agent::report::PriceDetails;
 use haltgate_wire::proto::shackle::v1::{CacheWrite, ModelCall};
@@ -335,6 +336,26 @@ fn description_lists_the_long_context_tier() {
             (200_000, [600, 60, 750, 1_200, 2_250])
         ]
     );
+}
+
+#[test]
+fn model_has_the_same_balance_at_every_provider() {
+    for (model, provider, expected) in [
+        ("openai:gpt-5", "", "gpt-5"),
+        ("openai/gpt-5", "", "gpt-5"),
+        ("openai/gpt-5:nitro", "openrouter", "gpt-5"),
+        ("GPT-4.1-2025-04-14", "openai", "gpt-4.1"),
+        ("us.anthropic.claude-sonnet-4-5-20250929-v1:0", "aws", "claude-sonnet-4-5"),
+        ("anthropic/claude-sonnet-4.5", "openrouter", "claude-sonnet-4-5"),
+        ("claude-sonnet-4-20250514", "anthropic", "claude-sonnet-4"),
+        ("claude-sonnet-4@20250514", "vertex", "claude-sonnet-4"),
+        ("us.deepseek.r1-v1:0", "aws", "deepseek-r1"),
+        ("private:70b", "", "private:70b"),
+    ] {
+        let aliases = table().aliases(model, provider);
+        assert_eq!(canonical_model(aliases.listed_name(model)), expected, "{model}");
+        assert_eq!(canonical_model(expected), expected);
+    }
 }
 
 #[test]

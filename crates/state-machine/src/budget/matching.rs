@@ -2,10 +2,12 @@
 
 use std::borrow::Cow;
 
-use haltgate_decision::{AgentId, Attribute, AttributeValue, Attribution, GuardId, OrganizationId, Pattern};
+use haltgate_decision::{AgentId, Attribute, AttributeValue, Attribution, OrganizationId, Pattern};
 
+use crate::budget::canonical_model;
 use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
+use crate::owner::Owner;
 use crate::row::budget::{BudgetIndex, SharedBudgetIndex};
 use crate::row::refusal::InvalidError;
 use crate::row::usage::Label;
@@ -13,15 +15,14 @@ use crate::row::{Budget, Fault, Key, Read as _, Rows, Session, SharedBudget};
 use crate::work_limit::{self, MATCH_STEPS_MAX};
 
 /// The most budgets that a call examines. Its hold can list all of them.
-pub(crate) const CALL_BUDGETS_MAX: usize = 64;
+pub const CALL_BUDGETS_MAX: usize = 64;
 
 /// The attribute values of a call, or of a caller that has not made a call yet.
 pub(crate) struct CallAttributes<'a> {
     pub organization: &'a OrganizationId,
     pub agent: &'a AgentId,
     pub attribution: Cow<'a, Attribution>,
-    /// The named guards, outermost first.
-    pub guards: Vec<&'a GuardId>,
+    pub path: &'a GuardPath,
     pub call: Option<&'a PreExec>,
 }
 
@@ -31,7 +32,7 @@ impl<'a> CallAttributes<'a> {
             organization: &session.organization,
             agent: &session.agent,
             attribution: session.attribution_of(call),
-            guards: path.names().collect(),
+            path,
             call,
         }
     }
@@ -50,16 +51,17 @@ impl<'a> CallAttributes<'a> {
             return Ok(Err(InvalidError::TooManyBudgetsForCall(CALL_BUDGETS_MAX)));
         }
         let (mut budgets, mut steps) = (Vec::with_capacity(numbers.len()), 0);
+        let guards = self.path.named().count();
         for number in numbers {
             let budget: SharedBudget = rows.get(&number)?.ok_or(Fault::Missing(Key::Budget(number)))?;
-            steps += budget.match_steps(self.call.map(|call| &call.tool), self.guards.len());
+            steps += budget.match_steps(self.call.map(|call| &call.tool), guards);
             if let Err(error) = work_limit::check("budgets", steps, MATCH_STEPS_MAX) {
                 return Ok(Err(error));
             }
             if budget
                 .filter
                 .iter()
-                .all(|(attribute, patterns)| self.matches(attribute, patterns))
+                .all(|(attribute, patterns)| self.matches(attribute, patterns, budget.id.owner))
             {
                 budgets.push(budget);
             }
@@ -77,7 +79,7 @@ impl<'a> CallAttributes<'a> {
             };
             numbers.extend(root.budgets.keys());
             for attribute in root.attributes.keys() {
-                for value in self.values(attribute) {
+                for value in self.values(attribute, Owner::Organization) {
                     if let Some(row) = read(BudgetIndex::term(attribute, value))? {
                         numbers.extend(row.budgets.keys());
                     }
@@ -89,20 +91,22 @@ impl<'a> CallAttributes<'a> {
         Ok(numbers)
     }
 
-    fn matches(&self, attribute: &Attribute, patterns: &[Pattern]) -> bool {
+    fn matches(&self, attribute: &Attribute, patterns: &[Pattern], owner: Owner) -> bool {
         match attribute {
             Attribute::Model => true,
             Attribute::Tool => self.call.is_none_or(|call| {
                 !call.tool.is_model_call() && matches_lowercase(patterns, call.tool.lowercase_spellings())
             }),
             _ => self
-                .values(attribute)
+                .values(attribute, owner)
                 .any(|value| patterns.iter().any(|pattern| pattern.matches(value))),
         }
     }
 
-    /// Iterates over the values of an attribute other than the tool and the model.
-    fn values(&self, attribute: &Attribute) -> impl Iterator<Item = &str> {
+    /// Iterates over the values of an attribute other than the tool and the model, as a budget of
+    /// `owner` sees them. The cluster's budgets ignore an organization's own guards, because the
+    /// organization can give those any name.
+    fn values(&self, attribute: &Attribute, owner: Owner) -> impl Iterator<Item = &str> {
         let single = match attribute {
             Attribute::Organization => Some(self.organization.as_str()),
             Attribute::Agent => Some(self.agent.as_str()),
@@ -112,40 +116,29 @@ impl<'a> CallAttributes<'a> {
             Attribute::Guard | Attribute::Tool | Attribute::Model => None,
         };
         let guards = if *attribute == Attribute::Guard {
-            self.guards.as_slice()
+            self.path.guards()
         } else {
             &[]
         };
-        single.into_iter().chain(guards.iter().map(|id| id.as_str()))
+        let visible = guards.iter().filter(move |(scope, _)| scope.owner() >= owner);
+        single.into_iter().chain(visible.filter_map(|(scope, _)| Some(scope.named()?.as_str())))
     }
 
     /// Returns the value whose balance counts the call. It is empty for the shared balance.
     pub fn balance_value(&self, budget: &Budget) -> Label {
         let name = match &budget.each {
             None => None,
-            Some(Attribute::Model) => self.call.and_then(resolved_model),
+            Some(Attribute::Model) => self.call.and_then(|call| {
+                Some(canonical_model(call.model_aliases.listed_name(call.model.as_deref()?)))
+            }),
             Some(Attribute::Tool) => self
                 .call
                 .filter(|call| !call.tool.is_model_call())
-                .map(|call| call.tool.as_str()),
-            Some(attribute) => return Label::new(self.values(attribute).last().unwrap_or_default()),
+                .map(|call| call.tool.as_str().to_ascii_lowercase()),
+            Some(attribute) => return Label::new(self.values(attribute, budget.id.owner).last().unwrap_or_default()),
         };
-        name.map_or_else(Label::default, |name| Label::new(&name.to_ascii_lowercase()))
+        name.map_or_else(Label::default, |name| Label::new(&name))
     }
-}
-
-/// Returns the model's name in the price table, so that an alias does not get another balance.
-fn resolved_model(call: &PreExec) -> Option<&str> {
-    let listed = call
-        .model_call
-        .as_ref()
-        .and_then(|call| call.quote.listed.as_ref());
-    let listed = listed
-        .and_then(|listed| listed.model.rsplit('/').next())
-        .filter(|name| !name.is_empty());
-    listed
-        .or(call.model_aliases.unprefixed.as_deref())
-        .or(call.model.as_deref())
 }
 
 /// Returns whether a budget counts the model that has these lowercase names.
@@ -153,7 +146,10 @@ pub(crate) fn counts_model(budget: &Budget, names: &[String]) -> bool {
     budget
         .filter
         .get(&Attribute::Model)
-        .is_none_or(|patterns| matches_lowercase(patterns, names))
+        .is_none_or(|patterns| {
+            let canonical = || names.last().map(|listed| canonical_model(listed)).filter(|name| !names.contains(name));
+            matches_lowercase(patterns, names) || matches_lowercase(patterns, canonical().as_slice())
+        })
 }
 
 fn matches_lowercase(patterns: &[Pattern], names: &[String]) -> bool {

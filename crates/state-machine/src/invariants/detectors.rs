@@ -17,9 +17,10 @@ impl Check<'_> {
                     rows.get(&Key::CheckIn(id.clone())),
                     Some(Row::CheckInRequirement(requirement)) if requirement.deadline == *at
                 ),
-                (_, Row::Halt(halt)) => halt
-                    .detector_mode
-                    .is_none_or(|mode| halt.engaged && halt.mode >= mode && halt.until.is_none()),
+                (_, Row::Halts(halts)) => halts.all.iter().all(|halt| {
+                    halt.detector_mode
+                        .is_none_or(|mode| halt.engaged && halt.mode >= mode && halt.until.is_none())
+                }),
                 _ => true,
             };
             self.require(is_consistent, || {

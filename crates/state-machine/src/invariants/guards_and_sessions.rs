@@ -229,12 +229,12 @@ impl Check<'_> {
 
     /// Checks that a drain timer matches the expiry time of a drain.
     pub(super) fn drain_timer(&mut self, at: Timestamp, scope: &Scope) {
-        let until = match self.rows.get(&Key::Halt(scope.clone())) {
-            Some(Row::Halt(halt)) => halt.until,
-            _ => None,
+        let has_drain = match self.rows.get(&Key::Halt(scope.clone())) {
+            Some(Row::Halts(halts)) => halts.engaged().any(|halt| halt.until == Some(at)),
+            _ => false,
         };
-        self.require(until == Some(at), || {
-            format!("the drain of {scope} has a timer at {at}, but expires at {until:?}")
+        self.require(has_drain, || {
+            format!("{scope} has a timer at {at}, but no drain expires then")
         });
     }
 

@@ -87,7 +87,7 @@ impl<'a> Check<'a> {
                 .contains_key(&Key::Timer(at, Timer::RunExpiry(id.clone())))
         };
         let is_indexed = |session: &SessionId| matches!(self.rows.get(&Key::RunIndex(session.clone())), Some(Row::RunId(found)) if found == id);
-        run.halt.is_some() == matches!(halt, Some(Row::Halt(halt)) if halt.engaged)
+        run.halt.is_some() == matches!(halt, Some(Row::Halts(halts)) if halts.is_engaged())
             && run.is_open == session.is_some_and(is_open_root)
             && run.expires_at.is_some() == run.retention().is_some()
             && run.expires_at.is_none_or(has_timer)
@@ -128,10 +128,13 @@ impl<'a> Check<'a> {
                     PendingAction::Approval(id.clone()),
                     approval.has_unused_approval(),
                 ),
-                (Key::Halt(scope), Row::Halt(halt)) => (
-                    PendingAction::Release(scope.clone()),
-                    halt.release_requested.is_some(),
-                ),
+                (Key::Halt(scope), Row::Halts(halts)) => {
+                    for halt in &halts.all {
+                        let action = PendingAction::Release(scope.clone(), halt.owner);
+                        self.require_listed(key, action, halt.release_requested.is_some());
+                    }
+                    continue;
+                }
                 (Key::Revoked(key), Row::Revoked(revoked)) => (
                     PendingAction::Reinstatement(key.clone()),
                     revoked.reinstate_requested.is_some(),
@@ -164,11 +167,15 @@ impl<'a> Check<'a> {
                 }
                 _ => continue,
             };
-            let is_listed = self.rows.contains_key(&Key::PendingAction(action));
-            self.require(is_listed == is_pending, || {
-                format!("{key:?} and the table of pending actions disagree")
-            });
+            self.require_listed(key, action, is_pending);
         }
+    }
+
+    fn require_listed(&mut self, key: &Key, action: PendingAction, is_pending: bool) {
+        let is_listed = self.rows.contains_key(&Key::PendingAction(action));
+        self.require(is_listed == is_pending, || {
+            format!("{key:?} and the table of pending actions disagree")
+        });
     }
 }
 
@@ -180,7 +187,7 @@ fn is_open_root(session: &Session) -> bool {
 fn subject(action: &PendingAction) -> Key {
     match action.clone() {
         PendingAction::Approval(id) => Key::Approval(id),
-        PendingAction::Release(scope) => Key::Halt(scope),
+        PendingAction::Release(scope, _) => Key::Halt(scope),
         PendingAction::Reinstatement(key) => Key::Revoked(key),
         PendingAction::ConsoleSession(id) | PendingAction::Token(id) => Key::Credential(id),
     }

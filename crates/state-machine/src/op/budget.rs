@@ -6,7 +6,7 @@ use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{Attribute, DurationNs, NanoUsd, OrganizationId, Period, Timestamp};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::budget::BalanceView;
+use crate::budget::{BalanceView, canonical_model};
 use crate::budget::session_balances::scope_balance;
 use crate::command::{BalanceSelector, BudgetAction, BudgetSettings, ChangeBudget, Principal};
 use crate::guard::applicable_guards::GuardPath;
@@ -112,6 +112,11 @@ fn set(ctx: &mut ApplyContext<'_>, id: &BudgetId, settings: &BudgetSettings) -> 
     budget.check()?;
     work_limit::check("where", budget.match_steps(None, 1), BUDGET_STEPS_MAX)?;
     let mut view = BalanceView::for_value(&*ctx.rows, &budget, None, Label::default(), ctx.now())?;
+    // Existing balances must continue to count toward `ORGANIZATION_BALANCES_MAX`.
+    let in_use = old.as_ref().map_or(0, |old| old.max_balances.min(view.row.values));
+    if id.owner == Owner::Organization && budget.max_balances < in_use {
+        return Err(PreconditionError::BalancesInUse(in_use).into());
+    }
     let source = reserve(ctx, &budget, &mut view)?;
     index::replace(ctx, id, old.as_deref(), Some(&budget))?;
 
@@ -388,7 +393,8 @@ pub(crate) fn select(
             organization =
                 Some(OrganizationId::parse(value.as_str()).map_err(|_| BudgetError::Organization)?);
         }
-        Some(Attribute::Tool | Attribute::Model) => value = Label::new(&value.as_str().to_ascii_lowercase()),
+        Some(Attribute::Model) => value = Label::new(&canonical_model(value.as_str())),
+        Some(Attribute::Tool) => value = Label::new(&value.as_str().to_ascii_lowercase()),
         _ => {}
     }
     Ok(budget.balance_key(organization.as_ref(), value, now))

@@ -35,7 +35,7 @@ pub(crate) fn report(ctx: &mut ApplyContext<'_>, report: &DetectorReport) -> App
             Severity::Medium | Severity::High => stop_scope(ctx, report.clone()),
         }
     })?;
-    with_current_halt(ctx, reply, &report.scope, &stored_scope)
+    with_current_halt(ctx, reply, &report.by, &report.scope, &stored_scope)
 }
 
 /// Starts a new period for the caller, if it is a detector that must check in.

@@ -27,7 +27,7 @@ use crate::command::{Execution, PostExec};
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::model_price::PriceSource;
-use crate::row::guard::{DEFAULT_MAX_OVERDRAFT, Setting, not_negative_or_unset};
+use crate::row::guard::not_negative_or_unset;
 use crate::row::price::Quote;
 use crate::row::refusal::{ConflictError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::reply::{Reply, ReportWarning, Settled};
@@ -40,8 +40,9 @@ use crate::step::counters_and_breaker::{
 };
 use crate::step::dedup::{check_owner, close_call, find_allowed_in_predecessors, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
+use crate::step::overdraft::Overdraft;
 use crate::step::run_limits::BeforeSettlement;
-use crate::step::settlement::{Settlement, SettlementKind, exclusive_allowance, max_shared_charge};
+use crate::step::settlement::{Settlement, SettlementKind};
 use crate::step::{conversations, denied_usage, labels, outcomes, tree_counters, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
@@ -193,12 +194,11 @@ fn settle_call(
     let mut hold = ctx.require::<Hold>(&call.id)?;
     let charge = Charge::new(report, path, &call, &hold);
     let before = BeforeSettlement::of(&hold);
-    // The audit entry records the part of the cost that exceeds this limit as `uncharged`.
-    let limit = match charge.amount <= hold.open {
-        true => hold.open,
-        false => max_charge(ctx, report, &session, path, &call, &hold)?,
-    };
-    let (amount, mut usage) = charge_balances(ctx, report, &mut hold, &charge, limit)?;
+    let overdraft = Overdraft { report, session: &session, path, call: &call, hold: &hold };
+    // The audit entry records the rest of the cost as `uncharged`.
+    let amount = overdraft.admit_cost(ctx, charge.amount)?;
+    let charged_tokens = overdraft.admit_tokens(ctx, tokens(report))?;
+    let mut usage = charge_balances(ctx, report, &mut hold, &charge, amount, charged_tokens)?;
     before.carry_over(ctx, &session, &hold, tokens(report))?;
     let remaining = own_available(&*ctx.rows, &session, path, ctx.now())?;
     update_session(ctx, report, path, &mut session, &call, amount)?;
@@ -270,7 +270,7 @@ fn settle_call(
         remaining,
         replayed: false,
         position: ctx.position(sequence),
-        warnings: warnings(&unknown_labels, charge.amount, amount),
+        warnings: warnings(&unknown_labels, uncharged, tokens(report).saturating_sub(charged_tokens)),
     };
     if let Some(max) = path.effective().max_call.filter(|max| hold.charged > *max)
         && was_allowed
@@ -340,27 +340,29 @@ fn count_usage(
     )
 }
 
-fn warnings(unknown_labels: &[Keyword], requested: NanoUsd, charged: NanoUsd) -> Vec<ReportWarning> {
+fn warnings(unknown_labels: &[Keyword], uncharged: NanoUsd, uncharged_tokens: u64) -> Vec<ReportWarning> {
     let mut warnings = Vec::new();
     if let Some(first) = unknown_labels.first() {
         warnings.push(ReportWarning::UnknownLabels(first.clone(), unknown_labels.len()));
     }
-    if requested > charged {
-        warnings.push(ReportWarning::Uncharged(requested.saturating_sub(charged)));
+    if uncharged > NanoUsd::ZERO {
+        warnings.push(ReportWarning::Uncharged(uncharged));
+    }
+    if uncharged_tokens > 0 {
+        warnings.push(ReportWarning::UnchargedTokens(uncharged_tokens));
     }
     warnings
 }
 
-/// Charges the balances. Returns the amount that was charged, and the usage facts for
-/// the audit entry.
+/// Charges the balances, and returns the usage facts for the audit entry.
 fn charge_balances<'r>(
     ctx: &mut ApplyContext<'_>,
     report: &'r PostExec,
     hold: &mut Hold,
     charge: &Charge<'_>,
-    limit: NanoUsd,
-) -> ApplyResult<(NanoUsd, Usage<'r>)> {
-    let amount = charge.amount.min(limit);
+    amount: NanoUsd,
+    tokens: u64,
+) -> ApplyResult<Usage<'r>> {
     let failed_without_cost = !report.success && report.actual == Some(NanoUsd::ZERO);
     let kind = match report.partial {
         // The tokens that were charged at expiry stay until the final report replaces them.
@@ -398,7 +400,7 @@ fn charge_balances<'r>(
         kind,
         cost: amount,
         estimated,
-        tokens: tokens(report),
+        tokens,
         model: &model_names,
     };
     let is_completed = report.execution == Execution::Completed;
@@ -425,7 +427,7 @@ fn charge_balances<'r>(
         closed_periods: settlement.apply(ctx, hold)?,
         execution: (!is_completed).then_some(report.execution),
     };
-    Ok((amount, usage))
+    Ok(usage)
 }
 
 /// Returns the phase of a call that this final report has settled.
@@ -665,42 +667,4 @@ fn usage_cost<'p>(path: &'p GuardPath, report: &PostExec, hold: &Hold) -> Option
         true => Some(priced),
         false => fee(report).map(|_| (NanoUsd::ZERO, PriceSource::Fee)),
     }
-}
-
-/// Returns the most that can still be charged for a call: its hold plus the guard's
-/// `max_overdraft`, minus earlier charges. The denied calls of a session share that overdraft.
-fn max_charge(
-    ctx: &ApplyContext<'_>,
-    report: &PostExec,
-    session: &Record<Session>,
-    path: &GuardPath,
-    call: &Call,
-    hold: &Hold,
-) -> Result<NanoUsd, Fault> {
-    // A proxy reports what the provider bills, so its report needs no limit.
-    if report.by.is_proxy_itself() {
-        return Ok(NanoUsd::MAX);
-    }
-    let mut max_overdraft = path.effective().max_overdraft;
-    if !path.may_change_charges(&Setting::max_overdraft, &hold.charges) {
-        max_overdraft = DEFAULT_MAX_OVERDRAFT;
-    }
-    let remaining = hold
-        .amount
-        .saturating_add(max_overdraft)
-        .saturating_sub(hold.charged);
-    let of_call = match session.delegation {
-        _ if !call.phase.was_allowed() => {
-            max_overdraft.saturating_sub(session.denied_cost.unwrap_or_default())
-        }
-        None if call.is_exclusive() => remaining.saturating_add(exclusive_allowance(ctx, path, hold)?),
-        Some(_) | None => remaining,
-    };
-    // Other calls do not share the overdraft, because real charges would be lost after an operator
-    // has lowered a budget.
-    let limit = match session.delegation.is_some() || !call.phase.was_allowed() {
-        true => of_call.min(max_shared_charge(ctx, hold, max_overdraft)?),
-        false => of_call,
-    };
-    Ok(limit.max(NanoUsd::ZERO))
 }

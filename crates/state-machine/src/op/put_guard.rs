@@ -304,7 +304,7 @@ fn check_deletion(rows: &impl Rows, put: &PutGuard, earlier: &Guard) -> ApplyRes
         return check_leaves_no_halt(rows, put, Some(earlier));
     };
     let scope = || put.scope.clone();
-    if rows.halt(&scope().into())?.is_some_and(|halt| halt.engaged) {
+    if rows.halts(&scope().into())?.is_engaged() {
         return Err(PreconditionError::GuardHalted(scope()).into());
     }
     if let Some(dependent) = find_dependent(rows, &put.scope)? {
@@ -406,7 +406,7 @@ fn check_leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard
     for (scope, _) in ancestry(rows, &put.scope, parent)? {
         let is_leaving = new_branch.iter().all(|(retained, _)| *retained != scope);
         let halt_scope = Scope::from(scope);
-        if is_leaving && rows.halt(&halt_scope)?.is_some_and(|halt| halt.engaged) {
+        if is_leaving && rows.halts(&halt_scope)?.is_engaged() {
             return Err(PreconditionError::LeavesHaltedGuard(halt_scope).into());
         }
     }

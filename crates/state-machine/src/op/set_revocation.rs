@@ -6,6 +6,7 @@
 //! The change increments the halt epoch, the counter that nodes already watch for kill switch
 //! changes. That is how they notice it.
 
+use haltgate_audit::signed_command::TOKEN_SEPARATOR;
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::OrganizationId;
 
@@ -29,6 +30,10 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> Appl
     let error = || AccessError::Identity(command.revocation_key.clone());
     let organization = key_organization(&command.revocation_key)?;
     ctx.check_access(&command.by, organization.as_ref(), error)?;
+    // Revoking the identity of a service token that the cluster issued would disable that token.
+    if let [_issuer, "cluster", _name] = Vec::from_iter(command.revocation_key.split(TOKEN_SEPARATOR))[..] {
+        ctx.check_owner(&command.by, Owner::Cluster, &command.revocation_key)?;
+    }
     // INVARIANT: the caller is not revoked and cannot revoke itself, so at least one admin remains
     // who can undo the revocation.
     for key in command.caller_keys.iter().chain([&command.by.name]) {

@@ -55,6 +55,8 @@ pub enum BlockCause {
     Halt(Box<Halt>),
     /// The cluster has given the organization no budget in US dollars.
     Unfunded,
+    /// All such budgets have a filter, so the calls that match none of them are denied.
+    PartlyFunded,
     /// A balance has run out.
     Exhausted(Box<BalanceView>),
     /// The outcome of a call is unknown.
@@ -69,7 +71,7 @@ impl BlockCause {
     const fn rank(&self) -> u8 {
         match self {
             Self::Halt(_) => 0,
-            Self::Unfunded => 1,
+            Self::Unfunded | Self::PartlyFunded => 1,
             Self::Exhausted(_) => 2,
             Self::UnknownOutcome(_) => 3,
             Self::Trip(..) => 4,
@@ -282,11 +284,12 @@ impl<R: Rows> Search<'_, R> {
             return Ok(());
         }
         let budgets = super::budgets(self.rows, self.by, Some(organization), first_page(usize::MAX))?.items;
-        if budgets
-            .iter()
-            .any(|budget| budget.id.owner == Owner::Cluster && budget.unit == Unit::Usd)
-        {
-            return Ok(());
+        let mut cause = BlockCause::Unfunded;
+        for budget in budgets.iter().filter(|budget| budget.id.owner == Owner::Cluster && budget.unit == Unit::Usd) {
+            if budget.filter.is_empty() {
+                return Ok(());
+            }
+            cause = BlockCause::PartlyFunded;
         }
         let scope = Scope::Organization(organization.clone());
         if let Some(guard) = GuardScope::from_scope(scope.clone()) {
@@ -296,7 +299,7 @@ impl<R: Rows> Search<'_, R> {
                 .map(GuardScope::owner)
                 != Some(Owner::Cluster)
             {
-                self.add(scope, None, BlockCause::Unfunded);
+                self.add(scope, None, cause);
             }
         }
         Ok(())

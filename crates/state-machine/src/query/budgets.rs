@@ -3,15 +3,16 @@
 //! Log time stands still in an idle cluster, so the caller passes the current time as `now`.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use haltgate_decision::{AgentId, Attribution, BudgetName, GuardId, OrganizationId, SessionId, Timestamp};
+use haltgate_decision::{AgentId, Attribute, Attribution, BudgetName, GuardId, OrganizationId, SessionId, Timestamp};
 
 use super::{List, Listed, Page, scan};
 use crate::budget::matching::CallAttributes;
 use crate::budget::{BalanceView, session_balances};
 use crate::command::{BalanceSelector, PostExec};
-use crate::guard::applicable_guards::GuardPath;
+use crate::guard::applicable_guards::{GUARD_DEPTH_MAX, GuardPath};
 use crate::owner::Owner;
 use crate::principal::Principal;
 use crate::row::budget::Override;
@@ -21,6 +22,9 @@ use crate::row::{
     Requester, Row, Rows, SharedBudget, StoredReply,
 };
 use crate::scope::{GuardScope, ScopeId};
+
+/// The most index rows that [`most_budgets_per_call`] reads in one scan, which keeps a change fast.
+const INDEX_ROWS_MAX: usize = 16_384;
 
 /// Selects the balances or overrides of one budget.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,6 +83,36 @@ pub fn budgets<R: Rows>(
         )?;
     }
     Ok(list.listed())
+}
+
+/// Estimates the most budgets that one call of an organization, or of any, has to examine. It
+/// assumes that the call has the value with the most budgets for every attribute.
+pub fn most_budgets_per_call<R: Rows>(rows: &R, organization: Option<&OrganizationId>) -> Result<usize, Fault> {
+    let [first, last] = [OrganizationId::below_all(), OrganizationId::above_all()]
+        .map(|bound| Some(organization.cloned().unwrap_or(bound)));
+    Ok(most_indexed(rows, None, None)?.saturating_add(most_indexed(rows, first, last)?))
+}
+
+/// Returns the most budgets that one index lists for a call, among those from `first` to `last`.
+fn most_indexed<R: Rows>(rows: &R, first: Option<OrganizationId>, last: Option<OrganizationId>) -> Result<usize, Fault> {
+    let from = Key::BudgetIndex(first, String::new());
+    let until = Key::BudgetIndex(last, char::MAX.to_string());
+    let mut row_sizes = BTreeMap::<_, Vec<usize>>::new();
+    for entry in rows.scan(&from, &until, INDEX_ROWS_MAX)? {
+        if let (Key::BudgetIndex(organization, term), Row::SharedBudgetIndex(row)) = entry {
+            let attribute = term.split_once('=').and_then(|(name, _)| name.parse::<Attribute>().ok());
+            row_sizes.entry((organization, attribute)).or_default().push(row.budgets.len());
+        }
+    }
+    let mut totals = BTreeMap::<_, usize>::new();
+    for ((organization, attribute), mut sizes) in row_sizes {
+        // A call has a whole branch of guards, but only one value of any other attribute.
+        let values = if attribute == Some(Attribute::Guard) { GUARD_DEPTH_MAX } else { 1 };
+        sizes.sort_unstable();
+        let total = totals.entry(organization).or_default();
+        *total = total.saturating_add(sizes.iter().rev().take(values).sum());
+    }
+    Ok(totals.into_values().max().unwrap_or(0))
 }
 
 /// Returns the first and the last organization to list, or `None` if the caller may not access it.
@@ -314,12 +348,11 @@ pub fn caller_balances<R: Rows>(
     now: Timestamp,
 ) -> Result<Vec<BalanceView>, Fault> {
     let path = GuardPath::for_agent(rows, organization, agent, attribution.team.as_ref())?;
-    let guards = path.names().collect();
     let caller = CallAttributes {
         organization,
         agent,
         attribution: Cow::Borrowed(attribution),
-        guards,
+        path: &path,
         call: None,
     };
     session_balances::caller_balances(rows, &caller, now)

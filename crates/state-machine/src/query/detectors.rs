@@ -72,11 +72,11 @@ pub fn detector_mode<R: Rows>(rows: &R, scope: &Scope) -> Result<Option<HaltMode
             let mut mode = detector_mode(rows, &Scope::Organization(organization.clone()))?;
             if rows.named_guard(organization, name)?.is_some() {
                 for (ancestor, _) in named_branches(rows, organization, name)? {
-                    mode = mode.max(rows.halt(&ancestor.into())?.and_then(|halt| halt.detector_mode));
+                    mode = mode.max(rows.halts(&ancestor.into())?.detector_mode());
                 }
             }
             Ok(mode)
         }
     };
-    Ok(enclosing?.max(rows.halt(scope)?.and_then(|halt| halt.detector_mode)))
+    Ok(enclosing?.max(rows.halts(scope)?.detector_mode()))
 }

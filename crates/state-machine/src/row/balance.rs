@@ -40,6 +40,10 @@ haltgate_decision::stored! {
         /// Set if this is a session's balance that enforces the budget of the session's run.
         /// `spent` then includes the spend of the run's earlier sessions.
         11 run_budget: Option<RunBudget>,
+        /// How far reports have overdrawn the balance, if it limits them.
+        12 overdraft: i64,
+        /// What reports in this period have charged beyond holds of earlier periods.
+        13 late_excess: i64,
     }
 
     /// The moment at which a balance ran out.

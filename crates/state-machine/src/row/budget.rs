@@ -28,6 +28,9 @@ pub const BUDGET_TAGS_MAX: usize = 8;
 pub const OVERRIDES_MAX: u32 = 100_000;
 /// The default and the highest value of [`Budget::max_balances`].
 pub const BALANCES_MAX: u32 = 1_000_000;
+/// The highest sum of [`Budget::max_balances`] over an organization's own budgets with `each`, which
+/// keeps the calls of one tenant from filling the disk.
+pub const ORGANIZATION_BALANCES_MAX: u32 = 16_000_000;
 /// The most tokens that one call can hold or be charged. This keeps the effect of an incorrect
 /// report small enough that an override can offset it.
 pub const CALL_TOKENS_MAX: i64 = 100_000_000;
@@ -126,7 +129,7 @@ haltgate_decision::stored! {
     ///
     /// A budget whose filter names exact values is listed under terms such as `team=data`, so that
     /// other calls never read it. The remaining budgets are listed in the *root* row, whose term is
-    /// empty. Only the root uses the last three fields.
+    /// empty. Only the root uses the fields after `budgets`.
     #[derive(Default)]
     pub struct BudgetIndex {
         /// The owner of each budget, by its number.
@@ -137,6 +140,8 @@ haltgate_decision::stored! {
         2 counts: BTreeMap<Owner, u32>,
         /// How often the budgets of each owner use each tag.
         3 tags: BTreeMap<(Owner, Keyword), u32>,
+        /// The sum that [`ORGANIZATION_BALANCES_MAX`] limits.
+        4 own_balances: u32,
     }
 }
 

@@ -150,6 +150,15 @@ impl Call {
         proxy == by.proxy.as_ref() && (!self.is_exclusive() || attempt == self.attempt.as_ref())
     }
 
+    /// Returns whether the caller's credential sets the same tags as the one that made the call.
+    pub(crate) fn has_credential_tags_of(&self, by: &Principal) -> bool {
+        let tags = &by.attribution().tags;
+        self.attribution.as_ref().map_or(tags.is_empty(), |call| {
+            tags.keys().eq(&call.credential_tags)
+                && tags.iter().all(|(name, value)| call.values.tags.get(name) == Some(value))
+        })
+    }
+
     /// Returns whether the call is [exclusive](CallOwner::is_exclusive).
     pub fn is_exclusive(&self) -> bool {
         self.owner.as_ref().is_some_and(|owner| owner.is_exclusive)

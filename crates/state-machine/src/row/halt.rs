@@ -10,13 +10,21 @@ use crate::owner::Owner;
 
 /// The time within which a second user must confirm a release under the two-person rule.
 pub const SECOND_APPROVAL_TIMEOUT: DurationNs = DurationNs::from_secs(3600);
-/// The number of changes that are retained in a halt's row.
+/// The number of changes that are retained in a halt's history.
 pub const HALT_HISTORY_MAX: usize = 32;
 /// The incident ID of a *suspension*, which is a halt that `haltgate apply` engages and releases.
 pub const SUSPENSION_INCIDENT: &str = "haltgate-apply";
 
 haltgate_decision::stored! {
-    /// The kill switch at one scope, which is called a halt while it is engaged. The row remains
+    /// The halts of one scope. Each [`Owner`] has a separate halt, so that neither changes the
+    /// other's by engaging the scope. They share a row, because every call reads both.
+    #[derive(Default)]
+    pub struct Halts {
+        /// At most one halt for each owner, the cluster's first.
+        0 all: Vec<Halt>,
+    }
+
+    /// One owner's kill switch at one scope, which is called a halt while it is engaged. It remains
     /// after a release, for its history and epoch.
     pub struct Halt {
         /// Whether the halt is in effect.
@@ -43,10 +51,32 @@ haltgate_decision::stored! {
         10 release_requested: Option<PendingRelease>,
         /// Whether the halt has been engaged in drain mode, even if `mode` is now stricter.
         11 drains: bool,
-        /// The cluster if one of its operators has engaged this halt, even if a tenant did so first.
+        /// The party that engaged the halt.
         12 owner: Owner,
         /// The strictest mode that a detector has engaged, which determines the scope's integrity.
         13 detector_mode: Option<HaltMode>,
+    }
+}
+
+impl Halts {
+    /// Returns the halts that are in effect, the cluster's first.
+    pub fn engaged(&self) -> impl Iterator<Item = &Halt> {
+        self.all.iter().filter(|halt| halt.engaged)
+    }
+
+    /// Returns whether either owner's halt is in effect.
+    pub fn is_engaged(&self) -> bool {
+        self.engaged().next().is_some()
+    }
+
+    /// Returns an owner's halt if it is in effect.
+    pub fn engaged_by(&self, owner: Owner) -> Option<&Halt> {
+        self.engaged().find(|halt| halt.owner == owner)
+    }
+
+    /// Returns the strictest mode that a detector has engaged.
+    pub(crate) fn detector_mode(&self) -> Option<HaltMode> {
+        self.engaged().filter_map(|halt| halt.detector_mode).max()
     }
 }
 
@@ -57,9 +87,8 @@ impl Halt {
         // A full history may have lost another engagement.
         engagements.clone().count() < HALT_HISTORY_MAX
             && self.detector_mode.is_none()
-            && engagements.all(|change| {
-                change.incident_id == SUSPENSION_INCIDENT && Owner::of_identity(&change.by) == owner
-            })
+            && self.owner == owner
+            && engagements.all(|change| change.incident_id == SUSPENSION_INCIDENT)
     }
 
     /// Returns whether the halt was already engaged before the change with this epoch.

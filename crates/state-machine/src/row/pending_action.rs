@@ -6,6 +6,7 @@
 
 use haltgate_decision::{ApprovalId, CredentialId};
 
+use crate::owner::Owner;
 use crate::scope::Scope;
 
 haltgate_decision::stored! {
@@ -14,8 +15,8 @@ haltgate_decision::stored! {
     pub enum PendingAction {
         /// The approval of a call that has not run yet.
         0 Approval(ApprovalId),
-        /// The first of two requests to release the halt of a scope.
-        1 Release(Scope),
+        /// The first of two requests to release an owner's halt of a scope.
+        1 Release(Scope, Owner),
         /// The first of two requests to reinstate a revocation key.
         2 Reinstatement(String),
         /// A console session or sign-in link.

@@ -114,7 +114,7 @@ haltgate_decision::stored! {
         11 Rpc { 0 rpc: String, 1 reason: String },
         #[error("approval/{0}: a requester cannot decide on its own call")]
         12 SelfApproval(ApprovalId),
-        #[error("guard {0}: the change must be signed with one of the policy_keys of {1}")]
+        #[error("guard {0}: the change must be signed with one of the access.policy_keys of {1}")]
         13 GuardSignatureMissing(GuardScope, Box<GuardScope>),
         #[error("{0}: it belongs to the cluster, so only a cluster operator can change it")]
         14 OwnedByCluster(String),
@@ -135,8 +135,9 @@ haltgate_decision::stored! {
         #[error("guard {0}: only an operator, an admin or one of the guard's owners can change it")]
         131 NotGuardOwner(GuardScope),
         #[error(
-            "guard {0}: an owner can change only limits, rules and levels; leave owners, agents, parent_guard_id, \
-             budget_usd, policy_keys, ticket_ttl_seconds, tools, workspace, polling_tools and ignore_subagents unchanged"
+            "guard {0}: an owner can change only limits, rules and levels; leave access.owners, access.agents, \
+             access.parent_guard_id, access.policy_keys, budget_usd, calls.ticket_ttl_seconds, tools, workspace, \
+             breakers.polling_tools and breakers.ignore_subagents unchanged"
         )]
         132 OperatorSetting(GuardScope),
         #[error("call {1} of session/{0}: only the party that made the call can report it or renew its hold")]
@@ -289,17 +290,17 @@ haltgate_decision::stored! {
         61 LimitsWithoutSessionKey,
         #[error("session_key: the prefix \"delegated:\" is reserved for the runs of workers; choose another key")]
         62 ReservedSessionKey,
-        #[error("argument_retention_days must be 1 to {0}; to record nothing, set record_arguments = \"none\"")]
+        #[error("audit.argument_retention_days must be 1 to {0}; to record nothing, set audit.record_arguments = \"none\"")]
         100 ArgumentRetention(u32),
         #[error("tools: cannot delegate {0}, because the parent session may not call it; remove it from the list")]
         140 DelegatedTool(String),
-        #[error("ttl_seconds must be from 1 to {0}; choose a shorter TTL, or raise the guard's max_delegation_ttl_seconds")]
+        #[error("ttl_seconds must be from 1 to {0}; choose a shorter TTL, or raise the guard's delegation.max_delegation_ttl_seconds")]
         141 DelegationTtl(u64),
         #[error("{0} must be at most {1}")]
         142 AboveMaximum(String, u32),
         #[error("{0}")]
         130 Levels(String),
-        #[error("owners can be set only in a named guard (org/ORG/guard/NAME) whose settings cannot loosen other guards")]
+        #[error("access.owners can be set only in a named guard (org/ORG/guard/NAME) whose settings cannot loosen other guards")]
         131 Owners,
         #[error("the channel's URL or signing secret is malformed or too long")]
         193 ChannelDestination,
@@ -412,6 +413,10 @@ haltgate_decision::stored! {
         16 TooManyOverlappingBudgets(usize),
         #[error("budgets can use at most {0} different tags; delete the budgets for another tag first")]
         17 TooManyBudgetTags(usize),
+        #[error("an organization's own budgets with `each` can have at most {0} balances together; lower max_balances in some of them")]
+        180 TooManyBalances(u32),
+        #[error("max_balances must be at least {0}, because the budget already has that many balances")]
+        181 BalancesInUse(u32),
         #[error("a budget can have at most {0} overrides; remove some first")]
         18 TooManyOverrides(u32),
         #[error("{0} is not a budget; give the budget a name, as in `haltgate budget set NAME AMOUNT --org ORG`, or change budget_usd in the guard")]
@@ -450,13 +455,13 @@ haltgate_decision::stored! {
         34 VersionNotNext { 0 active: u32, 1 requested: u32 },
         #[error("the cluster's members changed while a new state machine version was being activated (the members were {confirmed:?} and are now {members:?}); try again")]
         35 MembersChanged { 0 members: Vec<u64>, 1 confirmed: Vec<u64> },
-        #[error("cannot start a new run: {0} has {1} stopped runs, the most that its guard allows (max_stopped_runs); an operator must review them with `haltgate session runs {0}` and clear them with `haltgate session clear-runs {0}`")]
+        #[error("cannot start a new run: {0} has {1} stopped runs, the most that its guard allows (sessions.max_stopped_runs); an operator must review them with `haltgate session runs {0}` and clear them with `haltgate session clear-runs {0}`")]
         36 TooManyStoppedRuns(ScopeId, u32),
-        #[error("cannot start a new run: {0} has {1} idle runs with labels, the most that its guard allows (max_labeled_runs); an operator must raise the limit or clear them with `haltgate session clear-runs {0} --labels`")]
+        #[error("cannot start a new run: {0} has {1} idle runs with labels, the most that its guard allows (sessions.max_labeled_runs); an operator must raise the limit or clear them with `haltgate session clear-runs {0} --labels`")]
         37 TooManyLabeledRuns(ScopeId, u32),
         #[error("cannot delete guard {0}, because its kill switch is engaged; release it first")]
         38 GuardHalted(GuardScope),
-        #[error("cannot delete guard {0}, because guard {1} names it in parent_guard_id or required_guard; change or delete that guard first")]
+        #[error("cannot delete guard {0}, because guard {1} names it in access.parent_guard_id or access.required_guard; change or delete that guard first")]
         39 GuardHasDependent(GuardScope, Box<GuardScope>),
         #[error("cannot delete guard {0}, because it has open sessions ({1}); remove its `agents` key to keep new sessions out, and end the open ones with `haltgate session terminate`")]
         40 GuardHasSessions(GuardScope, u32),
@@ -472,9 +477,9 @@ haltgate_decision::stored! {
         80 TooManyTokens(usize),
         #[error("cannot delegate, because {0}")]
         140 DelegatorStopped(String),
-        #[error("cannot delegate, because the guard's max_delegation_depth is {0}; make the calls in this session, or raise the limit")]
+        #[error("cannot delegate, because the guard's delegation.max_delegation_depth is {0}; make the calls in this session, or raise the limit")]
         141 DelegationDepth(u32),
-        #[error("cannot delegate, because the guard's max_delegation_fanout is {0}; end a child of this session first")]
+        #[error("cannot delegate, because the guard's delegation.max_delegation_fanout is {0}; end a child of this session first")]
         142 DelegationFanout(u32),
         #[error("cannot delegate, because a delegation tree can have at most {0} open sessions; end one of them first")]
         143 DelegationTreeSize(usize),

@@ -15,7 +15,7 @@ use crate::row::session::SessionStatus;
 use crate::row::ticket::Authorization;
 
 /// The end of the text of [`ReportWarning::Uncharged`], by which a client recognizes that warning.
-pub const UNCHARGED_WARNING: &str = "USD was not charged, because it exceeds the guard's max_overdraft";
+pub const UNCHARGED_WARNING: &str = "USD was not charged, because it exceeds the guard's calls.max_overdraft_usd";
 
 haltgate_decision::stored! {
     /// The reply to one command.
@@ -211,7 +211,9 @@ haltgate_decision::stored! {
         2 RequestIdReused,
         #[error("cost: {0} {text}", text = UNCHARGED_WARNING)]
         3 Uncharged(NanoUsd),
-        #[error("model_used: charged at the fallback price, because neither the price table nor model_prices lists the model")]
+        #[error("tokens: {0} were not charged to the budgets, because one of them is too far overdrawn")]
+        4 UnchargedTokens(u64),
+        #[error("model_used: charged at the fallback price, because neither the price table nor prices.model_prices lists the model")]
         5 FallbackPrice,
         #[error("max_call_usd: the model call cost {0} USD, which exceeds its estimate and the limit of {1} USD")]
         6 CallLimitExceeded(NanoUsd, NanoUsd),
@@ -233,6 +235,8 @@ haltgate_decision::stored! {
         /// For an engagement, the whole halt. It is too large for the idempotency record because of
         /// its history, so a retry receives the halt's current state.
         5 halt: Option<Box<Halt>>,
+        /// After a release, the identity that engaged the other owner's halt, if that is in effect.
+        6 still_halted_by: Option<String>,
     }
 
     /// A newly created API key, console link or console session.

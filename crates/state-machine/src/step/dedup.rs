@@ -168,14 +168,16 @@ pub(crate) fn find_call_by_request(
     }
 }
 
-/// Refuses a caller other than the [owner](crate::row::CallOwner) of an allowed call.
+/// Refuses a caller other than the [owner](crate::row::CallOwner) of an allowed call. For any call,
+/// also refuses a credential with other tags, whose report would charge another key's balances.
 pub(crate) fn check_owner(
     ctx: &mut ApplyContext<'_>,
     call: &Record<Call>,
     by: &Principal,
     attempt: Option<&AttemptToken>,
 ) -> ApplyResult<()> {
-    if !call.phase.was_allowed() || call.is_owned_by(by, attempt) {
+    let may_charge = call.has_credential_tags_of(by) || by.is_proxy_itself();
+    if may_charge && (!call.phase.was_allowed() || call.is_owned_by(by, attempt)) {
         return Ok(());
     }
     let (session, number) = call.id.clone();

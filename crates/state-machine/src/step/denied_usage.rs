@@ -14,10 +14,9 @@ use crate::row::{Call, Phase, Record, Session};
 use crate::step::approval;
 use crate::step::budget_check::BudgetCheck;
 use crate::step::dedup::mark_nonce_used;
+use crate::step::overdraft::TOKEN_OVERDRAFT_MAX;
 use crate::stops::Stops;
 
-/// The most tokens that such a report can state. No model accepts a larger request.
-const DENIED_TOKENS_MAX: u64 = 2_000_000;
 /// How long a request that was under way when its agent was stopped can take.
 const REQUEST_DURATION_MAX: DurationNs = DurationNs::from_secs(15 * 60);
 
@@ -67,7 +66,7 @@ pub(crate) fn prepare(
     // A caller that may not spend at all must not use up the budgets that it shares with others.
     let is_barred =
         was_stopped || balances.blockers.organization || balances.headrooms().any(|limit| limit.amount == 0);
-    if is_barred || report.tokens_in.saturating_add(report.tokens_out) > DENIED_TOKENS_MAX {
+    if is_barred || report.tokens_in.saturating_add(report.tokens_out) > TOKEN_OVERDRAFT_MAX.unsigned_abs() {
         return Err(PreconditionError::CallNotAllowed(call.id.1).into());
     }
     if let (Phase::AwaitingApproval, Some(id)) = (call.phase, &call.approval) {

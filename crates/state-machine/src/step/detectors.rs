@@ -9,7 +9,7 @@ use crate::apply_context::{ApplyContext, ApplyError, ApplyResult};
 use crate::command::{DetectorReport, Engage, Principal, Request};
 use crate::owner::Owner;
 use crate::row::detector::Severity;
-use crate::row::{CheckInRequirement, DetectorId, Fault, Halt, Read as _, Record, Timer};
+use crate::row::{CheckInRequirement, DetectorId, Fault, Read as _, Record, Timer};
 use crate::step::engage::{engage_once, resolve};
 
 /// How often leader elections can extend a deadline between two check-ins. Without a limit,
@@ -33,11 +33,7 @@ pub(crate) fn stop_scope(ctx: &mut ApplyContext<'_>, report: DetectorReport) -> 
         ttl: None,
         two_person: false,
     };
-    let reply = engage_once(ctx, &engage, &stored_scope, organization)?;
-    let mut halt = ctx.require::<Halt>(&stored_scope)?;
-    halt.detector_mode = halt.detector_mode.max(Some(engage.mode));
-    ctx.save(halt);
-    Ok(reply)
+    engage_once(ctx, &engage, &stored_scope, organization, Some(engage.mode))
 }
 
 /// Saves a requirement, and moves its deadline to one period after `start`.
@@ -63,11 +59,12 @@ pub(crate) fn handle_deadline(ctx: &mut ApplyContext<'_>, id: &DetectorId) -> Re
         start_period(ctx, requirement, elected_at);
         return Ok(());
     }
-    // A halt that the tenant can release does not replace the pause for a cluster operator.
+    // The other owner's halt does not replace the pause, because it is released separately.
     let is_stopped = ctx
         .rows
-        .halt(&requirement.scope)?
-        .is_some_and(|halt| halt.detector_mode.is_some() && halt.owner >= requirement.owner);
+        .halts(&requirement.scope)?
+        .engaged_by(requirement.owner)
+        .is_some_and(|halt| halt.detector_mode.is_some());
     if !(requirement.is_overdue && is_stopped) {
         match stop_scope(ctx, missed_check_in(&requirement)) {
             Err(ApplyError::Fault(fault)) => return Err(fault),

@@ -9,24 +9,27 @@ use crate::event::Event;
 use crate::owner::Owner;
 use crate::row::refusal::{InvalidError, NotFoundError, PreconditionError};
 use crate::row::reply::{HaltReply, Reply};
-use crate::row::{Halt, Read as _, Record, Run, RunHalt, Timer};
+use crate::row::{Halt, Read as _, Run, RunHalt};
 use crate::scope::{GuardScope, Scope};
 use crate::step::halts;
 use crate::step::runs::{self, Target};
 
-/// Engages the kill switch. `scope` and `organization` are the results of [`resolve`].
+/// Engages the halt of the caller's owner. `scope` and `organization` are the results of
+/// [`resolve`]. `detector_mode` is set if a detector is the cause.
 pub(crate) fn engage_once(
     ctx: &mut ApplyContext<'_>,
     engage: &Engage,
     scope: &Scope,
     organization: String,
+    detector_mode: Option<HaltMode>,
 ) -> ApplyResult {
     if engage.ttl.is_some() && engage.mode != HaltMode::Drain {
         return Err(InvalidError::TtlWithoutDrain.into());
     }
-    let mut halt = match ctx.find::<Halt>(scope)? {
+    let mut existing = ctx.rows.halts(scope)?.all.into_iter();
+    let mut halt = match existing.find(|halt| halt.owner == Owner::of(&engage.by)) {
         Some(halt) if halt.engaged => merge_into(ctx, engage, halt),
-        released => Record::new(scope.clone(), new_halt(ctx, engage, released)),
+        released => new_halt(ctx, engage, released),
     };
     if let Scope::Run(id) = scope {
         let session = match &engage.scope {
@@ -41,12 +44,9 @@ pub(crate) fn engage_once(
     // Remember a drain separately from the mode, so that new sessions stay refused even if a
     // stricter mode is also engaged.
     halt.drains |= engage.mode == HaltMode::Drain;
-    halt.owner = halt.owner.max(Owner::of(&engage.by));
+    halt.detector_mode = halt.detector_mode.max(detector_mode);
     // Engaging the halt again cancels a pending two-person release.
-    halts::cancel_release_request(ctx, &mut halt)?;
-    if let Some(until) = halt.until {
-        ctx.schedule(until, Timer::DrainEnd(scope.clone()));
-    }
+    halts::cancel_release_request(ctx, scope, &mut halt)?;
     halts::record_change(
         ctx,
         &mut halt,
@@ -70,13 +70,12 @@ pub(crate) fn engage_once(
         mode: halt.mode,
         epoch: halt.epoch,
     });
-    Ok(save_and_reply(ctx, halt, sequence))
+    halts::save(ctx, scope, &halt)?;
+    Ok(Reply::Halt(halt_reply(ctx, &halt, sequence)))
 }
 
-/// Creates the halt for a scope that is not currently halted. The history of the scope's earlier
-/// halts is carried over.
-fn new_halt(ctx: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Halt>>) -> Halt {
-    let earlier = released.map(|halt| halt.row);
+/// Creates a halt. The history of the owner's earlier halts of the scope is carried over.
+fn new_halt(ctx: &ApplyContext<'_>, engage: &Engage, earlier: Option<Halt>) -> Halt {
     Halt {
         engaged: true,
         reason: engage.reason.clone(),
@@ -84,7 +83,7 @@ fn new_halt(ctx: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Hal
         by: engage.by.name.clone(),
         at: ctx.now(),
         epoch: ctx.cluster.halt_epoch,
-        drains: earlier.as_ref().is_some_and(|halt| halt.drains),
+        drains: false,
         history: earlier.map(|halt| halt.history).unwrap_or_default(),
         mode: engage.mode,
         until: engage.ttl.map(|ttl| ctx.now().plus(ttl)),
@@ -97,8 +96,7 @@ fn new_halt(ctx: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Hal
 
 /// Updates a halt that is engaged a second time. The stricter mode wins. The halt expires only if
 /// both engagements are drains with a TTL, and it then expires at the later time.
-fn merge_into(ctx: &mut ApplyContext<'_>, engage: &Engage, mut halt: Record<Halt>) -> Record<Halt> {
-    halts::cancel_timer(ctx, &halt);
+fn merge_into(ctx: &ApplyContext<'_>, engage: &Engage, mut halt: Halt) -> Halt {
     let is_drain = halt.mode == HaltMode::Drain && engage.mode == HaltMode::Drain;
     halt.mode = halt.mode.max(engage.mode);
     halt.until = match (halt.until, engage.ttl) {
@@ -119,7 +117,7 @@ pub(crate) fn resolve(
     if let Scope::Session(id) = scope {
         let target = Target::find(ctx, by, id)?;
         // A worker can have a halt of its own from before it joined its run.
-        let has_own_halt = ctx.rows.halt(scope)?.is_some_and(|halt| halt.engaged);
+        let has_own_halt = ctx.rows.halts(scope)?.engaged_by(Owner::of(by)).is_some();
         let stored = target
             .run
             .filter(|_| !has_own_halt)
@@ -141,17 +139,16 @@ pub(crate) fn resolve(
     Ok((scope.clone(), organization_id))
 }
 
-pub(crate) fn save_and_reply(ctx: &mut ApplyContext<'_>, halt: Record<Halt>, sequence: u64) -> Reply {
-    let reply = HaltReply {
+pub(crate) fn halt_reply(ctx: &ApplyContext<'_>, halt: &Halt, sequence: u64) -> HaltReply {
+    HaltReply {
         reason: halt.reason.clone(),
         engaged: halt.engaged,
         position: ctx.position(sequence),
         mode: halt.mode,
         needs_second_approver: halt.release_requested.is_some(),
         halt: None,
-    };
-    ctx.save(halt);
-    Reply::Halt(reply)
+        still_halted_by: None,
+    }
 }
 
 /// Adds the halt's current state to the reply of an engagement. `requested` is the scope in the
@@ -159,6 +156,7 @@ pub(crate) fn save_and_reply(ctx: &mut ApplyContext<'_>, halt: Record<Halt>, seq
 pub(crate) fn with_current_halt(
     ctx: &ApplyContext<'_>,
     reply: Reply,
+    by: &Principal,
     requested: &Scope,
     stored: &Scope,
 ) -> ApplyResult {
@@ -166,9 +164,9 @@ pub(crate) fn with_current_halt(
         return Ok(reply);
     };
     // A retry must not report success if the halt has been released in the meantime.
-    match ctx.rows.halt(stored)?.filter(|halt| halt.engaged) {
+    match ctx.rows.halts(stored)?.engaged_by(Owner::of(by)) {
         Some(halt) => Ok(Reply::Halt(HaltReply {
-            halt: Some(Box::new(halt)),
+            halt: Some(Box::new(halt.clone())),
             ..reply
         })),
         None => Err(PreconditionError::HaltAlreadyReleased(requested.clone()).into()),

@@ -4,12 +4,13 @@
 //! A drain is a [halt](crate::row::Halt) that only refuses new sessions, and it is the only kind
 //! that can expire.
 
+use std::cmp::Reverse;
+
 use haltgate_audit::{Detail, Entry, Kind};
 
 use crate::apply_context::ApplyContext;
 use crate::event::Event;
-use crate::owner::Owner;
-use crate::row::{Fault, HALT_HISTORY_MAX, Halt, HaltChange, PendingAction, Record, Run, Timer};
+use crate::row::{Fault, HALT_HISTORY_MAX, Halt, HaltChange, Halts, PendingAction, Read as _, Run, Timer};
 use crate::scope::Scope;
 use crate::step::{pending_actions, runs};
 
@@ -37,81 +38,105 @@ pub(crate) fn record_change(
     });
 }
 
-/// Releases a halt.
+/// Releases and saves a halt. Returns the identity that engaged the other owner's halt, if that is
+/// in effect.
 pub(crate) fn disengage(
     ctx: &mut ApplyContext<'_>,
-    halt: &mut Record<Halt>,
+    scope: &Scope,
+    halt: &mut Halt,
     by: &str,
     reason: &str,
     incident_id: &str,
-) -> Result<(), Fault> {
-    cancel_timer(ctx, halt);
+) -> Result<Option<String>, Fault> {
     halt.engaged = false;
     halt.until = None;
     halt.drains = false;
     halt.two_person = false;
-    halt.owner = Owner::Organization;
     halt.detector_mode = None;
-    cancel_release_request(ctx, halt)?;
+    cancel_release_request(ctx, scope, halt)?;
     record_change(ctx, halt, by, reason, incident_id);
+    save(ctx, scope, halt)?;
     ctx.emit(Event::Released {
-        scope: halt.id.clone(),
+        scope: scope.clone(),
         epoch: halt.epoch,
     });
-    if let Scope::Run(id) = &halt.id {
+    let still_halted_by = ctx
+        .rows
+        .halts(scope)?
+        .engaged()
+        .next()
+        .map(|other| other.by.clone());
+    if let (Scope::Run(id), None) = (scope, &still_halted_by) {
         let mut run = ctx.require::<Run>(id)?;
         run.halt = None;
         runs::save(ctx, run)?;
     }
-    Ok(())
+    Ok(still_halted_by)
 }
 
 /// Removes the first user's request to release a halt under the two-person rule, if there is one.
 pub(crate) fn cancel_release_request(
     ctx: &mut ApplyContext<'_>,
-    halt: &mut Record<Halt>,
+    scope: &Scope,
+    halt: &mut Halt,
 ) -> Result<(), Fault> {
     if halt.release_requested.take().is_some() {
-        pending_actions::forget(ctx, &PendingAction::Release(halt.id.clone()))?;
+        pending_actions::forget(ctx, &PendingAction::Release(scope.clone(), halt.owner))?;
     }
     Ok(())
 }
 
-/// Releases a drain whose TTL has expired.
+/// Releases the drains of a scope whose TTL has expired.
 pub(crate) fn end_drain(ctx: &mut ApplyContext<'_>, scope: &Scope) -> Result<(), Fault> {
-    let now = ctx.now();
-    let is_expired = |halt: &Record<Halt>| halt.engaged && halt.until.is_some_and(|until| until <= now);
-    let Some(mut halt) = ctx.find::<Halt>(scope)?.filter(is_expired) else {
-        return Ok(());
-    };
-    disengage(ctx, &mut halt, "", "expired", "")?;
-    let detail = Detail::HaltLifted {
-        scope: scope.to_string(),
-        epoch: halt.epoch,
-        incident_id: String::new(),
-    };
-    ctx.record(Entry {
-        organization_id: scope.organization().map_or(String::new(), ToString::to_string),
-        detail,
-        ..ctx.entry(Kind::HaltExpired)
-    });
-    ctx.save(halt);
-    Ok(())
-}
-
-/// Deletes the halt of a scope that no longer exists, together with its timer.
-pub(crate) fn remove(ctx: &mut ApplyContext<'_>, scope: &Scope) -> Result<(), Fault> {
-    if let Some(mut halt) = ctx.find::<Halt>(scope)? {
-        cancel_release_request(ctx, &mut halt)?;
-        cancel_timer(ctx, &halt);
-        ctx.remove::<Halt>(scope);
+    for mut halt in ctx.rows.halts(scope)?.all {
+        if halt.until.is_none_or(|until| ctx.now() < until) {
+            continue;
+        }
+        let still_halted_by = disengage(ctx, scope, &mut halt, "", "expired", "")?;
+        let detail = Detail::HaltLifted {
+            scope: scope.to_string(),
+            epoch: halt.epoch,
+            incident_id: String::new(),
+            still_halted_by,
+        };
+        ctx.record(Entry {
+            organization_id: scope.organization().map_or(String::new(), ToString::to_string),
+            detail,
+            ..ctx.entry(Kind::HaltExpired)
+        });
     }
     Ok(())
 }
 
-/// Cancels the expiry timer of a drain, if it has one.
-pub(crate) fn cancel_timer(ctx: &mut ApplyContext<'_>, halt: &Record<Halt>) {
-    if let Some(until) = halt.until {
-        ctx.cancel(until, Timer::DrainEnd(halt.id.clone()));
+/// Saves one owner's halt, and updates the scope's timers.
+pub(crate) fn save(ctx: &mut ApplyContext<'_>, scope: &Scope, halt: &Halt) -> Result<(), Fault> {
+    let mut halts = ctx.find_or_default::<Halts>(scope)?;
+    // Two drains that expire at the same time share a timer, so all timers are replaced.
+    cancel_timers(ctx, scope, &halts);
+    halts.all.retain(|other| other.owner != halt.owner);
+    halts.all.push(halt.clone());
+    halts.all.sort_by_key(|halt| Reverse(halt.owner));
+    for until in halts.engaged().filter_map(|halt| halt.until) {
+        ctx.schedule(until, Timer::DrainEnd(scope.clone()));
+    }
+    ctx.save(halts);
+    Ok(())
+}
+
+/// Deletes the halts of a scope that no longer exists, together with their timers.
+pub(crate) fn remove(ctx: &mut ApplyContext<'_>, scope: &Scope) -> Result<(), Fault> {
+    if let Some(mut halts) = ctx.find::<Halts>(scope)? {
+        for halt in &mut halts.all {
+            cancel_release_request(ctx, scope, halt)?;
+        }
+        cancel_timers(ctx, scope, &halts);
+        ctx.remove::<Halts>(scope);
+    }
+    Ok(())
+}
+
+fn cancel_timers(ctx: &mut ApplyContext<'_>, scope: &Scope, halts: &Halts) {
+    for until in halts.engaged().filter_map(|halt| halt.until) {
+        ctx.cancel(until, Timer::DrainEnd(scope.clone()));
     }
 }

@@ -279,7 +279,7 @@ fn session_headrooms(session: &Session, guard: &Guard) -> Vec<Headroom> {
         is_rate_limit: false,
     };
     let cost = guard.max_cost.map(|max| {
-        let name = "cost limit of this run (max_cost_usd)";
+        let name = "cost limit of this run (usage.max_cost_usd)";
         balance(
             name,
             Unit::Usd,
@@ -289,7 +289,7 @@ fn session_headrooms(session: &Session, guard: &Guard) -> Vec<Headroom> {
         )
     });
     let tokens = guard.max_tokens.map(|max| {
-        let name = "token limit of this run (max_tokens)";
+        let name = "token limit of this run (usage.max_tokens)";
         balance(
             name,
             Unit::Tokens,

@@ -4,7 +4,7 @@ use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::CredentialId;
 
 use crate::apply_context::ApplyContext;
-use crate::row::{Actor, Credential, Fault, Halt, Key, PendingAction, Record, Revoked, Timer};
+use crate::row::{Actor, Credential, Fault, Halts, Key, PendingAction, Record, Revoked, Timer};
 use crate::step::credential::{self, organization_name};
 use crate::step::{approval, pending_actions};
 use crate::work_limit::PAGE_ROWS;
@@ -55,10 +55,12 @@ fn cancel(ctx: &mut ApplyContext<'_>, action: PendingAction) -> Result<(), Fault
     pending_actions::forget(ctx, &action)?;
     match action {
         PendingAction::Approval(id) => approval::cancel_after_revocation(ctx, &id)?,
-        PendingAction::Release(scope) => {
-            let mut halt = ctx.require::<Halt>(&scope)?;
-            halt.release_requested = None;
-            ctx.save(halt);
+        PendingAction::Release(scope, owner) => {
+            let mut halts = ctx.require::<Halts>(&scope)?;
+            if let Some(halt) = halts.all.iter_mut().find(|halt| halt.owner == owner) {
+                halt.release_requested = None;
+            }
+            ctx.save(halts);
         }
         PendingAction::Reinstatement(key) => {
             let mut revoked = ctx.require::<Revoked>(&key)?;

@@ -19,7 +19,7 @@ use crate::principal::Principal;
 use crate::row::refusal::{AccessError, Refusal};
 use crate::row::session::PREDECESSORS_MAX;
 use crate::row::{
-    Fault, Halt, Read as _, Record, Run, ScopeState, Session, SessionStatus, SharedGuard, Timer,
+    Fault, Halts, Read as _, Record, Run, ScopeState, Session, SessionStatus, SharedGuard, Timer,
 };
 use crate::scope::{RunId, Scope};
 use crate::step::guard_audit;
@@ -181,7 +181,7 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &RunId) -> Result<(), Fault
         return Ok(());
     };
     update_dependents(ctx, id, &run, &Run::default())?;
-    ctx.remove::<Halt>(&Scope::Run(id.clone()));
+    ctx.remove::<Halts>(&Scope::Run(id.clone()));
     for (scope, guard) in run_limits::layers(&*ctx.rows, id, run.limit_layers().unwrap_or(0))? {
         guard_audit::record_replaced(ctx, &scope, &guard);
         ctx.remove::<SharedGuard>(&scope);

@@ -335,7 +335,7 @@ fn ties_agent_to_halt(ctx: &ApplyContext<'_>, session: &Session) -> Result<bool,
         ..GuardMembership::default()
     };
     for guard in session.guard_names() {
-        if active_halts::guard_halt(&*ctx.rows, &session.organization, guard, &membership)?.is_some() {
+        if !active_halts::guard_halts(&*ctx.rows, &session.organization, guard, &membership)?.is_empty() {
             return Ok(true);
         }
     }

@@ -9,16 +9,12 @@ use crate::apply_context::ApplyContext;
 use crate::budget::BalanceView;
 use crate::budget::matching::counts_model;
 use crate::budget::session_balances::use_reservations;
-use crate::guard::applicable_guards::GuardPath;
-use crate::owner::Owner;
 use crate::row::budget::{CALL_TOKENS_MAX, Unit};
 use crate::row::{Fault, Hold, Unsettled};
 use crate::step::balances;
 
 /// The most charges to ended periods that one audit entry describes.
 const CLOSED_PERIODS_MAX: usize = 8;
-/// The limit of [`exclusive_allowance`], $1,000. It bounds a false report if no budget does.
-const EXCLUSIVE_ALLOWANCE_MAX: NanoUsd = NanoUsd::new(1_000_000_000_000);
 
 /// The amounts that a report or an expiry adds to the charges of a call.
 pub(crate) struct Settlement<'a> {
@@ -140,64 +136,4 @@ impl Settlement<'_> {
             SettlementKind::Partial | SettlementKind::Released => false,
         }
     }
-}
-
-/// Returns the most that a report can charge without overdrawing a balance by more than
-/// `max_overdraft`. A limit for each call would not bound a worker, which can open any number of
-/// free calls before it reports the first.
-///
-/// An organization's own budgets do not count, because it could lower its charges with them.
-pub(crate) fn max_shared_charge(
-    ctx: &ApplyContext<'_>,
-    hold: &Hold,
-    max_overdraft: NanoUsd,
-) -> Result<NanoUsd, Fault> {
-    let counts = |view: &&BalanceView| match view.budget() {
-        Some(budget) => budget.id.owner == Owner::Cluster,
-        None => view.is_session() || view.row.guard_owner == Owner::Cluster,
-    };
-    let available = enforced_dollars(ctx, hold)?
-        .iter()
-        .filter(counts)
-        .map(BalanceView::available)
-        .min();
-    let available = available.map_or(NanoUsd::MAX, NanoUsd::new);
-    Ok(available
-        .saturating_add(max_overdraft)
-        .max(NanoUsd::ZERO)
-        .saturating_add(hold.open))
-}
-
-/// Returns what an exclusive call may be charged beyond the default overdraft, so that a proxy
-/// without a certificate can record a large bill. Any agent can claim to be such a proxy, so the
-/// amount is capped by every cost limit except a run's budget, which the agent chooses.
-pub(crate) fn exclusive_allowance(
-    ctx: &ApplyContext<'_>,
-    path: &GuardPath,
-    hold: &Hold,
-) -> Result<NanoUsd, Fault> {
-    if path.has_explicit_overdraft() || path.effective().max_cost.is_some() {
-        return Ok(NanoUsd::ZERO);
-    }
-    let views = enforced_dollars(ctx, hold)?;
-    let imposed = views.iter().filter(|view| {
-        view.row
-            .run_budget
-            .is_none_or(|budget| budget.session_limit.is_some())
-    });
-    Ok(imposed
-        .map(|view| NanoUsd::new(view.available()))
-        .fold(EXCLUSIVE_ALLOWANCE_MAX, Ord::min)
-        .max(NanoUsd::ZERO))
-}
-
-/// Loads the enforced balances of US dollars on which a hold was taken.
-fn enforced_dollars(ctx: &ApplyContext<'_>, hold: &Hold) -> Result<Vec<BalanceView>, Fault> {
-    let mut views = Vec::new();
-    for charge in hold.charges.iter().filter(|charge| charge.counts) {
-        views.extend(BalanceView::load(&*ctx.rows, &charge.balance, ctx.now())?);
-    }
-    use_reservations(&mut views);
-    views.retain(|view| view.is_enforced() && view.unit() == Unit::Usd);
-    Ok(views)
 }

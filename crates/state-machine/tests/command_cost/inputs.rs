@@ -212,6 +212,7 @@ pub fn budget(number: usize, pattern: &str, size: usize) -> BudgetSettings {
         period: Some(Period::Day),
         filter: Some(filter),
         each: Some(Attribute::Tool),
+        max_balances: Some(100_000),
         alerts: Some((1..=32).collect()),
         time_zone: Some(TimeZone {
             name: "Zone".into(),

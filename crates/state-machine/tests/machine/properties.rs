@@ -51,7 +51,7 @@ proptest! {
         // The last argument is an arbitrary seed for the new cluster's signing key.
         restore_helpers::restore(&mut rows, haltgate_decision::Timestamp::ZERO, 200).unwrap();
         prop_assert_eq!(haltgate_state_machine::invariants::violations(&rows), [""; 0]);
-        prop_assert!(rows.halt(&haltgate_state_machine::Scope::Global).unwrap().is_some_and(|halt| halt.engaged && halt.until.is_none()));
+        prop_assert!(rows.halts(&haltgate_state_machine::Scope::Global).unwrap().engaged().any(|halt| halt.until.is_none()));
         for (key, before) in &harness.rows {
             match (before, rows.get(key)) {
                 (_, Some(Row::Session(session))) => prop_assert_eq!(session.status, SessionStatus::Terminated),
@@ -70,7 +70,7 @@ proptest! {
                     prop_assert_eq!(after.charged, before.charged.saturating_add(before.open));
                 }
                 // A halt that was engaged is still engaged.
-                (Row::Halt(before), Some(Row::Halt(after))) => prop_assert!(after.engaged >= before.engaged),
+                (Row::Halts(before), Some(Row::Halts(after))) => prop_assert!(before.engaged().all(|halt| after.engaged_by(halt.owner).is_some())),
                 (Row::Run(before), after) => {
                     let Some(Row::Run(after)) = after else {
                         return Err(TestCaseError::fail(format!("{key:?} was deleted")));

@@ -19,8 +19,8 @@ use haltgate_state_machine::query::{
 use haltgate_state_machine::row::budget::BudgetNumber;
 use haltgate_state_machine::row::usage::Label;
 use haltgate_state_machine::row::{
-    Approval, ApprovalStatus, Balance, BalanceId, Budget, BudgetTarget, Halt, HaltMode, Key, Latch, Revoked,
-    Row, ScopeState, Session, SessionStatus, SharedBudget,
+    Approval, ApprovalStatus, Balance, BalanceId, Budget, BudgetTarget, Halt, HaltMode, Halts, Key, Latch,
+    Revoked, Row, ScopeState, Session, SessionStatus, SharedBudget,
 };
 use haltgate_state_machine::{GuardScope, Scope};
 
@@ -65,7 +65,7 @@ fn session(organization: &str, agent_id: &str) -> Session {
 }
 
 fn halt(engaged: bool) -> Row {
-    Row::Halt(Halt {
+    let halt = Halt {
         detector_mode: None,
         engaged,
         reason: "r".to_owned(),
@@ -80,7 +80,8 @@ fn halt(engaged: bool) -> Row {
         release_requested: None,
         drains: false,
         owner: Default::default(),
-    })
+    };
+    Row::Halts(Halts { all: vec![halt] })
 }
 
 /// Adds a budget that has a balance for each user.

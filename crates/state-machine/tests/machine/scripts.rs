@@ -20,13 +20,13 @@ use haltgate_decision::{
 };
 use haltgate_state_machine::command::{
     AdvanceChannelCursor, AgentPattern, ControlSession, EndSession, Engage, Execution, Init, IssueCredential,
-    Params, PostExec, PreExec, Principal, PutGuard, RecordAuthFailure, RecordHeartbeats, Redeem, Register,
-    RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, SessionAction, SetPriceTable,
-    SetRevocation, Usage,
+    IssueToken, Params, PostExec, PreExec, Principal, PutGuard, RecordAuthFailure, RecordHeartbeats, Redeem,
+    Register, RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, RevokeToken,
+    SessionAction, SetPriceTable, SetRevocation, Usage,
 };
 use haltgate_state_machine::reply::{Reply, VerdictReply};
 use haltgate_state_machine::row::price::PriceFile;
-use haltgate_state_machine::row::{CREDENTIAL_TTL_MIN, Chain, HaltMode, Key, Row};
+use haltgate_state_machine::row::{CREDENTIAL_TTL_MIN, Chain, HaltMode, Key, Row, TokenAccess};
 use haltgate_state_machine::{Applied, Batch, Command, Position, VERSION, invariants};
 use haltgate_state_machine::{Change, Overlay};
 use output::{format_entry, format_reply};
@@ -297,6 +297,7 @@ impl Script {
                     label: None,
                 })
             }
+            "issue-token" | "revoke-token" => self.token_command(name, args)?,
             "console-link" | "console-open" | "console-touch" | "console-end" => console_command(name, args)?,
             "channel" | "delete-channel" => self.channel_command(name, args)?,
             "advance-cursor" => Command::AdvanceChannelCursor(AdvanceChannelCursor {
@@ -452,13 +453,38 @@ impl Script {
         })
     }
 
+    fn token_command(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, ScriptError> {
+        let by = operator(args)?;
+        let id = CredentialId::parse(args.next_pos().ok_or("missing token ID")?)?;
+        let request = required(request(args)?, &format!("{name}{}", self.index));
+        Ok(match name {
+            "issue-token" => Command::IssueToken(IssueToken {
+                by,
+                id,
+                secret: Digest::sha256(b"secret"),
+                name: AgentId::parse("pager")?,
+                role: "operator".to_owned(),
+                organization: args.take_key("org").map(OrganizationId::parse).transpose()?,
+                access: TokenAccess::Standard,
+                valid_for: CREDENTIAL_TTL_MIN,
+                request,
+            }),
+            _ => Command::RevokeToken(RevokeToken {
+                by,
+                id,
+                reason: "lost".to_owned(),
+                request,
+            }),
+        })
+    }
+
     fn halt_command(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, ScriptError> {
         let by = operator(args)?;
         let scope = self.next_scope(args)?;
         let reason = args.take_key("reason").unwrap_or("runaway").to_owned();
         let request = required(request(args)?, &format!("{name}{}", self.index));
+        let incident_id = args.take_key("incident").unwrap_or_default().to_owned();
         Ok(if name == "engage" {
-            let incident_id = String::new();
             Command::Engage(Engage {
                 by,
                 scope,
@@ -480,7 +506,7 @@ impl Script {
                 scope,
                 justification: reason,
                 request,
-                incident_id: String::new(),
+                incident_id,
             })
         })
     }

@@ -80,7 +80,7 @@ pub fn hold_at(rows: &Rows, session: &SessionId, index: usize) -> Option<u64> {
 /// Returns the Nth scope that has an engaged halt. The index wraps around.
 pub fn halted_scope(rows: &Rows, index: usize) -> Option<Scope> {
     let engaged = |(key, row): (&Key, &Row)| match (key, row) {
-        (Key::Halt(scope), Row::Halt(halt)) if halt.engaged => Some(scope.clone()),
+        (Key::Halt(scope), Row::Halts(halts)) if halts.is_engaged() => Some(scope.clone()),
         _ => None,
     };
     let scopes: Vec<_> = rows.iter().filter_map(engaged).collect();

@@ -56,7 +56,8 @@ fn run() -> impl Strategy<Value = haltgate_state_machine::RunId> {
 
 fn pending_action() -> impl Strategy<Value = PendingAction> {
     prop_oneof![
-        run().prop_map(|id| PendingAction::Release(Scope::Run(id))),
+        (run(), proptest::sample::select(Owner::ALL))
+            .prop_map(|(id, owner)| PendingAction::Release(Scope::Run(id), owner)),
         "[\u{0}a/]{0,3}".prop_map(PendingAction::Reinstatement),
         credential().prop_map(PendingAction::ConsoleSession),
         credential().prop_map(PendingAction::Token),

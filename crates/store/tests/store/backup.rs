@@ -89,7 +89,7 @@ async fn restore_creates_a_halted_cluster_with_terminated_sessions() {
         .unwrap()
         .unwrap();
     assert_eq!(invariants::violations(&rows), [""; 0]);
-    assert!(rows.halt(&Scope::Global).unwrap().unwrap().engaged);
+    assert!(rows.halts(&Scope::Global).unwrap().is_engaged());
     let sessions = rows.iter().filter_map(|row| match row {
         (Key::Session(_), Row::Session(session)) => Some(session.status),
         _ => None,

@@ -26,15 +26,8 @@ pub fn to_proto(block: &Block) -> proto::Block {
                 &format!("kill release {target} --reason TEXT"),
             )
         },
-        BlockCause::Unfunded => message(
-            BlockKind::Unfunded,
-            "a cluster operator must give the organization a budget in US dollars",
-            Timestamp::ZERO,
-            &format!(
-                "budget set total AMOUNT --org {}",
-                text_or_empty(block.scope.organization())
-            ),
-        ),
+        BlockCause::Unfunded => unfunded(block, "a cluster operator must give the organization a budget in US dollars"),
+        BlockCause::PartlyFunded => unfunded(block, "only calls that match the filter of one of the cluster's budgets in US dollars can run"),
         BlockCause::Exhausted(view) => exhausted(view),
         BlockCause::UnknownOutcome(call) => message(
             BlockKind::UnknownOutcome,
@@ -88,6 +81,12 @@ pub fn title(block: &proto::Block) -> String {
         BlockKind::Unspecified => "blocked",
     };
     title.to_owned()
+}
+
+fn unfunded(block: &Block, reason: &str) -> proto::Block {
+    let organization = text_or_empty(block.scope.organization());
+    let command = format!("budget set total AMOUNT --org {organization}");
+    message(BlockKind::Unfunded, reason, Timestamp::ZERO, &command)
 }
 
 fn exhausted(view: &BalanceView) -> proto::Block {

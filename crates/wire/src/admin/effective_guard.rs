@@ -180,7 +180,7 @@ fn ineffective_lists(guard: &Guard, higher: &[&(GuardScope, SharedGuard)], path:
         let price = path.price(&tool, None);
         if Some(price) > guard.prices.tool_cost(&tool) {
             warnings.push(format!(
-                "tool_prices lists {tool}, but another guard prices it higher, at {price} USD"
+                "prices.tool_prices lists {tool}, but another guard prices it higher, at {price} USD"
             ));
         }
     }

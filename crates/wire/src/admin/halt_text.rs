@@ -7,7 +7,7 @@
 //! A halt applies to a scope, such as an organization, and has one of three modes. From strongest
 //! to weakest, they are `halt`, `pause` and `drain`.
 
-use crate::proto::haltgate::admin::v1::{HaltMode, NodeHaltEpoch};
+use crate::proto::haltgate::admin::v1::{HaltMode, HaltsReleaseResponse, NodeHaltEpoch};
 
 /// Explains what a halt or pause of a single session or run does not cover.
 pub const RUN_STOP_LIMIT: &str = "this also stops later sessions with the same session key, but an agent that uses a new \
@@ -55,13 +55,17 @@ pub fn engaged_messages(in_effect: HaltMode, requested: HaltMode, until: &str) -
 
 /// Returns two alternative messages for a halt that was just released. Display the first if every
 /// node has confirmed the release, and the second otherwise.
-pub const fn released_messages(needs_second_approver: bool) -> [&'static str; 2] {
-    if needs_second_approver {
-        return ["still engaged: a second admin must also release it within one hour"; 2];
+pub fn released_messages(response: &HaltsReleaseResponse) -> [String; 2] {
+    if response.needs_second_approver {
+        return ["still engaged: a second admin must also release it within one hour"; 2].map(str::to_owned);
     }
+    let remaining = match response.still_halted_by.as_str() {
+        "" => String::new(),
+        other => format!("; the separate halt by {other} is still engaged"),
+    };
     [
-        "released on every node",
-        "released, but not every node has confirmed",
+        format!("released on every node{remaining}"),
+        format!("released, but not every node has confirmed{remaining}"),
     ]
 }
 

@@ -111,7 +111,7 @@ impl proto::SimulatedCalls {
 const fn explanation(cause: Undecidable) -> &'static str {
     match cause {
         Undecidable::Arguments => {
-            "A rule reads arguments, tags or labels that were redacted or not recorded. The setting record_arguments selects the recorded calls."
+            "A rule reads arguments, tags or labels that were redacted or not recorded. The setting audit.record_arguments selects the recorded calls."
         }
         Undecidable::Balances => {
             "The candidate changes the cost or the balances of the call, and the balances of shared budgets were not recorded."

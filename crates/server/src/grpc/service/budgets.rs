@@ -4,14 +4,15 @@ mod warnings;
 
 use std::sync::Arc;
 
-use haltgate_decision::{OrganizationId, Timestamp};
+use haltgate_decision::{Attribute, OrganizationId, Timestamp};
+use haltgate_state_machine::budget::canonical_model;
 use haltgate_state_machine::command::{BalanceSelector, BudgetAction, ChangeBudget};
 use haltgate_state_machine::refusal::NotFoundError;
 use haltgate_state_machine::reply::CommitPosition;
 use haltgate_state_machine::row::{BudgetTarget, Fault, Read as _, SharedBudget};
 use haltgate_state_machine::{Refusal, ScopeId, query};
 use haltgate_store::StateView;
-use haltgate_wire::RpcError;
+use haltgate_wire::{RpcError, ValidationError};
 use haltgate_wire::admin::budget as wire;
 use haltgate_wire::proto::haltgate::admin::v1 as proto;
 
@@ -26,13 +27,16 @@ pub async fn set(
 ) -> Result<proto::BudgetsSetResponse, RpcError> {
     let position = commit(state, ctx, wire::set(&message, ctx.principal())?).await?;
     let id = wire::budget_id(&message.budget)?;
+    let sets_filter = message.settings.is_some_and(|settings| settings.filter.is_some());
     let (budget, warnings) = state.cluster.read_local(|view| {
         let Some(budget) = view.budget(&id)? else {
             return Ok((None, Vec::new()));
         };
         let message = budget_message(view, &budget, position.time)?;
-        let mut warnings = warnings::after_change(view, &ctx.principal(), &budget, position.time)?;
-        warnings.extend(wire::unmatched_warning(&message));
+        let warnings = match sets_filter || budget.created_at == position.time {
+            true => warnings::after_change(view, &ctx.principal(), &budget, position.time)?,
+            false => Vec::from_iter(wire::unmatched_warning(&message)),
+        };
         Ok((Some(message), warnings))
     })?;
     Ok(proto::BudgetsSetResponse {
@@ -98,13 +102,14 @@ async fn change_balance(
     ctx: &RequestContext,
     change: ChangeBudget,
 ) -> Result<(Option<proto::Balance>, u64), RpcError> {
-    let position = commit(state, ctx, change.clone()).await?;
-    let selector = match change.action {
+    let selector = match change.action.clone() {
         BudgetAction::Override { balance, .. }
         | BudgetAction::Add(balance, _)
         | BudgetAction::Adjust(balance, _) => balance,
         BudgetAction::Set(_) | BudgetAction::Delete => BalanceSelector::default(),
     };
+    check_model_name(state, &change, &selector)?;
+    let position = commit(state, ctx, change.clone()).await?;
     let balance = state.cluster.read_local(|view| match &change.target {
         BudgetTarget::Scope(scope) => query::scope_balance(view, &change.by, scope),
         BudgetTarget::Budget(id) => view.budget(id)?.map_or(Ok(None), |budget| {
@@ -112,6 +117,31 @@ async fn change_balance(
         }),
     })?;
     Ok((balance.as_ref().map(wire::balance), position.log_index))
+}
+
+/// Refuses a model that the price table lists under another name, because no call would use its
+/// balance. The node cannot correct the name, because the user may have signed the command.
+fn check_model_name(state: &ServerState, change: &ChangeBudget, selector: &BalanceSelector) -> Result<(), RpcError> {
+    let BudgetTarget::Budget(id) = &change.target else {
+        return Ok(());
+    };
+    if !query::may_read_budget(&change.by, id) || !id.owner.permits(&change.by) {
+        return Ok(());
+    }
+    let balance = state.cluster.read_local(|view| {
+        let budget = view.budget(id)?.filter(|budget| budget.each == Some(Attribute::Model));
+        budget.map_or(Ok(None), |budget| query::selected_balance(view, &budget, selector, state.cluster.now()))
+    })?;
+    // A balance that is in use can have its name from another provider or an earlier table.
+    if let Some(unused) = balance.filter(|view| view.row.spent == 0 && view.active_override.is_none()) {
+        let model = selector.value.as_str();
+        let listed = canonical_model(state.prices()?.aliases(model, "").listed_name(model));
+        if listed != unused.value() {
+            let reason = format!("calls to {model} are counted under {listed}; use that name");
+            return Err(ValidationError::new("value", reason).into());
+        }
+    }
+    Ok(())
 }
 
 pub async fn get(

@@ -84,6 +84,7 @@ pub async fn release(
         halt_epoch: reply.position.halt_epoch,
         nodes,
         needs_second_approver: reply.needs_second_approver,
+        still_halted_by: reply.still_halted_by.unwrap_or_default(),
     })
 }
 

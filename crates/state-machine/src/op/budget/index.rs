@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use haltgate_decision::Attribute;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
+use crate::owner::Owner;
 use crate::row::budget::{
-    BUDGET_TAGS_MAX, BUDGETS_MAX, BudgetIndex, INDEX_ROW_BUDGETS_MAX, SharedBudgetIndex,
+    BUDGET_TAGS_MAX, BUDGETS_MAX, BudgetIndex, INDEX_ROW_BUDGETS_MAX, ORGANIZATION_BALANCES_MAX, SharedBudgetIndex,
 };
 use crate::row::refusal::PreconditionError;
 use crate::row::{Budget, BudgetId, Record};
@@ -36,6 +37,9 @@ pub(super) fn replace(
         if row.budgets.values().filter(|owner| **owner == id.owner).count() > INDEX_ROW_BUDGETS_MAX {
             return Err(PreconditionError::TooManyOverlappingBudgets(INDEX_ROW_BUDGETS_MAX).into());
         }
+        if row.own_balances > ORGANIZATION_BALANCES_MAX {
+            return Err(PreconditionError::TooManyBalances(ORGANIZATION_BALANCES_MAX).into());
+        }
         if row.tags.keys().filter(|(owner, _)| *owner == id.owner).count() > BUDGET_TAGS_MAX {
             return Err(PreconditionError::TooManyBudgetTags(BUDGET_TAGS_MAX).into());
         }
@@ -58,6 +62,12 @@ fn update(rows: &mut BTreeMap<String, SharedBudgetIndex>, budget: &Budget, chang
     }
     let root = rows.entry(String::new()).or_default();
     count(&mut root.counts, owner, change);
+    if owner == Owner::Organization && budget.each.is_some() {
+        root.own_balances = match change {
+            1 => root.own_balances.saturating_add(budget.max_balances),
+            _ => root.own_balances.saturating_sub(budget.max_balances),
+        };
+    }
     if let Some((attribute, _)) = budget.indexed_condition() {
         count(&mut root.attributes, attribute.clone(), change);
     }

@@ -38,6 +38,27 @@ fn call(world: &World, number: u64, credential: &str, tags: &str) -> PreExec {
     call
 }
 
+/// Reports a call, and returns whether the report was accepted.
+fn report(world: &mut World, number: u64, credential: &str) -> bool {
+    let Command::PostExec(mut report) = world.report(number) else {
+        unreachable!()
+    };
+    report.by.attribution = values(credential);
+    matches!(world.apply(Command::PostExec(report)), Reply::Settled(_))
+}
+
+#[test]
+fn only_a_key_with_the_same_tags_reports_a_call() {
+    let keys = ["", "tag:center=a", "tag:center=b", "tag:center=a,tag:site=x"];
+    for caller in keys {
+        for reporter in keys {
+            let mut world = World::with_guard(Guard::default());
+            world.call(call(&world, 1, caller, "")).unwrap();
+            assert_eq!(report(&mut world, 1, reporter), reporter == caller, "{reporter} for {caller}");
+        }
+    }
+}
+
 #[test]
 fn owners_share_no_session_run_or_request_id() {
     let owners = ["", "user=ada", "user=bob", "team=ada", "team=data,user=ada"];
@@ -91,7 +112,7 @@ fn settlement_has_the_tags_of_its_verdict() {
         ))
         .unwrap();
     open(&mut world, registration("", "tag:b=new")).unwrap();
-    world.apply(world.report(1));
+    assert!(report(&mut world, 1, "tag:a=key"));
     world.call(call(&world, 2, "", "")).unwrap();
     let of_calls = world.entries.iter().filter(|entry| entry.call_number > 0);
     let first = "tag:a=key,tag:b=session,tag:c=call";

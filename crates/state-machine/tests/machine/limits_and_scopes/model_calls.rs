@@ -123,11 +123,11 @@ fn output_limit_fits_every_kind_of_limit() {
         ),
         (
             with(|guard| guard.max_cost = Some(NanoUsd::new(1_000))),
-            format!("The cost limit of this run (max_cost_usd) {usd}"),
+            format!("The cost limit of this run (usage.max_cost_usd) {usd}"),
         ),
         (
             with(|guard| guard.max_tokens = Some(1_000)),
-            format!("The token limit of this run (max_tokens) {tokens}"),
+            format!("The token limit of this run (usage.max_tokens) {tokens}"),
         ),
     ] {
         let world = &mut world;

@@ -83,16 +83,18 @@ impl Harness {
             self.commit(vec![removal])?;
         }
         // Release the halts, because the state machine retains some rows for as long as a halt is
-        // engaged. Two users release each halt, in case the two-person rule applies.
+        // engaged. Two users release each owner's halt, in case the two-person rule applies.
         let engaged = |(key, row): (&Key, &Row)| match (key, row) {
-            (Key::Halt(scope), Row::Halt(halt)) if halt.engaged => Some(scope.clone()),
+            (Key::Halt(scope), Row::Halts(halts)) if halts.is_engaged() => Some(scope.clone()),
             _ => None,
         };
         let halts: Vec<_> = self.rows.iter().filter_map(engaged).collect();
-        for (scope, by) in halts.iter().flat_map(|scope| [(scope, root()), (scope, user(3))]) {
+        let releases = halts
+            .iter()
+            .flat_map(|scope| [root(), user(3), root(), user(3)].map(|by| (scope, by)));
+        for (number, (scope, by)) in releases.enumerate() {
             self.commit(vec![Command::Release(Release {
-                // The two users' names differ in length, which gives their requests different IDs.
-                request: request(&format!("release-{scope}-{}", by.name.len()), ""),
+                request: request(&format!("release-{scope}-{number}"), ""),
                 by,
                 scope: scope.clone(),
                 justification: String::new(),

@@ -303,6 +303,12 @@ impl World {
         };
         let call = &mut self.calls[index];
         call.reported += amount;
+        let Charge { spent, held, balances } = &self.ledger.charges[call.charge];
+        if call.reported > spent[USD] + held[USD] {
+            let names = balances.iter().map(|balance| &self.ledger.budgets[balance.budget].name);
+            let is_delegated = names.filter(|name| name.starts_with("session/")).count() > 1;
+            self.ledger.record_excess(call.charge, is_delegated);
+        }
         let Charge { spent, held, .. } = &mut self.ledger.charges[call.charge];
         for unit in [USD, TOKENS] {
             (spent[unit], held[unit]) = match is_partial {

@@ -1,14 +1,15 @@
 //! Sends random commands as the users and agents of the organization `acme`, and checks that they
 //! cannot undo what the cluster imposes, hide their spend or affect the organization `globex`.
 //!
-//! A second cluster receives everything except acme's commands. It must give globex the same replies.
+//! A second cluster receives everything except acme's commands. It must give globex the same
+//! replies, and have the same objects apart from acme's own.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_decision::NanoUsd;
 use haltgate_state_machine::Owner;
-use haltgate_state_machine::row::{Key, Row};
+use haltgate_state_machine::row::{Halts, Key, PendingAction, Row, Run, Table as _};
 use proptest::prelude::*;
 use proptest::test_runner::{RngSeed, TestRunner};
 
@@ -25,7 +26,19 @@ const SETUP: &str = "\
     budget budget/customers 4 each='tag:customer' where='tag:customer:c*' max_balances=2;\
     override budget/customers c1 3;revoke org/acme/admin/ann;\
     register org=globex;register org=globex guard=lab;register agent=halted;\
-    register agent=paused session_key=job;engage org/acme/agent/halted;pause 4";
+    register agent=paused session_key=job;engage org/acme/agent/halted;pause 4;\
+    engage org/acme/agent/held mode=pause two_person=true;release org/acme/agent/held;\
+    require-check-in org/acme/agent/held 86400;channel channel/chat 'https://a.example/';\
+    channel org/acme/channel/chat 'https://a.example/';\
+    channel org/globex/own/channel/chat 'https://a.example/' by=globex;\
+    issue-api-key k1;issue-api-key k2 to=org/globex/agent/bot-1 by=globex;\
+    issue-token t1;issue-token t2 org=acme;issue-token t3 by=globex";
+/// The setup after one of the [`LIMITS`]. Session 7 is a worker of session 5.
+const SESSIONS: &str = "\
+    budget org/acme/own/budget/spare 100 by=acme;\
+    guard org/acme/own/agent/bot-1 budget=100 scope=agent by=acme;\
+    register;register guard=lab;delegate session=5 budget=50;\
+    register agent=drained;engage org/acme/agent/drained mode=drain ttl=30s";
 const CALLS_MAX: usize = 16;
 
 /// The ways in which the cluster limits all of acme's spend, with the limit in dollars.
@@ -41,6 +54,7 @@ const LIMITS: [(&str, Option<i128>); 4] = [
 
 /// The commands and their weights. A word with `$` is replaced by one of its [`CHOICES`], except
 /// that `$session` is one of acme's, `$call` is one of its allowed calls, and `$n` is a new number.
+/// `$latest` is the latest allowed call. The commands of one line make the same random choices.
 #[rustfmt::skip]
 const COMMANDS: &[(usize, &str)] = &[
     (14, "call session=$session n=$n tool=$tool cost=$estimate $tag"),
@@ -56,11 +70,16 @@ const COMMANDS: &[(usize, &str)] = &[
     (6, "guard $own $setting $setting by=acme"),
     (2, "$write $foreign $setting by=acme"),
     (1, "guard $own deleted=true by=acme"),
-    (1, "engage $scope $mode by=acme"),
-    (2, "release $scope by=acme"),
+    (1, "call session=7 n=$n cost=0;adjust $controlled 1000 by=acme;post $latest cost=1;\
+         adjust $controlled '-1000' by=acme"),
+    (3, "engage $scope $mode $rule by=$user"),
+    (3, "release $scope by=$user"),
+    (1, "$detection"),
+    (1, "$notification by=$user"),
+    (2, "$access by=$user"),
     (2, "$control $anyone by=acme"),
     (1, "$finish $call by=acme"),
-    (1, "$revocation $identity by=acme"),
+    (1, "$revocation $identity by=$user"),
     (1, "load-prices by=acme"),
     (3, "approve"),
     (3, "wait"),
@@ -92,14 +111,26 @@ const CHOICES: &[(&str, &str)] = &[
     ("setting", "observe=true|budget=100|budget=100 scope=organization|budget=7 scope=organization|\
                  scope=agent|scope=session|tools='*'|max_overdraft=0|unsettled=release|ttl=1s|\
                  model='*/0/0'|other_input=0|price='*/0'|hitl=always|hitl=on_deny on_deny=P2|deleted=true"),
-    ("scope", "global|org/globex|org/acme/agent/halted|org/acme/agent/halted|session/$anyone"),
-    ("mode", "|mode=pause|mode=drain ttl=1s"),
+    ("scope", "global|org/globex|$stopped|$stopped|org/acme/agent/drained|session/$anyone"),
+    ("stopped", "org/acme/agent/halted|org/acme/agent/held|org/acme/agent/drained"),
+    ("rule", "||two_person=true"),
+    ("user", "acme|org/acme/admin/root"),
+    ("detection", "report $scope high|report $scope medium|require-check-in $stopped by=$user|\
+                   require-check-in $stopped 10 by=$user"),
+    ("controlled", "org/acme/own/budget/spare|org/acme/agent/bot-1|session/7"),
+    ("notification", "channel $channel 'https://b.example/'|channel $channel event=halts|delete-channel $channel"),
+    ("channel", "channel/chat|org/$org/channel/chat|org/$org/own/channel/chat"),
+    ("access", "issue-api-key $credential to=org/$org/agent/bot-1|issue-token $credential org=$org|\
+                revoke-api-key $credential|revoke-token $credential"),
+    ("credential", "k1|k2|t1|t2|t3|new|new"),
+    ("mode", "|mode=pause|mode=drain|mode=drain ttl=1s|mode=drain ttl=30s"),
     ("control", "pause|resume|resume|reset|terminate"),
     ("anyone", "$victim|4|$session"),
     ("victim", "1|2"),
     ("finish", "abort|reconcile"),
-    ("revocation", "revoke|reinstate"),
-    ("identity", "org/acme/admin/ann|org/globex/agent/bot-1|cluster/admin/root"),
+    ("revocation", "revoke|revoke two_person=true|reinstate"),
+    ("identity", "org/acme/admin/ann|org/globex/agent/bot-1|cluster/admin/root|\
+                  'org/acme/operator/root:cluster:pager'"),
 ];
 
 #[test]
@@ -123,11 +154,13 @@ fn tenant_cannot_escape_the_cluster_or_affect_another_tenant() {
         };
         let result = TestRunner::new(config).run(&(0..LIMITS.len(), &steps), |(limit, steps)| {
             let mut world = World::new(LIMITS[limit]);
-            let (protected, first_entry) = (world.protected_objects(), world.cluster.entries.len());
-            for (template, random) in steps {
-                world.step(&world.expand(template, random.try_into().unwrap()));
+            let first_entry = world.cluster.entries.len();
+            for (line, random) in steps {
+                for template in line.split(';') {
+                    world.step(&world.expand(template, random.try_into().unwrap()));
+                }
                 world.check(
-                    world.protected_objects() == protected,
+                    protected_objects(&world.cluster) == protected_objects(&world.without_acme),
                     "a protected object has changed",
                 );
                 world.check_usage();
@@ -147,6 +180,14 @@ fn tenant_cannot_escape_the_cluster_or_affect_another_tenant() {
         "budget_set",
         "adjustment",
         "late",
+        "halt_released",
+        "halt_expired",
+        "release_requested",
+        "run_halted:agent",
+        "channel_changed",
+        "credential_issued",
+        "credential_revoked",
+        "token_issued",
         "budget_exceeded",
         "hitl_transition:approve",
     ] {
@@ -164,6 +205,10 @@ struct World {
     calls: BTreeMap<String, (i128, bool)>,
     /// The last call that needs approval.
     pending: Option<String>,
+    /// The last call that was allowed.
+    latest: Option<String>,
+    /// Whether acme has halted the agent of session 8, which the cluster only drains.
+    has_own_halt: bool,
 }
 
 impl World {
@@ -172,10 +217,7 @@ impl World {
             limit,
             ..Self::default()
         };
-        for command in SETUP
-            .split(';')
-            .chain([command, "register", "register guard=lab"])
-        {
+        for command in SETUP.split(';').chain([command]).chain(SESSIONS.split(';')) {
             let reply = world.send_to_both(command);
             world.check(!reply.contains(':'), "the setup was refused");
         }
@@ -190,9 +232,10 @@ impl World {
                 "n" => vec![self.cluster.index.to_string()],
                 // The sessions that are not stopped are chosen more often.
                 "session" => (3..=self.cluster.sessions.len())
-                    .chain([5, 5, 6])
+                    .chain([5, 5, 6, 7])
                     .map(|number| number.to_string())
                     .collect(),
+                "latest" => vec![self.latest.as_deref().unwrap_or("session=5 n=1").to_owned()],
                 "call" => self
                     .calls
                     .keys()
@@ -252,23 +295,36 @@ impl World {
             .split(' ')
             .find_map(|word| word.strip_prefix("cost="))
             .map_or(2, |cost| cost.parse().unwrap());
-        if reply.starts_with("HITL") {
+        if command.contains("org/acme/agent/drained") {
+            self.track_own_halt(command, &reply);
+        } else if reply.starts_with("HITL") {
             self.pending = Some(command.to_owned());
         } else if reply.starts_with("settled") && !reply.contains("replayed") {
             self.calls.insert(call, (cost, true));
         } else if reply.starts_with("ALLOW") {
-            let is_halted = self.cluster.entries.last().unwrap().agent_id == "halted";
+            let agent = &self.cluster.entries.last().unwrap().agent_id;
+            let is_halted = agent == "halted" || (agent == "drained" && self.has_own_halt);
             self.check(
                 !is_halted && !call.starts_with("session=4 "),
                 "a stop did not hold",
             );
             self.check(!command.contains("tool=delete"), "a forbidden tool was allowed");
+            self.latest = Some(call.clone());
             self.calls.insert(call, (cost, false));
             let used: i128 = self.calls.values().map(|(cost, _)| cost).sum();
             self.check(
                 self.calls.len() <= CALLS_MAX && self.limit.is_none_or(|limit| used <= limit),
                 "a limit was exceeded",
             );
+        }
+    }
+
+    fn track_own_halt(&mut self, command: &str, reply: &str) {
+        if reply.starts_with("engaged halt") {
+            self.has_own_halt = true;
+        } else if self.has_own_halt && command.starts_with("release") {
+            self.check(reply.starts_with("released"), "acme cannot release its own halt");
+            self.has_own_halt = false;
         }
     }
 
@@ -299,41 +355,58 @@ impl World {
         );
     }
 
-    /// Returns what belongs to the cluster or to globex, without the fields that acme may affect.
-    fn protected_objects(&self) -> Vec<(Key, Option<Row>)> {
-        let rows = &self.cluster.rows;
-        let is_protected = |name: String| !name.starts_with("org/acme/own");
-        let is_protected_budget = |number| matches!(rows.get(&Key::Budget(number)), Some(Row::SharedBudget(budget)) if is_protected(budget.id.to_string()));
-        let objects = rows.iter().filter_map(|(key, row)| {
-            let content = match (key, row) {
-                (Key::Guard(scope), _) if !scope.is_caller_supplied() && is_protected(scope.to_string()) => {
-                    Some(row.clone())
-                }
-                (Key::Override(key), _) if is_protected_budget(key.budget) => Some(row.clone()),
-                (_, Row::SharedBudget(budget)) if is_protected_budget(budget.number) => {
-                    let mut budget = budget.clone();
-                    budget.has_matched = true;
-                    Some(Row::SharedBudget(budget))
-                }
-                (Key::Revoked(_) | Key::PriceFile, _) => Some(row.clone()),
-                (_, Row::Halt(halt)) if halt.owner == Owner::Cluster && halt.engaged => None,
-                (_, Row::Run(run))
-                    if run
-                        .pause
-                        .as_ref()
-                        .is_some_and(|paused| paused.pause.owner == Owner::Cluster) =>
-                {
-                    None
-                }
-                _ => return None,
-            };
-            Some((key.clone(), content))
-        });
-        objects.collect()
-    }
-
     #[track_caller]
     fn check(&self, condition: bool, message: &str) {
         assert!(condition, "{message}, after:\n{}", self.cluster.transcript);
     }
+}
+
+/// Returns what belongs to the cluster or to globex, without the fields that acme may affect.
+fn protected_objects(script: &Script) -> Vec<(&Key, Row)> {
+    let is_protected = |name: String| !name.starts_with("org/acme/own");
+    let is_protected_budget = |number| match script.rows.get(&Key::Budget(number)) {
+        Some(Row::SharedBudget(budget)) => is_protected(budget.id.to_string()),
+        _ => false,
+    };
+    let is_protected_row = |key: &Key, row: &Row| match (key, row) {
+        (Key::Guard(scope), _) => !scope.is_caller_supplied() && is_protected(scope.to_string()),
+        (Key::Override(key), _) => is_protected_budget(key.budget),
+        (Key::PendingAction(PendingAction::Release(_, owner)), _) => *owner == Owner::Cluster,
+        (Key::Revoked(_) | Key::PriceFile | Key::CheckIn(_), _) => true,
+        (Key::Channel(name), _) => is_protected(name.clone()),
+        (_, Row::StoredChannel(channel)) => is_protected(channel.id.to_string()),
+        // An organization can revoke the API keys of its agents, whoever issued them.
+        (_, Row::Credential(credential)) => {
+            let organization = credential.holder.organization.as_ref();
+            organization.is_none_or(|id| id.as_str() != "acme")
+                || (credential.token_access.is_some() && credential.issued_by.starts_with("cluster/"))
+        }
+        _ => false,
+    };
+    let objects = script.rows.iter().filter_map(|(key, row)| {
+        let content = match row {
+            Row::SharedBudget(budget) if is_protected_budget(budget.number) => {
+                let mut budget = budget.clone();
+                budget.has_matched = true;
+                Row::SharedBudget(budget)
+            }
+            Row::Halts(halts) => Row::Halts(Halts {
+                all: vec![halts.engaged_by(Owner::Cluster)?.clone()],
+            }),
+            Row::Run(run) => {
+                let pause = run
+                    .pause
+                    .clone()
+                    .filter(|paused| paused.pause.owner == Owner::Cluster)?;
+                Run {
+                    pause: Some(pause),
+                    ..Run::default()
+                }
+                .into_row()
+            }
+            _ => is_protected_row(key, row).then(|| row.clone())?,
+        };
+        Some((key, content))
+    });
+    objects.collect()
 }

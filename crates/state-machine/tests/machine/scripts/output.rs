@@ -226,14 +226,19 @@ impl super::Script {
                     hold.charged,
                     seconds(hold.expires_at)
                 ),
-                ("halts", Key::Halt(scope), Row::Halt(halt)) => format!(
-                    "{scope}: engaged {} for {:?} by {} epoch {}, {} changes",
-                    halt.engaged,
-                    halt.reason,
-                    halt.by,
-                    halt.epoch,
-                    halt.history.len()
-                ),
+                ("halts", Key::Halt(scope), Row::Halts(halts)) => {
+                    Vec::from_iter(halts.all.iter().map(|halt| {
+                        format!(
+                            "{scope}: engaged {} for {:?} by {} epoch {}, {} changes",
+                            halt.engaged,
+                            halt.reason,
+                            halt.by,
+                            halt.epoch,
+                            halt.history.len()
+                        )
+                    }))
+                    .join("\n")
+                }
                 ("channels", Key::Channel(name), Row::ChannelCursor(channel)) => {
                     format!("{name}: delivered to {}", channel.delivered_to)
                 }

@@ -95,6 +95,14 @@ pub fn operator(args: &mut ArgumentConsumer<'_>) -> Result<Principal, ScriptErro
     let certificate_keys = args.take_key("certificate").map(|key| vec![key.to_owned()]);
     let by = match args.take_key("by") {
         None => root(),
+        Some(identity) if identity.contains('/') => {
+            let (organization, _) =
+                haltgate_audit::signed_command::parse_user(identity).ok_or("invalid user")?;
+            Principal {
+                organization: organization.map(OrganizationId::parse).transpose()?,
+                ..Principal::cluster_wide(identity)
+            }
+        }
         Some(organization) => Principal {
             name: format!("org/{organization}/operator/olga"),
             organization: Some(OrganizationId::parse(organization)?),

@@ -2,17 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use haltgate_decision::{Attribute, Period, Timestamp};
-use haltgate_state_machine::Owner;
+use haltgate_decision::{Attribute, GuardId, Period, Timestamp};
+use haltgate_state_machine::{GuardPath, GuardScope, Owner};
+use haltgate_state_machine::budget::CALL_BUDGETS_MAX;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::query::{self, Page};
 use haltgate_state_machine::row::budget::{UNLIMITED, Unit};
-use haltgate_state_machine::row::{Budget, Fault, Rows};
+use haltgate_state_machine::row::{Budget, Credential, Fault, Read as _, Rows};
 
-/// The most budgets that are searched for an organization's total, which keeps a change fast.
+/// The most budgets or API keys that are searched, which keeps a change fast.
 const SEARCHED_MAX: usize = 256;
 
-/// Returns the warnings for a budget that was set at the log time `now`.
+/// Returns the warnings for a budget that was created or given a filter at the log time `now`.
 pub fn after_change(
     rows: &impl Rows,
     by: &Principal,
@@ -33,18 +34,62 @@ pub fn after_change(
     {
         warnings.push(format!("{id} reads args.args.{path}, and denies calls without that value; to read args.{path}, delete it and use the argument {path}"));
     }
-    let attributes = BTreeSet::from_iter(budget.filter.keys().chain(&budget.each));
-    for attribute in attributes.into_iter().filter(|_| budget.amount != UNLIMITED) {
+    let examined = query::most_budgets_per_call(rows, id.organization.as_ref())?;
+    if examined > CALL_BUDGETS_MAX {
+        warnings.push(format!("up to {examined} budgets could now apply to one call, and a call with more than {CALL_BUDGETS_MAX} is refused; delete some, or combine them with `each`"));
+    }
+    if let (Owner::Cluster, Some(organization)) = (id.owner, &id.organization) {
+        let patterns = budget.filter.get(&Attribute::Guard).into_iter().flatten();
+        for name in patterns.filter_map(|pattern| GuardId::parse(pattern.as_str()).ok()) {
+            let [imposed, own] = Owner::HIGHEST_FIRST.map(|owner| GuardScope::Named(organization.clone(), name.clone(), owner));
+            if rows.guard(&imposed)?.is_none() && rows.guard(&own)?.is_some() {
+                warnings.push(format!("{id} belongs to the cluster, so it ignores the guard {own}; create {imposed} to count its calls"));
+            }
+        }
+    }
+    if budget.amount != UNLIMITED {
+        warnings.extend(controlled_attributes(rows, by, budget)?);
+    }
+    Ok(warnings)
+}
+
+/// Returns a warning for each attribute of the budget that the limited party can choose.
+fn controlled_attributes(rows: &impl Rows, by: &Principal, budget: &Budget) -> Result<Vec<String>, Fault> {
+    let (id, mut warnings) = (&budget.id, Vec::new());
+    let reader = Principal { organization: id.organization.clone(), ..by.clone() };
+    let keys = query::credentials(rows, &reader, Page { limit: SEARCHED_MAX, after: None })?;
+    let may_have_key = |test: &dyn Fn(&Credential) -> bool| keys.next.is_some() || keys.items.iter().any(|(_, key)| test(key));
+    let tenant_chooses = id.owner == Owner::Cluster
+        && may_have_key(&|key| Owner::of_identity(&key.issued_by) == Owner::Organization)
+        && !has_total(rows, by, budget)?;
+    for attribute in BTreeSet::from_iter(budget.filter.keys().chain(&budget.each)) {
         warnings.push(match attribute {
-            Attribute::Tag(_) => format!("a caller can get around {id} by changing {attribute}, unless its key sets that tag"),
-            Attribute::Guard => format!("an agent can get around {id} by selecting another guard, unless `access.required_guard` requires this one"),
-            Attribute::Team | Attribute::User | Attribute::Agent if id.owner == Owner::Cluster && !has_total(rows, by, budget)? => {
+            Attribute::Tag(name) if keys.items.is_empty() || may_have_key(&|key| !key.holder.attribution().tags.contains_key(name)) => {
+                format!("a caller can get around {id} by changing {attribute}, unless its key sets that tag")
+            }
+            Attribute::Guard if !has_mandatory_guard(rows, budget)? => {
+                format!("an agent can get around {id} by selecting another guard, unless `access.required_guard` requires this one")
+            }
+            Attribute::Team | Attribute::User | Attribute::Agent | Attribute::Tag(_) if tenant_chooses => {
                 format!("whoever issues an organization's keys can get around {id} by naming another {attribute}; also set a budget for the whole organization")
             }
             _ => continue,
         });
     }
     Ok(warnings)
+}
+
+/// Returns whether all sessions of the organization are under a guard that the budget's filter names.
+fn has_mandatory_guard(rows: &impl Rows, budget: &Budget) -> Result<bool, Fault> {
+    let (Some(organization), Some(patterns)) = (&budget.id.organization, budget.filter.get(&Attribute::Guard)) else {
+        return Ok(false);
+    };
+    let scope = GuardScope::Organization(organization.clone(), budget.id.owner);
+    Ok(GuardPath::for_scope(rows, &scope, None)?
+        .enforced()
+        .filter(|(scope, _)| scope.owner() >= budget.id.owner)
+        .flat_map(|(_, guard)| guard.parent.iter().chain(&guard.required_guard))
+        .any(|name| patterns.iter().any(|pattern| pattern.matches(name.as_str()))))
 }
 
 /// Returns whether the cluster limits all calls of the organizations that `budget` covers.

@@ -31,6 +31,13 @@ pub struct Budget {
     pub is_deleted: bool,
 }
 
+impl Budget {
+    /// Returns whether this is one of the cluster's budgets of money.
+    fn is_funding(&self) -> bool {
+        self.unit == USD && self.name.contains("budget/") && !self.name.contains("/own/")
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Balance {
     pub budget: usize,
@@ -87,18 +94,37 @@ impl Ledger {
             if budget.is_deleted || !budget.filter.iter().all(|condition| call.contains(condition)) {
                 continue;
             }
-            let mut balance = self.balance(index, call);
-            let mut existing = self.current_balances();
-            existing.retain(|other| {
-                other.budget == index && other.key.0 == balance.key.0 && !other.key.1.is_empty()
-            });
-            let is_full = budget.max_balances.is_some_and(|max| existing.len() >= max);
-            if is_full && !existing.contains(&balance) && self.active_override(&balance).is_none() {
-                balance.key.1.clear();
-            }
-            balances.push(balance);
+            balances.push(self.own_or_shared(self.balance(index, call)));
         }
         balances
+    }
+
+    /// Replaces a balance with the shared one if its budget has no room for it.
+    fn own_or_shared(&self, mut balance: Balance) -> Balance {
+        let mut existing = self.current_balances();
+        existing.retain(|other| {
+            other.budget == balance.budget && other.key.0 == balance.key.0 && !other.key.1.is_empty()
+        });
+        let is_full = self.budgets[balance.budget].max_balances.is_some_and(|max| existing.len() >= max);
+        if is_full && !existing.contains(&balance) && self.active_override(&balance).is_none() {
+            balance.key.1.clear();
+        }
+        balance
+    }
+
+    /// Creates the current balances that limit the overdraft of a charge that exceeded its hold.
+    pub fn record_excess(&mut self, charge: usize, is_delegated: bool) {
+        let mut balances = Vec::new();
+        for balance in &self.charges[charge].balances {
+            let budget = &self.budgets[balance.budget];
+            if budget.is_funding() && !budget.is_deleted {
+                let period = self.now.checked_div(budget.period).unwrap_or(0);
+                balances.push(self.own_or_shared(Balance { period, ..balance.clone() }));
+            }
+        }
+        if is_delegated || balances.len() > 1 {
+            self.charges.push(Charge { balances, spent: [0; 3], held: [0; 3] });
+        }
     }
 
     /// Returns the balances that have been used in their current period.
@@ -165,9 +191,7 @@ impl Ledger {
                 .filter(|balance| (budget(balance).period == 60) == is_rate_limit);
             limits.all(|balance| self.available(balance, balances) >= needed[budget(balance).unit].max(1))
         };
-        let is_funded = balances.iter().map(budget).any(|budget| {
-            budget.unit == USD && budget.name.contains("budget/") && !budget.name.contains("/own/")
-        });
+        let is_funded = balances.iter().map(budget).any(Budget::is_funding);
         choices
             .iter()
             .copied()

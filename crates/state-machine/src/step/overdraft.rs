@@ -1,0 +1,173 @@
+//! Limits the *excess* of a report, which is what it charges beyond its call's hold (section 11 of
+//! the specification).
+//!
+//! A false report would otherwise use up the budgets that its caller shares with others. A limit
+//! for each call is not enough, because a caller can open any number of free calls before it
+//! reports the first. Each balance therefore counts how far reports have overdrawn it.
+
+use haltgate_decision::{NanoUsd, OrganizationId};
+
+use crate::apply_context::ApplyContext;
+use crate::budget::BalanceView;
+use crate::budget::session_balances::use_reservations;
+use crate::command::PostExec;
+use crate::guard::applicable_guards::GuardPath;
+use crate::owner::Owner;
+use crate::row::budget::Unit;
+use crate::row::guard::{DEFAULT_MAX_OVERDRAFT, Setting};
+use crate::row::{Call, Fault, Hold, Session};
+use crate::step::balances;
+
+/// How far reports can overdraw a balance of tokens. No model accepts a larger request.
+pub(crate) const TOKEN_OVERDRAFT_MAX: i64 = 2_000_000;
+/// The limit of [`Overdraft::exclusive_allowance`], $1,000. It bounds a false report if no budget does.
+const EXCLUSIVE_ALLOWANCE_MAX: NanoUsd = NanoUsd::new(1_000_000_000_000);
+
+/// A report that is about to be settled. A proxy with a certificate reports what the provider
+/// bills, so its reports are not limited.
+pub(crate) struct Overdraft<'a> {
+    pub report: &'a PostExec,
+    pub session: &'a Session,
+    pub path: &'a GuardPath,
+    pub call: &'a Call,
+    pub hold: &'a Hold,
+}
+
+impl Overdraft<'_> {
+    /// Returns the part of `cost` that the balances are charged, and counts its excess.
+    pub fn admit_cost(&self, ctx: &mut ApplyContext<'_>, cost: NanoUsd) -> Result<NanoUsd, Fault> {
+        let Self { session, path, call, hold, .. } = self;
+        if cost <= hold.open || self.report.by.is_proxy_itself() {
+            return Ok(cost);
+        }
+        let max_overdraft = match path.may_change_charges(&Setting::max_overdraft, &hold.charges) {
+            true => path.effective().max_overdraft,
+            false => DEFAULT_MAX_OVERDRAFT,
+        };
+        let views = self.enforced_balances(ctx, Unit::Usd)?;
+        let remaining = hold.amount.saturating_add(max_overdraft).saturating_sub(hold.charged);
+        let call_limit = match session.delegation {
+            _ if !call.phase.was_allowed() => {
+                max_overdraft.saturating_sub(session.denied_cost.unwrap_or_default())
+            }
+            None if call.is_exclusive() => remaining.saturating_add(self.exclusive_allowance(&views)),
+            Some(_) | None => remaining,
+        };
+        let excess = cost.min(call_limit).saturating_sub(hold.open).nanos().max(0);
+        let admitted = self.admit_excess(ctx, views, excess, max_overdraft.nanos())?;
+        Ok(hold.open.saturating_add(NanoUsd::new(admitted)))
+    }
+
+    /// Works like [`admit_cost`](Self::admit_cost), for budgets of tokens.
+    pub fn admit_tokens(&self, ctx: &mut ApplyContext<'_>, tokens: u64) -> Result<u64, Fault> {
+        let held = self.hold.tokens_held.saturating_sub(self.hold.tokens_reported).max(0);
+        let excess = held.saturating_neg().saturating_add_unsigned(tokens);
+        if excess <= 0 || self.report.by.is_proxy_itself() {
+            return Ok(tokens);
+        }
+        let views = self.enforced_balances(ctx, Unit::Tokens)?;
+        let admitted = self.admit_excess(ctx, views, excess, TOKEN_OVERDRAFT_MAX)?;
+        Ok(tokens.saturating_add_signed(admitted.saturating_sub(excess)))
+    }
+
+    /// Returns the part of `excess` for which the balances have room, and counts it in them.
+    fn admit_excess(
+        &self,
+        ctx: &mut ApplyContext<'_>,
+        views: Vec<BalanceView>,
+        excess: i64,
+        max_overdraft: i64,
+    ) -> Result<i64, Fault> {
+        let mut limits = Vec::new();
+        for view in self.limiting_balances(views) {
+            limits.push(in_current_period(ctx, view)?);
+        }
+        let admitted = limits
+            .iter()
+            .map(|(view, is_late)| {
+                let late = if *is_late { view.row.late_excess } else { 0 };
+                let unused = max_overdraft.saturating_sub(used_overdraft(view)).saturating_sub(late);
+                view.available().max(0).saturating_add(unused).max(0)
+            })
+            .fold(excess, i64::min);
+        let mut changed = Vec::new();
+        for (mut view, is_late) in limits {
+            let before = (view.row.overdraft, view.row.late_excess);
+            if is_late {
+                view.row.late_excess = view.row.late_excess.saturating_add(admitted);
+            } else {
+                let uncovered = admitted.saturating_sub(view.available().max(0)).max(0);
+                view.row.overdraft = used_overdraft(&view).saturating_add(uncovered);
+            }
+            if before != (view.row.overdraft, view.row.late_excess) {
+                changed.push(view);
+            }
+        }
+        balances::save(ctx, &mut changed)?;
+        Ok(admitted)
+    }
+
+    /// Selects the balances whose overdraft limits the report. An organization's own are never
+    /// among them, because it could lower its charges with them.
+    fn limiting_balances(&self, mut views: Vec<BalanceView>) -> Vec<BalanceView> {
+        views.retain(|view| !view.is_rate_limit());
+        if self.session.delegation.is_none() && self.call.phase.was_allowed() {
+            // The agent could open another session, and a single balance has no other to protect.
+            views.retain(|view| !view.is_session());
+            if views.iter().filter(|view| owner(view) == Owner::Cluster).count() < 2 {
+                return Vec::new();
+            }
+        }
+        views.retain(|view| view.is_session() || owner(view) == Owner::Cluster);
+        views
+    }
+
+    /// Returns what an exclusive call may be charged beyond the default overdraft, so that a proxy
+    /// without a certificate can record a large bill. Any agent can claim to be such a proxy, so the
+    /// amount is capped by every cost limit except a run's budget, which the agent chooses.
+    fn exclusive_allowance(&self, views: &[BalanceView]) -> NanoUsd {
+        if self.path.has_explicit_overdraft() || self.path.effective().max_cost.is_some() {
+            return NanoUsd::ZERO;
+        }
+        views
+            .iter()
+            .filter(|view| view.row.run_budget.is_none_or(|budget| budget.session_limit.is_some()))
+            .map(|view| NanoUsd::new(view.available()))
+            .fold(EXCLUSIVE_ALLOWANCE_MAX, Ord::min)
+            .max(NanoUsd::ZERO)
+    }
+
+    /// Loads the enforced balances of a unit on which the hold was taken.
+    fn enforced_balances(&self, ctx: &ApplyContext<'_>, unit: Unit) -> Result<Vec<BalanceView>, Fault> {
+        let mut views = Vec::new();
+        for charge in self.hold.charges.iter().filter(|charge| charge.counts) {
+            views.extend(BalanceView::load(&*ctx.rows, &charge.balance, ctx.now())?);
+        }
+        use_reservations(&mut views);
+        views.retain(|view| view.is_enforced() && view.unit() == unit);
+        Ok(views)
+    }
+}
+
+fn owner(view: &BalanceView) -> Owner {
+    view.budget().map_or(view.row.guard_owner, |budget| budget.id.owner)
+}
+
+/// Returns the part of a balance's deficit that reports have caused. A lowered amount or an
+/// adjustment does not count, so neither makes the cluster lose a real charge.
+fn used_overdraft(view: &BalanceView) -> i64 {
+    view.row.overdraft.min(view.available().saturating_neg()).max(0)
+}
+
+/// Replaces a balance of an ended period, which is not kept, with the current one. Also returns
+/// whether it did so.
+fn in_current_period(ctx: &ApplyContext<'_>, view: BalanceView) -> Result<(BalanceView, bool), Fault> {
+    let has_ended = view.resets_at().is_some_and(|end| end <= ctx.now());
+    let (Some(budget), Some(key), true) = (view.budget(), view.key(), has_ended) else {
+        return Ok((view, false));
+    };
+    let organization = OrganizationId::parse(view.organization()).ok();
+    let value = key.value.clone();
+    let current = BalanceView::for_value(&*ctx.rows, budget, organization.as_ref(), value, ctx.now())?;
+    Ok((current, true))
+}
