@@ -7,3 +7,5 @@ TOKENS_PER_TOOL = 1000
 MAX_LOADED_TOOLS = 30
 UNSENT_ERROR = 'ECONNREFUSED|ENOTFOUND|EAI_AGAIN|E(HOST|NET)UNREACH|certificate'
 NO_FALLBACK = 'CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK'
+FALLBACK_WARNING = 'Claude Code does not show whether a stream failed before this rejected request, so budgets may miss its cost; unset CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK to count it'
+COMPACTION_WARNING = 'budgets do not count the request with which Claude Code compacted the conversation; to count such requests, start the program with haltgate run'

@@ -24,6 +24,8 @@ from typing import Any, Literal
 from haltgate._adapters.authorizer import Authorizer
 from haltgate._adapters.claude_estimates import (
     BASE_TOKENS,
+    COMPACTION_WARNING,
+    FALLBACK_WARNING,
     MAX_LOADED_TOOLS,
     NO_FALLBACK,
     PRESET_PROMPT_TOKENS,
@@ -32,9 +34,10 @@ from haltgate._adapters.claude_estimates import (
     UNSENT_ERROR,
 )
 from haltgate._adapters.metering import Meter, attribute, check_run, count
-from haltgate._models.call import ModelCall
+from haltgate._models.call import ModelCall, warn_once
 from haltgate._models.constants import TIMEOUT_STATUSES, UNDELIVERED_OUTPUT
 from haltgate._models.estimate import text_tokens
+from haltgate._models.run_proxy import proxy_url
 from haltgate._models.usage import Usage, estimate_input_tokens
 from haltgate.verdict import Denied
 
@@ -172,6 +175,8 @@ class Turn:
         elif kind == "task_notification":
             error = message.get("summary", "") if message.get("status") == "failed" else ""
             await self._settle_subagent(message["task_id"], error)
+        elif kind == "compact_boundary":
+            _warn_about_missed_cost(COMPACTION_WARNING)
         elif kind == "api_retry":
             self._is_retrying_stream = not message.get("error_status")
             if self._progress != "none":
@@ -184,6 +189,8 @@ class Turn:
 
     def _observe_error(self, message: dict[str, Any]) -> None:
         """Records that the last attempt of a request has failed."""
+        if self._can_fall_back and message.get("api_error_status"):
+            _warn_about_missed_cost(FALLBACK_WARNING)
         may_be_billed = self._sent_at < inf and message["error"] in ("server_error", "unknown")
         # Only the last attempt shows its error, which the earlier ones probably had too.
         if re.search(UNSENT_ERROR, str(message["message"].get("content"))):
@@ -339,6 +346,12 @@ class Turn:
 def is_true(value: str) -> bool:
     """Returns whether Claude Code takes the value of a variable as true."""
     return value.lower() in ("1", "true", "yes", "on")
+
+
+def _warn_about_missed_cost(warning: str) -> None:
+    # The proxy of `haltgate run` sees every request.
+    if not proxy_url():
+        warn_once(warning)
 
 
 def _may_be_billed(error_status: int | None) -> bool:

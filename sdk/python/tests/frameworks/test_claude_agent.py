@@ -23,6 +23,7 @@ from support.polling import until
 import haltgate
 from haltgate._adapters.authorizer import Authorizer
 from haltgate._adapters.claude_turn import Turn
+from haltgate._models.call import warn_once
 from haltgate.claude_agent import guard
 from haltgate.testing.conformance.claude_agent import environment
 
@@ -160,6 +161,29 @@ def test_empty_first_stream_is_charged(status: int, env: dict[str, str], tmp_pat
         asyncio.run(ask_once(server, tmp_path, CLAUDE_CODE_MAX_RETRIES="1", **env))
         assert run.state().calls == server.bill.requests > 0
         assert bool(server.requests[1].body.get("stream")) == (not env)
+
+
+@pytest.mark.parametrize("env", [{}, WITH_FALLBACK])
+def test_rejection_causes_a_warning_if_it_can_hide_a_stream(
+    env: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_once.cache_clear()
+    with ModelServer(Reply(status=400)) as server, haltgate.run():
+        asyncio.run(ask_once(server, tmp_path, **env))
+    assert ("budgets may miss its cost" in caplog.text) == bool(env)
+
+
+def test_compaction_causes_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def main() -> None:
+        async with new_client(server, tmp_path) as client:
+            for prompt in "Hello.", "Continue.", "/compact":
+                await client.query(prompt)
+                async for _ in client.receive_response():
+                    pass
+                assert ("Claude Code compacted" in caplog.text) == (prompt == "/compact")
+
+    with ModelServer(Reply(TEXT)) as server, haltgate.run():
+        asyncio.run(main())
 
 
 @pytest.mark.parametrize("is_proxy", [True, False])

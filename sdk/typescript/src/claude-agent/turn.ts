@@ -18,11 +18,12 @@ import type { SDKPartialAssistantMessage } from "@anthropic-ai/claude-agent-sdk"
 import { Meter, afterDenial, checkRun } from "../adapter-metering.js";
 import { type Authorizer } from "../adapter.js";
 import { Denied } from "../errors.js";
-import type { ModelCall } from "../models/call.js";
+import { type ModelCall, warnOnce } from "../models/call.js";
 import { textTokens } from "../models/estimate.js";
 import { UNDELIVERED_OUTPUT } from "../models/constants.js";
+import { object } from "../models/json.js";
 import { type Usage, estimateInputTokens } from "../models/usage.js";
-import { NO_FALLBACK } from "./estimates.js";
+import { COMPACTION_WARNING, FALLBACK_WARNING, NO_FALLBACK } from "./estimates.js";
 import { Subagents, UnansweredRequests } from "./unanswered.js";
 
 /** The `usage` of a response of Anthropic's Messages API. */
@@ -143,7 +144,16 @@ export class Turn {
     this.denial ??= error;
   }
 
+  private warnAboutMissedCost(message: SDKMessage): void {
+    // The proxy of `haltgate run` sees every request.
+    if (process.env.HALTGATE_PROXY_URL) return;
+    const { subtype, api_error_status } = object(message);
+    if (subtype === "compact_boundary") warnOnce(COMPACTION_WARNING);
+    if (api_error_status && this.unanswered.canFallBack) warnOnce(FALLBACK_WARNING);
+  }
+
   private async meterMessage(message: SDKMessage): Promise<void> {
+    this.warnAboutMissedCost(message);
     this.unanswered.observe(message);
     await this.charge(this.subagents.observe(message));
     if (message.type === "stream_event" && !message.parent_tool_use_id) {

@@ -17,6 +17,7 @@ import { guard as guardQuery } from "../../src/claude-agent.js";
 import { RunStopped, type Session } from "../../src/index.js";
 import { haltgateCallback, haltgateMiddleware } from "../../src/langchain.js";
 import { guard } from "../../src/openai-agents.js";
+import { shared } from "../../src/shared.js";
 import { guardModel } from "../../src/vercel-ai.js";
 import { collect, Fixture, SONNET, until, used } from "../model-fixture.js";
 
@@ -151,7 +152,7 @@ describe("the charge of an adapter", () => {
 
 describe("the charge of the adapter for the Claude Agent SDK", () => {
   const fixture = new Fixture();
-  const start = (session: Session, reply: object, extra: Options = {}) => {
+  const start = (session: Session, reply: object, extra: Options = {}, prompt = PROMPT) => {
     const env = {
       PATH: process.env.PATH,
       HOME: fixture.directory,
@@ -165,7 +166,7 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
     const isolated = { cwd: fixture.directory, env, settingSources: [], persistSession: false };
     const options = { ...isolated, model: SONNET, tools: [], includePartialMessages: true };
     return guardQuery(query, { session })({
-      prompt: PROMPT,
+      prompt,
       options: { ...options, ...extra, env },
     });
   };
@@ -263,6 +264,26 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
     const env = { CLAUDE_CODE_MAX_RETRIES: "1" };
     await assert.rejects(collect(Promise.resolve(start(fixture.session(), { attempts }, { env }))));
     assert.equal(fixture.reports.filter((report) => report.tokens_in).length, 1);
+  });
+
+  test("causes a warning if a rejection can hide a failed stream", async (t) => {
+    shared("costWarnings", () => new Set()).clear();
+    const { mock } = t.mock.method(console, "warn", () => {});
+    for (const [warnings, value] of ["1", "0"].entries()) {
+      const env = { CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK: value };
+      const turn = start(fixture.session(), { status: 400 }, { env });
+      await assert.rejects(collect(Promise.resolve(turn)));
+      assert.equal(mock.callCount(), warnings);
+    }
+  });
+
+  test("causes a warning because it omits a compaction", async (t) => {
+    const { mock } = t.mock.method(console, "warn", () => {});
+    for (const prompt of [PROMPT, "Continue.", "/compact"]) {
+      const options = { persistSession: true, continue: prompt !== PROMPT };
+      await collect(Promise.resolve(start(fixture.session(), {}, options, prompt)));
+      assert.equal(mock.callCount(), Number(prompt === "/compact"));
+    }
   });
 
   test("has the session's tags at the proxy, or causes a warning", (t) => {
