@@ -372,6 +372,7 @@ impl FaultInjector {
                 justification: "x".repeat(Options::default().command_bytes - 256),
                 request: request.clone(),
                 incident_id: String::new(),
+                owner: None,
             })
         };
         sim.spawn_on(&node, async move |node| {

@@ -87,7 +87,7 @@ class ProxyProcess:
 
 
 class Agent:
-    """An agent with a budget of its own, which sends requests through the proxy."""
+    """An agent with its own budget, which sends requests through the proxy."""
 
     def __init__(self, node: DevNode, proxy: ProxyProcess, budget: str = "unlimited") -> None:
         name = uuid.uuid4().hex

@@ -463,6 +463,7 @@ async fn send_rpc(rpc: &str, channel: Channel, session: &str) -> Result<(), Stat
                 scope,
                 justification,
                 incident_id: String::new(),
+                owner: String::new(),
             };
             halts.release(release).await.map(drop)
         }

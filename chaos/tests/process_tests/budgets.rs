@@ -172,7 +172,7 @@ async fn concurrent_agents_share_token_and_call_budgets_exactly() {
         ));
     }
     // Each call is estimated at 300 tokens, so a limit of 1,000 tokens allows three calls. Each
-    // budget counts only the calls of its own model.
+    // budget counts only the calls to that model.
     for (number, unit, amount, expected_allowed) in [(1, "tokens", 1_000, 3), (2, "calls", 7, 7)] {
         run_as_admin(
             &cluster,
@@ -392,10 +392,7 @@ async fn cli_keeps_options_and_warns_about_weak_budgets() {
         "set customers 5/month --each tag:customer --where agent=bot-1 --alert 80",
         0,
     );
-    for warning in [
-        "counts from now",
-        "by changing tag:customer",
-    ] {
+    for warning in ["counts from now", "by changing tag:customer"] {
         assert!(created.contains(warning), "{created}");
     }
     assert!(run("list", 0).contains("no call has matched"));

@@ -340,6 +340,7 @@ async fn non_member_node_certificate_is_rejected() {
             payload: haltgate_decision::Digest::sha256(b"forged"),
         },
         incident_id: String::new(),
+        owner: None,
     });
     for node in 0..3 {
         let mut client = PeerClient::new(channel(&cluster.peer(node), &non_member));

@@ -119,6 +119,7 @@ fn forgeries(
             justification: reason(),
             request: request(),
             incident_id: String::new(),
+            owner: None,
         }),
         Command::ChangeBudget(ChangeBudget {
             by: root(),

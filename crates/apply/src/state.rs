@@ -32,7 +32,7 @@ pub struct Settings {
     pub(crate) suspended: Option<bool>,
     /// Whether a person or a detector has engaged the halt that `apply` uses for the scope.
     pub(crate) has_other_halt: bool,
-    /// Whether the other owner has halted the scope, which does not keep a suspension from ending.
+    /// Whether the [`Owner`] that is not running `apply` has its own halt for the scope.
     pub(crate) is_halted_by_other_owner: bool,
 }
 

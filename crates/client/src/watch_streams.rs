@@ -98,11 +98,12 @@ async fn publish_stops(
     mut events: impl Stream<Item = Result<sp::WatchControlResponse, Status>> + Unpin,
     stop: &watch::Sender<Option<Stop>>,
 ) {
-    let mut has_reported_stop = false;
+    let (mut has_reported_stop, mut is_aborted) = (false, false);
     while let Some(Ok(event)) = events.next().await {
         match event.kind() {
             sp::ControlKind::Halt | sp::ControlKind::Abort => {
                 has_reported_stop = true;
+                is_aborted |= event.kind() == sp::ControlKind::Abort;
                 stop.send_replace(Some(Stop {
                     reason: event.reason,
                     log_index: event.log_index,
@@ -112,7 +113,12 @@ async fn publish_stops(
             // A stream starts with the stops that are in effect. If it has none, any earlier stop
             // was lifted while the client was disconnected.
             sp::ControlKind::Ready if has_reported_stop => {}
-            sp::ControlKind::Ready | sp::ControlKind::Resume => Stop::lift(stop),
+            sp::ControlKind::Ready | sp::ControlKind::Resume => {
+                is_aborted = false;
+                Stop::lift(stop);
+            }
+            // The halt has been released, and only a pause remains.
+            sp::ControlKind::Pause if has_reported_stop && !is_aborted => Stop::lift(stop),
             // A pause lets running tools finish. It affects only the verdict of the next call.
             sp::ControlKind::Pause | sp::ControlKind::Approval | sp::ControlKind::Unspecified => {}
             // This client cancels tools only if their whole session stops.
@@ -137,6 +143,8 @@ mod tests {
             (&[], true),
             (&[ControlKind::Halt, ControlKind::Ready], true),
             (&[ControlKind::Ready], false),
+            (&[ControlKind::Halt, ControlKind::Abort, ControlKind::Pause], true),
+            (&[ControlKind::Halt, ControlKind::Pause], false),
         ] {
             let event = |kind: &ControlKind| WatchControlResponse {
                 kind: (*kind).into(),

@@ -170,6 +170,7 @@ pub const CLAUDE_WITHOUT_REGIONAL_PRICE: [&str; 4] = [
 
 // Warnings about charges that differ from the bill.
 
+/// The warning for a request whose output is unknown.
 pub const WHOLE_LIMIT_WARNING: &str = "a model request ended before its usage arrived, so it is \
     charged for its whole output limit, which can be far more than the provider bills; to reduce \
     such charges, stream the response or set a lower output limit";

@@ -27,7 +27,7 @@ const PRESET: &str = "@preset/";
 /// The name under which `allowed_tools` sees the tools that a request with a fixed price may use
 /// without listing them, such as those of a stored assistant or in a batch's file.
 const STORED_TOOLS: &str = "stored_tools";
-/// The normalized keys of the input of a batch, and of Cohere's connectors.
+/// Normalized keys that also count as [`STORED_TOOLS`]: a batch's input, and Cohere's connectors.
 const OTHER_TOOL_SOURCES: [&str; 5] = [
     "inputfileid",
     "inputfiles",
@@ -192,6 +192,8 @@ impl Request {
                 "tools" => items.try_for_each(|tool| self.read_tool_of_any_api(tool))?,
                 "mcpservers" => items.try_for_each(|server| self.add_mcp_server(&server["name"]))?,
                 "websearchoptions" => self.add_hosted_tool_name("web_search")?,
+                // The keys of these objects are the caller's own names.
+                "metadata" | "properties" => {}
                 key => {
                     if has_stored_tools(key, value) || OTHER_TOOL_SOURCES.contains(&key) {
                         self.add_hosted_tool_name(STORED_TOOLS)?;
@@ -212,7 +214,10 @@ impl Request {
             .iter()
             .any(|key| tool.has(key));
         match (tool.has("type"), self.family) {
-            _ if tool.has("systemTool") => self.add_hosted_tool_name(&tool["systemTool"]["name"].text()),
+            (false, Family::Gemini) => generate_content::read_tool(self, tool),
+            (false, _) if tool.has("systemTool") => {
+                self.add_hosted_tool_name(&tool["systemTool"]["name"].text())
+            }
             _ if generates_images(tool) => self.add_hosted_tool_name("image_generation"),
             (true, Family::Anthropic | Family::Bedrock) if tool["type"].text() != "function" => {
                 messages::read_tool(self, tool)

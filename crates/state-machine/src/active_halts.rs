@@ -24,6 +24,8 @@ pub struct ActiveHalts {
     pub pause: Option<HaltScope>,
     /// The outermost halt that refuses new sessions.
     pub drain: Option<HaltScope>,
+    /// When the earliest halt or pause was engaged.
+    pub stopped_at: Option<Timestamp>,
     /// The highest halt epoch of all scopes that apply, including those of released halts.
     pub epoch: u64,
     /// The strictest mode that a detector has engaged in any scope that applies.
@@ -97,6 +99,9 @@ impl ActiveHalts {
             return;
         }
         self.detector_mode = self.detector_mode.max(halt.detector_mode);
+        if halt.mode != HaltMode::Drain {
+            self.stopped_at = Some(self.stopped_at.map_or(halt.at, |at| at.min(halt.at)));
+        }
         // A halt can refuse new sessions in addition to what its mode blocks.
         if halt.drains {
             self.drain.get_or_insert_with(|| kind.clone());

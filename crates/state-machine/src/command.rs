@@ -783,6 +783,8 @@ haltgate_decision::stored! {
         3 request: Request,
         /// The ID of the related incident, or an empty string.
         4 incident_id: String,
+        /// Whose halt to release, or `None` for the [default](crate::row::Halts::default_owner).
+        5 owner: Option<crate::Owner>,
     }
 
     /// Applies an operator's action to a session and its run.

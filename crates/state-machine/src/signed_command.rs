@@ -34,6 +34,7 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
             with_request(CommandKind::Release, &command.request, &command.justification)
                 .with("scope", &command.scope)
                 .with("incident_id", &command.incident_id)
+                .with_each("owner", command.owner)
         }
         Command::RequireCheckIn(command) => with_request(
             CommandKind::RequireCheckIn,

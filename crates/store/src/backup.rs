@@ -95,7 +95,7 @@ impl Backup {
             return Err(reject(BackupError::UnreadableState));
         };
         haltgate_state_machine::version::check(cluster.version)
-            .map_err(|fault| reject(BackupError::Version(fault)))?;
+            .map_err(|fault| reject(BackupError::Version(fault.into())))?;
         Ok(Self {
             keys: read_keys(&data)?,
             first_sequence: chain

@@ -164,7 +164,7 @@ pub enum BackupError {
     UnreadableState,
     /// This binary does not support the backup's state machine version.
     #[error("{0}")]
-    Version(Fault),
+    Version(Box<Fault>),
 }
 
 /// The reason why audit entries from a peer were not added to the history. A node fills the gaps in

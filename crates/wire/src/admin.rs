@@ -32,6 +32,7 @@ mod time_zone;
 pub mod usage;
 
 use haltgate_decision::{CredentialId, Digest, DurationNs, GuardId, Timestamp};
+use haltgate_state_machine::Owner;
 use haltgate_state_machine::command::{
     ClearLabels, ControlSession, EndConsole, Engage, IssueCredential, Principal, PutGuard, Release,
     ResetLatch, RetireKey, RevokeCredential, SessionAction, SetPriceTable, SetRevocation,
@@ -97,7 +98,12 @@ pub fn release(message: &proto::HaltsReleaseRequest, caller: Principal) -> Resul
     let scope: Scope = parse_scope(&message.scope)?;
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
     visible_name("incident_id", &message.incident_id, 0, INCIDENT_ID_BYTES_MAX)?;
+    let owner = Owner::from_name(&message.owner);
+    if owner.is_none() && !message.owner.is_empty() {
+        return Err(ValidationError::new("owner", "must be cluster or organization"));
+    }
     let request = Fingerprint::new("release")
+        .text(&message.owner)
         .text(&scope.to_string())
         .text(&message.justification)
         .text(&message.incident_id)
@@ -108,6 +114,7 @@ pub fn release(message: &proto::HaltsReleaseRequest, caller: Principal) -> Resul
         justification: message.justification.clone(),
         request,
         incident_id: message.incident_id.clone(),
+        owner,
     })
 }
 
@@ -125,7 +132,7 @@ pub fn halt(scope: &Scope, halt: &Halt) -> proto::Halt {
         reason: halt.reason.clone(),
         incident_id: halt.incident_id.clone(),
         engaged_by: halt.by.clone(),
-        owned_by_cluster: halt.owner == haltgate_state_machine::Owner::Cluster,
+        owned_by_cluster: halt.owner == Owner::Cluster,
         engaged_at_ns: nanoseconds(halt.at),
         epoch: first_epoch.unwrap_or(halt.epoch),
         history: halt

@@ -438,6 +438,7 @@ async fn stop_run(client: &mut Client, agent: &Principal, session: &SessionId) -
                 justification: "drill over".to_owned(),
                 request: lift_request,
                 incident_id: String::new(),
+                owner: None,
             }))
         }
     }
@@ -561,6 +562,7 @@ pub async fn operator(mut client: Client) -> SimResult {
             justification: "drill over".to_owned(),
             request: request(&mut client)?,
             incident_id: String::new(),
+            owner: None,
         });
         client.send_with_retry(&release, FAULT_PHASE).await;
     }

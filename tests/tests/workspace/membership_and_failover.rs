@@ -431,6 +431,7 @@ async fn operator(mut client: Client) -> SimResult {
                 justification: "drill over".to_owned(),
                 request,
                 incident_id: String::new(),
+                owner: None,
             }),
         };
         client.send_with_retry(&command, TEST_DURATION).await;

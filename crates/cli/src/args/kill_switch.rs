@@ -97,6 +97,8 @@ pub struct ReleaseKill {
     /// `global`, `org/ORG`, `org/ORG/team/TEAM`, `org/ORG/user/USER`, `org/ORG/agent/AGENT`,
     /// `org/ORG/guard/GUARD`, `session/SESSION` or `org/ORG/agent/AGENT/run/KEY`.
     pub scope: String,
+    #[command(flatten)]
+    pub owner: super::OwnerArgs,
     /// Reason to record in the audit log.
     #[arg(long, value_name = "TEXT")]
     pub reason: String,

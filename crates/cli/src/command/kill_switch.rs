@@ -156,6 +156,7 @@ async fn release(args: ReleaseKill, output: Output) -> Result<(), CliError> {
     let ReleaseKill {
         remote,
         scope,
+        owner,
         reason,
         incident,
     } = args;
@@ -166,6 +167,7 @@ async fn release(args: ReleaseKill, output: Output) -> Result<(), CliError> {
         scope: scope.clone(),
         justification: reason,
         incident_id: incident,
+        owner: owner.owner.map(|owner| owner.to_string()).unwrap_or_default(),
     };
     let response = match remote.pool.call(&request, remote.timeout).await {
         Ok(response) => response,

@@ -145,7 +145,10 @@ async fn agent_body(
     // This fails for an invalid name or an agent of another organization.
     let usage = usage?;
     halts.retain(|halt| applies_to_agent(halt, organization, agent));
-    let is_stopped = halts.iter().any(|halt| halt.mode() == admin::HaltMode::Halt);
+    // The other owner can release its halt at any time, so the user can still add one.
+    let is_stopped = halts.iter().any(|halt| {
+        halt.mode() == admin::HaltMode::Halt && halt.owned_by_cluster == ctx.user.organization.is_none()
+    });
     let no_budget = empty_state(
         "No budget applies to the whole agent",
         "An operator can create one on the Budgets page.",

@@ -154,6 +154,7 @@ async fn release(ctx: &PageContext, fields: &CsrfForm) -> Result<Notice, RpcErro
         scope: scope.clone(),
         justification: fields.text("justification"),
         incident_id: String::new(),
+        owner: fields.text("owner"),
     };
     let response = ctx.call(request).await?;
     // The first of the two messages is for a release that all nodes have confirmed.
@@ -196,7 +197,7 @@ async fn body(ctx: &PageContext, mut draft: Draft) -> Result<Markup, RpcError> {
         @for halt in &response.halts {
             div.halt {
                 (active_halt(halt, &response.nodes))
-                @if can_release(ctx, halt, &response.halts) { (release_form(ctx, halt)) }
+                @if can_release(ctx, halt) { (release_form(ctx, halt)) }
             }
         }
         @if response.halts.is_empty() {
@@ -421,19 +422,15 @@ pub fn halt_banner(ctx: &PageContext, halt: &admin::Halt) -> Markup {
     banner(Tone::Bad, message)
 }
 
-/// Returns whether the user's release of the scope would apply to this halt.
-fn can_release(ctx: &PageContext, halt: &admin::Halt, all: &[admin::Halt]) -> bool {
-    let has_cluster_halt = all
-        .iter()
-        .any(|other| other.scope == halt.scope && other.owned_by_cluster);
-    let releases_cluster_halt = has_cluster_halt && ctx.user.organization.is_none();
-    ctx.can_call(Rpc::HaltsRelease) && halt.owned_by_cluster == releases_cluster_halt
+fn can_release(ctx: &PageContext, halt: &admin::Halt) -> bool {
+    ctx.can_call(Rpc::HaltsRelease) && (ctx.user.organization.is_none() || !halt.owned_by_cluster)
 }
 
 fn release_form(ctx: &PageContext, halt: &admin::Halt) -> Markup {
     let label = format!("Release {}", halt.scope);
     let content = html! {
         (hidden("scope", &halt.scope))
+        (hidden("owner", if halt.owned_by_cluster { "cluster" } else { "organization" }))
         (justification_field(""))
         button.danger { (label) }
     };

@@ -14,7 +14,7 @@ crate::stored! {
         /// The caller's name without its prefix, if that prefix is the model's provider.
         0 unprefixed: Option<String>,
         /// The other names in lowercase, such as the table's ID with and without the provider. The
-        /// last one is a form of that ID.
+        /// last one must be that ID, because [`Self::listed_name`] returns it.
         1 others: Vec<String>,
     }
 }

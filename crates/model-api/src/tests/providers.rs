@@ -352,6 +352,12 @@ fn fixed_price_names_the_hosted_tools_of_every_api() {
         ),
         (OPENAI, tool(json!({"systemTool": {"name": "a"}})), "a"),
         (OPENAI, json!({"tools": {"googleSearch": {}}}), "web_search"),
+        (
+            OPENAI,
+            tool(json!({"type": "web_search", "systemTool": {"name": "a"}})),
+            "web_search",
+        ),
+        (OPENAI, json!({"metadata": {"agent": "a"}}), ""),
         (OPENAI, json!({"assistant_id": "a"}), "stored_tools"),
         (OPENAI, json!({"input_file_id": "a"}), "stored_tools"),
         (anthropic, batch(tool(json!({"name": "f"}))), ""),

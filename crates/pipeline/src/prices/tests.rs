@@ -345,7 +345,11 @@ fn model_has_the_same_balance_at_every_provider() {
         ("openai/gpt-5", "", "gpt-5"),
         ("openai/gpt-5:nitro", "openrouter", "gpt-5"),
         ("GPT-4.1-2025-04-14", "openai", "gpt-4.1"),
-        ("us.anthropic.claude-sonnet-4-5-20250929-v1:0", "aws", "claude-sonnet-4-5"),
+        (
+            "us.anthropic.claude-sonnet-4-5-20250929-v1:0",
+            "aws",
+            "claude-sonnet-4-5",
+        ),
         ("anthropic/claude-sonnet-4.5", "openrouter", "claude-sonnet-4-5"),
         ("claude-sonnet-4-20250514", "anthropic", "claude-sonnet-4"),
         ("claude-sonnet-4@20250514", "vertex", "claude-sonnet-4"),

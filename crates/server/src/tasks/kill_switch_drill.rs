@@ -225,6 +225,7 @@ fn release(by: Principal, session: &SessionId) -> Result<Release, RpcError> {
         justification: REASON.to_owned(),
         request: idempotency_key(session, "release")?,
         incident_id: String::new(),
+        owner: None,
     })
 }
 

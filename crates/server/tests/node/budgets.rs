@@ -1,5 +1,7 @@
 //! Tests what agents and tenants can read about budgets, and the checks that a node adds to a change.
 
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+
 use haltgate_wire::admin::budget::{parse_filter, set_request};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
@@ -88,13 +90,23 @@ async fn create(user: &Channel, budget: &str, each: &str, filter: &[&str]) -> St
 async fn set_warns_if_a_call_could_have_too_many_budgets() {
     let (node, root, _) = start_with_api_key().await;
     // The organization already has a total. No call belongs to both teams.
-    for (prefix, filter, count) in [("org/acme/budget/a", "team=a", 32), ("org/acme/budget/b", "team=b", 2), ("budget/c", "user=ada", 31)] {
+    for (prefix, filter, count) in [
+        ("org/acme/budget/a", "team=a", 32),
+        ("org/acme/budget/b", "team=b", 2),
+        ("budget/c", "user=ada", 31),
+    ] {
         for number in 0..count {
-            assert_eq!(create(&root, &format!("{prefix}{number}"), "", &[filter]).await, "");
+            assert_eq!(
+                create(&root, &format!("{prefix}{number}"), "", &[filter]).await,
+                ""
+            );
         }
     }
     assert_eq!(create(&root, "org/globex/budget/more", "", &[]).await, "");
-    for (budget, expected) in [("org/acme/budget/more", "up to 65 budgets"), ("budget/more", "up to 66 budgets")] {
+    for (budget, expected) in [
+        ("org/acme/budget/more", "up to 65 budgets"),
+        ("budget/more", "up to 66 budgets"),
+    ] {
         let warnings = create(&root, budget, "", &[]).await;
         assert!(warnings.contains(expected), "{warnings}");
     }
@@ -108,7 +120,10 @@ async fn set_warns_only_if_the_limited_party_chooses_the_attribute() {
     assert_eq!(create(&root, "org/globex/budget/a", "user", &[]).await, "");
     let tenant = node.connect("org/globex/admin/gus").await.unwrap();
     issue(&tenant, "org/globex/agent/bot-3").await;
-    for (budget, each) in [("org/globex/budget/b", "user"), ("org/acme/budget/c", "tag:customer")] {
+    for (budget, each) in [
+        ("org/globex/budget/b", "user"),
+        ("org/acme/budget/c", "tag:customer"),
+    ] {
         assert!(create(&root, budget, each, &[]).await.contains("can get around"));
         let raise = set_request(each.replace(':', "-"), budget, "3");
         let response = BudgetsClient::new(root.clone()).set(raise).await.unwrap();

@@ -596,6 +596,7 @@ async fn oidc_and_certificate_logins_count_as_one_person() {
             scope: "org/acme".to_owned(),
             justification: "fixed".to_owned(),
             incident_id: String::new(),
+            owner: String::new(),
         };
         let response = halts(identity).await.release(release).await.unwrap();
         response.into_inner().needs_second_approver

@@ -104,6 +104,7 @@ async fn engaging_needs_no_signature_but_releasing_does() {
         scope: "org/acme".to_owned(),
         justification: "100% over".to_owned(),
         incident_id: String::new(),
+        owner: String::new(),
     };
     let rejected = halts.release(release.clone()).await.unwrap_err();
     assert!(
@@ -236,6 +237,7 @@ async fn unsigned_commands_are_accepted_by_default_and_valid_signatures_are_reco
             scope: "org/acme".to_owned(),
             justification: "over".to_owned(),
             incident_id: String::new(),
+            owner: String::new(),
         };
         let request = match signed_id {
             None => Request::new(release),

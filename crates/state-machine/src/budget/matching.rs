@@ -121,7 +121,9 @@ impl<'a> CallAttributes<'a> {
             &[]
         };
         let visible = guards.iter().filter(move |(scope, _)| scope.owner() >= owner);
-        single.into_iter().chain(visible.filter_map(|(scope, _)| Some(scope.named()?.as_str())))
+        single
+            .into_iter()
+            .chain(visible.filter_map(|(scope, _)| Some(scope.named()?.as_str())))
     }
 
     /// Returns the value whose balance counts the call. It is empty for the shared balance.
@@ -129,13 +131,17 @@ impl<'a> CallAttributes<'a> {
         let name = match &budget.each {
             None => None,
             Some(Attribute::Model) => self.call.and_then(|call| {
-                Some(canonical_model(call.model_aliases.listed_name(call.model.as_deref()?)))
+                Some(canonical_model(
+                    call.model_aliases.listed_name(call.model.as_deref()?),
+                ))
             }),
             Some(Attribute::Tool) => self
                 .call
                 .filter(|call| !call.tool.is_model_call())
                 .map(|call| call.tool.as_str().to_ascii_lowercase()),
-            Some(attribute) => return Label::new(self.values(attribute, budget.id.owner).last().unwrap_or_default()),
+            Some(attribute) => {
+                return Label::new(self.values(attribute, budget.id.owner).last().unwrap_or_default());
+            }
         };
         name.map_or_else(Label::default, |name| Label::new(&name))
     }
@@ -143,13 +149,15 @@ impl<'a> CallAttributes<'a> {
 
 /// Returns whether a budget counts the model that has these lowercase names.
 pub(crate) fn counts_model(budget: &Budget, names: &[String]) -> bool {
-    budget
-        .filter
-        .get(&Attribute::Model)
-        .is_none_or(|patterns| {
-            let canonical = || names.last().map(|listed| canonical_model(listed)).filter(|name| !names.contains(name));
-            matches_lowercase(patterns, names) || matches_lowercase(patterns, canonical().as_slice())
-        })
+    budget.filter.get(&Attribute::Model).is_none_or(|patterns| {
+        let canonical = || {
+            names
+                .last()
+                .map(|listed| canonical_model(listed))
+                .filter(|name| !names.contains(name))
+        };
+        matches_lowercase(patterns, names) || matches_lowercase(patterns, canonical().as_slice())
+    })
 }
 
 fn matches_lowercase(patterns: &[Pattern], names: &[String]) -> bool {

@@ -2,17 +2,25 @@
 
 /// Suffixes that select a route or a release of the same model. Other text after a colon can name
 /// a different model, as in `llama3:70b`.
-const VARIANTS: [&str; 10] = [
-    "-latest", ":latest", ":batch", ":exacto", ":extended", ":floor", ":free", ":nitro", ":online", ":thinking",
+const VARIANT_SUFFIXES: [&str; 9] = [
+    "-latest",
+    ":latest",
+    ":batch",
+    ":exacto",
+    ":extended",
+    ":floor",
+    ":nitro",
+    ":online",
+    ":thinking",
 ];
-/// The forms of a release date and of Amazon Bedrock's version. `#` stands for a digit.
-const RELEASES: [&str; 4] = ["-########", "-####-##-##", "-v#:#", "-#:#"];
+/// The forms of a release date and of Amazon Bedrock's version. `#` matches a digit.
+const RELEASE_SUFFIXES: [&str; 4] = ["-########", "-####-##-##", "-v#:#", "-#:#"];
 
 /// Returns the name of a model's balance, which is in lowercase and has no provider, region,
 /// release date or routing variant.
 pub fn canonical_model(model: &str) -> String {
     let model = model.rsplit('/').next().unwrap_or_default();
-    // On Bedrock, DeepSeek's models have no name apart from the vendor's, as in `deepseek.r1`.
+    // In Bedrock's `deepseek.r1`, the vendor is part of the model's name and must be kept.
     let model = model.to_ascii_lowercase().replace("deepseek.", "deepseek-");
     let mut name = model.split('@').next().unwrap_or_default();
     while let Some(shorter) = without_prefix(name).or_else(|| without_suffix(name)) {
@@ -34,9 +42,11 @@ fn without_prefix(name: &str) -> Option<&str> {
 }
 
 fn without_suffix(name: &str) -> Option<&str> {
-    VARIANTS.iter().chain(&RELEASES).find_map(|form| {
+    VARIANT_SUFFIXES.iter().chain(&RELEASE_SUFFIXES).find_map(|form| {
         let (rest, suffix) = name.split_at_checked(name.len().checked_sub(form.len())?)?;
-        let found = suffix.bytes().map(|byte| if byte.is_ascii_digit() { b'#' } else { byte });
+        let found = suffix
+            .bytes()
+            .map(|byte| if byte.is_ascii_digit() { b'#' } else { byte });
         found.eq(form.bytes()).then_some(rest)
     })
 }

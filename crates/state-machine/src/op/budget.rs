@@ -6,8 +6,8 @@ use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{Attribute, DurationNs, NanoUsd, OrganizationId, Period, Timestamp};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::budget::{BalanceView, canonical_model};
 use crate::budget::session_balances::scope_balance;
+use crate::budget::{BalanceView, canonical_model};
 use crate::command::{BalanceSelector, BudgetAction, BudgetSettings, ChangeBudget, Principal};
 use crate::guard::applicable_guards::GuardPath;
 use crate::owner::Owner;
@@ -113,7 +113,9 @@ fn set(ctx: &mut ApplyContext<'_>, id: &BudgetId, settings: &BudgetSettings) -> 
     work_limit::check("where", budget.match_steps(None, 1), BUDGET_STEPS_MAX)?;
     let mut view = BalanceView::for_value(&*ctx.rows, &budget, None, Label::default(), ctx.now())?;
     // Existing balances must continue to count toward `ORGANIZATION_BALANCES_MAX`.
-    let in_use = old.as_ref().map_or(0, |old| old.max_balances.min(view.row.values));
+    let in_use = old
+        .as_ref()
+        .map_or(0, |old| old.max_balances.min(view.row.values));
     if id.owner == Owner::Organization && budget.max_balances < in_use {
         return Err(PreconditionError::BalancesInUse(in_use).into());
     }

@@ -29,8 +29,8 @@ pub(crate) fn engage(ctx: &mut ApplyContext<'_>, engage: &Engage) -> ApplyResult
     with_current_halt(ctx, reply, &engage.by, &engage.scope, &scope)
 }
 
-/// Releases the halt of the caller's owner. If the cluster has none, its users release the
-/// organization's. Under the two-person rule, the first user's command only records a request.
+/// Releases one owner's halt. Under the two-person rule, the first user's command only records a
+/// request.
 pub(crate) fn release(ctx: &mut ApplyContext<'_>, release: &Release) -> ApplyResult {
     let (scope, organization) = resolve(ctx, &release.by, &release.scope)?;
     // The other owner may have halted a worker before it joined its run.
@@ -50,9 +50,12 @@ fn release_once(
     organization: String,
 ) -> ApplyResult {
     let existing = ctx.rows.halts(scope)?;
+    let owner = release
+        .owner
+        .unwrap_or_else(|| existing.default_owner(Owner::of(&release.by)));
     let mut halt = existing
-        .engaged_by(Owner::of(&release.by))
-        .or_else(|| existing.engaged().next())
+        .engaged_by(owner)
+        .or_else(|| existing.engaged().next().filter(|_| release.owner.is_none()))
         .cloned()
         .ok_or_else(|| NotFoundError::Halt(release.scope.clone()))?;
     ctx.check_owner(
@@ -60,6 +63,9 @@ fn release_once(
         halt.owner,
         format_args!("the halt of {}", release.scope),
     )?;
+    if halt.owner != owner {
+        return Err(PreconditionError::OnlyOrganizationHalt(release.scope.clone()).into());
+    }
     // Someone may have engaged the halt after `apply` read it.
     if release.incident_id == SUSPENSION_INCIDENT && !halt.is_only_suspended_by(Owner::of(&release.by)) {
         return Err(PreconditionError::NotOnlySuspended(release.scope.clone()).into());

@@ -42,7 +42,7 @@ use crate::step::dedup::{check_owner, close_call, find_allowed_in_predecessors, 
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::overdraft::Overdraft;
 use crate::step::run_limits::BeforeSettlement;
-use crate::step::settlement::{Settlement, SettlementKind};
+use crate::step::settlement::{Settlement, SettlementKind, count_reported_model};
 use crate::step::{conversations, denied_usage, labels, outcomes, tree_counters, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
@@ -194,7 +194,20 @@ fn settle_call(
     let mut hold = ctx.require::<Hold>(&call.id)?;
     let charge = Charge::new(report, path, &call, &hold);
     let before = BeforeSettlement::of(&hold);
-    let overdraft = Overdraft { report, session: &session, path, call: &call, hold: &hold };
+    if let Some(usage) = &report.usage {
+        count_reported_model(
+            ctx,
+            &mut hold,
+            &usage.model_aliases.restricted_names(reported_model(report)),
+        )?;
+    }
+    let overdraft = Overdraft {
+        report,
+        session: &session,
+        path,
+        call: &call,
+        hold: &hold,
+    };
     // The audit entry records the rest of the cost as `uncharged`.
     let amount = overdraft.admit_cost(ctx, charge.amount)?;
     let charged_tokens = overdraft.admit_tokens(ctx, tokens(report))?;
@@ -270,7 +283,11 @@ fn settle_call(
         remaining,
         replayed: false,
         position: ctx.position(sequence),
-        warnings: warnings(&unknown_labels, uncharged, tokens(report).saturating_sub(charged_tokens)),
+        warnings: warnings(
+            &unknown_labels,
+            uncharged,
+            tokens(report).saturating_sub(charged_tokens),
+        ),
     };
     if let Some(max) = path.effective().max_call.filter(|max| hold.charged > *max)
         && was_allowed
@@ -291,6 +308,16 @@ fn settle_call(
     save_call_and_hold(ctx, report, &session, call, hold);
     ctx.save(session);
     Ok(settled)
+}
+
+/// Returns the model that the report names, or else the one that its call requested.
+fn reported_model(report: &PostExec) -> &str {
+    match report.usage.as_ref().map_or("", |usage| &usage.model) {
+        "" => quote(report)
+            .and_then(|quote| quote.requested_model.as_deref())
+            .unwrap_or_default(),
+        model => model,
+    }
 }
 
 /// Adds a report to the usage totals. `amount` is what the report charged, after subtracting
@@ -387,28 +414,18 @@ fn charge_balances<'r>(
         false => amount,
     };
     let quote = quote(report);
-    let model = match usage.map_or("", |usage| &usage.model) {
-        "" => quote
-            .and_then(|quote| quote.requested_model.as_deref())
-            .unwrap_or_default(),
-        model => model,
-    };
-    let model_names = usage
-        .map(|usage| usage.model_aliases.restricted_names(model))
-        .unwrap_or_default();
     let settlement = Settlement {
         kind,
         cost: amount,
         estimated,
         tokens,
-        model: &model_names,
     };
     let is_completed = report.execution == Execution::Completed;
     let usage = Usage {
         basis: Some(charge.source),
         labels: Vec::new(),
         success: (report.execution.has_run() && !report.partial).then_some(report.success && is_completed),
-        model,
+        model: reported_model(report),
         tokens_in: report.tokens_in,
         tokens_out: report.tokens_out,
         duration_ms: usage.map_or(0, |usage| usage.duration_ms),

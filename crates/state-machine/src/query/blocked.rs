@@ -55,7 +55,7 @@ pub enum BlockCause {
     Halt(Box<Halt>),
     /// The cluster has given the organization no budget in US dollars.
     Unfunded,
-    /// All such budgets have a filter, so the calls that match none of them are denied.
+    /// All of the cluster's budgets in US dollars have filters, so other calls are denied.
     PartlyFunded,
     /// A balance has run out.
     Exhausted(Box<BalanceView>),
@@ -285,7 +285,10 @@ impl<R: Rows> Search<'_, R> {
         }
         let budgets = super::budgets(self.rows, self.by, Some(organization), first_page(usize::MAX))?.items;
         let mut cause = BlockCause::Unfunded;
-        for budget in budgets.iter().filter(|budget| budget.id.owner == Owner::Cluster && budget.unit == Unit::Usd) {
+        for budget in budgets
+            .iter()
+            .filter(|budget| budget.id.owner == Owner::Cluster && budget.unit == Unit::Usd)
+        {
             if budget.filter.is_empty() {
                 return Ok(());
             }

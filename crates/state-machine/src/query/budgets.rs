@@ -6,7 +6,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use haltgate_decision::{AgentId, Attribute, Attribution, BudgetName, GuardId, OrganizationId, SessionId, Timestamp};
+use haltgate_decision::{
+    AgentId, Attribute, Attribution, BudgetName, GuardId, OrganizationId, SessionId, Timestamp,
+};
 
 use super::{List, Listed, Page, scan};
 use crate::budget::matching::CallAttributes;
@@ -85,29 +87,45 @@ pub fn budgets<R: Rows>(
     Ok(list.listed())
 }
 
-/// Estimates the most budgets that one call of an organization, or of any, has to examine. It
-/// assumes that the call has the value with the most budgets for every attribute.
-pub fn most_budgets_per_call<R: Rows>(rows: &R, organization: Option<&OrganizationId>) -> Result<usize, Fault> {
+/// Estimates the most budgets that one call has to examine, by taking each attribute's value that
+/// has the most budgets. Without `organization`, it considers all organizations.
+pub fn most_budgets_per_call<R: Rows>(
+    rows: &R,
+    organization: Option<&OrganizationId>,
+) -> Result<usize, Fault> {
     let [first, last] = [OrganizationId::below_all(), OrganizationId::above_all()]
         .map(|bound| Some(organization.cloned().unwrap_or(bound)));
     Ok(most_indexed(rows, None, None)?.saturating_add(most_indexed(rows, first, last)?))
 }
 
-/// Returns the most budgets that one index lists for a call, among those from `first` to `last`.
-fn most_indexed<R: Rows>(rows: &R, first: Option<OrganizationId>, last: Option<OrganizationId>) -> Result<usize, Fault> {
+/// Returns the most budgets for one call in the index of any organization from `first` to `last`.
+fn most_indexed<R: Rows>(
+    rows: &R,
+    first: Option<OrganizationId>,
+    last: Option<OrganizationId>,
+) -> Result<usize, Fault> {
     let from = Key::BudgetIndex(first, String::new());
     let until = Key::BudgetIndex(last, char::MAX.to_string());
     let mut row_sizes = BTreeMap::<_, Vec<usize>>::new();
     for entry in rows.scan(&from, &until, INDEX_ROWS_MAX)? {
         if let (Key::BudgetIndex(organization, term), Row::SharedBudgetIndex(row)) = entry {
-            let attribute = term.split_once('=').and_then(|(name, _)| name.parse::<Attribute>().ok());
-            row_sizes.entry((organization, attribute)).or_default().push(row.budgets.len());
+            let attribute = term
+                .split_once('=')
+                .and_then(|(name, _)| name.parse::<Attribute>().ok());
+            row_sizes
+                .entry((organization, attribute))
+                .or_default()
+                .push(row.budgets.len());
         }
     }
     let mut totals = BTreeMap::<_, usize>::new();
     for ((organization, attribute), mut sizes) in row_sizes {
         // A call has a whole branch of guards, but only one value of any other attribute.
-        let values = if attribute == Some(Attribute::Guard) { GUARD_DEPTH_MAX } else { 1 };
+        let values = if attribute == Some(Attribute::Guard) {
+            GUARD_DEPTH_MAX
+        } else {
+            1
+        };
         sizes.sort_unstable();
         let total = totals.entry(organization).or_default();
         *total = total.saturating_add(sizes.iter().rev().take(values).sum());

@@ -40,9 +40,9 @@ haltgate_decision::stored! {
         /// Set if this is a session's balance that enforces the budget of the session's run.
         /// `spent` then includes the spend of the run's earlier sessions.
         11 run_budget: Option<RunBudget>,
-        /// How far reports have overdrawn the balance, if it limits them.
+        /// How far reports have overdrawn the balance, as counted by `step::overdraft`.
         12 overdraft: i64,
-        /// What reports in this period have charged beyond holds of earlier periods.
+        /// The amount by which this period's reports have exceeded holds from earlier periods.
         13 late_excess: i64,
     }
 

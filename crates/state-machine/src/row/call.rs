@@ -155,7 +155,9 @@ impl Call {
         let tags = &by.attribution().tags;
         self.attribution.as_ref().map_or(tags.is_empty(), |call| {
             tags.keys().eq(&call.credential_tags)
-                && tags.iter().all(|(name, value)| call.values.tags.get(name) == Some(value))
+                && tags
+                    .iter()
+                    .all(|(name, value)| call.values.tags.get(name) == Some(value))
         })
     }
 

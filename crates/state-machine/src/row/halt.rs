@@ -74,6 +74,15 @@ impl Halts {
         self.engaged().find(|halt| halt.owner == owner)
     }
 
+    /// Returns whose halt a release applies to if it names no owner. It is the other party's only
+    /// if the caller's has never halted the scope, so that a repeated release cannot lift both.
+    pub fn default_owner(&self, caller: Owner) -> Owner {
+        match self.all.as_slice() {
+            [only] => only.owner,
+            _ => caller,
+        }
+    }
+
     /// Returns the strictest mode that a detector has engaged.
     pub(crate) fn detector_mode(&self) -> Option<HaltMode> {
         self.engaged().filter_map(|halt| halt.detector_mode).max()

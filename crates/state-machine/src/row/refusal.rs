@@ -463,11 +463,11 @@ haltgate_decision::stored! {
         38 GuardHalted(GuardScope),
         #[error("cannot delete guard {0}, because guard {1} names it in access.parent_guard_id or access.required_guard; change or delete that guard first")]
         39 GuardHasDependent(GuardScope, Box<GuardScope>),
-        #[error("cannot delete guard {0}, because it has open sessions ({1}); remove its `agents` key to keep new sessions out, and end the open ones with `haltgate session terminate`")]
+        #[error("cannot delete guard {0}, because it has open sessions ({1}); remove its `access.agents` key to keep new sessions out, and end the open ones with `haltgate session terminate`")]
         40 GuardHasSessions(GuardScope, u32),
         #[error("cannot create guard {0} under a different parent yet, because the cluster still stores ended sessions of the deleted guard with that name; use another name, or wait until those sessions are removed")]
         42 DeletedGuardInUse(GuardScope),
-        #[error("cannot check whether the guard is in use, because organization {0} has more than {1} agents; remove the guard's `agents` key to retire it, and use a new name for its replacement")]
+        #[error("cannot check whether the guard is in use, because organization {0} has more than {1} agents; remove the guard's `access.agents` key to retire it, and use a new name for its replacement")]
         43 TooManyToCheck(OrganizationId, usize),
         #[error("cannot add these limits, because {0} has already been registered with {1} different sets of rules, tool lists or rates; register with limits that the run already has, or use a new session key")]
         60 TooManyLimitLayers(RunId, u8),
@@ -489,6 +489,8 @@ haltgate_decision::stored! {
         145 IsDelegatedBudget(ScopeId),
         #[error("someone else has also halted {0}; review the halt and release it with `haltgate kill release`")]
         61 NotOnlySuspended(Scope),
+        #[error("the cluster's halt of {0} has already ended; to release the organization's halt too, add `--owner organization`")]
+        182 OnlyOrganizationHalt(Scope),
         #[error("cannot edit the call of approval {0}, because it needs several approvers; reject it with a note that tells the agent what to change")]
         130 EditNeedsSeveralApprovers(ApprovalId),
         #[error("cannot escalate approval {0}, because the guards permit no level above {1}; approve, reject or defer it")]

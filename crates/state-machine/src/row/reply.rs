@@ -15,7 +15,8 @@ use crate::row::session::SessionStatus;
 use crate::row::ticket::Authorization;
 
 /// The end of the text of [`ReportWarning::Uncharged`], by which a client recognizes that warning.
-pub const UNCHARGED_WARNING: &str = "USD was not charged, because it exceeds the guard's calls.max_overdraft_usd";
+pub const UNCHARGED_WARNING: &str =
+    "USD was not charged, because it exceeds the guard's calls.max_overdraft_usd";
 
 haltgate_decision::stored! {
     /// The reply to one command.

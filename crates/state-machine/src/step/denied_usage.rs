@@ -17,7 +17,7 @@ use crate::step::dedup::mark_nonce_used;
 use crate::step::overdraft::TOKEN_OVERDRAFT_MAX;
 use crate::stops::Stops;
 
-/// How long a request that was under way when its agent was stopped can take.
+/// How long a request that was in progress when its agent was stopped can take.
 const REQUEST_DURATION_MAX: DurationNs = DurationNs::from_secs(15 * 60);
 
 /// Returns whether the report states the usage of an agent's own model call that was not allowed.
@@ -36,12 +36,9 @@ pub(crate) fn prepare(
     call: &mut Record<Call>,
     path: &GuardPath,
 ) -> ApplyResult<()> {
-    // A stopped agent can open new sessions, but cannot have had a request under way in them.
+    // A stopped agent can open new sessions, but cannot have had a request in progress in them.
     let stops = Stops::load(&*ctx.rows, &session.id, session, path, ctx.now())?;
-    let halt = stops
-        .halts
-        .blocking_halt(&*ctx.rows, &session.id, session, path)?;
-    let stopped_at = [halt.map(|(_, halt)| halt.at), stops.trip.map(|trip| trip.at)];
+    let stopped_at = [stops.halts.stopped_at, stops.trip.map(|trip| trip.at)];
     let was_stopped = stopped_at
         .into_iter()
         .flatten()

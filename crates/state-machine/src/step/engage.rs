@@ -14,8 +14,10 @@ use crate::scope::{GuardScope, Scope};
 use crate::step::halts;
 use crate::step::runs::{self, Target};
 
-/// Engages the halt of the caller's owner. `scope` and `organization` are the results of
-/// [`resolve`]. `detector_mode` is set if a detector is the cause.
+/// Engages the cluster's halt for a cluster-wide caller, and otherwise the organization's.
+///
+/// `scope` and `organization` are the results of [`resolve`]. `detector_mode` is set if a detector
+/// is the cause.
 pub(crate) fn engage_once(
     ctx: &mut ApplyContext<'_>,
     engage: &Engage,

@@ -55,7 +55,6 @@ pub(crate) fn expire_hold(
         cost: charge,
         estimated: charge,
         tokens: 0,
-        model: &[],
     };
     let closed_periods = settlement.apply(ctx, &mut hold)?;
     unsettled.carry_over(ctx, &session, &hold, 0)?;

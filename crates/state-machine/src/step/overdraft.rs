@@ -1,11 +1,11 @@
-//! Limits the *excess* of a report, which is what it charges beyond its call's hold (section 11 of
-//! the specification).
+//! Limits the *excess* of a report, which is the amount above its call's hold (section 11 of the
+//! specification).
 //!
 //! A false report would otherwise use up the budgets that its caller shares with others. A limit
 //! for each call is not enough, because a caller can open any number of free calls before it
 //! reports the first. Each balance therefore counts how far reports have overdrawn it.
 
-use haltgate_decision::{NanoUsd, OrganizationId};
+use haltgate_decision::{Attribute, NanoUsd, OrganizationId, Pattern};
 
 use crate::apply_context::ApplyContext;
 use crate::budget::BalanceView;
@@ -16,15 +16,16 @@ use crate::owner::Owner;
 use crate::row::budget::Unit;
 use crate::row::guard::{DEFAULT_MAX_OVERDRAFT, Setting};
 use crate::row::{Call, Fault, Hold, Session};
+use crate::scope::ScopeId;
 use crate::step::balances;
 
 /// How far reports can overdraw a balance of tokens. No model accepts a larger request.
 pub(crate) const TOKEN_OVERDRAFT_MAX: i64 = 2_000_000;
-/// The limit of [`Overdraft::exclusive_allowance`], $1,000. It bounds a false report if no budget does.
+/// The highest [`Overdraft::exclusive_allowance`], $1,000. It applies even without a budget.
 const EXCLUSIVE_ALLOWANCE_MAX: NanoUsd = NanoUsd::new(1_000_000_000_000);
 
-/// A report that is about to be settled. A proxy with a certificate reports what the provider
-/// bills, so its reports are not limited.
+/// Applies the overdraft limits to one report. A proxy with a certificate is exempt, because it
+/// reports the provider's bill.
 pub(crate) struct Overdraft<'a> {
     pub report: &'a PostExec,
     pub session: &'a Session,
@@ -34,9 +35,15 @@ pub(crate) struct Overdraft<'a> {
 }
 
 impl Overdraft<'_> {
-    /// Returns the part of `cost` that the balances are charged, and counts its excess.
+    /// Returns the part of `cost` to charge, and records the overdraft that it uses.
     pub fn admit_cost(&self, ctx: &mut ApplyContext<'_>, cost: NanoUsd) -> Result<NanoUsd, Fault> {
-        let Self { session, path, call, hold, .. } = self;
+        let Self {
+            session,
+            path,
+            call,
+            hold,
+            ..
+        } = self;
         if cost <= hold.open || self.report.by.is_proxy_itself() {
             return Ok(cost);
         }
@@ -45,7 +52,10 @@ impl Overdraft<'_> {
             false => DEFAULT_MAX_OVERDRAFT,
         };
         let views = self.enforced_balances(ctx, Unit::Usd)?;
-        let remaining = hold.amount.saturating_add(max_overdraft).saturating_sub(hold.charged);
+        let remaining = hold
+            .amount
+            .saturating_add(max_overdraft)
+            .saturating_sub(hold.charged);
         let call_limit = match session.delegation {
             _ if !call.phase.was_allowed() => {
                 max_overdraft.saturating_sub(session.denied_cost.unwrap_or_default())
@@ -54,27 +64,32 @@ impl Overdraft<'_> {
             Some(_) | None => remaining,
         };
         let excess = cost.min(call_limit).saturating_sub(hold.open).nanos().max(0);
-        let admitted = self.admit_excess(ctx, views, excess, max_overdraft.nanos())?;
+        let admitted = self.admit_excess(ctx, views, hold.open.nanos(), excess, max_overdraft.nanos())?;
         Ok(hold.open.saturating_add(NanoUsd::new(admitted)))
     }
 
     /// Works like [`admit_cost`](Self::admit_cost), for budgets of tokens.
     pub fn admit_tokens(&self, ctx: &mut ApplyContext<'_>, tokens: u64) -> Result<u64, Fault> {
-        let held = self.hold.tokens_held.saturating_sub(self.hold.tokens_reported).max(0);
+        let held = self
+            .hold
+            .tokens_held
+            .saturating_sub(self.hold.tokens_reported)
+            .max(0);
         let excess = held.saturating_neg().saturating_add_unsigned(tokens);
         if excess <= 0 || self.report.by.is_proxy_itself() {
             return Ok(tokens);
         }
         let views = self.enforced_balances(ctx, Unit::Tokens)?;
-        let admitted = self.admit_excess(ctx, views, excess, TOKEN_OVERDRAFT_MAX)?;
+        let admitted = self.admit_excess(ctx, views, held, excess, TOKEN_OVERDRAFT_MAX)?;
         Ok(tokens.saturating_add_signed(admitted.saturating_sub(excess)))
     }
 
-    /// Returns the part of `excess` for which the balances have room, and counts it in them.
+    /// Returns the part of `excess` to charge, and records the overdraft that it uses.
     fn admit_excess(
         &self,
         ctx: &mut ApplyContext<'_>,
         views: Vec<BalanceView>,
+        open: i64,
         excess: i64,
         max_overdraft: i64,
     ) -> Result<i64, Fault> {
@@ -85,9 +100,15 @@ impl Overdraft<'_> {
         let admitted = limits
             .iter()
             .map(|(view, is_late)| {
-                let late = if *is_late { view.row.late_excess } else { 0 };
-                let unused = max_overdraft.saturating_sub(used_overdraft(view)).saturating_sub(late);
-                view.available().max(0).saturating_add(unused).max(0)
+                let (late, open) = if *is_late {
+                    (view.row.late_excess, 0)
+                } else {
+                    (0, open)
+                };
+                let unused = max_overdraft
+                    .saturating_sub(used_overdraft(view))
+                    .saturating_sub(late);
+                room(view, open).max(0).saturating_add(unused).max(0)
             })
             .fold(excess, i64::min);
         let mut changed = Vec::new();
@@ -96,7 +117,7 @@ impl Overdraft<'_> {
             if is_late {
                 view.row.late_excess = view.row.late_excess.saturating_add(admitted);
             } else {
-                let uncovered = admitted.saturating_sub(view.available().max(0)).max(0);
+                let uncovered = admitted.saturating_sub(room(&view, open).max(0)).max(0);
                 view.row.overdraft = used_overdraft(&view).saturating_add(uncovered);
             }
             if before != (view.row.overdraft, view.row.late_excess) {
@@ -107,16 +128,20 @@ impl Overdraft<'_> {
         Ok(admitted)
     }
 
-    /// Selects the balances whose overdraft limits the report. An organization's own are never
-    /// among them, because it could lower its charges with them.
+    /// Selects the balances whose overdraft limits the report. An organization's own budgets are
+    /// excluded, because it could overdraw one to lower its charges.
     fn limiting_balances(&self, mut views: Vec<BalanceView>) -> Vec<BalanceView> {
         views.retain(|view| !view.is_rate_limit());
         if self.session.delegation.is_none() && self.call.phase.was_allowed() {
-            // The agent could open another session, and a single balance has no other to protect.
-            views.retain(|view| !view.is_session());
-            if views.iter().filter(|view| owner(view) == Owner::Cluster).count() < 2 {
-                return Vec::new();
-            }
+            // A session's balance is no limit, because the agent can open another session.
+            views.retain(|view| !view.is_session() && owner(view) == Owner::Cluster);
+            // A limit can drop real charges, so it applies only if it protects other callers.
+            let all = Vec::from_iter(views.iter().map(conditions));
+            views.retain(|view| {
+                conditions(view)
+                    .iter()
+                    .any(|own| all.iter().any(|other| !other.contains(own)))
+            });
         }
         views.retain(|view| view.is_session() || owner(view) == Owner::Cluster);
         views
@@ -131,7 +156,11 @@ impl Overdraft<'_> {
         }
         views
             .iter()
-            .filter(|view| view.row.run_budget.is_none_or(|budget| budget.session_limit.is_some()))
+            .filter(|view| {
+                view.row
+                    .run_budget
+                    .is_none_or(|budget| budget.session_limit.is_some())
+            })
             .map(|view| NanoUsd::new(view.available()))
             .fold(EXCLUSIVE_ALLOWANCE_MAX, Ord::min)
             .max(NanoUsd::ZERO)
@@ -149,14 +178,42 @@ impl Overdraft<'_> {
     }
 }
 
+/// Returns the conditions that select a balance's calls. A condition without patterns requires the
+/// same value as the reported call has.
+fn conditions(view: &BalanceView) -> Vec<(Attribute, Vec<Pattern>)> {
+    let organization = (!view.organization().is_empty()).then_some(Attribute::Organization);
+    let each = match view.scope() {
+        Some(ScopeId::Agent(..)) => Some(Attribute::Agent),
+        Some(ScopeId::Guard(..)) => Some(Attribute::Guard),
+        _ => view.budget().and_then(|budget| budget.each.clone()),
+    };
+    let filter = view.budget().into_iter().flat_map(|budget| budget.filter.clone());
+    organization
+        .into_iter()
+        .chain(each)
+        .map(|attribute| (attribute, Vec::new()))
+        .chain(filter)
+        .collect()
+}
+
+/// Returns what a balance has left after the call's `open` hold. The holds of other calls may never
+/// be spent, so they count only for a session, where they protect the budgets of other workers.
+fn room(view: &BalanceView, open: i64) -> i64 {
+    match view.is_session() {
+        true => view.available(),
+        false => view.unspent().saturating_sub(open),
+    }
+}
+
 fn owner(view: &BalanceView) -> Owner {
-    view.budget().map_or(view.row.guard_owner, |budget| budget.id.owner)
+    view.budget()
+        .map_or(view.row.guard_owner, |budget| budget.id.owner)
 }
 
 /// Returns the part of a balance's deficit that reports have caused. A lowered amount or an
 /// adjustment does not count, so neither makes the cluster lose a real charge.
 fn used_overdraft(view: &BalanceView) -> i64 {
-    view.row.overdraft.min(view.available().saturating_neg()).max(0)
+    view.row.overdraft.min(room(view, 0).saturating_neg()).max(0)
 }
 
 /// Replaces a balance of an ended period, which is not kept, with the current one. Also returns

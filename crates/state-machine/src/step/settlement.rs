@@ -17,15 +17,13 @@ use crate::step::balances;
 const CLOSED_PERIODS_MAX: usize = 8;
 
 /// The amounts that a report or an expiry adds to the charges of a call.
-pub(crate) struct Settlement<'a> {
+pub(crate) struct Settlement {
     pub kind: SettlementKind,
     /// The cost. It is negative if a late report is lower than the charge at expiry.
     pub cost: NanoUsd,
     /// The change of the [estimated spend](crate::row::Balance::estimated).
     pub estimated: NanoUsd,
     pub tokens: u64,
-    /// The lowercase names of the reported model.
-    pub model: &'a [String],
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,7 +40,22 @@ pub(crate) enum SettlementKind {
     Expired,
 }
 
-impl Settlement<'_> {
+/// Makes the budgets for a reported model count the call. `names` are the model's lowercase names.
+pub(crate) fn count_reported_model(
+    ctx: &ApplyContext<'_>,
+    hold: &mut Hold,
+    names: &[String],
+) -> Result<(), Fault> {
+    for charge in hold.charges.iter_mut().filter(|charge| !charge.counts) {
+        let view = BalanceView::load(&*ctx.rows, &charge.balance, ctx.now())?;
+        charge.counts = view.as_ref().and_then(BalanceView::budget).is_some_and(|budget| {
+            budget.filter.contains_key(&Attribute::Model) && counts_model(budget, names)
+        });
+    }
+    Ok(())
+}
+
+impl Settlement {
     /// Updates the hold and its balances. Returns descriptions of the charges to periods that have
     /// ended, whose balances may have been deleted.
     pub fn apply(&self, ctx: &mut ApplyContext<'_>, hold: &mut Hold) -> Result<Vec<String>, Fault> {
@@ -56,17 +69,10 @@ impl Settlement<'_> {
             .min(CALL_TOKENS_MAX);
         let (tokens, counts_argument) = (self.total_tokens(hold), self.counts_argument(hold));
         let (mut changed, mut closed) = (Vec::with_capacity(hold.charges.len()), Vec::new());
-        for charge in &mut hold.charges {
+        for charge in hold.charges.iter_mut().filter(|charge| charge.counts) {
             let Some(mut view) = BalanceView::load(&*ctx.rows, &charge.balance, ctx.now())? else {
                 continue;
             };
-            charge.counts = charge.counts
-                || view.budget().is_some_and(|budget| {
-                    budget.filter.contains_key(&Attribute::Model) && counts_model(budget, self.model)
-                });
-            if !charge.counts {
-                continue;
-            }
             let unit = view.unit();
             let total = match unit {
                 Unit::Usd => hold.charged.nanos(),

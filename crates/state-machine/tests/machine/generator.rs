@@ -605,6 +605,7 @@ impl Generator {
                     scope,
                     justification: "go".into(),
                     incident_id: String::new(),
+                    owner: None,
                 })
             }
             _ => return None,

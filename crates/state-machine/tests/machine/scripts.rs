@@ -507,6 +507,9 @@ impl Script {
                 justification: reason,
                 request,
                 incident_id,
+                owner: args
+                    .take_key("owner")
+                    .and_then(haltgate_state_machine::Owner::from_name),
             })
         })
     }

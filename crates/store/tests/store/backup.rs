@@ -185,7 +185,7 @@ async fn backup_of_newer_version_reports_the_required_version() {
         unreachable!("{error:?}")
     };
     assert_eq!(
-        Err(fault),
+        Err(&**fault),
         haltgate_state_machine::version::check(haltgate_state_machine::VERSION + 1).as_ref()
     );
     assert!(

@@ -318,6 +318,7 @@ fn admin_command(index: u64) -> Command {
             justification: "over".to_owned(),
             request: request(index),
             incident_id: String::new(),
+            owner: None,
         }),
         _ => crate::sample_budgets::set_budget(
             &format!("org/{}/budget/total", organization()),

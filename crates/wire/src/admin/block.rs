@@ -1,6 +1,7 @@
 //! Describes each [`Block`] and the command that lifts it, for the CLI and the console.
 
 use haltgate_decision::Timestamp;
+use haltgate_state_machine::Owner;
 use haltgate_state_machine::ScopeId;
 use haltgate_state_machine::budget::BalanceView;
 use haltgate_state_machine::query::{Block, BlockCause};
@@ -23,11 +24,22 @@ pub fn to_proto(block: &Block) -> proto::Block {
                 BlockKind::Halt,
                 &halt.reason,
                 halt.at,
-                &format!("kill release {target} --reason TEXT"),
+                &match halt.owner {
+                    Owner::Cluster => format!("kill release {target} --reason TEXT"),
+                    Owner::Organization => {
+                        format!("kill release {target} --owner organization --reason TEXT")
+                    }
+                },
             )
         },
-        BlockCause::Unfunded => unfunded(block, "a cluster operator must give the organization a budget in US dollars"),
-        BlockCause::PartlyFunded => unfunded(block, "only calls that match the filter of one of the cluster's budgets in US dollars can run"),
+        BlockCause::Unfunded => unfunded(
+            block,
+            "a cluster operator must give the organization a budget in US dollars",
+        ),
+        BlockCause::PartlyFunded => unfunded(
+            block,
+            "only calls that match the filter of one of the cluster's budgets in US dollars can run",
+        ),
         BlockCause::Exhausted(view) => exhausted(view),
         BlockCause::UnknownOutcome(call) => message(
             BlockKind::UnknownOutcome,

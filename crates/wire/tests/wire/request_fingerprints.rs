@@ -739,6 +739,7 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         scope: text("org/acme"),
         justification: text("test"),
         incident_id: String::new(),
+        owner: String::new(),
     };
     let request = |message: &_| haltgate_wire::admin::release(message, caller()).unwrap().request;
     check_fields(
@@ -747,6 +748,7 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         &base,
         request,
         &[
+            ("owner", Changed, |message| message.owner = text("cluster")),
             ("scope", Changed, |message| message.scope = text("global")),
             ("justification", Changed, |message| {
                 message.justification = text("other")

@@ -90,6 +90,7 @@ async fn run_step(remote: &Remote, step: &Step, justification: String) -> Result
                 scope: scope.to_string(),
                 justification,
                 incident_id,
+                owner: String::new(),
             };
             let result =
                 send(remote, &request)

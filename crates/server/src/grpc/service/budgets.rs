@@ -12,9 +12,9 @@ use haltgate_state_machine::reply::CommitPosition;
 use haltgate_state_machine::row::{BudgetTarget, Fault, Read as _, SharedBudget};
 use haltgate_state_machine::{Refusal, ScopeId, query};
 use haltgate_store::StateView;
-use haltgate_wire::{RpcError, ValidationError};
 use haltgate_wire::admin::budget as wire;
 use haltgate_wire::proto::haltgate::admin::v1 as proto;
+use haltgate_wire::{RpcError, ValidationError};
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac;
@@ -121,7 +121,11 @@ async fn change_balance(
 
 /// Refuses a model that the price table lists under another name, because no call would use its
 /// balance. The node cannot correct the name, because the user may have signed the command.
-fn check_model_name(state: &ServerState, change: &ChangeBudget, selector: &BalanceSelector) -> Result<(), RpcError> {
+fn check_model_name(
+    state: &ServerState,
+    change: &ChangeBudget,
+    selector: &BalanceSelector,
+) -> Result<(), RpcError> {
     let BudgetTarget::Budget(id) = &change.target else {
         return Ok(());
     };
@@ -129,8 +133,12 @@ fn check_model_name(state: &ServerState, change: &ChangeBudget, selector: &Balan
         return Ok(());
     }
     let balance = state.cluster.read_local(|view| {
-        let budget = view.budget(id)?.filter(|budget| budget.each == Some(Attribute::Model));
-        budget.map_or(Ok(None), |budget| query::selected_balance(view, &budget, selector, state.cluster.now()))
+        let budget = view
+            .budget(id)?
+            .filter(|budget| budget.each == Some(Attribute::Model));
+        budget.map_or(Ok(None), |budget| {
+            query::selected_balance(view, &budget, selector, state.cluster.now())
+        })
     })?;
     // A balance that is in use can have its name from another provider or an earlier table.
     if let Some(unused) = balance.filter(|view| view.row.spent == 0 && view.active_override.is_none()) {

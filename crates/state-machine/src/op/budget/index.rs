@@ -7,7 +7,8 @@ use haltgate_decision::Attribute;
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::owner::Owner;
 use crate::row::budget::{
-    BUDGET_TAGS_MAX, BUDGETS_MAX, BudgetIndex, INDEX_ROW_BUDGETS_MAX, ORGANIZATION_BALANCES_MAX, SharedBudgetIndex,
+    BUDGET_TAGS_MAX, BUDGETS_MAX, BudgetIndex, INDEX_ROW_BUDGETS_MAX, ORGANIZATION_BALANCES_MAX,
+    SharedBudgetIndex,
 };
 use crate::row::refusal::PreconditionError;
 use crate::row::{Budget, BudgetId, Record};

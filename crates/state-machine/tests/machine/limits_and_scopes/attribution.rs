@@ -54,7 +54,11 @@ fn only_a_key_with_the_same_tags_reports_a_call() {
         for reporter in keys {
             let mut world = World::with_guard(Guard::default());
             world.call(call(&world, 1, caller, "")).unwrap();
-            assert_eq!(report(&mut world, 1, reporter), reporter == caller, "{reporter} for {caller}");
+            assert_eq!(
+                report(&mut world, 1, reporter),
+                reporter == caller,
+                "{reporter} for {caller}"
+            );
         }
     }
 }

@@ -91,14 +91,16 @@ impl Harness {
         let halts: Vec<_> = self.rows.iter().filter_map(engaged).collect();
         let releases = halts
             .iter()
-            .flat_map(|scope| [root(), user(3), root(), user(3)].map(|by| (scope, by)));
-        for (number, (scope, by)) in releases.enumerate() {
+            .flat_map(|scope| haltgate_state_machine::Owner::HIGHEST_FIRST.map(|owner| (scope, owner)))
+            .flat_map(|halt| [root(), user(3)].map(|by| (halt, by)));
+        for (number, ((scope, owner), by)) in releases.enumerate() {
             self.commit(vec![Command::Release(Release {
                 request: request(&format!("release-{scope}-{number}"), ""),
                 by,
                 scope: scope.clone(),
                 justification: String::new(),
                 incident_id: String::new(),
+                owner: Some(owner),
             })])?;
         }
         // Resume and reset the runs, because a stopped run is never deleted.

@@ -303,9 +303,15 @@ impl World {
         };
         let call = &mut self.calls[index];
         call.reported += amount;
-        let Charge { spent, held, balances } = &self.ledger.charges[call.charge];
+        let Charge {
+            spent,
+            held,
+            balances,
+        } = &self.ledger.charges[call.charge];
         if call.reported > spent[USD] + held[USD] {
-            let names = balances.iter().map(|balance| &self.ledger.budgets[balance.budget].name);
+            let names = balances
+                .iter()
+                .map(|balance| &self.ledger.budgets[balance.budget].name);
             let is_delegated = names.filter(|name| name.starts_with("session/")).count() > 1;
             self.ledger.record_excess(call.charge, is_delegated);
         }

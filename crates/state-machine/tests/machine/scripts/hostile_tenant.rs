@@ -74,6 +74,7 @@ const COMMANDS: &[(usize, &str)] = &[
          adjust $controlled '-1000' by=acme"),
     (3, "engage $scope $mode $rule by=$user"),
     (3, "release $scope by=$user"),
+    (1, "release org/acme/agent/halted owner=cluster by=$user"),
     (1, "$detection"),
     (1, "$notification by=$user"),
     (2, "$access by=$user"),

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use haltgate_decision::{Attribute, GuardId, Period, Timestamp};
-use haltgate_state_machine::{GuardPath, GuardScope, Owner};
 use haltgate_state_machine::budget::CALL_BUDGETS_MAX;
 use haltgate_state_machine::command::Principal;
 use haltgate_state_machine::query::{self, Page};
 use haltgate_state_machine::row::budget::{UNLIMITED, Unit};
 use haltgate_state_machine::row::{Budget, Credential, Fault, Read as _, Rows};
+use haltgate_state_machine::{GuardPath, GuardScope, Owner};
 
 /// The most budgets or API keys that are searched, which keeps a change fast.
 const SEARCHED_MAX: usize = 256;
@@ -41,24 +41,37 @@ pub fn after_change(
     if let (Owner::Cluster, Some(organization)) = (id.owner, &id.organization) {
         let patterns = budget.filter.get(&Attribute::Guard).into_iter().flatten();
         for name in patterns.filter_map(|pattern| GuardId::parse(pattern.as_str()).ok()) {
-            let [imposed, own] = Owner::HIGHEST_FIRST.map(|owner| GuardScope::Named(organization.clone(), name.clone(), owner));
+            let [imposed, own] = Owner::HIGHEST_FIRST
+                .map(|owner| GuardScope::Named(organization.clone(), name.clone(), owner));
             if rows.guard(&imposed)?.is_none() && rows.guard(&own)?.is_some() {
                 warnings.push(format!("{id} belongs to the cluster, so it ignores the guard {own}; create {imposed} to count its calls"));
             }
         }
     }
     if budget.amount != UNLIMITED {
-        warnings.extend(controlled_attributes(rows, by, budget)?);
+        warnings.extend(bypass_warnings(rows, by, budget)?);
     }
     Ok(warnings)
 }
 
-/// Returns a warning for each attribute of the budget that the limited party can choose.
-fn controlled_attributes(rows: &impl Rows, by: &Principal, budget: &Budget) -> Result<Vec<String>, Fault> {
+/// Returns a warning for each attribute of the budget that a caller or a tenant can choose.
+fn bypass_warnings(rows: &impl Rows, by: &Principal, budget: &Budget) -> Result<Vec<String>, Fault> {
     let (id, mut warnings) = (&budget.id, Vec::new());
-    let reader = Principal { organization: id.organization.clone(), ..by.clone() };
-    let keys = query::credentials(rows, &reader, Page { limit: SEARCHED_MAX, after: None })?;
-    let may_have_key = |test: &dyn Fn(&Credential) -> bool| keys.next.is_some() || keys.items.iter().any(|(_, key)| test(key));
+    let reader = Principal {
+        organization: id.organization.clone(),
+        ..by.clone()
+    };
+    let keys = query::credentials(
+        rows,
+        &reader,
+        Page {
+            limit: SEARCHED_MAX,
+            after: None,
+        },
+    )?;
+    let may_have_key = |test: &dyn Fn(&Credential) -> bool| {
+        keys.next.is_some() || keys.items.iter().any(|(_, key)| test(key))
+    };
     let tenant_chooses = id.owner == Owner::Cluster
         && may_have_key(&|key| Owner::of_identity(&key.issued_by) == Owner::Organization)
         && !has_total(rows, by, budget)?;
@@ -81,7 +94,9 @@ fn controlled_attributes(rows: &impl Rows, by: &Principal, budget: &Budget) -> R
 
 /// Returns whether all sessions of the organization are under a guard that the budget's filter names.
 fn has_mandatory_guard(rows: &impl Rows, budget: &Budget) -> Result<bool, Fault> {
-    let (Some(organization), Some(patterns)) = (&budget.id.organization, budget.filter.get(&Attribute::Guard)) else {
+    let (Some(organization), Some(patterns)) =
+        (&budget.id.organization, budget.filter.get(&Attribute::Guard))
+    else {
         return Ok(false);
     };
     let scope = GuardScope::Organization(organization.clone(), budget.id.owner);

@@ -32,6 +32,19 @@ pub struct Budget {
 }
 
 impl Budget {
+    /// Returns what all calls of one balance have in common.
+    fn conditions(&self) -> BTreeSet<(&'static str, String)> {
+        let separated = self.each.into_iter().flat_map(|each| ["org", each]);
+        let filter = self.filter.iter().map(|(name, value)| match *name {
+            "org" => ("org", String::new()),
+            _ => (*name, value.clone()),
+        });
+        separated
+            .map(|name| (name, String::new()))
+            .chain(filter)
+            .collect()
+    }
+
     /// Returns whether this is one of the cluster's budgets of money.
     fn is_funding(&self) -> bool {
         self.unit == USD && self.name.contains("budget/") && !self.name.contains("/own/")
@@ -105,7 +118,9 @@ impl Ledger {
         existing.retain(|other| {
             other.budget == balance.budget && other.key.0 == balance.key.0 && !other.key.1.is_empty()
         });
-        let is_full = self.budgets[balance.budget].max_balances.is_some_and(|max| existing.len() >= max);
+        let is_full = self.budgets[balance.budget]
+            .max_balances
+            .is_some_and(|max| existing.len() >= max);
         if is_full && !existing.contains(&balance) && self.active_override(&balance).is_none() {
             balance.key.1.clear();
         }
@@ -119,12 +134,21 @@ impl Ledger {
             let budget = &self.budgets[balance.budget];
             if budget.is_funding() && !budget.is_deleted {
                 let period = self.now.checked_div(budget.period).unwrap_or(0);
-                balances.push(self.own_or_shared(Balance { period, ..balance.clone() }));
+                balances.push(self.own_or_shared(Balance {
+                    period,
+                    ..balance.clone()
+                }));
             }
         }
-        if is_delegated || balances.len() > 1 {
-            self.charges.push(Charge { balances, spent: [0; 3], held: [0; 3] });
-        }
+        let conditions = |balance: &Balance| self.budgets[balance.budget].conditions();
+        let all = Vec::from_iter(balances.iter().map(conditions));
+        balances
+            .retain(|balance| is_delegated || all.iter().any(|other| !conditions(balance).is_subset(other)));
+        self.charges.push(Charge {
+            balances,
+            spent: [0; 3],
+            held: [0; 3],
+        });
     }
 
     /// Returns the balances that have been used in their current period.
