@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Iterator
 from decimal import Decimal
 from pathlib import Path
@@ -66,15 +67,19 @@ def spent(run: haltgate.Run, budget: str = "1") -> Decimal:
 @pytest.mark.parametrize("ending", ["interrupt", "close", "disconnect", "error_event"])
 def test_charge_follows_the_bill(ending: Any, events: int, tmp_path: Path) -> None:
     fault = "stall" if ending in ("interrupt", "close") else ending
-    broken = Reply(TEXT, output_tokens=240, fault=fault, fault_after=events)
 
     async def ask(client: ClaudeSDKClient) -> None:
+        # A reset discards unread events, so the fault waits until most of them have arrived.
+        gate = threading.Event()
+        broken = Reply(TEXT, output_tokens=240, fault=fault, fault_after=events, gate=gate)
         first, received = len(server.requests) + 1, 0
         server.script = lambda request: broken if request.number == first else Reply("Done.")
         await client.query("Please write a long story about a ship.")
         async for message in client.receive_response():
             is_status = isinstance(message, SystemMessage) and message.subtype == "status"
             received += is_status or isinstance(message, StreamEvent)
+            if received >= events - 10:
+                gate.set()
             if fault == "stall" and received == max(1, events - 10):
                 await asyncio.to_thread(until, lambda: server.bill.requests == first)
                 if ending == "close":
