@@ -392,12 +392,13 @@ async fn cli_keeps_options_and_warns_about_weak_budgets() {
         "set customers 5/month --each tag:customer --where agent=bot-1 --alert 80",
         0,
     );
-    for warning in ["counts from now", "by changing tag:customer"] {
-        assert!(created.contains(warning), "{created}");
-    }
+    assert!(created.contains("by changing tag:customer"), "{created}");
+    assert!(!created.contains("counts from now"), "{created}");
     assert!(run("list", 0).contains("no call has matched"));
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     agent(&cluster).pre_exec(call(&session, 1, DIME)).await.unwrap();
+    assert!(run("set daily 100/day", 0).contains("counts from now"));
+    run("delete daily", 0);
     run("set company 100", 0);
     assert_eq!(run("set customers 6", 0).matches("warning").count(), 0);
     assert!(run("override customers 9", 2).contains("for each tag:customer"));

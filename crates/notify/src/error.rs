@@ -30,7 +30,7 @@ pub enum ChannelError {
     Http(#[from] HttpError),
     /// SSRF protection blocks the origin of a stored channel.
     #[error(
-        "{0} is not a public HTTPS address; to allow it, add it to `notifications.private_origins` in the configuration of each node"
+        "{0} is not a public HTTPS address; to allow it, add it to `notifications.private_origins` in the configuration of each node, and restart the nodes"
     )]
     ForbiddenOrigin(String),
     /// The deadline of a test has passed.

@@ -186,6 +186,9 @@ async fn release(args: ReleaseKill, output: Output) -> Result<(), CliError> {
         }),
     };
     report(output, change, &response.nodes);
+    if !response.still_halted_by.is_empty() {
+        output::hint("run `haltgate status` to see how to release the other halt");
+    }
     if needs_second_approver {
         let message = format!("releasing {scope} requires a second user");
         return Err(CliError::new(ExitStatus::NeedsApproval, message)

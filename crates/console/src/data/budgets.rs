@@ -308,7 +308,7 @@ impl Balance {
         let message = &self.message;
         let available = html! {
             @if self.limit.is_some() { (self.quantity(self.available.max(0))) }
-            @for (text, label) in [(&message.held, "on hold"), (&message.reserved, "reserved"), (&message.estimated, "of the spend is estimated")] {
+            @for (text, label) in [(&message.held, "on hold"), (&message.reserved, "reserved"), (&message.estimated, "estimated")] {
                 @if let Ok(amount @ 1..) = self.unit.parse(text) { span.note { (self.amount(amount)) " " (label) } }
             }
         };
@@ -369,7 +369,7 @@ fn elapsed(period: &str, created_at: i64, resets_at: i64, now: i64) -> Option<i6
         _ => return None,
     };
     // At the start of a period, a single call would suggest an enormous rate.
-    Some((now - created_at.max(resets_at - length)).max(length / 24))
+    Some((now - created_at.max(resets_at - length)).max(HOUR.min(length / 24)))
 }
 
 /// Renders balances in a table that fits half of a page.
@@ -416,6 +416,10 @@ mod tests {
         // Days 31 to 58 are February 1970.
         assert_eq!(elapsed("month", 0, 59 * DAY, 41 * DAY), Some(10 * DAY));
         assert_eq!(elapsed("month", 38 * DAY, 59 * DAY, 41 * DAY), Some(3 * DAY));
+        assert_eq!(
+            elapsed("month", 41 * DAY, 59 * DAY, 41 * DAY),
+            elapsed("day", 41 * DAY, 42 * DAY, 41 * DAY)
+        );
         assert_eq!(elapsed("total", DAY, 0, 41 * DAY), Some(40 * DAY));
     }
 }

@@ -198,6 +198,7 @@ async fn body(ctx: &PageContext, mut draft: Draft) -> Result<Markup, RpcError> {
             div.halt {
                 (active_halt(halt, &response.nodes))
                 @if can_release(ctx, halt) { (release_form(ctx, halt)) }
+                @else if halt.owned_by_cluster { p.quiet { "Only a cluster admin can lift this halt." } }
             }
         }
         @if response.halts.is_empty() {
@@ -328,7 +329,7 @@ fn stop_form(ctx: &PageContext, draft: &Draft, impact: Option<String>) -> Markup
         div id="confirm" hidden[draft.scope != GLOBAL] {
             (text_field("Type global to confirm that you want to stop all agents", "confirm", "", ""))
         }
-        (required_field("Reason", "reason", &draft.reason, "For the audit log"))
+        (required_field("Reason", "reason", &draft.reason, "For the agents and the audit log"))
         (collapsible("More options", options))
         button.stop id="stop" { "Stop" @if !draft.scope.is_empty() { " " (draft.scope) } }
     };

@@ -117,7 +117,9 @@ pub fn approximate_duration(nanos: i64) -> String {
 pub fn relative_time(nanos: i64) -> Markup {
     let text = match now().saturating_sub(nanos) {
         elapsed if elapsed >= MINUTE => format!("{} ago", approximate_duration(elapsed)),
-        elapsed if elapsed > -MINUTE => "just now".to_owned(),
+        // The clock of another node can be slightly ahead.
+        elapsed if elapsed > -MINUTE / 12 => "just now".to_owned(),
+        elapsed if elapsed > -MINUTE => "within 1 min".to_owned(),
         elapsed => format!("in {}", approximate_duration(elapsed.saturating_neg())),
     };
     time_element(nanos, &text)

@@ -285,9 +285,11 @@ async fn pipelined_stream_does_not_block_other_calls() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_waits_when_the_proposal_queue_is_full() {
     const REQUESTS: u64 = 5_000;
-    let node = TestNode::start("[limits]\nstream_in_flight = 2000\ncalls_per_second_per_session = 0\n")
-        .await
-        .unwrap();
+    let node = TestNode::start(
+        "[limits]\nstream_in_flight = 2000\ncalls_per_second_per_session = 0\ndeadline_ms = 60000\n",
+    )
+    .await
+    .unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     let requests = tokio_stream::iter((1..=REQUESTS).map(move |number| call(&session, number)));

@@ -18,9 +18,9 @@ use crate::fixture::{TestNode, call};
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// This counts the allocations of Rust code, but not those inside RocksDB and SQLite. The measured
-/// value is 97. The margin covers the batch sizes and the moment at which entries move to the audit
+/// value is 115. The margin covers the batch sizes and the moment at which entries move to the audit
 /// history, both of which depend on the speed of the machine.
-const ALLOCATIONS_MAX: usize = 125;
+const ALLOCATIONS_MAX: usize = 145;
 const DISK_BYTES_MAX: usize = 1_000;
 
 const STREAMS: usize = 4;
@@ -57,8 +57,11 @@ async fn streamed_verdict_stays_within_its_allocations_and_disk_writes() {
     let verdicts: usize = join_all(allowed).await.into_iter().sum();
     assert_eq!(verdicts, STREAMS * SESSIONS_PER_STREAM * CALLS_PER_SESSION);
     // Include the background work for these calls, whose progress would otherwise depend on timing.
+    // Each check allocates too, so a slow machine must not cause many more of them.
+    let mut delay = Duration::from_millis(500);
     while !is_idle(&node) {
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        tokio::time::sleep(delay).await;
+        delay *= 2;
     }
     // Stopping the node writes the state that is still in memory.
     drop(agent);

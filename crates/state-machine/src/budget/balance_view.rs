@@ -153,6 +153,12 @@ impl BalanceView {
         }
     }
 
+    /// Returns the owner of the budget or guard that sets the amount.
+    pub fn owner(&self) -> crate::Owner {
+        self.budget()
+            .map_or(self.row.guard_owner, |budget| budget.id.owner)
+    }
+
     /// Returns the budget, unless the balance belongs to a scope.
     pub fn budget(&self) -> Option<&SharedBudget> {
         match &self.origin {

@@ -55,7 +55,7 @@ fn release_once(
         .unwrap_or_else(|| existing.default_owner(Owner::of(&release.by)));
     let mut halt = existing
         .engaged_by(owner)
-        .or_else(|| existing.engaged().next().filter(|_| release.owner.is_none()))
+        .or_else(|| existing.engaged().next())
         .cloned()
         .ok_or_else(|| NotFoundError::Halt(release.scope.clone()))?;
     ctx.check_owner(
@@ -64,7 +64,7 @@ fn release_once(
         format_args!("the halt of {}", release.scope),
     )?;
     if halt.owner != owner {
-        return Err(PreconditionError::OnlyOrganizationHalt(release.scope.clone()).into());
+        return Err(PreconditionError::OtherOwnersHalt(release.scope.clone(), halt.owner).into());
     }
     // Someone may have engaged the halt after `apply` read it.
     if release.incident_id == SUSPENSION_INCIDENT && !halt.is_only_suspended_by(Owner::of(&release.by)) {

@@ -489,8 +489,8 @@ haltgate_decision::stored! {
         145 IsDelegatedBudget(ScopeId),
         #[error("someone else has also halted {0}; review the halt and release it with `haltgate kill release`")]
         61 NotOnlySuspended(Scope),
-        #[error("the cluster's halt of {0} has already ended; to release the organization's halt too, add `--owner organization`")]
-        182 OnlyOrganizationHalt(Scope),
+        #[error("only the {1} is halting {0} now; to release that halt, use `--owner {1}`")]
+        182 OtherOwnersHalt(Scope, crate::Owner),
         #[error("cannot edit the call of approval {0}, because it needs several approvers; reject it with a note that tells the agent what to change")]
         130 EditNeedsSeveralApprovers(ApprovalId),
         #[error("cannot escalate approval {0}, because the guards permit no level above {1}; approve, reject or defer it")]

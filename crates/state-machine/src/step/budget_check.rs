@@ -480,7 +480,13 @@ impl Headroom {
             [self.unspent.max(0), self.amount, needed].map(|amount| self.unit.format(amount));
         let name = &self.name;
         if needed > self.amount {
-            return format!("This request needs {need} {unit}, but the whole {name} is {amount} {unit}.");
+            let advice = match self.unit {
+                Unit::Tokens => " Its output limit counts too, so try a lower `max_tokens`.",
+                Unit::Usd | Unit::Calls | Unit::Argument => "",
+            };
+            return format!(
+                "This request needs {need} {unit}, but the whole {name} is {amount} {unit}.{advice}"
+            );
         }
         if Shortfall::check(self.unspent, needed).is_none() {
             return format!(

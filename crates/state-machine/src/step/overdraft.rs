@@ -5,7 +5,7 @@
 //! for each call is not enough, because a caller can open any number of free calls before it
 //! reports the first. Each balance therefore counts how far reports have overdrawn it.
 
-use haltgate_decision::{Attribute, NanoUsd, OrganizationId, Pattern};
+use haltgate_decision::{Attribute, NanoUsd, OrganizationId};
 
 use crate::apply_context::ApplyContext;
 use crate::budget::BalanceView;
@@ -134,7 +134,7 @@ impl Overdraft<'_> {
         views.retain(|view| !view.is_rate_limit());
         if self.session.delegation.is_none() && self.call.phase.was_allowed() {
             // A session's balance is no limit, because the agent can open another session.
-            views.retain(|view| !view.is_session() && owner(view) == Owner::Cluster);
+            views.retain(|view| !view.is_session() && view.owner() == Owner::Cluster);
             // A limit can drop real charges, so it applies only if it protects other callers.
             let all = Vec::from_iter(views.iter().map(conditions));
             views.retain(|view| {
@@ -143,7 +143,7 @@ impl Overdraft<'_> {
                     .any(|own| all.iter().any(|other| !other.contains(own)))
             });
         }
-        views.retain(|view| view.is_session() || owner(view) == Owner::Cluster);
+        views.retain(|view| view.is_session() || view.owner() == Owner::Cluster);
         views
     }
 
@@ -180,20 +180,23 @@ impl Overdraft<'_> {
 
 /// Returns the conditions that select a balance's calls. A condition without patterns requires the
 /// same value as the reported call has.
-fn conditions(view: &BalanceView) -> Vec<(Attribute, Vec<Pattern>)> {
-    let organization = (!view.organization().is_empty()).then_some(Attribute::Organization);
-    let each = match view.scope() {
-        Some(ScopeId::Agent(..)) => Some(Attribute::Agent),
-        Some(ScopeId::Guard(..)) => Some(Attribute::Guard),
-        _ => view.budget().and_then(|budget| budget.each.clone()),
+fn conditions(view: &BalanceView) -> Vec<(Attribute, Vec<String>)> {
+    let mut conditions = match view.scope() {
+        Some(ScopeId::Agent(..)) => vec![(Attribute::Agent, Vec::new())],
+        Some(ScopeId::Guard(_, name)) => vec![(Attribute::Guard, vec![name.to_string()])],
+        _ => Vec::new(),
     };
-    let filter = view.budget().into_iter().flat_map(|budget| budget.filter.clone());
-    organization
-        .into_iter()
-        .chain(each)
-        .map(|attribute| (attribute, Vec::new()))
-        .chain(filter)
-        .collect()
+    if !view.organization().is_empty() {
+        conditions.push((Attribute::Organization, Vec::new()));
+    }
+    if let Some(budget) = view.budget() {
+        conditions.extend(budget.each.clone().map(|each| (each, Vec::new())));
+        for (attribute, patterns) in &budget.filter {
+            let patterns = patterns.iter().map(|pattern| pattern.as_str().to_owned());
+            conditions.push((attribute.clone(), patterns.collect()));
+        }
+    }
+    conditions
 }
 
 /// Returns what a balance has left after the call's `open` hold. The holds of other calls may never
@@ -203,11 +206,6 @@ fn room(view: &BalanceView, open: i64) -> i64 {
         true => view.available(),
         false => view.unspent().saturating_sub(open),
     }
-}
-
-fn owner(view: &BalanceView) -> Owner {
-    view.budget()
-        .map_or(view.row.guard_owner, |budget| budget.id.owner)
 }
 
 /// Returns the part of a balance's deficit that reports have caused. A lowered amount or an

@@ -10,12 +10,12 @@ use crate::agent::nanoseconds;
 use crate::proto::haltgate::admin::v1::{self as proto, BlockKind};
 use crate::validate::text_or_empty;
 
-/// Converts a block to a message.
-pub fn to_proto(block: &Block) -> proto::Block {
+/// Converts a block to a message for a user who belongs to `reader`.
+pub fn to_proto(block: &Block, reader: Owner) -> proto::Block {
     let scope = block.scope.to_string();
     let target = shell_word(&scope);
     let resume = format!("resume {target} --reason TEXT");
-    let details = match &block.cause {
+    let mut details = match &block.cause {
         BlockCause::Halt(halt) => proto::Block {
             blocked_by: halt.by.clone(),
             until_ns: halt.until.map_or(0, nanoseconds),
@@ -24,11 +24,9 @@ pub fn to_proto(block: &Block) -> proto::Block {
                 BlockKind::Halt,
                 &halt.reason,
                 halt.at,
-                &match halt.owner {
-                    Owner::Cluster => format!("kill release {target} --reason TEXT"),
-                    Owner::Organization => {
-                        format!("kill release {target} --owner organization --reason TEXT")
-                    }
+                &match halt.owner == reader {
+                    true => format!("kill release {target} --reason TEXT"),
+                    false => format!("kill release {target} --owner {} --reason TEXT", halt.owner),
                 },
             )
         },
@@ -56,6 +54,16 @@ pub fn to_proto(block: &Block) -> proto::Block {
             ..message(BlockKind::Pause, &pause.reason, pause.at, &resume)
         },
     };
+    let owner = match &block.cause {
+        BlockCause::Halt(halt) => halt.owner,
+        BlockCause::Pause(pause) => pause.owner,
+        BlockCause::Exhausted(view) => view.owner(),
+        BlockCause::Unfunded | BlockCause::PartlyFunded => Owner::Cluster,
+        BlockCause::UnknownOutcome(_) | BlockCause::Trip(..) => Owner::Organization,
+    };
+    if owner > reader {
+        details.command += "  # ask a cluster admin to run this";
+    }
     proto::Block {
         scope,
         session_id: text_or_empty(block.session.as_ref()),
@@ -160,4 +168,20 @@ fn message(kind: BlockKind, reason: &str, since: Timestamp, arguments: &str) -> 
 /// Quotes a name that an agent can choose, because the user will paste it into a shell.
 fn shell_word(text: &str) -> String {
     shlex::try_quote(text).unwrap_or_default().into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Block, BlockCause, Owner, to_proto};
+
+    #[test]
+    fn tenant_is_told_when_only_the_cluster_can_lift_a_block() {
+        let block = Block {
+            scope: "org/acme".parse().unwrap(),
+            session: None,
+            cause: BlockCause::Unfunded,
+        };
+        let [cluster, tenant] = Owner::HIGHEST_FIRST.map(|reader| to_proto(&block, reader).command);
+        assert_eq!(tenant, format!("{cluster}  # ask a cluster admin to run this"));
+    }
 }

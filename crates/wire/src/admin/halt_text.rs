@@ -59,14 +59,16 @@ pub fn released_messages(response: &HaltsReleaseResponse) -> [String; 2] {
     if response.needs_second_approver {
         return ["still engaged: a second admin must also release it within one hour"; 2].map(str::to_owned);
     }
-    let remaining = match response.still_halted_by.as_str() {
-        "" => String::new(),
-        other => format!("; the separate halt by {other} is still engaged"),
-    };
+    if !response.still_halted_by.is_empty() {
+        let other = &response.still_halted_by;
+        let message = format!("still engaged: one halt is released, but {other} has engaged another");
+        return [message.clone(), message];
+    }
     [
-        format!("released on every node{remaining}"),
-        format!("released, but not every node has confirmed{remaining}"),
+        "released on every node",
+        "released, but not every node has confirmed",
     ]
+    .map(str::to_owned)
 }
 
 /// Returns whether a node has confirmed that it has applied a halt epoch. The epoch is a counter

@@ -76,12 +76,18 @@ pub async fn list_blocked(
     });
     let (blocked, log_index) = read.await.map_err(storage_error)??;
     let blocked = blocked.map_err(storage_error)?;
+    let reader = haltgate_state_machine::Owner::of(&ctx.principal());
     let emergency = state.emergency.engaged_at();
     let emergency = emergency.map(|since| admin::block::emergency_stop(node_id(state.node.member()), since));
     Ok(proto::SessionsListBlockedResponse {
         blocks: emergency
             .into_iter()
-            .chain(blocked.blocks.iter().map(admin::block::to_proto))
+            .chain(
+                blocked
+                    .blocks
+                    .iter()
+                    .map(|block| admin::block::to_proto(block, reader)),
+            )
             .collect(),
         incomplete: blocked.is_incomplete,
         log_index,

@@ -342,7 +342,10 @@ fn request_larger_than_a_budget_is_not_told_to_wait_for_the_reset() {
     let denied = ask(&mut with_shared_budget("1000/day unit=tokens"), 1, [2_000; 3]).unwrap();
     assert_eq!(
         denied.explanation.as_deref(),
-        Some("This request needs 2100 tokens, but the whole budget shared is 1000 tokens.")
+        Some(
+            "This request needs 2100 tokens, but the whole budget shared is 1000 tokens. \
+             Its output limit counts too, so try a lower `max_tokens`."
+        )
     );
 }
 

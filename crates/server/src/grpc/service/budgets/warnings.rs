@@ -21,7 +21,12 @@ pub fn after_change(
     now: Timestamp,
 ) -> Result<Vec<String>, Fault> {
     let (id, mut warnings) = (&budget.id, Vec::new());
-    if budget.created_at == now && !matches!(budget.period, Period::Total | Period::Minute) {
+    if budget.created_at == now
+        && !matches!(budget.period, Period::Total | Period::Minute)
+        && query::organizations_with_usage(rows, Timestamp::ZERO)?
+            .iter()
+            .any(|used| id.organization.as_ref().is_none_or(|own| own == used))
+    {
         warnings.push(format!(
             "{id} counts from now, and not from the start of this {}",
             budget.period
