@@ -1,6 +1,7 @@
 //! Reports the balances that apply to the caller.
 
 use axum::Json;
+use haltgate_wire::ValidationError;
 use haltgate_wire::proto::shackle::v1 as proto;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -68,6 +69,9 @@ pub async fn list_balances(
     client: CallerClient,
     Query(selection): Query<Selection>,
 ) -> Result<Json<CallerBalances>, Problem> {
+    if selection.agent.as_deref() == Some("") {
+        return Err(ValidationError::new("agent", "must not be empty").into());
+    }
     let request = proto::ListBalancesRequest {
         organization_id: String::new(),
         agent_id: selection.agent.unwrap_or_default(),

@@ -52,6 +52,7 @@ async fn key_and_tenant_read_only_their_own_balances() {
     };
     assert_eq!(get("/v1/budgets").await.1["balances"][1], expected);
     assert_eq!(get("/v1/budgets?agent=bot-2").await.0, 403);
+    assert_eq!(get("/v1/budgets?agent=").await.0, 400);
     let call = json!({ "session_key": "run", "tool": "pay", "params": {}, "estimate": "1.60" });
     assert_eq!(
         post(&node, &key.key, "pay", CALLS, &call).await.1["balance"],
