@@ -140,7 +140,7 @@ async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
     // The revocation from after the backup must be in effect again.
     let mut was_halted = false;
     run_runbook(&mut cluster, "docs/runbooks/restore.md", |cluster, line| {
-        if line.starts_with("haltgate budget show") {
+        if line.starts_with("haltgate budget list") {
             assert_eq!(
                 spent_and_held(cluster),
                 [1_000_000_000, 0],

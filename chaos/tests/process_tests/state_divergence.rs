@@ -12,10 +12,10 @@ use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::Cluster;
 use rocksdb::{DB, IteratorMode, Options};
 
-/// The column family of the state machine's rows, and the key prefix of balances (see
+/// The column family of the state machine's rows, and the key prefix of the budget index (see
 /// `crates/store/src/db_keys.rs`).
 const ROWS: &str = "rows";
-const BALANCE: u8 = 5;
+const BUDGET_INDEX: u8 = 183;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn diverged_node_stops_serving_and_others_continue() {
@@ -25,8 +25,8 @@ async fn diverged_node_stops_serving_and_others_continue() {
     let diverged = (cluster.wait_for_leader() + 1) % 3;
     // A node that is stopped gracefully writes its state to disk.
     cluster.terminate(diverged);
-    // Without its balances, this node reaches a different verdict for the next call.
-    delete_balances(&cluster, diverged);
+    // Without its budgets, this node reaches a different verdict for the next call.
+    delete_budgets(&cluster, diverged);
     cluster.start(diverged);
     let load = Load::start(
         &cluster,
@@ -62,7 +62,7 @@ async fn diverged_node_stops_serving_and_others_continue() {
     load.stop().await;
 }
 
-fn delete_balances(cluster: &Cluster, node: usize) {
+fn delete_budgets(cluster: &Cluster, node: usize) {
     let path = cluster.dir().join(format!("data-{}/state-1", node + 1));
     let families = DB::list_cf(&Options::default(), &path).unwrap();
     let db = DB::open_cf(&Options::default(), &path, families).unwrap();
@@ -70,9 +70,9 @@ fn delete_balances(cluster: &Cluster, node: usize) {
     let keys: Vec<Box<[u8]>> = db
         .iterator_cf(rows, IteratorMode::Start)
         .map(|item| item.unwrap().0)
-        .filter(|key| key.first() == Some(&BALANCE))
+        .filter(|key| key.first() == Some(&BUDGET_INDEX))
         .collect();
-    assert!(!keys.is_empty(), "no balance rows were found");
+    assert!(!keys.is_empty(), "no budget rows were found");
     for key in keys {
         db.delete_cf(rows, key).unwrap();
     }

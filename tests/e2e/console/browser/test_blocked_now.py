@@ -27,7 +27,7 @@ def test_each_block_is_listed_with_a_command_that_lifts_it(signed_in: OpenPage) 
     def lift(kind: str, scope: str, title: str) -> dict[str, Any]:
         [block] = cluster.cli("status", user="operator")["blocked"]
         assert (block["kind"], block["scope"]) == (kind, scope)
-        assert f"lift: {block['command']}" in cluster.shell("haltgate status").stdout
+        assert f"lift: {block['command']}" in cluster.shell("haltgate status", "operator").stdout
         assert "acme" not in cluster.shell("haltgate status", stranger).stdout
         page.goto(f"{cluster.url}/console")
         expect(page.get_by_role("region", name="Blocked now")).to_contain_text(title)

@@ -98,8 +98,11 @@ def test_only_events_that_need_attention_are_sent(receiver: Receiver) -> None:
         call = {"session_key": "run", "tool": "pay", "params": {}, "follow_approval": True}
         # Four requests, with the IDs a, a, b and c, must share one approval request.
         (approval,) = {cluster.send(call, id).result(30)["approval"]["id"] for id in "aabc"}
+        until(receiver.event_types)
         cluster.cli("approvals", "approve", approval, user="approver")
         assert cluster.send(call, "d").result(30)["verdict"] == "ALLOW"
+        # Notifications can arrive out of order.
+        until(lambda: "approval.decided" in receiver.event_types())
         cluster.cli("kill", "drill")
         cluster.cli("kill", "engage", "org/acme", "--reason=runaway")
         until(lambda: any(b"runaway" in body for body, _ in receiver.received))
