@@ -330,7 +330,7 @@ def spend() -> Dashboard:
     budgets = f"haltgate_budget_used_ratio{{{selected}}}"
     budget_legend = "{{organization}}: {{budget}}, {{period}}"
     fullest_budgets = f"max by (organization, budget, period) ({budgets})"
-    no_model = "The model `(none)` stands for tool calls and adjustments."
+    no_model = "The model `(none)` stands for tool calls."
     no_dollars, no_tokens = ("$0.00", "blue"), ("0", "blue")
     rows = {
         "Totals": [[
@@ -342,7 +342,7 @@ def spend() -> Dashboard:
             ),
             tile(
                 "Refunds",
-                "The amount that late reports and negative adjustments gave back during the time range.",
+                "The amount that late reports gave back during the time range.",
                 in_range(f"haltgate_refunds_usd_total{{{selected}}}"), unit=USD, decimals=2, missing=no_dollars,
             ),
             tile(

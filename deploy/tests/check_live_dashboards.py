@@ -106,7 +106,17 @@ def check_spend(prometheus: "Prometheus", blue: "Cluster", green: "Cluster", pro
     counted = sum(prometheus.values(f'haltgate_spend_usd_total{{instance="{address}"}}'))
     expect(math.isclose(counted, 2), f"the restarted node counts {counted} USD instead of 2.00 USD")
 
-    blue.run("budget", "adjust", "total", "-0.25", "--org=acme", "--reason", "refund")
+    # An expired hold is charged, and a late report refunds the difference. An adjustment does not count.
+    guard = workdir / "short-holds.toml"
+    guard.write_text("calls.hold_ttl_seconds = 1\n")
+    blue.run("guard", "set", "org/acme/agent/bot-1", str(guard))
+    before = blue.spent()
+    blue.post("/v1/calls", {"session_key": "late", "tool": "pay", "params": {}, "estimate": "1.00"}, key="late")
+    blue.run("guard", "delete", "org/acme/agent/bot-1")
+    wait_until("the hold has expired", TIMEOUT, lambda: blue.spent() > before)
+    compare("after a hold expired", blue)
+    blue.run("budget", "adjust", "total", "-0.10", "--org=acme", "--reason", "refund")
+    blue.post("/v1/calls/outcome", {"session_key": "late", "call": "late", "ok": True, "cost": "0.75"})
     wait_until("the refund is shown", TIMEOUT, lambda: math.isclose(total("Refunds", blue), 0.25, rel_tol=SPEND_TOLERANCE))
 
 

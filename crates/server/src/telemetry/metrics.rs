@@ -111,7 +111,7 @@ families! {
     holds_settled_total: IntCounter "haltgate_holds_settled_total" "Number of holds that agents settled.";
     spend_usd_total: CounterVec "haltgate_spend_usd_total" "Cost in USD that was charged in the cluster." ["organization", "model"];
     refunds_usd_total: CounterVec "haltgate_refunds_usd_total"
-        "Cost in USD that late reports and adjustments refunded in the cluster." ["organization", "model"];
+        "Cost in USD that late reports refunded in the cluster." ["organization", "model"];
     tokens_total: IntCounterVec "haltgate_tokens_total" "Number of tokens that agents reported to the cluster." ["organization", "model", "type"];
     budget_used_ratio: GaugeVec "haltgate_budget_used_ratio"
         "Largest fraction of a balance of the budget that is spent, held or reserved." ["organization", "budget", "period"];
