@@ -36,9 +36,6 @@ tls:
   hosts: []
 
 # Additional configuration for every node, in TOML. See docs/reference/configuration.md.
-#
-# The spend dashboard shows `(all)` in place of organizations and models unless the first line is
-# `listen.tenant_labels = true`. Any pod that can reach the metrics port can then read those names.
 config: |
   [log]
   format = "json"
@@ -65,10 +62,11 @@ storage:
 archive:
   # A location in object storage, such as s3://BUCKET/PREFIX. If it is empty, the volume is used.
   url: ""
-  # A second volume for each node. It cannot be added or removed after the installation.
+  # A second volume for each node. It cannot be added or removed after the installation. The
+  # archive only grows, so use `url` for a busy fleet. See docs/operations/sizing.md.
   volume:
     enabled: true
-    size: 20Gi
+    size: 100Gi
     class: ""
 
 # A CronJob that runs `haltgate cluster backup`. It exists only if `to` or `claim` is set.
@@ -93,12 +91,12 @@ restore:
   stateOnly: false
   reason: restored with the Helm value restore.from
 
-# The resources of each node. The requests fit a small cluster. For production, see
-# docs/operations/sizing.md.
+# The resources of each node. The memory is sized for a fleet. The CPU request is small, so that the
+# chart fits on a laptop. For production, raise it according to docs/operations/sizing.md.
 resources:
   requests:
     cpu: 100m
-    memory: 256Mi
+    memory: 1536Mi
   limits:
     memory: 4Gi
 
@@ -144,16 +142,48 @@ securityContext:
   capabilities:
     drop: [ALL]
 
-# A Deployment of the model proxy. See docs/reference/proxy.md.
+# Additional labels and annotations for the pods of Jobs and of `helm test`. They override podLabels
+# and podAnnotations. The defaults ask Istio and Linkerd for a sidecar that ends with the Job.
+jobs:
+  podLabels: {}
+  podAnnotations:
+    sidecar.istio.io/nativeSidecar: "true"
+    config.alpha.linkerd.io/proxy-enable-native-sidecar: "true"
+
+# A Deployment of the model proxy. See docs/operations/kubernetes.md.
 proxy:
   enabled: false
-  # Set this to null if a HorizontalPodAutoscaler scales the Deployment.
+  # The number of pods, or their minimum with `autoscaling`. Set it to null for your own autoscaler.
   replicas: 2
-  # The proxy's configuration in TOML, and the Secrets with the files that it refers to.
+  # A HorizontalPodAutoscaler. The default metric needs the Kubernetes Metrics Server.
+  autoscaling:
+    enabled: false
+    maxReplicas: 10
+    metrics:
+      - type: Resource
+        resource: { name: cpu, target: { type: AverageValue, averageValue: 500m } }
+  # By default, the pods prefer different hosts and zones.
+  topologySpreadConstraints: []
+  # The proxy serves HTTPS with a certificate from the same source as those of the nodes.
+  tls:
+    enabled: true
+    # Additional DNS names for that certificate.
+    hosts: []
+    # The name of a Secret with tls.crt and tls.key to serve instead, such as one from a CA that your
+    # agents already trust.
+    secret: ""
+  # How long a stopping pod lets open requests finish. Its grace period follows from this value.
+  shutdownTimeoutSeconds: 600
+  # How long requests that were already allowed continue without contact to the cluster. A halt
+  # cannot reach them during that time.
+  streamOutageTimeoutSeconds: 10
+  # How long the proxy forwards new requests of agents in the cluster's shadow mode while the cluster
+  # is unreachable, up to 3600. With 0, it refuses them.
+  shadowOutageTimeoutSeconds: 0
+  # The other settings of docs/reference/proxy.md in TOML, and the Secrets with the files that they
+  # refer to.
   config: ""
   configSecrets: []
-  # The protocol of the probes. Set it to HTTPS if the configuration has a [tls] section.
-  scheme: HTTP
   # The name of an existing ServiceAccount. Upstreams with cloud_credentials use its workload
   # identity. Do not reuse the nodes' account, which may have access to the backups.
   serviceAccountName: ""
@@ -163,9 +193,10 @@ proxy:
   resources:
     requests:
       cpu: 100m
-      memory: 64Mi
+      memory: 256Mi
     limits:
-      memory: 1Gi
+      # Request bodies alone can take 768 MiB, in addition to thousands of open streams.
+      memory: 2Gi
 
 # The Service for the HTTPS port (8443). Use LoadBalancer to expose it outside the cluster.
 https:
@@ -194,11 +225,19 @@ networkPolicy:
   from: []
 
 monitoring:
-  # Creates a ServiceMonitor and a PrometheusRule with the alerts, for the Prometheus Operator.
+  # Creates ServiceMonitors and a PrometheusRule with the alerts, for the Prometheus Operator.
   # The metrics and alerts of this release have the label cluster="NAMESPACE/RELEASE".
   enabled: false
   # The labels by which your Prometheus selects these resources, such as release: prometheus.
   labels: {}
+  # The NetworkPolicy peers that may read the nodes' metrics, which then name organizations, models
+  # and budgets. If this is empty or `networkPolicy` is disabled, any pod may read the metrics, and
+  # they contain no names.
+  from:
+    - namespaceSelector: {}
+      podSelector:
+        matchExpressions:
+          - { key: app.kubernetes.io/name, operator: In, values: [prometheus, prometheus-agent] }
   # The URL at which your team reads docs/runbooks, for the links in the alerts, such as
   # https://git.example.com/haltgate/blob/main/docs/runbooks. If it is empty, the links point to
   # /user/runbooks on Prometheus, which works only if Prometheus serves the runbooks.

@@ -41,7 +41,7 @@ gateway.networking.k8s.io/v1/TLSRoute:
 
 monitoring.coreos.com/v1/ServiceMonitor:
   additionalProperties: false
-  required: [jobLabel, selector, endpoints]
+  required: [selector, endpoints]
   properties:
     jobLabel: *text
     selector:
@@ -54,6 +54,13 @@ monitoring.coreos.com/v1/ServiceMonitor:
         additionalProperties: false
         properties:
           port: *text
+          scheme: { enum: [http, https] }
+          tlsConfig:
+            additionalProperties: false
+            properties:
+              insecureSkipVerify: { type: boolean }
+              serverName: *text
+              ca: { additionalProperties: false, properties: { secret: { required: [name, key] } } }
           relabelings:
             type: array
             items:

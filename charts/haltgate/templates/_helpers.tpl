@@ -52,6 +52,13 @@ annotations:
 {{- end }}
 {{- end -}}
 
+{{- /* The same for a pod that runs to completion. */ -}}
+{{- define "haltgate.jobMetadata" -}}
+{{- $jobs := (first .).Values.jobs -}}
+{{- $metadata := include "haltgate.podMetadata" . | fromYaml -}}
+{{- mergeOverwrite $metadata (dict "labels" ($jobs.podLabels | default dict) "annotations" ($jobs.podAnnotations | default dict)) | toYaml -}}
+{{- end -}}
+
 {{- define "haltgate.domain" -}}
 {{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
@@ -61,15 +68,39 @@ annotations:
 {{ include "haltgate.name" (first .) }}-{{ last . }}.{{ include "haltgate.domain" (first .) }}
 {{- end -}}
 
+{{- /* The DNS names of a Service, separated by spaces. Arguments: (list $ suffix). */ -}}
+{{- define "haltgate.serviceHosts" -}}
+{{- $ := first . -}}
+{{- $name := print (include "haltgate.name" $) (last .) -}}
+{{ $name }} {{ $name }}.{{ $.Release.Namespace }} {{ $name }}.{{ $.Release.Namespace }}.svc {{ $name }}.{{ include "haltgate.domain" $ }}
+{{- end -}}
+
 {{- /* The DNS names in every node's certificate, separated by spaces. */ -}}
 {{- define "haltgate.sharedHosts" -}}
-{{- $name := include "haltgate.name" . -}}
-{{- $namespace := .Release.Namespace -}}
 {{- $hosts := list "localhost" .Values.passthrough.grpc .Values.passthrough.https -}}
-{{- range list $name (print $name "-https") -}}
-{{- $hosts = concat $hosts (list . (print . "." $namespace) (print . "." $namespace ".svc") (print . "." (include "haltgate.domain" $))) -}}
+{{- range list "" "-https" -}}
+{{- $hosts = concat $hosts (include "haltgate.serviceHosts" (list $ .) | splitList " ") -}}
 {{- end -}}
 {{- concat $hosts .Values.tls.hosts | compact | uniq | join " " -}}
+{{- end -}}
+
+{{- /* The DNS names in the proxy's certificate, separated by spaces. */ -}}
+{{- define "haltgate.proxyHosts" -}}
+{{ concat (include "haltgate.serviceHosts" (list . "-proxy") | splitList " ") .Values.proxy.tls.hosts | uniq | join " " }}
+{{- end -}}
+
+{{- define "haltgate.proxyScheme" -}}
+{{ .Values.proxy.tls.enabled | ternary "https" "http" }}
+{{- end -}}
+
+{{- /* The name of the Secret with the certificate that the proxy presents to the nodes. */ -}}
+{{- define "haltgate.proxySecret" -}}
+{{ .Values.tls.secret | default (print (include "haltgate.name" .) "-proxy-tls") }}
+{{- end -}}
+
+{{- /* Expands the templates in an `envFrom` list. Arguments: (list $ sources). */ -}}
+{{- define "haltgate.envFrom" -}}
+{{ tpl (toYaml (last .)) (first .) | fromYamlArray | toJson }}
 {{- end -}}
 
 {{- define "haltgate.releaseArgs" -}}
@@ -82,6 +113,9 @@ annotations:
 - --ttl={{ .Values.tls.days }}d
 {{- range include "haltgate.sharedHosts" . | splitList " " }}
 - --host={{ . }}
+{{- end }}
+{{- range include "haltgate.proxyHosts" . | splitList " " }}
+- --proxy-host={{ . }}
 {{- end }}
 {{- end -}}
 
@@ -160,7 +194,10 @@ resources:
   {{- toYaml .Values.toolResources | nindent 2 }}
 {{- end -}}
 
-{{- /* The node settings that override `config`. HALTGATE_NODE_ID must be defined first. */ -}}
+{{- /*
+The node settings that override `config`. HALTGATE_NODE_ID must be defined first.
+`haltgate kubernetes node` extends the address 0.0.0.0 to IPv6.
+*/ -}}
 {{- define "haltgate.nodeEnv" -}}
 {{- $host := include "haltgate.host" (list . "$(HALTGATE_NODE_ID)") -}}
 - { name: HALTGATE_CONFIG, value: /etc/haltgate/node.toml }
@@ -170,6 +207,9 @@ resources:
 - { name: HALTGATE_TLS_KEY, value: /etc/haltgate-key/node.key }
 - { name: HALTGATE_LISTEN_HTTP, value: "0.0.0.0:9091" }
 - { name: HALTGATE_LISTEN_HTTPS, value: "0.0.0.0:8443" }
+{{- if and (include "haltgate.restrictsMetrics" .) (not (regexMatch `(?m)^[^#\n]*tenant_labels` .Values.config)) }}
+- { name: HALTGATE_LISTEN_TENANT_LABELS, value: "true" }
+{{- end }}
 - { name: HALTGATE_LISTEN_ADVERTISE_GRPC, value: "{{ $host }}:9000" }
 - { name: HALTGATE_LISTEN_ADVERTISE_PEER, value: "{{ $host }}:9001" }
 - { name: HALTGATE_LISTEN_ADVERTISE_HTTP, value: "{{ $host }}:9091" }
@@ -178,9 +218,6 @@ resources:
 {{- end }}
 {{- with .Values.passthrough.https }}
 - { name: HALTGATE_CONSOLE_URL, value: "https://{{ . }}" }
-{{- end }}
-{{- with .Values.extraEnv }}
-{{ toYaml . }}
 {{- end }}
 {{- end -}}
 
@@ -257,3 +294,8 @@ values or the chart change.
 {{- define "haltgate.revision" -}}
 {{ list .Values .Chart.Version .Chart.AppVersion | toJson | sha256sum | trunc 8 }}
 {{- end -}}
+
+{{/* Not empty if only the monitoring system can read the nodes' metrics. */}}
+{{- define "haltgate.restrictsMetrics" -}}
+{{- if and .Values.monitoring.enabled .Values.networkPolicy.enabled .Values.monitoring.from }}true{{ end -}}
+{{- end }}

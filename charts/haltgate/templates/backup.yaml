@@ -12,7 +12,7 @@ spec:
     spec:
       template:
         metadata:
-          {{- include "haltgate.podMetadata" (list . "backup" dict) | nindent 10 }}
+          {{- include "haltgate.jobMetadata" (list . "backup" dict) | nindent 10 }}
         spec:
           {{- include "haltgate.pod" . | nindent 10 }}
           serviceAccountName: {{ include "haltgate.serviceAccount" . }}
@@ -27,7 +27,7 @@ spec:
                 {{- with .Values.extraEnv }}
                 {{- toYaml . | nindent 16 }}
                 {{- end }}
-              envFrom: {{ toJson .Values.extraEnvFrom }}
+              envFrom: {{ include "haltgate.envFrom" (list . .Values.extraEnvFrom) }}
               volumeMounts:
                 {{- include "haltgate.adminMounts" . | nindent 16 }}
                 {{- if .Values.backup.claim }}

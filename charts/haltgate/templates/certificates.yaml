@@ -38,7 +38,8 @@ spec:
   secretName: {{ $name }}-proxy-tls
   duration: {{ mul .Values.tls.days 24 }}h
   uris: [spiffe://haltgate/cluster/proxy/{{ $name }}]
-  usages: [digital signature, client auth]
+  dnsNames: {{ include "haltgate.proxyHosts" . | splitList " " | toJson }}
+  usages: [digital signature, server auth, client auth]
   privateKey: { algorithm: ECDSA, rotationPolicy: Always }
   issuerRef: {{ $issuer }}
 {{- end }}
@@ -56,7 +57,7 @@ spec:
     spec:
       template:
         metadata:
-          {{- include "haltgate.podMetadata" (list . "certificates" dict) | nindent 10 }}
+          {{- include "haltgate.jobMetadata" (list . "certificates" dict) | nindent 10 }}
         spec:
           {{- include "haltgate.pod" . | nindent 10 }}
           serviceAccountName: {{ $name }}-certificates

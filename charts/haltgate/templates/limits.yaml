@@ -34,9 +34,14 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "haltgate.selector" . | nindent 14 }}
-    # The probe and metrics port is unauthenticated. It names no tenant unless
-    # listen.tenant_labels is set.
+    # The probe and metrics port is unauthenticated. A NetworkPolicy never blocks the kubelet's probes.
     - ports: [{ port: http }]
+      {{- if include "haltgate.restrictsMetrics" . }}
+      from:
+        {{- toYaml .Values.monitoring.from | nindent 8 }}
+    - ports: [{ port: http }]
+      from: *release
+      {{- end }}
     - ports: [{ port: grpc }, { port: https }]
       {{- with .Values.networkPolicy.from }}
       from:

@@ -1,3 +1,13 @@
+{{- /* The labels of a scraped pod. Argument: the name of the cluster. */ -}}
+{{- define "haltgate.relabelings" -}}
+- targetLabel: cluster
+  replacement: {{ quote . }}
+# The default instance is the pod's IP address, which changes when the pod is replaced. That
+# would split each pod's counters, and the dashboards would show too little spend.
+- targetLabel: instance
+  sourceLabels: [__meta_kubernetes_pod_name]
+{{- end -}}
+
 {{- if .Values.monitoring.enabled }}
 {{- $name := include "haltgate.name" . }}
 {{- $cluster := printf "%s/%s" .Release.Namespace .Release.Name }}
@@ -17,12 +27,38 @@ spec:
   endpoints:
     - port: http
       relabelings:
-        - targetLabel: cluster
-          replacement: {{ $cluster | quote }}
-        # The default instance is the pod's IP address, which changes when the pod is replaced. That
-        # would split each node's counters, and the dashboards would show too little spend.
-        - targetLabel: instance
-          sourceLabels: [__meta_kubernetes_pod_name]
+        {{- include "haltgate.relabelings" $cluster | nindent 8 }}
+{{- if .Values.proxy.enabled }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: {{ $name }}-proxy
+  namespace: {{ $.Release.Namespace }}
+  labels: {{- $labels }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "haltgate.component" (list . "proxy") | nindent 6 }}
+  endpoints:
+    - port: proxy
+      scheme: {{ include "haltgate.proxyScheme" . }}
+      {{- if .Values.proxy.tls.enabled }}
+      tlsConfig:
+        {{- if .Values.proxy.tls.secret }}
+        # The chart knows neither this certificate's CA nor its names. A scrape sends no credentials.
+        insecureSkipVerify: true
+        {{- else }}
+        serverName: {{ $name }}-proxy.{{ include "haltgate.domain" . }}
+        ca:
+          secret: { name: {{ include "haltgate.proxySecret" . }}, key: ca.crt }
+        {{- end }}
+      {{- end }}
+      relabelings:
+        - targetLabel: job
+          replacement: haltgate-proxies
+        {{- include "haltgate.relabelings" $cluster | nindent 8 }}
+{{- end }}
 {{- /*
 Every release installs its own rules, so each selector is restricted to this release. Otherwise two
 releases would record every series twice and send every alert twice.

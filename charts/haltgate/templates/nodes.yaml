@@ -92,7 +92,10 @@ spec:
                 fieldRef:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
             {{- include "haltgate.nodeEnv" . | nindent 12 }}
-          envFrom: {{ toJson .Values.extraEnvFrom }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          envFrom: {{ include "haltgate.envFrom" (list . .Values.extraEnvFrom) }}
           ports:
             - { name: grpc, containerPort: 9000 }
             - { name: peer, containerPort: 9001 }

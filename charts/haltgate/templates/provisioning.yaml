@@ -21,7 +21,7 @@ spec:
   ttlSecondsAfterFinished: 60
   template:
     metadata:
-      {{- include "haltgate.podMetadata" (list . "provisioning" dict) | nindent 6 }}
+      {{- include "haltgate.jobMetadata" (list . "provisioning" dict) | nindent 6 }}
     spec:
       {{- include "haltgate.pod" . | nindent 6 }}
       automountServiceAccountToken: false

@@ -1,3 +1,4 @@
+{{- /* Without `appProtocol`, a service mesh would expect plain HTTP/2 on a port named grpc. */ -}}
 {{- $name := include "haltgate.name" . -}}
 # The headless Service for the StatefulSet and for metrics. It includes nodes that are not ready.
 apiVersion: v1
@@ -14,7 +15,7 @@ spec:
   selector:
     {{- include "haltgate.nodes" . | nindent 4 }}
   ports:
-    - { name: grpc, port: 9000 }
+    - { name: grpc, port: 9000, appProtocol: tls }
     - { name: peer, port: 9001 }
     - { name: http, port: 9091 }
 ---
@@ -30,7 +31,7 @@ spec:
   selector:
     {{- include "haltgate.nodes" . | nindent 4 }}
   ports:
-    - { name: grpc, port: 9000 }
+    - { name: grpc, port: 9000, appProtocol: tls }
 ---
 # The HTTP API, for agents with an API key or a client certificate.
 apiVersion: v1
@@ -63,7 +64,7 @@ spec:
   selector:
     statefulset.kubernetes.io/pod-name: {{ $name }}-{{ $id }}
   ports:
-    - { name: grpc, port: 9000 }
+    - { name: grpc, port: 9000, appProtocol: tls }
     - { name: peer, port: 9001 }
     - { name: http, port: 9091 }
 {{- end }}

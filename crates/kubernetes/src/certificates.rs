@@ -25,15 +25,32 @@ pub struct Options {
     pub release: Release,
     /// The DNS names and IP addresses to add to every node's certificate.
     pub hosts: Vec<String>,
+    /// The DNS names and IP addresses in the model proxy's certificate.
+    pub proxy_hosts: Vec<String>,
     /// The lifetime of the certificates.
     pub ttl: std::time::Duration,
 }
 
 /// Validates the configuration, and creates the objects that Helm does not manage. With
 /// `is_external`, the CA and the certificates come from another source and are not created.
-pub async fn prepare(options: &Options, config: &Path, is_external: bool) -> Result<(), KubernetesError> {
-    check_config(config).map_err(|error| KubernetesError::ChartConfig(Box::new(error)))?;
+///
+/// `config_secrets` names the Secrets with the files that the configuration refers to. If one
+/// belongs to the same release, Helm creates it only after this Job.
+pub async fn prepare(
+    options: &Options,
+    config: &Path,
+    config_secrets: &[String],
+    is_external: bool,
+) -> Result<(), KubernetesError> {
     let (api, release) = (Api::in_cluster()?, &options.release);
+    let mut has_files = true;
+    for name in config_secrets {
+        if api.get(Kind::Secret, name).await?.is_none() {
+            outln!("the Secret {name} does not exist yet, so the nodes will check its files when they start");
+            has_files = false;
+        }
+    }
+    check_config(config, has_files).map_err(|error| KubernetesError::ChartConfig(Box::new(error)))?;
     if api.secret(&release.ca_secret()).await?.is_none() {
         // A new CA would lock out every client, and the bootstrap marker would be forgotten.
         if api
@@ -58,10 +75,14 @@ pub async fn prepare(options: &Options, config: &Path, is_external: bool) -> Res
 }
 
 /// Checks the configuration as a node would. The real certificates may not exist yet, so temporary
-/// ones take their place.
-fn check_config(path: &Path) -> Result<(), KubernetesError> {
+/// ones take their place. The other files that it refers to are read only with `has_files`.
+fn check_config(path: &Path, has_files: bool) -> Result<(), KubernetesError> {
     let mut config = Config::load(path)?;
     check_chart_settings(&config)?;
+    if !has_files {
+        (config.tls.crl, config.console.oidc) = (None, None);
+        config.channel.clear();
+    }
     let dir = private_temp_dir(&std::env::temp_dir(), "haltgate-")?;
     let authority = CertificateAuthority::create(dir.path())?;
     let identity = format!("node/{}", config.node.id);
@@ -140,7 +161,11 @@ fn issue_all(
         nodes.extend(issue(&format!("node-{node}"), &format!("node/{node}"), &hosts)?);
     }
     let admin = issue("tls", &format!("cluster/admin/{}", release.name), &[])?;
-    let proxy = issue("tls", &format!("cluster/proxy/{}", release.name), &[])?;
+    let proxy = issue(
+        "tls",
+        &format!("cluster/proxy/{}", release.name),
+        &options.proxy_hosts,
+    )?;
     Ok([nodes, admin.into(), proxy.into()])
 }
 
@@ -182,6 +207,7 @@ mod tests {
                 domain: "default.svc".to_owned(),
             },
             hosts: Vec::new(),
+            proxy_hosts: Vec::new(),
             ttl: std::time::Duration::from_secs(60),
         };
         let ca = new_ca().unwrap();

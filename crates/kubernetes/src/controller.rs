@@ -6,7 +6,6 @@
 //! upgrades, rollbacks and GitOps tools, and a `preStop` hook cannot wait indefinitely. It alone
 //! bootstraps a cluster, and never does so if the CA's Secret is missing or records a cluster ID.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
 use haltgate_client::remote::Remote;
@@ -19,6 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::api::{Api, Kind, number, text};
 use crate::error::KubernetesError;
+use crate::node::wildcard_address;
 use crate::plan::{Marker, Observation, Pod, Step};
 use crate::release::{CLUSTER_ID_KEY, NODES_MAX, REMOVING_KEY, RESTORE_KEY, Release};
 
@@ -321,12 +321,7 @@ fn parse_pod(pod: &Value, newest_revision: &str) -> Pod {
 }
 
 async fn open_ready_port() -> Result<(), KubernetesError> {
-    // The first address accepts both protocols. The second is for hosts without IPv6.
-    let addresses: [SocketAddr; 2] = [
-        (Ipv6Addr::UNSPECIFIED, READY_PORT).into(),
-        (Ipv4Addr::UNSPECIFIED, READY_PORT).into(),
-    ];
-    let listener = TcpListener::bind(addresses.as_slice())
+    let listener = TcpListener::bind((wildcard_address(), READY_PORT))
         .await
         .map_err(KubernetesError::ReadyPort)?;
     tokio::spawn(async move {

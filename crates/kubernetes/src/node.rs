@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use haltgate_local_node::files::AtomicFile;
@@ -62,9 +63,24 @@ pub async fn run(options: Options) -> Result<(), KubernetesError> {
         .console
         .url
         .get_or_insert_with(|| FORWARDED_CONSOLE_URL.to_owned());
+    let (listen, wildcard) = (&mut config.listen, wildcard_address());
+    let addresses = [&mut listen.grpc, &mut listen.peer, &mut listen.http];
+    for address in addresses.into_iter().chain(&mut listen.https) {
+        if address.ip().is_unspecified() {
+            address.set_ip(wildcard);
+        }
+    }
     haltgate_server::run(config, || {})
         .await
         .map_err(KubernetesError::Run)
+}
+
+/// Returns `::`, which accepts both IPv4 and IPv6 connections, or `0.0.0.0` on a host without IPv6.
+pub(crate) fn wildcard_address() -> IpAddr {
+    match TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0)) {
+        Ok(_) => Ipv6Addr::UNSPECIFIED.into(),
+        Err(_) => Ipv4Addr::UNSPECIFIED.into(),
+    }
 }
 
 /// Loads the configuration, or the last valid one if it is invalid. Helm rejects an invalid

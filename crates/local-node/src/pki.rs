@@ -39,7 +39,7 @@ pub struct CertificateSpec<'w> {
     pub identity: &'w str,
     /// The agents that a sidecar may act as. A trailing `*` matches any suffix.
     pub agents: &'w [String],
-    /// The DNS names and IP addresses of a node.
+    /// The DNS names and IP addresses of a node or a model proxy.
     pub hosts: &'w [String],
     /// The time until the certificate expires.
     pub lifetime: Duration,
@@ -179,6 +179,7 @@ pub fn sign(
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = match identity {
         Identity::Node(_) => vec![ClientAuth, ServerAuth],
+        Identity::Proxy { .. } if !spec.hosts.is_empty() => vec![ClientAuth, ServerAuth],
         _ => vec![ClientAuth],
     };
     set_validity(&mut params, spec.lifetime);

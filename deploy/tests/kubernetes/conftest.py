@@ -9,11 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from release_helpers import ROOT, Release, repeating, wait_for
+from release_helpers import HOST_ADDRESS, ROOT, Release, repeating, wait_for
 
 STATE = Path(os.environ["KUBE_STATE"])
-# The address at which pods reach the servers that a test starts.
-HOST_ADDRESS = "10.244.0.1"
 SLOW_VOLUME_SECONDS = 50
 
 
@@ -26,7 +24,7 @@ def release(tmp_path, monkeypatch, request):
     resolve, address = socket.getaddrinfo, functools.cache(release.address)
 
     def resolve_service(host, *args, **kwargs):
-        return resolve(address("haltgate-https") if host == release.host else host, *args, **kwargs)
+        return resolve(address(host.partition(".")[0]) if host in (release.host, release.proxy_host) else host, *args, **kwargs)
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve_service)
     failures = request.session.testsfailed

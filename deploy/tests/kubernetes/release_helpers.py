@@ -19,6 +19,8 @@ from support.polling import until
 CHART = ROOT / "charts/haltgate"
 # The number of seconds after which a test stops waiting for a condition.
 TIMEOUT = 300
+# The address at which pods reach the servers that a test starts, in an IPv4 cluster.
+HOST_ADDRESS = "10.244.0.1"
 
 
 def wait_for(description, condition):
@@ -48,6 +50,7 @@ class Release:
         self.directory = directory
         self.namespace = f"test-{uuid.uuid4().hex[:6]}"
         self.host = f"haltgate-https.{self.namespace}.svc.cluster.local"
+        self.proxy_host = f"haltgate-proxy.{self.namespace}.svc.cluster.local"
         self.values = {}
         # The documented commands refer to `haltgate` and `charts/haltgate`, and name no namespace.
         (directory / "haltgate").symlink_to(os.environ["HALTGATE_BIN"])
@@ -122,8 +125,11 @@ class Release:
         wait_for("ready pods", lambda: self.get("statefulset/haltgate")["status"].get("readyReplicas") == count)
         wait_for(f"{count} voters", lambda: [(row["node"], row["voter"], row["reachable"]) for row in self.members()] == expected)
 
-    def pod_uids(self):
-        return [pod["metadata"]["uid"] for pod in self.get("pods -l app.kubernetes.io/component=node")["items"]]
+    def pods(self, component):
+        return self.get(f"pods -l app.kubernetes.io/component={component}")["items"]
+
+    def pod_uids(self, component="node"):
+        return [pod["metadata"]["uid"] for pod in self.pods(component)]
 
     def address(self, service):
         return self.get(f"service/{service}")["spec"]["clusterIP"]

@@ -63,6 +63,7 @@ def test_invalid_values_never_stop_a_node(release):
         ({"config": TYPO}, "cach_mib"),
         ({"provisioning": {"organizations": {"acme": {"budgt": 1}}}}, "budgt"),
         ({"proxy": {"enabled": True, "config": "lisen = 1"}}, "lisen"),
+        ({"configSecrets": ["misspelled"]}, "Secret misspelled does not exist"),
     ]:
         with pytest.raises(AssertionError, match=field):
             release.helm(**values)
@@ -90,6 +91,7 @@ def test_custom_values_with_provisioning_and_the_proxy(release):
         provisioning={"organizations": {"acme": {"budgets": {"total": {"amount": "123"}}}}},
         proxy={
             "enabled": True,
+            "tls": {"enabled": False},
             "config": '[[upstreams]]\nname = "openai"\napi = "openai"\nurl = "http://127.0.0.1:1"\napi_key_env = "KEY"',
             "extraEnv": [{"name": "KEY", "value": "sk-provider"}],
         },
@@ -108,7 +110,8 @@ def test_custom_values_with_provisioning_and_the_proxy(release):
 
 def test_own_certificates(release):
     release.follow("docs/operations/kubernetes.md", "Use your own certificates")
-    release.helm(tls={"secret": "haltgate-tls"})
+    release.helm(tls={"secret": "haltgate-tls"}, proxy={"enabled": True})
+    release.run(f"curl -fsS --cacert pki/ca.crt --connect-to ::{release.address('haltgate-proxy')}: https://{release.proxy_host}:4000/readyz")
     assert "ALLOW" in release.admin(f"call search --cost 0.01 --api-key {release.issue_key()}")
     assert list(release.secret("haltgate-ca")) == ["cluster-id"]
 

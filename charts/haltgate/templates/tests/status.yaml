@@ -4,7 +4,7 @@ kind: Pod
 metadata:
   name: {{ include "haltgate.name" . }}-status
   namespace: {{ .Release.Namespace }}
-  {{- include "haltgate.podMetadata" (list . "test" (dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation")) | nindent 2 }}
+  {{- include "haltgate.jobMetadata" (list . "test" (dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation")) | nindent 2 }}
 spec:
   {{- include "haltgate.pod" . | nindent 2 }}
   automountServiceAccountToken: false

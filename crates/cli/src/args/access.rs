@@ -229,7 +229,7 @@ pub struct PkiIssue {
     /// Agent that a sidecar may act as. A trailing `*` matches any suffix. Can be repeated.
     #[arg(long)]
     pub agent: Vec<String>,
-    /// Host name or IP address at which clients reach the node. Can be repeated.
+    /// Host name or IP address at which clients reach the node or proxy. Can be repeated.
     #[arg(long)]
     pub host: Vec<String>,
     /// Base name of the output files, `NAME.crt` and `NAME.key`.

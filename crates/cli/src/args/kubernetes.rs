@@ -19,11 +19,15 @@ pub enum Kubernetes {
         /// Node configuration to validate.
         #[arg(long, env = "HALTGATE_CONFIG", value_name = "FILE")]
         config: PathBuf,
+        /// Secret with files that the configuration refers to. The files are checked only if all
+        /// of these Secrets exist. Can be repeated.
+        #[arg(long, value_name = "NAME")]
+        config_secret: Vec<String>,
         /// Create no CA and no certificates, because they come from another source.
         #[arg(long)]
         external_certificates: bool,
     },
-    /// Renew the certificates of a release's nodes and admin.
+    /// Renew the certificates of a release's nodes, admin and model proxy.
     #[command(after_help = examples!["haltgate kubernetes renew --name haltgate --host haltgate-https"])]
     Renew(ReleaseCertificates),
     /// Bootstrap a release's cluster and keep it at the requested size.
@@ -56,6 +60,9 @@ pub struct ReleaseCertificates {
     /// DNS name or IP address to add to every node's certificate. Can be repeated.
     #[arg(long)]
     pub host: Vec<String>,
+    /// DNS name or IP address to add to the model proxy's certificate. Can be repeated.
+    #[arg(long, value_name = "HOST")]
+    pub proxy_host: Vec<String>,
     /// Lifetime of the certificates.
     #[arg(long, value_name = "DURATION", default_value = "90d", value_parser = parse_duration)]
     pub ttl: Duration,

@@ -10,8 +10,17 @@ pub async fn run(command: Kubernetes) -> Result<(), CliError> {
         Kubernetes::Prepare {
             certificates,
             config,
+            config_secret,
             external_certificates,
-        } => certificates::prepare(&certificates.into(), &config, external_certificates).await?,
+        } => {
+            certificates::prepare(
+                &certificates.into(),
+                &config,
+                &config_secret,
+                external_certificates,
+            )
+            .await?
+        }
         Kubernetes::Renew(args) => certificates::renew(&args.into()).await?,
         Kubernetes::Controller(args) => {
             let options = controller::Options {
@@ -40,6 +49,7 @@ impl From<ReleaseCertificates> for certificates::Options {
         Self {
             release: args.release.into(),
             hosts: args.host,
+            proxy_hosts: args.proxy_host,
             ttl: args.ttl,
         }
     }

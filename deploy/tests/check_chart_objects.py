@@ -1,0 +1,129 @@
+"""Checks that the chart's objects and the example agent fit together. scripts/test/helm-chart runs this."""
+
+import json
+import socket
+import subprocess
+import sys
+import unittest
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import tomllib
+import yaml
+
+ROOT = Path(__file__).resolve().parents[2]
+POLICY, AGENT = yaml.safe_load_all((ROOT / "deploy/kubernetes/agent.yaml").read_text())
+
+
+def render(proxy=(), **values):
+    """Returns the objects of a release with a proxy, by `KIND/NAME`."""
+    command = ["helm", "template", "haltgate", ROOT / "charts/haltgate", "--namespace", "haltgate", "-f", "-"]
+    text = subprocess.check_output(command, input=json.dumps(values | {"proxy": dict(proxy, enabled=True)}), text=True)
+    return {f"{item['kind']}/{item['metadata']['name']}": item for item in yaml.load_all(text, yaml.CSafeLoader) if item}
+
+
+def pods(objects):
+    """Returns the pods and pod templates by their component."""
+    found = {}
+    for item in objects.values():
+        for field in ("jobTemplate", "template"):
+            item = item.get("spec", {}).get(field, item)
+        if "containers" in item.get("spec", {}):
+            found[item["metadata"]["labels"]["app.kubernetes.io/component"]] = item
+    return found
+
+
+def selected(selector, objects):
+    return [name for name, item in objects.items() if selector["matchLabels"].items() <= item["metadata"]["labels"].items()]
+
+
+def settings(pod):
+    return tomllib.loads(pod["metadata"]["annotations"]["haltgate/config"])
+
+
+class Proxy(unittest.TestCase):
+    def test_timeouts_reach_the_proxy_and_extend_its_grace_period(self):
+        values = {"shutdownTimeoutSeconds": 900, "streamOutageTimeoutSeconds": 30, "shadowOutageTimeoutSeconds": 60, "config": "[traces]"}
+        pod = pods(render(values))["proxy"]
+        self.assertEqual([settings(pod)[f"{name}_timeout"] for name in ("shutdown", "stream_outage", "shadow_outage")], ["900s", "30s", "60s"])
+        self.assertEqual(pod["spec"]["terminationGracePeriodSeconds"], 935)
+
+    def test_proxy_fails_closed_by_default(self):
+        self.assertNotIn("shadow_outage_timeout", settings(pods(render())["proxy"]))
+
+    def test_listener_uses_the_selected_certificate(self):
+        for values, secret in [({}, "haltgate-proxy-tls"), ({"tls": {"secret": "all"}}, "all"), ({"proxy": {"tls": {"secret": "own"}}}, "own")]:
+            pod = pods(render(**values))["proxy"]
+            sources = [source["secret"] for source in pod["spec"]["volumes"][0]["projected"]["sources"] if "secret" in source]
+            files = {item["path"]: source["name"] for source in sources for item in source["items"]}
+            self.assertEqual([files[path] for path in settings(pod)["tls"].values()], [secret, secret])
+
+    def test_autoscaler_owns_the_number_of_replicas(self):
+        objects = render({"replicas": 3, "autoscaling": {"enabled": True}})
+        autoscaler = objects["HorizontalPodAutoscaler/haltgate-proxy"]["spec"]
+        self.assertEqual(autoscaler["minReplicas"], 3)
+        self.assertNotIn("replicas", objects["{kind}/{name}".format(**autoscaler["scaleTargetRef"])]["spec"])
+
+    def test_spreading_and_the_disruption_budget_count_only_proxies(self):
+        objects = render()
+        hosts, zones = pods(objects)["proxy"]["spec"]["topologySpreadConstraints"]
+        for selector in hosts["labelSelector"], zones["labelSelector"], objects["PodDisruptionBudget/haltgate-proxy"]["spec"]["selector"]:
+            self.assertEqual(selected(selector, pods(objects)), ["proxy"])
+
+    def test_prometheus_finds_and_verifies_the_proxy(self):
+        objects = render(monitoring={"enabled": True}, tls={"issuer": "ours"})
+        monitor, certificate = (objects[f"{kind}/haltgate-proxy"]["spec"] for kind in ("ServiceMonitor", "Certificate"))
+        self.assertEqual(selected(monitor["selector"], objects), ["Service/haltgate-proxy"])
+        tls = monitor["endpoints"][0]["tlsConfig"]
+        self.assertIn(tls["serverName"], certificate["dnsNames"])
+        self.assertEqual(tls["ca"]["secret"]["name"], certificate["secretName"])
+
+
+class Jobs(unittest.TestCase):
+    def test_only_pods_that_complete_get_the_metadata_for_jobs(self):
+        shared, jobs = ({"podLabels": {"mesh": value}, "podAnnotations": {"mesh": value}} for value in ("true", "false"))
+        for name, pod in pods(render(**shared, jobs=jobs, backup={"claim": "ours"}, provisioning={"organizations": {}})).items():
+            expected = "false" if pod["spec"].get("restartPolicy") == "Never" else "true"
+            self.assertEqual([pod["metadata"][field]["mesh"] for field in ("labels", "annotations")], [expected] * 2, name)
+
+    def test_first_hook_needs_no_object_of_a_parent_chart(self):
+        def references(value):
+            if isinstance(value, dict):
+                return [value] if value.get("name") == "haltgate-parent" else references(list(value.values()))
+            return [found for item in value for found in references(item)] if isinstance(value, list) else []
+
+        values = {
+            "configSecrets": ["haltgate-parent"],
+            "extraEnv": [{"name": field, "valueFrom": {field: {"name": "haltgate-parent", "key": "a"}}} for field in ("secretKeyRef", "configMapKeyRef")],
+            "extraEnvFrom": [{field: {"name": "{{ .Release.Name }}-parent"}} for field in ("secretRef", "configMapRef")],
+        }
+        rendered = pods(render(values, **values))
+        for component, optional in ("prepare", True), ("node", None), ("proxy", None):
+            self.assertEqual([reference.get("optional") for reference in references(rendered[component])], [optional] * 5, component)
+
+
+class ExampleAgent(unittest.TestCase):
+    spec = AGENT["spec"]["template"]["spec"]
+
+    def test_policy_allows_exactly_the_urls_of_the_agent(self):
+        objects, needed = render(), set()
+        for variable in self.spec["containers"][0]["env"]:
+            if variable["name"].endswith("_URL"):
+                url = urlsplit(variable["value"])
+                service = objects[f"Service/{url.hostname.partition('.')[0]}"]["spec"]
+                self.assertEqual(url.port, service["ports"][0]["port"])
+                needed |= {(name, url.port) for name in selected({"matchLabels": service["selector"]}, pods(objects))}
+        rules = [(peer["podSelector"], port["port"]) for rule in POLICY["spec"]["egress"] for peer in rule["to"] for port in rule["ports"]]
+        self.assertEqual({(name, port) for selector, port in rules for name in selected(selector, pods(objects))}, needed)
+
+    def test_agent_starts_only_if_the_provider_is_unreachable(self):
+        with socket.socket() as provider:
+            provider.bind(("127.0.0.1", 0))
+            command = [sys.executable, *self.spec["initContainers"][0]["command"][1:], *map(str, provider.getsockname())]
+            subprocess.run(command, check=True)
+            provider.listen()
+            self.assertEqual(subprocess.run(command, check=False, capture_output=True).returncode, 1)
+
+
+if __name__ == "__main__":
+    unittest.main()
