@@ -424,12 +424,19 @@ impl Cluster {
 
     /// Returns a client that uses the endpoints of all nodes.
     pub fn client(&self, caller: &str) -> Client {
-        Client::open(&self.endpoints(), &self.credentials(caller)).expect("the client should be created")
+        self.impatient_client(&self.endpoints(), caller)
     }
 
     /// Returns a client that uses the endpoint of one node.
     pub fn client_on(&self, node: usize, caller: &str) -> Client {
-        Client::open(&[self.endpoint(node)], &self.credentials(caller)).expect("the client should be created")
+        self.impatient_client(&[self.endpoint(node)], caller)
+    }
+
+    /// Returns a client that reports failures quickly, because long retries would hide them.
+    fn impatient_client(&self, endpoints: &[String], caller: &str) -> Client {
+        let client =
+            Client::open(endpoints, &self.credentials(caller)).expect("the client should be created");
+        client.deadline(Duration::from_millis(250)).report_rate_limits()
     }
 
     /// Returns a connection pool to one node, for RPCs that [`Client`] has no method for.

@@ -173,8 +173,9 @@ fn install_node_certificate(testbed: &Testbed, node: usize, issuer: &Path) {
 
 /// Returns whether a node and a newly connected client accept each other's certificates.
 pub fn accepts_certificate(testbed: &Testbed, node: usize, credentials: &Credentials) -> bool {
-    let client =
-        Client::open(&[testbed.cluster.endpoint(node)], credentials).expect("the client should be created");
+    let client = Client::open(&[testbed.cluster.endpoint(node)], credentials)
+        .expect("the client should be created")
+        .deadline(std::time::Duration::from_millis(250));
     let response = testbed
         .runtime
         .block_on(client.timeout(RPC_TIMEOUT / 2).session_state("ses_none"));

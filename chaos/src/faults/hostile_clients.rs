@@ -182,8 +182,8 @@ pub fn idle_connections(ctx: &mut Injection<'_>) {
     ctx.sleep(DURATION_MS);
 }
 
-/// Sends 250 calls and cancels each after a different delay, from 0 ms up to the client library's
-/// deadline of 250 ms. It then retries the canceled calls.
+/// Sends 250 calls and cancels each after a different delay, from 0 to 250 ms. It then retries
+/// the canceled calls.
 ///
 /// The checks at the end of the run verify that every response is in the audit log (I1) and that no
 /// call was allowed twice (I3).

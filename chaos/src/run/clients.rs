@@ -27,8 +27,8 @@ use crate::simulated_hosts::{RPC_TIMEOUT, Testbed, WAIT_TIMEOUT};
 pub const COST_NANOS: i64 = 1_000_000;
 /// The initial budget of `acme`, and the amount of each grant.
 pub const FUNDS_NANOS: i64 = 200 * COST_NANOS;
-/// The default deadline of the client library.
-const DEFAULT_DEADLINE: Duration = Duration::from_millis(250);
+/// A deadline that often expires during a fault.
+const SHORT_DEADLINE: Duration = Duration::from_millis(250);
 const ACME: &str = "org/acme";
 /// The scope whose budget limit serves as the register in the linearizability check. No agent
 /// spends from it.
@@ -39,8 +39,8 @@ const REGISTER: &str = "org/register";
 pub struct Clients {
     /// The agents with a deadline of two seconds.
     long_deadline: Load,
-    /// The agents with the client library's default deadline.
-    default_deadline: Load,
+    /// The agents with a short deadline.
+    short_deadline: Load,
     stop: StopFlag,
     halt_task: JoinHandle<Vec<Range<Instant>>>,
     grant_task: JoinHandle<()>,
@@ -52,8 +52,8 @@ pub struct Clients {
 pub struct ClientHistory {
     /// The calls of the agents with a deadline of two seconds.
     pub long_deadline: Vec<CallRecord>,
-    /// The calls of the agents with the client library's default deadline.
-    pub default_deadline: Vec<CallRecord>,
+    /// The calls of the agents with a short deadline.
+    pub short_deadline: Vec<CallRecord>,
     /// The periods during which the halt was certainly active: from the response to each `Engage`
     /// request until the matching `Release` request was sent.
     pub halted: Vec<Range<Instant>>,
@@ -63,7 +63,7 @@ pub struct ClientHistory {
 
 impl ClientHistory {
     pub fn calls(&self) -> impl Iterator<Item = &CallRecord> {
-        self.long_deadline.iter().chain(&self.default_deadline)
+        self.long_deadline.iter().chain(&self.short_deadline)
     }
 }
 
@@ -111,7 +111,7 @@ impl Clients {
         };
         Self {
             long_deadline: Load::start(cluster, config),
-            default_deadline: Load::start_with_deadline(cluster, config, DEFAULT_DEADLINE),
+            short_deadline: Load::start_with_deadline(cluster, config, SHORT_DEADLINE),
             halt_task: tokio::spawn(engage_and_release_halts(admin(1), stop.clone())),
             grant_task: tokio::spawn(grant_budget(admin(2), stop.clone())),
             register_tasks: (0..3).map(register_client).collect(),
@@ -122,13 +122,13 @@ impl Clients {
     pub fn stop(self, testbed: &Testbed) -> ClientHistory {
         self.stop.0.store(true, Ordering::Relaxed);
         testbed.runtime.block_on(async {
-            let (long_deadline, default_deadline) =
-                tokio::join!(self.long_deadline.stop(), self.default_deadline.stop());
+            let (long_deadline, short_deadline) =
+                tokio::join!(self.long_deadline.stop(), self.short_deadline.stop());
             self.grant_task.await.expect("the grant task should not panic");
             let register_tasks = futures::future::try_join_all(self.register_tasks).await;
             ClientHistory {
                 long_deadline,
-                default_deadline,
+                short_deadline,
                 halted: self.halt_task.await.expect("the halt task should not panic"),
                 register: register_tasks
                     .expect("the register tasks should not panic")

@@ -33,7 +33,7 @@ struct Latencies {
     outage: [Duration; 3],
     /// The latency of the calls that were sent in the periods and received a verdict.
     wait: [Duration; 3],
-    /// The time until an agent with the default deadline received a verdict or denied the call
+    /// The time until an agent with a short deadline received a verdict or denied the call
     /// locally.
     decision_time: [Duration; 3],
 }
@@ -54,7 +54,7 @@ impl Latencies {
                 .filter(|gap| gap[1] > span.start && gap[0] < span.end);
             gaps.map(|gap| gap[1] - gap[0]).max().unwrap_or_default()
         };
-        let default_deadline = history.default_deadline.iter().flat_map(|call| {
+        let short_deadline = history.short_deadline.iter().flat_map(|call| {
             let answered = call
                 .responses
                 .iter()
@@ -66,7 +66,7 @@ impl Latencies {
         Self {
             outage: percentiles(spans.iter().map(outage)),
             wait: percentiles(responses().filter_map(duration_if_in_spans)),
-            decision_time: percentiles(default_deadline.filter_map(duration_if_in_spans)),
+            decision_time: percentiles(short_deadline.filter_map(duration_if_in_spans)),
         }
     }
 }

@@ -129,7 +129,7 @@ async fn engage_bypasses_unresponsive_node() {
 }
 
 /// A suspended node may resume and send an ALLOW that it decided before the halt. A client with the
-/// default deadline must have timed out by then, and must not accept it.
+/// default timeouts must not accept it.
 #[tokio::test(flavor = "multi_thread")]
 async fn resumed_node_delivers_no_stale_allow() {
     const ROUNDS: u64 = 12;
@@ -155,7 +155,7 @@ async fn resumed_node_delivers_no_stale_allow() {
     for round in 0..ROUNDS {
         let stop = Arc::new(AtomicBool::new(false));
         let spawn_agent = |session: &String| {
-            let client = cluster.client_on(suspended, "agent");
+            let client = Client::open(&[cluster.endpoint(suspended)], &cluster.credentials("agent")).unwrap();
             tokio::spawn(call_until_stopped(
                 client,
                 session.clone(),

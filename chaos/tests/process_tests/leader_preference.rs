@@ -42,7 +42,6 @@ async fn client_finds_the_leader_under_an_address_that_it_does_not_advertise() {
     ];
     let clients = clients.map(|client| client.timeout(TIMEOUT));
     for client in &clients {
-        call_until_served_by(&cluster, nodes[0], client, &session).await;
         call_until_served_by(&cluster, leader, client, &session).await;
     }
     cluster.kill(leader);
@@ -63,6 +62,8 @@ async fn client_stays_on_a_follower_if_the_other_endpoint_does_not_respond() {
         silent.local_addr().unwrap().to_string(),
     ];
     let client = Client::open(&endpoints, &cluster.credentials("agent")).unwrap();
+    // The client may start at the silent endpoint, which the default timeouts leave quickly.
+    client.session_state(&session).await.unwrap();
     let client = client.timeout(TIMEOUT).multiplexed();
     let calls = async {
         for _ in 0..100 {

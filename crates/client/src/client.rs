@@ -9,22 +9,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_decision::NanoUsd;
-use haltgate_session::{Registration, attempt_token, request_id};
+use haltgate_session::{Registration, attempt_token, call_id, request_id};
+use haltgate_wire::agent::VERDICT_AGE_MAX;
 use haltgate_wire::proto::shackle::v1 as sp;
 use haltgate_wire::rpc::{Rpc, ServerStreaming, Unary};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Response, Status, Streaming};
 
 use crate::connection_pool::Pool;
+use crate::retry::RetryPolicy;
+use crate::session_watch::SessionWatch;
 use crate::tls::{Credentials, OpenError};
 use crate::transport::Transport;
 
-/// The default time that a tool call waits for its verdict before it is denied locally. It is
-/// deliberately shorter than two leader elections, so that the agent learns of an outage quickly
-/// and can retry.
-const VERDICT_TIMEOUT: Duration = Duration::from_millis(250);
+/// The default time that a tool call waits for its verdict before it is denied locally. It covers a
+/// leader election and the time in which a fleet reconnects. Other RPCs have the same default.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The default time for one attempt to get a verdict. It limits the delay that a frozen node causes,
+/// and covers a new TLS connection between continents.
+const VERDICT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The default time for one attempt of any other RPC.
+const RPC_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The timeout of all other RPCs, as a multiple of the verdict timeout.
+/// The timeout of all other RPCs, as a multiple of a verdict timeout that the application sets.
 const RPC_TIMEOUT_FACTOR: u32 = 10;
 
 /// An agent's connection to a cluster. Clones are cheap and share the connections.
@@ -42,6 +49,10 @@ pub struct Client {
     pub(crate) rpc_timeout: Duration,
     /// Whether verdict requests and reports share streams.
     is_multiplexed: bool,
+    has_default_timeouts: bool,
+    retries_rate_limits: bool,
+    /// The sessions of this client's credential.
+    pub(crate) watch: Arc<SessionWatch>,
 }
 
 /// The cluster's response to the report of a call's outcome.
@@ -85,11 +96,15 @@ impl Client {
     }
 
     fn new(pool: Pool) -> Self {
+        pool.prefer_random_node();
         Self {
             pool: Arc::new(pool),
             authorization: None,
             deadline: VERDICT_TIMEOUT,
-            rpc_timeout: VERDICT_TIMEOUT * RPC_TIMEOUT_FACTOR,
+            rpc_timeout: VERDICT_TIMEOUT,
+            has_default_timeouts: true,
+            retries_rate_limits: true,
+            watch: Arc::default(),
             is_multiplexed: false,
         }
     }
@@ -105,6 +120,7 @@ impl Client {
         value.set_sensitive(true);
         Self {
             authorization: Some(value),
+            watch: Arc::default(),
             ..self.clone()
         }
     }
@@ -127,13 +143,27 @@ impl Client {
         self.pool.is_reachable(self.rpc_timeout).await
     }
 
-    /// Sets the timeout for obtaining a verdict or redeeming a ticket, including retries. The
-    /// default is 250 ms. All other RPCs get ten times this timeout.
+    /// Asks every node whether it has a quorum, and yields the results as they arrive. Only an LLM
+    /// proxy may do this.
+    pub fn probe_nodes(
+        &self,
+        timeout: Duration,
+    ) -> futures::stream::BoxStream<'static, Result<sp::ProbeNodeResponse, Status>> {
+        Box::pin(self.pool.call_each(&sp::ProbeNodeRequest {}, timeout))
+    }
+
+    /// Sets the timeout for obtaining a verdict or redeeming a ticket, including retries. All other
+    /// RPCs get ten times this timeout.
+    ///
+    /// By default, a verdict has 10 seconds, and is requested again if an attempt takes more than
+    /// 500 ms. Once a timeout is set, an attempt can use half of the remaining time, or all of it if
+    /// there is only one endpoint. A long timeout therefore accepts an older ALLOW.
     #[must_use]
     pub fn deadline(self, deadline: Duration) -> Self {
         Self {
             deadline,
             rpc_timeout: deadline.saturating_mul(RPC_TIMEOUT_FACTOR),
+            has_default_timeouts: false,
             ..self
         }
     }
@@ -144,7 +174,34 @@ impl Client {
         Self {
             deadline: timeout,
             rpc_timeout: timeout,
+            has_default_timeouts: false,
             ..self
+        }
+    }
+
+    /// Returns `RATE_LIMITED` at once instead of waiting and retrying. This suits a relay whose own
+    /// clients retry.
+    #[must_use]
+    pub fn report_rate_limits(self) -> Self {
+        Self {
+            retries_rate_limits: false,
+            ..self
+        }
+    }
+
+    fn retry_policy(&self, rpc: Rpc, timeout: Duration) -> RetryPolicy {
+        let (attempt_max, age_max) = match rpc {
+            Rpc::PreExec | Rpc::Redeem if self.has_default_timeouts => {
+                (VERDICT_ATTEMPT_TIMEOUT, VERDICT_AGE_MAX)
+            }
+            _ if self.has_default_timeouts => (RPC_ATTEMPT_TIMEOUT, timeout),
+            _ => (timeout, timeout),
+        };
+        RetryPolicy {
+            timeout,
+            attempt_max,
+            age_max,
+            retries_rate_limits: self.retries_rate_limits,
         }
     }
 
@@ -185,12 +242,18 @@ impl Client {
     /// Fails if no verdict was received. The tool must not run in that case.
     pub async fn pre_exec(&self, mut request: sp::PreExecRequest) -> Result<sp::PreExecResponse, Status> {
         if request.request_id.is_empty() {
-            request.request_id = request_id();
+            request.request_id = call_id();
         }
         if request.attempt.is_empty() {
             request.attempt = attempt_token();
         }
         self.call(&request, self.deadline).await
+    }
+
+    /// Counts a call for which a gateway could not even request a verdict, so that the cluster's
+    /// availability metric includes it. Failed requests for a verdict or a session count already.
+    pub fn record_unanswered_call(&self) {
+        self.pool.unanswered.add_one();
     }
 
     /// Reports the outcome and cost of a call. The call is charged only once, even if the report is
@@ -210,9 +273,10 @@ impl Client {
     /// Sends a request with retries, and returns the response with its metadata.
     async fn send<M: Unary>(&self, message: &M, timeout: Duration) -> Result<Response<M::Reply>, Status> {
         let authorization = self.authorization.as_ref();
+        let policy = self.retry_policy(M::RPC, timeout);
         match self.is_multiplexed && matches!(M::RPC, Rpc::PreExec | Rpc::PostExec) {
-            true => self.pool.call_multiplexed(authorization, message, timeout).await,
-            false => self.pool.call_as(authorization, message, timeout).await,
+            true => self.pool.call_multiplexed(authorization, message, policy).await,
+            false => self.pool.call_as(authorization, message, policy).await,
         }
     }
 
@@ -274,7 +338,11 @@ impl Client {
     pub async fn subscribe<M: ServerStreaming>(&self, message: &M) -> Result<Streaming<M::Reply>, Status> {
         let authorization = self.authorization.as_ref();
         self.pool
-            .subscribe_as(authorization, message, self.rpc_timeout)
+            .subscribe_as(
+                authorization,
+                message,
+                self.retry_policy(M::RPC, self.rpc_timeout),
+            )
             .await
     }
 }

@@ -34,14 +34,18 @@ use tower::service_fn;
 
 use crate::leader_search::{SearchSchedule, find_leader};
 use crate::multiplex::Streams;
+use crate::retry::{RetryPolicy, jitter, random};
 use crate::status::error_detail;
 use crate::tls::{Credentials, FileVersions, HANDSHAKE_DROPPED, OpenError};
 use crate::transport::{Stream, Transport};
+use crate::unanswered::UnansweredCalls;
 
 /// The delay before the first retry. It doubles with each retry, so that retries do not add to an
 /// overload.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(5);
-const BACKOFF_MAX: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// The longest delay of a stop command, which also ignores the delays that nodes ask for.
+const STOP_BACKOFF_MAX: Duration = Duration::from_millis(100);
 /// The retry delay for a stop command whose TLS handshake was dropped. It is short because hundreds
 /// of attempts may be needed: if a node is flooded with connections from the client's address, it
 /// may accept only one handshake in twenty.
@@ -80,6 +84,7 @@ pub struct Pool {
     /// handshakes, with which a fleet of agents would overload a node further.
     has_stop_command: Arc<AtomicBool>,
     connections: Mutex<Connections>,
+    pub(crate) unanswered: Arc<UnansweredCalls>,
 }
 
 /// The connections that were created for one version of the certificate files.
@@ -104,6 +109,7 @@ struct Connection {
 /// One attempt to send a request to one node.
 struct Attempt {
     connection: Connection,
+    unanswered: Arc<UnansweredCalls>,
     authorization: Option<AsciiMetadataValue>,
     timeout: Duration,
 }
@@ -133,13 +139,19 @@ impl Attempt {
             haltgate_wire::admin::signed_command::attach(request.metadata_mut(), *at, signature);
         }
         let codec = ProstCodec::<M, M::Reply>::default();
-        grpc.unary(request, path(M::RPC), codec).await
+        let mut count = self.unanswered.attach(request.metadata_mut());
+        let result = grpc.unary(request, path(M::RPC), codec).await;
+        count.finish(&result);
+        result
     }
 
     /// Sends the message on a stream if possible, and otherwise as a unary RPC.
     async fn multiplexed<M: Unary>(self, message: &M) -> Result<Response<M::Reply>, Status> {
         let Connection { channel, streams } = &self.connection;
-        if let Some(result) = streams.call(&self.authorization, message, self.timeout).await {
+        // Only a unary RPC has headers, in which unanswered calls are reported.
+        if self.unanswered.is_empty()
+            && let Some(result) = streams.call(&self.authorization, message, self.timeout).await
+        {
             return result;
         }
         let response = Box::pin(self.unary(message, None)).await?;
@@ -231,6 +243,7 @@ impl Pool {
             transport,
             preferred: Arc::default(),
             leader_search: Mutex::default(),
+            unanswered: Arc::default(),
         })
     }
 
@@ -247,6 +260,7 @@ impl Pool {
             transport: Arc::clone(&self.transport),
             preferred: Arc::new(AtomicUsize::new(self.preferred.load(Ordering::Relaxed))),
             leader_search: Mutex::default(),
+            unanswered: Arc::default(),
         })
     }
 
@@ -255,6 +269,39 @@ impl Pool {
     pub(crate) async fn is_reachable(&self, timeout: Duration) -> bool {
         let result = self.call(&IdentitiesGetAuthoritiesRequest {}, timeout).await;
         result.map_or_else(|status| error_detail(&status).is_some(), |_| true)
+    }
+
+    /// Sends a request once to every node, and yields the results as they arrive.
+    pub(crate) fn call_each<M: Unary>(
+        &self,
+        message: &M,
+        timeout: Duration,
+    ) -> impl futures::Stream<Item = Result<M::Reply, Status>> + Unpin + use<M> {
+        FuturesUnordered::from_iter((0..self.endpoints.len()).map(|node| {
+            let (mut grpc, request) = (
+                Grpc::new(self.connection(node).1.channel),
+                Request::new(message.clone()),
+            );
+            let send = async move {
+                grpc.ready()
+                    .await
+                    .map_err(|error| Status::unknown(causes(&error)))?;
+                grpc.unary(request, path(M::RPC), ProstCodec::<M, M::Reply>::default())
+                    .await
+            };
+            async move {
+                let result = tokio::time::timeout(timeout, send).await;
+                result
+                    .map_err(|_| Status::unavailable("request timed out"))?
+                    .map(Response::into_inner)
+            }
+        }))
+    }
+
+    /// Starts at a random node, so that a fleet's connections are spread over the cluster.
+    pub(crate) fn prefer_random_node(&self) {
+        let node = usize::from(random()) % self.endpoints.len().max(1);
+        self.preferred.store(node, Ordering::Relaxed);
     }
 
     /// Returns the channel to the currently preferred node.
@@ -329,7 +376,9 @@ impl Pool {
             None => None,
         };
         let remaining = timeout.saturating_sub(started.elapsed());
-        let response = self.send(None, message, signed.as_ref(), remaining).await;
+        let response = self
+            .send(None, message, signed.as_ref(), RetryPolicy::within(remaining))
+            .await;
         response.map(Response::into_inner)
     }
 
@@ -338,10 +387,12 @@ impl Pool {
         &self,
         authorization: Authorization<'_>,
         message: &M,
-        timeout: Duration,
+        policy: RetryPolicy,
     ) -> Result<Response<M::Reply>, Status> {
-        let response = self.send(authorization, message, None, timeout).await;
-        response.inspect(|response| self.follow_leader_hint(response))
+        let response = self.send(authorization, message, None, policy).await;
+        response
+            .inspect(|response| self.follow_leader_hint(response))
+            .inspect_err(|status| self.unanswered.record_failure(M::RPC, status))
     }
 
     /// Works like [`Pool::call_as`], but sends a PreExec or PostExec over a stream if possible.
@@ -349,11 +400,13 @@ impl Pool {
         &self,
         authorization: Authorization<'_>,
         message: &M,
-        timeout: Duration,
+        policy: RetryPolicy,
     ) -> Result<Response<M::Reply>, Status> {
         let invoke = |attempt: Attempt| attempt.multiplexed(message);
-        let response = self.retry(None, authorization, timeout, invoke).await;
-        response.inspect(|response| self.follow_leader_hint(response))
+        let response = self.retry(None, authorization, policy, invoke).await;
+        response
+            .inspect(|response| self.follow_leader_hint(response))
+            .inspect_err(|status| self.unanswered.record_failure(M::RPC, status))
     }
 
     /// Starts a background search for the leader if a follower sent `response` and a search is due.
@@ -394,7 +447,7 @@ impl Pool {
         // The signed statement includes the cluster ID, so that it is not valid on another cluster.
         let request = IdentitiesGetAuthoritiesRequest {};
         let cluster = self
-            .send(None, &request, None, timeout)
+            .send(None, &request, None, RetryPolicy::within(timeout))
             .await?
             .into_inner()
             .cluster_id;
@@ -416,12 +469,12 @@ impl Pool {
         authorization: Authorization<'_>,
         message: &M,
         signed: Option<&CommandSignature>,
-        timeout: Duration,
+        policy: RetryPolicy,
     ) -> Result<Response<M::Reply>, Status> {
         let invoke = |attempt: Attempt| async move { attempt.unary(message, signed).await };
         // Only stop commands are hedged across all nodes.
         if !M::RPC.is_stop() {
-            return self.retry(None, authorization, timeout, invoke).await;
+            return self.retry(None, authorization, policy, invoke).await;
         }
         self.has_stop_command.store(true, Ordering::Relaxed);
         let (started, first) = (Instant::now(), self.preferred.load(Ordering::Relaxed));
@@ -429,8 +482,8 @@ impl Pool {
             .zip(0..)
             .map(async |(offset, position)| {
                 let delay = HEDGE_DELAY * position;
-                tokio::time::sleep(delay.min(timeout)).await;
-                let remaining = timeout.saturating_sub(delay);
+                tokio::time::sleep(delay.min(policy.timeout)).await;
+                let remaining = RetryPolicy::within(policy.timeout.saturating_sub(delay));
                 let node = first.wrapping_add(offset) % self.endpoints.len().max(1);
                 self.retry(Some(node), authorization, remaining, invoke).await
             })
@@ -466,21 +519,22 @@ impl Pool {
         message: &M,
         timeout: Duration,
     ) -> Result<Streaming<M::Reply>, Status> {
-        self.subscribe_as(None, message, timeout).await
+        self.subscribe_as(None, message, RetryPolicy::within(timeout))
+            .await
     }
 
     pub(crate) async fn subscribe_as<M: ServerStreaming>(
         &self,
         authorization: Authorization<'_>,
         message: &M,
-        timeout: Duration,
+        policy: RetryPolicy,
     ) -> Result<Streaming<M::Reply>, Status> {
         let invoke = |attempt: Attempt| async move {
             let (mut grpc, request) = attempt.prepare(message).await?;
             let codec = ProstCodec::<M, M::Reply>::default();
             grpc.server_streaming(request, path(M::RPC), codec).await
         };
-        let response = self.retry(None, authorization, timeout, invoke).await;
+        let response = self.retry(None, authorization, policy, invoke).await;
         response.map(Response::into_inner)
     }
 
@@ -495,7 +549,7 @@ impl Pool {
         &self,
         assigned: Option<usize>,
         authorization: Authorization<'_>,
-        timeout: Duration,
+        policy: RetryPolicy,
         invoke: F,
     ) -> Result<Response<T>, Status>
     where
@@ -508,7 +562,13 @@ impl Pool {
                 "a client with a certificate cannot use an API key; create it with `Client::connect`",
             ));
         }
-        let deadline = Instant::now() + timeout;
+        let deadline = Instant::now() + policy.timeout;
+        // A request with a short timeout needs short pauses to get enough attempts.
+        let backoff_max = match assigned {
+            Some(_) => STOP_BACKOFF_MAX,
+            None => (policy.timeout / 10).clamp(STOP_BACKOFF_MAX, BACKOFF_MAX),
+        };
+        let (mut failures, mut was_stale) = (0, false);
         // `first` is the node for the first attempt only. `pinned` is the node for all further
         // attempts, and is set once the assigned node has dropped a handshake.
         let (mut first, mut pinned, mut backoff) = (assigned, None, BACKOFF_INITIAL);
@@ -526,12 +586,25 @@ impl Pool {
             } else {
                 remaining
             };
+            let attempt_timeout = attempt_timeout.min(policy.attempt_max);
+            let started = Instant::now();
             let in_flight = invoke(Attempt {
                 connection,
+                unanswered: Arc::clone(&self.unanswered),
                 authorization: authorization.cloned(),
                 timeout: attempt_timeout,
             });
             let status = match tokio::time::timeout(attempt_timeout, in_flight).await {
+                Ok(Ok(_)) if started.elapsed() > policy.age_max => {
+                    // The handshake may have taken the time, so the node gets a second attempt.
+                    was_stale = !was_stale;
+                    if was_stale && Instant::now() < deadline {
+                        continue;
+                    }
+                    Status::unavailable(
+                        "the response arrived too late to be used; set a longer timeout for a distant cluster",
+                    )
+                }
                 Ok(Ok(response)) => {
                     // Later requests should go to the node that responded.
                     if chosen.is_some() {
@@ -543,11 +616,20 @@ impl Pool {
                 Ok(Err(status)) if status.code() == Code::Unauthenticated && self.try_reconnect(opened) => {
                     continue;
                 }
+                Ok(Err(status)) if policy.retries_rate_limits && is_rate_limit(&status) => status,
                 Ok(Err(status)) if is_permanent(&status) => return Err(status),
                 Ok(Err(status)) => status,
                 Err(_elapsed) => Status::unavailable("request timed out"),
             };
-            self.fail_over(node, &status);
+            failures += 1;
+            let is_rate_limited = is_rate_limit(&status);
+            if !is_rate_limited {
+                self.fail_over(node, &status);
+            }
+            // A node's outage says nothing about the others, so each is tried before the client waits.
+            let must_wait = assigned.is_none() && (is_rate_limited || failures >= self.endpoints.len());
+            let detail = error_detail(&status).filter(|_| must_wait);
+            let retry_after = Duration::from_millis(detail.map_or(0, |error| error.retry_after_ms));
             if assigned == Some(node) && is_handshake_dropped(&status) {
                 (pinned, backoff) = (assigned, HANDSHAKE_RETRY_INTERVAL);
             }
@@ -562,11 +644,13 @@ impl Pool {
                     Status::new(status.code(), format!("{endpoint}: {}", describe(&status)))
                 }
             };
-            if Instant::now() + backoff >= deadline {
+            backoff = backoff.max(retry_after).min(backoff_max);
+            let pause = retry_after.saturating_add(backoff / 2 + jitter(backoff / 2));
+            if pause >= deadline.saturating_duration_since(Instant::now()) {
                 return Err(node_error.unwrap_or(status));
             }
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            tokio::time::sleep(pause).await;
+            backoff *= 2;
         }
     }
 
@@ -598,6 +682,12 @@ fn is_permanent(status: &Status) -> bool {
         Code::Unknown | Code::Internal => error_detail(status).is_some(),
         _ => true,
     }
+}
+
+/// Returns whether a node rejected the request only until a time that it has stated.
+fn is_rate_limit(status: &Status) -> bool {
+    let code = haltgate_wire::Code::RateLimited.as_str();
+    error_detail(status).is_some_and(|error| error.code == code && error.retry_after_ms > 0)
 }
 
 /// Returns whether the node closed the connection during the TLS handshake, which it does when it

@@ -19,9 +19,10 @@ use tonic_prost::ProstCodec;
 
 use crate::status::error_detail;
 
-/// The number of responses from followers after which a search starts. A short-lived client sends
-/// fewer requests, so it opens no additional connections.
+/// A search starts after this many responses from followers within `HINT_WINDOW`. Clients that send
+/// fewer requests stay where they are, so a fleet's connections do not all move to the leader.
 const HINTS_MIN: u32 = 16;
+const HINT_WINDOW: Duration = Duration::from_secs(10);
 /// The minimum time between searches, which limits how often a client can switch nodes.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout of a probe, including the TLS handshake.
@@ -34,12 +35,16 @@ const PROBE_ROUTE: &str = "/grpc.health.v1.Health/Check";
 #[derive(Debug, Default)]
 pub(crate) struct SearchSchedule {
     hints: u32,
+    window_start: Option<Instant>,
     last_search: Option<Instant>,
 }
 
 impl SearchSchedule {
     /// Counts a response from a follower, and returns whether a search should start now.
     pub fn record_hint(&mut self) -> bool {
+        if self.window_start.is_none_or(|at| at.elapsed() >= HINT_WINDOW) {
+            (self.hints, self.window_start) = (0, Some(Instant::now()));
+        }
         self.hints = self.hints.saturating_add(1);
         let is_recent = self.last_search.is_some_and(|at| at.elapsed() < SEARCH_INTERVAL);
         if self.hints < HINTS_MIN || is_recent {
@@ -82,5 +87,22 @@ async fn is_leader(channel: Channel) -> bool {
         Ok(response) => !response.metadata().contains_key(NOT_LEADER_HEADER),
         // An error without a detail comes from the connection or a load balancer.
         Err(status) => error_detail(&status).is_some() && !status.metadata().contains_key(NOT_LEADER_HEADER),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::SearchSchedule;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_busy_client_searches_for_the_leader() {
+        let mut schedule = SearchSchedule::default();
+        for _ in 0..100 {
+            assert!(!schedule.record_hint());
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        assert!((0..16).any(|_| schedule.record_hint()));
     }
 }

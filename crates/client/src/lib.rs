@@ -73,10 +73,13 @@ mod connection_pool;
 mod leader_search;
 mod multiplex;
 pub mod remote;
+mod retry;
 mod session_backend;
+mod session_watch;
 mod status;
 mod tls;
 mod transport;
+mod unanswered;
 mod watch_streams;
 
 pub use client::{Client, Settlement};
@@ -84,8 +87,8 @@ pub use connection_pool::Pool;
 pub use haltgate_decision::NanoUsd;
 pub use haltgate_session::{
     ALREADY_ALLOWED, AllowedCall, Attempt, Call, Denial, GuardedSession, OutcomeReport, Registration,
-    RunError, Step, ToolOutput, UNAVAILABLE, Wait, attempt_token, needs_registration, nonce, relay_token,
-    request_id,
+    RunError, Step, ToolOutput, UNAVAILABLE, Wait, attempt_token, call_id, needs_registration, nonce,
+    relay_token, request_id,
 };
 pub use haltgate_wire::RpcError;
 pub use haltgate_wire::agent::ticket::{Ticket, origin as ticket_origin};

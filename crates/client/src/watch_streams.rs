@@ -4,16 +4,17 @@
 
 use std::time::Duration;
 
-use futures::{Stream, StreamExt as _};
-use haltgate_session::Stop;
 use haltgate_wire::proto::shackle::v1 as sp;
-use tokio::sync::watch;
 use tonic::{Code, Status, Streaming};
 
 use crate::client::Client;
+use crate::retry::jitter;
 
-/// The delay before reopening a stream that has ended or failed.
-const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
+/// The delay before reopening a stream is random, and at most this long. Opening has its own backoff.
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(1);
+/// How long dropped sessions stay in the event stream. An empty stream stays open as long, so that
+/// consecutive sessions can share it.
+const LINGER: Duration = Duration::from_secs(5);
 
 impl Client {
     /// Subscribes to control events, such as halts, for the given sessions. The stream delivers the
@@ -41,7 +42,7 @@ impl Client {
                 match self.read_approval_stream(&request).await {
                     Ok(Some(decided)) => return Ok(decided),
                     Err(status) if !is_transient(&status) => return Err(status),
-                    Ok(None) | Err(_) => tokio::time::sleep(RECONNECT_INTERVAL).await,
+                    Ok(None) | Err(_) => tokio::time::sleep(jitter(RECONNECT_DELAY_MAX)).await,
                 }
             }
         };
@@ -78,81 +79,67 @@ fn is_transient(status: &Status) -> bool {
     )
 }
 
-/// Publishes to `stop` why the session's running tools must stop, or `None` while they may
-/// continue. It never returns.
-pub(crate) async fn run_watch_loop(client: &Client, session: String, stop: &watch::Sender<Option<Stop>>) {
-    let request = sp::WatchControlRequest {
-        session_ids: vec![session],
+/// Keeps one event stream open for as long as the client has sessions.
+pub(crate) async fn run_watch_loop(client: Client) {
+    loop {
+        let Some(session_ids) = client.watch.sessions.lock().start_stream() else {
+            return;
+        };
+        // A new stream starts with the current state, so it repairs every failure.
+        let has_failed = follow_stream(&client, session_ids).await.is_err();
+        client.watch.sessions.lock().is_connected = false;
+        if has_failed {
+            tokio::time::sleep(jitter(RECONNECT_DELAY_MAX)).await;
+        }
+    }
+}
+
+/// Applies the events of one stream until it fails or has no sessions.
+async fn follow_stream(client: &Client, session_ids: Vec<String>) -> Result<(), Status> {
+    let request = sp::WatchControlRequest { session_ids };
+    let mut events = client.watch_control(request).await?;
+    let stream_id = loop {
+        let event = apply_next(client, &mut events).await?;
+        if event.kind() == sp::ControlKind::Ready {
+            break event.stream_id;
+        }
+    };
+    let mut updates = Box::pin(send_updates(client, stream_id));
+    loop {
+        tokio::select! {
+            event = apply_next(client, &mut events) => drop(event?),
+            result = &mut updates => return result,
+        }
+    }
+}
+
+async fn apply_next(
+    client: &Client,
+    events: &mut Streaming<sp::WatchControlResponse>,
+) -> Result<sp::WatchControlResponse, Status> {
+    let event = events.message().await?;
+    let event = event.ok_or_else(|| Status::unavailable("the event stream ended"))?;
+    client.watch.sessions.lock().apply(&event);
+    Ok(event)
+}
+
+/// Tells the stream about new and dropped sessions, until it has none.
+async fn send_updates(client: &Client, stream_id: String) -> Result<(), Status> {
+    let mut request = sp::UpdateWatchRequest {
+        stream_id,
+        ..sp::UpdateWatchRequest::default()
     };
     loop {
-        if let Ok(stream) = client.watch_control(request.clone()).await {
-            publish_stops(stream, stop).await;
+        let update = client.watch.sessions.lock().take_update();
+        if let Some(update) = update {
+            (request.add, request.remove) = update;
+            request.sequence += 1;
+            client.call(&request, client.rpc_timeout).await?;
+            continue;
         }
-        tokio::time::sleep(RECONNECT_INTERVAL).await;
-    }
-}
-
-/// Applies the events of one stream until it ends. A stop stays in effect while the client is
-/// disconnected.
-async fn publish_stops(
-    mut events: impl Stream<Item = Result<sp::WatchControlResponse, Status>> + Unpin,
-    stop: &watch::Sender<Option<Stop>>,
-) {
-    let (mut has_reported_stop, mut is_aborted) = (false, false);
-    while let Some(Ok(event)) = events.next().await {
-        match event.kind() {
-            sp::ControlKind::Halt | sp::ControlKind::Abort => {
-                has_reported_stop = true;
-                is_aborted |= event.kind() == sp::ControlKind::Abort;
-                stop.send_replace(Some(Stop {
-                    reason: event.reason,
-                    log_index: event.log_index,
-                    is_lifted: false,
-                }));
-            }
-            // A stream starts with the stops that are in effect. If it has none, any earlier stop
-            // was lifted while the client was disconnected.
-            sp::ControlKind::Ready if has_reported_stop => {}
-            sp::ControlKind::Ready | sp::ControlKind::Resume => {
-                is_aborted = false;
-                Stop::lift(stop);
-            }
-            // The halt has been released, and only a pause remains.
-            sp::ControlKind::Pause if has_reported_stop && !is_aborted => Stop::lift(stop),
-            // A pause lets running tools finish. It affects only the verdict of the next call.
-            sp::ControlKind::Pause | sp::ControlKind::Approval | sp::ControlKind::Unspecified => {}
-            // This client cancels tools only if their whole session stops.
-            sp::ControlKind::AbortCall => {}
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use haltgate_wire::proto::shackle::v1::{ControlKind, WatchControlResponse};
-    use tokio::sync::watch;
-
-    use super::publish_stops;
-
-    #[tokio::test]
-    async fn stop_survives_a_disconnection_until_a_new_stream_shows_none() {
-        let (sender, stop) = watch::channel(None);
-        // Each row has the events of one connection, and whether tools must stop afterward.
-        for (kinds, is_stopped) in [
-            (&[ControlKind::Ready, ControlKind::Halt][..], true),
-            (&[], true),
-            (&[ControlKind::Halt, ControlKind::Ready], true),
-            (&[ControlKind::Ready], false),
-            (&[ControlKind::Halt, ControlKind::Abort, ControlKind::Pause], true),
-            (&[ControlKind::Halt, ControlKind::Pause], false),
-        ] {
-            let event = |kind: &ControlKind| WatchControlResponse {
-                kind: (*kind).into(),
-                ..WatchControlResponse::default()
-            };
-            publish_stops(futures::stream::iter(kinds.iter().map(event).map(Ok)), &sender).await;
-            let is_in_effect = stop.borrow().as_ref().is_some_and(|stop| !stop.is_lifted);
-            assert_eq!(is_in_effect, is_stopped, "{kinds:?}");
+        let woken = tokio::time::timeout(LINGER, client.watch.has_new_session.notified()).await;
+        if woken.is_err() && client.watch.sessions.lock().is_empty() {
+            return Ok(());
         }
     }
 }

@@ -63,6 +63,7 @@ mod supervisor;
 mod tasks;
 mod time;
 mod transport;
+mod watch_relay;
 
 pub use audit_log::{AuditLog, AuditLogError};
 pub use audit_signing_key::SigningKey;
@@ -86,3 +87,4 @@ pub use tasks::audit_retention::{ArchiveHealth, RetentionPolicy};
 pub use tasks::snapshot_scheduler::SnapshotScheduler;
 pub use time::clock_and_entropy::{Clock, Entropy, SystemClock, SystemEntropy};
 pub use transport::connection::{Connecting, Connector, Io, PEER_MESSAGE_MAX};
+pub use watch_relay::WatchRelay;

@@ -23,6 +23,7 @@ use crate::peer_auth::PeerAuthorizer;
 use crate::pending_call_params::ParamsReplicator;
 use crate::proposal::batcher::Priority;
 use crate::proposal::submit::Submitter;
+use crate::quota::QuotaPool;
 use crate::recorded_arguments::ArgumentRecorder;
 use crate::replica::Replica;
 use crate::replica::health::NodeHealth;
@@ -32,6 +33,7 @@ use crate::tasks::audit_retention::ArchiveHealth;
 use crate::tasks::heartbeat_buffer::HeartbeatBuffer;
 use crate::tasks::snapshot_scheduler::SnapshotScheduler;
 use crate::time::cluster_clock::ClusterClock;
+use crate::watch_relay::WatchRelay;
 
 /// A handle to a running node. Clones refer to the same node.
 #[derive(Clone)]
@@ -51,6 +53,7 @@ pub(crate) struct Components {
     pub membership: Arc<Membership>,
     pub bootstrapper: Bootstrapper,
     pub session_heartbeats: Arc<HeartbeatBuffer>,
+    pub watch_relay: WatchRelay,
     pub snapshots: Arc<SnapshotScheduler>,
     pub audit_log: Arc<AuditLog>,
     pub archive_health: Arc<ArchiveHealth>,
@@ -147,6 +150,23 @@ impl Node {
         self.0.disk.check(WriteClass::Call)
     }
 
+    /// Returns the recent writes, in bytes, above which an organization must be refused. Returns
+    /// `None` while this node and a majority of the voters have plenty of disk space.
+    pub fn disk_allowance(&self) -> Option<u64> {
+        self.0.disk.allowance()
+    }
+
+    /// Returns whether this node is much lower on disk space than a majority of the voters, so
+    /// that another node would probably accept a request that this one refuses.
+    pub fn is_disk_pressure_local(&self) -> bool {
+        self.0.disk.is_pressure_local()
+    }
+
+    /// Returns the pools that limit the leader's queues.
+    pub fn queue_pools(&self) -> [Arc<QuotaPool>; 2] {
+        self.0.submitter.queues.pools()
+    }
+
     /// Returns how many nanoseconds this node's clock is ahead of (positive) or behind (negative)
     /// the median of the voters' clocks. Returns `None` until a majority has reported its clock.
     pub fn clock_skew(&self) -> Option<i64> {
@@ -195,6 +215,11 @@ impl Node {
     /// seconds later.
     pub fn record_heartbeat(&self, session: SessionId) {
         self.0.session_heartbeats.insert(session);
+    }
+
+    /// Returns the relay for clients' updates of their event streams.
+    pub fn watch_relay(&self) -> &WatchRelay {
+        &self.0.watch_relay
     }
 
     /// Returns the key with which this node signs the audit log.

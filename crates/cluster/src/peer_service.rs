@@ -18,6 +18,7 @@ use haltgate_state_machine::Command;
 use haltgate_store::{Chunk, EntryRange, ParamsKind, Raft, SnapshotInfo};
 use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use haltgate_wire::proto::haltgate::peer::v1::peer_server::{Peer, PeerServer};
+use haltgate_wire::proto::shackle::v1::UpdateWatchRequest;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult, VoteResponse};
 use prost::Message as _;
 use prost::bytes::Bytes;
@@ -109,6 +110,7 @@ impl Peer for PeerService {
             machine_version: self.0.replica.options.machine_version,
             builds_snapshot: self.0.snapshots.state() == SnapshotState::Building,
             disk_pressure: disk_space::to_wire(self.0.disk.pressure()).into(),
+            disk_allowance_bytes: self.0.disk.local_allowance(),
             leader_ended_in_term: self.0.failover.exited_term(),
         }))
     }
@@ -371,6 +373,17 @@ impl Peer for PeerService {
         let erased = self.0.arguments.erase_through(message.log_index).await;
         erased.map_err(storage_failed)?;
         Ok(Response::new(peer::ConfirmErasureResponse {}))
+    }
+
+    async fn relay_watch_update(
+        &self,
+        request: Request<peer::RelayWatchUpdateRequest>,
+    ) -> RpcResult<peer::RelayWatchUpdateResponse> {
+        let (identity, message) = split(request);
+        self.0.auth.check_member(&identity, &message.sender)?;
+        let update = UpdateWatchRequest::decode(message.update).map_err(malformed)?;
+        let accepted = self.0.watch_relay.receive(&message.caller, &update);
+        Ok(Response::new(peer::RelayWatchUpdateResponse { accepted }))
     }
 
     type ReadAuditRangeStream = ResponseStream<peer::ReadAuditRangeResponse>;

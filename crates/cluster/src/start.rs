@@ -36,6 +36,7 @@ use crate::time::cluster_clock::ClusterClock;
 use crate::transport::connection::{ConnectionPool, Connector};
 use crate::transport::local_identity::LocalIdentity;
 use crate::transport::peer_client::Peers;
+use crate::watch_relay::WatchRelay;
 
 /// The configuration and dependencies of a node.
 #[expect(missing_debug_implementations, reason = "holds a private key")]
@@ -110,6 +111,7 @@ impl Node {
         let audit_log = AuditLog::new(replica.reader.clone(), store.history.clone(), has_archive);
         let archive_health = Arc::new(ArchiveHealth::default());
         let membership = Membership::new(&replica, &submitter, &audit_log);
+        let watch_relay = WatchRelay::new(&replica);
         let session_heartbeats = Arc::new(HeartbeatBuffer::default());
         let snapshots = SnapshotScheduler::new(&replica, store.snapshots);
         let pending_params = ParamsReplicator::new(&replica, store.pending_params);
@@ -185,6 +187,7 @@ impl Node {
             key,
             membership,
             session_heartbeats,
+            watch_relay,
             snapshots,
             audit_log,
             archive_health,

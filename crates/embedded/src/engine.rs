@@ -190,7 +190,7 @@ impl State {
     fn publish(&mut self, events: &[Event]) {
         for event in events {
             match event {
-                Event::Engaged { .. } | Event::Released { .. } | Event::ApplicableHaltsChanged => {
+                Event::Engaged { .. } | Event::Released { .. } | Event::ApplicableHaltsChanged { .. } => {
                     self.stops.keys().for_each(|id| self.publish_stop(id));
                 }
                 Event::Tripped { session } | Event::CircuitReset { session } => self.publish_stop(session),

@@ -30,23 +30,39 @@ impl SessionControlState {
     /// `sent` is the state that the client last received.
     pub fn load<R: Rows>(rows: &R, id: &SessionId, sent: &Self) -> Result<Self, Fault> {
         let Some(session) = rows.session(id)? else {
-            return Ok(Self {
-                abort: Some(Reason::SessionTerminated),
-                ..Self::default()
-            });
+            return Ok(Self::ended());
         };
+        let (stops, halt) = query::stops(rows, id, &session)?;
         Ok(Self {
-            stop: query::halted(rows, id, &session)?.map(|(kind, halt)| {
+            stop: halt.map(|(kind, halt)| {
                 (
                     kind,
                     halt.mode == haltgate_state_machine::row::HaltMode::Halt,
                     halt.reason,
                 )
             }),
-            abort: query::stops(rows, id, &session)?.abort_reason(),
+            abort: stops.abort_reason(),
             approvals: approvals(rows, &session, sent)?,
             aborted_calls: session.aborted_calls.unwrap_or_default(),
         })
+    }
+
+    /// Returns the state of a session that no longer exists.
+    pub fn ended() -> Self {
+        Self {
+            abort: Some(Reason::SessionTerminated),
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether the session has ended, which is final.
+    pub fn has_ended(&self) -> bool {
+        self.abort == Some(Reason::SessionTerminated)
+    }
+
+    /// Returns whether a halt, a pause or an abort applies.
+    pub fn is_stopped(&self) -> bool {
+        self.stop.is_some() || self.abort.is_some()
     }
 
     /// Returns the reason why running tools must be canceled, if there is one. A pause lets them
@@ -85,9 +101,7 @@ impl SessionControlState {
             push(proto::ControlKind::Abort, reason, String::new());
         }
         // The session resumes only when nothing stops it any longer.
-        if (current.stop.is_none() && current.abort.is_none())
-            && (self.stop.is_some() || self.abort.is_some())
-        {
+        if self.is_stopped() && !current.is_stopped() {
             push(proto::ControlKind::Resume, String::new(), String::new());
         }
         for call in current

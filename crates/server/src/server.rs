@@ -33,10 +33,13 @@ use tower::Layer as _;
 
 use crate::config::{Config, ConfigError, LimitsSection};
 use crate::grpc::service::cluster::bootstrap_config;
+use crate::grpc::service::control_stream;
+use crate::grpc::subscription;
 use crate::grpc::{dispatch, middleware};
 use crate::http::{oidc, probes, router, slack_buttons};
 use crate::identity::Identity;
 use crate::identity::caller::Caller;
+use crate::limits::connections::connections_within;
 use crate::net::agent_runtime::AgentRuntime;
 use crate::net::connection::{grpc, http1_and_grpc, http2, serve, supervise};
 use crate::net::listener::{Listener, incoming, split_agent_connections};
@@ -51,9 +54,6 @@ use crate::telemetry::metrics::{Metrics, Port};
 use crate::telemetry::otlp;
 use crate::tls::{Tls, TlsConnector, TlsError};
 
-/// The number of listeners to which `limits.connections` applies: gRPC, HTTPS, the Unix socket and
-/// the peer port.
-const LISTENERS: usize = 4;
 /// The timeout for transferring leadership during shutdown. It also applies to closing peer
 /// connections and flushing traces.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -221,8 +221,7 @@ impl Running {
     ) -> Result<Self, RunError> {
         init_logging(&config)?;
         config.channel.iter().try_for_each(slack_buttons::check)?;
-        let limits = &mut config.limits;
-        limits.connections = connection_limit(limits.connections, raise_file_limit());
+        let connections = connection_limit(config.limits.connections, raise_file_limit());
         let traces = otlp::init(&config.traces, config.node.id)?;
         let metrics = Arc::new(Metrics::new().map_err(internal)?);
         let tls = Arc::new(Tls::load(&config.tls, config.node.id)?);
@@ -278,6 +277,7 @@ impl Running {
             health,
             tls,
             audit_index,
+            connections,
         ));
         let mut running = Self {
             node,
@@ -329,6 +329,12 @@ impl Running {
         self.state.health.readiness_failures.lock().clone()
     }
 
+    /// Makes the node behave as if its disk had only this allowance for each organization, in bytes.
+    #[cfg(feature = "testing")]
+    pub fn simulate_disk_allowance(&self, bytes: Option<u64>) {
+        *self.state.disk_share.simulated_allowance.lock() = bytes;
+    }
+
     /// Shuts down gracefully: stops accepting requests, transfers leadership and waits for
     /// in-flight requests.
     pub async fn stop(mut self) {
@@ -366,8 +372,8 @@ impl Running {
     }
 
     fn serve_peers(&mut self, listener: TcpListener) {
-        let (admission, max) = (&self.state.admission, self.state.config.limits.connections);
-        let incoming = incoming(Listener::Tcp(listener), Port::Peers, admission, max);
+        let admission = &self.state.admission;
+        let incoming = incoming(Listener::Tcp(listener), Port::Peers, admission);
         let interceptor = InterceptorLayer::new(peers_only(Arc::clone(&self.state)));
         let service = interceptor.layer(Routes::new(self.node.peer_service()).prepare());
         let closing = self.closing.subscribe();
@@ -378,7 +384,7 @@ impl Running {
     /// Serves the gRPC port. Returns the HTTP routes, which call the same services.
     fn serve_clients(&mut self, listener: Listener) -> Result<Router, RunError> {
         let state = &self.state;
-        let (admission, max) = (&state.admission, state.config.limits.connections);
+        let admission = &state.admission;
         let (reporter, health) = tonic_health::server::health_reporter();
         let mut routes = RoutesBuilder::default();
         routes.add_service(health);
@@ -392,7 +398,7 @@ impl Running {
             // Older tools support only the v1alpha reflection service.
             routes.add_service(reflection().build_v1alpha().map_err(internal)?);
         }
-        let incoming = incoming(listener, Port::Clients, admission, max);
+        let incoming = incoming(listener, Port::Clients, admission);
         dispatch::add_all(&mut routes, state);
         let service = middleware::wrap(routes.routes().prepare(), state, self.traces.is_some());
         let http = grpc();
@@ -414,9 +420,9 @@ impl Running {
 
     /// Serves the HTTP routes on the HTTPS port and the Unix socket, if they are configured.
     fn serve_http_api(&mut self, routes: Router, https: Option<TcpListener>, socket: Option<UnixListener>) {
-        let (admission, max) = (&self.state.admission, self.state.config.limits.connections);
+        let admission = &self.state.admission;
         if let Some(listener) = https {
-            let incoming = incoming(Listener::Tcp(listener), Port::Https, admission, max);
+            let incoming = incoming(Listener::Tcp(listener), Port::Https, admission);
             let (routes, draining) = (routes.clone(), self.draining.subscribe());
             let serving = serve(
                 "the HTTPS port",
@@ -429,7 +435,7 @@ impl Running {
             self.servers.spawn_on(serving, self.agent_runtime.handle());
         }
         if let Some(listener) = socket {
-            let incoming = unix::incoming(listener, Arc::clone(&self.state.metrics), max);
+            let incoming = unix::incoming(listener, admission);
             let draining = self.draining.subscribe();
             let serving = serve(
                 "the Unix socket",
@@ -472,6 +478,8 @@ impl Running {
         });
         let emergency = Arc::clone(&state.emergency);
         self.spawn_task("the emergency stop", emergency.listen());
+        control_stream::serve_updates(&state);
+        self.spawn_task("the event dispatcher", subscription::dispatch(Arc::clone(&state)));
         let collector = Arc::clone(&state);
         self.spawn_task("metrics", async move { metrics_collector::run(&collector).await });
         self.spawn_task("usage metrics", usage_metrics::run(Arc::clone(&state)));
@@ -574,21 +582,13 @@ pub fn raise_file_limit() -> Option<u64> {
     }
 }
 
-/// Returns the connection limit of each port, reduced so that connections and handshakes use at
-/// most half of the file descriptors. The other half is for the store and for peers. A process
-/// without free descriptors could not accept an operator's connection.
+/// Returns the limit on client connections. A process without free file descriptors could neither
+/// write to its store nor accept an operator's connection.
 fn connection_limit(wanted: usize, files: Option<u64>) -> usize {
     let Some(files) = files.and_then(|files| usize::try_from(files).ok()) else {
         return wanted;
     };
-    // `each` is the number of descriptors for one listener, which its connections and handshakes
-    // share. A listener has at most `HANDSHAKES_MAX` handshakes, and never more than its connection
-    // limit. Connections can therefore use half of `each`, or all but `HANDSHAKES_MAX`, whichever
-    // is more.
-    let each = files / 2 / LISTENERS;
-    let possible = (each / 2)
-        .max(each.saturating_sub(crate::net::handshake_limit::HANDSHAKES_MAX))
-        .max(16);
+    let possible = connections_within(files);
     let is_default = wanted == LimitsSection::default().connections;
     if possible < wanted && is_default && possible >= CONNECTIONS_SUFFICIENT {
         tracing::info!(

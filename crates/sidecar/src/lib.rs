@@ -138,7 +138,9 @@ async fn connect(options: &ConnectionOptions) -> Result<Client, SidecarError> {
         key,
     }) = cluster
     {
-        return Ok(Client::open(&endpoints, &Credentials { ca, cert, key })?.timeout(AGENT_RPC_TIMEOUT));
+        return Ok(Client::open(&endpoints, &Credentials { ca, cert, key })?
+            .timeout(AGENT_RPC_TIMEOUT)
+            .report_rate_limits());
     }
     let mut connection = AgentConnection::connect(cluster, None).await?;
     if connection.is_local() {

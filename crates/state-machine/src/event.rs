@@ -48,9 +48,12 @@ pub enum Event {
         /// The halt epoch of the change.
         epoch: u64,
     },
-    /// The halts that apply to some sessions may have changed, because a guard got a new parent or
-    /// an agent entered a halted guard tree.
-    ApplicableHaltsChanged,
+    /// The halts that apply to some sessions may have changed, because a guard got a new parent, an
+    /// agent entered a halted guard tree or a worker joined a run.
+    ApplicableHaltsChanged {
+        /// The scope that contains those sessions.
+        scope: Scope,
+    },
     /// An approval was opened, decided or closed.
     Approval {
         /// The session of the pending call.
@@ -68,14 +71,13 @@ pub enum Event {
 }
 
 impl Event {
-    /// Returns whether streaming RPCs wait for this event. Frequent events are excluded, because
-    /// each published event may wake thousands of streams.
+    /// Returns whether streaming RPCs wait for this event.
     pub fn is_watched(&self) -> bool {
         match self {
             Self::Tripped { .. }
             | Self::CircuitReset { .. }
             | Self::CallAborted { .. }
-            | Self::ApplicableHaltsChanged
+            | Self::ApplicableHaltsChanged { .. }
             | Self::Engaged { .. }
             | Self::Released { .. }
             | Self::Approval { .. }

@@ -8,7 +8,7 @@ use haltgate_logging::LogFormat;
 use haltgate_proxy::{Config, Proxy, StartError};
 use haltgate_server::identity::Identity;
 use haltgate_terminal::output;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::args;
 use crate::error::CliError;
@@ -20,11 +20,12 @@ const CERTIFICATE_HINT: &str = "issue one with `haltgate access pki issue org/OR
 
 /// Serves requests until SIGINT or SIGTERM.
 pub async fn run(args: args::Proxy) -> Result<(), CliError> {
-    let mut config = Config::load(args.config.as_deref()).map_err(start_error)?;
-    if args.check {
+    if let Some(path) = args.config.as_deref().filter(|_| args.check) {
+        Config::check(path).map_err(start_error)?;
         output::outln!("the configuration is valid");
         return Ok(());
     }
+    let mut config = Config::load(args.config.as_deref()).map_err(start_error)?;
     config.listen = args.listen.unwrap_or(config.listen);
     let needs_ca = args.url.iter().any(|url| url.starts_with("https://"));
     if args.url.is_empty() || (needs_ca && args.ca.is_none()) {
@@ -32,11 +33,13 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
             "set HALTGATE_URL and HALTGATE_CA; for a node created by `haltgate dev`, run `. DIR/agent-env`";
         return Err(CliError::usage("the proxy needs the URL and the CA file of a cluster").with_hint(hint));
     }
-    let client = connect(&args, &mut config)?.timeout(PROXY_RPC_TIMEOUT);
+    let client = connect(&args, &mut config)?
+        .timeout(PROXY_RPC_TIMEOUT)
+        .report_rate_limits();
     // Only the proxy's own messages are logged, because those of the HTTP libraries contain URLs.
     haltgate_logging::init("haltgate_proxy=info", LogFormat::Text).map_err(CliError::failure)?;
     haltgate_logging::capture_diagnostics(LogFormat::Text);
-    haltgate_server::raise_file_limit();
+    config.open_files = haltgate_server::raise_file_limit();
     if config.tls.is_none() && !config.listen.ip().is_loopback() {
         output::warning("keys and prompts reach the proxy unencrypted; add `[tls]` to its configuration");
     }
@@ -45,14 +48,23 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
     let (mut interrupt, mut term) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let proxy = Proxy::bind(config, client, None).await.map_err(start_error)?;
     output::announce_in_background(format!("listening on {}", proxy.origin()));
-    let shutdown = async {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = term.recv() => {}
-        }
+    let cut_requests = proxy.cut_requests();
+    let shutdown = async move {
+        next_signal(&mut interrupt, &mut term).await;
+        tokio::spawn(async move {
+            next_signal(&mut interrupt, &mut term).await;
+            cut_requests();
+        });
     };
     proxy.serve(shutdown).await;
     Ok(())
+}
+
+async fn next_signal(interrupt: &mut Signal, term: &mut Signal) {
+    tokio::select! {
+        _ = interrupt.recv() => {}
+        _ = term.recv() => {}
+    }
 }
 
 /// Creates the client for the cluster, and limits the upstreams to the organizations that the

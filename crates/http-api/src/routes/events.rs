@@ -1,17 +1,20 @@
-//! Streams a session's control events as server-sent events. These events tell an agent that it
+//! Streams sessions' control events as server-sent events. These events tell an agent that it
 //! must stop or may continue, for example because the kill switch was engaged (`halt`) or an
 //! approver decided about one of its calls (`approval`).
 
 use std::convert::Infallible;
 use std::time::Duration;
 
+use axum::Json;
 use axum::extract::Path;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use futures::{Stream, StreamExt as _};
+use haltgate_wire::RpcError;
 use haltgate_wire::proto::shackle::v1 as proto;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::extract::json::Body;
 use crate::json_types::non_empty;
 use crate::problem_details::{Problem, ProblemDetails};
 use crate::routes::approvals;
@@ -19,6 +22,9 @@ use crate::rpc_client::CallerClient;
 
 /// The interval between keep-alive comments, which prevent proxies from closing an idle stream.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// A poll that has this many events omits further aborts of single calls, so that they cannot make the
+/// response too large to deliver a halt.
+const POLLED_EVENTS_MAX: usize = 4_096;
 
 /// The data of a control event.
 #[derive(Debug, Serialize, ToSchema)]
@@ -32,6 +38,124 @@ pub struct Control {
     /// For `abort_call`, the `request_id` of the call to stop.
     #[serde(skip_serializing_if = "Option::is_none")]
     call: Option<String>,
+    /// For `ready`, the ID with which the stream can be updated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stream: Option<String>,
+}
+
+/// The sessions whose events a client wants.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Watch {
+    /// The IDs of 1 to 10,000 sessions.
+    sessions: Vec<String>,
+}
+
+/// A change to the sessions of an event stream.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct WatchUpdate {
+    /// The number of this update, starting at 1. An update is ignored unless its number is the
+    /// highest so far.
+    sequence: u64,
+    /// Up to 10,000 sessions to add.
+    #[serde(default)]
+    add: Vec<String>,
+    /// Up to 10,000 sessions to remove before any are added.
+    #[serde(default)]
+    remove: Vec<String>,
+}
+
+/// The confirmation that a stream will either apply an update or end.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct WatchUpdated {}
+
+/// The events with which a stream would start, up to but excluding `ready`.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct CurrentEvents {
+    events: Vec<NamedEvent>,
+}
+
+/// The name and the data of a control event.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct NamedEvent {
+    event: &'static str,
+    data: Control,
+}
+
+/// Poll the control events of several sessions
+///
+/// Returns an event for each stop that currently applies, without the operator's note. It counts as a
+/// heartbeat. Use it if a proxy buffers event streams.
+#[utoipa::path(
+    post, path = "/v1/events/poll", request_body = Watch,
+    responses((status = OK, body = CurrentEvents),
+        (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
+)]
+pub async fn poll_events(
+    client: CallerClient,
+    Body(watch): Body<Watch>,
+) -> Result<Json<CurrentEvents>, Problem> {
+    let session_ids = watch.sessions;
+    let mut updates = client
+        .subscribe(proto::WatchControlRequest { session_ids })
+        .await?;
+    let mut events = Vec::new();
+    while let Some(mut update) = updates
+        .message()
+        .await
+        .map_err(|status| RpcError::from_status(&status))?
+    {
+        update.note.clear();
+        match update.kind() {
+            proto::ControlKind::Ready => return Ok(Json(CurrentEvents { events })),
+            proto::ControlKind::Approval => {}
+            proto::ControlKind::AbortCall if events.len() >= POLLED_EVENTS_MAX => {}
+            _ => events.extend(named_event(update)),
+        }
+    }
+    // An incomplete list would look as if some halts had been released.
+    Err(RpcError::unavailable("the event stream ended early; retry the request").into())
+}
+
+/// Watch the control events of several sessions
+///
+/// Sends the same events as the stream of a single session. A session that does not exist or belongs
+/// to another caller is reported as ended. The request fails if that is true of all of them.
+#[utoipa::path(
+    post, path = "/v1/events", request_body = Watch,
+    responses((status = OK, body = Control, content_type = "text/event-stream"),
+        (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
+)]
+pub async fn watch_sessions(
+    client: CallerClient,
+    Body(watch): Body<Watch>,
+) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
+    open(client, watch.sessions).await
+}
+
+/// Change the sessions of an event stream
+///
+/// Any node accepts this request. The stream reports the current state of each added session, with
+/// `resume` if nothing stops it. If the request fails, open a new stream.
+#[utoipa::path(
+    post, path = "/v1/events/{stream}", params(("stream" = String, Path)), request_body = WatchUpdate,
+    responses((status = OK, body = WatchUpdated),
+        (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
+)]
+pub async fn update_watch(
+    Path(stream_id): Path<String>,
+    client: CallerClient,
+    Body(update): Body<WatchUpdate>,
+) -> Result<Json<WatchUpdated>, Problem> {
+    let request = proto::UpdateWatchRequest {
+        stream_id,
+        sequence: update.sequence,
+        add: update.add,
+        remove: update.remove,
+    };
+    client.call(request).await?;
+    Ok(Json(WatchUpdated {}))
 }
 
 /// Watch a session's control events
@@ -47,9 +171,14 @@ pub async fn watch_session(
     Path(session): Path<String>,
     client: CallerClient,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
-    let watch = proto::WatchControlRequest {
-        session_ids: vec![session],
-    };
+    open(client, vec![session]).await
+}
+
+async fn open(
+    client: CallerClient,
+    session_ids: Vec<String>,
+) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
+    let watch = proto::WatchControlRequest { session_ids };
     let updates = client.subscribe(watch).await?;
     // An error ends the stream. The client reconnects and receives the current state again.
     let events = updates.take_while(|update| std::future::ready(update.is_ok()));
@@ -58,7 +187,12 @@ pub async fn watch_session(
 }
 
 fn event(update: proto::WatchControlResponse) -> Option<Event> {
-    let name = match update.kind() {
+    let NamedEvent { event, data } = named_event(update)?;
+    Event::default().event(event).json_data(data).ok()
+}
+
+fn named_event(update: proto::WatchControlResponse) -> Option<NamedEvent> {
+    let event = match update.kind() {
         proto::ControlKind::Unspecified => return None,
         proto::ControlKind::Ready => "ready",
         proto::ControlKind::Halt => "halt",
@@ -68,13 +202,14 @@ fn event(update: proto::WatchControlResponse) -> Option<Event> {
         proto::ControlKind::AbortCall => "abort_call",
         proto::ControlKind::Approval => "approval",
     };
-    let control = Control {
+    let data = Control {
         status: approvals::status_name(update.approval_status()),
         session: non_empty(update.session_id),
         reason: non_empty(update.reason),
         note: non_empty(update.note),
         approval: non_empty(update.approval_id),
         call: update.aborted_call.map(|call| call.request_id),
+        stream: non_empty(update.stream_id),
     };
-    Event::default().event(name).json_data(control).ok()
+    Some(NamedEvent { event, data })
 }

@@ -5,13 +5,13 @@
 //! document the behavior of each RPC.
 
 pub mod agent;
-mod agent_watch;
 pub mod approvals;
 pub mod arguments;
 pub mod audit;
 pub mod budgets;
 pub mod channels;
 pub mod cluster;
+pub mod control_stream;
 pub mod credentials;
 mod delegation;
 pub mod detectors;
@@ -23,6 +23,7 @@ pub mod sessions;
 mod tickets;
 pub mod tokens;
 pub mod usage;
+mod wait_approval;
 
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -1,54 +1,173 @@
 //! Delivers state machine events to streaming RPCs.
 //!
-//! A slow subscriber can miss events. Most streams use events only as wake-up signals, and read the
-//! state again periodically and after any gap. A stream that forwards each event ends with an error
-//! after a gap. Every stream ends if the node has no leader, because it could then miss a halt
-//! without noticing.
+//! One task, [`dispatch`], receives all events and wakes the streams that each one concerns. It also
+//! ends all streams if the node has no leader, because they could then miss a halt without noticing.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use haltgate_decision::{OrganizationId, SessionId};
 use haltgate_state_machine::Event;
+use haltgate_state_machine::row::{Approval, Session};
 use haltgate_wire::RpcError;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::{broadcast, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tonic::Status;
 
 use crate::auth::admission::RequestContext;
 use crate::identity::caller::Caller;
 use crate::state::ServerState;
+use crate::state::subscribers::{Changes, Inbox, Interest, Topic};
 
-/// How often an idle stream checks the leader and the caller's credential. It is also how long a
-/// stream tolerates the absence of a leader.
+/// How often an idle stream checks the caller's credential. It is also how long a stream tolerates
+/// the absence of a leader.
 pub const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a stream reads the state again in case it has missed an event.
-pub const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
+/// The number of idle subscriptions that check their credential in each `LIVENESS_INTERVAL`. If there
+/// are more, each checks less often. That is safe, because every delivery has its own check.
+const IDLE_CHECKS_MAX: usize = 100;
+/// How often a stream reads its sessions again and records their heartbeats. A session becomes stale
+/// after 90 seconds without one.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns the task that passes the events that this node applies to its subscriptions.
+pub fn dispatch(state: Arc<ServerState>) -> impl Future<Output = ()> {
+    let mut events = state.node.reader().watched_events();
+    async move {
+        let forward = async {
+            loop {
+                match events.recv().await {
+                    Ok(batch) if !batch.is_empty() => {
+                        for event in batch.iter() {
+                            publish(&state, event).await;
+                        }
+                    }
+                    // An empty batch means that a snapshot was installed.
+                    Ok(_) | Err(RecvError::Lagged(_)) => state.subscribers.publish_gap(),
+                    Err(RecvError::Closed) => return,
+                }
+            }
+        };
+        tokio::join!(forward, watch_leader(&state));
+    }
+}
+
+async fn publish(state: &ServerState, event: &Event) {
+    let subscribers = &state.subscribers;
+    for topic in Topic::of_event(event) {
+        subscribers.publish(&topic, None).await;
+    }
+    let Event::Approval { id, .. } = event else {
+        return;
+    };
+    let organization = match state.node.reader().row::<Approval>(id) {
+        Ok(Some(approval)) => approval.organization,
+        Ok(None) => return,
+        Err(_) => return subscribers.publish_gap(),
+    };
+    for topic in [Some(organization), None].map(Topic::Approvals) {
+        subscribers.publish(&topic, Some(id)).await;
+    }
+}
+
+/// Makes all streams fail their liveness check while the node has had no leader for too long.
+async fn watch_leader(state: &ServerState) {
+    let mut lost_at = None;
+    loop {
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+        let has_leader = state.node.status().leader.is_some();
+        lost_at = (!has_leader).then(|| lost_at.unwrap_or_else(Instant::now));
+        let is_leaderless = lost_at.is_some_and(|at: Instant| at.elapsed() >= LIVENESS_INTERVAL);
+        state
+            .subscribers
+            .is_leaderless
+            .store(is_leaderless, Ordering::Release);
+        if is_leaderless {
+            state.subscribers.publish_gap();
+        }
+    }
+}
 
 /// One stream's subscription to the events that this node applies.
 pub struct Subscription {
-    events: broadcast::Receiver<Arc<Vec<Event>>>,
+    inbox: Arc<Inbox>,
     draining: watch::Receiver<bool>,
     liveness: StreamLiveness,
-    /// The time when `next` last returned.
-    last_wakeup: Instant,
-    on_gap: OnGap,
+    refresh_at: Instant,
 }
 
-/// The action to take if a subscriber is so slow that it misses events.
-#[derive(Clone, Copy)]
-enum OnGap {
-    /// The stream receives an empty batch, and reads the state again.
-    Resync,
-    /// The stream ends with an error.
-    Fail,
+impl Subscription {
+    /// Creates a subscription that does not listen to any events yet.
+    pub fn new(state: &Arc<ServerState>, ctx: &RequestContext) -> Self {
+        let inbox = state
+            .subscribers
+            .open(Arc::clone(&ctx.caller), ctx.principal().name);
+        // Streams that open together, such as after a failover, must not refresh together.
+        let [random, ..] = inbox.id.to_le_bytes();
+        Self {
+            inbox,
+            draining: state.health.draining.clone(),
+            liveness: StreamLiveness::new(state, &ctx.caller),
+            refresh_at: Instant::now() + REFRESH_INTERVAL / 256 * (u32::from(random) + 1),
+        }
+    }
+
+    pub fn id(&self) -> u128 {
+        self.inbox.id
+    }
+
+    /// Listens to the events that can affect a session. Read its state afterward, so that no change
+    /// is missed.
+    pub fn listen_to_session(&self, id: &SessionId, session: &Session) -> Interest {
+        let subscribers = &self.liveness.state.subscribers;
+        subscribers.listen(&self.inbox, Some(id.clone()), Topic::of_session(id, session))
+    }
+
+    /// Listens to the approval requests of one organization, or of all.
+    pub fn listen_to_approvals(&self, organization: Option<OrganizationId>) -> Interest {
+        let subscribers = &self.liveness.state.subscribers;
+        subscribers.listen(&self.inbox, None, vec![Topic::Approvals(organization)])
+    }
+
+    /// Waits for the next changes.
+    ///
+    /// # Errors
+    /// Returns the stream's final status if the node is stopping, the client has disconnected or
+    /// the liveness check fails.
+    pub async fn next<T>(&mut self, sender: &mpsc::Sender<T>) -> Result<Changes, Status> {
+        loop {
+            let rounds = self.liveness.state.subscribers.count().div_ceil(IDLE_CHECKS_MAX);
+            let until_check = LIVENESS_INTERVAL.saturating_mul(u32::try_from(rounds).unwrap_or(u32::MAX));
+            let until_refresh = self.refresh_at.saturating_duration_since(Instant::now());
+            let mut changes = tokio::select! {
+                changes = self.inbox.take() => Some(changes),
+                () = tokio::time::sleep(until_check.min(until_refresh)) => None,
+                _ = self.draining.wait_for(|draining| *draining) => return Err(stopping().into()),
+                () = sender.closed() => return Err(Status::cancelled("the client disconnected")),
+            };
+            self.liveness.check()?;
+            if Instant::now() >= self.refresh_at {
+                self.refresh_at = Instant::now() + REFRESH_INTERVAL;
+                changes.get_or_insert_default().is_refresh_due = true;
+            }
+            if let Some(changes) = changes {
+                return Ok(changes);
+            }
+        }
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.liveness.state.subscribers.close(&self.inbox);
+    }
 }
 
 /// Decides whether a long-lived stream may continue.
 pub struct StreamLiveness {
     state: Arc<ServerState>,
     caller: Arc<Caller>,
-    /// The time since which this node has known no leader.
-    leaderless_since: Option<Instant>,
 }
 
 impl StreamLiveness {
@@ -56,16 +175,15 @@ impl StreamLiveness {
         Self {
             state: Arc::clone(state),
             caller: Arc::clone(caller),
-            leaderless_since: None,
         }
     }
 
     /// Fails if the node has had no leader for too long, or if the caller's credential is no longer
     /// valid.
-    pub fn check(&mut self) -> Result<(), Status> {
-        if self.state.node.status().leader.is_some() {
-            self.leaderless_since = None;
-        } else if self.leaderless_since.get_or_insert_with(Instant::now).elapsed() >= LIVENESS_INTERVAL {
+    pub fn check(&self) -> Result<(), Status> {
+        // A leader may have been elected since the flag was set.
+        let was_leaderless = self.state.subscribers.is_leaderless.load(Ordering::Acquire);
+        if was_leaderless && self.state.node.status().leader.is_none() {
             let reason = "this node has no leader and could miss halts; reconnect to another node";
             return Err(RpcError::unavailable(reason).to_status());
         }
@@ -75,88 +193,7 @@ impl StreamLiveness {
     }
 }
 
-impl Subscription {
-    /// Subscribes to all events from now on.
-    pub fn new(state: &Arc<ServerState>, ctx: &RequestContext) -> Self {
-        Self {
-            events: state.node.reader().watched_events(),
-            draining: state.health.draining.clone(),
-            liveness: StreamLiveness::new(state, &ctx.caller),
-            last_wakeup: Instant::now(),
-            on_gap: OnGap::Resync,
-        }
-    }
-
-    /// Subscribes for a stream that forwards each event. Such a stream cannot recover the events of
-    /// a gap from the state, so it ends instead, and its client knows that it must start over.
-    pub fn without_gaps(state: &Arc<ServerState>, ctx: &RequestContext) -> Self {
-        Self {
-            on_gap: OnGap::Fail,
-            ..Self::new(state, ctx)
-        }
-    }
-
-    /// Waits for the next batch of events. An empty batch means that events may have been missed,
-    /// so the stream must read the state again.
-    ///
-    /// # Errors
-    /// Returns the stream's final status if the node is stopping, the client has disconnected or
-    /// the liveness check fails.
-    pub async fn next<T>(&mut self, sender: &mpsc::Sender<T>) -> Result<Arc<Vec<Event>>, Status> {
-        loop {
-            let batch = tokio::select! {
-                received = receive(&mut self.events, self.on_gap) => Some(received?),
-                () = tokio::time::sleep(LIVENESS_INTERVAL) => None,
-                _ = self.draining.wait_for(|draining| *draining) => return Err(stopping().into()),
-                () = sender.closed() => return Err(Status::cancelled("the client disconnected")),
-            };
-            self.liveness.check()?;
-            if batch.is_some() || self.last_wakeup.elapsed() >= RESYNC_INTERVAL {
-                self.last_wakeup = Instant::now();
-                return Ok(batch.unwrap_or_default());
-            }
-        }
-    }
-}
-
-async fn receive(
-    events: &mut broadcast::Receiver<Arc<Vec<Event>>>,
-    on_gap: OnGap,
-) -> Result<Arc<Vec<Event>>, RpcError> {
-    match (events.recv().await, on_gap) {
-        (Ok(events), _) => Ok(events),
-        (Err(RecvError::Lagged(_)), OnGap::Resync) => Ok(Arc::default()),
-        (Err(RecvError::Lagged(_)), OnGap::Fail) => Err(RpcError::unavailable(
-            "this stream missed changes because it was read too slowly; open it again to get the current state",
-        )),
-        (Err(RecvError::Closed), _) => Err(stopping()),
-    }
-}
-
 /// Returns the error that ends a stream when the node shuts down.
 pub fn stopping() -> RpcError {
     RpcError::unavailable("this node is stopping; reconnect to another node")
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use haltgate_state_machine::Event;
-    use haltgate_wire::Code;
-    use tokio::sync::broadcast;
-
-    use super::{OnGap, receive};
-
-    #[tokio::test]
-    async fn slow_subscriber_always_learns_of_a_gap() {
-        let sender = broadcast::Sender::new(1);
-        let (mut resyncing, mut failing) = (sender.subscribe(), sender.subscribe());
-        for _ in 0..2 {
-            sender.send(Arc::new(vec![Event::SessionOpened])).unwrap();
-        }
-        assert!(receive(&mut resyncing, OnGap::Resync).await.unwrap().is_empty());
-        let failure = receive(&mut failing, OnGap::Fail).await.unwrap_err();
-        assert_eq!(failure.code, Code::DaemonUnavailable);
-    }
 }

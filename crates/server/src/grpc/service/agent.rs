@@ -7,6 +7,7 @@
 //! `PreExec`, and reports the outcome of the call with `PostExec`.
 
 mod multiplex;
+mod proxy;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,12 +24,14 @@ use haltgate_wire::agent::session::DetailLevel;
 use haltgate_wire::proto::shackle::v1 as proto;
 
 pub use self::multiplex::multiplex;
+pub use self::proxy::{probe_node, renew_proxy_lease, report_outage_usage};
 use crate::auth::admission::RequestContext;
-pub use crate::grpc::service::agent_watch::{wait_approval, watch_control};
+pub use crate::grpc::service::control_stream::{update_watch, watch_control};
 pub use crate::grpc::service::delegation::delegate;
 use crate::grpc::service::delegation::register_worker;
 pub use crate::grpc::service::pre_exec_stream::pre_exec_stream;
 pub use crate::grpc::service::tickets::{redeem, verify_authorization};
+pub use crate::grpc::service::wait_approval::wait_approval;
 use crate::state::ServerState;
 use crate::state::cluster_access::log_index;
 pub use crate::verdict_pipeline::pre_exec::pre_exec;
@@ -68,10 +71,7 @@ pub async fn register(
     let registered = match find_existing(state, ctx, &register, message.lookup_only).await? {
         Some(registered) => registered,
         None if message.lookup_only => return Err(Refusal::SessionNotFound.into()),
-        None => {
-            state.limits.check_registration(ctx)?;
-            state.propose(ctx, register.clone()).await?
-        }
+        None => state.propose(ctx, register.clone()).await?,
     };
     let version = env!("CARGO_PKG_VERSION");
     Ok(haltgate_wire::agent::register_response(
@@ -93,8 +93,6 @@ async fn find_existing(
     if register.session_key.is_none() {
         return Ok(None);
     }
-    // This lookup does not go through `propose`, so apply the identity's rate limit here.
-    state.limits.check_identity(ctx)?;
     let find = |view: &StateView<'_>| match include_ended {
         true => query::latest_session(view, register, log_index(view)),
         false => query::find_by_session_key(view, register, log_index(view)),
@@ -142,7 +140,7 @@ async fn add_quote(
             Some(hold) => Some(hold),
             None => state.cluster.read(ctx, read).await?,
         };
-        request::quote_requested_model(report, details, &prices, hold);
+        request::quote_requested_model(report, details, &prices, hold.and_then(|hold| hold.model));
     }
     Ok(())
 }
@@ -223,7 +221,6 @@ pub async fn list_balances(
     ctx: &RequestContext,
     message: proto::ListBalancesRequest,
 ) -> Result<proto::ListBalancesResponse, RpcError> {
-    state.limits.check_identity(ctx)?;
     let (caller, cluster) = (ctx.principal(), &state.cluster);
     let balances = if let Some(id) = caller.delegated_session() {
         cluster

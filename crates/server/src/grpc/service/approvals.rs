@@ -11,8 +11,8 @@ use haltgate_cluster::Node;
 use haltgate_decision::params::secret::MarkedParams;
 use haltgate_decision::{ApprovalId, Digest};
 use haltgate_state_machine::command::{ApprovalDecision, Decide, Principal, RevealSecrets};
+use haltgate_state_machine::query;
 use haltgate_state_machine::row::{Approval, ApprovalStatus, Erasure, Read as _};
-use haltgate_state_machine::{Event, query};
 use haltgate_store::ParamsKind;
 use haltgate_wire::admin::approval::{self, ApprovalParams};
 use haltgate_wire::pagination::organization_page;
@@ -26,6 +26,7 @@ use crate::auth::rbac::{Target, permits};
 use crate::grpc::service::{ResponseStream, Sender, arguments, send, spawn_stream};
 use crate::grpc::subscription::Subscription;
 use crate::state::ServerState;
+use crate::state::subscribers::Interest;
 
 /// The maximum number of open approval requests that `Watch` sends initially. Clients use `List`
 /// for the rest.
@@ -261,8 +262,9 @@ pub async fn watch(
     _: proto::ApprovalsWatchRequest,
 ) -> Result<ResponseStream<proto::ApprovalsWatchResponse>, RpcError> {
     // Subscribe before reading, so that no change is lost in between.
-    let subscription = Subscription::without_gaps(state, ctx);
+    let subscription = Subscription::new(state, ctx);
     let principal = ctx.principal();
+    let interest = subscription.listen_to_approvals(principal.organization.clone());
     let page = haltgate_wire::pagination::Page {
         limit: MAX_INITIAL_APPROVALS,
         after: None,
@@ -272,7 +274,7 @@ pub async fn watch(
         .read(ctx, |view| query::approvals(view, &principal, false, page))
         .await?;
     let state = Arc::clone(state);
-    let produce = |sender| stream_changes(state, principal, subscription, open.items, sender);
+    let produce = |sender| stream_changes(state, principal, subscription, interest, open.items, sender);
     Ok(spawn_stream(produce))
 }
 
@@ -282,6 +284,7 @@ async fn stream_changes(
     state: Arc<ServerState>,
     principal: Principal,
     mut subscription: Subscription,
+    _interest: Interest,
     open: Vec<(ApprovalId, Approval)>,
     sender: Sender<proto::ApprovalsWatchResponse>,
 ) -> Result<(), Status> {
@@ -294,9 +297,14 @@ async fn stream_changes(
     }
     send(&sender, response(None)).await?;
     loop {
-        for event in subscription.next(&sender).await?.iter() {
-            if let Event::Approval { id, .. } = event
-                && let Some(row) = state.cluster.read_local(|view| view.approval(id))?
+        let changes = subscription.next(&sender).await?;
+        // The state does not show which requests changed during a gap.
+        if changes.has_gap {
+            let reason = "this stream missed changes; open it again to get the current state";
+            return Err(RpcError::unavailable(reason).into());
+        }
+        for id in &changes.approvals {
+            if let Some(row) = state.cluster.read_local(|view| view.approval(id))?
                 && principal.may_access(&row.organization)
             {
                 send(&sender, response(Some(summary(id, &row)))).await?;

@@ -29,6 +29,7 @@ use crate::grpc::subscription::{LIVENESS_INTERVAL, StreamLiveness};
 use crate::identity::caller::Caller;
 use crate::limits::fair_scheduler;
 use crate::state::ServerState;
+use crate::telemetry::availability;
 use crate::verdict_pipeline::pre_exec;
 
 /// A request or a response, with its context.
@@ -72,6 +73,11 @@ pub async fn pre_exec_stream(
     Ok(Box::pin(stream::unfold(Some(responses), |responses| async {
         let mut responses = responses?;
         let response = responses.next().await?;
+        if let Err(status) = &response
+            && RpcError::from_status(status).code.lowers_availability()
+        {
+            availability::counted_by_node(&responses.state.metrics).inc();
+        }
         let continues = response.is_ok();
         Some((response, continues.then_some(responses)))
     })))
@@ -169,7 +175,7 @@ async fn admit(
 
 /// Completes when the caller's credential becomes invalid or the node loses its leader.
 async fn until_invalid(state: &Arc<ServerState>, caller: &Arc<Caller>) -> Status {
-    let mut liveness = StreamLiveness::new(state, caller);
+    let liveness = StreamLiveness::new(state, caller);
     loop {
         tokio::time::sleep(LIVENESS_INTERVAL).await;
         if let Err(status) = liveness.check() {

@@ -7,10 +7,12 @@ use haltgate_decision::{Digest, SessionId, SessionKey};
 use super::{check_run_counts, software};
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::Register;
+use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::reply::{Registered, Reply};
 use crate::row::session::PREDECESSORS_MAX;
 use crate::row::{Record, Run, Session};
+use crate::scope::Scope;
 use crate::session_lookup::joins_worker_run;
 use crate::step::{labels, runs, session};
 
@@ -31,6 +33,8 @@ pub(super) fn register(ctx: &mut ApplyContext<'_>, register: &Register, id: &Ses
                 ..ctx.session_entry(Kind::SessionResumed, &child)
             });
             join(ctx, child, run)?;
+            let scope = Scope::Session(id.clone());
+            ctx.emit(Event::ApplicableHaltsChanged { scope });
         }
     }
     Ok(Reply::Registered(Box::new(Registered {
