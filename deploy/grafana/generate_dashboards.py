@@ -21,19 +21,26 @@ from panels import Panel, build_dashboard, graph, label_variable, ranking, tile
 HOUR, DAY = 3600, 86400
 USD = "currencyUSD"
 
-LATENCY = ("green", (0.025, "orange"), (0.25, "red"))
+LATENCY = ("green", (0.025, "orange"), (0.5, "red"))
 PROXY_LATENCY = ("green", (0.25, "red"))
 BUDGET = ("green", (0.8, "orange"), (1, "red"))
+LIMIT = ("green", (0.7, "orange"), (0.85, "red"))
 VERDICT_COLORS = {"ALLOW": "green", "DENY": "red", "HITL": "orange", "none": "purple"}
-
-NO_TRAFFIC = ("No calls", "text")
-NO_PROXY = "No requests, or the proxy is not scraped"
-NO_SPEND = "No spend in this time range"
 
 
 def rate_by(labels: str, counter: str) -> str:
     """Returns the rate of a counter for which each process counts only its own events."""
     return f"sum by ({labels}) (rate({counter}[$__rate_interval]))"
+
+
+def rate_or_zero(labels: str, counter: str) -> str:
+    """Works like `rate_by`, but draws a line at zero for a counter that has no series yet."""
+    return f'{rate_by(labels, counter)} or on () label_replace(vector(0), "{labels.split(",")[0]}", "none so far", "", "")'
+
+
+def availability(window: str) -> str:
+    """Returns the availability. It is unknown while no node is ready, because clients report later."""
+    return f"cluster:haltgate_answered:ratio_rate{window} and on () haltgate_ready == 1"
 
 
 def quantile(fraction: float, histogram: str, by: str = "", matchers: str = "") -> str:
@@ -65,6 +72,7 @@ def in_range(counter: str, by: str = "") -> str:
 def overview() -> Dashboard:
     rows = {
         "Status": status_tiles(),
+        "Fleet": fleet_panels(),
         "Verdicts": verdict_panels(),
         "Latency": latency_panels(),
         "Proxies": proxy_panels(),
@@ -81,13 +89,13 @@ def status_tiles() -> list[list[Panel]]:
                 "The node that leads the cluster. Without a leader, no call receives a verdict.",
                 # A leader that is cut off from the others may still report that it leads.
                 "topk(1, haltgate_raft_term and haltgate_raft_is_leader == 1)",
-                label="instance", thresholds=("green",), missing=("No leader", "red"),
+                label="instance", thresholds=("green",),
             ),
             tile(
                 "Ready nodes",
                 "The share of the cluster's members that are ready to decide calls.",
                 "sum(haltgate_ready) / max(sum by (instance) (haltgate_raft_members))",
-                unit="percentunit", decimals=0, thresholds=("red", (0.51, "orange"), (1, "green")), missing=("None", "red"),
+                unit="percentunit", decimals=0, thresholds=("red", (0.51, "orange"), (1, "green")),
             ),
             tile(
                 "Active halts",
@@ -104,47 +112,48 @@ def status_tiles() -> list[list[Panel]]:
             tile(
                 "Firing alerts",
                 "The number of Haltgate alerts that are firing for this cluster. Prometheus lists them with their runbooks.",
-                'count(ALERTS{alertname=~"Haltgate.*",alertstate="firing"})',
-                thresholds=("green", (1, "red")), missing=("0", "green"),
+                # The recorded series shows that the rules are installed.
+                'count(ALERTS{alertname=~"Haltgate.*",alertstate="firing"}) or 0 * count(cluster:haltgate_verdict_seconds:rate5m)',
+                thresholds=("green", (1, "red")),
             ),
             tile(
                 "Backup age",
                 "The time since the last complete backup was started.",
                 "time() - (max(max_over_time(haltgate_last_backup_timestamp_seconds[2d])) > 0)",
-                unit="s", decimals=0, thresholds=("green", (26 * HOUR, "red")), missing=("No backup", "orange"),
+                unit="s", decimals=0, thresholds=("green", (26 * HOUR, "red")),
             ),
         ],
         [
             tile(
                 "Verdicts",
                 "The number of verdicts per second during the last five minutes.",
-                "sum(rate(haltgate_verdicts_total[5m]))",
-                unit="reqps", missing=NO_TRAFFIC,
+                "sum(rate(haltgate_verdict_seconds_count[5m]))",
+                unit="reqps",
             ),
             tile(
                 "Availability (24 h)",
                 "The share of the calls that received a verdict. The objective is 99.95%.",
-                "cluster:haltgate_answered:ratio_rate1d",
-                unit="percentunit", decimals=2, thresholds=("red", (0.9985, "orange"), (0.9995, "green")), missing=NO_TRAFFIC,
+                availability("1d"),
+                unit="percentunit", decimals=2, thresholds=("red", (0.9985, "orange"), (0.9995, "green")),
             ),
             tile(
                 "p99 latency",
                 "The 99th percentile of the time to decide a call during the last five minutes. The objective is 25 ms.",
                 "cluster:haltgate_verdict_seconds:p99_rate5m",
-                unit="s", thresholds=LATENCY, missing=NO_TRAFFIC,
+                unit="s", thresholds=LATENCY,
             ),
             tile(
                 "Spend (24 h)",
                 "The amount that was charged during the last 24 hours. The spend dashboard has the details.",
                 cluster_wide("increase(haltgate_spend_usd_total[1d])"),
-                unit=USD, decimals=2, missing=("$0.00", "blue"),
+                unit=USD, decimals=2,
             ),
             fullest_budget_tile("haltgate_budget_used_ratio"),
             tile(
                 "Drill age",
                 "The time since the last successful `haltgate kill drill`. A node forgets its drills when it restarts.",
                 "min(haltgate_drill_age_seconds)",
-                unit="s", decimals=0, missing=("No drill", "text"),
+                unit="s", decimals=0,
             ),
         ],
     ]
@@ -155,8 +164,100 @@ def fullest_budget_tile(selector: str) -> Panel:
         "Fullest budget",
         "The largest share of a budget that is spent or held. Above 100%, it is overdrawn.",
         f"max({selector})",
-        unit="percentunit", decimals=0, thresholds=BUDGET, missing=("No limits", "text"),
+        unit="percentunit", decimals=0, thresholds=BUDGET,
     )
+
+
+def fleet_panels() -> list[list[Panel]]:
+    return [
+        [
+            tile(
+                "Client connections",
+                "The open connections of agents, proxies and users to all nodes.",
+                'sum(haltgate_connections{port!="peers"})',
+            ),
+            tile(
+                "New sessions",
+                "The number of sessions opened per second during the last five minutes.",
+                "max(rate(haltgate_sessions_opened_total[5m]))",
+                unit="ops",
+            ),
+            tile(
+                "Fullest limit",
+                "The largest share of a limit that any node uses. At about 85%, the node starts to refuse its heaviest tenant.",
+                "max(haltgate_limit_used_ratio)",
+                unit="percentunit", decimals=0, thresholds=LIMIT,
+            ),
+            tile(
+                "Expiring API keys",
+                "The long-lived keys that were used during the last day and expire within seven days.",
+                "max(haltgate_api_keys_expiring)",
+                thresholds=("green", (1, "orange")),
+            ),
+            tile(
+                "In shadow mode",
+                "The organizations and agents whose budgets, rules and breakers are suspended by shadow mode.",
+                "max(haltgate_shadow_mode_scopes)",
+                thresholds=("green", (1, "orange")),
+            ),
+            tile(
+                "Proxies without cluster",
+                "The model proxies that cannot reach the cluster, and forward requests in shadow mode without a verdict.",
+                "sum(haltgate_proxy_outage_forwarding)",
+                thresholds=("green", (1, "red")),
+            ),
+        ],
+        [
+            graph(
+                "Calls without a verdict",
+                "The calls that failed after all retries. A client reports them when it next reaches a node, which can be after the outage.",
+                {"counted by the {{counted_by}}": rate_by("counted_by", "haltgate_unanswered_calls_total")},
+                unit="reqps", stacked=True,
+            ),
+            graph(
+                "Use of limits",
+                "The share of each limit that is in use on the fullest node or model proxy. The sizing guide explains each limit.",
+                {
+                    "{{limit}}": "max by (limit) (haltgate_limit_used_ratio)",
+                    "proxy {{limit}}": "max by (limit) (haltgate_proxy_limit_used / haltgate_proxy_limit_capacity)",
+                },
+                unit="percentunit", thresholds=LIMIT,
+            ).axis_soft_max(1),
+            graph(
+                "Refusals by limit",
+                "The requests that a limit of a node refused. Each retry counts.",
+                {"{{limit}}": rate_or_zero("limit", "haltgate_rate_limited_total")},
+                unit="reqps",
+            ),
+        ],
+        [
+            *top_spenders("haltgate_spend_usd_total"),
+            graph(
+                "Calls that were not enforced",
+                "The calls that only shadow mode or observe mode allowed, and the requests that proxies forwarded during an outage.",
+                {
+                    "would be blocked: {{reason}}": rate_or_zero("reason", "haltgate_observed_verdicts_total"),
+                    "forwarded during an outage": "sum(rate(haltgate_proxy_outage_requests_total[$__rate_interval]))",
+                },
+                unit="reqps", colors={"forwarded during an outage": "red"},
+            ),
+        ],
+    ]
+
+
+def top_spenders(charged: str) -> list[Panel]:
+    return [
+        ranking(
+            "Top organizations",
+            "The ten organizations that spent the most during the time range.",
+            "{{organization}}", in_range(charged, "organization"), unit=USD,
+        ).decimals(2),
+        ranking(
+            "Top models",
+            "The ten models that cost the most during the time range. The model `(none)` stands for tool calls.",
+            "{{model}}", in_range(charged, "model"), unit=USD,
+        ).decimals(2),
+    ]
 
 
 def verdict_panels() -> list[list[Panel]]:
@@ -165,34 +266,34 @@ def verdict_panels() -> list[list[Panel]]:
             graph(
                 "Verdicts",
                 "The verdicts that the nodes returned. HITL means that the call needs approval.",
-                {"{{verdict}}": rate_by("verdict", "haltgate_verdicts_total")},
-                unit="reqps", stacked=True, colors=VERDICT_COLORS, missing="No calls",
+                {"{{verdict}}": rate_or_zero("verdict", "haltgate_verdicts_total")},
+                unit="reqps", stacked=True, colors=VERDICT_COLORS,
             ),
             graph(
                 "Denials by reason",
                 "The reasons of the DENY verdicts. `run_halted` means that the kill switch denied the call.",
-                {"{{reason}}": rate_by("reason", 'haltgate_verdicts_total{verdict="DENY"}')},
-                unit="reqps", stacked=True, missing="No denials",
+                {"{{reason}}": rate_or_zero("reason", 'haltgate_verdicts_total{verdict="DENY"}')},
+                unit="reqps", stacked=True,
             ),
         ],
         [
             graph(
                 "Availability",
                 "The share of the calls that received a verdict. A denial is a verdict. The objective is 99.95%.",
-                {"preceding hour": "cluster:haltgate_answered:ratio_rate1h", "preceding day": "cluster:haltgate_answered:ratio_rate1d"},
-                unit="percentunit", thresholds=("red", (0.9995, "green")), missing="No calls",
+                {"preceding hour": availability("1h"), "preceding day": availability("1d")},
+                unit="percentunit", thresholds=("red", (0.9995, "green")),
             ).axis_soft_min(0.999).max(1),
             graph(
-                "Unavailable responses by reason",
-                "The requests that failed because the cluster was unavailable or overloaded.",
-                {"{{reason}}": rate_by("reason", "haltgate_unavailable_total")},
-                unit="reqps", stacked=True, missing="No failures",
+                "Failed attempts by reason",
+                "The requests that failed because the cluster was unavailable or overloaded. Each retry counts, and the call may still have succeeded.",
+                {"{{reason}}": rate_or_zero("reason", "haltgate_unavailable_total")},
+                unit="reqps", stacked=True,
             ),
             graph(
                 "Verdicts by adapter",
                 "The calls that arrived through the endpoints for Claude Code, LiteLLM and AuthZEN.",
-                {"{{adapter}} {{verdict}}": rate_by("adapter, verdict", "haltgate_adapter_verdicts_total")},
-                unit="reqps", stacked=True, missing="No calls through an adapter",
+                {"{{adapter}} {{verdict}}": rate_or_zero("adapter, verdict", "haltgate_adapter_verdicts_total")},
+                unit="reqps", stacked=True,
             ),
         ],
     ]
@@ -203,21 +304,21 @@ def latency_panels() -> list[list[Panel]]:
         graph(
             "Verdict latency",
             "The time that a node takes to decide a call from gRPC, HTTP, a hook or a proxy. It excludes waiting for an approver. "
-            "The objective is a p99 of 25 ms, and clients time out after 250 ms.",
+            "The objective is a p99 of 25 ms.",
             {"p99": quantile(0.99, "haltgate_verdict_seconds"), "p50": quantile(0.5, "haltgate_verdict_seconds")},
-            unit="s", thresholds=LATENCY, missing="No calls",
+            unit="s", thresholds=LATENCY,
         ),
         graph(
             "HTTP latency (p99)",
             "The time until the response headers of the HTTP API. For calls, hooks and approvals, it includes any wait for an approver.",
             {"{{route}}": quantile(0.99, "haltgate_http_seconds", "route", '{route=~"/(v1|beta|access)/.*"}')},
-            unit="s", missing="No HTTP requests",
+            unit="s",
         ),
         graph(
             "gRPC latency (p99)",
             "The time until the response of each RPC that agents and proxies use. For a stream, it is the time until the stream opens.",
             {"{{rpc}}": quantile(0.99, "haltgate_rpc_seconds", "rpc", '{rpc=~"shackle.*"}')},
-            unit="s", missing="No gRPC requests",
+            unit="s",
         ),
     ]]
 
@@ -229,7 +330,7 @@ def proxy_panels() -> list[list[Panel]]:
                 "Model proxy: requests",
                 "The requests to `haltgate proxy` that have ended, by outcome.",
                 {"{{outcome}}": rate_by("outcome", "haltgate_proxy_requests_total")},
-                unit="reqps", stacked=True, colors={"completed": "green", "denied": "red"}, missing=NO_PROXY,
+                unit="reqps", stacked=True, colors={"completed": "green", "denied": "red"},
             ),
             graph(
                 "Model proxy: added latency (p99)",
@@ -239,13 +340,13 @@ def proxy_panels() -> list[list[Panel]]:
                     "{{instance}} verdict": quantile(0.99, "haltgate_proxy_verdict_duration_seconds", "instance"),
                     "{{instance}} hold": quantile(0.99, "haltgate_proxy_hold_duration_seconds", "instance"),
                 },
-                unit="s", thresholds=PROXY_LATENCY, missing=NO_PROXY,
+                unit="s", thresholds=PROXY_LATENCY,
             ),
             graph(
                 "Model proxy: request duration (p99)",
                 "The duration of the whole request, most of which is the provider's time.",
                 {"{{upstream}}": quantile(0.99, "haltgate_proxy_request_duration_seconds", "upstream", '{upstream!=""}')},
-                unit="s", missing=NO_PROXY,
+                unit="s",
             ),
         ],
         [
@@ -253,19 +354,19 @@ def proxy_panels() -> list[list[Panel]]:
                 "MCP proxy: calls",
                 "The tool calls through `haltgate mcp --listen`, by final verdict. `none` means that the cluster was unavailable.",
                 {"{{verdict}}": rate_by("verdict", "haltgate_mcp_calls_total")},
-                unit="reqps", stacked=True, colors=VERDICT_COLORS, missing=NO_PROXY,
+                unit="reqps", stacked=True, colors=VERDICT_COLORS,
             ),
             graph(
                 "MCP proxy: added latency (p99)",
                 "The time that each proxy waits for a verdict, including the network. It excludes waiting for an approver.",
                 {"{{instance}}": quantile(0.99, "haltgate_mcp_verdict_duration_seconds", "instance")},
-                unit="s", thresholds=PROXY_LATENCY, missing=NO_PROXY,
+                unit="s", thresholds=PROXY_LATENCY,
             ),
             graph(
                 "MCP proxy: call duration (p99)",
                 "The duration of the whole call, including approval and the MCP server's time.",
                 {"{{instance}}": quantile(0.99, "haltgate_mcp_call_duration_seconds", "instance")},
-                unit="s", missing=NO_PROXY,
+                unit="s",
             ),
         ],
     ]
@@ -290,7 +391,7 @@ def control_panels() -> list[list[Panel]]:
                 "Halt confirmation latency",
                 "The time until every reachable node has applied a halt, for the halts of the preceding day.",
                 {"p99": "histogram_quantile(0.99, sum by (le) (increase(haltgate_halt_confirm_seconds_bucket[1d])))"},
-                unit="s", thresholds=("green", (2.5, "red")), missing="No halts",
+                unit="s", thresholds=("green", (2.5, "red")),
             ),
         ],
         [
@@ -330,35 +431,34 @@ def spend() -> Dashboard:
     budgets = f"haltgate_budget_used_ratio{{{selected}}}"
     budget_legend = "{{organization}}: {{budget}}, {{period}}"
     fullest_budgets = f"max by (organization, budget, period) ({budgets})"
-    no_model = "The model `(none)` stands for tool calls."
-    no_dollars, no_tokens = ("$0.00", "blue"), ("0", "blue")
+    top_organizations, top_models = top_spenders(charged)
     rows = {
         "Totals": [[
             tile(
                 "Spend",
                 "The amount that was charged during the time range, before refunds. "
                 "Prometheus estimates it from samples, and `haltgate usage` has the exact amount.",
-                in_range(charged), unit=USD, decimals=2, missing=no_dollars,
+                in_range(charged), unit=USD, decimals=2,
             ),
             tile(
                 "Refunds",
                 "The amount that late reports gave back during the time range.",
-                in_range(f"haltgate_refunds_usd_total{{{selected}}}"), unit=USD, decimals=2, missing=no_dollars,
+                in_range(f"haltgate_refunds_usd_total{{{selected}}}"), unit=USD, decimals=2,
             ),
             tile(
                 "Spend (1 h)",
                 "The amount that was charged during the last hour of the time range.",
-                cluster_wide(f"increase({charged}[1h])"), unit=USD, decimals=2, missing=no_dollars,
+                cluster_wide(f"increase({charged}[1h])"), unit=USD, decimals=2,
             ),
             tile(
                 "Input tokens",
                 "The input tokens that were reported during the time range.",
-                in_range(f'haltgate_tokens_total{{{selected},type="input"}}'), missing=no_tokens,
+                in_range(f'haltgate_tokens_total{{{selected},type="input"}}'),
             ),
             tile(
                 "Output tokens",
                 "The output tokens that were reported during the time range.",
-                in_range(f'haltgate_tokens_total{{{selected},type="output"}}'), missing=no_tokens,
+                in_range(f'haltgate_tokens_total{{{selected},type="output"}}'),
             ),
             fullest_budget_tile(budgets),
         ]],
@@ -368,26 +468,18 @@ def spend() -> Dashboard:
                     "Spend per hour by organization",
                     "The rate of spending. To see the spend of each agent, use the console or `haltgate usage --by agent`.",
                     {"{{organization}}": per_hour(charged, "organization")},
-                    unit=USD, stacked=True, missing=NO_SPEND,
+                    unit=USD, stacked=True,
                 ).interval("5m"),
-                ranking(
-                    "Top organizations",
-                    "The ten organizations that spent the most during the time range.",
-                    "{{organization}}", in_range(charged, "organization"), unit=USD, missing=NO_SPEND,
-                ).decimals(2),
+                top_organizations,
             ],
             [
                 graph(
                     "Spend per hour by model",
-                    f"The rate of spending. {no_model}",
+                    "The rate of spending. The model `(none)` stands for tool calls.",
                     {"{{model}}": per_hour(charged, "model")},
-                    unit=USD, stacked=True, missing=NO_SPEND,
+                    unit=USD, stacked=True,
                 ).interval("5m"),
-                ranking(
-                    "Top models",
-                    f"The ten models that cost the most during the time range. {no_model}",
-                    "{{model}}", in_range(charged, "model"), unit=USD, missing=NO_SPEND,
-                ).decimals(2),
+                top_models,
             ],
         ],
         "Budgets": [[
@@ -395,12 +487,12 @@ def spend() -> Dashboard:
                 "Budget use",
                 "The share of the limit that is spent or held, for the fullest balance of each budget.",
                 {budget_legend: fullest_budgets},
-                unit="percentunit", thresholds=BUDGET, missing="No budget has a limit",
+                unit="percentunit", thresholds=BUDGET,
             ).axis_soft_max(1),
             ranking(
                 "Budgets closest to their limit",
                 "The current share of the limit that is spent or held. `haltgate budget show NAME` lists the balances.",
-                budget_legend, fullest_budgets, unit="percentunit", thresholds=BUDGET, maximum=1, missing="No budget has a limit",
+                budget_legend, fullest_budgets, unit="percentunit", thresholds=BUDGET, maximum=1,
             ),
         ]],
         "Tokens": [[
@@ -408,13 +500,13 @@ def spend() -> Dashboard:
                 "Tokens per hour by model",
                 "The rate of input and output tokens together.",
                 {"{{model}}": per_hour(tokens, "model")},
-                stacked=True, missing="No tokens in this time range",
+                stacked=True,
             ).interval("5m"),
             graph(
                 "Tokens per hour by type",
                 "The rates of input and output tokens. Input includes cached tokens.",
                 {"{{type}}": per_hour(tokens, "type")},
-                stacked=True, missing="No tokens in this time range",
+                stacked=True,
             ).interval("5m"),
         ]],
         "Accuracy of the charges (all organizations)": [[
@@ -511,19 +603,19 @@ def request_panels() -> list[list[Panel]]:
                 "gRPC requests by status",
                 "The completed gRPC requests. A denial has the status OK.",
                 {"{{status}}": rate_by("status", "haltgate_rpc_total")},
-                unit="reqps", stacked=True, missing="No gRPC requests",
+                unit="reqps", stacked=True,
             ),
             graph(
                 "HTTP requests by status",
                 "The completed requests to the HTTP API and the console.",
                 {"{{code}}": rate_by("code", "haltgate_http_total")},
-                unit="reqps", stacked=True, missing="No HTTP requests",
+                unit="reqps", stacked=True,
             ),
             graph(
                 "Verdict latency by node (p99)",
                 "The time that each node takes to decide a call. If all nodes are slow, examine the leader.",
                 {"{{instance}}": quantile(0.99, "haltgate_verdict_seconds", "instance")},
-                unit="s", thresholds=LATENCY, missing="No calls",
+                unit="s", thresholds=LATENCY,
             ),
             graph(
                 "Calls in flight",
@@ -539,22 +631,16 @@ def request_panels() -> list[list[Panel]]:
                 stacked=True,
             ).decimals(0),
             graph(
-                "Rate-limited requests",
-                "The requests that a rate limit or the audit quota rejected.",
-                {"{{limit}}": rate_by("limit", "haltgate_rate_limited_total")},
-                unit="reqps", missing="No rejections",
-            ),
-            graph(
                 "Handshake failures",
                 "The connections that were closed before their first request.",
-                {"{{port}} {{reason}}": rate_by("port, reason", "haltgate_handshake_failures_total")},
-                unit="ops", thresholds=("green", (1, "red")), missing="No failures",
+                {"{{port}} {{reason}}": rate_or_zero("port, reason", "haltgate_handshake_failures_total")},
+                unit="ops", thresholds=("green", (1, "red")),
             ),
             graph(
                 "Rejected credentials and permissions",
                 "The requests that failed authentication or authorization, by the check that failed.",
-                {"{{reason}}": rate_by("reason", "haltgate_auth_failures_total")},
-                unit="reqps", thresholds=("green", (1, "red")), missing="No failures",
+                {"{{reason}}": rate_or_zero("reason", "haltgate_auth_failures_total")},
+                unit="reqps", thresholds=("green", (1, "red")),
             ),
         ],
     ]
@@ -619,12 +705,6 @@ def audit_panels() -> list[list[Panel]]:
                 "missing on {{instance}}": "haltgate_audit_missing_entries",
             },
         ).decimals(0),
-        graph(
-            "Audit quota use",
-            "The largest share of a daily audit log quota that any organization has used. At 100%, its requests are rejected.",
-            {"{{quota}}": "max by (quota) (haltgate_audit_quota_used_ratio)"},
-            unit="percentunit", thresholds=BUDGET,
-        ).axis_soft_max(1),
     ]]
 
 

@@ -3,6 +3,9 @@
 The builders give all panels the same style, and restrict every query to the selected cluster. They
 take queries as a mapping from legends to PromQL expressions. In a legend, {{instance}} is replaced
 with the value of that label.
+
+Missing data must never look healthy. A query has no result while its source is not scraped, even if
+it could compute one from older samples, and a panel without a result says so in a warning color.
 """
 import re
 
@@ -17,6 +20,10 @@ GRID_WIDTH = 24
 Thresholds = tuple[str, *tuple[tuple[float, str], ...]]
 NEUTRAL: Thresholds = ("blue",)
 
+# For each prefix of metric names, a metric that exists exactly while that kind of process is scraped.
+SCRAPED = {"haltgate_proxy_": "haltgate_proxy_open_requests", "haltgate_mcp_": "haltgate_mcp_calls_total", "": "haltgate_ready"}
+NO_DATA = "No data"
+
 Panel = stat.Panel | bargauge.Panel | timeseries.Panel
 
 
@@ -28,25 +35,17 @@ def tile(
     unit: str = "short",
     decimals: int | None = None,
     thresholds: Thresholds = NEUTRAL,
-    missing: tuple[str, str] = ("No data", "text"),
     label: str = "",
 ) -> Panel:
-    """Returns a panel that shows one current value, or the value of `label` if that is given.
-
-    `missing` is the text and the color to show if the query has no result.
-    """
-    text, color = missing
-    mapping = models.DashboardSpecialValueMapOptions(models.SpecialValueMatch.NULL_AND_NAN, models.ValueMappingResult(text, color))
+    """Returns a panel that shows one current value, or the value of `label` if that is given."""
     panel = (
         _describe(stat.Panel(), title, description, unit, thresholds)
         .height(4)
-        .with_target(_query(0, f"{{{{{label}}}}}" if label else title, expression).instant())
+        .with_target(_query(0, f"{{{{{label}}}}}" if label else title, _while_scraped(expression)).instant())
         .reduce_options(common.ReduceDataOptions().calcs(["lastNotNull"]))
         .text_mode(options.BigValueTextMode.NAME if label else options.BigValueTextMode.VALUE)
         .color_mode(options.BigValueColorMode.VALUE)
         .graph_mode(options.BigValueGraphMode.NONE)
-        .no_value(text)
-        .mappings([models.SpecialValueMap(mapping)])
     )
     return panel if decimals is None else panel.decimals(decimals)
 
@@ -60,13 +59,12 @@ def ranking(
     unit: str,
     thresholds: Thresholds = NEUTRAL,
     maximum: float | None = None,
-    missing: str,
 ) -> Panel:
     """Returns a panel with a horizontal bar for each of the ten largest values."""
     panel = (
         _describe(bargauge.Panel(), title, description, unit, thresholds)
         .height(8)
-        .with_target(_query(0, legend, f"sort_desc(topk(10, {expression}))").instant())
+        .with_target(_query(0, legend, f"sort_desc(topk(10, {_while_scraped(expression)}))").instant())
         .reduce_options(common.ReduceDataOptions().calcs(["lastNotNull"]))
         # Without a display name, Grafana hides the name of a single bar.
         .display_name("${__series.name}")
@@ -76,7 +74,6 @@ def ranking(
         .sizing(options.BarGaugeSizing.MANUAL)
         .max_viz_height(32)
         .min(0)
-        .no_value(missing)
     )
     return panel if maximum is None else panel.max(maximum)
 
@@ -90,17 +87,15 @@ def graph(
     thresholds: Thresholds | None = None,
     stacked: bool = False,
     colors: dict[str, str] | None = None,
-    missing: str = "No data",
 ) -> Panel:
     """Returns a time series panel. Thresholds are drawn as dashed lines.
 
-    `colors` gives fixed colors to the series with those legends. `missing` is shown if the queries
-    have no result, which is normal for a labeled counter before its first increment.
+    `colors` gives fixed colors to the series with those legends.
     """
     panel = (
         _describe(timeseries.Panel(), title, description, unit, thresholds or NEUTRAL)
         .height(8)
-        .targets([_query(index, *query).range() for index, query in enumerate(queries.items())])
+        .targets([_query(index, legend, _while_scraped(query)).range() for index, (legend, query) in enumerate(queries.items())])
         .color_scheme(dashboard.FieldColor().mode(models.FieldColorModeId.PALETTE_CLASSIC))
         .legend(
             common.VizLegendOptions()
@@ -111,7 +106,6 @@ def graph(
         .tooltip(common.VizTooltipOptions().mode(options.TooltipDisplayMode.MULTI).sort(options.SortOrder.DESCENDING))
         .fill_opacity(40 if stacked else 8)
         .axis_soft_min(0)
-        .no_value(missing)
     )
     if thresholds:
         panel.thresholds_style(common.GraphThresholdsStyleConfig().mode(options.GraphThresholdsStyleMode.DASHED))
@@ -176,7 +170,15 @@ def _describe(panel: Panel, title: str, description: str, unit: str, thresholds:
     base, *steps = thresholds
     steps = [models.Threshold(None, base), *(models.Threshold(value, color) for value, color in steps)]
     config = dashboard.ThresholdsConfig().mode(models.ThresholdsMode.ABSOLUTE).steps(steps)
+    # Without this mapping, a missing value would get the base color, which is often green.
+    missing = models.DashboardSpecialValueMapOptions(models.SpecialValueMatch.NULL_AND_NAN, models.ValueMappingResult(NO_DATA, "orange"))
+    panel.no_value(NO_DATA).mappings([models.SpecialValueMap(missing)])
     return panel.title(title).description(description).datasource(SOURCE).unit(unit).thresholds(config)
+
+
+def _while_scraped(expression: str) -> str:
+    source = next(metric for prefix, metric in SCRAPED.items() if prefix in expression)
+    return f"({expression}) and on () {source}"
 
 
 def _query(index: int, legend: str, expression: str) -> prometheus.Dataquery:

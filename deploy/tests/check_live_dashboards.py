@@ -2,12 +2,14 @@
 """Tests the dashboards' queries on a live Prometheus server.
 
 Prometheus scrapes a three-node cluster with a model proxy and an MCP proxy, and a second cluster
-that has an organization of the same name. The test checks that:
+that has an organization of the same name. A third cluster has outages. The test checks that:
 
 - The spend on the dashboards equals what each cluster charged, including after the leader fails
   and after that node returns.
 - Every query returns a number. The test causes each event that a panel shows, including failures.
 - Alerts fire only for the affected cluster, and their runbook links work.
+- The availability equals the share of calls for which SDK clients received a verdict.
+- No query returns a number once the cluster and its proxies are gone.
 
 HALTGATE_BIN is the path of the binary.
 """
@@ -19,17 +21,22 @@ import signal
 import socket
 import ssl
 import subprocess
+import sys
 import tempfile
 import threading
 import time
 import urllib.error
 import urllib.parse
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from monitoring_helpers import ROOT, RULES, LocalCluster, dashboard_queries, free_address, wait_until
+
+sys.path.insert(0, str(ROOT / "sdk/python"))
+import haltgate  # noqa: E402
 
 BINARY = str(Path(os.environ["HALTGATE_BIN"]).resolve())
 # The limit for every wait. It is generous because the machine may be busy.
@@ -49,19 +56,22 @@ started = time.time()
 def main() -> None:
     blue, green = Cluster("blue", nodes=3), Cluster("green", nodes=1)
     proxies = Proxies(blue)
-    prometheus = Prometheus([blue, green], proxies)
+    red = Cluster("red", nodes=3)
+    prometheus = Prometheus([blue, green, red], proxies)
     check_spend(prometheus, blue, green, proxies)
     cause_rare_events(blue)
     check_every_query(prometheus, blue, proxies)
     check_alerts(prometheus)
     for address in [*blue.metrics_addresses(), proxies.model, proxies.mcp]:
         subprocess.run(["promtool", "check", "metrics"], input=request(f"http://{address}/metrics")[1], check=True)
+    check_missing_data(prometheus, blue, proxies)
+    check_availability(prometheus, red)
 
 
 def check_spend(prometheus: "Prometheus", blue: "Cluster", green: "Cluster", proxies: "Proxies") -> None:
     def total(panel: str, cluster: Cluster) -> float:
         queries = dashboard_queries(cluster.name, range_seconds=int(time.time() - started))
-        [query] = [query for query in queries if query.panel == panel]
+        query = [query for query in queries if query.panel == panel][-1]
         return sum(prometheus.values(query.expression))
 
     def compare(phase: str, cluster: Cluster) -> None:
@@ -127,6 +137,9 @@ def cause_rare_events(cluster: "Cluster") -> None:
     cluster.run("budget", "set", "other", "5.00", "--org=acme", "--where=agent=other")
     cluster.run("kill", "engage", "org/acme/agent/other", "--reason", "test")
     cluster.post("/v1/calls", {"session_key": next(unique), "tool": "refund", "params": {}})
+    cluster.run("guard", "shadow", "on", "org/acme", "--reason", "test")
+    cluster.post("/v1/calls", {"session_key": next(unique), "tool": "forbidden", "params": {}})
+    cluster.run("guard", "shadow", "off", "org/acme", "--reason", "test")
     # Part of this cost is not charged, which fires an alert at once.
     cluster.pay("150.00", node=1, estimate="0.01")
     request(f"https://{cluster.nodes[1]['https']}/v1/calls", {}, {"Authorization": "Bearer hg_wrong"}, cluster.tls)
@@ -182,6 +195,63 @@ def check_alerts(prometheus: "Prometheus") -> None:
         name, url = alert["labels"]["alertname"], alert["annotations"]["runbook_url"]
         expect(name.encode() in request(url)[1], f"{url} is not the runbook of {name}")
     print("the alert fires only for the affected cluster, and the runbook links work")
+
+
+def check_missing_data(prometheus: "Prometheus", cluster: "Cluster", proxies: "Proxies") -> None:
+    """Checks that no panel computes a value from old samples, or from those of another cluster."""
+    cluster.kill_all()
+    for process in proxies.processes:
+        process.kill()
+    wait_until("every scrape fails", TIMEOUT, lambda: prometheus.values(f'sum(up{{cluster="{cluster.name}"}})') == [0])
+    queries = dashboard_queries(cluster.name, range_seconds=3600)
+    shown = [query.panel for query in queries if prometheus.api("query", query=query.expression)["result"]]
+    expect(not shown, f"these panels show a value although nothing is scraped: {shown}")
+    print(f"none of the {len(queries)} queries has a result while nothing is scraped")
+
+
+def check_availability(prometheus: "Prometheus", cluster: "Cluster") -> None:
+    """Compares the availability with the clients' own count, after two kinds of outage."""
+    urls = [f"https://{cluster.nodes[node]['https']}" for node in (1, 2)]
+    clients = [haltgate.Haltgate(urls, api_key=cluster.key, ca=cluster.layout["ca"], timeout=3) for _ in range(5)]
+    sessions = [cleanup.enter_context(client.session()) for client in clients]
+    answered: list[bool] = []
+
+    def call(session: haltgate.Session, query: str) -> bool:
+        try:
+            with session.call("look", {"query": query}):
+                return True
+        except haltgate.Denied as error:
+            return not isinstance(error, haltgate.Unavailable)
+
+    def make_calls(rounds: int) -> None:
+        with ThreadPoolExecutor(len(sessions)) as pool:
+            for _ in range(rounds):
+                answered.extend(pool.map(call, sessions, unique))
+
+    def total(metric: str) -> float:
+        return sum(prometheus.values(f'{metric}{{cluster="{cluster.name}"}}'))
+
+    # In the first outage, no node sees the calls. In the second, node 1 refuses each of them often.
+    for killed in ([1, 2, 3], [2, 3]):
+        for node in killed:
+            cluster.stop(node, signal.SIGKILL)
+        make_calls(3)
+        for node in killed:
+            cluster.start_with_log(node)
+        cluster.wait_ready()
+        wait_until("every node is scraped", TIMEOUT, lambda: total("haltgate_ready") == 3)
+        make_calls(17)
+        # A node that is killed loses what it has counted since the last scrape.
+        scraped = f'min(timestamp(haltgate_ready{{cluster="{cluster.name}"}})) > {time.time()}'
+        wait_until("the calls are scraped", TIMEOUT, lambda: prometheus.values(scraped))
+    expected = sum(answered) / len(answered)
+    [query] = [query for query in dashboard_queries(cluster.name, range_seconds=3600) if query.panel == "Availability (24 h)"]
+    evaluated = f'timestamp(cluster:haltgate_answered:ratio_rate1d{{cluster="{cluster.name}"}}) > {time.time()}'
+    wait_until("the rules are evaluated", TIMEOUT, lambda: prometheus.values(evaluated))
+    [shown] = prometheus.values(query.expression)
+    message = f"{sum(answered)} of {len(answered)} calls received a verdict ({expected:.1%}), and the dashboard shows {shown:.1%}"
+    expect(expected < 0.9 and math.isclose(shown, expected, abs_tol=0.02), message)
+    print(message)
 
 
 class Cluster(LocalCluster):
@@ -299,8 +369,10 @@ class Proxies:
         variables = {"HALTGATE_URL": urls, "HALTGATE_CA": cluster.layout["ca"], "HALTGATE_API_KEY": self.key, "PROVIDER_KEY": "unused"}
         config = workdir / "proxy.toml"
         config.write_text(f'[[upstreams]]\nname = "openai"\napi = "openai"\nurl = "{upstream}/v1"\napi_key_env = "PROVIDER_KEY"\n')
-        spawn("model-proxy", [BINARY, "proxy", "--config", config, "--listen", self.model], variables)
-        spawn("mcp-proxy", [BINARY, "mcp", "--name", "crm", "--listen", self.mcp, "--upstream", f"{upstream}/mcp"], variables)
+        self.processes = [
+            spawn("model-proxy", [BINARY, "proxy", "--config", config, "--listen", self.model], variables),
+            spawn("mcp-proxy", [BINARY, "mcp", "--name", "crm", "--listen", self.mcp, "--upstream", f"{upstream}/mcp"], variables),
+        ]
         for address in (self.model, self.mcp):
             wait_for_url(f"http://{address}/metrics")
 
@@ -345,7 +417,9 @@ class Prometheus:
 
     def values(self, expression: str) -> list[float]:
         """Returns the current value of each series in the result of the expression."""
-        return [float(series["value"][1]) for series in self.api("query", query=expression)["result"]]
+        results = self.api("query", query=expression)["result"]
+        # The placeholder for a counter without series would hide a query that never matches.
+        return [float(series["value"][1]) for series in results if "none so far" not in series["metric"].values()]
 
 
 def spawn(name: str, command: list, variables: dict[str, str] | None = None) -> subprocess.Popen:

@@ -49,10 +49,11 @@ def documented_metrics() -> tuple[dict[str, set[str]], dict[tuple[str, str], set
             [label] = code_spans(cells[1])
             values |= {(name, label): code_spans(cells[2]) for name in code_spans(cells[0])}
     # The tables of the proxies have no types. Their histograms are the metrics of durations.
-    for name, cell in re.findall(r"^\| `(haltgate_\w+)` \|([^|]*)\|", PROXY_METRICS, re.M):
-        series[name] = labels = code_spans(cell)
-        if name.endswith("_seconds"):
-            series |= {f"{name}_bucket": labels | {"le"}, f"{name}_count": labels, f"{name}_sum": labels}
+    for names, cell in re.findall(r"^\| (`haltgate_[^|]+)\|([^|]*)\|", PROXY_METRICS, re.M):
+        for name in code_spans(names):
+            series[name] = labels = code_spans(cell)
+            if name.endswith("_seconds"):
+                series |= {f"{name}_bucket": labels | {"le"}, f"{name}_count": labels, f"{name}_sum": labels}
     return series, values
 
 
@@ -110,9 +111,16 @@ def check_rule_keeps_cluster(context: str, expression: str) -> None:
     promql.walk(promql.parse(expression), visit)
 
 
+def warns_of_missing_data(panel: dict) -> bool:
+    defaults = panel["fieldConfig"]["defaults"]
+    mappings = [mapping["options"] for mapping in defaults.get("mappings", [])]
+    return defaults.get("noValue") == "No data" and mappings == [{"match": "null+nan", "result": {"text": "No data", "color": "orange"}}]
+
+
 rules = [rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]]
 alerts = {rule["alert"]: rule for rule in rules if "alert" in rule}
-SERIES |= {rule["record"]: {"cluster"} for rule in rules if "record" in rule}
+# The name of a recorded series starts with the label that it keeps, as in `LABEL:METRIC:OPERATION`.
+SERIES |= {rule["record"]: {"cluster", *rule["record"].split(":")[:-2]} for rule in rules if "record" in rule}
 tests = [
     test for file in (ROOT / "deploy/prometheus/tests").glob("*.yaml") for test in yaml.safe_load(file.read_text())["tests"]
 ]
@@ -167,6 +175,8 @@ for path, generated in dashboards.files().items():
     for panel in json.loads(generated)["panels"]:
         if panel["type"] != "row" and not panel["description"].endswith("."):
             problems.append(f"{path.name}, {panel['title']}: describe the panel in a full sentence")
+        if panel["type"] != "row" and not warns_of_missing_data(panel):
+            problems.append(f"{path.name}, {panel['title']}: a missing value must appear as 'No data' in orange")
 for query in dashboard_queries(cluster="selected", range_seconds=3600):
     context = f"dashboard {query.dashboard}, {query.panel}"
     check_expression(context, query.expression, query.legend)

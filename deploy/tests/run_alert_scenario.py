@@ -307,6 +307,23 @@ def uncharged_cost() -> None:
     post(f"sessions/{session}/calls/expensive-1/outcome", "expensive-2", ok=True, cost="150")
 
 
+def nearly_empty_budget() -> None:
+    run("haltgate budget adjust total --org acme 950.00 --reason invoice")
+
+
+def expiring_api_key() -> None:
+    """Uses a key that is valid for just over seven days. The nodes count keys every five minutes."""
+    key = json.loads(run("haltgate access api-key issue org/acme/agent/bot-1 --ttl 604801s --output json"))["key"]
+    examples["KEY_ID"] = key.split("_")[1]
+    run(f"curl -fsS --cacert {layout['ca']} -H 'x-api-key: {key}' -H 'idempotency-key: old' --json '{{}}' https://{nodes[1]['https']}/v1/sessions")
+    wait_until("a node has counted the key", 330, lambda: has_result(ALERTS["HaltgateApiKeysExpiring"]["expr"]))
+
+
+def nearly_reached_limit() -> None:
+    disk_full(0.9999)
+    wait_until("the average use is high", 330, lambda: has_result(ALERTS["HaltgateLimitNearlyReached"]["expr"]))
+
+
 def pending_approval() -> None:
     """Makes a call that requires approval and leaves it undecided."""
     (cluster_dir / "guard.toml").write_text('rules = [{ id = "refund", effect = "ask", tools = ["refund"] }]\n')
@@ -335,6 +352,9 @@ SCENARIOS = {
     "clock": (clock_skew, ["HaltgateClockWrong"]),
     "circuits": (looping_sessions, ["HaltgateCircuitsTrip"]),
     "costs": (uncharged_cost, ["HaltgateCostsNotBooked"]),
+    "spend": (nearly_empty_budget, ["HaltgateBudgetNearlyEmpty"]),
+    "api-keys": (expiring_api_key, ["HaltgateApiKeysExpiring"]),
+    "limits": (nearly_reached_limit, ["HaltgateLimitNearlyReached"]),
     "approvals": (pending_approval, ["HaltgateApprovalsUnanswered"]),
     "channels": (failing_channel, ["HaltgateChannelFails"]),
     "auth-failures": (revoked_agent, ["HaltgateIdentitiesRefused"]),
@@ -348,6 +368,8 @@ SCENARIOS = {
 # Repairs that a runbook describes only in prose. They run before its verification step.
 REPAIRS = {
     "disk": restore_disk_limit,
+    "limits": restore_disk_limit,
+    "api-keys": lambda: wait_until("every node has counted the keys again", 330, lambda: has_result("max(haltgate_api_keys_expiring) == 0")),
     "metrics-absent": lambda: set_targets(*nodes),
     "channels": lambda: (workdir / "channel-fails").unlink(),
     "audit-log": lambda: run(f"rmdir {cluster_dir}/data-?/audit.retired"),

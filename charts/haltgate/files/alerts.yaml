@@ -10,22 +10,21 @@
 # documentation has no public address.
 groups:
   # Service level objectives: 99.95% of calls receive a verdict, and 99% receive it within 25 ms. A
-  # denial is a verdict. Calls that exceed the caller's concurrency quota (in_flight) or the size
-  # limit (too_large) do not count as failures.
+  # denial is a verdict. A call that a limit refuses is a failure, and its retries are not counted.
   - name: haltgate-slo
     rules:
       - record: cluster:haltgate_answered:ratio_rate2m
         expr: |
-          sum by (cluster) (rate(haltgate_verdicts_total[2m]) or 0 * rate(haltgate_unavailable_total{reason!~"in_flight|too_large"}[2m]))
-          / sum by (cluster) (rate(haltgate_verdicts_total[2m]) or rate(haltgate_unavailable_total{reason!~"in_flight|too_large"}[2m]))
+          sum by (cluster) (rate(haltgate_verdict_seconds_count[2m]))
+          / sum by (cluster) (rate(haltgate_verdict_seconds_count[2m]) or rate(haltgate_unanswered_calls_total[2m]))
       - record: cluster:haltgate_answered:ratio_rate1h
         expr: |
-          sum by (cluster) (rate(haltgate_verdicts_total[1h]) or 0 * rate(haltgate_unavailable_total{reason!~"in_flight|too_large"}[1h]))
-          / sum by (cluster) (rate(haltgate_verdicts_total[1h]) or rate(haltgate_unavailable_total{reason!~"in_flight|too_large"}[1h]))
+          sum by (cluster) (rate(haltgate_verdict_seconds_count[1h]))
+          / sum by (cluster) (rate(haltgate_verdict_seconds_count[1h]) or rate(haltgate_unanswered_calls_total[1h]))
       - record: cluster:haltgate_answered:ratio_rate1d
         expr: |
-          sum by (cluster) (rate(haltgate_verdicts_total[1d]) or 0 * rate(haltgate_unavailable_total{reason!~"in_flight|too_large"}[1d]))
-          / sum by (cluster) (rate(haltgate_verdicts_total[1d]) or rate(haltgate_unavailable_total{reason!~"in_flight|too_large"}[1d]))
+          sum by (cluster) (rate(haltgate_verdict_seconds_count[1d]))
+          / sum by (cluster) (rate(haltgate_verdict_seconds_count[1d]) or rate(haltgate_unanswered_calls_total[1d]))
       # Latency covers all calls: gRPC, streams, the HTTP API, the hooks and both proxies.
       - record: cluster:haltgate_verdict_seconds:rate5m
         expr: sum by (cluster) (rate(haltgate_verdict_seconds_count[5m]))
@@ -63,16 +62,16 @@ groups:
             Calls fail intermittently. Only {{ $value | humanizePercentage }} of the calls in the
             last day received a verdict.
           runbook_url: "{{ $externalURL }}/user/runbooks/no-verdicts.md"
-      # 250 ms is the client library's timeout. The latency alerts require more than one call per
+      # The SDKs abandon an attempt after 1 s. The latency alerts require more than one call per
       # second, because with less traffic a single slow call would determine the 99th percentile.
       - alert: HaltgateVerdictsTooLate
-        expr: cluster:haltgate_verdict_seconds:p99_rate5m > 0.25 and cluster:haltgate_verdict_seconds:rate5m > 1
+        expr: cluster:haltgate_verdict_seconds:p99_rate5m > 0.5 and cluster:haltgate_verdict_seconds:rate5m > 1
         for: 5m
         labels: {severity: page}
         annotations:
           summary: >-
-            The p99 verdict latency is {{ $value | humanizeDuration }}, which exceeds the client
-            timeout of 250 ms.
+            The p99 verdict latency is {{ $value | humanizeDuration }}, and clients abandon an
+            attempt after 1 s.
           runbook_url: "{{ $externalURL }}/user/runbooks/slow.md"
       - alert: HaltgateVerdictsSlow
         expr: cluster:haltgate_verdict_seconds:p99_rate5m > 0.025 and cluster:haltgate_verdict_seconds:rate5m > 1
@@ -108,6 +107,15 @@ groups:
             The p99 verdict latency at the MCP proxy {{ $labels.instance }} is
             {{ $value | humanizeDuration }}.
           runbook_url: "{{ $externalURL }}/user/runbooks/slow.md"
+      - alert: HaltgateProxyForwardsWithoutVerdicts
+        expr: sum by (cluster) (haltgate_proxy_outage_forwarding) > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: >-
+            {{ $value }} model proxies cannot reach the cluster and forward requests in shadow mode
+            without a verdict. The kill switch does not reach them.
+          runbook_url: "{{ $externalURL }}/user/runbooks/no-verdicts.md"
       # A rolling restart of five nodes causes at most five leader changes.
       - alert: HaltgateFrequentLeaderChanges
         expr: max by (cluster) (increase(haltgate_raft_leader_changes_total[30m])) > 8
@@ -187,6 +195,37 @@ groups:
         annotations:
           summary: The cluster has {{ $value }} members, but Prometheus does not scrape all of them.
           runbook_url: "{{ $externalURL }}/user/runbooks/metrics-absent.md"
+
+  - name: haltgate-limits
+    rules:
+      # A node starts to refuse its heaviest tenant at about 85%. The delays ignore the burst with
+      # which a fleet starts or reconnects.
+      - alert: HaltgateLimitNearlyReached
+        expr: max by (cluster, limit) (avg_over_time(haltgate_limit_used_ratio[5m])) > 0.7
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: >-
+            A node uses {{ $value | humanizePercentage }} of its limit `{{ $labels.limit }}`.
+          runbook_url: "{{ $externalURL }}/user/runbooks/limits.md"
+      - alert: HaltgateProxyLimitNearlyReached
+        expr: max by (cluster, limit) (avg_over_time(haltgate_proxy_limit_used[5m]) / haltgate_proxy_limit_capacity) > 0.7
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: >-
+            A model proxy uses {{ $value | humanizePercentage }} of its limit `{{ $labels.limit }}`.
+          runbook_url: "{{ $externalURL }}/user/runbooks/limits.md"
+      # This also covers clients that exit before they can report their unanswered calls. The
+      # excluded limits slow down a single client, and say nothing about capacity.
+      - alert: HaltgateLimitRefusesRequests
+        expr: sum by (cluster, limit) (rate(haltgate_rate_limited_total{limit!~"calls|admin|admin_stop|bytes|unknown_keys"}[2m])) > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: >-
+            The limit `{{ $labels.limit }}` has been refusing requests for ten minutes.
+          runbook_url: "{{ $externalURL }}/user/runbooks/limits.md"
 
   - name: haltgate-halts
     rules:
@@ -271,25 +310,6 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} cannot archive the audit log, so it is not pruning it.
           runbook_url: "{{ $externalURL }}/user/runbooks/audit-archive.md"
-      # Both alerts exclude the quota of halted agents, which would not be allowed to run anyway.
-      - alert: HaltgateAuditQuotaNearlyUsed
-        expr: max by (cluster, quota) (haltgate_audit_quota_used_ratio{quota!="halted_agents"}) > 0.8 < 1
-        for: 5m
-        labels: {severity: ticket}
-        annotations:
-          summary: >-
-            The {{ $labels.quota }} of an organization have used {{ $value | humanizePercentage }}
-            of their daily audit log quota.
-          runbook_url: "{{ $externalURL }}/user/runbooks/disk.md"
-      - alert: HaltgateAuditQuotaUsedUp
-        expr: max by (cluster, quota) (haltgate_audit_quota_used_ratio{quota!="halted_agents"}) >= 1
-        for: 1m
-        labels: {severity: page}
-        annotations:
-          summary: >-
-            The {{ $labels.quota }} of an organization have used up their daily audit log quota, and
-            their requests are rejected until 00:00 UTC.
-          runbook_url: "{{ $externalURL }}/user/runbooks/disk.md"
       - alert: HaltgateWritesStall
         expr: avg_over_time(haltgate_storage_stalled[10m]) > 0.25
         for: 5m
@@ -373,6 +393,14 @@ groups:
             Node {{ $labels.instance }} could not load its new certificate and is still using the
             old one.
           runbook_url: "{{ $externalURL }}/user/runbooks/certificate.md"
+      - alert: HaltgateApiKeysExpiring
+        expr: max by (cluster) (haltgate_api_keys_expiring) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: >-
+            {{ $value }} API keys that are in use expire within seven days.
+          runbook_url: "{{ $externalURL }}/user/runbooks/api-keys.md"
       - alert: HaltgateHandshakesFail
         expr: sum by (cluster, port, reason) (rate(haltgate_handshake_failures_total[5m])) > 1
         for: 10m
@@ -412,9 +440,11 @@ groups:
 
   - name: haltgate-agents
     rules:
-      # Raise the threshold if you run thousands of agents.
+      # A large fleet always has a few loops, so more than one call in 1,000 must trip a breaker.
       - alert: HaltgateCircuitsTrip
-        expr: max by (cluster) (increase(haltgate_circuit_trips_total[15m])) > 20
+        expr: |
+          max by (cluster) (increase(haltgate_circuit_trips_total[15m])) > 20
+          and max by (cluster) (increase(haltgate_circuit_trips_total[15m])) > 0.001 * sum by (cluster) (increase(haltgate_verdict_seconds_count[15m]))
         labels: {severity: ticket}
         annotations:
           summary: >-
@@ -456,3 +486,38 @@ groups:
             Agents are not reporting the outcome of most allowed calls. These calls are charged at
             their estimated cost.
           runbook_url: "{{ $externalURL }}/user/runbooks/costs.md"
+      # The metric leaves out the balances of single users and agents, and budgets that will last
+      # until they reset.
+      - alert: HaltgateBudgetNearlyEmpty
+        expr: max by (cluster, organization, budget, period) (haltgate_budget_at_risk_ratio) > 0.9
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: >-
+            {{ $value | humanizePercentage }} of the budget `{{ $labels.budget }}` of
+            {{ $labels.organization }} is spent. Calls are denied when it is empty.
+          runbook_url: "{{ $externalURL }}/user/runbooks/spend.md"
+
+  # This group runs less often, because it reads a week of samples.
+  - name: haltgate-spend
+    interval: 2m
+    rules:
+      - record: organization:haltgate_spend_usd:increase1h
+        expr: |
+          max by (cluster, organization) (
+            sum by (cluster, instance, organization) (increase(haltgate_spend_usd_total{organization!="(other)"}[1h]))
+          )
+      # The baseline is the busiest hour of a whole week, so that a Monday morning or a weekly job
+      # is not a spike. The last condition waits until the organization has that much history.
+      - alert: HaltgateSpendSpike
+        expr: |
+          organization:haltgate_spend_usd:increase1h > 20
+          and organization:haltgate_spend_usd:increase1h > 3 * max_over_time(organization:haltgate_spend_usd:increase1h[7d] offset 3h)
+          and last_over_time(organization:haltgate_spend_usd:increase1h[3d] offset 7d)
+        for: 4m
+        labels: {severity: ticket}
+        annotations:
+          summary: >-
+            {{ $labels.organization }} spent about {{ printf "%.0f" $value }} USD in the last hour,
+            more than three times as much as in its busiest hour of the past week.
+          runbook_url: "{{ $externalURL }}/user/runbooks/spend.md"

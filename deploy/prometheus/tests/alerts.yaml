@@ -39,29 +39,41 @@ tests:
   - name: HaltgateCallsUnanswered
     interval: 1m
     input_series:
-      - {series: 'haltgate_verdicts_total{cluster="bad"}', values: 0+1000x90}
-      - {series: 'haltgate_unavailable_total{reason="no_leader",cluster="bad"}', values: 0+10x90}
-      - {series: 'haltgate_verdicts_total{cluster="good"}', values: 0+1000x90}
-      - {series: 'haltgate_unavailable_total{reason="no_leader",cluster="good"}', values: 0+5x90}
-      - {series: 'haltgate_verdicts_total{cluster="worse-now"}', values: 0+1000x90}
-      - {series: 'haltgate_unavailable_total{reason="leader_changed",cluster="worse-now"}', values: 0+5x80 410+10x9}
-      - {series: 'haltgate_verdicts_total{cluster="better-now"}', values: 0+1000x90}
-      - {series: 'haltgate_unavailable_total{reason="leader_changed",cluster="better-now"}', values: 0+10x80 805+5x9}
+      - {series: 'haltgate_verdict_seconds_count{cluster="bad"}', values: 0+1000x90}
+      - {series: 'haltgate_unanswered_calls_total{counted_by="client",cluster="bad"}', values: 0+10x90}
+      - {series: 'haltgate_verdict_seconds_count{cluster="good"}', values: 0+1000x90}
+      - {series: 'haltgate_unanswered_calls_total{counted_by="client",cluster="good"}', values: 0+5x90}
+      - {series: 'haltgate_verdict_seconds_count{cluster="worse-now"}', values: 0+1000x90}
+      - {series: 'haltgate_unanswered_calls_total{counted_by="client",cluster="worse-now"}', values: 0+5x80 410+10x9}
+      - {series: 'haltgate_verdict_seconds_count{cluster="better-now"}', values: 0+1000x90}
+      - {series: 'haltgate_unanswered_calls_total{counted_by="client",cluster="better-now"}', values: 0+10x80 805+5x9}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCallsUnanswered",alertstate="firing"})', eval_time: 90m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  # Of 100 calls, 85 receive a verdict. The others cause 1,200 failed attempts.
+  - name: availability counts calls and refusals, but not attempts
+    interval: 1m
+    input_series:
+      - {series: 'haltgate_verdict_seconds_count', values: 0+85x5}
+      - {series: 'haltgate_unanswered_calls_total{counted_by="client"}', values: 0+10x5}
+      - {series: 'haltgate_unanswered_calls_total{counted_by="node"}', values: 0+5x5}
+      - {series: 'haltgate_unavailable_total{reason="no_leader"}', values: 0+1200x5}
+    promql_expr_test:
+      - {expr: 'round(100 * cluster:haltgate_answered:ratio_rate2m)', eval_time: 5m, exp_samples: [{labels: '{}', value: 85}]}
+      - {expr: 'round(100 * cluster:haltgate_answered:ratio_rate1h)', eval_time: 5m, exp_samples: [{labels: '{}', value: 85}]}
+      - {expr: 'round(100 * cluster:haltgate_answered:ratio_rate1d)', eval_time: 5m, exp_samples: [{labels: '{}', value: 85}]}
   - name: HaltgateVerdictsTooLate
     interval: 1m
     input_series:
-      - {series: 'haltgate_verdict_seconds_bucket{le="0.25",cluster="bad"}', values: 0+68x15}
-      - {series: 'haltgate_verdict_seconds_bucket{le="0.5",cluster="bad"}', values: 0+70x15}
+      - {series: 'haltgate_verdict_seconds_bucket{le="0.5",cluster="bad"}', values: 0+68x15}
+      - {series: 'haltgate_verdict_seconds_bucket{le="1",cluster="bad"}', values: 0+70x15}
       - {series: 'haltgate_verdict_seconds_bucket{le="+Inf",cluster="bad"}', values: 0+70x15}
       - {series: 'haltgate_verdict_seconds_count{cluster="bad"}', values: 0+70x15}
-      - {series: 'haltgate_verdict_seconds_bucket{le="0.25",cluster="good"}', values: 0+70x15}
       - {series: 'haltgate_verdict_seconds_bucket{le="0.5",cluster="good"}', values: 0+70x15}
+      - {series: 'haltgate_verdict_seconds_bucket{le="1",cluster="good"}', values: 0+70x15}
       - {series: 'haltgate_verdict_seconds_bucket{le="+Inf",cluster="good"}', values: 0+70x15}
       - {series: 'haltgate_verdict_seconds_count{cluster="good"}', values: 0+70x15}
-      - {series: 'haltgate_verdict_seconds_bucket{le="0.25",cluster="idle"}', values: 0+1x15}
-      - {series: 'haltgate_verdict_seconds_bucket{le="0.5",cluster="idle"}', values: 0+50x15}
+      - {series: 'haltgate_verdict_seconds_bucket{le="0.5",cluster="idle"}', values: 0+1x15}
+      - {series: 'haltgate_verdict_seconds_bucket{le="1",cluster="idle"}', values: 0+50x15}
       - {series: 'haltgate_verdict_seconds_bucket{le="+Inf",cluster="idle"}', values: 0+50x15}
       - {series: 'haltgate_verdict_seconds_count{cluster="idle"}', values: 0+50x15}
     promql_expr_test:
@@ -258,25 +270,54 @@ tests:
       - {series: 'haltgate_disk_min_free_bytes{cluster="good"}', values: 2000x20}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateDiskNearlyFull",alertstate="firing"})', eval_time: 15m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  - name: HaltgateAuditQuotaNearlyUsed
+  - name: HaltgateLimitNearlyReached
     interval: 1m
     input_series:
-      - {series: 'haltgate_audit_quota_used_ratio{quota="agents",cluster="bad"}', values: 0.85x20}
-      - {series: 'haltgate_audit_quota_used_ratio{quota="users",cluster="bad"}', values: 0.99x20}
-      - {series: 'haltgate_audit_quota_used_ratio{quota="agents",cluster="good"}', values: 0.75x20}
-      - {series: 'haltgate_audit_quota_used_ratio{quota="halted_agents",cluster="good"}', values: 0.9x20}
-      - {series: 'haltgate_audit_quota_used_ratio{quota="users",cluster="exhausted"}', values: 1.2x20}
+      - {series: 'haltgate_limit_used_ratio{limit="connections",cluster="bad"}', values: 0.75x20}
+      - {series: 'haltgate_limit_used_ratio{limit="connections",cluster="good"}', values: 0.65x20}
+      - {series: 'haltgate_limit_used_ratio{limit="connections",cluster="burst"}', values: 0.3x14 1x5}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateAuditQuotaNearlyUsed",alertstate="firing"})', eval_time: 10m, exp_samples: [{labels: '{cluster="bad"}', value: 2}]}
-  - name: HaltgateAuditQuotaUsedUp
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateLimitNearlyReached",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  - name: HaltgateProxyLimitNearlyReached
     interval: 1m
     input_series:
-      - {series: 'haltgate_audit_quota_used_ratio{quota="agents",cluster="bad"}', values: 1x20}
-      - {series: 'haltgate_audit_quota_used_ratio{quota="users",cluster="bad"}', values: 1.2x20}
-      - {series: 'haltgate_audit_quota_used_ratio{quota="agents",cluster="good"}', values: 0.99x20}
-      - {series: 'haltgate_audit_quota_used_ratio{quota="halted_agents",cluster="good"}', values: 1.2x20}
+      - {series: 'haltgate_proxy_limit_used{limit="connections",cluster="bad"}', values: 75x20}
+      - {series: 'haltgate_proxy_limit_used{limit="connections",cluster="good"}', values: 65x20}
+      - {series: 'haltgate_proxy_limit_capacity{limit="connections",cluster="bad"}', values: 100x20}
+      - {series: 'haltgate_proxy_limit_capacity{limit="connections",cluster="good"}', values: 100x20}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateAuditQuotaUsedUp",alertstate="firing"})', eval_time: 10m, exp_samples: [{labels: '{cluster="bad"}', value: 2}]}
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateProxyLimitNearlyReached",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  - name: HaltgateLimitRefusesRequests
+    interval: 1m
+    input_series:
+      - {series: 'haltgate_rate_limited_total{limit="disk",cluster="bad"}', values: 0+5x20}
+      - {series: 'haltgate_rate_limited_total{limit="disk",cluster="burst"}', values: 0x16 900+900x3}
+      - {series: 'haltgate_rate_limited_total{limit="calls",cluster="good"}', values: 0+500x20}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateLimitRefusesRequests",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  - name: HaltgateProxyForwardsWithoutVerdicts
+    interval: 1m
+    input_series:
+      - {series: 'haltgate_proxy_outage_forwarding{cluster="bad"}', values: 1x5}
+      - {series: 'haltgate_proxy_outage_forwarding{cluster="good"}', values: 0x4 1}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateProxyForwardsWithoutVerdicts",alertstate="firing"})', eval_time: 5m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  - name: HaltgateApiKeysExpiring
+    interval: 1m
+    input_series:
+      - {series: 'haltgate_api_keys_expiring{cluster="bad"}', values: 1x10}
+      - {series: 'haltgate_api_keys_expiring{cluster="good"}', values: 0x10}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateApiKeysExpiring",alertstate="firing"})', eval_time: 10m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  # In `good`, one user has also used up a personal balance.
+  - name: HaltgateBudgetNearlyEmpty
+    interval: 1m
+    input_series:
+      - {series: 'haltgate_budget_at_risk_ratio{cluster="bad"}', values: 0.91x5}
+      - {series: 'haltgate_budget_at_risk_ratio{cluster="good"}', values: 0.89x5}
+      - {series: 'haltgate_budget_used_ratio{cluster="good"}', values: 1x5}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateBudgetNearlyEmpty",alertstate="firing"})', eval_time: 5m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateWritesStall
     interval: 1m
     input_series:
@@ -337,6 +378,10 @@ tests:
     input_series:
       - {series: 'haltgate_circuit_trips_total{cluster="bad"}', values: 0x10 21x10}
       - {series: 'haltgate_circuit_trips_total{cluster="good"}', values: 0x10 18x10}
+      - {series: 'haltgate_circuit_trips_total{cluster="fleet"}', values: 0x10 400x10}
+      - {series: 'haltgate_verdict_seconds_count{cluster="bad"}', values: 0+1000x20}
+      - {series: 'haltgate_verdict_seconds_count{cluster="good"}', values: 0+100x20}
+      - {series: 'haltgate_verdict_seconds_count{cluster="fleet"}', values: 0+30000x20}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCircuitsTrip",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateCostsNotBooked

@@ -8,14 +8,14 @@ tests:
   - name: HaltgateCallsOftenUnanswered
     interval: 10m
     input_series:
-      - {series: 'haltgate_verdicts_total{cluster="bad"}', values: 0+10000x144}
-      - {series: 'haltgate_unavailable_total{reason="leader_changed",cluster="bad"}', values: 0+30x144}
-      - {series: 'haltgate_verdicts_total{cluster="good"}', values: 0+10000x144}
-      - {series: 'haltgate_unavailable_total{reason="leader_changed",cluster="good"}', values: 0x138 5000x6}
-      - {series: 'haltgate_verdicts_total{cluster="worse-now"}', values: 0+10000x144}
-      - {series: 'haltgate_unavailable_total{reason="leader_changed",cluster="worse-now"}', values: 0+10x120 1220+20x23}
-      - {series: 'haltgate_verdicts_total{cluster="better-now"}', values: 0+10000x144}
-      - {series: 'haltgate_unavailable_total{reason="leader_changed",cluster="better-now"}', values: 0+30x120 3610+10x23}
+      - {series: 'haltgate_verdict_seconds_count{cluster="bad"}', values: 0+10000x144}
+      - {series: 'haltgate_unanswered_calls_total{counted_by="client",cluster="bad"}', values: 0+30x144}
+      - {series: 'haltgate_verdict_seconds_count{cluster="good"}', values: 0+10000x144}
+      - {series: 'haltgate_unanswered_calls_total{counted_by="client",cluster="good"}', values: 0x138 5000x6}
+      - {series: 'haltgate_verdict_seconds_count{cluster="worse-now"}', values: 0+10000x144}
+      - {series: 'haltgate_unanswered_calls_total{counted_by="client",cluster="worse-now"}', values: 0+10x120 1220+20x23}
+      - {series: 'haltgate_verdict_seconds_count{cluster="better-now"}', values: 0+10000x144}
+      - {series: 'haltgate_unanswered_calls_total{counted_by="client",cluster="better-now"}', values: 0+30x120 3610+10x23}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCallsOftenUnanswered",alertstate="firing"})', eval_time: 1d, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateVersionsDiffer

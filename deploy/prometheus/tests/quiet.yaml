@@ -31,6 +31,27 @@ tests:
       - {series: 'haltgate_audit_sealed_sequence{instance="1"}', values: 99+1x240}
       - {series: 'haltgate_verdicts_total{instance="1",verdict="ALLOW",reason="within_thresholds"}', values: 1+1x240}
       - {series: 'haltgate_verdicts_total{instance="1",verdict="DENY",reason="budget_exhausted"}', values: 1+1x240}
-      - {series: 'haltgate_unavailable_total{instance="2",reason="no_leader"}', values: 1x118 4x120}
+      - {series: 'haltgate_unanswered_calls_total{instance="2",counted_by="client"}', values: 1x118 4x120}
+      - {series: 'haltgate_verdict_seconds_count{instance="1"}', values: 2+2x240}
+    promql_expr_test:
+      - {expr: 'count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1h]))', eval_time: 1h, exp_samples: []}
+  # 10,000 agents make 500 calls a second. They start within a minute, and at minute 30 a third of
+  # them reconnect and retry. Some of them loop, and some users reach their personal budgets.
+  - name: quiet fleet
+    interval: 1m
+    input_series:
+      - {series: 'up{job="haltgate"}', values: 1x60}
+      - {series: 'haltgate_ready', values: 1x60}
+      - {series: 'haltgate_verdict_seconds_count', values: 0+30000x60}
+      - {series: 'haltgate_unavailable_total{reason="no_leader"}', values: 0x29 20000x30}
+      - {series: 'haltgate_unanswered_calls_total{counted_by="client"}', values: 0x60}
+      - {series: 'haltgate_limit_used_ratio{limit="connections"}', values: 0.4x29 0.6x30}
+      - {series: 'haltgate_limit_used_ratio{limit="handshakes"}', values: 1x1 0x27 1x1 0x28}
+      - {series: 'haltgate_rate_limited_total{limit="handshakes"}', values: 0 5000x28 9000x30}
+      - {series: 'haltgate_circuit_trips_total', values: 0+10x60}
+      - {series: 'haltgate_budget_used_ratio{budget="per-user"}', values: 1x60}
+      - {series: 'haltgate_budget_at_risk_ratio{budget="per-user"}', values: 0x60}
+      - {series: 'haltgate_spend_usd_total{organization="acme"}', values: 0+300x60}
+      - {series: 'haltgate_shadow_mode_scopes', values: 3x60}
     promql_expr_test:
       - {expr: 'count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1h]))', eval_time: 1h, exp_samples: []}
