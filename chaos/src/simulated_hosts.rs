@@ -39,10 +39,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for one request to one node.
 pub const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Node settings under which Raft logs are purged and caches fill up within a short run. The
-/// per-address registration limit is disabled because all agents share one address.
+/// Node settings under which Raft logs are purged and caches fill up within a short run.
 const SETTINGS: &str = "[raft]\nsnapshot_every = 1000\nretained_entries = 100\n\
-                        [limits]\ncache_mib = 16\nregisters_per_second_per_address = 0\n";
+                        [limits]\ncache_mib = 16\n";
 
 /// A running cluster whose network, disks and clocks can be manipulated.
 #[derive(Debug)]

@@ -156,7 +156,7 @@ const CASES: &[Case] = &[
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unauthorized_callers_are_rejected_on_every_rpc() {
-    let cluster = Cluster::launch(3, "[limits]\nregisters_per_second_per_address = 0\n");
+    let cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "5.00");
     cluster.set_budget("org/globex", "5.00");
     let registration = Registration {

@@ -19,7 +19,6 @@ use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-const NO_REGISTRATION_LIMIT: &str = "[limits]\nregisters_per_second_per_address = 0\n";
 /// Ten cents in nanodollars.
 const DIME: i64 = 100_000_000;
 
@@ -84,7 +83,7 @@ async fn guard_for_bots(cluster: &Cluster, id: &str) {
 /// killed at midnight.
 #[tokio::test(flavor = "multi_thread")]
 async fn daily_period_closes_once_despite_failover_and_clock_skew() {
-    let mut cluster = Cluster::launch(3, NO_REGISTRATION_LIMIT);
+    let mut cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "unlimited");
     let mut calls = Vec::new();
     for number in 0..64 {
@@ -158,7 +157,7 @@ async fn daily_period_closes_once_despite_failover_and_clock_skew() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_agents_share_token_and_call_budgets_exactly() {
-    let mut cluster = Cluster::launch(3, NO_REGISTRATION_LIMIT);
+    let mut cluster = Cluster::launch(3, "");
     guard_for_bots(&cluster, "team").await;
     cluster.set_budget("org/acme", "unlimited");
     let mut agents = Vec::new();
@@ -249,7 +248,7 @@ async fn budget_alert_is_raised_once_across_failovers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn reservations_are_spent_exactly_and_add_up() {
     const QUARTER_OF_RESERVATION: i64 = DIME / 8;
-    let cluster = Cluster::launch(3, NO_REGISTRATION_LIMIT);
+    let cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "1.00");
     let (client, mut sessions) = (agent(&cluster), Vec::new());
     for reservation in 0..16 {

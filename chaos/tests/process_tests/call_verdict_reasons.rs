@@ -237,7 +237,7 @@ async fn pre_exec(cluster: &Cluster, node: usize, request: sp::PreExecRequest) -
 
 #[tokio::test(flavor = "multi_thread")]
 async fn guard_rules_return_documented_reasons() {
-    let cluster = Cluster::launch(3, "[limits]\nregisters_per_second_per_address = 0\n");
+    let cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "1000.00");
     // The organization's guard has no limits, so only each case's guard applies.
     put_guard(

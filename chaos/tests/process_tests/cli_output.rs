@@ -33,11 +33,11 @@ fn command_fails_if_its_output_cannot_be_written() {
 
 #[test]
 fn rate_limited_call_exits_with_status_4_and_a_hint() {
-    let cluster = Cluster::launch(1, "[limits]\nregisters_per_second_per_address = 1\n");
+    let cluster = Cluster::launch(1, "[guard.sessions]\nmax_sessions_per_agent = 1\n");
     cluster.set_budget("org/acme", "5.00");
-    // Each call opens a new session.
-    let mut outputs = (0..200).map(|_| cluster.cli("agent", &["call", "search"]));
-    let limited = outputs.find(|output| !output.status.success()).unwrap();
+    let first = cluster.cli("agent", &["call", "search", "--session", "first"]);
+    assert!(first.status.success(), "{first:?}");
+    let limited = cluster.cli("agent", &["call", "search"]);
     assert_eq!(limited.status.code(), Some(4), "{limited:?}");
     assert!(combined_output(&limited).contains("--session NAME"));
 }

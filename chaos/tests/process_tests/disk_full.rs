@@ -1,5 +1,6 @@
-//! Tests full disks under load. No process exits, agents' calls are rejected with a storage error,
-//! and the kill switch still works. The nodes recover automatically when space is freed.
+//! Tests full disks under load. The organization that fills them is refused before others. No
+//! process exits, and the kill switch still works. The nodes recover automatically when space is
+//! freed.
 //!
 //! The disks are 130 MB tmpfs mounts, so these tests need root.
 
@@ -17,12 +18,12 @@ use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::Cluster;
 use rustix::fs::FallocateFlags;
 
-/// The audit quota is raised, because by default it would stop the load long before the disk is full.
-const CONFIG: &str = "[raft]\nsnapshot_every = 2000\nretained_entries = 1000000\n\
-    [limits]\naudit_mib_per_day = 100000\naudit_mib_per_day_while_halted = 10000\n";
+const CONFIG: &str = "[raft]\nsnapshot_every = 2000\nretained_entries = 1000000\n";
 const MOUNT_OPTIONS: &str = "size=130m";
 /// The space that another program is assumed to use on each disk. The load fills the rest.
 const BALLAST_BYTES: u64 = 60 << 20;
+/// Free space that is too little for any call. The minimum is a fifth of the disk.
+const BELOW_MINIMUM_BYTES: u64 = 18 << 20;
 
 /// A tmpfs mount that is unmounted when it is dropped.
 struct Tmpfs<'p>(&'p Path);
@@ -50,12 +51,19 @@ impl<'p> Tmpfs<'p> {
             .expect("the ballast should fit on the disk");
     }
 
-    /// Takes all space that is free now, but not the space that the nodes release in response.
-    fn fill(&self) {
-        let file = std::fs::File::create(self.0.join("filling")).expect("the file should be writable");
+    /// Takes all but `left` bytes of the space that is free now. It does not take the space that the
+    /// nodes release in response.
+    fn fill(&self, left: u64) {
+        let file = std::fs::File::create(self.0.join(format!("filling-{left}")))
+            .expect("the file should be writable");
         let take_all = || {
             let stats = rustix::fs::statvfs(self.0).expect("statvfs should succeed");
-            rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, stats.f_bavail * stats.f_frsize)
+            rustix::fs::fallocate(
+                &file,
+                FallocateFlags::empty(),
+                0,
+                (stats.f_bavail * stats.f_frsize).saturating_sub(left).max(1),
+            )
         };
         // Retry, because the nodes are writing concurrently.
         assert!(
@@ -66,7 +74,7 @@ impl<'p> Tmpfs<'p> {
 
     /// Removes the files that this test created.
     fn free_space(&self) {
-        for name in ["ballast", "filling"] {
+        for name in ["ballast", "filling-0", &format!("filling-{BELOW_MINIMUM_BYTES}")] {
             std::fs::remove_file(self.0.join(name)).expect("the file should be removed");
         }
     }
@@ -89,7 +97,7 @@ async fn nodes_survive_separate_full_disks() {
     disks.iter().for_each(Tmpfs::add_ballast);
     run_full_disk_scenario(
         &mut cluster,
-        || disks.iter().for_each(Tmpfs::fill),
+        |left| disks.iter().for_each(|disk| disk.fill(left)),
         || disks.iter().for_each(Tmpfs::free_space),
     )
     .await;
@@ -112,7 +120,7 @@ async fn nodes_survive_shared_full_disk() {
     cluster.start_and_init();
     run_full_disk_scenario(
         &mut cluster,
-        || disk.fill(),
+        |left| disk.fill(left),
         || {
             let grown = Command::new("mount")
                 .args(["-o", "remount,size=400m"])
@@ -124,9 +132,9 @@ async fn nodes_survive_shared_full_disk() {
     .await;
 }
 
-/// Runs a load until every node reports a full disk, and checks that the kill switch still works.
-/// `fill_up` must then take the remaining space, and `free_space` must make space available again.
-async fn run_full_disk_scenario(cluster: &mut Cluster, fill_up: impl FnOnce(), free_space: impl FnOnce()) {
+/// Runs a load until it is refused, fills the disks, and checks that the kill switch still works.
+/// `fill_up` must take all but the given bytes, and `free_space` must make space available again.
+async fn run_full_disk_scenario(cluster: &mut Cluster, fill_up: impl Fn(u64), free_space: impl FnOnce()) {
     cluster.set_budget("org/acme", "1000000.00");
     let load = Load::start(
         cluster,
@@ -148,12 +156,17 @@ async fn run_full_disk_scenario(cluster: &mut Cluster, fill_up: impl FnOnce(), f
     // The time to fill a disk depends on the machine, so each wait only requires progress.
     let free_bytes = |cluster: &Cluster| cluster.metric(0, "haltgate_disk_free_bytes");
     let mut lowest_free_bytes = f64::INFINITY;
-    while storage_failure(cluster, 0).is_none() {
+    let is_refusing = |cluster: &Cluster| {
+        (0..3).any(|node| cluster.metric(node, "haltgate_rate_limited_total{limit=\"disk\"}") > Some(0.0))
+    };
+    while !is_refusing(cluster) {
         lowest_free_bytes = cluster.wait_for("the load to use more disk space", || {
             let free = free_bytes(cluster)?;
-            (free < lowest_free_bytes - 1e6 || storage_failure(cluster, 0).is_some()).then_some(free)
+            (free < lowest_free_bytes - 1e6 || is_refusing(cluster)).then_some(free)
         });
     }
+    assert_eq!(registration_error(cluster, "other", "globex").await, None);
+    fill_up(BELOW_MINIMUM_BYTES);
     for node in 0..3 {
         let reason = cluster.wait_for("the node to report a full disk", || {
             storage_failure(cluster, node)
@@ -175,7 +188,7 @@ async fn run_full_disk_scenario(cluster: &mut Cluster, fill_up: impl FnOnce(), f
     }
     // Another program takes all remaining space. Admin commands still succeed, because the nodes
     // have reserved disk space for them.
-    fill_up();
+    fill_up(0);
     for number in 0..20 {
         let scope = format!("org/late-{number}");
         cluster.cli_json(
@@ -195,12 +208,11 @@ async fn run_full_disk_scenario(cluster: &mut Cluster, fill_up: impl FnOnce(), f
     // rejected.
     let started = Instant::now();
     loop {
-        let error = registration_error(cluster).await;
+        let error = registration_error(cluster, "other", "globex").await;
         if error.as_ref().is_some_and(|message| message.contains("storage")) {
             break;
         }
         assert!(started.elapsed() < Duration::from_secs(20), "{error:?}");
-        // Stay below the limit of ten registrations per second per address.
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     // A node can restart on a full disk.
@@ -243,13 +255,13 @@ async fn run_full_disk_scenario(cluster: &mut Cluster, fill_up: impl FnOnce(), f
 }
 
 /// Tries to register a session, and returns the error message if that fails.
-async fn registration_error(cluster: &Cluster) -> Option<String> {
+async fn registration_error(cluster: &Cluster, identity: &str, organization: &str) -> Option<String> {
     let registration = haltgate_client::Registration {
-        organization: "acme".to_owned(),
+        organization: organization.to_owned(),
         agent: "bot-1".to_owned(),
         ..haltgate_client::Registration::default()
     };
-    let agent = cluster.client("agent").timeout(Duration::from_secs(2));
+    let agent = cluster.client(identity).timeout(Duration::from_secs(2));
     let error = agent.register(&registration).await.err()?;
     Some(error.to_string())
 }

@@ -246,7 +246,7 @@ async fn heartbeat_on_a_lagging_follower_is_not_drift() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_fsync_serves_many_verdicts() {
-    let cluster = Cluster::launch(3, "[limits]\nregisters_per_second_per_address = 0\n");
+    let cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "1000.00");
     let leader = cluster.wait_for_leader();
     let load_config = LoadConfig {

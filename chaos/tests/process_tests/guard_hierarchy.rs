@@ -44,8 +44,6 @@ async fn guard_tree_shares_root_budget_and_halt() {
     assert_eq!(names.len(), 21);
     let mut sessions = Vec::new();
     for (index, name) in names.iter().enumerate() {
-        // Each node allows ten registrations per second per address, so use all three nodes in
-        // turn.
         sessions.push(register(&cluster, index % 3, "agent", "bot-1", Some(name)).await);
     }
 

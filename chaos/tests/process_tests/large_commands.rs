@@ -23,10 +23,7 @@ const GUARDS: usize = 40;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_calls_and_guards_do_not_block_cluster() {
-    let cluster = Cluster::launch(
-        3,
-        "[limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_session = 0\ncalls_per_second_per_identity = 0\n",
-    );
+    let cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "1000000.00");
     let client = cluster.client("agent").deadline(Duration::from_secs(20));
     let mut sessions = Vec::new();

@@ -42,10 +42,7 @@ fn kill_engage_responds_within_a_second_while_queues_are_full() {
         .build();
     let callers = callers.expect("the Tokio runtime should start");
     // This thread starts the nodes, so they keep the normal priority.
-    let cluster = Arc::new(Cluster::launch(
-        3,
-        "[limits]\naudit_mib_per_day_while_halted = 0\nregisters_per_second_per_address = 0\ncalls_per_second_per_session = 0\ncalls_per_second_per_identity = 0\n",
-    ));
+    let cluster = Arc::new(Cluster::launch(3, ""));
     cluster.set_budget("org/acme", "1000.00");
     cluster.set_budget("org/globex", "1000.00");
     // The load task sets this flag while the queues are full. During that time, this thread
@@ -103,7 +100,7 @@ async fn sustained_overload_sheds_calls_and_keeps_queue_short() {
     // the connection, before the node can shed them.
     let fsync = Duration::from_millis(300);
     let waiting = Box::pin(overload_with_slow_disks(320, fsync, "deadline_ms = 5000")).await;
-    // Without load shedding, the leader's queue would hold 512 calls of one identity.
+    // Without load shedding, the leader's queue would hold 896 calls of one identity.
     assert!(
         (32.0..256.0).contains(&waiting),
         "the average queue length was {waiting}, which is outside the expected range"
@@ -139,10 +136,7 @@ const OPEN_LOOP_DURATION: Duration = Duration::from_secs(10);
 /// The test lowers the cluster's capacity by slowing the followers' disks, because one machine
 /// cannot generate enough load to overload the cluster tenfold otherwise.
 async fn overload_with_slow_disks(rate: u32, fsync: Duration, limits: &str) -> f64 {
-    let cluster = Cluster::launch(
-        3,
-        &format!("[limits]\ncalls_per_second_per_session = 0\n{limits}\n"),
-    );
+    let cluster = Cluster::launch(3, &format!("[limits]\n{limits}\n"));
     cluster.set_budget("org/acme", "1000.00");
     cluster.set_budget("org/globex", "1000.00");
     let leader = cluster.wait_for_leader();

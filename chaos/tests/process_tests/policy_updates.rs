@@ -14,10 +14,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_never_use_replaced_policy_rules() {
-    let cluster = Cluster::launch(
-        3,
-        "[limits]\ncalls_per_second_per_session = 0\ncalls_per_second_per_identity = 0\n",
-    );
+    let cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "1000.00");
     let registration = Registration {
         organization: "acme".to_owned(),

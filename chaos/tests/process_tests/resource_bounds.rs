@@ -21,10 +21,9 @@ use haltgate_wire::proto::haltgate::audit::v1 as audit;
 use haltgate_wire::proto::shackle::v1 as sp;
 use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-/// Starts one node with no rate limits and the smallest cache, and registers a session.
+/// Starts one node with the smallest cache, and registers a session.
 async fn start_node() -> (Cluster, String) {
-    let limits = "[limits]\ncalls_per_second_per_session = 0\ncalls_per_second_per_identity = 0\n\
-                  registers_per_second_per_address = 0\ndeadline_ms = 30000\ncache_mib = 16\n";
+    let limits = "[limits]\ndeadline_ms = 30000\ncache_mib = 16\n";
     let cluster = Cluster::launch(1, limits);
     cluster.set_budget("org/acme", "1000.00");
     let session = register(&cluster, 0, "agent", "bot-1", None).await;

@@ -17,7 +17,7 @@ const CLIENTS: usize = 64;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_calls_use_exactly_the_organization_budget() {
-    let cluster = Cluster::launch(3, "[limits]\nregisters_per_second_per_address = 0\n");
+    let cluster = Cluster::launch(3, "");
     for (cost_nanos, expected_allowed) in [(100_000_000, 10), (250_000_000, 4), (300_000_000, 3)] {
         // Set the limit so that exactly one dollar remains. The calls of earlier rounds still
         // count, either as spent or as held (reserved).

@@ -79,10 +79,7 @@ async fn pre_exec(
 /// A session must never lose a label (invariant I13 in `docs/internals/specification.md`).
 #[tokio::test(flavor = "multi_thread")]
 async fn label_survives_failover_restart_and_wipe() {
-    let mut cluster = Cluster::launch(
-        3,
-        "[raft]\nsnapshot_every = 100\nretained_entries = 100\n[limits]\ncalls_per_second_per_session = 0\n",
-    );
+    let mut cluster = Cluster::launch(3, "[raft]\nsnapshot_every = 100\nretained_entries = 100\n");
     put_flow_guard(
         &cluster,
         "risk.label_hold_seconds = 3600\ntools = [{ tool = 'read', adds_labels = ['untrusted'] }, { tool = 'send', sinks = ['egress'] }]",
@@ -250,10 +247,7 @@ async fn published_agentdojo_attacks_require_approval() {
         |name: &str| std::fs::read_to_string(Path::new(&dir).join(format!("agentdojo_{name}"))).unwrap();
     let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap();
     let sequences: Vec<Value> = read("sequences.jsonl").lines().map(parse).collect();
-    let cluster = Cluster::launch(
-        3,
-        "[limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n",
-    );
+    let cluster = Cluster::launch(3, "");
     let agents = [0, 1, 2].map(|node| cluster.client_on(node, "agent").timeout(WAIT_TIMEOUT));
     // The catalog maps each benchmark suite to its tools and their properties. Store these as a
     // guard, with one TOML table per tool.

@@ -23,10 +23,7 @@ use haltgate_wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClien
 /// pending writes (issue 1761).
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_survive_suspension_during_frequent_purges() {
-    let cluster = Cluster::launch(
-        3,
-        "[raft]\nsnapshot_every = 200\nretained_entries = 100\n[limits]\nregisters_per_second_per_address = 0\n",
-    );
+    let cluster = Cluster::launch(3, "[raft]\nsnapshot_every = 200\nretained_entries = 100\n");
     cluster.set_budget("org/acme", "1000.00");
     let load_config = LoadConfig {
         agents: 48,
@@ -187,10 +184,7 @@ async fn no_read_is_stale_while_leadership_moves() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_stream_reader_receives_every_response() {
     const CALLS: u64 = 2_000;
-    let cluster = Cluster::launch(
-        3,
-        "[limits]\ndeadline_ms = 1000\ncalls_per_second_per_session = 0\n",
-    );
+    let cluster = Cluster::launch(3, "[limits]\ndeadline_ms = 1000\n");
     cluster.set_budget("org/acme", "1000.00");
     let follower = (cluster.wait_for_leader() + 1) % 3;
     let session = grpc_requests::register(&cluster, follower, "agent", "bot-1", None).await;

@@ -43,9 +43,6 @@ use crate::{Call, Calls, Decider, Measurements, Pool, SharedCounters, Verdict, r
 const IN_FLIGHT_MAX: usize = 256;
 /// The duration of each additional period of load while a node restarts.
 const EXTRA_LOAD_PERIOD: Duration = Duration::from_secs(1);
-/// Disables the rate limits, so that they do not affect the setup or the measurement.
-const SETTINGS: &str = "\n[limits]\naudit_mib_per_day = 0\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n\
-     calls_per_second_per_session = 0\n";
 
 /// The result of a benchmark that ran to its end.
 #[derive(Debug)]
@@ -59,7 +56,7 @@ pub struct Report {
 /// Runs the benchmark. If it ends early, this prints the last lines of each node's log.
 pub async fn run(options: &Options) -> Result<Report, BenchError> {
     options.validate()?;
-    let mut cluster = ProcessCluster::prepare("bench", SETTINGS)?;
+    let mut cluster = ProcessCluster::prepare("bench", "")?;
     let result = measure(&mut cluster, options).await;
     let (measurements, mut fields) = result.inspect_err(|_| cluster.print_logs())?;
     let is_valid = measurements.is_valid();

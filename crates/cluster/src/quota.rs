@@ -1,26 +1,21 @@
 //! Fair sharing of a limited resource, such as connections, in-flight calls, queue capacity or
 //! request buffers.
 //!
-//! The limit of each client depends on how much of the pool is still free. An identity may use at
-//! most as much as remains free, and an organization twice as much. In an otherwise empty pool, one
-//! identity can therefore take half of the capacity, and one organization two thirds. The limits
-//! shrink as more clients compete, so some capacity is always left for a new client. Network
-//! switches share their buffers in the same way (dynamic thresholds).
-//!
-//! Fixed limits would be too low for a large fleet of agents that shares one identity, even while
-//! most of the pool is unused.
+//! The more of a pool a client uses, the more it must leave free for others. A light client leaves
+//! only as much as it uses. An identity that is alone can take seven eighths of the pool, and an
+//! organization nine tenths. As the pool fills, the heaviest client is therefore refused first,
+//! competing clients converge on equal shares, and there is room for a new one. Network switches
+//! share their buffers in a similar way (dynamic thresholds).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use foldhash::HashMap;
+use haltgate_wire::RpcError;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// An identity may use this multiple of the free capacity.
-const IDENTITY_FACTOR: usize = 1;
-/// All identities of an organization together may use this multiple of the free capacity.
-const ORGANIZATION_FACTOR: usize = 2;
 /// How often a waiting caller retries. A notification wakes only one caller, which may not be the
 /// one that can use the released capacity.
 const ACQUIRE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -28,7 +23,10 @@ const ACQUIRE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// A fixed amount of a resource that identities and organizations share.
 #[derive(Debug)]
 pub struct QuotaPool {
+    /// The name of the limit in errors and metrics.
+    name: &'static str,
     capacity: usize,
+    refusals: AtomicU64,
     usage: Mutex<Usage>,
     /// Wakes one waiting caller when a permit is dropped.
     released: Notify,
@@ -39,6 +37,24 @@ struct Usage {
     total: usize,
     /// The usage of each organization and identity. Keys with no usage are removed.
     shares: HashMap<Arc<str>, usize>,
+    /// The same for the keys that [`QuotaKey::reserved`] returns.
+    reserved_shares: HashMap<Arc<str>, usize>,
+}
+
+impl Usage {
+    fn shares_of(&mut self, key: &QuotaKey) -> &mut HashMap<Arc<str>, usize> {
+        match key.is_reserved {
+            true => &mut self.reserved_shares,
+            false => &mut self.shares,
+        }
+    }
+
+    /// Returns the usage of the key's identity and that of its organization.
+    fn of(&mut self, key: &QuotaKey) -> [usize; 2] {
+        let shares = self.shares_of(key);
+        let names = [Some(&key.identity), key.organization.as_ref()];
+        names.map(|name| name.and_then(|name| shares.get(name)).copied().unwrap_or(0))
+    }
 }
 
 /// An amount acquired from a [`QuotaPool`]. Dropping the permit returns it to the pool.
@@ -55,6 +71,7 @@ pub struct QuotaKey {
     /// `None` for nodes and cluster-wide roles, which are few and are limited only individually.
     organization: Option<Arc<str>>,
     identity: Arc<str>,
+    is_reserved: bool,
 }
 
 impl QuotaKey {
@@ -63,6 +80,17 @@ impl QuotaKey {
         Self {
             organization: organization.map(|organization| ["org/", organization].concat().into()),
             identity: identity.into(),
+            is_reserved: false,
+        }
+    }
+
+    /// Returns the key for a second share of the same identity and organization. Outcome reports
+    /// and the requests of users count against it, so an organization's calls cannot block them.
+    #[must_use]
+    pub fn reserved(self) -> Self {
+        Self {
+            is_reserved: true,
+            ..self
         }
     }
 
@@ -79,8 +107,10 @@ impl QuotaKey {
 
 impl QuotaPool {
     /// Creates a pool with the given capacity, in any unit.
-    pub fn new(capacity: usize) -> Arc<Self> {
+    pub fn new(name: &'static str, capacity: usize) -> Arc<Self> {
         Arc::new(Self {
+            name,
+            refusals: AtomicU64::new(0),
             capacity,
             usage: Mutex::default(),
             released: Notify::new(),
@@ -94,19 +124,13 @@ impl QuotaPool {
         let total = usage.total.saturating_add(amount);
         // `free` is the capacity that would remain after this acquisition.
         let free = self.capacity.checked_sub(total)?;
-        let fits = |name: &Arc<str>, factor: usize| {
-            let used = usage.shares.get(name).copied().unwrap_or(0);
-            used == 0 || used.saturating_add(amount) <= free.saturating_mul(factor)
-        };
-        let organization = key.organization.as_ref();
-        if !fits(&key.identity, IDENTITY_FACTOR)
-            || !organization.is_none_or(|organization| fits(organization, ORGANIZATION_FACTOR))
-        {
+        let grown = |used: usize| if used == 0 { 0 } else { used.saturating_add(amount) };
+        if free < self.headroom(usage.of(key).map(grown)) {
             return None;
         }
         usage.total = total;
         for name in key.names() {
-            let share = usage.shares.entry(Arc::clone(name)).or_default();
+            let share = usage.shares_of(key).entry(Arc::clone(name)).or_default();
             *share = share.saturating_add(amount);
         }
         drop(usage);
@@ -115,6 +139,43 @@ impl QuotaPool {
             key: key.clone(),
             amount,
         })
+    }
+
+    /// Returns the capacity that an identity and its organization must leave free, given their usage.
+    fn headroom(&self, [identity, organization]: [usize; 2]) -> usize {
+        // The two terms add up to an eighth of the capacity when seven eighths are used.
+        let for_heavy = |used: usize| (self.capacity / 16).saturating_add(used / 14);
+        // An organization leaves less, so one identity cannot block the organization's other ones.
+        let for_organization = for_heavy(organization).saturating_mul(3) / 4;
+        let for_organization = organization.div_ceil(2).min(for_organization.max(1));
+        identity.min(for_heavy(identity).max(1)).max(for_organization)
+    }
+
+    /// Counts a request that is refused because it did not fit, and returns its error.
+    pub fn refusal(&self) -> RpcError {
+        self.count_refusal();
+        let detail = "this identity or organization has used up its share on this node; retry later or on another node";
+        RpcError::limit_reached(self.name, detail)
+    }
+
+    /// Counts a refusal for which no error can be sent.
+    pub fn count_refusal(&self) {
+        self.refusals.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of refusals since the previous call.
+    pub fn take_refusals(&self) -> u64 {
+        self.refusals.swap(0, Ordering::Relaxed)
+    }
+
+    /// Returns the name of the limit.
+    pub const fn name(&self) -> &'static str {
+        self.name
+    }
+
+    /// Returns the total amount that the pool has.
+    pub const fn capacity(&self) -> usize {
+        self.capacity
     }
 
     /// Waits until `amount` is available to the key and acquires it.
@@ -129,7 +190,7 @@ impl QuotaPool {
 
     /// Returns whether the key's identity currently holds a permit.
     pub fn is_used_by(&self, key: &QuotaKey) -> bool {
-        self.usage.lock().shares.contains_key(&key.identity)
+        self.usage.lock().shares_of(key).contains_key(&key.identity)
     }
 
     /// Returns the total amount in use.
@@ -138,15 +199,28 @@ impl QuotaPool {
     }
 }
 
+impl Permit {
+    /// Returns whether the holder is the heaviest client and exceeds its share, which happens when
+    /// lighter clients arrive later. The holder of a long-lived resource should then release it.
+    pub fn should_yield(&self) -> bool {
+        let mut usage = self.pool.usage.lock();
+        let [identity, organization] = usage.of(&self.key);
+        let used = identity.max(organization);
+        used > self.amount
+            && self.pool.capacity.saturating_sub(usage.total) < self.pool.headroom([identity, organization])
+            && usage.shares_of(&self.key).values().all(|other| *other <= used)
+    }
+}
+
 impl Drop for Permit {
     fn drop(&mut self) {
         let mut usage = self.pool.usage.lock();
         usage.total = usage.total.saturating_sub(self.amount);
         for name in self.key.names() {
-            if let Some(share) = usage.shares.get_mut(name) {
+            if let Some(share) = usage.shares_of(&self.key).get_mut(name) {
                 *share = share.saturating_sub(self.amount);
                 if *share == 0 {
-                    usage.shares.remove(name);
+                    usage.shares_of(&self.key).remove(name);
                 }
             }
         }
@@ -169,17 +243,21 @@ mod tests {
 
     #[test]
     fn shares_shrink_as_tenants_compete() {
-        let pool = QuotaPool::new(120);
+        let pool = QuotaPool::new("test", 1_024);
         let mut permits = Vec::new();
         let mut acquire_all = |organization: &str, identity: &str| {
             let key = key(organization, identity);
-            let acquired: Vec<_> = (0..120).map_while(|_| pool.try_acquire(&key, 1)).collect();
+            let acquired: Vec<_> = (0..1_024).map_while(|_| pool.try_acquire(&key, 1)).collect();
             let count = acquired.len();
             permits.extend(acquired);
             count
         };
-        assert_eq!(acquire_all("acme", "a"), 60, "a single identity gets half");
-        assert_eq!(acquire_all("acme", "b"), 20, "an organization gets two thirds");
+        assert_eq!(
+            acquire_all("acme", "a"),
+            896,
+            "a single identity gets seven eighths"
+        );
+        assert_eq!(acquire_all("acme", "b"), 31, "an organization gets nine tenths");
         assert_eq!(
             acquire_all("acme", "c"),
             0,
@@ -187,19 +265,31 @@ mod tests {
         );
         assert_eq!(
             acquire_all("globex", "a"),
-            20,
+            48,
             "another organization gets half of the remainder"
         );
-        assert_eq!(acquire_all("", "root"), 10);
-        assert_eq!(acquire_all("initech", "a"), 5);
+        assert_eq!(acquire_all("", "root"), 24);
+        assert_eq!(acquire_all("initech", "a"), 12);
         permits.clear();
         assert_eq!(pool.usage.lock().total, 0);
         assert!(pool.usage.lock().shares.is_empty());
     }
 
+    #[test]
+    fn released_capacity_goes_to_lighter_tenants_and_reports_first() {
+        let pool = QuotaPool::new("test", 1_024);
+        let fill = |key: &QuotaKey| Vec::from_iter(std::iter::from_fn(|| pool.try_acquire(key, 1)));
+        let (heavy, light) = (key("acme", "a"), key("globex", "a"));
+        let (mut calls, _others) = (fill(&heavy), fill(&light));
+        calls.truncate(calls.len() - 32);
+        assert!(fill(&heavy).is_empty());
+        assert!(fill(&light).len() >= 16);
+        assert!(fill(&heavy.reserved()).len() >= 32);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn waiter_acquires_released_capacity_immediately() {
-        let pool = QuotaPool::new(2);
+        let pool = QuotaPool::new("test", 2);
         let (greedy, next) = (key("acme", "a"), key("globex", "b"));
         let (first, second) = (pool.acquire(&greedy, 1).await, pool.acquire(&next, 1).await);
         let started = tokio::time::Instant::now();
@@ -221,7 +311,7 @@ mod tests {
 
     #[test]
     fn pool_of_one_grants_one_permit() {
-        let pool = QuotaPool::new(1);
+        let pool = QuotaPool::new("test", 1);
         let permit = pool.try_acquire(&key("acme", "a"), 1);
         assert!(permit.is_some() && pool.try_acquire(&key("globex", "b"), 1).is_none());
         drop(permit);

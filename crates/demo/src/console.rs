@@ -34,8 +34,8 @@ const VISITOR_APPROVER: &str = "org/acme/approver/you";
 const MEMORY_BYTES_MAX: u64 = 512 << 20;
 const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The configuration, with paths that are relative to the temporary directory. The rate limits use
-/// real time, so they would slow down the creation of the history.
+/// The configuration, with paths that are relative to the temporary directory. Load shedding uses
+/// real time, so it would slow down the creation of the history.
 const SETTINGS: &str = r#"
 node = { id = 1, data_dir = "data", min_free_disk_mib = 128 }
 listen.socket = "agent.sock"
@@ -45,9 +45,6 @@ guard.audit.record_arguments = "all"
 log.level = "error,openraft=off"
 
 [limits]
-calls_per_second_per_identity = 0
-calls_per_second_per_session = 0
-registers_per_second_per_address = 0
 overload_wait_ms = 0
 cache_mib = 64
 "#;

@@ -58,8 +58,8 @@ const DATA_DIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The only variable that overrides the configuration. It selects the calls that are recorded.
 const RECORDING_VARIABLE: &str = "HALTGATE_GUARD_AUDIT_RECORD_ARGUMENTS";
 
-/// The configuration, with paths that are relative to the temporary directory. The rate limits and
-/// quotas protect tenants from each other, so a node with one tenant disables them.
+/// The configuration, with paths that are relative to the temporary directory. Load shedding is
+/// disabled, because the only client has no other node to try.
 const SETTINGS: &str = r#"
 node = { id = 1, data_dir = "data", min_free_disk_mib = 128 }
 listen.socket = "agent.sock"
@@ -76,10 +76,6 @@ bootstrap = true
 allow_unbudgeted_organizations = true
 
 [limits]
-calls_per_second_per_identity = 0
-calls_per_second_per_session = 0
-registers_per_second_per_address = 0
-audit_mib_per_day = 0
 overload_wait_ms = 0
 cache_mib = 64
 "#;

@@ -50,7 +50,7 @@ impl Notifier {
             console,
             log,
             network: Arc::new(network),
-            tests: QuotaPool::new(TESTS_MAX),
+            tests: QuotaPool::new("channel_tests", TESTS_MAX),
         }
     }
 

@@ -7,7 +7,7 @@
 pub(crate) mod env;
 pub(crate) mod oidc;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -24,10 +24,6 @@ use serde::Deserialize;
 
 use crate::config::env::Keys;
 use crate::config::oidc::{ClaimMapping, ClaimNames};
-
-/// The share of `limits.streams` that one `PreExecStream` uses. It is larger than that of other
-/// streams because the stream can buffer many unread responses.
-pub const PRE_EXEC_STREAM_WEIGHT: usize = 16;
 
 /// The settings of a node. Relative paths are resolved against the directory of the configuration
 /// file.
@@ -135,7 +131,7 @@ macro_rules! from_variable {
 from_variable! { true: String, PathBuf, SocketAddr, LogFormat, Option<String>, Option<PathBuf>, Option<SocketAddr> }
 from_variable! { true: Option<Location> }
 from_variable! { false: bool, f64, u32, u64, usize, Option<u32>, Vec<String>, Vec<PathBuf>, Vec<MemberEntry> }
-from_variable! { false: Option<bool>, Option<u64>, BTreeMap<String, u64> }
+from_variable! { false: Option<bool> }
 from_variable! { true: Option<HttpProxy> }
 from_variable! { false: Option<OidcSection>, ClaimNames, Vec<ClaimMapping> }
 
@@ -225,44 +221,25 @@ section! { "limits" LimitsSection
     /// The maximum size of a message in bytes. The default is that of SP/1.0. The services that
     /// receive the parameters of a call accept an additional 1 MiB for them.
     message_bytes: usize = 1024 * 1024;
-    /// The requests per second that one agent or sidecar identity may write to the log through this
-    /// node, or 0 for no limit. The default is enough for a sidecar that serves a whole host, but
-    /// keeps one identity from filling the log.
-    calls_per_second_per_identity: u32 = 5_000;
-    /// The PreExec requests per second for one session on this node, or 0 for no limit. The default
-    /// is that of SP/1.0.
-    calls_per_second_per_session: u32 = 1_000;
-    /// The Register requests per second for one identity and client address on this node, or 0 for
-    /// no limit. The default is that of SP/1.0.
-    registers_per_second_per_address: u32 = 10;
-    /// The MiB that the agents of one organization may add to the audit log and the Raft log per
-    /// UTC day, or 0 for no limit. Its users have a separate quota of the same size. The default is
-    /// a tenth of the data disk.
-    audit_mib_per_day: Option<u64> = None;
-    /// The quotas of individual organizations, which replace `audit_mib_per_day`.
-    audit_mib_per_day_by_organization: BTreeMap<String, u64> = BTreeMap::new();
-    /// The separate quota of an organization's halted agents in MiB. It is never more than a tenth
-    /// of the organization's quota, and 0 selects that maximum. The default is enough for about
-    /// 15,000 denied calls.
-    audit_mib_per_day_while_halted: u64 = 16;
+    /// The PreExec requests per second for one session on this node, or 0 for no limit. SP/1.0
+    /// suggests 1,000. There is none by default, because many workers can share a session.
+    calls_per_second_per_session: u32 = 0;
     /// The maximum number of agent requests in flight on this node. Admin requests are exempt. The
     /// default is twice the size of the leader's queue, so that the queue applies backpressure
     /// first.
     in_flight: usize = 2_048;
     /// The time in milliseconds that a unary PreExec may wait during sustained overload, or 0 to
-    /// disable load shedding. The default is well below the 250 ms after which agents time out.
+    /// disable load shedding. The default is well below the 500 ms after which agents retry.
     overload_wait_ms: u64 = 100;
     /// The maximum number of requests in flight on one `PreExecStream`. Further requests wait in
     /// the stream. The default fills one batch.
     stream_in_flight: usize = 256;
-    /// The maximum number of connections on each port, including handshakes. Each needs a file
-    /// descriptor and about 50 KiB of memory.
-    connections: usize = 4_096;
-    /// The maximum number of open response streams on this node. A `PreExecStream` counts as 16.
-    streams: usize = 4_096;
+    /// The maximum number of client connections on all ports together, and of open response
+    /// streams. The default bounds their memory. The limit on open files can allow fewer connections.
+    connections: usize = 20_000;
     /// The memory in MiB for caches: recent log entries, state rows, and RocksDB's blocks and
     /// buffers. The caches fill over time and do not shrink.
-    cache_mib: usize = 1_024;
+    cache_mib: usize = 512;
     /// The disk space in MiB for recorded arguments. A tenth of the disk is a further limit. Zero
     /// makes this node store none.
     recorded_arguments_mib: u32 = 512;
@@ -549,7 +526,7 @@ impl Config {
         let (limits, raft, domain) = (&self.limits, &self.raft, &self.tls.trust_domain);
         let (members, own_id) = (&self.cluster.members, self.node.id);
         let ids: BTreeSet<u32> = members.iter().map(|entry| entry.id).collect();
-        let capacities = [limits.in_flight, limits.stream_in_flight, limits.connections];
+        let capacities = [limits.in_flight, limits.stream_in_flight];
         let TimingSection {
             heartbeat_ms,
             election_min_ms,
@@ -572,11 +549,9 @@ impl Config {
             !(self.audit.discard && self.audit.archive.is_some()),
                 "audit.discard" "cannot be combined with audit.archive; remove one of them";
             (raft.log_mib > 0 && raft.log_hours > 0), "raft" "log_mib and log_hours must be at least 1";
-            !capacities.contains(&0), "limits" "in_flight, stream_in_flight and connections must be at least 1";
+            !capacities.contains(&0), "limits" "in_flight and stream_in_flight must be at least 1";
             (16..=1 << 20).contains(&limits.cache_mib), "limits.cache_mib" "must be between 16 and 1,048,576";
-            limits.audit_mib_per_day_by_organization.keys().all(|id| haltgate_decision::OrganizationId::parse(id).is_ok()),
-                "limits.audit_mib_per_day_by_organization" "must have organization IDs as its keys, such as `acme`";
-            (limits.streams >= PRE_EXEC_STREAM_WEIGHT), "limits.streams" "must be at least 16, because one PreExecStream counts as 16 streams";
+            (limits.connections >= 16), "limits.connections" "must be at least 16";
             (1_024..=4 * 1024 * 1024).contains(&limits.message_bytes), "limits.message_bytes" "must be between 1 KiB and 4 MiB";
             (limits.deadline_ms > 0 && limits.deadline_ms <= limits.deadline_max_ms),
                 "limits.deadline_ms" "must be greater than 0 and at most limits.deadline_max_ms";

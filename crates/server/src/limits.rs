@@ -1,5 +1,7 @@
 //! Resource limits that protect a node against denial of service (DoS) and noisy neighbors.
 //!
+//! - `connections` shares the open connections among organizations.
+//! - `pools` exports the use of each shared resource as a metric.
 //! - `token_bucket` is a keyed rate limiter, and `admin_rate` applies it to the admin requests of
 //!   tenants.
 //! - `request_body` and `response_body` bound the memory that slow senders and slow readers can
@@ -11,8 +13,10 @@
 //! ALLOW.
 
 pub(crate) mod admin_rate;
+pub(crate) mod connections;
 pub(crate) mod fair_scheduler;
 pub(crate) mod load_shed;
+pub(crate) mod pools;
 pub(crate) mod request_body;
 pub(crate) mod response_body;
 pub(crate) mod token_bucket;

@@ -5,13 +5,14 @@
 //! node's readiness, and `EmergencyStop` stops the node locally. Its own methods are the steps that
 //! need several parts, such as admitting a request and proposing a command.
 
-pub(crate) mod audit_quota;
 pub(crate) mod cluster_access;
+pub(crate) mod disk_share;
 pub mod emergency_stop;
 pub(crate) mod health;
 mod price_table;
 pub(crate) mod proposal_target;
 pub(crate) mod rate_limits;
+pub(crate) mod subscribers;
 mod tightening;
 
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use haltgate_audit::signed_command::{Signature, Statement};
-use haltgate_cluster::{Clock as _, Node, Priority, QuotaPool, SystemClock};
+use haltgate_cluster::{Clock as _, Node, Priority, SystemClock};
 use haltgate_decision::SessionId;
 use haltgate_notify::{Network, Notifier};
 use haltgate_pipeline::evaluate::Protected;
@@ -39,15 +40,18 @@ use crate::auth::rbac;
 use crate::auth::revocation::RevocationChecker;
 use crate::config::Config;
 use crate::identity::caller::{Caller, PresentedCredential};
+use crate::limits::connections::ConnectionTable;
+use crate::limits::pools::Pools;
 use crate::limits::request_body::STREAM_BUFFER_BYTES_MAX;
 use crate::limits::token_bucket::BoundedSet;
-use crate::state::audit_quota::{Allowance, AuditQuota};
 use crate::state::cluster_access::{ClusterAccess, log_index, storage_error};
+use crate::state::disk_share::{DiskShare, WritePermission};
 use crate::state::emergency_stop::EmergencyStop;
 use crate::state::health::Health;
 use crate::state::price_table::PriceTableCache;
 use crate::state::proposal_target::TargetedProposal;
 use crate::state::rate_limits::RateLimits;
+use crate::state::subscribers::Subscribers;
 use crate::telemetry::metrics::Metrics;
 use crate::tls::Tls;
 
@@ -65,8 +69,9 @@ pub struct ServerState {
     pub protected: Protected,
     pub admission: Admission,
     pub limits: RateLimits,
-    pub audit_quota: AuditQuota,
+    pub disk_share: DiskShare,
     pub cluster: ClusterAccess,
+    pub(crate) subscribers: Arc<Subscribers>,
     /// The search index of the audit log.
     pub indexer: Arc<Indexer>,
     /// Limits the number of usage queries that run at once.
@@ -91,26 +96,33 @@ impl ServerState {
         health: Health,
         tls: Arc<Tls>,
         audit_index: AuditIndex,
+        connections: usize,
     ) -> Self {
         let section = config.notifications.clone();
         let network = Network::new(section.private_origins, section.proxy, section.proxy_origins);
+        let pools = Pools::default();
+        pools.add(node.queue_pools());
+        let cluster = ClusterAccess {
+            node: node.clone(),
+            metrics: Arc::clone(&metrics),
+            election_min_ms: config.timing.election_min_ms,
+        };
         Self {
+            limits: RateLimits::new(&config.limits, &pools, Arc::clone(&metrics)),
             admission: Admission {
                 node: node.clone(),
                 metrics: Arc::clone(&metrics),
                 failures: Arc::new(AuthFailureLog::new(node.clone())),
                 revocation: Arc::new(RevocationChecker::new(node.clone(), Arc::clone(&tls))),
-                in_flight: QuotaPool::new(config.limits.in_flight),
-                stream_buffer: QuotaPool::new(STREAM_BUFFER_BYTES_MAX),
-                streams: QuotaPool::new(config.limits.streams),
+                in_flight: pools.create("in_flight", config.limits.in_flight),
+                stream_buffer: pools.create("stream_memory", STREAM_BUFFER_BYTES_MAX),
+                streams: pools.create("streams", config.limits.connections),
+                connections: ConnectionTable::for_clients(connections, &pools),
+                pools,
             },
-            limits: RateLimits::new(&config.limits, Arc::clone(&metrics)),
-            audit_quota: AuditQuota::new(node.clone(), &config.limits, Arc::clone(&metrics)),
-            cluster: ClusterAccess {
-                node: node.clone(),
-                metrics: Arc::clone(&metrics),
-                election_min_ms: config.timing.election_min_ms,
-            },
+            disk_share: DiskShare::new(cluster.clone()),
+            cluster,
+            subscribers: Arc::default(),
             indexer: Arc::new(Indexer::new(audit_index)),
             usage_queries: Arc::new(Semaphore::new(USAGE_QUERIES_MAX)),
             health,
@@ -197,7 +209,7 @@ impl ServerState {
         Ok(())
     }
 
-    /// Checks the caller's access to the command's target, the rate limits and the audit quota, and
+    /// Checks the caller's access to the command's target, the rate limits and the disk share, and
     /// then commits the command through Raft and returns its result.
     pub async fn propose<P: TargetedProposal>(
         &self,
@@ -207,9 +219,7 @@ impl ServerState {
         self.admission.check_role(ctx, proposal.target())?;
         // Apply the rate limits. Admin commands from cluster-wide users, who have no organization,
         // are not limited.
-        if ctx.rpc.is_agent_rpc() {
-            self.limits.check_identity(ctx)?;
-        } else if ctx.identity.organization().is_some() {
+        if !ctx.rpc.is_agent_rpc() && ctx.identity.organization().is_some() {
             self.limits.check_admin_command(ctx).await?;
         }
         // A streamed call waits for space in a full queue instead of failing.
@@ -221,14 +231,14 @@ impl ServerState {
         command
             .check_guard_sizes()
             .map_err(haltgate_state_machine::Refusal::from)?;
-        let allowance = self.audit_quota.check(ctx.rpc, &command)?;
-        if allowance == Allowance::ProposeIfTighter
+        let permission = self.disk_share.check(ctx.rpc, &command)?;
+        if permission == WritePermission::ProposeIfTighter
             && let Some(organization) = command.by().and_then(|by| by.organization.as_ref())
             && !Box::pin(tightening::only_tightens(&self.cluster, ctx, &command)).await?
         {
-            return Err(self.audit_quota.reject_user(organization));
+            return Err(self.disk_share.reject_user(organization));
         }
-        if allowance == Allowance::ProposeIfRecorded {
+        if permission == WritePermission::ProposeIfRecorded {
             let simulate =
                 |view: &StateView<'_>| simulate(&mut Overlay::over(view), log_index(view), command.clone());
             let simulated = Box::pin(self.cluster.read(ctx, simulate)).await?;

@@ -27,8 +27,7 @@ const CALLS_MAX: usize = 4_096;
 /// How long a `hitl_token` is valid. The client uses it immediately, and the session must not
 /// become stale before the wait ends.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(60);
-/// The longest delay after which a rate-limited registration is retried. A longer one indicates an
-/// exhausted daily quota.
+/// The longest delay after which a rate-limited registration is retried.
 const RETRY_AFTER_MS_MAX: u64 = 1_000;
 
 /// The calls of one agent that are waiting for approval or running.
@@ -114,7 +113,7 @@ impl Calls {
         let id = call_id(&call.session_id, call.request_id.as_deref());
         let request = sp::PreExecRequest {
             session_id,
-            request_id: id.unwrap_or_else(request_id),
+            request_id: id.unwrap_or_else(haltgate_client::call_id),
             attempt: relay_token(),
             tool_name: call.tool_name.clone(),
             params_json: call.parameters.get().into(),

@@ -5,7 +5,7 @@
 //! servers and clients use.
 
 use haltgate_state_machine::Refusal;
-use haltgate_state_machine::refusal::AccessError;
+use haltgate_state_machine::refusal::{AccessError, PreconditionError};
 use prost::Message as _;
 
 use crate::proto::haltgate::error::v1 as proto;
@@ -75,6 +75,11 @@ impl Code {
         Self::Internal,
     ];
 
+    /// Returns whether the cluster failed or refused to serve a request that may have been valid.
+    pub const fn lowers_availability(self) -> bool {
+        matches!(self, Self::DaemonUnavailable | Self::RateLimited | Self::Internal)
+    }
+
     /// Returns the stable name that is sent to clients, such as `RATE_LIMITED`.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -113,6 +118,8 @@ pub struct RpcError {
 }
 
 impl RpcError {
+    const LIMIT_PREFIX: &str = "reached the limit `";
+
     /// Creates an error without a field, leader or retry time.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self {
@@ -127,6 +134,17 @@ impl RpcError {
     /// Creates an error with the code [`Code::DaemonUnavailable`].
     pub fn unavailable(message: impl ToString) -> Self {
         Self::new(Code::DaemonUnavailable, message.to_string())
+    }
+
+    /// Creates the retryable error of an overloaded node. `limit` is the name under which the
+    /// metrics and the sizing guide list the limit.
+    pub fn limit_reached(limit: &str, detail: &str) -> Self {
+        Self::unavailable(format!("{}{limit}`: {detail}", Self::LIMIT_PREFIX)).retry_after_ms(50)
+    }
+
+    /// Returns whether a working node refused the request because of overload.
+    pub fn is_limit_reached(&self) -> bool {
+        self.code == Code::DaemonUnavailable && self.message.contains(Self::LIMIT_PREFIX)
     }
 
     /// Creates an error with the code [`Code::Internal`].
@@ -181,6 +199,13 @@ impl From<Refusal> for RpcError {
         let code = match refusal {
             // The request is valid, and can be retried once the cluster is initialized.
             Refusal::NotInitialized => Code::DaemonUnavailable,
+            Refusal::Precondition(PreconditionError::TooManySessions(..)) => {
+                return Self::new(Code::RateLimited, message).retry_after_ms(1_000);
+            }
+            // Runs leave these limits only when they expire or an operator clears them.
+            Refusal::Precondition(
+                PreconditionError::TooManyStoppedRuns(..) | PreconditionError::TooManyLabeledRuns(..),
+            ) => return Self::new(Code::RateLimited, message).retry_after_ms(60_000),
             Refusal::AlreadyInitialized | Refusal::Precondition(_) => Code::FailedPrecondition,
             Refusal::SessionNotFound => Code::SessionNotFound,
             // The credential was revoked after the node had admitted the request.

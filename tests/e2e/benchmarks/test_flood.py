@@ -43,7 +43,7 @@ def prepare_run(connection: HTTPSConnection, key: str) -> str:
 
 
 def test_halt_returns_within_one_second_during_a_flood() -> None:
-    cluster = ThreeNodeCluster("[limits]\nregisters_per_second_per_address = 1000")
+    cluster = ThreeNodeCluster()
     tls, done = ssl.create_default_context(cafile=cluster.ca), threading.Event()
     statuses: list[int] = []
 

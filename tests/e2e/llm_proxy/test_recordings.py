@@ -74,10 +74,7 @@ class Exchange:
 @pytest.fixture(scope="module")
 def results() -> list[Result]:
     recordings = load(SELECTION)
-    with pytest.MonkeyPatch.context() as patch:
-        # Each request has its own session, by which its entries in the audit log are found.
-        patch.setenv("HALTGATE_LIMITS_REGISTERS_PER_SECOND_PER_ADDRESS", "0")
-        node = DevNode()
+    node = DevNode()
     with node:
         exchanges = replay_all(node, recordings)
         charges = checks.read_charges(node)

@@ -101,7 +101,6 @@ def results_by_sdk() -> dict[str, list[Result]]:
         recording.request = re.sub(rb"(?<=\d)\.0(?=\s*[],}])", b"", recording.request)
     with pytest.MonkeyPatch.context() as patch:
         # Each request has its own session, by which its entries in the audit log are found.
-        patch.setenv("HALTGATE_LIMITS_REGISTERS_PER_SECOND_PER_ADDRESS", "0")
         patch.setenv("HALTGATE_GUARD_SESSIONS_MAX_SESSIONS_PER_AGENT", "100000")
         with DevNode() as node:
             node.set_budget("org/acme", "unlimited")

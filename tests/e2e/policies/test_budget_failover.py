@@ -26,7 +26,7 @@ BUDGETS = [
 
 
 def test_balances_equal_their_charges_after_a_leader_failure() -> None:
-    cluster = ThreeNodeCluster("[limits]\nregisters_per_second_per_address = 1000")
+    cluster = ThreeNodeCluster()
     tls = ssl.create_default_context(cafile=cluster.ca)
     charges: list[tuple[tuple[str, str], int]] = []
     is_busy, has_failed = threading.Event(), threading.Event()

@@ -13,7 +13,7 @@ from haltgate import Haltgate
 
 
 def test_concurrent_refunds_fill_the_total_exactly() -> None:
-    cluster = ThreeNodeCluster("[limits]\nregisters_per_second_per_address = 1000")
+    cluster = ThreeNodeCluster()
 
     def refund(number: int) -> Any:
         params = {"order": number, "amount": 100}

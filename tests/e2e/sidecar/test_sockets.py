@@ -43,7 +43,7 @@ def start_node(**limits: int) -> Iterator[Node]:
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    with start_node(registers_per_second_per_address=0) as node:
+    with start_node() as node:
         put_guard(node, "org/acme", GUARD)
         yield node
 
@@ -247,9 +247,7 @@ def test_websocket_obeys_the_limits_and_the_shutdown_of_its_node() -> None:
         client = stack.enter_context(websocket(node))
         call = sp1_call(register(client), 1)
         until(lambda: client.request("pre_exec", call, "a").get("code") == "RATE_LIMITED")
-        with pytest.raises(OSError):
-            for _ in range(32):
-                assert stack.enter_context(websocket(node)).status == 101
+        assert {stack.enter_context(websocket(node)).status for _ in range(32)} == {101, 503}
         os.kill(node.pid, signal.SIGTERM)
         assert_closed_with(client, "DAEMON_UNAVAILABLE")
 
@@ -358,12 +356,8 @@ def test_call_beyond_the_connection_limit_is_denied(node: Node, key: str) -> Non
         assert_denied(sidecar.http("/pre_exec", http_call()), "rate_limited")
 
 
-def test_burst_of_new_sessions_waits_for_the_rate_limit() -> None:
-    with (
-        start_node(registers_per_second_per_address=2) as node,
-        start(node.local_url, node.api_key, agent("bot-1")) as sidecar,
-    ):
-        assert {sidecar.http("/pre_exec", http_call())["decision"] for _ in range(5)} == {"ALLOW"}
+def test_burst_of_new_sessions_is_allowed(sidecar: Sidecar) -> None:
+    assert {sidecar.http("/pre_exec", http_call())["decision"] for _ in range(50)} == {"ALLOW"}
 
 
 def test_invalid_request_is_denied(sidecar: Sidecar) -> None:

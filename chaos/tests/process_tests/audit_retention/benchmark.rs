@@ -33,10 +33,6 @@ log_mib = 128
 [limits]
 cache_mib = 32
 recorded_arguments_mib = 0
-audit_mib_per_day = 0
-calls_per_second_per_session = 0
-calls_per_second_per_identity = 0
-registers_per_second_per_address = 0
 overload_wait_ms = 0
 ";
 

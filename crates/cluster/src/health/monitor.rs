@@ -155,8 +155,11 @@ impl Monitor {
             if hello.raft_id == other.raft_id && hello.cluster_id == self.replica.identity.cluster_id() {
                 let reported = Timestamp::from_nanos(hello.clock_ns);
                 self.clock.clocks.record(other.raft_id, reported, sent);
-                self.disk
-                    .record_report(other.raft_id, disk_space::from_wire(hello.disk_pressure()));
+                self.disk.record_report(
+                    other.raft_id,
+                    disk_space::from_wire(hello.disk_pressure()),
+                    hello.disk_allowance_bytes,
+                );
             }
             self.add_response(&mut round, other, &hello);
         }

@@ -28,6 +28,7 @@ use crate::proposal::queue::{
     BatchBuilder, Queue, QueueReceiver, QueuedCommand, Responder, batcher_exited, queue,
 };
 use crate::proposal::trace::EntrySpans;
+use crate::quota::QuotaPool;
 use crate::replica::Replica;
 use crate::time::clock_and_entropy::Entropy;
 use crate::time::cluster_clock::ClusterClock;
@@ -50,8 +51,8 @@ const LINGER_FACTOR: u32 = 4;
 const MAX_LINGER: Duration = Duration::from_millis(5);
 /// There is no delay after an entry with fewer commands than this, so light traffic is not slowed.
 const LINGER_MIN_COMMANDS: usize = 8;
-/// The capacity of the call queue in commands. The leader decides about this many in 250 ms, after
-/// which agents time out. A full queue rejects calls immediately.
+/// The capacity of the call queue in commands. The leader decides about this many in 250 ms, well
+/// within an agent's attempt. A full queue rejects calls immediately.
 const CALL_QUEUE_COMMANDS: usize = 1_024;
 /// The capacity of the call queue in bytes, expressed as a multiple of the maximum size of a log
 /// entry.
@@ -87,6 +88,11 @@ pub(crate) struct Queues {
 }
 
 impl Queues {
+    /// Returns the pools that limit the queues.
+    pub fn pools(&self) -> [Arc<QuotaPool>; 2] {
+        [&self.calls, &self.urgent].map(|queue| Arc::clone(&queue.capacity))
+    }
+
     /// Rejects a command that is too large for a log entry.
     pub fn check_size(&self, bytes: usize) -> Result<(), Unavailable> {
         let max = self.max_command_bytes;

@@ -23,6 +23,8 @@ pub(crate) struct EncodedCommand {
     pub is_idempotent: bool,
     /// Whether the command is background work, such as signing the audit log.
     pub is_maintenance: bool,
+    /// Whether the command reports the final outcome of a call.
+    pub is_final_report: bool,
 }
 
 impl EncodedCommand {
@@ -34,7 +36,13 @@ impl EncodedCommand {
         Self {
             bytes: haltgate_state_machine::row::bytes(command).into(),
             organization: organization.cloned(),
-            sender,
+            sender: match command {
+                Command::PostExec(_) | Command::ChargeOutageUsage(_) | Command::RenewProxyLease(_) => {
+                    sender.map(QuotaKey::reserved)
+                }
+                _ => sender,
+            },
+            is_final_report: matches!(command, Command::PostExec(report) if !report.partial),
             is_idempotent: is_idempotent(command),
             is_maintenance: matches!(
                 command,

@@ -3,8 +3,8 @@
 //! The capacity is measured in bytes and shared fairly among senders through a [`QuotaPool`].
 //! Commands leave the queue in round-robin order by organization.
 //!
-//! The queue of calls holds about a quarter of a second of work, because agents time out after
-//! that.
+//! The queue of calls holds about a quarter of a second of work, so that a queued call is
+//! answered before its attempt times out.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ pub(crate) struct QueuedCommand {
 /// The sending side of a queue.
 pub(crate) struct Queue {
     commands: mpsc::UnboundedSender<QueuedCommand>,
-    capacity: Arc<QuotaPool>,
+    pub capacity: Arc<QuotaPool>,
     /// Every command is charged at least this many bytes, which also bounds the number of commands.
     min_charge: usize,
 }
@@ -55,7 +55,7 @@ pub(crate) fn queue(max_bytes: usize, max_commands: usize) -> (Queue, QueueRecei
     let (commands, incoming) = mpsc::unbounded_channel();
     let queue = Queue {
         commands,
-        capacity: QuotaPool::new(max_bytes),
+        capacity: QuotaPool::new("queue", max_bytes),
         min_charge: max_bytes.checked_div(max_commands).unwrap_or(max_bytes),
     };
     let ready = RoundRobinQueue::new();
@@ -245,8 +245,13 @@ mod tests {
         let acme: Vec<_> = (0..40)
             .flat_map(|agent| fill(&queue, &end_session("acme", agent), 1))
             .collect();
-        assert_eq!(acme.len(), 682, "an organization gets two thirds of the capacity");
-        assert!(fill(&queue, &end_session("globex", 1), 1).len() > 100);
+        assert_eq!(
+            acme.len() * 10 / 1_024,
+            9,
+            "an organization gets nine tenths of the capacity"
+        );
+        let globex = fill(&queue, &end_session("globex", 1), 1);
+        assert!(globex.len() > 32, "another one can fill its part of a log entry");
         drop(acme);
     }
 
@@ -254,7 +259,11 @@ mod tests {
     async fn large_commands_reach_the_byte_limit_first() {
         let (queue, mut receiver) = queue(1_024 * MIN_CHARGE, 1_024);
         let replies = fill(&queue, &end_session("acme", 1), 64 * MIN_CHARGE);
-        assert_eq!(replies.len(), 8, "a single identity gets half of the capacity");
+        assert_eq!(
+            replies.len(),
+            14,
+            "a single identity gets seven eighths of the capacity"
+        );
         assert!(receiver.receive().await);
         let mut batch = BatchBuilder::new(1, 1);
         batch.fill(&mut receiver, 1);

@@ -40,7 +40,7 @@ pub(crate) struct Submitter {
     pub replica: Arc<Replica>,
     disk: Arc<DiskAdmission>,
     /// The commands that are waiting for a log entry while this node is the leader.
-    queues: Queues,
+    pub queues: Queues,
     /// The calls that are waiting to be forwarded while another node is the leader.
     pub forward_queue: ForwardQueue,
 }
@@ -211,7 +211,7 @@ impl Submitter {
     /// signing the audit log (`Seal`), can be rejected even if it is urgent.
     fn check_disk_space(&self, command: &EncodedCommand, priority: Priority) -> Result<(), Unavailable> {
         let class = match priority {
-            _ if command.is_maintenance => WriteClass::Maintenance,
+            _ if command.is_maintenance || command.is_final_report => WriteClass::Maintenance,
             Priority::Urgent => WriteClass::Admin,
             Priority::Call | Priority::RetryIfFull => WriteClass::Call,
         };

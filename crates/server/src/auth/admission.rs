@@ -25,6 +25,8 @@ use crate::auth::rbac::{Target, describe_allowed, permits};
 use crate::auth::revocation::RevocationChecker;
 use crate::identity::Identity;
 use crate::identity::caller::{Caller, PresentedCredential};
+use crate::limits::connections::ConnectionTable;
+use crate::limits::pools::Pools;
 use crate::telemetry::metrics::Metrics;
 
 /// An admitted request. Only [`Admission`] can create one, so a handler that takes it cannot run
@@ -147,6 +149,9 @@ pub struct Admission {
     pub stream_buffer: Arc<QuotaPool>,
     /// Open response streams.
     pub streams: Arc<QuotaPool>,
+    /// The connections of the client ports.
+    pub connections: Arc<ConnectionTable>,
+    pub pools: Pools,
 }
 
 impl Admission {
@@ -163,7 +168,13 @@ impl Admission {
         // The permit is acquired only after the whole message has arrived, so slow senders cannot
         // exhaust the pool.
         if rpc.is_agent_rpc() {
-            ctx.permit = Some(self.acquire(&self.in_flight, caller, 1)?);
+            let permit = match rpc {
+                Rpc::PostExec => self
+                    .in_flight
+                    .try_acquire(&caller.quota_key.clone().reserved(), 1),
+                _ => self.in_flight.try_acquire(&caller.quota_key, 1),
+            };
+            ctx.permit = Some(Arc::new(permit.ok_or_else(|| self.in_flight.refusal())?));
         }
         Ok(ctx)
     }
@@ -252,14 +263,8 @@ impl Admission {
         caller: &Caller,
         amount: usize,
     ) -> Result<Arc<Permit>, RpcError> {
-        if let Some(permit) = pool.try_acquire(&caller.quota_key, amount) {
-            return Ok(Arc::new(permit));
-        }
-        let counter = &self.metrics.unavailable_total;
-        counter.with_label_values(&["in_flight"]).inc();
-        let reason =
-            "too many concurrent requests from this identity or organization on this node; retry later";
-        Err(RpcError::unavailable(reason).retry_after_ms(50))
+        let permit = pool.try_acquire(&caller.quota_key, amount);
+        permit.map(Arc::new).ok_or_else(|| pool.refusal())
     }
 
     /// Counts an authentication failure for the kind of credential and returns its error.

@@ -36,8 +36,7 @@ fn minimal_file_uses_defaults() {
     assert_eq!(config.node.data_dir, Path::new("/etc/haltgate/data"));
     assert_eq!(config.tls.cert, Path::new("/etc/node.pem"));
     assert_eq!(config.signing_key(), Path::new("/etc/haltgate/data/audit.key"));
-    assert_eq!(config.limits.calls_per_second_per_session, 1_000);
-    assert_eq!(config.limits.registers_per_second_per_address, 10);
+    assert_eq!(config.limits.calls_per_second_per_session, 0);
     assert_eq!(
         config.default_guard().unwrap(),
         haltgate_state_machine::Guard::default()
@@ -68,7 +67,10 @@ fn errors_name_the_invalid_key() {
             "calls_per_second",
         ),
         (format!("{MINIMAL}\n[limits]\nin_flight = 0"), "limits"),
-        (format!("{MINIMAL}\n[limits]\nstreams = 15"), "limits.streams"),
+        (
+            format!("{MINIMAL}\n[limits]\nconnections = 15"),
+            "limits.connections",
+        ),
         (
             format!("{MINIMAL}\n[limits]\nmessage_bytes = 10"),
             "limits.message_bytes",

@@ -13,10 +13,13 @@ use tonic::service::RoutesBuilder;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::auth::admission::RequestContext;
-use crate::config::PRE_EXEC_STREAM_WEIGHT;
 use crate::grpc::service::{self, ResponseStream};
 use crate::grpc::timeout::request_timeout;
 use crate::state::ServerState;
+
+/// The number of `PreExecStream` calls that fill the pool of streams. Each takes a larger share than
+/// other streams, because it can buffer many unread responses.
+const PRE_EXEC_STREAMS_MAX: usize = 256;
 
 /// Implements all services of the gRPC port.
 #[derive(Debug, Clone)]
@@ -26,21 +29,25 @@ impl GrpcService {
     /// Admits a request. Returns its context and the permit that the response holds until it has
     /// been sent.
     ///
-    /// For a unary call, `streams` is 0, and the permit is the request's in-flight permit. For a
-    /// streaming call, this acquires `streams` units from the quota of open streams.
+    /// That is the in-flight permit of a unary call, or a share of the pool of open streams.
     fn admit<M>(
         &self,
         request: &Request<M>,
         rpc: Rpc,
-        streams: usize,
+        is_stream: bool,
     ) -> Result<(RequestContext, Option<Arc<Permit>>), RpcError> {
         let (limits, admission) = (&self.0.config.limits, &self.0.admission);
         let timeout = request_timeout(request.metadata(), limits.deadline_ms, limits.deadline_max_ms);
         let ctx = self.0.admit(request.extensions().get(), rpc, timeout)?;
         let ctx = ctx.with_signature(request.metadata())?;
-        let permit = match streams {
-            0 => ctx.permit.clone(),
-            _ => Some(admission.acquire(&admission.streams, &ctx.caller, streams)?),
+        // A `Multiplex` stream counts as one, because its requests count as in flight.
+        let streams = match rpc {
+            Rpc::PreExecStream => admission.streams.capacity().div_ceil(PRE_EXEC_STREAMS_MAX),
+            _ => 1,
+        };
+        let permit = match is_stream {
+            false => ctx.permit.clone(),
+            true => Some(admission.acquire(&admission.streams, &ctx.caller, streams)?),
         };
         Ok((ctx, permit))
     }
@@ -70,17 +77,17 @@ macro_rules! services {
 /// a unary RPC, `many` is a server-streaming RPC, and `both` is a bidirectional stream.
 macro_rules! method {
     (one $rpc:ident, $file:ident::$function:ident, $request:ty, $reply:ty) => {
-        method! { $rpc, $file::$function, $request => $reply, 0 }
+        method! { $rpc, $file::$function, $request => $reply, false }
     };
     (many $stream:ident $rpc:ident, $file:ident::$function:ident, $request:ty, $reply:ty) => {
         type $stream = ResponseStream<$reply>;
-        method! { $rpc, $file::$function, $request => ResponseStream<$reply>, 1 }
+        method! { $rpc, $file::$function, $request => ResponseStream<$reply>, true }
     };
     (both $stream:ident $rpc:ident, $file:ident::$function:ident, $request:ty, $reply:ty) => {
         type $stream = ResponseStream<$reply>;
-        method! { $rpc, $file::$function, Streaming<$request> => ResponseStream<$reply>, stream_weight(Rpc::$rpc) }
+        method! { $rpc, $file::$function, Streaming<$request> => ResponseStream<$reply>, true }
     };
-    ($rpc:ident, $file:ident::$function:ident, $message:ty => $response:ty, $streams:expr) => {
+    ($rpc:ident, $file:ident::$function:ident, $message:ty => $response:ty, $is_stream:expr) => {
         fn $function<'s, 'f>(
             &'s self,
             request: Request<$message>,
@@ -91,7 +98,9 @@ macro_rules! method {
         {
             Box::pin(async move {
                 let to_status = |failure| self.0.cluster.status(failure);
-                let (ctx, permit) = self.admit(&request, Rpc::$rpc, $streams).map_err(to_status)?;
+                let (ctx, permit) = self
+                    .admit(&request, Rpc::$rpc, $is_stream)
+                    .map_err(to_status)?;
                 let response = service::$file::$function(&self.0, &ctx, request.into_inner()).await;
                 // A handler returns either the message, or a response that also has metadata.
                 let mut response = Response::<$response>::from(response.map_err(to_status)?);
@@ -104,15 +113,6 @@ macro_rules! method {
 }
 
 haltgate_wire::rpcs!(services);
-
-/// Returns the share of `limits.streams` that a bidirectional stream uses. A `Multiplex` stream
-/// counts as one, because its requests count against `limits.in_flight`.
-const fn stream_weight(rpc: Rpc) -> usize {
-    match rpc {
-        Rpc::PreExecStream => PRE_EXEC_STREAM_WEIGHT,
-        _ => 1,
-    }
-}
 
 /// Returns the size limit of the requests to a service that has these RPCs. The parameters of a
 /// call have their own limit, so a service that receives them accepts larger messages.

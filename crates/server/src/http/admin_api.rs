@@ -27,6 +27,7 @@ use crate::identity::Identity;
 use crate::identity::bearer_credential::ServiceToken;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::limits::response_body::{LimitedResponseBody, OUTGOING_BYTES_MAX};
+use crate::net::connection;
 
 const CREDENTIAL_REQUIRED: &str = "the admin API requires a service token (`Authorization: Bearer hg_svc_...`) \
     or a user's client certificate; create a token with `haltgate access token issue`";
@@ -44,7 +45,11 @@ struct Endpoint {
 
 /// Returns the routes of the admin API.
 pub fn routes(http: &Arc<HttpState>, client: &RpcClient) -> Router {
-    let outgoing = QuotaPool::new(OUTGOING_BYTES_MAX);
+    let outgoing = http
+        .state
+        .admission
+        .pools
+        .create("response_memory", OUTGOING_BYTES_MAX);
     let mut routes = Router::new().route("/v1/admin/{*unknown}", any(not_found));
     for (rpc, path) in haltgate_http_api::admin::endpoints() {
         let endpoint = Endpoint {
@@ -68,10 +73,11 @@ async fn not_found(uri: Uri) -> Problem {
 
 async fn serve(State(endpoint): State<Endpoint>, request: Request, next: Next) -> Result<Response, Problem> {
     let Endpoint { rpc, http, outgoing } = endpoint;
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
     let caller = authenticate(&http, &parts).await?;
     // The RPC authorizes the caller again. This check avoids parsing the body of a denied request.
     http.state.admission.authorize(&caller, rpc, Duration::ZERO)?;
+    connection::admit(&mut parts.extensions, &caller, connection::is_essential(rpc))?;
     let (queue, quota_key) = (http.queues.for_caller(&caller), caller.quota_key.clone());
     let (request, _reservation) = http.reserve_body(Request::from_parts(parts, body), caller);
     // The request runs on the main runtime, so that a halt does not wait behind agents' calls.
@@ -79,9 +85,8 @@ async fn serve(State(endpoint): State<Endpoint>, request: Request, next: Next) -
     let failed = || RpcError::internal("the request failed because of an internal error");
     let (parts, body) = response.map_err(|_panicked| failed())?.into_parts();
     let body = to_bytes(body, OUTGOING_BYTES_MAX).await.map_err(|_| failed())?;
-    let limit = LimitedResponseBody::new(tonic::body::Body::empty(), outgoing, quota_key, None);
-    let reason = "too much unread response data for this identity; read the open responses and retry";
-    let body = limit.charge(body).ok_or_else(|| RpcError::unavailable(reason))?;
+    let limit = LimitedResponseBody::new(tonic::body::Body::empty(), Arc::clone(&outgoing), quota_key, None);
+    let body = limit.charge(body).ok_or_else(|| outgoing.refusal())?;
     Ok(Response::from_parts(parts, body.into()))
 }
 
@@ -166,5 +171,5 @@ fn quota_key(token: &Credential) -> QuotaKey {
         "tokens"
     };
     let name = format!("{}:{class}:{}", token.issued_by, organization.unwrap_or_default());
-    QuotaKey::new(organization, &name)
+    QuotaKey::new(organization, &name).reserved()
 }

@@ -33,6 +33,7 @@ use crate::http::state::{HttpState, NO_CALLER};
 use crate::identity::Identity;
 use crate::identity::bearer_credential::ConsoleToken;
 use crate::identity::caller::{Caller, PresentedCredential};
+use crate::net::connection;
 
 /// The timeout for extending a console session. If it expires, the next request tries again.
 const EXTEND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -62,6 +63,8 @@ async fn authenticate_user(State(http): State<Arc<HttpState>>, request: Request,
             return haltgate_console::reload_cross_site(&parts).unwrap_or_else(|| sign_in_page(failure));
         }
     };
+    // Every page is essential, because a user needs several of them to engage the kill switch.
+    let _always_admitted = connection::admit(&mut parts.extensions, &caller, true);
     parts.extensions.insert(Arc::new(user));
     let queue = http.queues.for_caller(&caller);
     let request = http.limit_body(Request::from_parts(parts, body), caller);

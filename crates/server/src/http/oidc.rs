@@ -135,7 +135,7 @@ pub fn routes(http: &Arc<HttpState>) -> Result<Router, ConfigError> {
         http: Arc::clone(http),
         section: section.clone(),
         client: http_client(section)?,
-        logins: QuotaPool::new(CONCURRENT_LOGINS_MAX),
+        logins: http.state.admission.pools.create("logins", CONCURRENT_LOGINS_MAX),
         metadata: Mutex::default(),
         unsolicited_audited_at: Mutex::default(),
     };

@@ -90,7 +90,7 @@ impl LimitedListener {
     pub fn new(listener: TcpListener) -> Self {
         Self {
             listener,
-            pool: QuotaPool::new(CONNECTIONS_MAX),
+            pool: QuotaPool::new("probes", CONNECTIONS_MAX),
         }
     }
 }

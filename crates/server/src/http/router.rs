@@ -19,7 +19,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Version};
 use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use haltgate_cluster::QuotaKey;
 use haltgate_http_api::{Problem, RpcClient, Rpcs};
 use haltgate_state_machine::row::{Read as _, RevokedCredential};
@@ -36,8 +36,9 @@ use crate::http::websocket;
 use crate::identity::Identity;
 use crate::identity::bearer_credential::{ApiKey, TOKEN_PREFIX};
 use crate::identity::caller::{Caller, PresentedCredential};
-use crate::net::connection::ConnectionUse;
+use crate::net::connection;
 use crate::state::ServerState;
+use crate::telemetry::availability::{self, ClientCount};
 use crate::telemetry::metrics::Metrics;
 
 /// Returns all HTTP routes. They call the gRPC services in `rpcs`.
@@ -89,9 +90,6 @@ async fn serve_grpc(
         let caller = http.caller(&parts).await?;
         // Reject the caller before its message is read.
         http.state.admission.authenticate(&caller)?;
-        if let Some(connection) = parts.extensions.get::<ConnectionUse>() {
-            connection.mark_authenticated();
-        }
         Ok(caller)
     };
     match admitted.await {
@@ -143,13 +141,36 @@ async fn authenticate(
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let caller = http.caller(&parts).await.map_err(Problem)?;
-    let request = Request::from_parts(parts, body);
+    let mut request = Request::from_parts(parts, body);
+    let client_count = ClientCount::read(&mut request);
+    let mut admitted = Ok(());
     if !haltgate_http_api::is_public(request.uri().path()) {
         http.state.admission.authenticate(&caller).map_err(Problem)?;
+        let route = request.extensions().get::<MatchedPath>();
+        let is_report = route.is_some_and(|route| route.as_str().ends_with("/outcome"));
+        admitted = connection::admit(request.extensions_mut(), &caller, is_report);
     }
-    // A call that waits for an approver keeps its arguments in memory until it is answered.
-    let (request, _reservation) = http.reserve_body(request, caller);
-    Ok(next.run(request).await)
+    let mut response = match admitted {
+        Ok(()) => {
+            // A call that waits for an approver keeps its arguments in memory until it is answered.
+            let (request, _reservation) = http.reserve_body(request, Arc::clone(&caller));
+            next.run(request).await
+        }
+        Err(refusal) => {
+            if client_count.is_none() && haltgate_http_api::leads_to_verdict(request.uri().path()) {
+                availability::counted_by_node(&http.state.metrics).inc();
+            }
+            Problem(refusal).into_response()
+        }
+    };
+    if let Some(count) = client_count
+        && count.should_record(response.status().is_success())
+        && let Ok(identity) = http.state.admission.authenticate(&caller)
+    {
+        let organization = identity.organization().map(|id| id.as_str());
+        count.record(&http.state.metrics, organization, response.headers_mut());
+    }
+    Ok(response)
 }
 
 /// Returns the API key from the `Authorization` header or, if there is none, from `X-API-Key`. A

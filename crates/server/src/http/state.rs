@@ -1,7 +1,7 @@
 //! The state that the HTTP API, the console and the Slack endpoint share.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::extract::Request;
 use haltgate_cluster::QuotaPool;
@@ -9,20 +9,15 @@ use haltgate_decision::CredentialId;
 use haltgate_state_machine::query;
 use haltgate_state_machine::row::Credential;
 use haltgate_store::StateView;
-use haltgate_wire::{Code, RpcError};
+use haltgate_wire::RpcError;
 use tokio::runtime::Handle;
 use tonic::body::Body;
 
 use crate::identity::caller::Caller;
 use crate::limits::fair_scheduler::FairQueues;
 use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody};
-use crate::limits::token_bucket::{RateLimiter, retry_after_ms};
 use crate::state::ServerState;
 
-/// The number of requests per second with unknown credentials that one client network may send.
-/// Each of them causes a lookup on the leader, so the limit protects the leader as well as slowing
-/// brute-force attacks.
-const UNKNOWN_CREDENTIALS_PER_SECOND: u32 = 10;
 /// The timeout for looking up a credential in the cluster.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -38,18 +33,16 @@ pub struct HttpState {
     pub queues: FairQueues,
     /// The memory for incomplete request bodies.
     body_quota: Arc<QuotaPool>,
-    unknown_credentials: RateLimiter<Arc<str>>,
 }
 
 impl HttpState {
     /// Creates the state. This must be called on the main runtime.
     pub fn new(state: Arc<ServerState>) -> Self {
         Self {
-            state,
             user_runtime: Handle::current(),
             queues: FairQueues::new(),
-            body_quota: QuotaPool::new(INCOMING_BYTES_MAX),
-            unknown_credentials: RateLimiter::new(UNKNOWN_CREDENTIALS_PER_SECOND),
+            body_quota: state.admission.pools.create("request_memory", INCOMING_BYTES_MAX),
+            state,
         }
     }
 
@@ -95,11 +88,7 @@ impl HttpState {
         if let Some(local) = self.state.cluster.read_local(read)? {
             return Ok(Some(local));
         }
-        let network = connection.quota_key.name();
-        if let Err(wait) = self.unknown_credentials.take(network, Instant::now()) {
-            let reason = "too many requests with unknown API keys from this address";
-            return Err(RpcError::new(Code::RateLimited, reason).retry_after_ms(retry_after_ms(wait)));
-        }
+        self.state.limits.check_unknown_credential(connection)?;
         let read = self.state.node.read(LOOKUP_TIMEOUT, read).await;
         read.map_err(|error| self.state.cluster.unavailable(&error))?
             .map_err(RpcError::unavailable)

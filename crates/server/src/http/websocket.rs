@@ -45,7 +45,7 @@ use crate::grpc::subscription::{LIVENESS_INTERVAL, stopping};
 use crate::http::state::{HttpState, NO_CALLER};
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::limits::request_body::{INCOMING_BYTES_MAX, MESSAGE_TIMEOUT};
-use crate::net::connection::UpgradeSlot;
+use crate::net::connection::{self, UpgradeSlot};
 use crate::state::ServerState;
 
 /// The path that section 6.3 of SP/1.0 specifies.
@@ -63,7 +63,12 @@ type Socket = WebSocketStream<Join<MeteredReader, WriteHalf<TokioIo<Upgraded>>>>
 
 /// Returns the route that accepts WebSocket connections.
 pub fn routes(http: &Arc<HttpState>, client: RpcClient) -> Router {
-    let state = (Arc::clone(http), client, QuotaPool::new(INCOMING_BYTES_MAX));
+    let memory = http
+        .state
+        .admission
+        .pools
+        .create("request_memory", INCOMING_BYTES_MAX);
+    let state = (Arc::clone(http), client, memory);
     Router::new().route(PATH, get(upgrade)).with_state(state)
 }
 
@@ -74,6 +79,7 @@ async fn upgrade(
 ) -> Result<Response, Problem> {
     let (caller, admission) = (http.caller(&request).await?, &http.state.admission);
     admission.authorize(&caller, Rpc::PreExec, Duration::ZERO)?;
+    connection::admit(&mut request.extensions, &caller, false)?;
     // Any web page can open a WebSocket, and a browser presents its certificate automatically.
     if request.headers.contains_key(ORIGIN) && !matches!(caller.credential, PresentedCredential::ApiKey(..)) {
         let reason = "a WebSocket request that has an Origin header must authenticate with an API key";

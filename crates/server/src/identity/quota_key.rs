@@ -14,7 +14,11 @@ pub fn for_identity(identity: &Identity) -> QuotaKey {
         Identity::Proxy { .. } => None,
         _ => identity.organization().map(|id| id.as_str()),
     };
-    QuotaKey::new(organization, &identity.to_string())
+    let key = QuotaKey::new(organization, &identity.to_string());
+    match identity {
+        Identity::User { .. } => key.reserved(),
+        _ => key,
+    }
 }
 
 /// Returns the key of an unauthenticated client: its IPv4 address or its IPv6 /64 prefix. A client

@@ -61,6 +61,16 @@ impl Default for AdminRateLimiter {
 }
 
 impl AdminRateLimiter {
+    /// Returns the name of each limit, and the largest fraction of it that anyone has used.
+    pub fn used_ratios(&self, now: Instant) -> [(&'static str, f64); 3] {
+        let bytes = self.users.used_ratio(now).max(self.organizations.used_ratio(now));
+        [
+            ("admin", self.commands.used_ratio(now)),
+            ("admin_stop", self.stops.used_ratio(now)),
+            ("bytes", bytes),
+        ]
+    }
+
     /// Accepts a message of any length unless earlier messages have overdrawn the byte limit.
     ///
     /// A message is rejected rather than delayed. An unread message would fill the HTTP/2 flow
@@ -78,7 +88,7 @@ impl AdminRateLimiter {
         let user_debt = self.users.debt(Arc::clone(user), now);
         let wait = user_debt.max(self.organizations.debt(organization.clone(), now));
         if !wait.is_zero() {
-            return Err(retry_later(wait, "large messages"));
+            return Err(retry_later(wait, "bytes", "large messages"));
         }
         let bytes = bytes.min(MAX_CHARGED_BYTES);
         self.users.spend(Arc::clone(user), bytes, now);
@@ -105,14 +115,18 @@ impl AdminRateLimiter {
         let extra = certificate_bytes / EXEMPT_MESSAGE_BYTES;
         if !rpc.is_stop() {
             let taken = self.commands.take(Arc::clone(&user), now);
-            taken.map_err(|wait| rate_limited("admin commands from this user", wait))?;
+            taken.map_err(|wait| rate_limited("admin", "admin commands from this user", wait))?;
             self.commands.spend(user, extra, now);
             return Ok(Duration::ZERO);
         }
         let (key, max_wait) = ((user, rpc == Rpc::HaltsEngage), STOP_WAIT_MAX.min(timeout / 4));
         let wait = self.stops.debt(key.clone(), now);
         if wait > max_wait {
-            return Err(retry_later(wait.saturating_sub(max_wait), "stop commands"));
+            return Err(retry_later(
+                wait.saturating_sub(max_wait),
+                "admin_stop",
+                "stop commands",
+            ));
         }
         self.stops.spend(key, extra.saturating_add(1), now);
         Ok(wait)
@@ -121,12 +135,12 @@ impl AdminRateLimiter {
 
 /// Returns a retryable error. It does not use `RATE_LIMITED`, because clients do not retry that
 /// code.
-fn retry_later(wait: Duration, kind: &str) -> RpcError {
+fn retry_later(wait: Duration, limit: &str, kind: &str) -> RpcError {
     let wait_ms = retry_after_ms(wait);
     let reason = format!(
         "too many {kind} from this user or organization; retry in {wait_ms} ms and reduce the request rate"
     );
-    RpcError::unavailable(reason).retry_after_ms(wait_ms)
+    RpcError::limit_reached(limit, &reason).retry_after_ms(wait_ms)
 }
 
 #[cfg(test)]

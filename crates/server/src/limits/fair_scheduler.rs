@@ -14,8 +14,8 @@
 
 use std::collections::HashMap;
 use std::future::poll_fn;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 use futures::task::AtomicWaker;
@@ -49,10 +49,14 @@ struct QueueMap {
     sweep_threshold: usize,
 }
 
-/// The semaphores of an identity and of its organization, in that order. The default value has none
-/// and never waits.
+/// The queue of one caller. The default value never waits.
 #[derive(Debug, Clone, Default)]
-pub struct FairQueue(Vec<Arc<Semaphore>>);
+pub struct FairQueue {
+    /// The semaphores of an identity and of its organization, in that order.
+    semaphores: Vec<Arc<Semaphore>>,
+    /// The queue to which all tasks of a connection move once it has been authenticated.
+    successor: Option<Arc<OnceLock<FairQueue>>>,
+}
 
 /// Allows a task to be polled once without waiting in its queue. `FairExecutor` grants this to the
 /// task of a connection, and its comment explains why.
@@ -101,21 +105,45 @@ impl FairQueues {
             let queue = map.queues.entry(Arc::clone(name));
             Arc::clone(queue.or_insert_with(|| Arc::new(Semaphore::new(self.threads))))
         });
-        FairQueue(queues.collect())
+        FairQueue {
+            semaphores: queues.collect(),
+            successor: None,
+        }
     }
 }
 
 impl FairQueue {
+    /// Returns a queue whose tasks can later be moved with [`Self::move_to`].
+    pub fn movable(mut self) -> Self {
+        self.successor = Some(Arc::default());
+        self
+    }
+
+    /// Moves the current and future tasks of a movable queue, unless they have already moved.
+    pub fn move_to(&self, queue: impl FnOnce() -> Self) {
+        if let Some(successor) = &self.successor {
+            successor.get_or_init(queue);
+        }
+    }
+
+    fn waiters(&self) -> Vec<PollSemaphore> {
+        self.semaphores.iter().cloned().map(PollSemaphore::new).collect()
+    }
+
     /// Wraps `work` so that each poll waits for a slot in the queue. A future that waits for I/O, a
     /// timer or the leader occupies no slot.
     ///
     /// INVARIANT: the returned future must be polled whenever its task is woken. Otherwise it keeps
     /// a granted slot and blocks the tasks behind it.
     pub fn run<F: Future>(self, work: F) -> impl Future<Output = F::Output> + use<F> {
-        let mut queues = Vec::from_iter(self.0.iter().cloned().map(PollSemaphore::new));
+        let (mut queues, mut successor) = (self.waiters(), self.successor.clone());
         let (mut slots, bypass) = (Vec::new(), Arc::<Bypass>::default());
         let mut work = Box::pin(CURRENT.scope((self, Arc::clone(&bypass)), work));
         poll_fn(move |context| {
+            if let Some(moved) = successor.as_deref().and_then(OnceLock::get).map(Self::waiters) {
+                (queues, successor) = (moved, None);
+                slots.clear();
+            }
             // The identity's slot is held while waiting for the organization's slot, so the
             // identities of one organization take turns.
             while let Some(queue) = queues.get_mut(slots.len())
@@ -142,7 +170,7 @@ impl FairQueue {
 /// Returns the queue and the bypass of the current task, if it has a queue.
 fn current() -> Option<(FairQueue, Arc<Bypass>)> {
     let current = CURRENT.try_with(Clone::clone).ok();
-    current.filter(|(queue, _)| !queue.0.is_empty())
+    current.filter(|(queue, _)| !queue.semaphores.is_empty())
 }
 
 /// Spawns a task in the same queue as the current task.
@@ -238,7 +266,7 @@ mod tests {
             queues.for_key(&key("acme", "eve")),
             queues.for_key(&key("acme", "bob")),
         );
-        let slot = Arc::clone(&eve.0[1]).try_acquire_owned().unwrap();
+        let slot = Arc::clone(&eve.semaphores[1]).try_acquire_owned().unwrap();
         let (done, order) = mpsc::channel();
         let arrivals = [("eve", &eve), ("eve", &eve), ("eve", &eve), ("bob", &bob)];
         let tasks = arrivals.map(|(name, queue)| {
@@ -255,7 +283,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn response_is_written_without_queueing_again() {
         let fleet = FairQueues::new().for_key(&key("acme", "fleet"));
-        let mut backlog = Box::pin(Arc::clone(&fleet.0[0]).acquire_owned());
+        let mut backlog = Box::pin(Arc::clone(&fleet.semaphores[0]).acquire_owned());
         let (response_tx, response_rx) = oneshot::channel();
         let connection = fleet.run(async {
             FairExecutor.execute(async move {
@@ -273,7 +301,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn idle_aborted_and_panicked_tasks_release_slots() {
         let eve = FairQueues::new().for_key(&key("acme", "eve"));
-        let slot = Arc::clone(&eve.0[1]).try_acquire_owned().unwrap();
+        let slot = Arc::clone(&eve.semaphores[1]).try_acquire_owned().unwrap();
         let (_never, waits) = oneshot::channel::<()>();
         let aborted = tokio::spawn(eve.clone().run(async {}));
         tokio::spawn(eve.clone().run(waits));
@@ -292,6 +320,20 @@ mod tests {
             queues.for_key(&key(&format!("org-{number}"), "eve"));
             assert!(queues.map.lock().queues.len() <= 8);
         }
-        assert!(Arc::ptr_eq(&used.0[0], &queues.for_key(&key("acme", "ada")).0[0]));
+        assert!(Arc::ptr_eq(
+            &used.semaphores[0],
+            &queues.for_key(&key("acme", "ada")).semaphores[0]
+        ));
+    }
+
+    #[tokio::test]
+    async fn moved_task_no_longer_waits_behind_its_address() {
+        let queues = FairQueues::new();
+        let address = queues.for_key(&QuotaKey::new(None, "192.0.2.1")).movable();
+        let _busy = Arc::clone(&address.semaphores[0]).try_acquire_owned().unwrap();
+        let mut task = Box::pin(address.clone().run(async {}));
+        assert!(task.as_mut().now_or_never().is_none());
+        address.move_to(|| queues.for_key(&key("acme", "ada")));
+        assert!(task.now_or_never().is_some());
     }
 }

@@ -204,8 +204,7 @@ impl LimitedRequestBody {
             self.deadline = None;
         }
         if bytes > 0 {
-            let reason = "too much incomplete request data from this identity or organization on this node; retry later";
-            let exhausted = || RpcError::unavailable(reason).retry_after_ms(50);
+            let exhausted = || self.pool.refusal();
             let permit = self.pool.try_acquire(&self.quota_key, bytes);
             self.permits.lock().push(permit.ok_or_else(exhausted)?);
         }
@@ -282,7 +281,7 @@ mod tests {
     #[tokio::test]
     async fn stalled_sender_cannot_exhaust_pool() {
         const LARGE: usize = 1 << 20;
-        let pool = QuotaPool::new(16 * LARGE);
+        let pool = QuotaPool::new("test", 16 * LARGE);
         let start = |quota_key: &str| {
             let body = Body::new(Stalled(Some(vec![7; LARGE].into())));
             let mut message = LimitedRequestBody::new(
@@ -299,7 +298,7 @@ mod tests {
             .then_some(message)
         };
         let admitted: Vec<LimitedRequestBody> = (0..16).filter_map(|_| start("a")).collect();
-        assert_eq!(admitted.len(), 8, "one identity gets half of the pool");
+        assert_eq!(admitted.len(), 14, "one identity gets seven eighths of the pool");
         assert!(start("b").is_some());
         drop(admitted);
         assert_eq!(pool.used(), 0);
@@ -308,8 +307,12 @@ mod tests {
     #[tokio::test]
     async fn length_is_checked_across_chunks_and_extra_data_is_rejected() {
         for piece in [1, 2, 5, 9] {
-            let mut message =
-                LimitedRequestBody::new(Body::empty(), QuotaPool::new(1), QuotaKey::new(None, "a"), true);
+            let mut message = LimitedRequestBody::new(
+                Body::empty(),
+                QuotaPool::new("test", 1),
+                QuotaKey::new(None, "a"),
+                true,
+            );
             message.check_length(|length| Err(RpcError::unavailable(length)));
             let mut unary = message.unary.unwrap();
             let pieces = [0, 0, 0, 0, 4, 7, 7, 7, 7].chunks(piece).chain([[0].as_slice()]);

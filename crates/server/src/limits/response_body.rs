@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use haltgate_cluster::{Permit, QuotaKey, QuotaPool};
-use haltgate_wire::RpcError;
 use http_body::{Frame, SizeHint};
 use tonic::Status;
 use tonic::body::Body;
@@ -92,8 +91,7 @@ impl http_body::Body for LimitedResponseBody {
         // The quota is exhausted. Discard the rest of the response, and end it with an error status
         // in the gRPC trailers.
         self.body = Body::empty();
-        let reason = "too much unread response data for this identity or organization on this node; read the open responses and retry";
-        let failure = RpcError::unavailable(reason).retry_after_ms(50);
+        let failure = self.pool.refusal();
         let mut trailers = HeaderMap::new();
         failure.to_status().add_header(&mut trailers)?;
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
@@ -149,18 +147,18 @@ mod tests {
     #[test]
     fn slow_reader_cannot_exhaust_pool() {
         const LARGE: usize = 1 << 20;
-        let pool = QuotaPool::new(16 * LARGE);
+        let pool = QuotaPool::new("test", 16 * LARGE);
         let mut responses: Vec<LimitedResponseBody> = (0..16).map(|_| response(&pool, "a", LARGE)).collect();
         let unread: Vec<Bytes> = responses
             .iter_mut()
             .filter_map(|response| next(response).into_data().ok())
             .collect();
-        assert_eq!(unread.len(), 8, "one identity gets half of the pool");
+        assert_eq!(unread.len(), 14, "one identity gets seven eighths of the pool");
         assert!(next(&mut response(&pool, "b", LARGE)).is_data());
         // HTTP/2 polls for the next frame long before it has sent the previous one.
         assert!(next(&mut responses[0]).is_trailers());
-        drop(responses.drain(..8));
-        assert_eq!(pool.used(), 8 * LARGE);
+        drop(responses.drain(..14));
+        assert_eq!(pool.used(), 14 * LARGE);
         drop(unread);
         assert_eq!(pool.used(), 0);
         // A response that exceeded the quota ends with its error.
@@ -171,7 +169,7 @@ mod tests {
 
     #[test]
     fn call_permit_is_held_until_response_is_sent() {
-        let (pool, calls) = (QuotaPool::new(1), QuotaPool::new(1));
+        let (pool, calls) = (QuotaPool::new("test", 1), QuotaPool::new("test", 1));
         let quota_key = QuotaKey::new(Some("acme"), "a");
         let permit = calls.try_acquire(&quota_key, 1).map(Arc::new);
         let body = Body::new(Frames(vec![Frame::data(Bytes::from_static(b"yes"))]));

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use haltgate_wire::{Code, RpcError};
 use parking_lot::Mutex;
 
+use crate::limits::pools::ratio;
+
 /// The maximum number of keys in each of the two maps of a [`Generations`], which amounts to a few
 /// megabytes. An evicted key starts again with a full bucket.
 const KEYS_MAX: usize = 65_536;
@@ -145,6 +147,19 @@ impl<K: Hash + Eq> RateLimiter<K> {
         });
     }
 
+    /// Returns the used fraction of the emptiest bucket. This visits every recent key.
+    pub fn used_ratio(&self, now: Instant) -> f64 {
+        let Some(rate) = self.rate else { return 0.0 };
+        let full = i64::from(rate).saturating_mul(TOKEN);
+        let until_full = |bucket: &Bucket| {
+            let elapsed = now.saturating_duration_since(bucket.refilled_at);
+            refill_time(bucket.tokens.saturating_sub(full), rate).saturating_sub(elapsed)
+        };
+        // An empty bucket needs one second to fill.
+        let longest = self.buckets.lock().young.values().map(until_full).max();
+        ratio(longest.unwrap_or_default().as_millis(), 1_000)
+    }
+
     /// Refills the key's bucket and passes it to `f`. Returns `None` if the limit is disabled.
     fn with_bucket<T>(&self, key: K, now: Instant, f: impl FnOnce(&mut Bucket, u32) -> T) -> Option<T> {
         let rate = self.rate?;
@@ -166,8 +181,8 @@ impl<K: Hash + Eq> RateLimiter<K> {
 }
 
 /// Returns the error for an exceeded rate limit. `subject` describes the limited requests.
-pub fn rate_limited(subject: &str, wait: Duration) -> RpcError {
-    let reason = format!("rate limit exceeded for {subject}");
+pub fn rate_limited(limit: &str, subject: &str, wait: Duration) -> RpcError {
+    let reason = format!("rate limit exceeded for {subject} (the limit `{limit}`)");
     RpcError::new(Code::RateLimited, reason).retry_after_ms(retry_after_ms(wait))
 }
 
@@ -198,6 +213,7 @@ mod tests {
         }
         assert_eq!(limit.take("a", start), Err(Duration::from_millis(100)));
         assert_eq!(limit.take("b", start), Ok(()), "another key has its own bucket");
+        assert_eq!(limit.used_ratio(start + Duration::from_millis(250)), 0.75);
         let later = start + Duration::from_millis(99);
         assert_eq!(limit.take("a", later), Err(Duration::from_millis(1)));
         assert_eq!(limit.take("a", start + Duration::from_millis(100)), Ok(()));

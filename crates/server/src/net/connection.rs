@@ -8,8 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::TryFutureExt as _;
 use futures::future::{BoxFuture, Either};
 use haltgate_cluster::Node;
+use haltgate_wire::RpcError;
+use haltgate_wire::rpc::Rpc;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -20,13 +23,15 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::codegen::Bytes;
-use tonic::codegen::http::header::UPGRADE;
-use tonic::codegen::http::{Request, Response, Version};
+use tonic::codegen::http::header::{CONNECTION, UPGRADE};
+use tonic::codegen::http::{Extensions, HeaderValue, Request, Response, Version};
 use tower::{Service, ServiceExt as _};
 
 use crate::auth::admission::Admission;
 use crate::auth::revocation::RevocationChecker;
-use crate::limits::fair_scheduler::{FairExecutor, FairQueues};
+use crate::identity::caller::Caller;
+use crate::limits::connections::ConnectionSlot;
+use crate::limits::fair_scheduler::{FairExecutor, FairQueue, FairQueues};
 use crate::net::listener::Connection;
 
 /// The interval between HTTP/2 keepalive pings.
@@ -45,6 +50,10 @@ const SEND_BUFFER_BYTES: usize = 32 << 10;
 /// How often the credential of an open connection is checked. The connection is closed after two
 /// consecutive failures, so the client first has time to receive an error that explains why.
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a connection checks whether it must make room for a lighter organization.
+const SHED_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The time that the requests on such a connection have to finish.
+const SHED_GRACE: Duration = Duration::from_secs(2);
 
 /// The time that an HTTP/1.1 client has to send the headers of a request, including idle time
 /// between requests. A client without a certificate must also send its first HTTP/1.1 request, or
@@ -56,21 +65,89 @@ const HEADER_BYTES_MAX: usize = 16 << 10;
 /// The HTTP protocol settings of a port.
 pub type Http = auto::Builder<FairExecutor>;
 
-/// A request extension with which a handler exempts an HTTP/2 connection from [`HEADER_TIMEOUT`].
-#[derive(Clone)]
-pub struct ConnectionUse {
-    is_unused: Arc<AtomicBool>,
+/// Counts the connection of a request for its authenticated caller, and moves the connection to that
+/// caller's scheduling queue. Later calls for the same request do nothing.
+///
+/// If the caller's share of the connections is used up, the connection closes after the response,
+/// so that a load balancer can send the next request to another node.
+///
+/// # Errors
+/// Fails if that share is used up, unless the request `is_essential`.
+pub fn admit(request: &mut Extensions, caller: &Caller, is_essential: bool) -> Result<(), RpcError> {
+    let Some(connection) = request.remove::<Arc<ConnectionState>>() else {
+        return Ok(());
+    };
+    connection.is_unused.store(false, Ordering::Relaxed);
+    connection.queue.move_to(|| connection.queues.for_caller(caller));
+    let assigned = connection.slot.assign(caller).inspect_err(|_| connection.close());
+    if is_essential { Ok(()) } else { assigned }
 }
 
-impl ConnectionUse {
-    /// Records that a request on the connection has been authenticated.
-    pub fn mark_authenticated(&self) {
-        self.is_unused.store(false, Ordering::Relaxed);
+/// Returns whether an RPC is served even if its caller has too many connections.
+pub fn is_essential(rpc: Rpc) -> bool {
+    rpc.is_stop() || matches!(rpc, Rpc::PostExec | Rpc::ReportOutageUsage | Rpc::RenewProxyLease)
+}
+
+/// The state that a connection shares with its requests, as an extension.
+struct ConnectionState {
+    caller: Arc<Caller>,
+    slot: ConnectionSlot,
+    queue: FairQueue,
+    queues: Arc<FairQueues>,
+    /// Whether [`HEADER_TIMEOUT`] closes the connection. Hyper applies no timeout until it knows the
+    /// protocol, nor to an HTTP/2 connection.
+    is_unused: AtomicBool,
+    is_closing: AtomicBool,
+    closing: Notify,
+}
+
+impl ConnectionState {
+    fn new(caller: Arc<Caller>, slot: ConnectionSlot, queues: &Arc<FairQueues>) -> Arc<Self> {
+        let (queue, is_anonymous) = (queues.for_caller(&caller), caller.identity.is_err());
+        Arc::new(Self {
+            caller,
+            slot,
+            queue: if is_anonymous { queue.movable() } else { queue },
+            queues: Arc::clone(queues),
+            is_unused: AtomicBool::new(is_anonymous),
+            is_closing: AtomicBool::new(false),
+            closing: Notify::new(),
+        })
+    }
+
+    /// Closes the connection once its current requests have been answered.
+    fn close(&self) {
+        self.is_closing.store(true, Ordering::Relaxed);
+        self.closing.notify_one();
+    }
+
+    /// Runs `serving` until it ends or the connection must make room for another one. The checks
+    /// do not wait in the scheduling queue, so a flood cannot delay its own eviction.
+    fn run<F: Future<Output = ()>>(self: Arc<Self>, serving: F) -> impl Future<Output = ()> + use<F> {
+        // This boxes the large future, which the task would otherwise contain twice.
+        let serving = self.queue.clone().run(serving);
+        async move {
+            tokio::select! {
+                biased;
+                () = serving => {}
+                () = self.slot.evicted() => {}
+                () = self.until_shed() => {}
+            }
+        }
+    }
+
+    async fn until_shed(&self) {
+        tokio::time::sleep(SHED_CHECK_INTERVAL).await;
+        while !self.slot.shed() {
+            tokio::time::sleep(SHED_CHECK_INTERVAL).await;
+        }
+        self.close();
+        tokio::time::sleep(SHED_GRACE).await;
     }
 }
 
 /// A request extension in which a handler stores the future that serves an upgraded connection. The
-/// future runs in the connection's own task, so it keeps the connection's permit and its share of
+/// future runs in the connection's own task, so it keeps the connection's slot and its share of
 /// CPU time, and a shutdown waits for it.
 #[derive(Clone, Default)]
 pub struct UpgradeSlot(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
@@ -125,7 +202,7 @@ fn with_http2() -> Http {
 pub fn serve<I, S, B>(
     port: &'static str,
     admission: &Admission,
-    mut incoming: mpsc::Receiver<Connection<I>>,
+    mut incoming: mpsc::UnboundedReceiver<Connection<I>>,
     http: Http,
     service: S,
     mut draining: watch::Receiver<bool>,
@@ -138,7 +215,7 @@ where
 {
     let (node, revocation) = (admission.node.clone(), Arc::clone(&admission.revocation));
     supervise(&admission.node, port, draining.clone(), async move {
-        let (mut open, queues) = (JoinSet::new(), FairQueues::new());
+        let (mut open, queues) = (JoinSet::new(), Arc::new(FairQueues::new()));
         loop {
             let connection = tokio::select! {
                 connection = incoming.recv() => connection,
@@ -147,16 +224,17 @@ where
             };
             let Some(connection) = connection else { break };
             let (http, service, revocation) = (http.clone(), service.clone(), Arc::clone(&revocation));
-            let queue = queues.for_caller(&connection.caller);
+            let state = ConnectionState::new(connection.caller, connection.slot, &queues);
             let serving = serve_connection(
-                connection,
+                Box::new(connection.stream),
+                Arc::clone(&state),
                 http,
                 service,
                 node.clone(),
                 revocation,
                 draining.clone(),
             );
-            open.spawn(queue.run(serving));
+            open.spawn(state.run(serving));
         }
         drop(incoming);
         // If the node is not draining, the listener has failed and the node must exit. Do not wait
@@ -183,9 +261,11 @@ pub fn supervise<F: Future<Output = ()> + Send + 'static>(
     })
 }
 
-/// Serves one connection until it closes.
+/// Serves one connection until it closes. The stream is boxed, because the future would otherwise
+/// have room for several copies of the TLS state.
 async fn serve_connection<I, S, B>(
-    connection: Connection<I>,
+    stream: Box<I>,
+    state: Arc<ConnectionState>,
     http: Http,
     service: S,
     node: Node,
@@ -197,31 +277,37 @@ async fn serve_connection<I, S, B>(
     S::Future: Send,
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
-    let caller = connection.caller;
-    // Hyper applies no timeout until it knows the protocol, nor to an HTTP/2 connection.
-    let is_unused = Arc::new(AtomicBool::new(caller.identity.is_err()));
+    let (caller, is_unused) = (&state.caller, &state.is_unused);
     let mut first_request_timeout = pin!(tokio::time::sleep(HEADER_TIMEOUT));
     // A node that is out of service, such as a removed one, closes an agent's connection after the
     // response, so that a load balancer can send the retry to another node.
-    let (may_be_agent, out_of_service) = (caller.is_agent() || caller.identity.is_err(), Notify::new());
+    let may_be_agent = caller.is_agent() || caller.identity.is_err();
     let upgrade = UpgradeSlot::default();
     let handle = |mut request: Request<Incoming>| {
         if may_be_agent && node.health().out_of_service().is_some() {
-            out_of_service.notify_one();
+            state.close();
         }
-        if request.version() == Version::HTTP_2 {
-            let is_unused = Arc::clone(&is_unused);
-            request.extensions_mut().insert(ConnectionUse { is_unused });
-        } else {
+        let is_http1 = request.version() != Version::HTTP_2;
+        if is_http1 {
             is_unused.store(false, Ordering::Relaxed);
             if request.headers().contains_key(UPGRADE) {
                 request.extensions_mut().insert(upgrade.clone());
             }
         }
-        request.extensions_mut().insert(Arc::clone(&caller));
-        service.clone().oneshot(request.map(Body::new))
+        request.extensions_mut().insert(Arc::clone(caller));
+        request.extensions_mut().insert(Arc::clone(&state));
+        let state = Arc::clone(&state);
+        let response = service.clone().oneshot(request.map(Body::new));
+        response.map_ok(move |mut response: Response<B>| {
+            // Hyper can write the response before the loop below starts the shutdown.
+            if is_http1 && state.is_closing.load(Ordering::Relaxed) {
+                let header = response.headers_mut().entry(CONNECTION);
+                header.or_insert(HeaderValue::from_static("close"));
+            }
+            response
+        })
     };
-    let (stream, handle) = (TokioIo::new(connection.stream), service_fn(handle));
+    let (stream, handle) = (TokioIo::new(stream), service_fn(handle));
     // A connection that supports upgrades ignores `http2_only`.
     let mut serving = pin!(match http.is_http1_available() {
         true => Either::Left(http.serve_connection_with_upgrades(stream, handle)),
@@ -237,7 +323,7 @@ async fn serve_connection<I, S, B>(
                 break;
             }
             _ = draining.wait_for(|draining| *draining), if !is_draining => {}
-            () = out_of_service.notified(), if !is_draining => {}
+            () = state.closing.notified(), if !is_draining => {}
             () = &mut first_request_timeout, if is_unused.load(Ordering::Relaxed) => {
                 if is_unused.load(Ordering::Relaxed) {
                     break;
@@ -245,7 +331,7 @@ async fn serve_connection<I, S, B>(
                 continue;
             }
             () = tokio::time::sleep(REVOCATION_CHECK_INTERVAL) => {
-                let is_valid = revocation.check(&caller).is_ok();
+                let is_valid = revocation.check(caller).is_ok();
                 if was_invalid && !is_valid {
                     break;
                 }
@@ -253,7 +339,7 @@ async fn serve_connection<I, S, B>(
                 continue;
             }
         }
-        // The node is draining or out of service.
+        // The node is draining, or this connection must close.
         is_draining = true;
         match serving.as_mut().as_pin_mut() {
             Either::Left(connection) => connection.graceful_shutdown(),
@@ -264,5 +350,4 @@ async fn serve_connection<I, S, B>(
     if let Some(upgraded) = upgraded {
         upgraded.await;
     }
-    drop(connection.permit);
 }

@@ -5,6 +5,9 @@
 //! When a share is exhausted, a new handshake therefore evicts a stalled one from its network
 //! instead of being rejected. A network that has no handshake in progress can always evict the
 //! oldest one.
+//!
+//! When a node fails, thousands of agents reconnect at once, often from one address. Handshakes
+//! beyond the quota can therefore borrow unused file descriptors and wait for their turn.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -17,11 +20,15 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::identity::quota_key;
+use crate::limits::connections::{ConnectionTable, OpenFile};
 use crate::limits::fair_scheduler::{FairQueue, FairQueues};
+use crate::limits::pools::Pools;
 
 /// The maximum number of concurrent handshakes on one port, unless its connection limit is lower.
-/// One source network can use up to half of them (see `QuotaPool`).
-pub const HANDSHAKES_MAX: usize = 512;
+const HANDSHAKES_MAX: usize = 512;
+/// The maximum number of further handshakes on borrowed file descriptors. With a longer queue,
+/// clients would time out before their turn.
+const BORROWED_MAX: usize = 4_096;
 /// The time that a client has to send its ClientHello before it can be evicted. Real clients send
 /// it immediately after connecting.
 const CLIENT_HELLO_GRACE: Duration = Duration::from_millis(10);
@@ -39,6 +46,10 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(2);
 /// The handshakes in progress on one port.
 pub struct Handshakes {
     pool: Arc<QuotaPool>,
+    /// The table that lends file descriptors, and the pool that limits how many are borrowed.
+    lender: Option<(Arc<ConnectionTable>, Arc<QuotaPool>)>,
+    /// Finished handshakes are removed when `pending` reaches this length.
+    sweep_threshold: usize,
     /// The queues for the two phases of a handshake. They limit the CPU time of handshakes, which
     /// run on the same threads as Raft and must not starve it.
     queues: [FairQueues; 2],
@@ -51,6 +62,7 @@ pub struct Handshakes {
 struct PendingHandshake {
     network: QuotaKey,
     started: Instant,
+    is_borrowed: bool,
     progress: Arc<HandshakeProgress>,
     task: JoinHandle<()>,
 }
@@ -65,7 +77,7 @@ struct HandshakeProgress {
 
 /// The right to perform one handshake. Dropping it releases the quota.
 pub struct HandshakePermit {
-    _permit: Permit,
+    _permit: (Permit, Option<OpenFile>),
     progress: Arc<HandshakeProgress>,
     queues: [FairQueue; 2],
 }
@@ -89,13 +101,20 @@ impl HandshakePermit {
 }
 
 impl Handshakes {
-    pub fn new(connections: usize) -> Self {
+    pub fn new(connections: usize, pools: &Pools) -> Self {
         Self {
-            pool: QuotaPool::new(connections.min(HANDSHAKES_MAX)),
+            pool: pools.create("handshakes", connections.min(HANDSHAKES_MAX)),
+            lender: None,
+            sweep_threshold: HANDSHAKES_MAX,
             queues: [FairQueues::new(), FairQueues::new()],
             pending: VecDeque::new(),
             failed_search: None,
         }
+    }
+
+    /// Lets handshakes beyond the quota use the file descriptors that `table` does not need.
+    pub fn borrow_from(&mut self, table: Arc<ConnectionTable>) {
+        self.lender = Some((table, QuotaPool::new("handshakes", BORROWED_MAX)));
     }
 
     /// Starts a handshake if a permit is free or can be obtained by eviction.
@@ -106,19 +125,19 @@ impl Handshakes {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        if self.pending.len() >= 2 * HANDSHAKES_MAX {
+        if self.pending.len() >= self.sweep_threshold {
             self.remove_finished();
         }
         let network = quota_key::for_address(from);
-        let mut permit = self.pool.try_acquire(&network, 1);
+        let mut permit = self.acquire(&network);
         let is_full = permit.is_none();
         if is_full && let Some(victim) = self.take_eviction_victim(&network) {
             victim.task.abort();
             let _ended = victim.task.await;
-            permit = self.pool.try_acquire(&network, 1);
+            permit = self.acquire(&network);
         }
         if let Some(permit) = permit {
-            let progress = Arc::<HandshakeProgress>::default();
+            let (progress, is_borrowed) = (Arc::<HandshakeProgress>::default(), permit.1.is_some());
             let task = tokio::spawn(handshake(HandshakePermit {
                 _permit: permit,
                 progress: Arc::clone(&progress),
@@ -127,11 +146,23 @@ impl Handshakes {
             self.pending.push_back(PendingHandshake {
                 network,
                 started: Instant::now(),
+                is_borrowed,
                 progress,
                 task,
             });
         }
+        if is_full {
+            self.pool.count_refusal();
+        }
         is_full
+    }
+
+    fn acquire(&self, network: &QuotaKey) -> Option<(Permit, Option<OpenFile>)> {
+        if let Some(permit) = self.pool.try_acquire(network, 1) {
+            return Some((permit, None));
+        }
+        let (table, borrowed) = self.lender.as_ref()?;
+        Some((borrowed.try_acquire(network, 1)?, Some(table.lend_file()?)))
     }
 
     /// Removes and returns the handshake to evict in favor of a new one from `network`.
@@ -148,7 +179,9 @@ impl Handshakes {
         }
         self.remove_finished();
         if !self.pool.is_used_by(network) {
-            return self.pending.pop_front();
+            // A borrowed file descriptor may no longer be available after its eviction.
+            let oldest = self.pending.iter().position(|other| !other.is_borrowed)?;
+            return self.pending.remove(oldest);
         }
         let lacks_client_hello = |other: &PendingHandshake| {
             !other.progress.hello_received.load(Ordering::Relaxed)
@@ -171,6 +204,7 @@ impl Handshakes {
 
     fn remove_finished(&mut self) {
         self.pending.retain(|other| !other.task.is_finished());
+        self.sweep_threshold = self.pending.len() + HANDSHAKES_MAX;
     }
 }
 
@@ -180,7 +214,7 @@ mod tests {
 
     use tokio::sync::oneshot::{self, error::TryRecvError};
 
-    use super::{Duration, HANDSHAKES_MAX, Handshakes};
+    use super::{ConnectionTable, Duration, HANDSHAKES_MAX, Handshakes, Pools};
 
     /// Starts a handshake that never completes. The returned closure reports whether it is still
     /// running.
@@ -209,11 +243,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stalled_handshake_is_evicted_by_same_network() {
-        let mut handshakes = Handshakes::new(4_096);
+        let mut handshakes = Handshakes::new(4_096, &Pools::default());
         // All addresses of one IPv6 /64 share a quota.
         let mut distant_client = stall(&mut handshakes, "2001:db8::1", true).await;
         let mut idle_client = stall(&mut handshakes, "2001:db8::2", false).await;
-        for host in 2..HANDSHAKES_MAX / 2 {
+        for host in 2..HANDSHAKES_MAX / 8 * 7 {
             assert!(is_admitted(&mut handshakes, &format!("2001:db8::{host:x}"), true).await);
         }
         assert!(
@@ -235,10 +269,24 @@ mod tests {
         }
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn burst_from_one_address_borrows_only_unused_files() {
+        for (connections, expected) in [(16_000, 3_000), (800, 448 + 700)] {
+            let (pools, mut admitted) = (Pools::default(), 0);
+            let mut handshakes = Handshakes::new(connections, &pools);
+            handshakes.borrow_from(ConnectionTable::for_clients(connections, &pools));
+            for _ in 0..3_000 {
+                admitted += usize::from(is_admitted(&mut handshakes, "192.0.2.1", true).await);
+            }
+            assert_eq!(admitted, expected);
+            assert!(is_admitted(&mut handshakes, "192.0.2.2", true).await);
+        }
+    }
+
     #[tokio::test]
     async fn handshake_waiting_for_server_is_not_evicted() {
         // With two permits, one network can hold only one.
-        let mut handshakes = Handshakes::new(2);
+        let mut handshakes = Handshakes::new(2, &Pools::default());
         let (alive, mut watch) = oneshot::channel::<()>();
         let (responded, has_responded) = oneshot::channel();
         let handshake = |permit: super::HandshakePermit| async move {

@@ -1,8 +1,5 @@
-//! Accepts connections, performs the TLS handshake and enforces connection limits.
-//!
-//! The connection limit of a port is divided between agents, tenant users and cluster-wide users.
-//! An operator can therefore connect and engage the kill switch even if agents have exhausted their
-//! share.
+//! Accepts connections, performs the TLS handshake and adds them to the [`ConnectionTable`], which
+//! also bounds the channels that pass them on.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -10,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use haltgate_cluster::{Permit, QuotaPool};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio_rustls::LazyConfigAcceptor;
@@ -22,6 +18,7 @@ use crate::auth::failure_audit::AuthFailureLog;
 use crate::auth::revocation::RevocationChecker;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::{Identity, IdentityError, quota_key};
+use crate::limits::connections::{ConnectionSlot, ConnectionTable};
 use crate::limits::token_bucket::BoundedSet;
 use crate::net::handshake_limit::{HandshakePermit, Handshakes};
 use crate::telemetry::metrics::{Metrics, Port};
@@ -30,15 +27,9 @@ use crate::tls::{Tls, allows_server_auth, not_after};
 
 /// The timeout of a TLS handshake, which holds a permit while it runs.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of accepted connections that wait to be served.
-pub const ACCEPT_QUEUE_MAX: usize = 1_024;
 /// The listen backlog, which equals the default maximum on Linux. If it is full, the kernel ignores
 /// new clients, and they retry after one second.
 const BACKLOG: u32 = 4_096;
-/// The fraction of a port's connections, in sixteenths, that is reserved for tenant users.
-const USER_SIXTEENTHS: usize = 2;
-/// The fraction that is reserved for cluster-wide users and nodes, in sixteenths.
-const CLUSTER_SIXTEENTHS: usize = 1;
 /// The delay after a failed `accept`. Without it, the loop would spin when the process runs out of
 /// file descriptors.
 pub const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -74,32 +65,7 @@ impl Listener {
 pub struct Connection<S = TlsStream<Socket>> {
     pub stream: S,
     pub caller: Arc<Caller>,
-    pub permit: ConnectionPermit,
-}
-
-/// Counts a connection in its quota and in the metrics until it is dropped.
-#[derive(Debug)]
-pub struct ConnectionPermit {
-    _permit: Permit,
-    open_connections: prometheus::IntGauge,
-}
-
-impl ConnectionPermit {
-    /// `port` is the metric label of the listener.
-    pub fn new(permit: Permit, metrics: &Metrics, port: &str) -> Self {
-        let open_connections = metrics.connections.with_label_values(&[port]);
-        open_connections.inc();
-        Self {
-            _permit: permit,
-            open_connections,
-        }
-    }
-}
-
-impl Drop for ConnectionPermit {
-    fn drop(&mut self) {
-        self.open_connections.dec();
-    }
+    pub slot: ConnectionSlot,
 }
 
 /// Binds a TCP listener to `address`.
@@ -114,24 +80,31 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Accepts connections until the receiver is dropped. At most `max` are open at once, and
-/// connections beyond the caller's share are closed.
+/// Accepts connections until the receiver is dropped.
 pub fn incoming(
     listener: Listener,
     port: Port,
     admission: &Admission,
-    max: usize,
-) -> mpsc::Receiver<Connection> {
-    let (sender, receiver) = mpsc::channel(ACCEPT_QUEUE_MAX);
+) -> mpsc::UnboundedReceiver<Connection> {
+    let (sender, receiver) = mpsc::unbounded_channel();
     let acceptor = Arc::new(Acceptor {
-        quotas: ConnectionQuotas::new(port, max),
+        table: match port {
+            Port::Clients | Port::Https => Arc::clone(&admission.connections),
+            Port::Peers => ConnectionTable::for_peers(),
+        },
         warned: BoundedSet::default(),
         port,
         revocation: Arc::clone(&admission.revocation),
         failures: Arc::clone(&admission.failures),
         metrics: Arc::clone(&admission.metrics),
     });
-    tokio::spawn(acceptor.accept(listener, Handshakes::new(max), sender));
+    let mut handshakes = Handshakes::new(admission.connections.capacity(), &admission.pools);
+    // Fleets use the HTTPS port. The queue of the other ports stays short, so that an operator or a
+    // peer does not wait long during a flood.
+    if port == Port::Https {
+        handshakes.borrow_from(Arc::clone(&admission.connections));
+    }
+    tokio::spawn(acceptor.accept(listener, handshakes, sender));
     receiver
 }
 
@@ -146,13 +119,13 @@ enum Rejection {
     Revoked,
     /// The certificate contains no valid Haltgate identity.
     NoIdentity,
-    /// A handshake quota, a connection quota or the accept queue was exhausted.
+    /// There was no room for the handshake or the connection.
     Full,
 }
 
 /// The accept loop of one port.
 struct Acceptor {
-    quotas: ConnectionQuotas,
+    table: Arc<ConnectionTable>,
     /// The identities for which the `serverAuth` warning has been logged.
     warned: BoundedSet<String>,
     port: Port,
@@ -168,7 +141,7 @@ impl Acceptor {
         self: Arc<Self>,
         listener: Listener,
         mut handshakes: Handshakes,
-        sender: mpsc::Sender<Connection>,
+        sender: mpsc::UnboundedSender<Connection>,
     ) {
         loop {
             let accepted = tokio::select! {
@@ -185,11 +158,10 @@ impl Acceptor {
             };
             let (acceptor, sender) = (Arc::clone(&self), sender.clone());
             let handshake = |handshake_permit| async move {
-                let established = acceptor.establish(socket, address, handshake_permit).await;
-                // If the queue is full, drop the connection. The client will reconnect.
-                let enqueue = |connection| sender.try_send(connection).map_err(|_| Rejection::Full);
-                if let Err(rejection) = established.and_then(enqueue) {
-                    acceptor.count_failure(rejection);
+                match acceptor.establish(socket, address, handshake_permit).await {
+                    // Sending fails only while the node is stopping.
+                    Ok(connection) => drop(sender.send(connection)),
+                    Err(rejection) => acceptor.count_failure(rejection),
                 }
             };
             let dropped_a_handshake = handshakes.start(address.ip(), handshake).await;
@@ -199,7 +171,7 @@ impl Acceptor {
         }
     }
 
-    /// Performs the handshake and acquires a connection permit.
+    /// Performs the handshake and adds the connection to the table.
     async fn establish(
         &self,
         socket: Socket,
@@ -228,28 +200,21 @@ impl Acceptor {
             tracing::debug!(%error, peer = %from, "TLS handshake failed");
             Rejection::Tls
         })?;
-        // A revoked certificate, or one without an identity, cannot call any RPC and gets no
-        // permit.
-        let permit = match (&caller.identity, &caller.credential) {
+        // A revoked certificate, or one without an identity, cannot call any RPC.
+        match (&caller.identity, &caller.credential) {
             (Ok(identity), _) => {
                 self.revocation
                     .check_and_record(&caller, &self.failures)
                     .map_err(|_| Rejection::Revoked)?;
                 self.warn_about_server_auth(identity, &caller.credential);
-                self.quotas.permit(identity)
             }
             // HTTPS clients without a certificate authenticate each request with a token.
-            (Err(_), PresentedCredential::Absent) if self.port == Port::Https => {
-                self.quotas.agents.try_acquire(&caller.quota_key, 1)
-            }
+            (Err(_), PresentedCredential::Absent) if self.port == Port::Https => {}
             (Err(_), _) => return Err(Rejection::NoIdentity),
-        };
-        let permit = permit.ok_or(Rejection::Full)?;
-        Ok(Connection {
-            stream,
-            caller,
-            permit: ConnectionPermit::new(permit, &self.metrics, self.port.as_str()),
-        })
+        }
+        let gauge = self.metrics.connections.with_label_values(&[self.port.as_str()]);
+        let slot = self.table.open(&caller, gauge).ok_or(Rejection::Full)?;
+        Ok(Connection { stream, caller, slot })
     }
 
     /// Warns once about a client certificate that also allows `serverAuth`. Its holder could
@@ -282,59 +247,21 @@ impl Acceptor {
     }
 }
 
-/// The connection quotas of one port, by kind of caller.
-struct ConnectionQuotas {
-    /// Agents, sidecars and HTTPS clients without a certificate.
-    agents: Arc<QuotaPool>,
-    /// Tenant users, who are the users that belong to an organization.
-    users: Arc<QuotaPool>,
-    /// Cluster-wide users and nodes.
-    cluster: Arc<QuotaPool>,
-}
-
-impl ConnectionQuotas {
-    /// Divides `max` connections between the pools. For example, a client port with 1,600
-    /// connections has 1,300 for agents, 200 for tenant users and 100 for cluster-wide users.
-    fn new(port: Port, max: usize) -> Self {
-        let part = |sixteenths| (max / 16).saturating_mul(sixteenths).max(1);
-        let (users, cluster) = match port {
-            Port::Clients | Port::Https => (part(USER_SIXTEENTHS), part(CLUSTER_SIXTEENTHS)),
-            // The peer port rejects the requests of every identity that is not a node.
-            Port::Peers => (1, max),
-        };
-        Self {
-            agents: QuotaPool::new(max.saturating_sub(users.saturating_add(cluster)).max(1)),
-            users: QuotaPool::new(users),
-            cluster: QuotaPool::new(cluster),
-        }
-    }
-
-    /// Acquires a connection permit. Returns `None` if the identity's share of its pool is
-    /// exhausted.
-    fn permit(&self, identity: &Identity) -> Option<Permit> {
-        let pool = match identity {
-            Identity::Agent(..) | Identity::Sidecar { .. } | Identity::Proxy { .. } => &self.agents,
-            Identity::User { .. } if identity.organization().is_some() => &self.users,
-            Identity::User { .. } | Identity::Node(_) => &self.cluster,
-        };
-        pool.try_acquire(&quota_key::for_identity(identity), 1)
-    }
-}
-
 /// Splits connections into those of agents and all others, so that each kind can run on its own
 /// runtime.
 pub fn split_agent_connections(
-    mut incoming: mpsc::Receiver<Connection>,
-) -> (mpsc::Receiver<Connection>, mpsc::Receiver<Connection>) {
-    let (to_agents, agents) = mpsc::channel(ACCEPT_QUEUE_MAX);
-    let (to_others, others) = mpsc::channel(ACCEPT_QUEUE_MAX);
+    mut incoming: mpsc::UnboundedReceiver<Connection>,
+) -> (
+    mpsc::UnboundedReceiver<Connection>,
+    mpsc::UnboundedReceiver<Connection>,
+) {
+    let (to_agents, agents) = mpsc::unbounded_channel();
+    let (to_others, others) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         while let Some(connection) = incoming.recv().await {
             let is_agent = connection.caller.is_agent();
             let queue = if is_agent { &to_agents } else { &to_others };
-            // Never block, because one full queue must not delay the other. A dropped client
-            // reconnects.
-            if let Err(mpsc::error::TrySendError::Closed(_)) = queue.try_send(connection) {
+            if queue.send(connection).is_err() {
                 return;
             }
         }
@@ -398,13 +325,6 @@ async fn handshake(
 
 #[cfg(test)]
 mod tests {
-    use super::{ConnectionQuotas, Port};
-    use crate::identity::Identity;
-
-    fn identity(path: &str) -> Identity {
-        Identity::from_uris("haltgate", [&*format!("spiffe://haltgate/{path}")].into_iter()).unwrap()
-    }
-
     #[tokio::test]
     async fn backlog_absorbs_connection_burst() {
         let listener = super::listen(([127, 0, 0, 1], 0).into()).unwrap();
@@ -412,29 +332,5 @@ mod tests {
         let connect = |_| std::net::TcpStream::connect_timeout(&address, super::HANDSHAKE_TIMEOUT);
         // Tokio's default backlog is only 128.
         assert!((0..300).map(connect).all(|stream| stream.is_ok()));
-    }
-
-    #[test]
-    fn greedy_tenant_cannot_exhaust_connections() {
-        let quotas = ConnectionQuotas::new(Port::Clients, 4_096);
-        let mut taken = Vec::new();
-        for greedy in ["agent/a", "sidecar/s", "auditor/a", "auditor/b", "admin/a"] {
-            let greedy = identity(&format!("org/acme/{greedy}"));
-            taken.extend(std::iter::from_fn(|| quotas.permit(&greedy)));
-        }
-        assert!(
-            taken.len() > 2_048,
-            "a fleet with one certificate gets enough connections: {}",
-            taken.len()
-        );
-        for next in [
-            "org/globex/agent/a",
-            "org/globex/operator/o",
-            "cluster/operator/omar",
-            "cluster/admin/root",
-            "node/2",
-        ] {
-            assert!(quotas.permit(&identity(next)).is_some(), "{next}");
-        }
     }
 }

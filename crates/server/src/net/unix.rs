@@ -10,14 +10,14 @@ use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::sync::Arc;
 
-use haltgate_cluster::{QuotaKey, QuotaPool};
+use haltgate_cluster::QuotaKey;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 
+use crate::auth::admission::Admission;
 use crate::identity::IdentityError;
 use crate::identity::caller::{Caller, PresentedCredential};
-use crate::net::listener::{ACCEPT_QUEUE_MAX, ACCEPT_RETRY_INTERVAL, Connection, ConnectionPermit};
-use crate::telemetry::metrics::Metrics;
+use crate::net::listener::{ACCEPT_RETRY_INTERVAL, Connection};
 
 /// Every local user may connect, as with a TCP port. API keys provide the access control.
 const SOCKET_MODE: u32 = 0o666;
@@ -37,14 +37,13 @@ pub async fn bind(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Accepts connections until the receiver is dropped. At most `max` are open at once.
+/// Accepts connections until the receiver is dropped.
 pub fn incoming(
     listener: UnixListener,
-    metrics: Arc<Metrics>,
-    max: usize,
-) -> mpsc::Receiver<Connection<UnixStream>> {
-    let (sender, receiver) = mpsc::channel(ACCEPT_QUEUE_MAX);
-    let pool = QuotaPool::new(max);
+    admission: &Admission,
+) -> mpsc::UnboundedReceiver<Connection<UnixStream>> {
+    let (sender, receiver) = mpsc::unbounded_channel();
+    let (table, metrics) = (Arc::clone(&admission.connections), Arc::clone(&admission.metrics));
     tokio::spawn(async move {
         loop {
             let accepted = tokio::select! {
@@ -65,19 +64,12 @@ pub fn incoming(
                 credential: PresentedCredential::Absent,
                 revocation_keys: Vec::new(),
             });
-            // If there is no capacity, drop the connection. The client will reconnect.
-            let permit = pool.try_acquire(&caller.quota_key, 1);
-            let (Some(permit), Ok(queue_slot)) = (permit, sender.try_reserve()) else {
+            let Some(slot) = table.open(&caller, metrics.connections.with_label_values(&[PORT_LABEL])) else {
                 let failures = &metrics.handshake_failures_total;
                 failures.with_label_values(&[PORT_LABEL, "full"]).inc();
                 continue;
             };
-            let permit = ConnectionPermit::new(permit, &metrics, PORT_LABEL);
-            queue_slot.send(Connection {
-                stream,
-                caller,
-                permit,
-            });
+            let _stopping = sender.send(Connection { stream, caller, slot });
         }
     });
     receiver

@@ -12,7 +12,12 @@ use tonic::Status;
 use crate::auth::admission::RequestContext;
 use crate::telemetry::metrics::Metrics;
 
+/// The retry delay when the quorum is low on disk space. It exceeds the default timeouts of clients,
+/// so they report the error immediately.
+const DISK_RETRY_AFTER_MS: u64 = 30_000;
+
 /// The view of the cluster that request handlers use.
+#[derive(Clone)]
 pub struct ClusterAccess {
     pub node: Node,
     pub metrics: Arc<Metrics>,
@@ -76,7 +81,11 @@ impl ClusterAccess {
         let counter = &self.metrics.unavailable_total;
         counter.with_label_values(&[unavailable.as_str()]).inc();
         let retry_after_ms = match unavailable {
-            Unavailable::Overloaded | Unavailable::NoClock => 50,
+            Unavailable::Overloaded => return self.limit_reached("queue", &unavailable.to_string()),
+            Unavailable::Storage(_) if self.node.check_disk_space().is_err() => {
+                return self.disk_limit_reached(&unavailable.to_string());
+            }
+            Unavailable::NoClock => 50,
             Unavailable::NoLeader | Unavailable::NoQuorum => self.election_min_ms,
             Unavailable::Deadline
             | Unavailable::LeaderChanged
@@ -90,6 +99,20 @@ impl ClusterAccess {
             _ => Code::DaemonUnavailable,
         };
         RpcError::new(code, unavailable.to_string()).retry_after_ms(retry_after_ms)
+    }
+
+    /// Counts a request that is refused for lack of disk space, and returns its error.
+    pub fn disk_limit_reached(&self, detail: &str) -> RpcError {
+        let error = self.limit_reached("disk", detail);
+        match self.node.is_disk_pressure_local() {
+            true => error,
+            false => error.retry_after_ms(DISK_RETRY_AFTER_MS),
+        }
+    }
+
+    fn limit_reached(&self, limit: &str, detail: &str) -> RpcError {
+        self.metrics.rate_limited_total.with_label_values(&[limit]).inc();
+        RpcError::limit_reached(limit, detail)
     }
 
     /// Converts a failed membership change to an RPC error.

@@ -4,8 +4,6 @@
 //! user is a user who belongs to an organization. A stop command is an admin command that only
 //! stops something, such as engaging the kill switch.
 
-use std::hash::Hash;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,10 +14,10 @@ use haltgate_wire::rpc::Rpc;
 
 use crate::auth::admission::RequestContext;
 use crate::config::LimitsSection;
-use crate::identity::Identity;
 use crate::identity::caller::Caller;
 use crate::limits::admin_rate::AdminRateLimiter;
 use crate::limits::load_shed::LoadShedder;
+use crate::limits::pools::Pools;
 use crate::limits::token_bucket::{RateLimiter, rate_limited};
 use crate::telemetry::metrics::Metrics;
 
@@ -33,29 +31,31 @@ const SMALL_PARAMS_BYTES: usize = 16 << 10;
 /// The client errors per second that one identity receives without delay. Legitimate clients stay
 /// far below this rate, and unlimited error responses would take CPU time from other callers.
 const ERRORS_PER_SECOND: u32 = 100;
+/// The number of requests per second with unknown credentials that one client network may send.
+/// Each of them causes a lookup on the leader, so the limit protects the leader as well as slowing
+/// brute-force attacks.
+const UNKNOWN_CREDENTIALS_PER_SECOND: u32 = 10;
 
 /// The rate limiters and the load shedder of a node.
 pub struct RateLimits {
     admin: AdminRateLimiter,
     pub shedder: LoadShedder,
-    identities: RateLimiter<Arc<str>>,
     sessions: RateLimiter<(Arc<str>, SessionId)>,
-    registrations: RateLimiter<(IpAddr, Arc<str>)>,
     errors: RateLimiter<QuotaKey>,
+    unknown_credentials: RateLimiter<Arc<str>>,
     parsed_params: Arc<QuotaPool>,
     metrics: Arc<Metrics>,
 }
 
 impl RateLimits {
-    pub fn new(limits: &LimitsSection, metrics: Arc<Metrics>) -> Self {
+    pub fn new(limits: &LimitsSection, pools: &Pools, metrics: Arc<Metrics>) -> Self {
         Self {
             admin: AdminRateLimiter::default(),
             shedder: LoadShedder::new(Duration::from_millis(limits.overload_wait_ms)),
-            identities: RateLimiter::new(limits.calls_per_second_per_identity),
             sessions: RateLimiter::new(limits.calls_per_second_per_session),
-            registrations: RateLimiter::new(limits.registers_per_second_per_address),
             errors: RateLimiter::new(ERRORS_PER_SECOND),
-            parsed_params: QuotaPool::new(PARSED_PARAMS_BYTES_MAX),
+            unknown_credentials: RateLimiter::new(UNKNOWN_CREDENTIALS_PER_SECOND),
+            parsed_params: pools.create("argument_memory", PARSED_PARAMS_BYTES_MAX),
             metrics,
         }
     }
@@ -74,44 +74,35 @@ impl RateLimits {
         let permit = self
             .parsed_params
             .try_acquire(&ctx.caller.quota_key, parsed_bytes);
-        let reason = "this identity or organization has too many calls with large arguments in progress on this node; retry later";
-        permit
-            .map(Some)
-            .ok_or_else(|| RpcError::unavailable(reason).retry_after_ms(50))
-    }
-
-    /// Charges an agent request to the caller's identity.
-    pub fn check_identity(&self, ctx: &RequestContext) -> Result<(), RpcError> {
-        // A proxy reports the calls of many identities, and each call has already been counted.
-        if matches!(ctx.identity, Identity::Proxy { .. }) {
-            return Ok(());
-        }
-        let subject = "this identity (`limits.calls_per_second_per_identity`)";
-        let key = ctx.caller.quota_key.name();
-        self.take(ctx, "identity", subject, &self.identities, key)
+        permit.map(Some).ok_or_else(|| self.parsed_params.refusal())
     }
 
     /// Charges a PreExec request to its session.
     pub fn check_session(&self, ctx: &RequestContext, session: &SessionId) -> Result<(), RpcError> {
-        let subject = "this session (`limits.calls_per_second_per_session`)";
-        let key = (ctx.caller.quota_key.name(), session.clone());
-        self.take(ctx, "calls", subject, &self.sessions, key)
-    }
-
-    /// Charges a Register request to the caller's identity and address.
-    pub fn check_registration(&self, ctx: &RequestContext) -> Result<(), RpcError> {
-        let subject = "new sessions (`limits.registers_per_second_per_address`)";
-        let key = (ctx.caller.address, ctx.caller.quota_key.name());
-        self.take(ctx, "registrations", subject, &self.registrations, key)
-    }
-
-    /// Waits until the identity and session limits allow one request of a `PreExecStream`.
-    pub async fn wait_for_call(&self, caller: &Caller, session: &str) {
-        let name = caller.quota_key.name();
-        self.identities.wait(Arc::clone(&name)).await;
-        if let Ok(session) = SessionId::parse(session) {
-            self.sessions.wait((name, session)).await;
+        // A streamed request has already taken its token in `wait_for_call`.
+        if ctx.rpc == Rpc::PreExecStream {
+            return Ok(());
         }
+        let subject = "this session, which `limits.calls_per_second_per_session` sets";
+        let key = (ctx.caller.quota_key.name(), session.clone());
+        let taken = self.sessions.take(key, Instant::now());
+        taken.map_err(|wait| self.refuse("calls", subject, wait))
+    }
+
+    /// Waits until the session's limit allows one request of a `PreExecStream`.
+    pub async fn wait_for_call(&self, caller: &Caller, session: &str) {
+        if let Ok(session) = SessionId::parse(session) {
+            self.sessions.wait((caller.quota_key.name(), session)).await;
+        }
+    }
+
+    /// Charges the lookup of a credential that this node does not know to the client's network.
+    pub fn check_unknown_credential(&self, connection: &Caller) -> Result<(), RpcError> {
+        let subject = "requests with unknown API keys from this address";
+        let taken = self
+            .unknown_credentials
+            .take(connection.quota_key.name(), Instant::now());
+        taken.map_err(|wait| self.refuse("unknown_keys", subject, wait))
     }
 
     /// Counts a client error, and waits if the caller causes too many (tarpitting). The wait ends
@@ -154,22 +145,23 @@ impl RateLimits {
         Ok(())
     }
 
-    /// Takes one token. `label` names the limit in the metrics, and `subject` in the error message.
-    fn take<K: Hash + Eq>(
-        &self,
-        ctx: &RequestContext,
-        label: &str,
-        subject: &str,
-        limiter: &RateLimiter<K>,
-        key: K,
-    ) -> Result<(), RpcError> {
-        // A streamed request has already taken its tokens in `wait_for_call`.
-        if ctx.rpc == Rpc::PreExecStream {
-            return Ok(());
+    /// Sets the gauges of the rate limits.
+    pub fn collect_metrics(&self) {
+        let now = Instant::now();
+        let own = [
+            ("calls", self.sessions.used_ratio(now)),
+            ("unknown_keys", self.unknown_credentials.used_ratio(now)),
+        ];
+        for (limit, ratio) in own.into_iter().chain(self.admin.used_ratios(now)) {
+            self.metrics
+                .limit_used_ratio
+                .with_label_values(&[limit])
+                .set(ratio);
         }
-        limiter.take(key, Instant::now()).map_err(|wait| {
-            self.metrics.rate_limited_total.with_label_values(&[label]).inc();
-            rate_limited(subject, wait)
-        })
+    }
+
+    fn refuse(&self, limit: &str, subject: &str, wait: Duration) -> RpcError {
+        self.metrics.rate_limited_total.with_label_values(&[limit]).inc();
+        rate_limited(limit, subject, wait)
     }
 }

@@ -1,10 +1,10 @@
-//! Recognizes the admin commands that only tighten a limit, which the audit quota never rejects.
+//! Recognizes the admin commands that only tighten a limit, which low disk space never blocks.
 //!
 //! A command is compared with the state before it is proposed, so another command can intervene.
 //! That is harmless, because the result decides only whether the command may use disk space. The
 //! state machine still authorizes and validates it.
 //!
-//! Exempting every change to a guard or a budget would leave the users' quota with nothing to
+//! Exempting every change to a guard or a budget would leave the users' share with nothing to
 //! limit.
 
 use haltgate_state_machine::command::{

@@ -35,8 +35,7 @@ const CONCURRENT_SESSIONS: usize = 8;
 const RUNS: usize = 9;
 
 /// Disables the limits that would slow down the creation of the history.
-const SETTINGS: &str = "[limits]\naudit_mib_per_day = 0\nregisters_per_second_per_address = 0\n\
-    calls_per_second_per_identity = 0\noverload_wait_ms = 0\ndeadline_ms = 60000\n";
+const SETTINGS: &str = "[limits]\noverload_wait_ms = 0\ndeadline_ms = 60000\n";
 const GUARD: &str = r#"rules = [{ id = "no-tool-0", effect = "deny", tools = ["tool-0"] }]"#;
 
 /// The path of each page, and a text that it contains only if it found data.

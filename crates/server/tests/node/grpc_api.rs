@@ -273,8 +273,8 @@ async fn stream_responds_in_order_and_ends_at_the_first_error() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn session_calls_and_registrations_are_rate_limited() {
-    let limits = "[limits]\ncalls_per_second_per_session = 5\nregisters_per_second_per_address = 2\n";
+async fn session_calls_are_rate_limited_if_configured() {
+    let limits = "[limits]\ncalls_per_second_per_session = 5\n";
     let node = TestNode::start(limits).await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
@@ -293,21 +293,6 @@ async fn session_calls_and_registrations_are_rate_limited() {
     let mut other_tenant = shackle::shackle_daemon_client::ShackleDaemonClient::new(channel);
     let status = other_tenant.pre_exec(call(&session, 50)).await.unwrap_err();
     assert_eq!(status.code(), GrpcCode::NotFound);
-    let mut codes = Vec::new();
-    for _ in 0..5 {
-        let register = shackle::RegisterRequest {
-            agent_id: "bot-1".to_owned(),
-            ..Default::default()
-        };
-        codes.push(
-            agent
-                .register(register)
-                .await
-                .map_err(|status| RpcError::from_status(&status).code)
-                .map(drop),
-        );
-    }
-    assert!(codes.contains(&Err(Code::RateLimited)), "{codes:?}");
     node.stop().await;
 }
 
@@ -319,9 +304,8 @@ async fn authorization_failures_are_aggregated_in_the_audit_log() {
     let channel = node.connect("org/globex/agent/bot-1").await.unwrap();
     let mut other_tenant = shackle::shackle_daemon_client::ShackleDaemonClient::new(channel.clone());
     let mut halts = HaltsClient::new(channel);
-    // Each of the 50 rounds causes three authorization failures. The registration is a fourth,
-    // unless the rate limit rejects it first.
-    let mut failures = 150;
+    // Each of the 50 rounds causes four authorization failures.
+    let failures = 200;
     for number in 0..50 {
         // Another organization's session is indistinguishable from a nonexistent one.
         let status = other_tenant
@@ -343,10 +327,7 @@ async fn authorization_failures_are_aggregated_in_the_audit_log() {
             ..Default::default()
         };
         let status = other_tenant.register(register).await.unwrap_err();
-        match status.code() {
-            GrpcCode::PermissionDenied => failures += 1,
-            code => assert_eq!(code, GrpcCode::ResourceExhausted),
-        }
+        assert_eq!(status.code(), GrpcCode::PermissionDenied);
         let engage = admin::HaltsEngageRequest {
             scope: "org/acme".to_owned(),
             ..Default::default()

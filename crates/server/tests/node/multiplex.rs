@@ -92,7 +92,7 @@ fn is_allow(outcome: &Outcome) -> bool {
 }
 
 /// Returns the sum of the samples of the metrics that start with `prefix`.
-fn metric(node: &TestNode, prefix: &str) -> u64 {
+pub fn metric(node: &TestNode, prefix: &str) -> u64 {
     let text = node.http_get("/metrics").unwrap();
     let samples = text.lines().filter(|line| line.starts_with(prefix));
     samples
@@ -165,7 +165,7 @@ async fn slow_requests_do_not_delay_a_later_one() {
 async fn buffered_results(is_halted: bool) -> Vec<Outcome> {
     const BATCH: u64 = 200;
     const REQUESTS: u64 = 8 * BATCH;
-    let limits = "[limits]\nin_flight = 8192\noverload_wait_ms = 0\ncalls_per_second_per_session = 0\n";
+    let limits = "[limits]\nin_flight = 8192\noverload_wait_ms = 0\n";
     let node = TestNode::start(limits).await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();

@@ -340,7 +340,7 @@ async fn repeated_pending_call_delays_neither_an_alert_nor_a_halt() {
     let secret = std::env::temp_dir().join(format!("haltgate-flood-{}", std::process::id()));
     std::fs::write(&secret, "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap();
     let node = TestNode::start(&format!(
-        "[limits]\ncalls_per_second_per_session = 0\n[[channel]]\nname = 'hook'\nnotify_after_seconds = 240\ncircuits = false\n\
+        "[[channel]]\nname = 'hook'\nnotify_after_seconds = 240\ncircuits = false\n\
          to.webhook = {{ url = '{url}', secrets = [{secret:?}], allow_private_addresses = true }}\n"
     ))
     .await

@@ -653,21 +653,17 @@ async fn oidc_provider_faults_do_not_affect_other_users() {
     }
 
     provider.behavior.send_replace(Behavior::Hangs);
-    let pending = (0..48).map(|_| get(&node, Browser::default(), LOGIN_PATH));
+    let pending = (0..72).map(|_| get(&node, Browser::default(), LOGIN_PATH));
     let mut pending: FuturesUnordered<_> = pending.collect();
-    // The node limits concurrent requests to the provider. One client address may use at most half
+    // The node limits concurrent requests to the provider. One client address may use only a part
     // of that capacity, so some of these logins are rejected immediately.
     let mut rejected = 0;
     while let Ok(Some(page)) = tokio::time::timeout(Duration::from_secs(4), pending.next()).await {
         assert_eq!(page.status, 503, "{}", page.text);
-        assert!(
-            page.text.contains("too many concurrent requests"),
-            "{}",
-            page.text
-        );
+        assert!(page.text.contains("reached the limit"), "{}", page.text);
         rejected += 1;
     }
-    assert!(rejected >= 12, "{rejected} of 48");
+    assert!(rejected >= 12, "{rejected} of 72");
     let ada = node.authority.issue("org/acme/approver/ada").unwrap();
     let browser = Browser {
         certificate: Some(&ada),

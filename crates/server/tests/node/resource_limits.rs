@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use haltgate_wire::admin::budget::set_request;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
-use haltgate_wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use haltgate_wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use haltgate_wire::proto::haltgate::peer::v1::peer_client::PeerClient;
@@ -187,57 +186,24 @@ async fn tenant_halt_commands_are_paced() {
     node.stop().await;
 }
 
-/// All agent RPCs that write a log entry share one token bucket per identity.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_of_one_identity_share_a_rate_limit() {
-    let limits = "[limits]\ncalls_per_second_per_identity = 4\nregisters_per_second_per_address = 0\n";
-    let node = TestNode::start(limits).await.unwrap();
+async fn burst_of_new_sessions_is_not_limited() {
+    let node = TestNode::start("[limits]\ndeadline_ms = 30000\n").await.unwrap();
+    let agent = node.agent().await.unwrap();
+    let register = async |_| agent.clone().register(shackle::RegisterRequest::default()).await;
+    futures::future::try_join_all((0..800).map(register))
+        .await
+        .unwrap();
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stream_waits_for_the_rate_limit_of_its_session() {
+    let node = TestNode::start("[limits]\ncalls_per_second_per_session = 4\n")
+        .await
+        .unwrap();
     let mut agent = node.agent().await.unwrap();
-    // Enable tickets (signed authorizations for one call), so that Redeem has a ticket to use.
-    let tickets = shackle::GuardConfig {
-        ticket_ttl_seconds: Some(60),
-        ..Default::default()
-    };
-    let put = admin::GuardsPutRequest {
-        request_id: "tickets".to_owned(),
-        scope: "org/acme".to_owned(),
-        config: Some(tickets),
-        ..Default::default()
-    };
-    let root = node.connect("cluster/admin/root").await.unwrap();
-    GuardsClient::new(root).put(put).await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
-    // Wait until the audit log is signed, which guarantees that the node's signing key is
-    // registered.
-    node.last_log_index().await.unwrap();
-    let allowed = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
-    for rpc in ["PreExec", "PostExec", "Redeem", "Register", "EndSession"] {
-        let limited = async |number: u64| {
-            let mut agent = agent.clone();
-            let response = match rpc {
-                "PreExec" => agent.pre_exec(call(&session, number)).await.map(drop),
-                "PostExec" => agent.post_exec(report(&session, 1)).await.map(drop),
-                "Redeem" => {
-                    let redeem = shackle::RedeemRequest {
-                        authorization: allowed.authorization.clone(),
-                        request_id: format!("redeem-{number}"),
-                    };
-                    agent.redeem(redeem).await.map(drop)
-                }
-                "Register" => {
-                    let register = shackle::RegisterRequest {
-                        agent_id: "bot-1".to_owned(),
-                        ..Default::default()
-                    };
-                    agent.register(register).await.map(drop)
-                }
-                _ => agent.end_session(end_session_request(&session)).await.map(drop),
-            };
-            response.is_err_and(|status| RpcError::from_status(&status).code == Code::RateLimited)
-        };
-        let responses = futures::future::join_all((10..40).map(limited)).await;
-        assert!(responses.contains(&true), "{rpc} is not rate limited");
-    }
     // Streamed requests are delayed instead of rejected.
     let (start, session_id) = (Instant::now(), session.clone());
     let requests = tokio_stream::iter((100..112).map(move |number| call(&session_id, number)));
@@ -250,13 +216,6 @@ async fn writes_of_one_identity_share_a_rate_limit() {
         "the stream was not delayed: it took only {:?}",
         start.elapsed()
     );
-    // Another identity has its own bucket.
-    let mut other = ShackleDaemonClient::new(node.connect("org/acme/agent/bot-2").await.unwrap());
-    let register = shackle::RegisterRequest {
-        agent_id: "bot-2".to_owned(),
-        ..Default::default()
-    };
-    other.register(register).await.unwrap();
     node.stop().await;
 }
 
@@ -285,11 +244,9 @@ async fn pipelined_stream_does_not_block_other_calls() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_waits_when_the_proposal_queue_is_full() {
     const REQUESTS: u64 = 5_000;
-    let node = TestNode::start(
-        "[limits]\nstream_in_flight = 2000\ncalls_per_second_per_session = 0\ndeadline_ms = 60000\n",
-    )
-    .await
-    .unwrap();
+    let node = TestNode::start("[limits]\nstream_in_flight = 2000\ndeadline_ms = 60000\n")
+        .await
+        .unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     let requests = tokio_stream::iter((1..=REQUESTS).map(move |number| call(&session, number)));
@@ -392,14 +349,14 @@ async fn incomplete_calls_use_no_quota_and_time_out() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_streams_leave_capacity_for_other_tenants() {
-    let node = TestNode::start("[limits]\nstreams = 16\n").await.unwrap();
+    let node = TestNode::start("[limits]\nconnections = 32\n").await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     let watch = || shackle::WatchControlRequest {
         session_ids: vec![session.clone()],
     };
     let (mut streams, mut rejected) = (Vec::new(), None);
-    for _ in 0..16 {
+    for _ in 0..32 {
         match agent.watch_control(watch()).await {
             Ok(stream) => streams.push(stream),
             Err(status) => rejected = Some(status),

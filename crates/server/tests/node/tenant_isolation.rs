@@ -153,8 +153,14 @@ const EXEMPT: &[&str] = &[
     "PreExecStream",
     // The module `multiplex` tests this one.
     "Multiplex",
+    // Only proxies may call these. The state machine's tests in `proxy_outage` cover them.
+    "ProbeNode",
+    "RenewProxyLease",
+    "ReportOutageUsage",
     "Redeem",
     "VerifyAuthorization",
+    // The module `event_streams` tests this one.
+    "UpdateWatch",
     "Halts.List",
     // The module `console_pages` tests this one.
     "Sessions.ListBlocked",
@@ -645,9 +651,7 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_tenants_resources_appear_not_to_exist() {
-    let node = TestNode::start("[limits]\nregisters_per_second_per_address = 0\n")
-        .await
-        .unwrap();
+    let node = TestNode::start("").await.unwrap();
     let existing = populate_acme(&node).await.unwrap();
     // Reversing an ID gives an unused one with the same length and characters.
     let reversed = |id: &str| id.chars().rev().collect::<String>();

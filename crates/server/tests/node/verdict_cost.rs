@@ -30,8 +30,7 @@ const CALLS_PER_SESSION: usize = 128;
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 async fn streamed_verdict_stays_within_its_allocations_and_disk_writes() {
-    let limits = "[limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n\
-                  calls_per_second_per_session = 0\ndeadline_ms = 30000\n";
+    let limits = "[limits]\ndeadline_ms = 30000\n";
     let node = TestNode::start(limits).await.unwrap();
     let mut agent = node.agent().await.unwrap();
     let mut streams = Vec::new();

@@ -1,16 +1,17 @@
-//! The number of bytes that each organization has added to the audit log and the Raft log today.
+//! The number of bytes that each organization has recently added to the audit log and the Raft log.
 //!
-//! The state machine only counts. Each node compares the counts with its quotas before it proposes
-//! a command, because a command that the state machine refused would already be in the log.
+//! The state machine only counts. When disk space is low, each node uses the counts to refuse the
+//! heaviest organizations before it proposes their commands, because a command that the state
+//! machine refused would already be in the log.
 
-use haltgate_decision::{DurationNs, Timestamp};
+use haltgate_decision::Timestamp;
 
 const SECONDS_PER_DAY: u64 = 86_400;
 
 haltgate_decision::stored! {
-    /// The usage of one organization on one UTC day.
+    /// The recent usage of one organization. The counts are halved at the start of each UTC day.
     ///
-    /// Each cause has its own count, so that one cannot use up the quota of another. For example, a
+    /// Each cause has its own count, so that one cannot use up the share of another. For example, a
     /// halted agent cannot block the organization's other agents.
     #[derive(Copy, Default)]
     pub struct AuditUsage {
@@ -22,29 +23,29 @@ haltgate_decision::stored! {
         2 halted_agents: u64,
         /// The bytes from the organization's users.
         3 users: u64,
-        /// The bytes from authentication and authorization failures.
+        /// The bytes from authentication and authorization failures, on this day only.
         4 failures: u64,
     }
 }
 
 impl AuditUsage {
-    /// Returns the usage at the time `now`, which is zero if a new day has begun.
+    /// Returns the usage at the time `now`. Resetting the counts instead of halving them would let
+    /// the organization that has filled the disk continue at midnight.
     #[must_use]
     pub fn on_day_of(self, now: Timestamp) -> Self {
         let day = unix_seconds(now) / SECONDS_PER_DAY;
-        match day > self.day {
-            true => Self {
-                day,
-                ..Self::default()
-            },
-            false => self,
+        if day <= self.day {
+            return self;
         }
-    }
-
-    /// Returns the time from `now` until the counts are reset.
-    pub fn resets_in(self, now: Timestamp) -> DurationNs {
-        let end = self.day.saturating_add(1).saturating_mul(SECONDS_PER_DAY);
-        DurationNs::from_secs(end.saturating_sub(unix_seconds(now)))
+        let days = u32::try_from(day.saturating_sub(self.day)).unwrap_or(u32::MAX);
+        let decayed = |bytes: u64| bytes.checked_shr(days).unwrap_or(0);
+        Self {
+            day,
+            agents: decayed(self.agents),
+            halted_agents: decayed(self.halted_agents),
+            users: decayed(self.users),
+            failures: 0,
+        }
     }
 }
 

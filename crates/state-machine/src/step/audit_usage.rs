@@ -1,4 +1,4 @@
-//! Counts the bytes that each command adds to the logs, for the daily quota of its organization.
+//! Counts the bytes that each command adds to the logs, for the disk share of its organization.
 //!
 //! The count includes the size of the command and the size of its audit entries. A command is
 //! counted even if it is refused or only repeats a stored reply, because it is still in the Raft
@@ -85,7 +85,7 @@ fn was_halted(ctx: &ApplyContext<'_>, command: &Command, reply: &Reply) -> Resul
             Ok(reply.verdict == Verdict::Deny && matches!(reply.reason, Reason::RunHalted(_)))
         }
         // A call that was allowed before any halt has only one final report. It can have any number
-        // of partial ones, with which a halted agent must not use up the quota of other agents.
+        // of partial ones, with which a halted agent must not use up the share of other agents.
         Reply::Settled(settled) if !is_partial && !settled.replayed && settled.position.sequence > 0 => {
             Ok(false)
         }

@@ -27,7 +27,7 @@ def test_expression_over_a_large_list_does_not_delay_other_agents() -> None:
         ]
 
     with (
-        Cluster("[limits]\nregisters_per_second_per_address = 0") as cluster,
+        Cluster() as cluster,
         background_load(cluster) as calls,
     ):
         cluster.put_guard(

@@ -214,10 +214,9 @@ def test_verdicts_do_not_wait_for_the_collector(collector: Collector) -> None:
         assert {call.verdict for call in calls} == {"ALLOW"}
         return percentiles[98], last_mib - first_mib
 
-    limits = "[limits]\nregisters_per_second_per_address = 0"
-    with Cluster(limits) as cluster:
+    with Cluster() as cluster:
         untraced, _ = measure("tracing off")
-    with Cluster(f"{collector.settings}\n{limits}") as cluster:
+    with Cluster(collector.settings) as cluster:
         baseline_p99, baseline_growth = measure("healthy collector")
         results = [
             measure("invalid trace headers", traceparent="00-x", baggage="k=" + "v" * 12_000)

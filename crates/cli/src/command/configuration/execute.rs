@@ -21,7 +21,7 @@ use crate::error::CliError;
 /// The number of commands in flight. It lets commands share disk writes without filling a node's
 /// queue.
 const CONCURRENCY: usize = 16;
-/// How long one command waits for a rate limit. A daily quota takes longer, and is an error.
+/// How long one command waits for a rate limit.
 const RATE_LIMIT_WAIT_MAX: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(20);
 

@@ -31,7 +31,6 @@ pub async fn delegate(
         command.certificate_expires_at = Some(Timestamp::ZERO.plus(since_epoch));
     }
     state.check_session_owner(ctx, &command.parent).await?;
-    state.limits.check_registration(ctx)?;
     let child = state.propose(ctx, command).await?.session;
     let key = credential_id(&child).and_then(|id| ApiKey::with_secret(id, &message.secret));
     Ok(proto::DelegateResponse {
@@ -48,7 +47,6 @@ pub(super) async fn register_worker(
     id: &SessionId,
     message: &proto::RegisterRequest,
 ) -> Result<proto::RegisterResponse, RpcError> {
-    state.limits.check_identity(ctx)?;
     let read =
         |view: &StateView<'_>| Ok(query::session_view(view, id, log_index(view))?.zip(view.cluster()?));
     let (found, cluster) = state

@@ -184,9 +184,7 @@ async fn populate_globex(node: &TestNode) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lists_are_unaffected_by_other_tenants() {
-    let node = TestNode::start("[limits]\nregisters_per_second_per_address = 0\n")
-        .await
-        .unwrap();
+    let node = TestNode::start("").await.unwrap();
     populate_globex(&node).await;
     let approver = node.connect("org/globex/approver/ada").await.unwrap();
     let mut watched = ApprovalsClient::new(approver)

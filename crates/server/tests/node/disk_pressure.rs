@@ -1,4 +1,5 @@
-//! Tests of the daily quota of bytes that an organization may add to the audit log.
+//! Tests that a nearly full disk refuses the heaviest organization first. The allowance is simulated
+//! here, and the process tests in `disk_full` fill real disks.
 
 #![expect(
     clippy::unwrap_used,
@@ -24,26 +25,29 @@ use crate::fixture::{TestNode, call};
 
 type Agent = ShackleDaemonClient<Channel>;
 
-/// A quota of 1 MiB for `acme`, whose halted agents then have a tenth of that.
-const LIMITS: &str =
-    "[limits]\naudit_mib_per_day_by_organization = { acme = 1 }\ncalls_per_second_per_session = 0\n";
+/// The allowance of each organization. Its halted agents have a tenth of that.
+const ALLOWANCE: Option<u64> = Some(1 << 20);
+const DISK_LIMIT: &str = "the limit `disk`";
 
-/// Repeats a request until it is rate limited. Returns the number of earlier requests and the error.
+async fn start_with_low_disk() -> TestNode {
+    let node = TestNode::start("").await.unwrap();
+    node.server.as_ref().unwrap().simulate_disk_allowance(ALLOWANCE);
+    node
+}
+
+/// Repeats a request until it is refused. Returns the number of earlier requests and the error.
 async fn until_limited<T>(mut request: impl AsyncFnMut(u64) -> Result<T, Status>) -> (u64, RpcError) {
     for sent in 0..20_000 {
         if let Err(error) = request(sent)
             .await
             .map_err(|status| RpcError::from_status(&status))
-            && error.code == Code::RateLimited
+            && error.message.contains(DISK_LIMIT)
         {
-            assert!(
-                error.message.contains("audit log quota") && error.retry_after_ms > 0,
-                "{error:?}"
-            );
+            assert!(error.is_limit_reached() && error.retry_after_ms > 0, "{error:?}");
             return (sent, error);
         }
     }
-    panic!("the quota was never reached")
+    panic!("the share was never reached")
 }
 
 async fn open_session(node: &TestNode, identity: &str) -> Result<(Agent, String), Status> {
@@ -75,6 +79,7 @@ async fn restart(node: &mut TestNode) {
     let mut config = Config::load(&node.dir.join("node.toml")).unwrap();
     config.node.data_dir = node.dir.join("copy");
     node.server = Some(Running::start(config).await.unwrap());
+    node.server.as_ref().unwrap().simulate_disk_allowance(ALLOWANCE);
 }
 
 fn report(session: &str, call_number: u64) -> shackle::PostExecNotification {
@@ -88,8 +93,8 @@ fn report(session: &str, call_number: u64) -> shackle::PostExecNotification {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn halted_agent_exhausts_only_its_own_small_quota() {
-    let mut node = TestNode::start(LIMITS).await.unwrap();
+async fn halted_agent_exhausts_only_its_own_small_share() {
+    let mut node = start_with_low_disk().await;
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     agent.pre_exec(call(&session, 1)).await.unwrap();
@@ -115,8 +120,8 @@ async fn halted_agent_exhausts_only_its_own_small_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn exhausted_quota_blocks_writes_but_not_reports_stops_or_other_tenants() {
-    let node = TestNode::start(LIMITS).await.unwrap();
+async fn exhausted_share_blocks_writes_but_not_reports_stops_or_other_tenants() {
+    let node = start_with_low_disk().await;
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     agent.pre_exec(call(&session, 1)).await.unwrap();
@@ -131,7 +136,7 @@ async fn exhausted_quota_blocks_writes_but_not_reports_stops_or_other_tenants() 
         responses.into_iter().collect::<Result<Vec<_>, _>>()
     })
     .await;
-    assert!(error.message.contains("limits.audit_mib_per_day"), "{error}");
+    assert!(error.message.contains("free up disk space"), "{error}");
 
     agent.post_exec(report(&session, 1)).await.unwrap();
     assert_eq!(
@@ -157,14 +162,14 @@ async fn exhausted_quota_blocks_writes_but_not_reports_stops_or_other_tenants() 
                 .await
                 .map(drop)
                 .map_err(code),
-            Err(Code::RateLimited)
+            Err(Code::DaemonUnavailable)
         );
         let registered = open_session(&node, "org/acme/agent/bot-2").await;
-        assert_eq!(registered.map(drop).map_err(code), Err(Code::RateLimited));
+        assert_eq!(registered.map(drop).map_err(code), Err(Code::DaemonUnavailable));
         agent.post_exec(report(&session, 1)).await.unwrap();
         assert_ne!(
             code(agent.post_exec(report(&session, 9_000)).await.unwrap_err()),
-            Code::RateLimited
+            Code::DaemonUnavailable
         );
         agent.end_session(end.clone()).await.unwrap();
     }
@@ -172,18 +177,21 @@ async fn exhausted_quota_blocks_writes_but_not_reports_stops_or_other_tenants() 
     assert!(node.last_log_index().await.unwrap() <= before + 5);
     let metrics = node.http_get("/metrics").unwrap();
     assert!(
-        metrics.contains("haltgate_rate_limited_total{limit=\"audit_quota\"}"),
+        metrics.contains("haltgate_rate_limited_total{limit=\"disk\"}"),
         "{metrics}"
     );
 
     engage(&node, "org/acme").await;
     open_session(&node, "org/globex/agent/bot-1").await.unwrap();
+    // Without disk pressure, past usage does not matter.
+    node.server.as_ref().unwrap().simulate_disk_allowance(None);
+    open_session(&node, "org/acme/agent/bot-2").await.unwrap();
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_without_an_audit_entry_count_toward_the_quota() {
-    let node = TestNode::start(LIMITS).await.unwrap();
+async fn commands_without_an_audit_entry_count_toward_the_share() {
+    let node = start_with_low_disk().await;
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     engage(&node, "org/acme").await;
@@ -201,8 +209,8 @@ async fn commands_without_an_audit_entry_count_toward_the_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_can_tighten_limits_after_their_quota_is_used_up() {
-    let node = TestNode::start(LIMITS).await.unwrap();
+async fn users_can_tighten_limits_after_their_share_is_used_up() {
+    let node = start_with_low_disk().await;
     let operator = node.connect("org/acme/operator/olga").await.unwrap();
     let set = async |id: &str, limit: u32| {
         let request = admin::BudgetsSetRequest {
@@ -243,7 +251,7 @@ async fn users_can_tighten_limits_after_their_quota_is_used_up() {
     let mut sent = 0;
     while is_accepted(async || set(&format!("fill-{sent}"), 100).await).await {
         sent += 1;
-        assert!(sent < 2_000, "the quota was never reached");
+        assert!(sent < 2_000, "the share was never reached");
     }
 
     // The second round retries the requests of the first.
@@ -288,7 +296,7 @@ async fn users_can_tighten_limits_after_their_quota_is_used_up() {
     node.stop().await;
 }
 
-/// Returns whether a request succeeds, or `false` if the audit quota rejects it. It is repeated if
+/// Returns whether a request succeeds, or `false` if the disk limit rejects it. It is repeated if
 /// it exceeds the separate rate limit of admin commands.
 async fn is_accepted(request: impl AsyncFn() -> Result<(), Status>) -> bool {
     loop {
@@ -296,16 +304,16 @@ async fn is_accepted(request: impl AsyncFn() -> Result<(), Status>) -> bool {
             return true;
         };
         let error = RpcError::from_status(&status);
-        assert_eq!(error.code, Code::RateLimited, "{error}");
-        if error.message.contains("audit log quota") {
+        if error.message.contains(DISK_LIMIT) {
             return false;
         }
+        assert_eq!(error.code, Code::RateLimited, "{error}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn partial_reports_of_a_halted_agent_count_toward_its_own_quota() {
-    let node = TestNode::start(LIMITS).await.unwrap();
+async fn partial_reports_of_a_halted_agent_count_toward_its_own_share() {
+    let node = start_with_low_disk().await;
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     agent.pre_exec(call(&session, 1)).await.unwrap();
