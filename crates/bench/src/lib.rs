@@ -2,7 +2,7 @@
 //!
 //! This crate generates the calls for each connection and collects the measurements.
 //! [`cluster`] sends the calls to Haltgate. For comparison, this package's `authorize` binary
-//! sends the same calls to Redis or etcd.
+//! sends the same calls to Redis or etcd. Its `fleet` binary simulates thousands of SDK clients.
 //!
 //! The arguments and the output of `haltgate bench` belong in `cli`, and code that starts nodes in
 //! `local-node`. A microbenchmark belongs in the crate that it measures.
@@ -12,6 +12,7 @@
 mod call_generator;
 pub mod cluster;
 mod measurements;
+pub mod sdk_requests;
 
 use std::time::{Duration, Instant};
 

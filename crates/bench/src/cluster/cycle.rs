@@ -1,11 +1,9 @@
 //! The whole cycle of a tool call over the HTTP API: the request for a verdict (PreExec) and, if
 //! the call is allowed, the report of its outcome (PostExec).
 //!
-//! The requests have the same form as those of the Python SDK: HTTP/1.1, an API key, a random
-//! idempotency key and attempt token, and the parameters themselves instead of their digest.
+//! Like the Python SDK, the client uses HTTP/1.1 and an API key.
 
-use haltgate_client::{nonce, request_id};
-use haltgate_decision::Digest;
+use haltgate_client::request_id;
 use haltgate_local_node::process_cluster::{CLUSTER_READY_TIMEOUT, ProcessCluster};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use reqwest::header::CONTENT_TYPE;
@@ -13,8 +11,11 @@ use reqwest::{RequestBuilder, StatusCode, Url};
 use serde::Deserialize;
 
 use super::error::BenchError;
+use crate::sdk_requests::SdkCall;
 use crate::{Call, Pool, Verdict};
 
+/// The estimate and the reported cost of a call, in US dollars.
+const COST: &str = "0.001000000";
 /// The lifetime of the API key, which is one day.
 const API_KEY_TTL_SECONDS: u32 = 86_400;
 
@@ -74,25 +75,16 @@ impl CycleClient {
 
     /// Requests the verdict for a call, and reports a success if the call is allowed.
     pub async fn run(&self, session: &str, call: &Call, params: &str) -> Result<Verdict, CycleError> {
-        let (id, attempt) = (format!("call_{}", random_hex()), random_hex());
-        // The SDK lets the cluster assign the nonce, but the replay pool must reuse its own.
-        let reused_nonce = match call.pool {
-            Pool::Replay => format!(r#""nonce":{},"#, call.nonce),
-            Pool::Healthy | Pool::Exhausted | Pool::Tripped => String::new(),
-        };
-        let (tool, url) = (call.tool, format!("{}/v1/sessions/{session}/calls", self.origin));
-        let body = format!(
-            r#"{{"tool":"{tool}","estimate":"0.001","attempt":"{attempt}",{reused_nonce}"params":{params}}}"#
-        );
-        let request = self.http.post(&url).header("idempotency-key", &id).body(body);
+        let sdk = SdkCall::new(session);
+        let reused_nonce = (call.pool == Pool::Replay).then_some(call.nonce);
+        let post = |path: &str, body: String| self.http.post(format!("{}{path}", self.origin)).body(body);
+        let body = sdk.body(call.tool, params, COST, reused_nonce);
+        let request = post(&sdk.path, body).header("idempotency-key", &sdk.id);
         let response = self.send(request).await?;
         let decision: Decision = serde_json::from_slice(&response)?;
         let allows = decision.verdict == "ALLOW";
         if allows {
-            let result = haltgate_decision::hex(Digest::sha256(id.as_bytes()).as_bytes());
-            let outcome = format!(r#"{{"ok":true,"result_hash":"{result}","attempt":"{attempt}"}}"#);
-            let report = self.http.post(format!("{url}/{id}/outcome")).body(outcome);
-            self.send(report).await?;
+            self.send(post(&sdk.outcome_path(), sdk.success(COST))).await?;
         }
         let reason = decision.reason;
         Ok(Verdict { allows, reason })
@@ -115,9 +107,4 @@ impl CycleClient {
             )),
         }
     }
-}
-
-/// Returns 32 random hexadecimal digits.
-fn random_hex() -> String {
-    format!("{:016x}{:016x}", nonce(), nonce())
 }

@@ -1,0 +1,127 @@
+//! The timeouts, retries and failover of `sdk/python/haltgate/_transport/client_logic.py`.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use haltgate_client::nonce;
+use http_body_util::BodyExt;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep};
+
+use crate::connection::{Cluster, Connection, Failure, Request, wait_for};
+use crate::event::{Kind, Log};
+
+/// The time for all attempts of a request.
+const TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for the first attempt to connect. It doubles after each timeout.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A verdict that takes longer is requested again, because a halt may have overtaken it.
+const MAX_VERDICT_AGE: Duration = Duration::from_millis(500);
+const MIN_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// Sends one agent's requests, one at a time.
+pub struct Client {
+    cluster: Arc<Cluster>,
+    /// The nodes in the order in which to try them, starting with the current one.
+    nodes: Vec<SocketAddr>,
+    idle: HashMap<SocketAddr, Connection>,
+    log: Log,
+    /// The number of failed attempts of the latest request.
+    pub failures: usize,
+}
+
+impl Client {
+    pub fn new(cluster: Arc<Cluster>, log: Log) -> Self {
+        Self {
+            nodes: shuffled(&cluster.nodes),
+            cluster,
+            idle: HashMap::new(),
+            log,
+            failures: 0,
+        }
+    }
+
+    /// Tries the nodes in rotation, and returns the first valid response or the last failure.
+    pub async fn send<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Failure> {
+        let deadline = Instant::now() + TIMEOUT;
+        let (mut connect_timeout, mut backoff) = (CONNECT_TIMEOUT, MIN_BACKOFF);
+        let mut was_stale = false;
+        self.failures = 0;
+        loop {
+            let started = SystemTime::now();
+            let failure = match self.attempt(request, connect_timeout, deadline).await {
+                Ok(response) => return Ok(response),
+                Err(failure) => failure,
+            };
+            self.failures += 1;
+            self.log.record(Kind::AttemptFailed, started, &failure);
+            if matches!(failure, Failure::StaleVerdict) {
+                was_stale = !was_stale;
+                if was_stale && Instant::now() < deadline {
+                    continue;
+                }
+            }
+            let Some(mut retry_after) = failure.retry_after() else {
+                return Err(failure);
+            };
+            self.nodes.rotate_left(1);
+            if self.failures < self.nodes.len() && !matches!(failure, Failure::Rejected { status: 429, .. }) {
+                retry_after = Duration::ZERO;
+            }
+            backoff = backoff.max(retry_after).min(MAX_BACKOFF);
+            let pause = retry_after + backoff / 2 + random_part(backoff / 2);
+            if Instant::now() + pause >= deadline {
+                return Err(failure);
+            }
+            sleep(pause).await;
+            backoff *= 2;
+            if matches!(failure, Failure::Timeout(_)) {
+                connect_timeout *= 2;
+            }
+        }
+    }
+
+    async fn attempt<T: DeserializeOwned>(
+        &mut self,
+        request: &Request,
+        connect_timeout: Duration,
+        deadline: Instant,
+    ) -> Result<T, Failure> {
+        let after = |timeout: Duration| deadline.min(Instant::now() + timeout);
+        let node = self.nodes.first().copied();
+        let node = node.ok_or_else(|| std::io::Error::other("there are no nodes"))?;
+        let mut connection = match self.idle.remove(&node) {
+            Some(connection) => connection,
+            None => self.cluster.connect(node, after(connect_timeout)).await?,
+        };
+        let sent_at = Instant::now();
+        let exchange = async { Ok(connection.send(request).await?.collect().await?.to_bytes()) };
+        let response = wait_for("a response", after(RESPONSE_TIMEOUT), exchange).await;
+        if matches!(response, Ok(_) | Err(Failure::Rejected { .. })) && connection.is_reusable {
+            self.idle.insert(node, connection);
+        }
+        let body = response?;
+        if request.path.ends_with("/calls") && sent_at.elapsed() > MAX_VERDICT_AGE {
+            return Err(Failure::StaleVerdict);
+        }
+        Ok(serde_json::from_slice(&body)?)
+    }
+}
+
+/// Returns the nodes in a random order. For three nodes, that is the SDK's choice of a random first
+/// node and a random direction.
+pub fn shuffled(nodes: &[SocketAddr]) -> Vec<SocketAddr> {
+    let mut nodes = nodes.to_vec();
+    nodes.sort_by_cached_key(|_| nonce());
+    nodes
+}
+
+/// Returns a uniformly distributed duration below `limit`.
+pub fn random_part(limit: Duration) -> Duration {
+    const STEPS: u32 = 1_000_000;
+    limit * u32::try_from(nonce() % u64::from(STEPS)).unwrap_or_default() / STEPS
+}
