@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 from haltgate.testing import Node
 from support.local_cluster import LocalCluster
 from support.paths import BINARY
+from support.polling import until
 
 DEFAULT_HOLD, ZERO = Decimal("0.01"), Decimal()
 """`DEFAULT_HOLD` is the cost that a `DevNode` charges for a call without an estimate."""
@@ -187,8 +188,9 @@ class ThreeNodeCluster(ClusterAdmin):
 
     def kill_leader(self) -> int:
         """Kills the leader and returns its zero-based index."""
-        (leader,) = (
-            member["grpc"] for member in self.cli("cluster", "members") if member["leader"]
+        (leader,) = until(
+            lambda: [each["grpc"] for each in self.cli("cluster", "members") if each["leader"]],
+            description="the cluster has a leader",
         )
         index = self.endpoints.split(",").index(leader)
         self.nodes[index].kill()

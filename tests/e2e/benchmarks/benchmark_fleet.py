@@ -304,7 +304,9 @@ class SdkAgents:
                 self._record(group, "allowed", agent, started)
                 call.done(cost=COST, result=query)
         except Denied as error:
-            kind, detail = ("denied", error.reason) if error.verdict else ("call_failed", error)
+            kind, detail = (
+                ("call_failed", error) if error.verdict is None else ("denied", error.reason)
+            )
             self._record(group, kind, agent, started, str(detail))
 
     def _record(self, group: str, kind: str, agent: int, started: float, detail: str = "") -> None:
