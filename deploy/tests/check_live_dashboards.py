@@ -213,7 +213,7 @@ def check_availability(prometheus: "Prometheus", cluster: "Cluster") -> None:
     """Compares the availability with the clients' own count, after two kinds of outage."""
     urls = [f"https://{cluster.nodes[node]['https']}" for node in (1, 2)]
     clients = [haltgate.Haltgate(urls, api_key=cluster.key, ca=cluster.layout["ca"], timeout=3) for _ in range(5)]
-    sessions = [cleanup.enter_context(client.session()) for client in clients]
+    sessions = [cleanup.enter_context(cleanup.enter_context(client).session()) for client in clients]
     answered: list[bool] = []
 
     def call(session: haltgate.Session, query: str) -> bool:

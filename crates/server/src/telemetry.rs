@@ -1,4 +1,5 @@
 //! Prometheus metrics and OpenTelemetry traces.
 
+pub(crate) mod availability;
 pub(crate) mod metrics;
 pub(crate) mod otlp;

@@ -4,21 +4,21 @@
 //! events. They therefore miss nothing under load or when the node installs a snapshot, and they do
 //! not count the log entries that it replays after a restart. Every node reports the whole cluster.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use haltgate_decision::{AgentId, Attribute, GuardId, NanoUsd, OrganizationId, Period, Timestamp};
-use haltgate_state_machine::ScopeId;
-use haltgate_state_machine::budget::BalanceView;
+use haltgate_decision::{Attribute, NanoUsd, OrganizationId, Timestamp};
 use haltgate_state_machine::command::Principal;
-use haltgate_state_machine::query::{self, BalanceFilter, Page, UsageFilter, UsageGroup};
+use haltgate_state_machine::query::{self, UsageFilter, UsageGroup};
 use haltgate_state_machine::row::usage::{Interval, OTHER};
-use haltgate_state_machine::row::{BalanceId, Fault, Key, Rows, UsageTotals};
+use haltgate_state_machine::row::{Fault, Rows, UsageTotals};
 use haltgate_wire::money::to_dollars;
 
 use crate::state::ServerState;
-use crate::telemetry::metrics::Metrics;
+use crate::tasks::budget_metrics::BudgetCollector;
+use crate::telemetry::metrics::{ALL_NAMES, Metrics};
 
 const COLLECT_INTERVAL: Duration = Duration::from_secs(10);
 const FIRST_READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,18 +26,8 @@ const FIRST_READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const ORGANIZATIONS_MAX: usize = 100;
 /// The maximum number of models of each organization that have their own label value.
 const MODELS_MAX: usize = 20;
-/// The maximum number of budgets of each organization that have their own label value.
-const BUDGETS_MAX: usize = 20;
-/// The number of balances that one collection reads. The budgets with `each` get equal shares.
-const BALANCES_MAX: usize = 10_000;
-/// The number of balances of guards that one collection reads for each kind of scope.
-const SCOPES_MAX: usize = 1_000;
-/// The label value for the balances of a guard's `budget_usd`.
-const GUARD: &str = "(guard)";
 /// The label value for usage without a model.
 const NO_MODEL: &str = "(none)";
-/// The label value for all organizations and models if their names must not be shown.
-const ALL: &str = "(all)";
 
 /// Updates the metrics until the node stops.
 pub async fn run(state: Arc<ServerState>) {
@@ -77,18 +67,7 @@ struct Collector {
     labels: BTreeMap<String, BTreeSet<String>>,
     /// The organization and model of each series of the counters.
     counters: BTreeSet<[String; 2]>,
-    /// The labels of each series of the budget gauge.
-    budgets: Vec<[String; 3]>,
-    /// The budgets of each organization that have their own label values.
-    budget_names: BTreeMap<String, BTreeSet<String>>,
-}
-
-/// The fraction of a balance that is spent, held or reserved.
-struct BudgetUse {
-    organization: String,
-    name: String,
-    period: Period,
-    ratio: f64,
+    budgets: BudgetCollector,
 }
 
 impl Collector {
@@ -101,24 +80,24 @@ impl Collector {
 
     fn collect(&mut self, rows: &impl Rows, now: Timestamp, metrics: &Metrics) -> Result<(), Fault> {
         self.update_counters(recent_usage(rows, now)?, metrics);
-        self.update_budgets(budget_uses(rows, now)?, metrics);
-        Ok(())
+        self.budgets.collect(rows, now, self.shows_names, metrics)
     }
 
     /// Increases the counters by the difference between `usage` and the previous totals.
     fn update_counters(&mut self, mut usage: BTreeMap<UsageGroup, UsageTotals>, metrics: &Metrics) {
         let counted = self.counted.take().unwrap_or_else(|| usage.clone());
+        self.choose_labels(&usage);
+        self.remove_displaced_series(metrics);
         let exported = self.counters.clone();
         for (group, totals) in &mut usage {
             let before = counted.get(group).copied().unwrap_or_default();
-            let is_zero = |totals: &UsageTotals| {
-                (totals.cost, totals.input_tokens, totals.output_tokens) == (NanoUsd::ZERO, 0, 0)
-            };
             // A model that is only named in denied calls must not take up a label value.
             if is_zero(totals) && is_zero(&before) {
                 continue;
             }
-            let series = self.counter_labels(group);
+            let series = self
+                .counter_labels(organization_name(group), model_name(group))
+                .map(str::to_owned);
             // Prometheus cannot see the increase with which a series begins, so a new series is
             // exported as zero until the next collection.
             if !exported.contains(&series) {
@@ -130,64 +109,88 @@ impl Collector {
         self.counted = Some(usage);
     }
 
-    fn counter_labels(&mut self, group: &UsageGroup) -> [String; 2] {
-        let organization = group.organization.as_ref().map_or(OTHER, OrganizationId::as_str);
-        let organization = self.organization_label(organization);
-        let model = match (self.labels.get_mut(organization), group.name.model.as_str()) {
-            _ if !self.shows_names => ALL,
-            (_, "") => NO_MODEL,
-            (Some(models), model) if models.len() < MODELS_MAX || models.contains(model) => {
-                models.insert(model.to_owned());
-                model
-            }
-            _ => OTHER,
-        };
-        [organization, model].map(str::to_owned)
-    }
-
-    fn organization_label<'a>(&mut self, organization: &'a str) -> &'a str {
-        if !self.shows_names {
-            return ALL;
+    /// Gives label values to the organizations and models that have spent the most.
+    fn choose_labels(&mut self, usage: &BTreeMap<UsageGroup, UsageTotals>) {
+        let mut costs = BTreeMap::<&str, BTreeMap<&str, i128>>::new();
+        for (group, totals) in usage.iter().filter(|(_, totals)| !is_zero(totals)) {
+            let models = costs.entry(organization_name(group)).or_default();
+            *models.entry(model_name(group)).or_default() += i128::from(totals.cost.nanos());
         }
-        if self.labels.len() >= ORGANIZATIONS_MAX && !self.labels.contains_key(organization) {
-            return OTHER;
-        }
-        self.labels.entry(organization.to_owned()).or_default();
-        organization
-    }
-
-    /// Sets the budget gauge to the highest ratio of each organization, budget and period.
-    fn update_budgets(&mut self, uses: Vec<BudgetUse>, metrics: &Metrics) {
-        let mut highest = BTreeMap::<[String; 3], f64>::new();
-        for used in uses {
-            let organization = self.organization_label(&used.organization);
-            let names = self.budget_names.entry(organization.to_owned()).or_default();
-            if names.len() < BUDGETS_MAX {
-                names.insert(used.name.clone());
-            }
-            let name = match names.contains(&used.name) {
-                _ if !self.shows_names => ALL,
-                true => &used.name,
-                false => OTHER,
-            };
-            let entry = highest
-                .entry([organization, name, used.period.as_str()].map(str::to_owned))
-                .or_default();
-            *entry = entry.max(used.ratio);
-        }
-        let gauge = &metrics.budget_used_ratio;
-        for labels in self
-            .budgets
+        let previous = std::mem::take(&mut self.labels);
+        let totals = costs
             .iter()
-            .filter(|labels| !highest.contains_key(*labels))
-        {
-            let _removed = gauge.remove_label_values(labels);
+            .map(|(name, models)| (*name, models.values().sum::<i128>()));
+        for organization in top_names(totals.collect(), previous.keys(), ORGANIZATIONS_MAX) {
+            let models = costs.remove(organization.as_str()).unwrap_or_default();
+            let models = top_names(
+                models,
+                previous.get(&organization).into_iter().flatten(),
+                MODELS_MAX,
+            );
+            self.labels.insert(organization, models);
         }
-        for (labels, ratio) in &highest {
-            gauge.with_label_values(labels).set(*ratio);
-        }
-        self.budgets = highest.into_keys().collect();
     }
+
+    fn remove_displaced_series(&mut self, metrics: &Metrics) {
+        for series in std::mem::take(&mut self.counters) {
+            let [organization, model] = series.each_ref().map(String::as_str);
+            if self.counter_labels(organization, model) == [organization, model] {
+                self.counters.insert(series);
+                continue;
+            }
+            let _spend = metrics.spend_usd_total.remove_label_values(&series);
+            let _refunds = metrics.refunds_usd_total.remove_label_values(&series);
+            for kind in ["input", "output"] {
+                let _tokens = metrics
+                    .tokens_total
+                    .remove_label_values(&[organization, model, kind]);
+            }
+        }
+    }
+
+    fn counter_labels<'a>(&self, organization: &'a str, model: &'a str) -> [&'a str; 2] {
+        match self.labels.get(organization) {
+            _ if !self.shows_names => [ALL_NAMES, ALL_NAMES],
+            Some(models) if models.contains(model) => [organization, model],
+            Some(_) => [organization, OTHER],
+            None => [OTHER, OTHER],
+        }
+    }
+}
+
+/// Returns the `count` names with the highest costs. A name displaces a `current` one only if its
+/// cost is more than twice as high, because each change creates new series in Prometheus.
+fn top_names<'a>(
+    mut costs: BTreeMap<&'a str, i128>,
+    current: impl Iterator<Item = &'a String>,
+    count: usize,
+) -> BTreeSet<String> {
+    for name in current {
+        let cost = costs.entry(name.as_str()).or_default();
+        *cost = *cost * 2 + 1;
+    }
+    let mut ranked = Vec::from_iter(costs);
+    ranked.sort_by_key(|(_, cost)| Reverse(*cost));
+    ranked
+        .into_iter()
+        .take(count)
+        .map(|(name, _)| name.to_owned())
+        .collect()
+}
+
+fn organization_name(group: &UsageGroup) -> &str {
+    group.organization.as_ref().map_or(OTHER, OrganizationId::as_str)
+}
+
+fn model_name(group: &UsageGroup) -> &str {
+    match group.name.model.as_str() {
+        "" => NO_MODEL,
+        model => model,
+    }
+}
+
+fn is_zero(totals: &UsageTotals) -> bool {
+    (totals.cost, totals.input_tokens, totals.output_tokens) == (NanoUsd::ZERO, 0, 0)
 }
 
 /// Returns the usage of yesterday and today by day, organization and model.
@@ -235,83 +238,16 @@ fn add_difference(metrics: &Metrics, series: &[String; 2], before: &UsageTotals,
     }
 }
 
-/// Reads a bounded number of balances, including an exhausted one for each budget that has any.
-/// Rate limits are left out, because reaching them is normal.
-fn budget_uses(rows: &impl Rows, now: Timestamp) -> Result<Vec<BudgetUse>, Fault> {
-    let by = Principal::cluster_wide("metrics");
-    let mut budgets = query::budgets(
-        rows,
-        &by,
-        None,
-        Page {
-            limit: usize::MAX,
-            after: None,
-        },
-    )?
-    .items;
-    budgets.retain(|budget| !budget.is_rate_limit());
-    let limit = BALANCES_MAX.div_ceil(
-        budgets
-            .iter()
-            .filter(|budget| budget.each.is_some())
-            .count()
-            .max(1),
-    );
-    let filter = BalanceFilter {
-        organization: None,
-        search: String::new(),
-        page: Page { limit, after: None },
-    };
-    let mut views = query::exhausted_balances(rows, &by, None, 1, now)?;
-    for budget in &budgets {
-        views.extend(query::balances(rows, &by, budget, &filter, now)?.items);
-    }
-    let ends = || [OrganizationId::below_all(), OrganizationId::above_all()];
-    for bounds in [
-        ends().map(ScopeId::Organization),
-        ends().map(|id| ScopeId::Agent(id, AgentId::below_all())),
-        ends().map(|id| ScopeId::Guard(id, GuardId::below_all())),
-    ] {
-        let [from, until] = bounds.map(|scope| Key::Balance(BalanceId::Scope(scope)));
-        for (key, _) in rows.scan(&from, &until, SCOPES_MAX)? {
-            if let Key::Balance(BalanceId::Scope(scope)) = key {
-                views.extend(query::scope_balance(rows, &by, &scope)?);
-            }
-        }
-    }
-    Ok(views
-        .iter()
-        .filter(|view| view.is_enforced() && view.row.amount > 0)
-        .map(BudgetUse::of)
-        .collect())
-}
-
-impl BudgetUse {
-    #[expect(clippy::as_conversions, reason = "a metric does not need every digit")]
-    fn of(view: &BalanceView) -> Self {
-        let (budget, amount) = (view.budget(), view.row.amount);
-        Self {
-            organization: Some(view.organization())
-                .filter(|name| !name.is_empty())
-                .unwrap_or(ALL)
-                .to_owned(),
-            name: budget.map_or(GUARD, |budget| budget.id.name.as_str()).to_owned(),
-            period: budget.map_or(Period::Total, |budget| budget.period),
-            ratio: amount.saturating_sub(view.available()) as f64 / amount as f64,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use haltgate_decision::{NanoUsd, OrganizationId, Period};
+    use haltgate_decision::{NanoUsd, OrganizationId};
     use haltgate_state_machine::query::UsageGroup;
     use haltgate_state_machine::row::UsageTotals;
     use haltgate_state_machine::row::usage::Label;
 
-    use super::{BUDGETS_MAX, BudgetUse, Collector, MODELS_MAX, ORGANIZATIONS_MAX};
+    use super::{Collector, MODELS_MAX, ORGANIZATIONS_MAX};
     use crate::telemetry::metrics::Metrics;
 
     fn usage(organization: &str, model: &str, dollars: i64) -> (UsageGroup, UsageTotals) {
@@ -376,27 +312,28 @@ mod tests {
     }
 
     #[test]
-    fn budget_gauge_has_the_fullest_balance_and_bounded_labels() {
-        let used = |name: &str, ratio| BudgetUse {
-            organization: "acme".to_owned(),
-            name: name.to_owned(),
-            period: Period::Day,
-            ratio,
-        };
-        let mut uses = vec![used("a", 0.9), used("a", 0.1)];
-        uses.extend((0..BUDGETS_MAX * 2).map(|number| used(&format!("b{number}"), 1.5)));
+    fn big_spenders_displace_names_that_were_seen_earlier() {
         let (metrics, mut collector) = (Metrics::new().unwrap(), Collector::new(true));
-        collector.update_budgets(uses, &metrics);
-        let series = lines(&metrics, "haltgate_budget_used_ratio");
-        assert_eq!(series.len(), BUDGETS_MAX + 1);
-        assert_eq!(
-            series[..2],
-            [
-                r#"{budget="(other)",organization="acme",period="day"} 1.5"#,
-                r#"{budget="a",organization="acme",period="day"} 0.9"#
-            ]
-        );
-        collector.update_budgets(Vec::new(), &metrics);
-        assert_eq!(lines(&metrics, "haltgate_budget_used_ratio"), [""; 0]);
+        let models = (0..MODELS_MAX).map(|number| usage("acme", &format!("model-{number}"), 2));
+        let others = (1..ORGANIZATIONS_MAX).map(|number| usage(&format!("org-{number}"), "", 2));
+        let mut all = BTreeMap::from_iter(models.chain(others));
+        collector.update_counters(all.clone(), &metrics);
+        all.extend([
+            usage("zeta", "gpt-5", 50),
+            usage("acme", "opus", 60),
+            usage("slightly-more", "", 3),
+        ]);
+        for _ in 0..2 {
+            collector.update_counters(all.clone(), &metrics);
+        }
+        let mut series = lines(&metrics, "haltgate_spend_usd_total");
+        assert_eq!(series.len(), MODELS_MAX + 1 + ORGANIZATIONS_MAX);
+        series.retain(|line| !line.ends_with(" 0"));
+        let expected = [
+            r#"{model="(other)",organization="(other)"} 3"#,
+            r#"{model="gpt-5",organization="zeta"} 50"#,
+            r#"{model="opus",organization="acme"} 60"#,
+        ];
+        assert_eq!(series, expected);
     }
 }
