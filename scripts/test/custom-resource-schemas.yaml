@@ -80,6 +80,7 @@ monitoring.coreos.com/v1/PrometheusRule:
         required: [name, rules]
         properties:
           name: *text
+          interval: *text
           rules:
             type: array
             items:
