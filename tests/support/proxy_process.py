@@ -33,7 +33,14 @@ class ProxyProcess:
     """
 
     def __init__(
-        self, urls: str, ca: str | Path, upstream: str, settings: str = "", **variables: str
+        self,
+        urls: str,
+        ca: str | Path,
+        upstream: str,
+        settings: str = "",
+        open_files: int = 0,
+        /,
+        **variables: str,
     ) -> None:
         self._directory = tempfile.TemporaryDirectory(prefix="haltgate-proxy-")
         config, self.log = (Path(self._directory.name, name) for name in ("proxy.toml", "log"))
@@ -43,9 +50,10 @@ class ProxyProcess:
                 settings += upstream_settings(api, api=api, url=url, api_key_env="PROVIDER_KEY")
         config.write_text(f'listen = "127.0.0.1:0"\n{settings}')
         variables |= {"HALTGATE_URL": urls, "HALTGATE_CA": str(ca), "PROVIDER_KEY": PROVIDER_KEY}
+        limit = ["prlimit", f"--nofile={open_files}"] if open_files else []
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
-                ["setpriv", "--pdeathsig", "KILL", BINARY, "proxy", "--config", config],
+                [*limit, "setpriv", "--pdeathsig", "KILL", BINARY, "proxy", "--config", config],
                 env={"PATH": os.environ["PATH"], **variables},
                 stdout=subprocess.PIPE,
                 stderr=log,
@@ -164,7 +172,7 @@ def issue_key(admin: ClusterAdmin, agent: str, budget: str = "unlimited") -> str
     return str(admin.cli("access", "api-key", "issue", f"org/acme/agent/{agent}")["key"])
 
 
-def issue_certificate(node: DevNode, identity: str) -> dict[str, str]:
+def issue_certificate(node: DevNode, identity: str, *options: str) -> dict[str, str]:
     """Returns the variables with which a proxy uses a new certificate."""
     name = uuid.uuid4().hex
     command = [
@@ -177,6 +185,7 @@ def issue_certificate(node: DevNode, identity: str) -> dict[str, str]:
         str(node.directory),
         "--name",
         name,
+        *options,
     ]
     subprocess.run(command, check=True, capture_output=True)
     path = node.directory / name

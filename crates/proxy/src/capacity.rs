@@ -1,8 +1,8 @@
-//! Divides the proxy's capacity, so that no API key and no organization can take all of it.
+//! Divides the proxy's capacity, so that the heaviest users are refused first as a pool fills.
 //!
-//! A key may use as much as remains free, and an organization three times as much. A single key can
-//! therefore have half of a pool and a single organization three quarters. As a pool fills, the
-//! heaviest users are refused first.
+//! Open requests cannot be taken back, so a small part must stay free for newcomers. A key may use
+//! eight times as much as remains free, and an organization sixteen times as much. Alone, they can
+//! therefore have 8/9 and 16/17 of a pool.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,10 +11,12 @@ use bytes::Bytes;
 use haltgate_decision::Digest;
 use haltgate_model_api::EndedBy;
 use parking_lot::Mutex;
+use prometheus::IntGauge;
 
 use crate::failure::Failure;
 
-const ORGANIZATION_FACTOR: usize = 3;
+const KEY_FACTOR: usize = 8;
+const ORGANIZATION_FACTOR: usize = 16;
 /// The part of a response buffer that needs no reservation, so that a full pool does not cut
 /// ordinary responses. The limit on open requests bounds the total.
 const UNCOUNTED_RESPONSE_BYTES: usize = 64 << 10;
@@ -24,6 +26,9 @@ const UNCOUNTED_RESPONSE_BYTES: usize = 64 << 10;
 pub struct Pool(Arc<Mutex<PoolState>>);
 
 struct PoolState {
+    /// The name in errors and metrics.
+    limit: &'static str,
+    gauge: IntGauge,
     free: usize,
     /// The amount that each key and each organization uses, if it is not zero.
     used: HashMap<Digest, usize>,
@@ -44,9 +49,14 @@ pub struct Reservation {
 }
 
 impl Pool {
-    pub fn new(size: usize) -> Self {
+    pub fn new(limit: &'static str, size: usize, gauge: IntGauge) -> Self {
         let used = HashMap::new();
-        Self(Arc::new(Mutex::new(PoolState { free: size, used })))
+        Self(Arc::new(Mutex::new(PoolState {
+            limit,
+            gauge,
+            free: size,
+            used,
+        })))
     }
 
     /// Reserves `amount` units, or fails if that would exceed the consumer's share.
@@ -66,13 +76,19 @@ impl Reservation {
     pub fn grow(&mut self, amount: usize) -> Result<(), Failure> {
         let Consumer { key, organization } = self.consumer;
         let mut state = self.pool.0.lock();
-        let free = state.free.checked_sub(amount).ok_or_else(Failure::overloaded)?;
+        let free = state
+            .free
+            .checked_sub(amount)
+            .ok_or_else(|| Failure::overloaded(state.limit))?;
         let [by_key, by_organization] =
             [key, organization].map(|id| state.used.get(&id).unwrap_or(&0) + amount);
-        if by_key > free || by_organization > free * ORGANIZATION_FACTOR {
-            return Err(Failure::overloaded());
+        if by_key > free.saturating_mul(KEY_FACTOR)
+            || by_organization > free.saturating_mul(ORGANIZATION_FACTOR)
+        {
+            return Err(Failure::overloaded(state.limit));
         }
         state.free = free;
+        state.gauge.add(i64::try_from(amount).unwrap_or(0));
         state
             .used
             .extend([(key, by_key), (organization, by_organization)]);
@@ -135,6 +151,7 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         let mut state = self.pool.0.lock();
         state.free += self.amount;
+        state.gauge.sub(i64::try_from(self.amount).unwrap_or(0));
         for id in [self.consumer.key, self.consumer.organization] {
             if let Some(used) = state.used.remove(&id).filter(|used| *used > self.amount) {
                 state.used.insert(id, used - self.amount);
@@ -145,12 +162,16 @@ impl Drop for Reservation {
 
 #[cfg(test)]
 mod tests {
-    use super::{Consumer, Digest, Pool, ResponseMemory};
+    use super::{Consumer, Digest, IntGauge, Pool, ResponseMemory};
+
+    fn pool(size: usize) -> Pool {
+        Pool::new("test", size, IntGauge::new("used", "Used.").unwrap())
+    }
 
     #[test]
     fn response_counts_until_the_client_has_read_it() {
         let (key, organization) = (Digest::sha256(b"key"), Digest::sha256(b"acme"));
-        let mut memory = ResponseMemory::new(&Pool::new(2 << 20), Consumer { key, organization });
+        let mut memory = ResponseMemory::new(&pool(2 << 20), Consumer { key, organization });
         let unread = memory.reserve_chunk(vec![0_u8; 1 << 20].into()).unwrap();
         assert!(memory.grow_to(1000).is_ok());
         assert!(memory.grow_to(1 << 20).is_err());
@@ -160,7 +181,7 @@ mod tests {
 
     #[test]
     fn organization_with_many_keys_leaves_room_for_others() {
-        let pool = Pool::new(400);
+        let pool = pool(153);
         let take_all = |organization: &[u8], key: u8| {
             let (key, organization) = (Digest::sha256(&[key]), Digest::sha256(organization));
             Vec::from_iter(std::iter::from_fn(|| {
@@ -168,10 +189,10 @@ mod tests {
             }))
         };
         let taken = [1, 2, 3].map(|key| take_all(b"acme", key));
-        assert_eq!(taken.each_ref().map(Vec::len), [200, 100, 0]);
-        assert_eq!(take_all(b"globex", 4).len(), 50);
+        assert_eq!(taken.each_ref().map(Vec::len), [136, 8, 0]);
+        assert_eq!(take_all(b"globex", 4).len(), 8);
         drop(taken);
         assert!(pool.0.lock().used.is_empty());
-        assert_eq!(take_all(b"acme", 1).len(), 200);
+        assert_eq!(take_all(b"acme", 1).len(), 136);
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use haltgate_decision::{NanoUsd, OrganizationId};
 use haltgate_model_api::{Cloud, Family, Provider, matches_request};
+use haltgate_wire::agent::proxy::OUTAGE_TIMEOUT_MAX;
 use serde::Deserialize;
 
 /// The names that an upstream cannot have, because they are the first segment of other paths.
@@ -17,6 +18,12 @@ const RESERVED_NAMES: [&str; 6] = ["v1", "v1alpha", "v1beta", "livez", "readyz",
 const DEFAULT_FAMILIES: [Family; 3] = [Family::OpenAi, Family::Anthropic, Family::Gemini];
 /// The highest value of `max_request_bytes`. Several such requests must fit in memory.
 const REQUEST_BYTES_MAX: usize = 128 << 20;
+/// The open files that are left for connections to the cluster, and for refusing connections.
+const RESERVED_FILES: usize = 256;
+/// The lowest limit on open requests. The tool results of one request must fit.
+const REQUESTS_MIN: usize = 320;
+/// The highest limit on open requests, which bounds the memory for their buffers.
+const REQUESTS_MAX: usize = 16_384;
 
 /// The settings of a proxy.
 #[derive(Debug, Clone)]
@@ -37,6 +44,13 @@ pub struct Config {
     pub max_request_bytes: usize,
     /// How long open requests may continue after a shutdown has begun.
     pub shutdown_timeout: Duration,
+    /// How long requests that have a hold continue without contact to the cluster.
+    pub stream_outage_timeout: Duration,
+    /// How long requests in the cluster's shadow mode are forwarded while the cluster is
+    /// unreachable. Zero turns this off.
+    pub shadow_outage_timeout: Duration,
+    /// The process's limit on open files, from which the limits on connections and requests follow.
+    pub open_files: Option<u64>,
     /// The settings for exporting OpenTelemetry spans. If it is `None`, no spans are exported.
     pub traces: Option<Traces>,
 }
@@ -139,7 +153,10 @@ impl Default for Config {
             check_tool_calls: true,
             default_max_output_tokens: 16_384,
             max_request_bytes: 64 << 20,
-            shutdown_timeout: Duration::from_secs(25),
+            shutdown_timeout: Duration::from_secs(600),
+            stream_outage_timeout: Duration::from_secs(10),
+            shadow_outage_timeout: Duration::ZERO,
+            open_files: None,
             traces: None,
         }
     }
@@ -177,16 +194,38 @@ impl Config {
     /// # Errors
     /// Fails if the file is invalid, or if a key that it names is missing.
     pub fn load(path: Option<&Path>) -> Result<Self, StartError> {
-        let read_env = |name: &str| std::env::var(name).ok();
-        let Some(path) = path else {
-            return Self::parse("", Path::new(""), &read_env);
+        let keys = KeyReader {
+            variable: |name| std::env::var(name).ok(),
+            file: Secret::read,
         };
-        let text =
-            std::fs::read_to_string(path).map_err(|error| StartError::invalid(path.display(), error))?;
-        Self::parse(&text, path, &read_env)
+        match path {
+            Some(path) => Self::read(path, keys),
+            None => Self::parse("", Path::new(""), keys),
+        }
     }
 
-    fn parse(text: &str, path: &Path, read_env: &dyn Fn(&str) -> Option<String>) -> Result<Self, StartError> {
+    /// Validates a configuration file without reading the keys and certificates that it names,
+    /// which may not exist before the proxy is deployed.
+    ///
+    /// # Errors
+    /// Fails if the file is invalid.
+    pub fn check(path: &Path) -> Result<(), StartError> {
+        let keys = KeyReader {
+            variable: |_| Some("placeholder".to_owned()),
+            file: |_| Ok(Secret::new("placeholder")),
+        };
+        let mut config = Self::read(path, keys)?;
+        config.has_certificate = true;
+        config.validate()
+    }
+
+    fn read(path: &Path, keys: KeyReader) -> Result<Self, StartError> {
+        let text =
+            std::fs::read_to_string(path).map_err(|error| StartError::invalid(path.display(), error))?;
+        Self::parse(&text, path, keys)
+    }
+
+    fn parse(text: &str, path: &Path, keys: KeyReader) -> Result<Self, StartError> {
         let file: ConfigFile = toml::from_str(text).map_err(|error| {
             // The full error quotes the line, which may contain a key that was pasted by mistake.
             let before = error.span().and_then(|span| text.get(..span.start));
@@ -197,7 +236,7 @@ impl Config {
         let defaults = Self::default();
         let mut upstreams = defaults.upstreams;
         if let Some(sections) = file.upstreams {
-            let resolve = |section: UpstreamSection| section.resolve(directory, read_env);
+            let resolve = |section: UpstreamSection| section.resolve(directory, keys);
             upstreams = sections.into_iter().map(resolve).collect::<Result<_, _>>()?;
         } else {
             for upstream in &mut upstreams {
@@ -205,7 +244,7 @@ impl Config {
                     .provider
                     .key_variables
                     .iter()
-                    .find_map(|name| Secret::from_trimmed(&read_env(name)?));
+                    .find_map(|name| Secret::from_trimmed(&(keys.variable)(name)?));
             }
         }
         let organizations = file
@@ -219,10 +258,9 @@ impl Config {
         {
             upstream.organizations.clone_from(&organizations);
         }
-        let shutdown_timeout = match file.shutdown_timeout {
-            Some(text) => humantime::parse_duration(&text)
-                .map_err(|_| StartError::invalid("shutdown_timeout", "must be a duration such as \"25s\""))?,
-            None => defaults.shutdown_timeout,
+        let duration = |setting: &str, text: Option<String>, default| {
+            text.map_or(Ok(default), |text| humantime::parse_duration(&text))
+                .map_err(|_| StartError::invalid(setting, "must be a duration such as \"90s\" or \"5m\""))
         };
         Ok(Self {
             listen: file.listen.unwrap_or(defaults.listen),
@@ -237,7 +275,22 @@ impl Config {
                 .default_max_output_tokens
                 .unwrap_or(defaults.default_max_output_tokens),
             max_request_bytes: file.max_request_bytes.unwrap_or(defaults.max_request_bytes),
-            shutdown_timeout,
+            shutdown_timeout: duration(
+                "shutdown_timeout",
+                file.shutdown_timeout,
+                defaults.shutdown_timeout,
+            )?,
+            stream_outage_timeout: duration(
+                "stream_outage_timeout",
+                file.stream_outage_timeout,
+                defaults.stream_outage_timeout,
+            )?,
+            shadow_outage_timeout: duration(
+                "shadow_outage_timeout",
+                file.shadow_outage_timeout,
+                defaults.shadow_outage_timeout,
+            )?,
+            open_files: None,
             traces: file.traces,
         })
     }
@@ -252,6 +305,13 @@ impl Config {
         let has_one_user = upstream.organizations.as_ref().is_some_and(|ids| ids.len() == 1)
             && same.all(|other| other.organizations == upstream.organizations);
         upstream.is_managed() && !has_one_user && !upstream.allow_stored_objects
+    }
+
+    /// Returns the limit on open requests. Each has a connection to its upstream, and there can be
+    /// twice as many client connections.
+    pub(crate) fn requests_max(&self) -> usize {
+        let files = self.open_files.and_then(|files| usize::try_from(files).ok());
+        (files.unwrap_or(usize::MAX).saturating_sub(RESERVED_FILES) / 3).clamp(REQUESTS_MIN, REQUESTS_MAX)
     }
 
     /// Checks the limits and the names. URLs and certificates are checked when they are loaded.
@@ -270,6 +330,17 @@ impl Config {
             (1..=REQUEST_BYTES_MAX).contains(&self.max_request_bytes),
             "max_request_bytes",
             &format!("must be between 1 and {REQUEST_BYTES_MAX}"),
+        )?;
+        for (setting, timeout) in [
+            ("stream_outage_timeout", self.stream_outage_timeout),
+            ("shadow_outage_timeout", self.shadow_outage_timeout),
+        ] {
+            require(timeout <= OUTAGE_TIMEOUT_MAX, setting, "must be at most one hour")?;
+        }
+        require(
+            self.shadow_outage_timeout.is_zero() || self.has_certificate,
+            "shadow_outage_timeout",
+            "the proxy needs its own certificate for this setting; pass it with `--cert` and `--key`",
         )?;
         let ratio = self.traces.as_ref().and_then(|traces| traces.ratio);
         require(
@@ -425,6 +496,13 @@ impl fmt::Debug for Secret {
     }
 }
 
+/// The functions that read a provider key from a variable and from a file.
+#[derive(Clone, Copy)]
+struct KeyReader {
+    variable: fn(&str) -> Option<String>,
+    file: fn(&Path) -> Result<Secret, String>,
+}
+
 /// The contents of the configuration file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -435,6 +513,8 @@ struct ConfigFile {
     default_max_output_tokens: Option<u64>,
     max_request_bytes: Option<usize>,
     shutdown_timeout: Option<String>,
+    stream_outage_timeout: Option<String>,
+    shadow_outage_timeout: Option<String>,
     traces: Option<Traces>,
     organizations: Option<Vec<String>>,
     upstreams: Option<Vec<UpstreamSection>>,
@@ -464,11 +544,7 @@ struct UpstreamSection {
 
 impl UpstreamSection {
     /// Reads the key, and resolves the paths relative to `directory`.
-    fn resolve(
-        self,
-        directory: &Path,
-        read_env: &dyn Fn(&str) -> Option<String>,
-    ) -> Result<Upstream, StartError> {
+    fn resolve(self, directory: &Path, keys: KeyReader) -> Result<Upstream, StartError> {
         let invalid = |reason: &str| StartError::invalid(format!("upstream `{}`", self.name), reason);
         let provider = self.provider().map_err(|reason| invalid(&reason))?;
         // Several providers serve Anthropic's API under this path.
@@ -496,10 +572,10 @@ impl UpstreamSection {
             (Some(name), None, false) => {
                 // The message omits the name, because it may be a key that was pasted by mistake.
                 let missing = "the environment variable that `api_key_env` names is not set, or is empty";
-                let key = read_env(name).and_then(|key| Secret::from_trimmed(&key));
+                let key = (keys.variable)(name).and_then(|key| Secret::from_trimmed(&key));
                 Some(key.ok_or_else(|| invalid(missing))?)
             }
-            (None, Some(file), false) => Some(Secret::read(file).map_err(|reason| invalid(&reason))?),
+            (None, Some(file), false) => Some((keys.file)(file).map_err(|reason| invalid(&reason))?),
             _ => {
                 return Err(invalid(
                     "set only one of `api_key_env`, `api_key_file` and `cloud_credentials`",
@@ -573,11 +649,14 @@ fn parse_organizations(names: &[String]) -> Result<Vec<OrganizationId>, StartErr
 mod tests {
     use std::path::Path;
 
-    use super::{Config, StartError};
+    use super::{Config, KeyReader, Secret, StartError};
 
     fn parse(text: &str) -> Result<Config, StartError> {
-        let read_env = |name: &str| (name == "ANTHROPIC_API_KEY").then(|| "sk-secret\n".to_owned());
-        let config = Config::parse(text, Path::new("/etc/proxy.toml"), &read_env)?;
+        let keys = KeyReader {
+            variable: |name| (name == "ANTHROPIC_API_KEY").then(|| "sk-secret\n".to_owned()),
+            file: Secret::read,
+        };
+        let config = Config::parse(text, Path::new("/etc/proxy.toml"), keys)?;
         config.validate().map(|()| config)
     }
 
@@ -634,6 +713,11 @@ mod tests {
                 "must be a path",
             ),
             ("shutdown_timeout = 'soon'".to_owned(), "shutdown_timeout"),
+            ("stream_outage_timeout = '2h'".to_owned(), "at most one hour"),
+            (
+                "shadow_outage_timeout = '5m'".to_owned(),
+                "needs its own certificate",
+            ),
             ("max_request_bytes = 0".to_owned(), "max_request_bytes"),
         ] {
             let error = parse(&text).unwrap_err().to_string();

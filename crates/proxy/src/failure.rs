@@ -11,6 +11,10 @@ use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use tonic::{Code, Status};
 
+/// The code of the failure of a request whose client has disconnected.
+pub const DISCONNECTED: &str = "client_disconnected";
+/// The code of a refusal by one of the proxy's own limits.
+pub const OVERLOADED: &str = "proxy_overloaded";
 /// The suggested delay before a retry if the cluster does not suggest one.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -26,6 +30,8 @@ pub struct Failure {
     pub retry_after: Option<Duration>,
     /// Who is responsible if this failure cuts a response. It is the caller unless that is ruled out.
     pub ended_by: EndedBy,
+    /// Whether a node has refused the request because of one of its limits.
+    pub is_overload: bool,
     /// The balance that the cluster named in its denial.
     pub balance: Option<Box<sp::BalanceStatus>>,
 }
@@ -40,6 +46,7 @@ impl Failure {
             message: message.into(),
             retry_after: is_temporary.then_some(RETRY_AFTER),
             ended_by: EndedBy::Caller,
+            is_overload: false,
             balance: None,
         }
     }
@@ -64,10 +71,19 @@ impl Failure {
         Self::new(StatusCode::BAD_GATEWAY, code, message).ended_by(EndedBy::Provider)
     }
 
-    pub fn overloaded() -> Self {
-        let message = "This API key or its organization has used up its share of the Haltgate proxy's capacity. \
-                       Try again when its other requests have finished.";
-        Self::unavailable("proxy_unavailable", message)
+    /// Describes a refusal by one of the proxy's own limits.
+    pub fn overloaded(limit: &str) -> Self {
+        let message = format!(
+            "The Haltgate proxy has reached the limit `{limit}`. Try again shortly, or ask its operator to add proxies."
+        );
+        Self::unavailable(OVERLOADED, &message)
+    }
+
+    /// Describes the end of the time for which a request may continue without the cluster.
+    pub fn lost_contact() -> Self {
+        let message =
+            "The Haltgate proxy stopped this request because it lost the connection to its cluster.";
+        Self::unavailable(haltgate_client::UNAVAILABLE, message)
     }
 
     /// Describes a bug in the proxy, which a retry would only trigger again.
@@ -127,6 +143,11 @@ impl Failure {
     }
 }
 
+/// Returns whether a node has refused a request because of one of its limits.
+fn is_overload(error: &Status) -> bool {
+    error.code() == Code::ResourceExhausted || haltgate_wire::RpcError::from_status(error).is_limit_reached()
+}
+
 /// Returns the reason under which a denial is counted. A budget per minute counts as a rate
 /// limit, so that the run is not taken to be out of budget.
 pub fn counted_reason(reason: &str, is_temporary: bool) -> &str {
@@ -153,13 +174,20 @@ impl From<Status> for Failure {
             Code::FailedPrecondition => StatusCode::PAYMENT_REQUIRED,
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
-        if status == StatusCode::SERVICE_UNAVAILABLE || detail.code.is_empty() {
+        if (status == StatusCode::SERVICE_UNAVAILABLE && !is_overload(&error)) || detail.code.is_empty() {
             tracing::warn!(error = error.message(), "the cluster is unavailable");
             let message = "The Haltgate proxy cannot reach its cluster. Try again later.";
             return Self::unavailable(haltgate_client::UNAVAILABLE, message);
         }
         let message = format!("Haltgate refused this request: {}.", error.message());
-        Self::new(status, &detail.code.to_lowercase(), message)
+        let mut failure = match status {
+            StatusCode::SERVICE_UNAVAILABLE => Self::unavailable(haltgate_client::UNAVAILABLE, &message),
+            _ => Self::new(status, &detail.code.to_lowercase(), message),
+        };
+        failure.is_overload = is_overload(&error);
+        let suggested = Duration::from_secs(detail.retry_after_ms.div_ceil(1000));
+        failure.retry_after = failure.retry_after.map(|wait| wait.max(suggested));
+        failure
     }
 }
 

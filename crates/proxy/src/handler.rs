@@ -14,8 +14,9 @@ use tokio::time::Instant;
 use crate::capacity::ResponseMemory;
 use crate::cluster::conversation::Conversation;
 use crate::cluster::interrupts::Interrupts;
+use crate::cluster::outage::Fallback;
 use crate::cluster::sessions::Session;
-use crate::failure::Failure;
+use crate::failure::{Failure, OVERLOADED};
 use crate::http::compression::Compression;
 use crate::http::forwarder::{Forwarder, PendingBody};
 use crate::http::inbound::{self, Caller, RequestBody};
@@ -25,8 +26,8 @@ use crate::model_call::ModelCall;
 use crate::state::State;
 use crate::telemetry::metrics::Labels;
 
-/// How long `/readyz` waits for a node. Kubernetes gives a probe one second by default.
-const READY_TIMEOUT: Duration = Duration::from_millis(800);
+/// How long `/readyz` waits for a node. It covers a new connection to another region.
+const READY_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// Responds to a request. `intercepted` is the host that it was sent to, unless that is the proxy.
 pub async fn handle(
@@ -51,6 +52,9 @@ pub async fn handle(
             code,
             "the request was refused or cut"
         );
+        if code == OVERLOADED {
+            state.client.record_unanswered_call();
+        }
         reply.fail(failure);
     }
     let outcome = result.as_ref().map(|()| reply.status);
@@ -61,12 +65,14 @@ pub async fn handle(
 }
 
 /// Serves the health checks and the metrics. Returns false if the request is for something else.
-async fn serve_probe(state: &State, head: &Parts, reply: &mut Reply) -> bool {
+pub async fn serve_probe(state: &State, head: &Parts, reply: &mut Reply) -> bool {
     if ![Method::GET, Method::HEAD].contains(&head.method) {
         return false;
     }
     let text = match head.uri.path() {
         "/livez" => "ok\n".to_owned(),
+        // A load balancer must keep sending the requests that the proxy can serve during an outage.
+        "/readyz" if state.outage.as_ref().is_some_and(|outage| outage.has_lease()) => "ok\n".to_owned(),
         "/readyz" if Box::pin(state.client.clone().timeout(READY_TIMEOUT).is_reachable()).await => {
             "ok\n".to_owned()
         }
@@ -123,17 +129,20 @@ async fn forward<'a>(
         .endpoint
         .as_ref()
         .map_or("free", |endpoint| endpoint.api.name());
+    let fallback = Fallback::new(state.outage.as_ref(), &caller);
     let mut interrupts = Interrupts {
         disconnected: reply.disconnected.clone(),
         shutdown_deadline: state.shutdown_deadline.child_token(),
         stop: None,
+        fallback: fallback.clone(),
+        is_unfunded: false,
     };
     let pending = state
         .pending_work
         .reserve(state.sessions.key(&caller)?.consumer(), 1)?;
     // The session comes first, so that a caller without a valid key cannot use up the memory.
     let session = interrupts
-        .guard(Box::pin(state.sessions.get(&caller, None)))
+        .guard(fallback.session(&state.sessions, &caller, None))
         .await?;
     // The key's organization may not have been known before.
     drop(pending);
@@ -154,8 +163,19 @@ async fn forward<'a>(
     // A small metered request is cheap to parse, so the halt check can wait for its verdict.
     if target.endpoint.is_none() || compression.is_some() || !inbound::is_small(unread) {
         // A disconnect does not cancel this, because a node closes a connection with many resets.
-        let checked = Box::pin(check_not_halted(&session)).await;
+        let mut checked = fallback
+            .unless_active(Box::pin(check_not_halted(&session)))
+            .await
+            .unwrap_or(Ok(()));
+        if let Err(failure) = &checked
+            && fallback.permit_after(failure).await.is_some()
+        {
+            checked = Ok(());
+        }
         if let (Some(_), Err(failure)) = (&target.endpoint, &checked) {
+            if failure.is_outage() {
+                state.client.record_unanswered_call();
+            }
             state.totals.record_failure(&failure.code);
         }
         checked?;

@@ -23,6 +23,7 @@ mod model_call;
 mod server;
 mod state;
 mod telemetry;
+mod tls;
 
 pub use cluster::sessions::{Delegation, SingleRun};
 pub use config::{Config, Secret, StartError, TlsFiles, Traces, Upstream, is_request_pattern};

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use haltgate_client::Settlement;
 use haltgate_model_api::{
     Api, EndedBy, Endpoint, InvalidRequest, Request, RequestHead, ResponseFilter, TIMEOUT_STATUSES, ToolCall,
@@ -118,8 +119,9 @@ impl<'a> ModelCall<'a> {
         let hold = Box::pin(self.reserve(session, &mut request)).await?;
         for model in &request.other_models {
             let provider = request.provider.price_provider();
-            if let Err(failure) =
-                verdicts::check_model(&hold.session, model, provider, self.tags.clone()).await
+            let check = verdicts::check_model(&hold.session, model, provider, self.tags.clone());
+            if hold.unfunded.is_none()
+                && let Ok(Err(failure)) = self.interrupts.fallback.unless_active(check).await
             {
                 self.release(&hold).await;
                 return Err(failure);
@@ -174,7 +176,27 @@ impl<'a> ModelCall<'a> {
         self.conversation.record_response(&filter);
         // The client's next request must see the new balance, so this precedes the last byte.
         self.settle(&hold, &filter, None).await;
-        Box::pin(self.deliver(&hold.session, filter, memory, &calls)).await
+        let mut session = Arc::clone(&hold.session);
+        if !calls.is_empty() {
+            session = self.replace_placeholder(session).await.inspect_err(|failure| {
+                self.reply
+                    .cut(failure, filter.error_event(&failure.code, &failure.message));
+            })?;
+        }
+        Box::pin(self.deliver(&session, filter, memory, &calls)).await
+    }
+
+    /// Registers the session of a request that began during an outage, if that is over.
+    async fn replace_placeholder(&self, session: Arc<Session>) -> Result<Arc<Session>, Failure> {
+        match session.is_placeholder() {
+            true => {
+                self.interrupts
+                    .fallback
+                    .session(&self.state.sessions, self.caller, None)
+                    .await
+            }
+            false => Ok(session),
+        }
     }
 
     /// Reads a request. One that cannot be metered gets the operator's fixed price, if there is one.
@@ -246,11 +268,18 @@ impl<'a> ModelCall<'a> {
                 .or_insert_with(|| end_user.to_string());
         }
         let results = std::mem::take(&mut request.tool_results);
-        if state.config.check_tool_calls {
+        let session = self.replace_placeholder(session).await?;
+        if state.config.check_tool_calls && !session.is_placeholder() {
             let _pending = state
                 .pending_work
                 .reserve(session.key.consumer(), results.len().min(RESULTS_MAX))?;
-            self.tool_calls(&session).report_results(results).await;
+            let tool_calls = self.tool_calls(&session);
+            // During an outage, the reports continue in the background.
+            tokio::select! {
+                biased;
+                () = tool_calls.report_results(results) => {}
+                _ = self.interrupts.fallback.activated() => {}
+            }
         }
         let default_limit = state.config.default_max_output_tokens;
         let call = hold::model_call(request, default_limit);
@@ -271,6 +300,10 @@ impl<'a> ModelCall<'a> {
             .metrics
             .hold_duration
             .observe(started.elapsed().as_secs_f64());
+        if self.interrupts.is_unfunded {
+            state.metrics.outage_requests.inc();
+            state.client.record_unanswered_call();
+        }
         match &result {
             Ok(hold) => self.span.record_limit(hold.grant.max_output_tokens),
             Err(failure)
@@ -300,7 +333,9 @@ impl<'a> ModelCall<'a> {
         let (mut added_results, mut lowered_limits, mut grant) = (0, 0, hold.grant);
         loop {
             let may_add_result = may_lack_results && added_results < ADDED_RESULTS_MAX;
-            let may_lower_limit = request.max_output_tokens.is_none() && lowered_limits < LOWERED_LIMITS_MAX;
+            let may_lower_limit = request.max_output_tokens.is_none()
+                && !grant.is_unlimited
+                && lowered_limits < LOWERED_LIMITS_MAX;
             let may_resend = request.can_edit_body() && (may_add_result || may_lower_limit);
             let copy = may_resend.then(|| (head.clone(), body.clone()));
             let pending = PendingBody::new(body);
@@ -374,7 +409,8 @@ impl<'a> ModelCall<'a> {
 
     /// Adds the headers that describe the hold. They also tell an SDK that the request is charged.
     fn describe_hold(&mut self, hold: &Hold, request: &Request) {
-        let is_bound = request.context_reads == 0 && hold.grant.input_tokens.is_none();
+        let is_bound =
+            request.context_reads == 0 && hold.grant.input_tokens.is_none() && !hold.grant.is_unlimited;
         let kind = if is_bound { "bound" } else { "estimate" };
         let headers = &mut self.reply.headers;
         headers.insert(
@@ -501,9 +537,9 @@ impl<'a> ModelCall<'a> {
             state.metrics.record_usage(&upstream, &usage, cost);
             state.totals.record_usage(&usage, cost, has_fallback_price);
         };
-        self.state
-            .reporter
-            .send_then(&hold.session.settlement_client, report, record)
+        let (reporter, fallback) = (&self.state.reporter, self.interrupts.fallback.clone());
+        let sent = reporter.send_then(&hold.session.settlement_client, hold.address(report), record);
+        async move { drop(fallback.unless_active(sent).await) }
     }
 
     fn warn_once(&self, warning: &'static str) {
@@ -514,9 +550,12 @@ impl<'a> ModelCall<'a> {
 
     /// Releases the hold of a request that the provider has rejected or never received.
     fn release(&self, hold: &Hold) -> impl Future<Output = ()> + use<> {
-        self.state
-            .reporter
-            .send(&hold.session.settlement_client, hold.not_started())
+        let send = || {
+            self.state
+                .reporter
+                .send(&hold.session.settlement_client, hold.not_started())
+        };
+        futures::future::OptionFuture::from(hold.unfunded.is_none().then(send)).map(drop)
     }
 
     fn tool_calls<'b>(&self, session: &'b Session) -> ToolCalls<'b>
@@ -625,6 +664,10 @@ async fn check_tool_calls(
             biased;
             checked = tool_calls.check(call, interrupts) => checked?,
             never = tool_calls.renew(allowed) => match never {},
+        };
+        let Some(checked) = checked else {
+            verdicts.push(ToolVerdict::Allow);
+            continue;
         };
         state.metrics.record_tool_call(&checked.verdict);
         if !checked.was_allowed_at_once() {

@@ -1,11 +1,13 @@
 //! The listener, its connections and the graceful shutdown.
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use haltgate_client::Client;
 use haltgate_model_api::Family;
 use hyper::body::Incoming;
@@ -13,25 +15,29 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
+use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::sessions::SingleRun;
-use crate::config::{Config, Secret, StartError, TlsFiles};
+use crate::config::{Config, Secret, StartError};
+use crate::failure::Failure;
 use crate::forward_proxy::{self, Peer, Upgrade, UpgradeSlot};
 use crate::http::reply::{Body, Cut, Reply};
+use crate::http::{inbound, target};
 use crate::interception::{InterceptedHost, PROXY_USER};
 use crate::state::State;
+use crate::telemetry::metrics::Labels;
 use crate::telemetry::totals::TotalsHandle;
 
-/// The number of open client connections. Further ones wait in the listen backlog.
-const CONNECTIONS_MAX: usize = 8_192;
+/// The number of connections beyond the limit that are accepted in order to be refused.
+const REFUSALS_MAX: usize = 128;
+/// How long a client gets to send the request that is refused.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKLOG: u32 = 4_096;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection may wait for the head of its next request. It exceeds the idle timeout of
@@ -88,7 +94,7 @@ impl Proxy {
         client: Client,
         single_run: Option<SingleRun>,
     ) -> Result<Self, StartError> {
-        let tls = config.tls.as_ref().map(tls_acceptor).transpose()?;
+        let tls = config.tls.as_ref().map(crate::tls::acceptor).transpose()?;
         let path_secret = single_run.as_ref().map(|run| Secret::new(&run.path_secret));
         let state = Arc::new(State::new(config, client, single_run).await?);
         let requested = state.config.listen;
@@ -138,9 +144,24 @@ impl Proxy {
         self.state.totals.clone()
     }
 
+    /// Returns a function that cuts the open requests of a shutdown without further waiting.
+    pub fn cut_requests(&self) -> impl FnOnce() + Send + use<> {
+        let deadline = self.state.shutdown_deadline.clone();
+        move || deadline.cancel()
+    }
+
     /// Serves requests. Returns after `shutdown` has completed, open requests have ended or been
     /// cut, and their usage has been reported.
     pub async fn serve(self, shutdown: impl Future<Output = ()>) {
+        let outage = self.state.outage.clone();
+        let serve = Box::pin(self.serve_until(shutdown));
+        match outage {
+            Some(outage) => outage.run_during(serve).await,
+            None => serve.await,
+        }
+    }
+
+    async fn serve_until(self, shutdown: impl Future<Output = ()>) {
         let (state, closing, mut connections) = (self.state, CancellationToken::new(), JoinSet::new());
         let mut shutdown = pin!(shutdown);
         for upstream in &state.config.upstreams {
@@ -155,14 +176,33 @@ impl Proxy {
                 .unwrap_or_default();
             tracing::info!(upstream = upstream.name, url, credentials, "forwarding requests");
         }
-        loop {
+        let connections_max = 2 * state.config.requests_max();
+        let gauge = state.metrics.limit("connections", connections_max);
+        // The tokens that close the connections, oldest first.
+        let (mut closers, mut refusals) = (BTreeMap::<u64, CancellationToken>::new(), JoinSet::new());
+        for number in 0_u64.. {
+            gauge.set(i64::try_from(connections.len()).unwrap_or(0));
             tokio::select! {
                 () = &mut shutdown => break,
-                Some(_) = connections.join_next() => {}
-                accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                Some(ended) = connections.join_next() => if let Ok(number) = ended {
+                    closers.remove(&number);
+                },
+                Some(_) = refusals.join_next() => {}
+                accepted = self.listener.accept(), if refusals.len() < REFUSALS_MAX => match accepted {
                     Ok((stream, _)) => {
+                        // Idle connections must not keep others out. A busy one finishes its request.
+                        if connections.len() >= connections_max / 8 * 7
+                            && let Some((_, oldest)) = closers.pop_first()
+                        {
+                            oldest.cancel();
+                        }
                         let (state, tls) = (Arc::clone(&state), self.tls.clone());
-                        connections.spawn(accept(state, stream, tls, closing.child_token()));
+                        if connections.len() >= connections_max {
+                            refusals.spawn(timeout(REFUSAL_TIMEOUT, refuse(state, stream, tls)));
+                            continue;
+                        }
+                        let closer = closers.entry(number).or_insert(closing.child_token()).clone();
+                        connections.spawn(accept(state, stream, tls, closer).map(move |()| number));
                     }
                     Err(error) => {
                         tracing::warn!(%error, "cannot accept a connection");
@@ -172,13 +212,19 @@ impl Proxy {
             }
         }
         drop(self.listener);
+        tracing::info!(
+            open_requests = state.metrics.open_requests.get(),
+            timeout = ?state.config.shutdown_timeout,
+            "waiting for open requests and their reports; a second signal cuts them"
+        );
         closing.cancel();
         state.tasks.close();
         let finished = async {
             while connections.join_next().await.is_some() {}
             state.tasks.wait().await;
         };
-        if timeout(state.config.shutdown_timeout, finished).await.is_err() {
+        let finished = state.shutdown_deadline.run_until_cancelled(finished);
+        if timeout(state.config.shutdown_timeout, finished).await != Ok(Some(())) {
             state.shutdown_deadline.cancel();
             state.tasks.wait().await;
             let _ = timeout(FLUSH_TIMEOUT, connections.join_all()).await;
@@ -187,14 +233,52 @@ impl Proxy {
     }
 }
 
+/// Binds `address`. On a host without IPv6, `[::]` stands for all IPv4 addresses.
 fn listen(address: SocketAddr) -> std::io::Result<(SocketAddr, TcpListener)> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        SocketAddr::V6(_) => match TcpSocket::new_v6() {
+            Err(_) if address.ip().is_unspecified() => {
+                return listen((Ipv4Addr::UNSPECIFIED, address.port()).into());
+            }
+            socket => socket?,
+        },
     };
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     Ok((socket.local_addr()?, socket.listen(BACKLOG)?))
+}
+
+/// Responds to the first request of a connection with an error that names the limit.
+async fn refuse(state: Arc<State>, stream: TcpStream, tls: Option<TlsAcceptor>) -> Option<()> {
+    let stream = match tls {
+        Some(tls) => Either::Left(Box::pin(tls.accept(stream)).await.ok()?),
+        None => Either::Right(stream),
+    };
+    let service = service_fn(move |request: Request<Incoming>| {
+        let state = Arc::clone(&state);
+        async move {
+            let ((mut reply, response), (head, body)) = (Reply::new(), request.into_parts());
+            // A failed liveness check would restart a proxy that is only busy.
+            if state.path_secret.is_some() || !crate::handler::serve_probe(&state, &head, &mut reply).await {
+                let failure = Failure::overloaded("connections");
+                reply.family = target::client_family(&state.config.upstreams, head.uri.path(), &head.headers);
+                reply.fail(&failure);
+                state
+                    .metrics
+                    .record_request(&Labels::default(), Err(&failure), Duration::ZERO);
+            }
+            tokio::spawn(inbound::discard_body(body));
+            response.await
+        }
+    });
+    Box::pin(
+        http1::Builder::new()
+            .keep_alive(false)
+            .serve_connection(TokioIo::new(stream), service),
+    )
+    .await
+    .ok()
 }
 
 async fn accept(state: Arc<State>, stream: TcpStream, tls: Option<TlsAcceptor>, closing: CancellationToken) {
@@ -305,18 +389,4 @@ async fn serve_upgrade(state: &Arc<State>, upgrade: Upgrade, closing: &Cancellat
         return None;
     }
     Box::pin(serve_connection(state, Some(host), stream, closing)).await
-}
-
-fn tls_acceptor(files: &TlsFiles) -> Result<TlsAcceptor, StartError> {
-    let chain = CertificateDer::pem_file_iter(&files.cert)
-        .and_then(Iterator::collect)
-        .map_err(|error| StartError::invalid(files.cert.display(), error))?;
-    let key = PrivateKeyDer::from_pem_file(&files.key)
-        .map_err(|error| StartError::invalid(files.key.display(), error))?;
-    let config =
-        rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
-            .map_err(|error| StartError::invalid("tls", error))?;
-    Ok(TlsAcceptor::from(Arc::new(config)))
 }

@@ -1,5 +1,7 @@
 //! The state that all requests of a proxy share. None of it must survive a restart.
 
+use std::sync::Arc;
+
 use haltgate_client::Client;
 use haltgate_decision::Digest;
 use tokio_util::sync::CancellationToken;
@@ -7,6 +9,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::capacity::{Pool, ResponseMemory};
 use crate::cluster::halt_watch::HaltWatch;
+use crate::cluster::outage::Outage;
 use crate::cluster::reports::Reporter;
 use crate::cluster::sessions::{Delegation, Session, Sessions, SingleRun};
 use crate::cluster::tool_calls::DeliveredCalls;
@@ -17,10 +20,6 @@ use crate::interception::Interceptor;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::spans::Spans;
 use crate::telemetry::totals::TotalsHandle;
-
-/// The total number of open requests, and of the tool results in them that are being reported. It
-/// equals the number of client connections, so that one organization's requests cannot occupy all.
-const PENDING_WORK_MAX: usize = 8_192;
 
 pub struct State {
     pub config: Config,
@@ -36,9 +35,12 @@ pub struct State {
     pub interceptor: Option<Interceptor>,
     pub sessions: Sessions,
     pub halt_watch: HaltWatch,
+    /// Set if the configuration has a `shadow_outage_timeout`.
+    pub outage: Option<Arc<Outage>>,
     pub reporter: Reporter,
     pub delivered_calls: DeliveredCalls,
     pub body_memory: Pool,
+    /// The open requests, and the tool results in them that are being reported.
     pub pending_work: Pool,
     pub metrics: Metrics,
     pub spans: Spans,
@@ -72,7 +74,14 @@ impl State {
         for upstream in &config.upstreams {
             forwarders.push(Box::pin(Forwarder::new(upstream.clone(), single_run.is_some())).await?);
         }
+        let mut outage = None;
+        if !config.shadow_outage_timeout.is_zero() {
+            let own = client.with_own_connections();
+            let own = own.map_err(|error| StartError::invalid("the cluster's credentials", error))?;
+            outage = Some(Arc::new(Outage::new(config.shadow_outage_timeout, own, &metrics)));
+        }
         Ok(Self {
+            outage,
             forwarders,
             interceptor,
             path_secret: single_run
@@ -89,15 +98,15 @@ impl State {
                 single_run.map(|run| run.registration),
             )
             .map_err(|error| StartError::invalid("the cluster's credentials", error))?,
-            halt_watch: HaltWatch::default(),
+            halt_watch: HaltWatch::new(config.stream_outage_timeout),
             reporter: Reporter::new(
                 tasks.clone(),
                 shutdown_deadline.clone(),
                 metrics.lost_reports.clone(),
             ),
             delivered_calls: DeliveredCalls::default(),
-            body_memory: Pool::new(BODY_MEMORY_BYTES),
-            pending_work: Pool::new(PENDING_WORK_MAX),
+            body_memory: metrics.pool("body_memory", BODY_MEMORY_BYTES),
+            pending_work: metrics.pool("requests", config.requests_max()),
             spans: Spans::new(config.traces.as_ref())?,
             totals: TotalsHandle::default(),
             config,

@@ -15,6 +15,8 @@ use super::{RemoteArgs, credentials_optional_with, parse_duration};
 pub enum Kill {
     /// Stop all agents in a scope.
     ///
+    /// If the cluster is unavailable, the command keeps trying until it is interrupted.
+    ///
     /// If the scope matches no session, budget or guard, the halt is still recorded, but the
     /// command exits with status 6 because the name may be misspelled.
     ///
@@ -88,6 +90,9 @@ pub struct EngageKill {
     /// fails unless every cluster confirms it.
     #[arg(long)]
     pub all_contexts: bool,
+    /// Fail after `--timeout` if the cluster is unavailable, instead of trying until interrupted.
+    #[arg(long)]
+    pub no_wait: bool,
 }
 
 #[derive(Debug, Args)]

@@ -20,8 +20,8 @@ use haltgate_state_machine::Scope;
 use haltgate_terminal::ExitStatus;
 use haltgate_terminal::output::{self, Style};
 use haltgate_wire::admin::halt_text::{
-    RUN_STOP_LIMIT, confirmation_status, describe_mode, engaged_messages, has_confirmed, mode_name,
-    not_confirmed, released_messages,
+    RUN_STOP_LIMIT, confirmation_status, describe_mode, describe_proxy, engaged_messages, has_confirmed,
+    mode_name, not_confirmed, released_messages,
 };
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::HaltMode;
@@ -35,6 +35,10 @@ use crate::results;
 
 /// The minimum timeout of a drill, which waits for unresponsive nodes.
 const DRILL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time after which `kill engage` says that it is still trying.
+const SLOW_ENGAGE: Duration = Duration::from_secs(3);
+/// The pause after a failed attempt to engage. It is short, because agents resume with the cluster.
+const ENGAGE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The number of halted scopes that a hint names, so that it stays readable.
 const HINT_SCOPES_MAX: usize = 10;
 
@@ -52,12 +56,21 @@ pub async fn run(command: Kill, output: Output) -> Result<(), CliError> {
 
 async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
     let remote = args.remote.connect()?;
-    let scope = lookup::scope(&remote, &args.scope, Among::Current).await;
-    let scope = scope.map_err(|error| error.context("the kill switch was NOT engaged"))?;
+    let find_scope = || async {
+        let scope = lookup::scope(&remote, &args.scope, Among::Current).await;
+        scope.map_err(|error| error.context("the kill switch was NOT engaged"))
+    };
+    let scope = keep_trying(&args, "the cluster", find_scope).await?;
     let request = engage_request(&args, &scope);
     let requested = request.mode();
-    let response = remote.pool.call(&request, remote.timeout).await;
-    let response = response.map_err(engage_error)?;
+    let send = || async {
+        remote
+            .pool
+            .call(&request, remote.timeout)
+            .await
+            .map_err(engage_error)
+    };
+    let response = keep_trying(&args, "the cluster", send).await?;
     // The active mode can be stricter than the requested one if a halt already existed. An
     // `until_ns` of 0 means that the halt does not expire.
     let (active_mode, until_ns) = match &response.halt {
@@ -72,9 +85,11 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
         log_index: response.log_index,
         epoch: response.halt_epoch,
         awaits_second_user: false,
+        unconfirmed_proxies: &response.unconfirmed_proxies,
         extra_fields: json!({
             "mode": mode_name(active_mode), "requested_mode": mode_name(requested), "until_ns": until_ns,
             "already_engaged": response.already_engaged, "scope_not_found": response.scope_not_found,
+            "unconfirmed_proxies": proxy_names(&response),
         }),
     };
     if response.scope_not_found {
@@ -95,6 +110,55 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
         warn_about_private_nodes(&scope);
     }
     Ok(())
+}
+
+/// Repeats a step of engaging while `cluster` is unavailable, until the user interrupts the command.
+async fn keep_trying<T, F: Future<Output = Result<T, CliError>>>(
+    args: &EngageKill,
+    cluster: &str,
+    step: impl Fn() -> F,
+) -> Result<T, CliError> {
+    if args.no_wait {
+        return Box::pin(step()).await;
+    }
+    let repeat = async {
+        let mut reported = String::new();
+        loop {
+            match Box::pin(step()).await {
+                Err(error) if error.status() == ExitStatus::Unavailable => {
+                    if std::mem::replace(&mut reported, error.to_string()) != reported {
+                        output::warning(&format!("{error}; trying {cluster} again"));
+                    }
+                }
+                result => return result,
+            }
+            tokio::time::sleep(ENGAGE_RETRY_DELAY).await;
+        }
+    };
+    let announce = async {
+        tokio::time::sleep(SLOW_ENGAGE).await;
+        output::warning(&format!(
+            "{cluster} has NOT confirmed the halt yet, so agents may still be running; this command keeps \
+             trying until you interrupt it with Ctrl-C"
+        ));
+        std::future::pending().await
+    };
+    tokio::select! {
+        result = repeat => result,
+        never = announce => never,
+        Ok(()) = tokio::signal::ctrl_c() => {
+            Err(CliError::unavailable(format!("interrupted before {cluster} confirmed the halt"))
+                .with_hint("assume that the kill switch is NOT engaged, and repeat this command"))
+        }
+    }
+}
+
+fn proxy_names(response: &admin::HaltsEngageResponse) -> Vec<&str> {
+    response
+        .unconfirmed_proxies
+        .iter()
+        .map(|proxy| proxy.instance.as_str())
+        .collect()
 }
 
 /// Warns that a halt of everything on this machine does not reach the nodes that the SDKs start.
@@ -181,6 +245,7 @@ async fn release(args: ReleaseKill, output: Output) -> Result<(), CliError> {
         log_index: response.log_index,
         epoch: response.halt_epoch,
         awaits_second_user: needs_second_approver,
+        unconfirmed_proxies: &[],
         extra_fields: json!({
             "needs_second_approver": needs_second_approver, "still_halted_by": response.still_halted_by,
         }),
@@ -345,6 +410,8 @@ struct Change<'a> {
     epoch: u64,
     /// Whether the release still needs a second person, so the nodes have nothing to confirm.
     awaits_second_user: bool,
+    /// The proxies that may still be forwarding requests.
+    unconfirmed_proxies: &'a [admin::ProxyLease],
     /// Additional fields for the JSON output.
     extra_fields: Value,
 }
@@ -357,7 +424,7 @@ fn report(output: Output, change: Change<'_>, nodes: &[admin::NodeHaltEpoch]) {
     if output == Output::Json {
         let mut value = json!({
             "scope": scope, "engaged": change.engaged, "log_index": log_index, "halt_epoch": epoch,
-            "confirmed_by_all": all_confirmed,
+            "confirmed_by_all": all_confirmed && change.unconfirmed_proxies.is_empty(),
             "nodes": nodes.iter().map(|node| json!({
                 "node": node.node_id, "applied_epoch": node.applied_epoch, "reachable": node.reachable,
                 "confirmed": confirmed(node),
@@ -367,6 +434,10 @@ fn report(output: Output, change: Change<'_>, nodes: &[admin::NodeHaltEpoch]) {
         return output::outln!("{value}");
     }
     let (style, message) = match (all_confirmed, change.messages) {
+        (true, _) if !change.unconfirmed_proxies.is_empty() => (
+            Style::Bad,
+            "engaged, but not every proxy has confirmed".to_owned(),
+        ),
         (true, [everywhere, _]) => (Style::Good, everywhere),
         (false, [_, partial]) if change.engaged => (Style::Bad, partial),
         (false, [_, partial]) => (Style::Good, partial),
@@ -375,6 +446,14 @@ fn report(output: Output, change: Change<'_>, nodes: &[admin::NodeHaltEpoch]) {
     output::headline(style, &line);
     for node in nodes.iter().filter(|_| !change.awaits_second_user) {
         output::outln!("  node {}: {}", node.node_id, confirmation_status(node, epoch));
+    }
+    for proxy in change.unconfirmed_proxies {
+        output::outln!("  proxy {}", output::one_line(&describe_proxy(proxy)));
+    }
+    if !change.unconfirmed_proxies.is_empty() {
+        output::hint(
+            "check them again with `haltgate status`; to stop them now, block their access to the providers",
+        );
     }
 }
 

@@ -29,25 +29,31 @@ use crate::cluster::sessions::Session;
 use crate::failure::Failure;
 
 /// The number of sessions that a node accepts in one stream.
-const GROUP_SIZE_MAX: usize = 100;
+const GROUP_SIZE_MAX: usize = 1_000;
 /// How long a session stays in its stream after the start of its last request.
 const LINGER: Duration = Duration::from_secs(10);
 /// The time after which a stream is replaced.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 /// The time after which an attempt to open a stream and read the current state fails.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The shortest time between two streams, during which new sessions are collected.
+/// It exceeds the client's own timeout, so that a refusal is not mistaken for silence.
+const OPEN_TIMEOUT: Duration = Duration::from_millis(5_500);
+/// The shortest time between two streams, during which new sessions are collected. It is repeated
+/// for each hundred sessions, because the node reads all of them for a new stream.
 const REOPEN_DELAY: Duration = Duration::from_millis(25);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The time without a stream after which requests are cut, because a halt could go unnoticed. It is
-/// long enough for a leader election.
-const OUTAGE_MAX: Duration = Duration::from_secs(10);
+/// The longest time without a stream while a node refuses it, which a caller could provoke in order
+/// to miss a halt.
+const REFUSAL_MAX: Duration = Duration::from_secs(10);
 
 type Events = Streaming<sp::WatchControlResponse>;
 
 /// The groups of watched sessions of each identity.
-#[derive(Clone, Default)]
-pub struct HaltWatch(Arc<Mutex<HashMap<Digest, Vec<Arc<Group>>>>>);
+#[derive(Clone)]
+pub struct HaltWatch {
+    groups: Arc<Mutex<HashMap<Digest, Vec<Arc<Group>>>>>,
+    /// The time without a stream after which requests are cut, because a halt could go unnoticed.
+    outage_timeout: Duration,
+}
 
 /// The sessions that share a stream.
 #[derive(Default)]
@@ -96,7 +102,7 @@ impl StopSignal {
                 }
             }
             if self.control.changed().await.is_err() {
-                return watch_lost();
+                return Failure::lost_contact();
             }
         }
         std::future::pending().await
@@ -104,9 +110,16 @@ impl StopSignal {
 }
 
 impl HaltWatch {
+    pub fn new(outage_timeout: Duration) -> Self {
+        Self {
+            groups: Arc::default(),
+            outage_timeout,
+        }
+    }
+
     /// Watches a session for as long as the signal exists.
     pub fn subscribe(&self, session: &Session) -> StopSignal {
-        let mut identities = self.0.lock();
+        let mut identities = self.groups.lock();
         let groups = identities.entry(session.key.digest).or_default();
         let existing = groups
             .iter()
@@ -132,13 +145,15 @@ impl HaltWatch {
     /// Keeps a stream open for a group until the group is empty.
     async fn run(self, identity: Digest, group: Arc<Group>, client: Client) {
         let (mut events, mut connected, mut linger) = (None, Instant::now(), LINGER);
+        let mut refused: Option<Instant> = None;
         while let Some(sessions) = self.remove_idle(identity, &group, linger) {
+            let delay = REOPEN_DELAY * u32::try_from(sessions.len().div_ceil(100)).unwrap_or(1);
             let open = timeout(OPEN_TIMEOUT, group.open(&client, sessions));
             let opened = group.follow_during(&mut events, open).await;
             match opened.unwrap_or_else(|_| Err(Status::unavailable("the watch for halts timed out"))) {
                 Ok(opened) => {
-                    events = Some(opened);
-                    group.follow_during(&mut events, sleep(REOPEN_DELAY)).await;
+                    (events, refused) = (Some(opened), None);
+                    group.follow_during(&mut events, sleep(delay)).await;
                     tokio::select! {
                         () = group.follow(&mut events) => {}
                         () = group.has_new_member.notified() => {}
@@ -148,14 +163,17 @@ impl HaltWatch {
                 }
                 Err(status) => {
                     let failure = Failure::from(status);
+                    refused = refused.or_else(|| failure.is_overload.then(Instant::now));
+                    let is_overdue = connected.elapsed() >= self.outage_timeout
+                        || refused.is_some_and(|since| since.elapsed() >= REFUSAL_MAX);
                     if failure.status == StatusCode::UNAUTHORIZED {
                         group.report_loss(&failure);
-                    } else if connected.elapsed() >= OUTAGE_MAX {
+                    } else if is_overdue {
                         tracing::warn!(
                             code = failure.code,
-                            "cannot watch for halts; cutting open requests"
+                            "cannot watch for halts; cutting open requests that have no permit"
                         );
-                        group.report_loss(&watch_lost());
+                        group.report_loss(&Failure::lost_contact());
                     }
                     // An idle session that no longer exists would make every attempt fail.
                     linger = Duration::ZERO;
@@ -168,7 +186,7 @@ impl HaltWatch {
     /// Removes the idle sessions of a group and returns the others. If there are none, it removes
     /// the group.
     fn remove_idle(&self, identity: Digest, group: &Arc<Group>, linger: Duration) -> Option<Vec<String>> {
-        let mut identities = self.0.lock();
+        let mut identities = self.groups.lock();
         let mut members = group.members.lock();
         members.retain(|_, member| member.control.receiver_count() > 0 || member.used.elapsed() < linger);
         if !members.is_empty() {
@@ -264,11 +282,6 @@ impl Group {
             member.control.send_modify(|control| control.loss = loss);
         }
     }
-}
-
-fn watch_lost() -> Failure {
-    let message = "The Haltgate proxy stopped this request because it lost the connection to its cluster.";
-    Failure::unavailable(haltgate_client::UNAVAILABLE, message)
 }
 
 #[cfg(test)]

@@ -16,7 +16,8 @@ use crate::cluster::backoff::Backoff;
 use crate::cluster::conversation::Conversation;
 use crate::cluster::halt_watch::HaltWatch;
 use crate::cluster::interrupts::Interrupts;
-use crate::cluster::reports::Reporter;
+use crate::cluster::outage::UnfundedCall;
+use crate::cluster::reports::{Report, Reporter};
 use crate::cluster::sessions::{Session, Sessions};
 use crate::cluster::verdicts;
 use crate::failure::Failure;
@@ -42,6 +43,8 @@ pub struct Hold {
     pub has_fallback_price: bool,
     /// The tightest balance before this call.
     pub balance: Option<Box<sp::BalanceStatus>>,
+    /// Set if nothing is reserved, because the cluster was unreachable.
+    pub unfunded: Option<Arc<UnfundedCall>>,
     attempt: Attempt,
     ttl: Duration,
     created: Instant,
@@ -103,7 +106,7 @@ impl Holds<'_> {
     ) -> Result<Hold, Failure> {
         let mut call = sp::PreExecRequest {
             session_id: session.id.clone(),
-            request_id: haltgate_client::request_id(),
+            request_id: haltgate_client::call_id(),
             attempt: haltgate_client::attempt_token(),
             model: model.to_owned(),
             model_call: Some(model_call),
@@ -119,7 +122,18 @@ impl Holds<'_> {
         loop {
             interrupts.check()?;
             let timer = self.verdict_duration.start_timer();
-            let result = verdicts::request(&session, self.reporter, &attempt).await;
+            let fallback = &interrupts.fallback;
+            let result = match verdicts::request_or_permit(&session, self.reporter, &attempt, fallback).await
+            {
+                Ok(result) => result,
+                Err(permit) => {
+                    timer.stop_and_discard();
+                    let unfunded = fallback.admit(&permit, model)?;
+                    interrupts.is_unfunded = true;
+                    return Ok(Hold::without_funds(session, attempt, unfunded));
+                }
+            };
+            fallback.observe(&session, &result);
             timer.observe_duration();
             let failure = match result.map(|verdict| (attempt.on_response(&verdict), verdict)) {
                 Ok((Step::Run, verdict)) => {
@@ -128,6 +142,7 @@ impl Holds<'_> {
                         session,
                         grant: Grant {
                             max_output_tokens: verdict.max_output_tokens,
+                            is_unlimited: verdict.forward_unchanged,
                             input_tokens: Some(verdict.covered_input_tokens).filter(|tokens| *tokens > 0),
                         },
                         context_window: verdict.context_window,
@@ -136,6 +151,7 @@ impl Holds<'_> {
                             .iter()
                             .any(|warning| warning == "fallback_price"),
                         balance: verdict.balance.map(Box::new),
+                        unfunded: None,
                         attempt,
                         ttl: Duration::from_millis(verdict.hold_ttl_ms),
                         created: Instant::now(),
@@ -151,7 +167,7 @@ impl Holds<'_> {
                 Err(failure) => failure,
             };
             match failure.code.as_str() {
-                "budget_held" | "rate_limited" if started.elapsed() < WAIT_MAX => {
+                "budget_held" if started.elapsed() < WAIT_MAX => {
                     let wait = async {
                         backoff.wait().await;
                         Ok(())
@@ -177,13 +193,16 @@ impl Holds<'_> {
                 }
                 code if haltgate_client::needs_registration(code) && !has_registered => {
                     has_registered = true;
-                    session = self.sessions.get(caller, Some(&session)).await?;
+                    session = interrupts
+                        .fallback
+                        .session(self.sessions, caller, Some(&session))
+                        .await?;
                     // A session that an operator has terminated is not replaced.
                     if failure.code == "session_terminated" && session.id == call.session_id {
                         return Err(failure);
                     }
                     call.session_id = session.id.clone();
-                    call.request_id = haltgate_client::request_id();
+                    call.request_id = haltgate_client::call_id();
                     attempt = Attempt::new(call.clone());
                 }
                 _ => return Err(failure),
@@ -193,8 +212,46 @@ impl Holds<'_> {
 }
 
 impl Hold {
+    fn without_funds(session: Arc<Session>, attempt: Attempt, unfunded: UnfundedCall) -> Self {
+        let call = attempt.request().model_call.as_ref();
+        Self {
+            session,
+            grant: Grant {
+                max_output_tokens: call.map_or(0, |call| call.max_output_tokens),
+                input_tokens: None,
+                is_unlimited: true,
+            },
+            context_window: 0,
+            has_fallback_price: false,
+            balance: None,
+            unfunded: Some(Arc::new(unfunded)),
+            attempt,
+            ttl: Duration::ZERO,
+            created: Instant::now(),
+        }
+    }
+
+    /// Addresses a report from [`Self::used`] to the hold, or to the caller if nothing is held.
+    pub fn address(&self, mut report: sp::PostExecNotification) -> Report {
+        let Some(unfunded) = &self.unfunded else {
+            return Report::Call(Box::new(report));
+        };
+        let call = self.attempt.request();
+        (report.session_id, report.request_id) = (unfunded.run.clone(), haltgate_client::request_id());
+        let request = sp::ReportOutageUsageRequest {
+            caller: Some(unfunded.caller.clone()),
+            model: call.model.clone(),
+            tags: call.tags.clone(),
+            report: Some(report),
+        };
+        Report::Unfunded(Box::new(request), Arc::clone(unfunded))
+    }
+
     /// Renews the hold after each third of its lifetime, until the future is dropped.
     pub async fn renew(&self) -> Infallible {
+        if self.unfunded.is_some() {
+            return std::future::pending().await;
+        }
         let call = self.attempt.request();
         let heartbeat = sp::Heartbeat {
             session_id: self.session.id.clone(),

@@ -13,25 +13,38 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_client::{Client, Settlement};
+use haltgate_decision::NanoUsd;
 use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use prometheus::IntCounter;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::Code;
 
 use crate::cluster::backoff::Backoff;
+use crate::cluster::outage::UnfundedCall;
 use crate::failure::Failure;
 
 /// How long a request waits for its report. The report is then retried in the background.
 const WAIT_MAX: Duration = Duration::from_secs(5);
-/// How long a report is retried.
-const RETRY_PERIOD: Duration = Duration::from_secs(600);
+/// How long a report is retried. The cluster recognizes a repeated request ID for twice as long.
+const RETRY_PERIOD: Duration = Duration::from_secs(12 * 3_600);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 /// The number of reports that may be waiting for a retry. Usage reports are exempt, so that a caller
 /// cannot displace them with tool results. The number of open holds bounds them.
 const RETRIES_MAX: usize = 8_192;
+/// The number of unfunded calls that are reported at once, so that a backlog does not overload a
+/// cluster that has just recovered.
+const BACKLOG_SENDERS_MAX: usize = 64;
+
+/// The outcome of a call.
+pub enum Report {
+    Call(Box<sp::PostExecNotification>),
+    /// The call keeps its place in the backlog until the report has been delivered.
+    Unfunded(Box<sp::ReportOutageUsageRequest>, Arc<UnfundedCall>),
+}
 
 /// Sends reports in tasks that a shutdown waits for.
 #[derive(Clone)]
@@ -39,6 +52,7 @@ pub struct Reporter {
     tasks: TaskTracker,
     shutdown_deadline: CancellationToken,
     retries: Arc<Semaphore>,
+    backlog_senders: Arc<Semaphore>,
     lost_reports: IntCounter,
 }
 
@@ -48,6 +62,7 @@ impl Reporter {
             tasks,
             shutdown_deadline,
             retries: Arc::new(Semaphore::new(RETRIES_MAX)),
+            backlog_senders: Arc::new(Semaphore::new(BACKLOG_SENDERS_MAX)),
             lost_reports,
         }
     }
@@ -57,13 +72,16 @@ impl Reporter {
     pub fn send_then<F: FnOnce(Option<Settlement>) + Send + 'static>(
         &self,
         client: &Client,
-        report: sp::PostExecNotification,
+        report: Report,
         then: F,
     ) -> impl Future<Output = ()> + use<F> {
         let (reporter, client) = (self.clone(), client.clone());
-        let task = self
-            .tasks
-            .spawn(async move { then(reporter.deliver(&client, &report).await) });
+        let task = self.tasks.spawn(async move {
+            then(match report {
+                Report::Call(report) => Box::pin(reporter.deliver(&client, &report)).await,
+                Report::Unfunded(report, call) => reporter.deliver_unfunded(&client, &report, &call).await,
+            });
+        });
         async {
             let _ = timeout(WAIT_MAX, task).await;
         }
@@ -75,17 +93,65 @@ impl Reporter {
         client: &Client,
         report: sp::PostExecNotification,
     ) -> impl Future<Output = ()> + use<> {
-        self.send_then(client, report, drop)
+        self.send_then(client, Report::Call(Box::new(report)), drop)
+    }
+
+    /// Retries after every error, because no hold would be charged in place of this report.
+    async fn deliver_unfunded(
+        &self,
+        client: &Client,
+        report: &sp::ReportOutageUsageRequest,
+        call: &UnfundedCall,
+    ) -> Option<Settlement> {
+        let send = async {
+            loop {
+                let turn = self.backlog_senders.acquire().await;
+                let status = match Box::pin(client.call(report, WAIT_MAX)).await {
+                    Ok(response) => return NanoUsd::new(response.charged_nanos),
+                    Err(status) => status,
+                };
+                tracing::warn!(error = status.message(), "cannot report the backlog yet");
+                // The whole backlog pauses, unless the error concerns only this report.
+                if matches!(status.code(), Code::InvalidArgument | Code::PermissionDenied) {
+                    drop(turn);
+                }
+                sleep(RETRY_DELAY_MAX).await;
+            }
+        };
+        let give_up = async {
+            let _ = timeout(RETRY_PERIOD, self.shutdown_deadline.cancelled()).await;
+            sleep(WAIT_MAX).await;
+        };
+        tokio::select! {
+            charged = send => return Some(Settlement { charged: Some(charged), warnings: Vec::new() }),
+            () = give_up => self.lost_reports.inc(),
+        }
+        let usage = report.report.as_ref()?;
+        tracing::error!(
+            organization = call.caller.organization_id,
+            agent = call.caller.agent_id,
+            model = report.model,
+            input_tokens = usage.tokens_in,
+            output_tokens = usage.tokens_out,
+            "cannot report a request that was forwarded during an outage; it is not charged"
+        );
+        None
     }
 
     async fn deliver(&self, client: &Client, report: &sp::PostExecNotification) -> Option<Settlement> {
         let (started, mut backoff, mut permit) = (Instant::now(), Backoff::up_to(RETRY_DELAY_MAX), None);
         let is_usage_report = !report.model_used.is_empty();
+        let mut may_be_early = report.execution() == sp::Execution::NotStarted;
         let failure = loop {
             let failure = match client.post_exec(report).await {
                 Ok(settlement) => return Some(settlement),
                 Err(status) => Failure::from(status),
             };
+            // A release can overtake its request, which a node receives late after an outage.
+            if failure.code == "not_found" && std::mem::take(&mut may_be_early) {
+                sleep(RETRY_DELAY_MAX).await;
+                continue;
+            }
             if failure.retry_after.is_none() {
                 // A client can send the result of a tool call that the cluster has never seen, so
                 // only the rejection of a usage report or of the API key counts as a loss.

@@ -18,7 +18,6 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::backoff::Backoff;
 use crate::cluster::bounded_map::{self, BoundedMap};
 use crate::cluster::tenants::{Key, Organization, Tenants};
 use crate::failure::Failure;
@@ -29,14 +28,13 @@ const CACHE_GENERATION_SIZE: usize = 8_192;
 /// The idle time after which a session is registered again. It becomes stale after 90 seconds.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// The age after which a session is registered again as soon as it has no open request, which lets
-/// the cluster renew a shared session.
+/// the cluster replace it with a shared session if a guard has permitted that since.
 const AGE_MAX: Duration = Duration::from_secs(3_600);
 /// The number of connections over which open streams are spread. Each API key needs its own
 /// streams, and verdicts would have to wait if streams filled their connection.
 const WATCH_CONNECTIONS: usize = 8;
-/// How long a registration is retried while the node's rate limit rejects it.
-const RATE_LIMIT_WAIT_MAX: Duration = Duration::from_secs(60);
-const RATE_LIMIT_DELAY_MAX: Duration = Duration::from_secs(2);
+/// How long a registration waits for the other registrations of its key, which absorbs a burst.
+const REGISTRATION_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Puts all requests into one run, as `haltgate run` does.
 #[derive(Clone, Default)]
@@ -68,6 +66,7 @@ impl std::fmt::Debug for SingleRun {
 }
 
 /// A registered session.
+#[derive(Clone)]
 pub struct Session {
     pub id: String,
     /// The client with the caller's credentials.
@@ -82,6 +81,21 @@ pub struct Session {
     pub organization: Arc<Organization>,
     /// Identifies the run, and stays the same if its session is replaced.
     pub run: Digest,
+}
+
+impl Session {
+    /// Returns a session with the same credentials but no ID, for a run that cannot be registered
+    /// during an outage.
+    pub fn placeholder(&self) -> Self {
+        Self {
+            id: String::new(),
+            ..self.clone()
+        }
+    }
+
+    pub fn is_placeholder(&self) -> bool {
+        self.id.is_empty()
+    }
 }
 
 /// The sessions that this proxy has used recently.
@@ -148,11 +162,11 @@ impl Sessions {
         }
         let key = self.tenants.key(api_key);
         let permit = Arc::clone(&key.registrations).acquire_owned();
-        let permit = timeout(RATE_LIMIT_WAIT_MAX, permit)
+        let permit = timeout(REGISTRATION_WAIT_MAX, permit)
             .await
             .ok()
             .and_then(Result::ok);
-        let permit = permit.ok_or_else(Failure::overloaded)?;
+        let permit = permit.ok_or_else(|| Failure::overloaded("registrations"))?;
         let registration = {
             // Another request of the run may have registered it during the wait.
             let mut cache = self.cache.lock();
@@ -197,7 +211,7 @@ impl Sessions {
     ) -> Registration {
         let index = usize::from(key.digest.as_bytes()[0]) % WATCH_CONNECTIONS;
         let watch_client = self.watch_clients.get(index).unwrap_or(&self.client);
-        let (client, watch_client, request) = match &self.single_run {
+        let (client, watch_client, mut request) = match &self.single_run {
             Some(registration) => (self.client.clone(), watch_client.clone(), registration.clone()),
             None => (
                 self.client.with_api_key(api_key),
@@ -211,7 +225,10 @@ impl Sessions {
         );
         // A task continues even if the request that started it is canceled.
         let task = tokio::spawn(async move {
-            let response = register(&client, &key, request).await?;
+            // With the request ID of an earlier registration, the cluster would replay that response
+            // instead of resuming a stale session.
+            request.request_id.clear();
+            let response = client.register_request(request).await?;
             drop(permit);
             if own_client.is_some() && response.proxy.is_empty() {
                 let message = "The cluster did not receive the Haltgate proxy's certificate. Connect the \
@@ -258,47 +275,28 @@ impl Entry {
     }
 }
 
+/// Returns the ID in `hg_<id>_<secret>`, which is not secret.
+pub fn key_id(api_key: &str) -> &str {
+    api_key.split('_').nth(1).unwrap_or_default()
+}
+
+/// Returns the key of the caller's run. The requests that name no run share one.
+pub fn session_key(caller: &Caller, api_key: &str) -> String {
+    caller
+        .run
+        .clone()
+        .unwrap_or_else(|| format!("proxy:{}", key_id(api_key)))
+}
+
 fn register_request(caller: &Caller, api_key: &str) -> sp::RegisterRequest {
-    // The ID in `hg_<id>_<secret>` is not secret.
-    let key_id = api_key.split('_').nth(1).unwrap_or_default();
     sp::RegisterRequest {
         agent_id: caller.agent.clone(),
         team: caller.team.clone(),
         user: caller.user.clone(),
         guard_id: caller.guard.clone(),
-        session_key: caller.run.clone().unwrap_or_else(|| format!("proxy:{key_id}")),
+        session_key: session_key(caller, api_key),
         shared_session: caller.run.is_none(),
-        renew_daily: caller.run.is_none(),
         framework: "haltgate-proxy".to_owned(),
         ..sp::RegisterRequest::default()
-    }
-}
-
-async fn register(
-    client: &Client,
-    key: &Key,
-    mut request: sp::RegisterRequest,
-) -> Result<sp::RegisterResponse, Failure> {
-    // With the request ID of an earlier registration, the cluster would replay that response
-    // instead of resuming a stale session.
-    request.request_id.clear();
-    let (started, mut backoff) = (Instant::now(), Backoff::up_to(RATE_LIMIT_DELAY_MAX));
-    // Anyone can invent keys, so a key that the cluster has never accepted waits only briefly.
-    let wait_max = || {
-        key.organization
-            .get()
-            .map_or(RATE_LIMIT_DELAY_MAX, |_| RATE_LIMIT_WAIT_MAX)
-    };
-    loop {
-        match client
-            .register_request(request.clone())
-            .await
-            .map_err(Failure::from)
-        {
-            Err(failure) if failure.code == "rate_limited" && started.elapsed() < wait_max() => {
-                backoff.wait().await;
-            }
-            result => return result,
-        }
     }
 }

@@ -17,8 +17,9 @@ const KEYS_GENERATION_SIZE: usize = 16_384;
 /// The proxy remembers at most twice this number of stored objects for each organization.
 const OBJECTS_GENERATION_SIZE: usize = 50_000;
 /// The registrations that one key may have in progress. Its further ones wait, so that they do not
-/// fill the connection to the cluster, which all keys share.
-const REGISTRATIONS_MAX: usize = 8;
+/// fill the connection to the cluster, which all keys share. This is enough for 100 a second with a
+/// round trip of 300 ms.
+const REGISTRATIONS_MAX: usize = 32;
 /// The maximum number of threads that parse one organization's large requests.
 const PARSERS_MAX: usize = 2;
 

@@ -110,11 +110,16 @@ impl ToolCalls<'_> {
         futures::future::join_all(reports).await;
     }
 
-    /// Obtains a verdict for a call, and waits for an approver if necessary.
+    /// Obtains a verdict for a call, and waits for an approver if necessary. Returns `None` if the
+    /// call needs no verdict because of an [outage](crate::cluster::outage).
     ///
     /// # Errors
     /// Fails if the whole response must be cut.
-    pub async fn check(&self, call: &ToolCall, interrupts: &mut Interrupts) -> Result<Checked, Failure> {
+    pub async fn check(
+        &self,
+        call: &ToolCall,
+        interrupts: &mut Interrupts,
+    ) -> Result<Option<Checked>, Failure> {
         let id = call.id.as_deref().filter(|id| !id.is_empty());
         let key = call_key(&self.scope(), id, &call.name);
         let derived_id = id
@@ -123,7 +128,7 @@ impl ToolCalls<'_> {
         let mut may_be_reused = derived_id.is_some();
         let request = sp::PreExecRequest {
             session_id: self.session.id.clone(),
-            request_id: derived_id.unwrap_or_else(haltgate_client::request_id),
+            request_id: derived_id.unwrap_or_else(haltgate_client::call_id),
             attempt: haltgate_client::relay_token(),
             tool_name: call.name.clone(),
             params_json: match call.arguments.trim_ascii() {
@@ -139,10 +144,15 @@ impl ToolCalls<'_> {
         };
         let mut attempt = Attempt::accepting_edits(request);
         loop {
-            let result = verdicts::request(self.session, self.reporter, &attempt).await;
+            let Ok(result) =
+                verdicts::request_or_permit(self.session, self.reporter, &attempt, &interrupts.fallback)
+                    .await
+            else {
+                return Ok(None);
+            };
             if std::mem::take(&mut may_be_reused) && shows_reused_id(&result) {
                 attempt = Attempt::accepting_edits(sp::PreExecRequest {
-                    request_id: haltgate_client::request_id(),
+                    request_id: haltgate_client::call_id(),
                     ..attempt.request().clone()
                 });
                 continue;
@@ -153,14 +163,14 @@ impl ToolCalls<'_> {
                 Err(failure)
                     if [StatusCode::BAD_REQUEST, StatusCode::PAYLOAD_TOO_LARGE].contains(&failure.status) =>
                 {
-                    return Ok(denial(call, failure.code, &failure.message));
+                    return Ok(Some(denial(call, failure.code, &failure.message)));
                 }
                 Err(failure) => return Err(failure),
             };
             match attempt.on_response(&verdict) {
                 Step::Run => {
                     let hold_ttl = Duration::from_millis(verdict.hold_ttl_ms);
-                    return Ok(Checked {
+                    return Ok(Some(Checked {
                         verdict: match attempt.edited_params() {
                             Some(params) => ToolVerdict::Edit(params.to_vec()),
                             None => ToolVerdict::Allow,
@@ -171,12 +181,12 @@ impl ToolCalls<'_> {
                             attempt,
                             hold_ttl,
                         }),
-                    });
+                    }));
                 }
                 Step::Wait(wait) => {
                     verdicts::wait_for_approval(self.session, &mut attempt, wait, interrupts).await?;
                 }
-                Step::Deny(denied) => return deny_or_cut(call, denied, &verdict),
+                Step::Deny(denied) => return deny_or_cut(call, denied, &verdict).map(Some),
             }
         }
     }
@@ -299,7 +309,11 @@ fn call_key(scope: &str, id: Option<&str>, tool: &str) -> Digest {
 }
 
 fn derive_request_id(call_id: &str) -> String {
-    let mut id = format!("proxy:{}", Digest::sha256(call_id.as_bytes()));
+    let mut id = format!(
+        "{}{}",
+        haltgate_decision::RequestId::REUSABLE_PREFIX,
+        Digest::sha256(call_id.as_bytes())
+    );
     id.truncate(48);
     id
 }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_client::{Attempt, Client, Wait};
@@ -10,6 +11,7 @@ use hyper::StatusCode;
 use tokio::time::sleep;
 
 use crate::cluster::interrupts::Interrupts;
+use crate::cluster::outage::{Fallback, Permit};
 use crate::cluster::reports::Reporter;
 use crate::cluster::sessions::Session;
 use crate::failure::Failure;
@@ -35,9 +37,43 @@ pub async fn request(
         Err(failure) => failure.is_outage(),
     };
     if may_have_hold {
-        drop(reporter.send(&session.client, attempt.report(sp::Execution::NotStarted)));
+        release(session, reporter, attempt);
     }
     result
+}
+
+/// Does the same as [`request`], unless the call must continue without a verdict. It then returns
+/// the permit for that.
+pub async fn request_or_permit(
+    session: &Session,
+    reporter: &Reporter,
+    attempt: &Attempt,
+    fallback: &Fallback,
+) -> Result<Result<sp::PreExecResponse, Failure>, Arc<Permit>> {
+    if session.is_placeholder() {
+        return fallback
+            .permit()
+            .map_or_else(|| Ok(Err(Failure::lost_contact())), Err);
+    }
+    if let Some(permit) = fallback.active_permit() {
+        return Err(permit);
+    }
+    let result = fallback.unless_active(request(session, reporter, attempt)).await;
+    match result.inspect_err(|_| release(session, reporter, attempt))? {
+        Err(failure) => fallback
+            .permit_after(&failure)
+            .await
+            .map_or(Ok(Err(failure)), Err),
+        verdict => Ok(verdict),
+    }
+}
+
+/// Releases the hold that a call may have although no ALLOW was received.
+fn release(session: &Session, reporter: &Reporter, attempt: &Attempt) {
+    drop(reporter.send(
+        &session.settlement_client,
+        attempt.report(sp::Execution::NotStarted),
+    ));
 }
 
 /// Fails unless the guards allow a model without approval. This is a dry run, which holds nothing.

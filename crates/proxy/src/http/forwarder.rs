@@ -362,7 +362,10 @@ mod tests {
             key,
             organization: key,
         };
-        let memory = super::ResponseMemory::new(&crate::capacity::Pool::new(0), consumer);
+        let memory = super::ResponseMemory::new(
+            &crate::capacity::Pool::new("test", 0, prometheus::IntGauge::new("used", "Used.").unwrap()),
+            consumer,
+        );
         assert_eq!(
             forwarder.read_unmetered(response, memory).await.unwrap(),
             "bad key [masked]"

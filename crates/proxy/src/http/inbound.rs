@@ -34,7 +34,7 @@ const SESSION_KEY_BYTES_MAX: usize = 128;
 /// The memory for the request bodies that have not been forwarded yet, for their parsed form, and
 /// for responses that have not been delivered yet.
 pub const BODY_MEMORY_BYTES: usize = 768 << 20;
-/// The memory limit for one request body. It equals the share of one API key.
+/// The memory limit for one request body. It leaves room for other requests.
 const ONE_BODY_MEMORY_BYTES: usize = BODY_MEMORY_BYTES / 2;
 /// The size up to which a body is cheap to read and parse.
 const SMALL_BODY_BYTES: usize = 64 << 10;

@@ -10,13 +10,13 @@ use hyper::StatusCode;
 use parking_lot::Mutex;
 use prometheus::core::Collector;
 use prometheus::{
-    CounterVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
-    TextEncoder,
+    CounterVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
+    Opts, Registry, TextEncoder,
 };
 
 use super::totals::truncate;
-use crate::cluster::interrupts::DISCONNECTED;
-use crate::failure::Failure;
+use crate::capacity::Pool;
+use crate::failure::{DISCONNECTED, Failure, OVERLOADED};
 
 /// The number of models that have their own label value. Further ones are counted as `other`.
 const MODELS_MAX: usize = 100;
@@ -33,6 +33,11 @@ pub struct Metrics {
     pub hold_duration: Histogram,
     pub verdict_duration: Histogram,
     pub lost_reports: IntCounter,
+    pub outage_forwarding: IntGauge,
+    pub outage_permits: IntGauge,
+    pub outage_requests: IntCounter,
+    limit_used: IntGaugeVec,
+    limit_capacity: IntGaugeVec,
     models: Mutex<HashSet<String>>,
 }
 
@@ -70,6 +75,17 @@ impl Metrics {
             "lost_reports_total",
             "Outcomes that could not be reported to the cluster.",
         );
+        let forwarding = opts(
+            "outage_forwarding",
+            "Whether requests are forwarded without verdicts.",
+        );
+        let permits = opts("outage_permits", "Callers that can continue during an outage.");
+        let unfunded = opts(
+            "outage_requests_total",
+            "Requests that were forwarded without a verdict.",
+        );
+        let used = opts("limit_used", "The amount of a limit that is in use.");
+        let capacity = opts("limit_capacity", "The size of a limit.");
         let registry = Registry::new();
         haltgate_logging::register_metrics(&registry)?;
         Ok(Self {
@@ -92,9 +108,27 @@ impl Metrics {
             hold_duration: add(&registry, Histogram::with_opts(hold_duration)?)?,
             verdict_duration: add(&registry, Histogram::with_opts(verdict_duration)?)?,
             lost_reports: add(&registry, IntCounter::with_opts(lost_reports)?)?,
+            outage_forwarding: add(&registry, IntGauge::with_opts(forwarding)?)?,
+            outage_permits: add(&registry, IntGauge::with_opts(permits)?)?,
+            outage_requests: add(&registry, IntCounter::with_opts(unfunded)?)?,
+            limit_used: add(&registry, IntGaugeVec::new(used, &["limit"])?)?,
+            limit_capacity: add(&registry, IntGaugeVec::new(capacity, &["limit"])?)?,
             models: Mutex::default(),
             registry,
         })
+    }
+
+    /// Publishes the size of a limit, and returns the gauge for its use.
+    pub fn limit(&self, name: &str, size: usize) -> IntGauge {
+        self.limit_capacity
+            .with_label_values(&[name])
+            .set(i64::try_from(size).unwrap_or(i64::MAX));
+        self.limit_used.with_label_values(&[name])
+    }
+
+    /// Creates a pool whose size and use are published.
+    pub fn pool(&self, name: &'static str, size: usize) -> Pool {
+        Pool::new(name, size, self.limit(name, size))
     }
 
     /// Returns the metrics in the Prometheus text format.
@@ -115,6 +149,7 @@ impl Metrics {
             Ok(status) if status.is_success() => "completed",
             Ok(_) => "upstream_rejected",
             Err((_, DISCONNECTED)) => "disconnected",
+            Err((_, OVERLOADED)) => "overloaded",
             Err((401 | 403, _)) => "unauthorized",
             Err((402, _)) => "denied",
             Err((429, _)) => "throttled",

@@ -7,7 +7,7 @@ use haltgate_wire::admin::halt_text::{mode_name, not_confirmed};
 use haltgate_wire::proto::haltgate::admin::v1::HaltsEngageResponse;
 use serde_json::{Value, json};
 
-use super::{engage_request, note_run_stop_limit, warn_about_private_nodes};
+use super::{engage_request, keep_trying, note_run_stop_limit, proxy_names, warn_about_private_nodes};
 use crate::args::{EngageKill, Output, RemoteArgs};
 use crate::command::context::{self, Context};
 use crate::error::CliError;
@@ -37,7 +37,7 @@ pub async fn engage(args: &EngageKill, output: Output) -> Result<(), CliError> {
     // The table is printed last, because writing to a closed pipe ends the process.
     output.list(
         &Vec::from_iter(outcomes.iter().map(row)),
-        "context engaged mode scope_found not_confirmed_by",
+        "context engaged mode scope_found not_confirmed_by unconfirmed_proxies",
     );
     if args.remote.has_certificate()
         && outcomes
@@ -65,7 +65,9 @@ async fn send(args: &EngageKill, name: String, saved: Option<Context>) -> Outcom
             None => Context::local().await?,
         };
         let connection = remote.insert(context.remote(args.remote.timeout)).connect()?;
-        Ok(connection.call(engage_request(args, &args.scope)).await?)
+        let request = engage_request(args, &args.scope);
+        let send = || async { connection.call(request.clone()).await.map_err(CliError::from) };
+        keep_trying(args, &format!("the context {name}"), send).await
     }
     .await;
     match &result {
@@ -81,6 +83,7 @@ fn row(outcome: &Outcome) -> Value {
             "context": outcome.name, "engaged": true, "scope_found": !response.scope_not_found,
             "mode": response.halt.as_ref().map(|halt| mode_name(halt.mode())),
             "not_confirmed_by": not_confirmed(&response.nodes, response.halt_epoch),
+            "unconfirmed_proxies": proxy_names(response),
             "log_index": response.log_index, "halt_epoch": response.halt_epoch,
         }),
         Err(error) => json!({ "context": outcome.name, "engaged": false, "error": error.to_string() }),

@@ -8,9 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use haltgate_cluster::{MemberReport, Node};
+use haltgate_decision::OrganizationId;
 use haltgate_state_machine::reply::HaltReply;
 use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::{Scope, query};
+use haltgate_wire::agent::VERDICT_AGE_MAX;
 use haltgate_wire::pagination::page;
 use haltgate_wire::proto::haltgate::admin::v1 as proto;
 use haltgate_wire::{RpcError, admin};
@@ -26,10 +28,10 @@ const RESPONSE_TARGET: Duration = Duration::from_millis(600);
 /// The minimum time to wait for the nodes to confirm a change.
 ///
 /// A hung node may still hold an ALLOW that was decided before the halt. This timeout makes that
-/// ALLOW harmless by the time the operator gets a response, in two ways. It is longer than an agent
-/// waits for a verdict, so the agent has given up on the call. It is also longer than
+/// ALLOW harmless by the time the operator gets a response, in two ways. It is longer than
+/// [`VERDICT_AGE_MAX`], so the agent discards the verdict. It is also longer than
 /// `pre_exec::LOCAL_STATE_MAX_AGE`, so the node catches up with the leader in its final halt check.
-const CONFIRM_TIMEOUT_MIN: Duration = Duration::from_millis(300);
+const CONFIRM_TIMEOUT_MIN: Duration = VERDICT_AGE_MAX.saturating_add(Duration::from_millis(30));
 /// The timeout of one status request to a node.
 const NODE_TIMEOUT: Duration = Duration::from_millis(300);
 /// The delay before polling the nodes again.
@@ -67,7 +69,50 @@ pub async fn confirm_engaged(
         nodes,
         already_engaged: halt.is_some_and(|halt| halt.was_engaged_before(epoch)),
         scope_not_found: !scope_exists,
+        unconfirmed_proxies: unconfirmed_proxies(state, ctx, &scope, epoch).await?,
     })
+}
+
+/// Waits for the proxies that forward requests during an outage to confirm `epoch`, and returns
+/// those that have not.
+async fn unconfirmed_proxies(
+    state: &ServerState,
+    ctx: &RequestContext,
+    scope: &Scope,
+    epoch: u64,
+) -> Result<Vec<proto::ProxyLease>, RpcError> {
+    let organization = scope.organization().or(ctx.identity.organization());
+    let until = (ctx.arrived + RESPONSE_TARGET).max(Instant::now() + NODE_TIMEOUT.min(ctx.time_left() / 2));
+    loop {
+        let mut proxies = proxies(state, organization, epoch)?;
+        proxies.retain(|proxy| !proxy.confirmed);
+        if proxies.is_empty() || Instant::now() + POLL_INTERVAL >= until {
+            return Ok(proxies);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Lists the proxies that forward requests during an outage, and whether they have confirmed `epoch`.
+pub fn proxies(
+    state: &ServerState,
+    organization: Option<&OrganizationId>,
+    epoch: u64,
+) -> Result<Vec<proto::ProxyLease>, RpcError> {
+    let leases = state
+        .cluster
+        .read_local(|view| query::proxy_leases(view, organization))?;
+    // Log time stands still in an idle cluster.
+    let current = leases
+        .into_iter()
+        .filter(|lease| state.cluster.now() < lease.expires_at());
+    Ok(Vec::from_iter(current.map(|lease| proto::ProxyLease {
+        outage_timeout_seconds: Duration::from_nanos(lease.outage_timeout.nanos()).as_secs(),
+        confirmed: lease.halt_epoch >= epoch,
+        expires_at_ns: i64::try_from(lease.expires_at().nanos()).unwrap_or(i64::MAX),
+        identity: lease.identity,
+        instance: lease.instance,
+    })))
 }
 
 pub async fn release(
@@ -127,7 +172,7 @@ pub async fn confirm(
     let until = (started + RESPONSE_TARGET).max(Instant::now() + CONFIRM_TIMEOUT_MIN.min(ctx.time_left()));
     loop {
         let left = until.saturating_duration_since(Instant::now());
-        let nodes = node.membership().poll(NODE_TIMEOUT.min(left)).await;
+        let nodes = node.membership().poll(CONFIRM_TIMEOUT_MIN.min(left)).await;
         let behind = nodes
             .iter()
             .any(|node| node.halt_epoch.is_some_and(|applied| applied < epoch));
