@@ -254,7 +254,7 @@ def top_spenders(charged: str) -> list[Panel]:
         ).decimals(2),
         ranking(
             "Top models",
-            "The ten models that cost the most during the time range. The model `(none)` stands for tool calls.",
+            "The ten models that cost the most during the time range. The model `(none)` represents tool calls.",
             "{{model}}", in_range(charged, "model"), unit=USD,
         ).decimals(2),
     ]
@@ -475,7 +475,7 @@ def spend() -> Dashboard:
             [
                 graph(
                     "Spend per hour by model",
-                    "The rate of spending. The model `(none)` stands for tool calls.",
+                    "The rate of spending. The model `(none)` represents tool calls.",
                     {"{{model}}": per_hour(charged, "model")},
                     unit=USD, stacked=True,
                 ).interval("5m"),

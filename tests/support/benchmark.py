@@ -11,7 +11,7 @@ COMPARISONS = {"at least": operator.ge, "at most": operator.le, "exactly": opera
 
 
 class Target(NamedTuple):
-    """A result and its limit. A result of NaN, which stands for missing data, meets no limit."""
+    """A result and its limit. A result of NaN, which means missing data, meets no limit."""
 
     description: str
     result: float

@@ -46,7 +46,7 @@ fn kill_switch_reaches_every_cluster_without_waiting_for_an_unresponsive_one() {
     // This context sorts first, and its port accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     add_context("asia", &east, "admin", silent.local_addr().unwrap().to_string());
-    let text = engage("global --timeout 5s", 4);
+    let text = engage("global --timeout 5s --no-wait", 4);
     assert!(text.contains("NOT engaged in these contexts: asia\n"), "{text}");
     assert!(
         text.find("note: west:").unwrap() < text.find("warning: asia:").unwrap(),

@@ -28,7 +28,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 /// The maximum number of streams to one node. It leaves most of a connection's 1,024 concurrent
-/// requests for unary RPCs, and most of the node's `limits.streams` for watching halts.
+/// requests for unary RPCs, and most of the node's streams for watching halts.
 const STREAMS_MAX: usize = 64;
 /// The number of requests that may wait to be written to one stream. It fills one batch of the
 /// leader.

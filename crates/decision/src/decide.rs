@@ -386,7 +386,13 @@ impl DecisionBuilder {
 
     /// Returns whether observe mode applies to `rule`, so that a match does not stop the call.
     fn only_observes(&self, rule: Rule) -> bool {
-        self.mode == Mode::Observe && rule.is_observable()
+        match self.mode {
+            Mode::Enforce => false,
+            Mode::Observe => rule.is_observable(),
+            // Such facts are decided only after the enforced facts have allowed the call, so an
+            // open circuit breaker or an exceeded budget in them belongs to a suspended limit.
+            Mode::Shadow => rule.is_observable() || matches!(rule, Rule::R2 | Rule::Q2),
+        }
     }
 
     fn observe(&mut self, rule: Rule, reason: Reason) {

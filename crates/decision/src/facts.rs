@@ -298,6 +298,9 @@ crate::stored! {
         0 Enforce,
         /// The guard allows calls that it would have stopped, with the reason `observe:<reason>`.
         1 Observe,
+        /// Like `Observe`, but for all guards and budgets of the guard's owner, and for the
+        /// built-in defaults.
+        2 Shadow,
     }
 }
 

@@ -277,7 +277,7 @@ reasons! {
     39 WithinThresholds: "within_thresholds", Unspecified, Allowed, "The call is within all limits.";
     // Reasons that wrap another reason
     40 Observed(Box<Reason>): OBSERVED, Unspecified, Allowed,
-        "The guard is in observe mode. In enforce mode, it would have stopped this call.";
+        "A limit would have stopped this call, but it is in observe mode or shadow mode.";
     41 DryRun(Box<Reason>): DRY_RUN, PolicyViolation, Refused,
         "This was a dry run, which never authorizes a call.";
     // Reasons for tripping the circuit breaker. Subsequent calls are denied with `circuit_open`.

@@ -201,18 +201,16 @@ fn check_failed(subject: &str, error: &dyn std::error::Error) -> Vec<Problem> {
     vec![Problem::new(format!("cannot read the {subject}: {error}"), fix)]
 }
 
-/// Reports guards that describe none of the tools being called, and guards in observe mode, which
-/// only record the calls that they would have stopped.
+/// Reports guards that describe none of the tools being called, and guards in observe mode or
+/// shadow mode, which only record the calls that they would have stopped.
 async fn check_guards(remote: &Remote) -> Vec<Problem> {
     let guards = match remote.list(admin::GuardsListRequest::default()).await {
         Ok(guards) => guards,
         Err(error) => return check_failed("guards", &error),
     };
-    let observes = |guard: &&admin::Guard| {
-        let config = guard.config.as_ref();
-        config.is_some_and(|config| config.mode() == GuardMode::Observe)
-    };
-    let observing = guards.iter().filter(observes).map(|guard| {
+    let has_mode =
+        |guard: &admin::Guard, mode| guard.config.as_ref().is_some_and(|config| config.mode() == mode);
+    let observing = guards.iter().filter(|guard| has_mode(guard, GuardMode::Observe)).map(|guard| {
         Problem::new(
             format!("guard {} is in observe mode, so it is not enforced", guard.scope),
             format!(
@@ -222,7 +220,19 @@ async fn check_guards(remote: &Remote) -> Vec<Problem> {
             ),
         )
     });
-    let mut problems = Vec::from_iter(observing);
+    let in_shadow_mode = guards
+        .iter()
+        .filter(|guard| has_mode(guard, GuardMode::Shadow))
+        .map(|guard| {
+            Problem::new(
+                format!(
+                    "{} is in shadow mode, so its limits are not enforced",
+                    guard.scope
+                ),
+                format!("enforce them with `haltgate guard shadow off {}`", guard.scope),
+            )
+        });
+    let mut problems = Vec::from_iter(observing.chain(in_shadow_mode));
     let undescribed = catalog::check(remote, &guards).await;
     problems.extend(undescribed.unwrap_or_else(|error| check_failed("recent audit entries", &error)));
     problems

@@ -48,6 +48,14 @@ pub fn is_public(path: &str) -> bool {
     path == OPENAPI_PATH || path == adapters::AUTHZEN_DISCOVERY_PATH || path.starts_with("/problems/")
 }
 
+/// Returns whether a failed request for this path leaves an agent's call without a verdict.
+pub fn leads_to_verdict(path: &str) -> bool {
+    let is_adapter = ["/v1/hooks/", "/beta/", "/access/"]
+        .iter()
+        .any(|prefix| path.starts_with(prefix));
+    is_adapter || path == "/v1/sessions" || path.ends_with("/calls")
+}
+
 /// Returns the router for the agent API and the adapters.
 pub fn router(client: RpcClient) -> Router {
     let (routes, _) = openapi::documented_routes().split_for_parts();

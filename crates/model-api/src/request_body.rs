@@ -62,6 +62,8 @@ pub struct Grant {
     pub max_output_tokens: u64,
     /// The input tokens, if the hold is an estimate that does not cover the worst case.
     pub input_tokens: Option<u64>,
+    /// Whether the request is in shadow mode, so that no limit is written into it.
+    pub is_unlimited: bool,
 }
 
 /// Returns the value of [`Request::stored_objects`] for the body of a free request.
@@ -476,8 +478,11 @@ impl Request {
         let limit = grant
             .max_output_tokens
             .min(self.max_output_tokens.unwrap_or(u64::MAX));
-        let keeps_limit = self.max_output_tokens == Some(limit) && !self.must_write_limit;
-        let tool_uses = grant.input_tokens.filter(|_| !self.hosted_tools.is_empty());
+        let keeps_limit =
+            grant.is_unlimited || (self.max_output_tokens == Some(limit) && !self.must_write_limit);
+        let tool_uses = grant
+            .input_tokens
+            .filter(|_| !self.hosted_tools.is_empty() && !grant.is_unlimited);
         let tool_uses = tool_uses.map(|tokens| self.affordable_tool_uses(tokens));
         if !self.can_edit_body() || (keeps_limit && !self.adds_usage_chunk && tool_uses.is_none()) {
             return Ok(body);

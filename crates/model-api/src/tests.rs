@@ -64,6 +64,7 @@ fn grant(max_output_tokens: u64) -> Grant {
     Grant {
         max_output_tokens,
         input_tokens: None,
+        is_unlimited: false,
     }
 }
 

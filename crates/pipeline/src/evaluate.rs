@@ -63,6 +63,8 @@ fn without_authority(mut reply: VerdictReply) -> VerdictReply {
     reply.hold_ttl = None;
     reply.max_output_tokens = None;
     reply.covered_input_tokens = None;
+    reply.shadow_owner = None;
+    reply.forward_unchanged = None;
     // No audit entry was written.
     reply.position.sequence = 0;
     reply

@@ -151,7 +151,12 @@ impl MemoryNode {
         } = report::parse(message, by)?;
         if request::quote_report(&mut report, &details, &self.prices) == ReportedModel::Unlisted {
             let hold = query::reported_hold(&self.rows, &report).map_err(RpcError::internal)?;
-            request::quote_requested_model(&mut report, &details, &self.prices, hold);
+            request::quote_requested_model(
+                &mut report,
+                &details,
+                &self.prices,
+                hold.and_then(|hold| hold.model),
+            );
         }
         self.propose(report).map(drop)
     }

@@ -8,6 +8,7 @@ use haltgate_state_machine::command::{
     RetireKey, RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetPriceTable, SetRevocation,
     ViewArguments,
 };
+use haltgate_state_machine::command::{ChargeOutageUsage, RenewProxyLease};
 use haltgate_state_machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
 };
@@ -70,6 +71,8 @@ proposals! {
     PreExec     => PreExec     { Reply::Verdict(value) => Ok(value), Reply::Reevaluate(at) => Err(at) } -> PreExecOutcome;
     PostExec    => PostExec    { Reply::Settled(value) => value } -> Settled;
     EndSession  => EndSession  { Reply::Session(value, _) => value } -> SessionStatus;
+    RenewProxyLease => RenewProxyLease { Reply::Done(value) => value } -> CommitPosition;
+    ChargeOutageUsage => ChargeOutageUsage { Reply::Settled(value) => value } -> Settled;
     RenewHolds  => RenewHolds  { Reply::Done(value) => value } -> CommitPosition;
     Redeem      => Redeem      { Reply::Redeemed(value) => value } -> Redeemed;
     Decide      => Decide      { Reply::Approval(value) => value } -> ApprovalReply;

@@ -5,7 +5,6 @@
 use haltgate_decision::AttributeValue;
 use haltgate_inspect::redact::has_secret;
 use haltgate_state_machine::command::{PostExec, Principal};
-use haltgate_state_machine::row::Hold;
 use haltgate_wire::RpcError;
 use haltgate_wire::agent::ParsedPreExec;
 use haltgate_wire::agent::report::PriceDetails;
@@ -76,15 +75,14 @@ pub fn quote_report(report: &mut PostExec, details: &PriceDetails, prices: &Pric
     found
 }
 
-/// Replaces the quote of a report with one for the model that the call requested, which the call's
-/// budget hold records.
+/// Replaces the quote of a report with one for the model that the call requested.
 pub fn quote_requested_model(
     report: &mut PostExec,
     details: &PriceDetails,
     prices: &PriceTable,
-    hold: Option<Hold>,
+    requested: Option<String>,
 ) {
-    if let Some(requested) = hold.and_then(|hold| hold.model) {
+    if let Some(requested) = requested {
         let mut quote = prices.price_usage(&requested, report.tokens(), details);
         quote.requested_model = Some(requested);
         report.usage.get_or_insert_default().quote = Some(Box::new(quote));

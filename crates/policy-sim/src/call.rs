@@ -58,6 +58,8 @@ impl Paths {
         drop((old_labels, new_labels));
         // Another parent would bring its own halts and balances, whose state was not recorded.
         let is_supported = old.named().map(|(id, _)| id).eq(new.named().map(|(id, _)| id))
+            // Shadow mode also depends on the budgets and the credential, which were not recorded.
+            && old.shadow_owner().or(new.shadow_owner()).is_none()
             && support::supports_guard(candidate)
             && old.enforced().all(|(_, guard)| support::supports_guard(guard));
         let changes_model_cost = support::MODEL_COST.iter().any(|setting| {

@@ -301,7 +301,7 @@ fn recorded_result(
 fn result_from_facts(call: &PastCall<'_>, rule: &Rule, mode: Mode) -> Option<[RuleResult; 2]> {
     let facts = match mode {
         Mode::Enforce => &call.inputs.enforced,
-        Mode::Observe => call.inputs.observed.as_ref()?,
+        Mode::Observe | Mode::Shadow => call.inputs.observed.as_ref()?,
     };
     let rules = call.paths.old.guards().iter().flat_map(|(_, guard)| &guard.rules);
     let is_unique = rules.filter(|other| other.id == rule.id).count() == 1;

@@ -77,9 +77,9 @@ impl Tally {
                         session really had, so rules on labels can match other calls than shown.";
             warnings.push(text.to_owned());
         }
-        if put.guard.mode == haltgate_decision::facts::Mode::Observe {
+        if put.guard.mode != haltgate_decision::facts::Mode::Enforce {
             warnings.push(
-                "The candidate is in observe mode, so it stops no calls. Remove `mode` to see its effect."
+                "The candidate is in observe mode or shadow mode, so it stops no calls. Remove `mode` to see its effect."
                     .to_owned(),
             );
         }

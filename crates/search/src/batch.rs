@@ -11,7 +11,7 @@ use haltgate_wire::proto::haltgate::audit::v1::AuditSession;
 use rusqlite::{Connection, params};
 
 use crate::database::{Call, Database, SELECT_CALL, SELECT_SESSION, Session};
-use crate::postings::{BLOCK_ENTRIES, Field, Term, encode_offset, entry_terms};
+use crate::postings::{BLOCK_ENTRIES, Field, Term, encode_offset, entry_terms, observed_values};
 use crate::{IndexError, Log};
 
 /// The maximum number of entries in one transaction. Each transaction rewrites the pages of all
@@ -151,15 +151,17 @@ fn append_postings(
     entries: &[Entry],
     sessions: &Sessions<'_>,
 ) -> Result<(), IndexError> {
+    let observed = Vec::from_iter(entries.iter().map(observed_values));
     let mut lists: HashMap<Term<'_>, Vec<u8>> = HashMap::default();
-    for entry in entries {
+    for (entry, observed) in entries.iter().zip(&observed) {
+        let observed = observed.iter().map(|value| (Field::OBSERVED, value.as_str()));
         let name = sessions
             .get(&session_key(entry))
             .map(|session| session.summary.name.as_str());
         let name = name
             .filter(|name| !name.is_empty())
             .map(|name| (Field::SESSION_NAME, name));
-        for term in entry_terms(entry).chain(name) {
+        for term in entry_terms(entry).chain(name).chain(observed) {
             lists
                 .entry(term)
                 .or_default()

@@ -8,11 +8,12 @@
 //! With one row per entry and one B-tree per column, two frequent values that never occur together
 //! would scan millions of rows, and every entry would update many B-trees.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use haltgate_audit::facts::{CallMetadata, Map as _, Usage};
 use haltgate_audit::{Entry, Kind};
-use haltgate_decision::{ToolName, Verdict};
+use haltgate_decision::{Reason, ToolName, Verdict};
 use haltgate_wire::audit_search::{Filter, VALUE_BYTES_MAX};
 use rusqlite::{Connection, OptionalExtension as _, Statement, params};
 
@@ -47,6 +48,8 @@ impl Field {
     pub const DENIAL: Self = Self(11);
     /// The team, the user or one tag, such as `team=data`.
     pub const ATTRIBUTE: Self = Self(12);
+    /// What would have blocked an allowed call. See [`observed_values`].
+    pub const OBSERVED: Self = Self(13);
 }
 
 const YES: &str = "yes";
@@ -86,6 +89,25 @@ pub fn entry_terms(entry: &Entry) -> impl Iterator<Item = Term<'_>> {
         .into_iter()
         .chain(attributes.map(|pair| (Field::ATTRIBUTE, pair)))
         .filter(|(_, value)| !value.is_empty())
+}
+
+/// Returns a value for each reason that would have blocked an allowed call. It consists of
+/// `ORG/AGENT`, the budget and the reason, separated by tabs.
+pub fn observed_values(entry: &Entry) -> BTreeSet<String> {
+    let reasons = entry
+        .all_reasons
+        .iter()
+        .filter(|_| entry.verdict == Some(Verdict::Allow));
+    let value = |reason: &str| {
+        let budget = (reason == Reason::BudgetExceeded.kind())
+            .then(|| Some(CallMetadata::from_verdict(entry)?.exceeded_budget?.budget));
+        let budget = budget.flatten().unwrap_or_default();
+        format!("{}/{}\t{budget}\t{reason}", entry.organization_id, entry.agent_id)
+    };
+    reasons
+        .filter_map(|reason| reason.strip_prefix("observe:"))
+        .map(value)
+        .collect()
 }
 
 /// Returns the terms of a filter, except for its session. Those that usually match the fewest

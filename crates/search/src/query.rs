@@ -28,6 +28,11 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 /// The number of different denial reasons that are counted. Some reasons contain a name that an
 /// agent has chosen. Further ones count only toward the total.
 const REASONS_MAX: usize = 10_000;
+/// The number of pairs of a reason and an agent that are counted. Further ones count only toward
+/// their reason.
+const AGENT_COUNTS_MAX: usize = 100_000;
+/// The number of agents that are returned for each reason.
+const TOP_AGENTS: usize = 5;
 
 pub const SELECT_DENIALS: &str = "SELECT value, offsets FROM postings WHERE block = ?1 AND field = ?2";
 pub const SELECT_APPROVAL: &str = "SELECT approver, decision FROM approvals WHERE session = ?1 AND id = ?2";
@@ -53,7 +58,7 @@ impl AuditIndex {
         })
     }
 
-    /// Counts DENY verdicts by their reason.
+    /// Counts DENY verdicts, or the calls that would have been blocked, by their reason.
     ///
     /// # Errors
     /// Fails if the index or the log cannot be read, or if `deadline` passes.
@@ -253,7 +258,12 @@ fn count_denials(
     let range = time_range(database, log, &request.filter)?;
     let mut matcher = Matcher::new(&database.connection, filter_terms(&request.filter))?;
     let mut select = database.connection.prepare(SELECT_DENIALS)?;
-    let (mut counts, mut total) = (BTreeMap::<String, u64>::new(), 0);
+    let field = if request.observed {
+        Field::OBSERVED
+    } else {
+        Field::DENIAL
+    };
+    let (mut counts, mut total) = (ReasonCounts::default(), 0);
     for block in blocks(&range) {
         if Instant::now() > deadline {
             return Err(IndexError::Deadline);
@@ -262,20 +272,19 @@ fn count_denials(
         if in_scope.is_empty() {
             continue;
         }
-        let mut rows = select.query(params![block.cast_signed(), Field::DENIAL.0])?;
+        let mut rows = select.query(params![block.cast_signed(), field.0])?;
         while let Some(row) = rows.next()? {
-            let (reason, offsets): (String, Vec<u8>) = (row.get(0)?, row.get(1)?);
+            let (value, offsets): (String, Vec<u8>) = (row.get(0)?, row.get(1)?);
             let count = in_scope.intersect(&offsets)?.count();
             total += count;
-            if count > 0 && (counts.len() < REASONS_MAX || counts.contains_key(&reason)) {
-                *counts.entry(reason).or_default() += count;
+            match Vec::from_iter(value.splitn(3, '\t')).as_slice() {
+                _ if count == 0 => {}
+                [agent, budget, reason] if request.observed => counts.add(reason, budget, Some(agent), count),
+                _ => counts.add(&value, "", None, count),
             }
         }
     }
-    let counts = counts
-        .into_iter()
-        .map(|(reason, count)| proto::DenialCount { reason, count });
-    let mut reasons = Vec::from_iter(counts);
+    let mut reasons = counts.into_messages();
     // The sort is stable, so reasons with equal counts stay in alphabetical order.
     reasons.sort_by_key(|reason| std::cmp::Reverse(reason.count));
     reasons.truncate(request.limit);
@@ -285,6 +294,53 @@ fn count_denials(
         indexed_sequence: database.head.sequence,
         ..Default::default()
     })
+}
+
+#[derive(Default)]
+struct ReasonCounts {
+    /// The total and the count of each agent, by reason and budget.
+    by_reason: BTreeMap<(String, String), (u64, BTreeMap<String, u64>)>,
+    agent_counts: usize,
+}
+
+impl ReasonCounts {
+    fn add(&mut self, reason: &str, budget: &str, agent: Option<&str>, count: u64) {
+        let key = (reason.to_owned(), budget.to_owned());
+        if self.by_reason.len() >= REASONS_MAX && !self.by_reason.contains_key(&key) {
+            return;
+        }
+        let (total, agents) = self.by_reason.entry(key).or_default();
+        *total += count;
+        let Some(agent) = agent else { return };
+        if let Some(known) = agents.get_mut(agent) {
+            *known += count;
+        } else if self.agent_counts < AGENT_COUNTS_MAX {
+            self.agent_counts += 1;
+            agents.insert(agent.to_owned(), count);
+        }
+    }
+
+    fn into_messages(self) -> Vec<proto::DenialCount> {
+        let messages = self
+            .by_reason
+            .into_iter()
+            .map(|((reason, budget), (count, agents))| {
+                let mut agents = Vec::from_iter(
+                    agents
+                        .into_iter()
+                        .map(|(agent, count)| proto::AgentCount { agent, count }),
+                );
+                agents.sort_by_key(|agent| std::cmp::Reverse(agent.count));
+                agents.truncate(TOP_AGENTS);
+                proto::DenialCount {
+                    reason,
+                    count,
+                    budget,
+                    agents,
+                }
+            });
+        messages.collect()
+    }
 }
 
 fn find_sessions(

@@ -149,6 +149,7 @@ fn queries_agree_with_a_scan_of_the_log() {
         since_ns: time(100),
         until_ns: time(8500),
         limit: 100,
+        observed: false,
     };
     let request = audit_search::count_denials(&request).unwrap();
     let deadline = Instant::now() + Duration::from_secs(3600);

@@ -2,6 +2,7 @@
 //! key and kill switch drills.
 
 pub(crate) mod audit_signing_key;
+mod budget_metrics;
 pub(crate) mod kill_switch_drill;
 pub(crate) mod metrics_collector;
 pub(crate) mod readiness;

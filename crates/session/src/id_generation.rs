@@ -1,12 +1,18 @@
 //! Request IDs, attempt tokens and nonces.
 
-use haltgate_decision::AttemptToken;
+use haltgate_decision::{AttemptToken, RequestId};
 use uuid::Uuid;
 
 /// Generates a request ID, which is a UUIDv7. It is an idempotency key, so every retry of a request
 /// must use the same ID.
 pub fn request_id() -> String {
     Uuid::now_v7().to_string()
+}
+
+/// Generates the request ID of a call, which is a [timed ID](RequestId::TIMED_PREFIX).
+pub fn call_id() -> String {
+    // A UUIDv7 starts with the time in the required format.
+    format!("{}{}", RequestId::TIMED_PREFIX, Uuid::now_v7().simple())
 }
 
 /// Generates a random token for one attempt to execute a call. The attempt's own retries repeat it,
@@ -33,7 +39,16 @@ pub fn nonce() -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::request_id;
+    use super::{RequestId, Uuid, call_id, request_id};
+
+    #[test]
+    fn cluster_reads_the_time_of_a_call_id() {
+        let id = call_id();
+        let uuid = Uuid::parse_str(id.strip_prefix(RequestId::TIMED_PREFIX).unwrap()).unwrap();
+        let (seconds, _) = uuid.get_timestamp().unwrap().to_unix();
+        let time = RequestId::parse(&id).unwrap().time().unwrap();
+        assert_eq!(time.nanos() / 1_000_000_000, seconds);
+    }
 
     #[test]
     fn request_ids_are_distinct_v7_uuids() {

@@ -22,7 +22,7 @@ pub use allowed_call::AllowedCall;
 pub use attempt::{ALREADY_ALLOWED, Attempt, Denial, Step, UNAVAILABLE, Wait, needs_registration};
 pub use backend::{Backend, BackendFuture, Stop};
 pub use call::{Call, RunError, ToolOutput};
-pub use id_generation::{attempt_token, nonce, relay_token, request_id};
+pub use id_generation::{attempt_token, call_id, nonce, relay_token, request_id};
 pub use outcome_report::OutcomeReport;
 pub use registration::Registration;
 pub use session::GuardedSession;

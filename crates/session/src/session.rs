@@ -18,7 +18,7 @@ use crate::allowed_call::AllowedCall;
 use crate::attempt::{Attempt, Denial, Step, UNAVAILABLE};
 use crate::backend::{Backend, Stop};
 use crate::call::{Call, RunError, ToolOutput};
-use crate::id_generation::{attempt_token, request_id};
+use crate::id_generation::{attempt_token, call_id};
 use crate::outcome_report::OutcomeReport;
 
 /// A session that requests a verdict before each tool call. Create one with the `guarded` method of
@@ -138,7 +138,7 @@ impl GuardedSession {
         request.session_id.clone_from(&self.session_id);
         request.attempt = attempt_token();
         if request.request_id.is_empty() {
-            request.request_id = request_id();
+            request.request_id = call_id();
         }
         let (mut attempt, started) = (Attempt::accepting_edits(request), Instant::now());
         let (report, log_index, await_report) = loop {

@@ -109,8 +109,16 @@ fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
             }
         }
     }
-    // Without an API key, a proxy can only finish the calls that it has started.
-    if caller.is_proxy_itself() && !matches!(command, Command::PostExec(_) | Command::RenewHolds(_)) {
+    // Without an API key, a proxy can only finish its own calls and renew its lease.
+    if caller.is_proxy_itself()
+        && !matches!(
+            command,
+            Command::PostExec(_)
+                | Command::RenewHolds(_)
+                | Command::RenewProxyLease(_)
+                | Command::ChargeOutageUsage(_)
+        )
+    {
         return Err(ctx.permission_denied(caller, AccessError::Cluster));
     }
     // A caller that used an API key or a console login also needs that credential to be valid.
@@ -144,6 +152,8 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::PostExec(report) => op::post_exec::apply(ctx, report),
         Command::RecordHeartbeats(heartbeats) => op::session::record_heartbeats(ctx, heartbeats),
         Command::RenewHolds(renew) => op::session::renew_holds(ctx, renew),
+        Command::RenewProxyLease(renew) => op::proxy_lease::renew(ctx, renew),
+        Command::ChargeOutageUsage(charge) => op::post_exec::outage::apply(ctx, charge),
         Command::EndSession(end) => op::session::end(ctx, end),
         Command::FireTimers => op::fire_timers::apply(ctx),
         Command::ChangeBudget(change) => op::budget::apply(ctx, change),

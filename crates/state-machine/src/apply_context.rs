@@ -14,6 +14,7 @@ use haltgate_decision::{
 use crate::command::{Batch, Command, Principal, Request};
 use crate::event::Event;
 use crate::owner::Owner;
+use crate::row::idempotency::REGISTRATION_CHECK_INTERVAL;
 use crate::row::refusal::{AccessError, ConflictError, Refusal};
 use crate::row::reply::{CommitPosition, Reply};
 use crate::row::{
@@ -107,7 +108,7 @@ pub(crate) type ApplyResult<T = Reply> = Result<T, ApplyError>;
 /// The state of one batch while it is applied.
 ///
 /// INVARIANT: a handler finishes all checks before it saves anything, because there is no rollback.
-/// A refused command changes nothing, except that it counts toward its organization's audit quota
+/// A refused command changes nothing, except that it counts toward its organization's disk share
 /// and that an authorization failure adds an audit entry.
 pub(crate) struct ApplyContext<'t> {
     pub rows: &'t mut dyn RowsMut,
@@ -434,7 +435,7 @@ impl<'t> ApplyContext<'t> {
     /// differs. A command without a request ID is always executed.
     ///
     /// The reply to a call or to its cost report is stored until that call is deleted. All other
-    /// replies are stored for one day.
+    /// replies are stored for at most one day.
     pub fn idempotent<'r>(
         &mut self,
         requester: Requester,
@@ -463,11 +464,31 @@ impl<'t> ApplyContext<'t> {
     /// Stores the reply to a request, so that a retry can receive it.
     pub fn store_reply(&mut self, id: (Requester, RequestId), request: &Request, reply: StoredReply) {
         if let (requester @ Requester::Identity(_), request_id) = &id {
-            let until = self.now().plus(REQUEST_RETENTION);
+            let delay = reply
+                .registration()
+                .map_or(REQUEST_RETENTION, |_| REGISTRATION_CHECK_INTERVAL);
+            let until = self.now().plus(delay);
             self.schedule(until, Timer::RequestExpiry(requester.clone(), request_id.clone()));
         }
         let payload = request.payload;
         self.save(Record::new(id, IdempotencyRecord { payload, reply }));
+    }
+
+    /// Deletes a stored reply whose timer has fired. That of a registration is checked again later
+    /// if its session still exists and its retention period is not over.
+    pub fn expire_reply(&mut self, id: (Requester, RequestId)) -> Result<(), Fault> {
+        let stored = self.rows.get::<IdempotencyRecord>(&id)?;
+        if let Some(registered) = stored.as_ref().and_then(|stored| stored.reply.registration())
+            && let end = registered.position.time.plus(REQUEST_RETENTION)
+            && self.now() < end
+            && self.rows.get::<Session>(&registered.session)?.is_some()
+        {
+            let next_check = self.now().plus(REGISTRATION_CHECK_INTERVAL).min(end);
+            self.schedule(next_check, Timer::RequestExpiry(id.0, id.1));
+        } else {
+            self.remove::<IdempotencyRecord>(&id);
+        }
+        Ok(())
     }
 
     // Audit entries and events.

@@ -8,6 +8,7 @@
 
 mod budget;
 mod channel;
+mod proxy;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +28,7 @@ use haltgate_decision::{
     ToolName, ToolPattern,
 };
 use minicbor::bytes::ByteArray;
+pub use proxy::{ChargeOutageUsage, ProxyCaller, RenewProxyLease};
 
 pub use crate::principal::{AgentPattern, PROBE_ORGANIZATION, Principal};
 pub use crate::row::Successor;
@@ -163,6 +165,10 @@ haltgate_decision::stored! {
         162 RequireCheckIn(RequireCheckIn),
         /// Changes a notification channel.
         193 ChangeChannel(ChangeChannel),
+        /// Creates, renews or ends the lease of an LLM proxy.
+        210 RenewProxyLease(RenewProxyLease),
+        /// Charges a request that an LLM proxy forwarded during an outage.
+        211 ChargeOutageUsage(ChargeOutageUsage),
     }
 }
 
@@ -193,6 +199,7 @@ macro_rules! impl_caller {
 impl_caller! {
     Delegate
     AbortCall ReconcileCall
+    RenewProxyLease ChargeOutageUsage
     DetectorReport CheckIn RequireCheckIn ChangeChannel
     Register PreExec PostExec EndSession ChangeBudget
     PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
@@ -249,6 +256,8 @@ impl Command {
                 | Self::EndSession(_)
                 | Self::Redeem(_)
                 | Self::RenewHolds(_)
+                | Self::RenewProxyLease(_)
+                | Self::ChargeOutageUsage(_)
         )
     }
 }

@@ -13,5 +13,6 @@ pub mod model_price;
 pub mod owners;
 pub(crate) mod polling;
 pub mod run_limits;
+pub mod shadow;
 pub mod tree;
 pub(crate) mod unresolved;

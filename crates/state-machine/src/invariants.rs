@@ -11,6 +11,7 @@ mod delegation;
 mod detectors;
 mod guards_and_sessions;
 mod outcomes;
+mod retention;
 mod runs;
 mod summaries;
 mod usage;
@@ -75,6 +76,10 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
         ),
         (Key::Call(first.clone(), 0), Key::Call(last.clone(), 0)),
         (Key::Hold(first.clone(), 0), Key::Hold(last.clone(), 0)),
+        (
+            Key::ExpiringNonce(first.clone(), Timestamp::ZERO, 0),
+            Key::PrunedCall(last.clone(), 0, (0, 0)),
+        ),
         (Key::Nonces(first.clone(), 0), Key::Nonces(last.clone(), 0)),
         (
             Key::Conversation(first.clone(), 0),
@@ -108,7 +113,7 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
         current_usage_range(None, None),
         usage::all_periods(),
         (
-            Key::GuardDependent(GuardScope::Default, 0, GuardScope::Default.into()),
+            Key::ShadowGuard(GuardScope::Default),
             Key::UnfinishedRevocation(char::MAX.to_string()),
         ),
         TrackedCalls::range(None),
@@ -157,6 +162,7 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
             (
                 Key::Balance(BalanceId::Scope(ScopeId::Session(id)))
                 | Key::Nonces(id, _)
+                | Key::PrunedCall(id, ..)
                 | Key::Conversation(id, _)
                 | Key::ConversationIndex(id, _)
                 | Key::SessionIndex(_, _, id),
@@ -172,6 +178,7 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
     check.budgets();
     check.outcomes();
     check.detectors();
+    check.retention();
     check.runs();
     check.pending_actions();
     check.scope_states();

@@ -154,6 +154,11 @@ impl Principal {
         }
     }
 
+    /// Returns whether this principal may act as more than one agent.
+    pub fn can_choose_agent(&self) -> bool {
+        matches!(self.agents.as_slice(), [AgentPattern::Prefix(_)] | [_, _, ..])
+    }
+
     /// Returns whether this principal may act as the agent.
     pub fn may_act_as(&self, organization: &OrganizationId, agent: &AgentId) -> bool {
         self.organization.as_ref() == Some(organization)

@@ -11,7 +11,9 @@ mod channels;
 mod detectors;
 mod open_calls;
 mod previews;
+mod proxies;
 mod runs;
+mod session_limits;
 mod usage;
 
 use std::collections::BTreeSet;
@@ -33,7 +35,9 @@ use haltgate_decision::{
 };
 pub use open_calls::{CallCursor, CallFilter, open_calls};
 pub use previews::{GuardPreview, PathChange, overlay_guards, preview_budgets, preview_guards};
+pub use proxies::{outage_permit, proxy_leases};
 pub use runs::{latest_session, runs, session_or_run_view};
+pub use session_limits::session_limit_usage;
 pub use usage::{UsageFilter, UsageGroup, UsageLimitError, UsageReport, organizations_with_usage, usage};
 
 use crate::active_halts::ActiveHalts;
@@ -408,10 +412,18 @@ pub fn halted<R: Rows>(
     Ok(halts.blocking_scope().cloned().zip(halt))
 }
 
-/// Reads the stops of a session as of the current log time.
-pub fn stops<R: Rows>(rows: &R, id: &SessionId, session: &Session) -> Result<Stops, Fault> {
+/// Reads the stops of a session as of the current log time, together with the result of [`halted`].
+pub fn stops<R: Rows>(
+    rows: &R,
+    id: &SessionId,
+    session: &Session,
+) -> Result<(Stops, Option<(HaltScope, Halt)>), Fault> {
     let now = rows.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
-    Stops::load(rows, id, session, &GuardPath::for_session(rows, session)?, now)
+    let path = GuardPath::for_session(rows, session)?;
+    let stops = Stops::load(rows, id, session, &path, now)?;
+    let halt = stops.halts.blocking_halt(rows, id, session, &path)?;
+    let scope = stops.halts.blocking_scope().cloned();
+    Ok((stops, scope.zip(halt.map(|(_, halt)| halt))))
 }
 
 /// Reads an approval for a caller that is waiting for its decision.
@@ -511,6 +523,36 @@ pub fn guards<R: Rows>(
         listed.items.insert(0, (GuardScope::Ceiling, ceiling));
     }
     Ok(listed)
+}
+
+/// Lists the scopes of the guards that set shadow mode, in one organization or in all.
+pub fn shadow_guards<R: Rows>(
+    rows: &R,
+    organization: Option<&OrganizationId>,
+    Page { limit, after }: Page<GuardScope>,
+) -> Result<Listed<GuardScope, GuardScope>, Fault> {
+    let mut list = List::new(limit);
+    let [organizations, _, agents, _] = GuardScope::ranges(organization);
+    for (first, last) in [organizations, agents] {
+        if list.next.is_some() || after.as_ref() >= Some(&last) {
+            continue;
+        }
+        let first = after.clone().map_or(first.clone(), |after| after.max(first));
+        scan(
+            rows,
+            Key::ShadowGuard(first),
+            &Key::ShadowGuard(GuardScope::Ceiling),
+            |key, _| {
+                Ok(match key {
+                    Key::ShadowGuard(scope) if scope <= last => {
+                        list.push((after.as_ref() != Some(&scope)).then(|| scope.clone()), scope)
+                    }
+                    _ => ControlFlow::Break(()),
+                })
+            },
+        )?;
+    }
+    Ok(list.listed())
 }
 
 /// Lists the unfinished approvals that the caller may access. If `all` is set, finished approvals

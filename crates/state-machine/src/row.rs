@@ -33,6 +33,7 @@ pub mod outcome;
 pub mod pending_action;
 pub mod price;
 pub mod proposal;
+pub mod proxy_lease;
 pub mod refusal;
 pub mod reply;
 pub mod revocation;
@@ -82,6 +83,7 @@ pub use nonces::Nonces;
 use outcome::TrackedCalls;
 pub use pending_action::{Actor, PendingAction};
 use price::PriceFile;
+use proxy_lease::ProxyLeases;
 pub use revocation::{REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX, Revoked};
 pub use run::{Run, RunHalt, RunPause};
 pub use scope_state::{GuardMembership, Latch, ScopeState};
@@ -177,6 +179,8 @@ haltgate_decision::stored! {
         184 Override(Override),
         /// A notification channel that was added through the API.
         193 StoredChannel(Box<StoredChannel>),
+        /// The leases of LLM proxies.
+        210 ProxyLeases(ProxyLeases),
     }
 }
 
@@ -355,6 +359,7 @@ tables! {
     UsagePeriod() by (Interval, Timestamp, UsageOwner): |(interval, start, owner)| Key::UsagePeriod(*interval, *start, owner.clone());
     UsageAgents() by OrganizationId: |id| Key::UsageAgents(id.clone());
     TrustStore() by (): |()| Key::Authorities;
+    ProxyLeases() by (): |()| Key::ProxyLeases;
     PriceFile() by (): |()| Key::PriceFile;
     AuditUsage() by OrganizationId: |id| Key::AuditUsage(id.clone());
     RevokedCredential() by CredentialId: |id| Key::RevokedCredential(id.clone());

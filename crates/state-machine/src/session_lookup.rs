@@ -73,8 +73,8 @@ pub(crate) fn new_limits(
     }
 }
 
-/// Returns whether a registration with `renew_daily` replaces the open session of its run. It does
-/// so on a new UTC day, and also as soon as a shared session has been permitted.
+/// Returns whether a registration replaces the open session of its run. It does so on a new UTC day
+/// if it sets `renew_daily`, and once the shared session that it asks for has been permitted.
 ///
 /// Ending a session cancels its approvals, so the renewal waits while a call is pending. It waits
 /// for at most one more day, because a busy session might always have such a call.
@@ -85,14 +85,17 @@ pub(crate) fn needs_renewal(
     now: Timestamp,
 ) -> Result<bool, Fault> {
     // A renewal would end the session's descendants, which can take several commands.
-    if !register.renew_daily || session.ended_at.is_some() || session.children.is_some() {
+    if !(register.renew_daily || register.shared_session)
+        || session.ended_at.is_some()
+        || session.children.is_some()
+    {
         return Ok(false);
     }
     let day = |time: Timestamp| time.nanos().checked_div(DAY.nanos());
     if !session.waiting.is_empty() {
-        return Ok(day(session.opened_at.plus(DAY)) < day(now));
+        return Ok(register.renew_daily && day(session.opened_at.plus(DAY)) < day(now));
     }
-    if day(session.opened_at) < day(now) {
+    if register.renew_daily && day(session.opened_at) < day(now) {
         return Ok(true);
     }
     let path = GuardPath::for_session(rows, session)?;

@@ -175,6 +175,8 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         | Command::RevealSecrets(_)
         | Command::ViewArguments(_)
         | Command::RenewHolds(_)
+        | Command::RenewProxyLease(_)
+        | Command::ChargeOutageUsage(_)
         | Command::AdvanceChannelCursor(_) => return None,
     })
 }

@@ -5,6 +5,7 @@
 //! used later asks [`Stops::check_start`], so that a stop holds on all of them. Where a caller
 //! treats a stop differently on purpose, it uses another method of [`Stops`], which gives the reason.
 
+use haltgate_audit::detail::BalanceReading;
 use haltgate_decision::facts::{Mode, OutcomeBlock};
 use haltgate_decision::{Attribute, Facts, GuardId, Reason, SessionId, Status, Timestamp, Verdict, decide};
 
@@ -233,6 +234,10 @@ pub(crate) struct Blockers {
     pub organization: bool,
     /// A balance of a budget.
     budget: Option<Box<BalanceStatus>>,
+    /// Whether the organization has no funds, but shadow mode suspends that limit.
+    pub suspended_organization: bool,
+    /// A suspended balance of a budget.
+    pub suspended_budget: Option<Box<BalanceReading>>,
 }
 
 impl Blockers {
@@ -240,7 +245,9 @@ impl Blockers {
     pub fn add_balance(&mut self, view: &BalanceView) {
         match view.scope() {
             None if view.is_enforced() => self.budget = Some(Box::new(view.status())),
+            None if view.is_suspended => self.suspended_budget = Some(view.reading()),
             None => {}
+            Some(ScopeId::Organization(_)) if view.is_suspended => self.suspended_organization = true,
             Some(ScopeId::Organization(_)) => self.organization = true,
             Some(scope) if view.is_enforced() => self.add_ancestor(Self::name(scope), Mode::Enforce),
             Some(scope) => self.add_ancestor(Self::name(scope), Mode::Observe),
@@ -250,7 +257,7 @@ impl Blockers {
     pub fn add_ancestor(&mut self, name: String, mode: Mode) {
         match mode {
             Mode::Enforce => self.ancestor.get_or_insert(name),
-            Mode::Observe => self.observed_ancestor.get_or_insert(name),
+            Mode::Observe | Mode::Shadow => self.observed_ancestor.get_or_insert(name),
         };
     }
 
@@ -303,7 +310,11 @@ fn start_blockers(
     {
         let is_current =
             |view: &BalanceView| view.budget().is_some() && view.resets_at().is_none_or(|end| now < end);
-        views.extend(BalanceView::load(rows, &charge.balance, now)?.filter(is_current));
+        views.extend(
+            BalanceView::load(rows, &charge.balance, now)?
+                .filter(is_current)
+                .map(|view| view.for_caller(path)),
+        );
     }
     let mut blockers = Blockers::default();
     // An approver can permit a call to overdraw a session's balance.

@@ -17,10 +17,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_decision::OrganizationId;
 
+use haltgate_decision::facts::Mode;
+
 use crate::command::{Command, Principal};
 use crate::row::refusal::{InvalidError, Refusal};
 use crate::row::steps::{BUNDLE_STEPS_MAX, GuardSteps, ROW_STEPS};
 use crate::row::{Guard, Key, Row};
+use crate::scope::GuardScope;
 
 /// The steps after which a command leaves the rest of its work to a later one.
 pub(crate) const COMMAND_STEPS_MAX: usize = 300_000;
@@ -60,6 +63,9 @@ impl Guard {
     /// # Errors
     /// Fails if the guard is invalid, too large or too expensive.
     pub fn check_as_initial(&self) -> Result<(), InvalidError> {
+        if self.mode == Mode::Shadow {
+            return Err(InvalidError::ShadowScope(GuardScope::Default));
+        }
         self.check()?;
         self.check_size()?;
         let steps = GuardSteps::new(self, self.body().len());

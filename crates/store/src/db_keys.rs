@@ -60,11 +60,14 @@ pub(crate) mod table {
     pub const TRACKED_CALLS: u8 = 150;
     pub const CHECK_IN: u8 = 160;
     pub const ALLOWED_CALL: u8 = 161;
+    pub const SHADOW_GUARD: u8 = 169;
     pub const GUARD_DEPENDENT: u8 = 170;
     pub const DESCENDANT: u8 = 171;
     pub const UNFINISHED_REVOCATION: u8 = 172;
     pub const CONVERSATION: u8 = 173;
     pub const CONVERSATION_INDEX: u8 = 174;
+    pub const EXPIRING_NONCE: u8 = 175;
+    pub const PRUNED_CALL: u8 = 176;
     pub const PRICE_FILE: u8 = 180;
     pub const BUDGET: u8 = 181;
     pub const BUDGET_NUMBER: u8 = 182;
@@ -72,6 +75,8 @@ pub(crate) mod table {
     pub const OVERRIDE: u8 = 184;
     pub const EXHAUSTED_BALANCE: u8 = 185;
     pub const STORED_CHANNEL: u8 = 193;
+    pub const PROXY_LEASES: u8 = 210;
+    pub const STOPPED_RUN: u8 = 211;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -161,6 +166,17 @@ pub(crate) fn encode_inline(key: &Key) -> InlineKey {
             .byte(table::CONVERSATION_INDEX)
             .text(id.as_str())
             .number(*marker),
+        Key::ExpiringNonce(id, time, nonce) => writer
+            .byte(table::EXPIRING_NONCE)
+            .text(id.as_str())
+            .number(time.nanos())
+            .number(*nonce),
+        Key::PrunedCall(id, number, (high, low)) => writer
+            .byte(table::PRUNED_CALL)
+            .text(id.as_str())
+            .number(*number)
+            .number(*high)
+            .number(*low),
         Key::Nonces(id, block) => writer.byte(table::NONCES).text(id.as_str()).number(*block),
         Key::Request(requester, id) => writer.byte(table::REQUEST).requester(requester).text(id.as_str()),
         Key::Timer(time, timer) => writer.byte(table::TIMER).number(time.nanos()).timer(timer),
@@ -209,6 +225,8 @@ pub(crate) fn encode_inline(key: &Key) -> InlineKey {
             .usage_owner(owner),
         Key::UsageAgents(organization) => writer.byte(table::USAGE_AGENTS).text(organization.as_str()),
         Key::Authorities => writer.byte(table::AUTHORITIES),
+        Key::ProxyLeases => writer.byte(table::PROXY_LEASES),
+        Key::StoppedRun(id) => writer.byte(table::STOPPED_RUN).run(id),
         Key::PriceFile => writer.byte(table::PRICE_FILE),
         Key::AuditUsage(organization) => writer.byte(table::AUDIT_USAGE).text(organization.as_str()),
         Key::RevokedCredential(id) => writer.byte(table::REVOKED_CREDENTIAL).text(id.as_str()),
@@ -217,6 +235,7 @@ pub(crate) fn encode_inline(key: &Key) -> InlineKey {
             .text(organization)
             .text(id.as_str()),
         Key::Erasure(scope) => writer.byte(table::ERASURE).text(scope),
+        Key::ShadowGuard(guard) => writer.byte(table::SHADOW_GUARD).guard_scope(guard),
         Key::GuardDependent(guard, rank, dependent) => writer
             .byte(table::GUARD_DEPENDENT)
             .guard_scope(guard)
@@ -259,9 +278,11 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::HOLD => Key::Hold(reader.session()?, reader.number()?),
         table::CONVERSATION => Key::Conversation(reader.session()?, reader.number()?),
         table::CONVERSATION_INDEX => Key::ConversationIndex(reader.session()?, reader.number()?),
+        table::EXPIRING_NONCE => Key::ExpiringNonce(reader.session()?, reader.time()?, reader.number()?),
+        table::PRUNED_CALL => Key::PrunedCall(reader.session()?, reader.number()?, reader.fingerprint()?),
         table::NONCES => Key::Nonces(reader.session()?, reader.number()?),
         table::REQUEST => Key::Request(reader.requester()?, reader.request()?),
-        table::TIMER => Key::Timer(Timestamp::from_nanos(reader.number()?), reader.timer()?),
+        table::TIMER => Key::Timer(reader.time()?, reader.timer()?),
         table::KEYS => Key::Keys,
         table::SEAL => Key::Seal(reader.number()?),
         table::APPROVAL => Key::Approval(reader.approval()?),
@@ -270,7 +291,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::REVOKED => Key::Revoked(reader.text()?),
         table::RUN => Key::Run(reader.run()?),
         table::TRACKED_CALLS => Key::TrackedCalls(reader.organization()?, reader.agent()?),
-        table::ALLOWED_CALL => Key::AllowedCall((reader.number()?, reader.number()?)),
+        table::ALLOWED_CALL => Key::AllowedCall(reader.fingerprint()?),
         table::RUN_INDEX => Key::RunIndex(reader.session()?),
         table::PENDING_ACTION => Key::PendingAction(reader.pending_action()?),
         table::PENDING_ACTION_INDEX => Key::PendingActionIndex(reader.text()?, reader.pending_action()?),
@@ -281,18 +302,17 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::CHANNEL => Key::Channel(reader.text()?),
         table::CHECK_IN => Key::CheckIn((reader.organization()?, reader.agent()?)),
         table::CURRENT_USAGE => Key::CurrentUsage(reader.usage_owner()?, reader.usage_name()?),
-        table::USAGE_PERIOD => Key::UsagePeriod(
-            reader.interval()?,
-            Timestamp::from_nanos(reader.number()?),
-            reader.usage_owner()?,
-        ),
+        table::USAGE_PERIOD => Key::UsagePeriod(reader.interval()?, reader.time()?, reader.usage_owner()?),
         table::USAGE_AGENTS => Key::UsageAgents(reader.organization()?),
         table::AUTHORITIES => Key::Authorities,
+        table::PROXY_LEASES => Key::ProxyLeases,
+        table::STOPPED_RUN => Key::StoppedRun(reader.run()?),
         table::PRICE_FILE => Key::PriceFile,
         table::AUDIT_USAGE => Key::AuditUsage(reader.organization()?),
         table::REVOKED_CREDENTIAL => Key::RevokedCredential(reader.credential()?),
         table::TOKEN_INDEX => Key::TokenIndex(reader.text()?, reader.credential()?),
         table::ERASURE => Key::Erasure(reader.text()?),
+        table::SHADOW_GUARD => Key::ShadowGuard(reader.guard_scope()?),
         table::GUARD_DEPENDENT => Key::GuardDependent(
             reader.guard_scope()?,
             reader.number()?,
@@ -459,6 +479,7 @@ impl Writer {
             Timer::OverrideExpiry(key) => self.byte(16).balance(key),
             Timer::UsageHourEnd(owner) => self.byte(20).usage_owner(owner),
             Timer::UsageExpiry(interval, start) => self.byte(21).interval(*interval).number(start.nanos()),
+            Timer::CallRemoval(id, number) => self.byte(171).text(id.as_str()).number(*number),
             Timer::Revocation(key) => self.byte(170).text(key),
             Timer::CheckInDeadline((organization, name)) => {
                 self.byte(160).text(organization.as_str()).text(name.as_str())
@@ -481,6 +502,14 @@ impl Reader<'_> {
         let (bytes, rest) = self.0.split_first_chunk::<8>().ok_or(KeyError::Malformed)?;
         self.0 = rest;
         Ok(u64::from_be_bytes(*bytes))
+    }
+
+    fn time(&mut self) -> Result<Timestamp, KeyError> {
+        self.number().map(Timestamp::from_nanos)
+    }
+
+    fn fingerprint(&mut self) -> Result<(u64, u64), KeyError> {
+        Ok((self.number()?, self.number()?))
     }
 
     fn text(&mut self) -> Result<String, KeyError> {
@@ -611,7 +640,7 @@ impl Reader<'_> {
     fn balance(&mut self) -> Result<BalanceKey, KeyError> {
         Ok(BalanceKey {
             budget: self.number()?,
-            start: Timestamp::from_nanos(self.number()?),
+            start: self.time()?,
             organization: Label::new(&self.text()?),
             value: Label::new(&self.text()?),
         })
@@ -682,12 +711,10 @@ impl Reader<'_> {
             15 => Ok(Timer::OverrideRemoval(self.balance()?)),
             16 => Ok(Timer::OverrideExpiry(self.balance()?)),
             20 => Ok(Timer::UsageHourEnd(self.usage_owner()?)),
-            21 => Ok(Timer::UsageExpiry(
-                self.interval()?,
-                Timestamp::from_nanos(self.number()?),
-            )),
+            21 => Ok(Timer::UsageExpiry(self.interval()?, self.time()?)),
             160 => Ok(Timer::CheckInDeadline((self.organization()?, self.agent()?))),
             170 => Ok(Timer::Revocation(self.text()?)),
+            171 => Ok(Timer::CallRemoval(self.session()?, self.number()?)),
             _ => Err(KeyError::Malformed),
         }
     }

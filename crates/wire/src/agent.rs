@@ -19,6 +19,7 @@ pub mod labels;
 mod loops;
 pub mod model_call;
 pub(crate) mod proposal;
+pub mod proxy;
 pub mod report;
 pub mod session;
 pub mod ticket;
@@ -34,6 +35,7 @@ use haltgate_decision::{
     AgentId, ApprovalId, AttemptToken, Digest, DurationNs, GuardId, NanoUsd, Number, OrganizationId, Period,
     Reason, ReasonClass, RequestId, SessionId, SessionKey, Timestamp, ToolName, Verdict, params,
 };
+use haltgate_state_machine::Owner;
 use haltgate_state_machine::command::{AgentPattern, EndSession, Params, PreExec, Principal, Register};
 use haltgate_state_machine::reply::{Registered, VerdictReply};
 use haltgate_state_machine::row::balance::BalanceStatus;
@@ -58,6 +60,12 @@ use crate::validate::{
 pub(crate) const LABEL_BYTES_MAX: usize = 256;
 /// The maximum number of holds that one heartbeat renews, which bounds the work of its command.
 pub const RENEWED_HOLDS_MAX: usize = 256;
+/// The most sessions in one list of a `WatchControl` or `UpdateWatch` request. Two such lists fit in
+/// a message of the default size.
+pub const WATCHED_SESSIONS_MAX: usize = 10_000;
+/// The longest time from a request to a verdict that a client with default settings uses. It allows
+/// for a round trip between continents. Engaging a halt waits longer than this for a hung node.
+pub const VERDICT_AGE_MAX: std::time::Duration = std::time::Duration::from_millis(500);
 
 /// Parses a Register request and negotiates the protocol version.
 ///
@@ -597,6 +605,13 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
         request_id: String::new(),
         approval_expires_at_ns: 0,
         context_window: 0,
+        shadow_mode: match reply.shadow_owner {
+            None => proto::ShadowMode::Unspecified,
+            Some(Owner::Organization) => proto::ShadowMode::Organization,
+            Some(Owner::Cluster) => proto::ShadowMode::Cluster,
+        }
+        .into(),
+        forward_unchanged: reply.forward_unchanged.is_some(),
         covered_input_tokens: reply.covered_input_tokens.unwrap_or(0),
         max_output_tokens: reply.max_output_tokens.unwrap_or(0),
         hold_ttl_ms: reply.hold_ttl.map_or(0, DurationNs::millis_rounded_up),

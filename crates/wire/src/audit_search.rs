@@ -66,6 +66,8 @@ pub struct Search {
 pub struct CountDenials {
     /// The denials to count.
     pub filter: Filter,
+    /// Whether to count the calls that would have been blocked, instead of the denials.
+    pub observed: bool,
     /// The maximum number of reasons to return.
     pub limit: usize,
 }
@@ -132,6 +134,7 @@ pub fn count_denials(message: &proto::AuditCountDenialsRequest) -> Result<CountD
         _ => return reject("limit", format!("must be at most {REASONS_MAX}")),
     };
     Ok(CountDenials {
+        observed: message.observed,
         filter,
         limit: usize::try_from(limit).unwrap_or(usize::MAX),
     })

@@ -78,5 +78,5 @@ map_enums! {
     record_arguments read_record_arguments RecordArguments RecordArguments {
         None = None, Approvals = Approvals, Denials = Denials, All = All
     }
-    guard_mode read_guard_mode Mode GuardMode { Enforce = Enforce, Observe = Observe }
+    guard_mode read_guard_mode Mode GuardMode { Enforce = Enforce, Observe = Observe, Shadow = Shadow }
 }

@@ -15,6 +15,13 @@ pub use crate::proto::shackle::v1 as shackle_v1;
 /// that receives it can save a network hop by using another of its endpoints.
 pub const NOT_LEADER_HEADER: &str = "haltgate-not-leader";
 
+/// The request header with the number of calls that the client has given up on. A node that has
+/// recorded the number repeats the header in its response.
+pub const UNANSWERED_CALLS_HEADER: &str = "haltgate-unanswered-calls";
+/// The largest value of [`UNANSWERED_CALLS_HEADER`]. It limits the effect of a lost response, after
+/// which the same calls are counted again.
+pub const UNANSWERED_CALLS_MAX: u32 = 100;
+
 /// Invokes the given macro with the table of RPCs.
 ///
 /// The header of each service consists of its full protobuf name, its generated trait and server
@@ -46,8 +53,12 @@ macro_rules! rpcs {
                 Delegate              Delegate            delegate(DelegateRequest)                        DelegateResponse              AGENTS          one
                 WaitApproval          WaitApproval        wait_approval(WaitApprovalRequest)               WaitApprovalResponse          AGENTS          many(WaitApprovalStream)
                 WatchControl          WatchControl        watch_control(WatchControlRequest)               WatchControlResponse          AGENTS          many(WatchControlStream)
+                UpdateWatch           UpdateWatch         update_watch(UpdateWatchRequest)                 UpdateWatchResponse           AGENTS          one
                 Redeem                Redeem              redeem(RedeemRequest)                            RedeemResponse                AGENTS          one
                 VerifyAuthorization   VerifyAuthorization verify_authorization(VerifyAuthorizationRequest) VerifyAuthorizationResponse   AGENTS          one
+                ProbeNode             ProbeNode           probe_node(ProbeNodeRequest)                     ProbeNodeResponse             PROXIES         one
+                RenewProxyLease       RenewProxyLease     renew_proxy_lease(RenewProxyLeaseRequest)        RenewProxyLeaseResponse       PROXIES         one
+                ReportOutageUsage     ReportOutageUsage   report_outage_usage(ReportOutageUsageRequest)    ReportOutageUsageResponse     PROXIES         one
             }
             "haltgate.admin.v1.Halts" = admin_v1::halts_server::{Halts, HaltsServer}, halts, Urgent {
                 HaltsEngage           Engage              engage(HaltsEngageRequest)                       HaltsEngageResponse           OPERATE         one
@@ -229,6 +240,11 @@ macro_rules! message {
 rpcs!(declare);
 
 impl Rpc {
+    /// Returns whether a failure of this unary RPC leaves an agent's call without a verdict.
+    pub const fn leads_to_verdict(self) -> bool {
+        matches!(self, Self::Register | Self::PreExec)
+    }
+
     /// Returns the route without its leading slash. Metrics and the audit log use this name.
     pub fn path(self) -> &'static str {
         self.route().trim_start_matches('/')

@@ -28,7 +28,7 @@ def aborted_error(cause: str | None) -> CallAborted:
 
 
 class Aborts:
-    """The aborted calls of a session. The watcher thread adds to them."""
+    """The aborted calls of a session. The event stream adds to them."""
 
     def __init__(self) -> None:
         self.reasons: dict[CallKey, str] = {}

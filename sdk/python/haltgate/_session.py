@@ -111,8 +111,8 @@ class BaseSession(Generic[CallType]):
         self._aborts = Aborts()
         # Whether verdicts in this session depend on the outcomes of earlier calls.
         self._reports_first = False
-        # This placeholder is never started, so `_is_open` is false until `_open` replaces it.
-        self._watcher = Watcher(transport, "", self)
+        # This placeholder has no session, so `_is_open` is false until `_open` replaces it.
+        self._watcher = Watcher("", self)
         self._tags = session_tags(options.get("tags"))
         # The request always has a session key, so that repeating it finds the same session.
         body = encode_json({"session_key": key or new_id(), **options, "tags": self._tags or None})
@@ -476,8 +476,7 @@ class BaseSession(Generic[CallType]):
 
     @property
     def _is_open(self) -> bool:
-        # The watcher thread does not survive a fork, so a child opens the session again.
-        return self._watcher.is_alive() and not self._watcher.stopped
+        return self._watcher.is_alive()
 
     def _open(self) -> Steps[None]:
         """Opens the session if necessary. Concurrent callers wait for a single registration."""
@@ -492,8 +491,8 @@ class BaseSession(Generic[CallType]):
                             self._register_under(parent) if parent else self._register()
                         )
                         self._owner_pid = self._owner_pid or os.getpid()
-                        self._watcher = Watcher(self._transport, session_path(self.id), self)
-                        self._watcher.start()
+                        self._watcher = Watcher(self.id, self)
+                        self._transport._watch(self._watcher)
                 finally:
                     lock.release()
             elif monotonic() > deadline:

@@ -66,7 +66,7 @@ class AsyncHaltgate:
         cert: StrPath | None = None,
         key: StrPath | None = None,
         ca: StrPath | None = None,
-        timeout: float = 1.0,
+        timeout: float | None = None,
         journal: StrPath | None = None,
     ) -> None:
         """Creates a client. The arguments and exceptions are those of `Haltgate`."""
@@ -77,7 +77,9 @@ class AsyncHaltgate:
         self._idle: dict[asyncio.AbstractEventLoop, dict[Endpoint, list[_AsyncConnection]]] = {}
 
     @classmethod
-    def from_env(cls, *, timeout: float = 1.0, journal: StrPath | None = None) -> AsyncHaltgate:
+    def from_env(
+        cls, *, timeout: float | None = None, journal: StrPath | None = None
+    ) -> AsyncHaltgate:
         """Creates a client from environment variables. See `Haltgate.from_env`."""
         return cls(**options_from_env(), timeout=timeout, journal=journal)
 
@@ -134,7 +136,7 @@ class AsyncHaltgate:
         endpoint, credentials = attempt.endpoint, self._transport._credentials
         route = self._transport._cluster.routes[endpoint]
         idle = self._pool().setdefault(endpoint, [])
-        while idle and idle[-1].tls is not credentials.tls():
+        while idle and (idle[-1].tls is not credentials.tls() or idle[-1].http.has_expired()):
             idle.pop().close()
         if idle:
             connection = idle.pop()

@@ -47,7 +47,7 @@ class Haltgate(Transport):
         cert: StrPath | None = None,
         key: StrPath | None = None,
         ca: StrPath | None = None,
-        timeout: float = 1.0,
+        timeout: float | None = None,
         journal: StrPath | None = None,
     ) -> None:
         """Creates a client. Connections are opened when they are first needed.
@@ -65,7 +65,8 @@ class Haltgate(Transport):
             ca: The path of the PEM certificate of the CA that issued the nodes' certificates. The
                 default is the system's trust store.
             timeout: The time limit for obtaining a verdict, in seconds, including retries on other
-                nodes. Each attempt waits for a response for a quarter of this time. A longer
+                nodes. The default is 10 seconds, and a verdict may be 0.5 seconds old. If it is set,
+                each attempt waits for a response for a quarter of this time. A longer
                 timeout accepts an older ALLOW from a stalled node, which delays the kill switch.
             journal: A directory in which to store unsent reports. After a crash, the next client
                 that uses the directory sends them. This option is not available on Windows.
@@ -82,7 +83,7 @@ class Haltgate(Transport):
         super().__init__(cluster, credentials, journal)
 
     @classmethod
-    def from_env(cls, *, timeout: float = 1.0, journal: StrPath | None = None) -> Haltgate:
+    def from_env(cls, *, timeout: float | None = None, journal: StrPath | None = None) -> Haltgate:
         """Creates a client from environment variables.
 
         `HALTGATE_URL` lists the endpoints, and `HALTGATE_CA` is the path of the CA certificate.

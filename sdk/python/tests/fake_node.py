@@ -102,12 +102,20 @@ def problem_response(
     return http_response(json.dumps(body).encode(), status, "application/problem+json")
 
 
+READY = b'event: ready\ndata: {"stream": "1-1"}\n\n'
+
+
+def event(name: str, reason: str = "") -> bytes:
+    """Returns an event of the session that a `FakeNode` opens."""
+    return f'event: {name}\ndata: {{"session": "ses_1", "reason": "{reason}"}}\n\n'.encode()
+
+
 class FakeNode:
     """A server that opens sessions and passes verdict and approval requests to `handler`.
 
     It records those requests in `calls`, and session and outcome requests in `other_requests`. Each
     event stream receives the contents of `events`. `other_handler` can override the response to
-    the other requests, and polls of a session's state receive `state`.
+    the other requests, and polls receive `current_events`.
     """
 
     def __init__(
@@ -120,10 +128,10 @@ class FakeNode:
         self.handler = handler
         self.calls: list[ReceivedRequest] = []
         self.other_requests: list[ReceivedRequest] = []
-        self.events = [b"event: ready\ndata: {}\n\n"]
+        self.events = [READY]
         self._events_changed = threading.Condition()
         self._is_stopped = False
-        self.state: dict[str, Any] = {"status": "ACTIVE", "halted_by": None, "circuit": None}
+        self.current_events: list[dict[str, Any]] = []
         self.other_handler: Handler = lambda request: None
         self.ca = directory / "ca.pem"
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -146,11 +154,10 @@ class FakeNode:
         """The bodies of the outcome reports."""
         return [report.body for report in self.other_requests if report.path.endswith("/outcome")]
 
-    def send_event(self, event: str, reason: str = "") -> None:
+    def send_event(self, name: str, reason: str = "") -> None:
         """Sends an event such as `halt` on all open event streams, and on those that open later."""
-        data = f"event: {event}\ndata: {json.dumps({'reason': reason})}\n\n".encode()
         with self._events_changed:
-            self.events.append(data)
+            self.events.append(event(name, reason))
             self._events_changed.notify_all()
 
     def stop(self) -> None:
@@ -214,8 +221,8 @@ class FakeNode:
         if request.path.endswith("/calls") or request.path.startswith("/v1/approvals"):
             self.calls.append(request)
             return self.handler(request)
-        if request.method == "GET":
-            return http_response(json.dumps(self.state).encode())
+        if request.path.startswith("/v1/events/"):
+            return http_response(json.dumps({"events": self.current_events}).encode())
         self.other_requests.append(request)
         return self.other_handler(request) or http_response(
             b'{"session": "ses_1", "call": "1", "halted": false, "halt_reason": null}'

@@ -33,6 +33,45 @@ def test_response_older_than_the_attempt_timeout_is_discarded() -> None:
         steps.send(Response(200, "application/json", b"{}", elapsed=0.2))
 
 
+def test_default_timeout_accepts_a_distant_response_but_not_a_stale_one() -> None:
+    steps = Cluster("https://node", None).send(Request("POST", "/calls"), lambda body: body)
+    distant = Response(200, "application/json", b"{}", elapsed=0.4)
+    next(steps)
+    assert isinstance(steps.send(distant._replace(elapsed=0.6)), Attempt)
+    for stale in distant._replace(elapsed=0.6), distant._replace(loop_delay=1.1):
+        assert isinstance(steps.send(stale), float)
+        next(steps)
+    with pytest.raises(StopIteration):
+        steps.send(distant)
+
+
+def test_attempt_after_a_timeout_waits_longer_but_accepts_no_older_allow() -> None:
+    steps = Cluster("https://node", None).send(Request("POST", "/calls"), dict)
+    next(steps)
+    steps.throw(TimeoutError())
+    attempt = next(steps)
+    assert isinstance(attempt, Attempt) and attempt.response_timeout == 2
+    late = Response(200, "application/json", b'{"verdict": "ALLOW"}', elapsed=0.6)
+    assert isinstance(steps.send(late), Attempt)
+    with pytest.raises(StopIteration):
+        steps.send(late._replace(body=b'{"verdict": "DENY"}'))
+
+
+def test_retries_try_every_node_and_then_honor_retry_after_with_jitter() -> None:
+    orders, waits = set(), set()
+    for _ in range(200):
+        steps = Cluster("https://a,https://b,https://c", None).send(Request("POST", "/"), dict)
+        order = ""
+        for is_last in False, False, True:
+            attempt, pause = next(steps), steps.send(Response(503, "text/html", b"", retry_after=2))
+            assert isinstance(attempt, Attempt) and isinstance(pause, float)
+            assert (pause >= 2) == is_last
+            order += attempt.endpoint.host
+        orders.add(order)
+        waits.add(pause)
+    assert (len(orders), len(waits)) == (6, 200)
+
+
 def test_internal_client_errors_raise_unavailable(
     session: Session, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -195,3 +234,27 @@ def test_reports_from_many_threads_are_all_sent(node: FakeNode, client: Haltgate
         thread.join()
     client.close(timeout=30)
     assert len(outcomes(node)) == 50
+
+
+def test_unanswered_calls_are_reported_until_a_node_has_counted_them() -> None:
+    cluster = Cluster("https://a,https://b", timeout=60)
+    refusal = Response(503, "", b"", retry_after=3600)
+    success = Response(200, "application/json", b"{}")
+
+    def send(path: str, response: Response) -> list[int]:
+        """Answers every attempt with `response`, and returns the counts that they reported."""
+        steps, counts = cluster.send(Request("POST", path), dict), []
+        with pytest.raises(StopIteration if response.status == 200 else Unavailable):
+            while True:
+                attempt = next(steps)
+                assert isinstance(attempt, Attempt)
+                counts.append(attempt.request.unanswered_calls)
+                steps.send(response)
+        return counts
+
+    assert send("/v1/sessions/s/calls", refusal) == [0, 0]
+    assert send("/v1/sessions/s/calls/c/outcome", refusal) == [1, 1]
+    for _ in range(101):
+        send("/v1/sessions", refusal)
+    assert send("/", success) == [100]
+    assert [send("/", success._replace(has_counted=True)) for _ in range(3)] == [[100], [2], [0]]

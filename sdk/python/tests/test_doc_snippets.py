@@ -46,7 +46,7 @@ def test_snippet_runs(
 ) -> None:
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
-    # The default timeout of one second is too short for slow CI machines.
+    # The default limit on the age of a verdict is too short for slow CI machines.
     monkeypatch.setattr(client, "Cluster", lambda endpoints, timeout: Cluster(endpoints, timeout=8))
     try:
         exec(compile(code, page, "exec"), {"__name__": "__main__"})  # noqa: S102

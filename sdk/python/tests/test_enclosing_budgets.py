@@ -42,7 +42,7 @@ def _each_mode(request: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) ->
         node = request.getfixturevalue("cluster")
         monkeypatch.setenv("HALTGATE_URL", node.local_url)
         monkeypatch.setenv("HALTGATE_API_KEY", issue_key(node, tmp_path.name))
-        # The default timeout of one second is too short for slow CI machines.
+        # The default limit on the age of a verdict is too short for slow CI machines.
         monkeypatch.setattr(client, "Cluster", lambda urls, timeout: Cluster(urls, timeout=8))
 
 

@@ -319,7 +319,7 @@ def test_required_cluster_forbids_local_mode(monkeypatch: pytest.MonkeyPatch) ->
 def test_cluster_keeps_its_budget_and_its_approvers(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # The default timeout of one second is too short for slow CI machines.
+    # The default limit on the age of a verdict is too short for slow CI machines.
     monkeypatch.setattr(client, "Cluster", lambda endpoints, timeout: Cluster(endpoints, timeout=8))
     with Node.dev(BINARY) as node:
         monkeypatch.setenv("HALTGATE_URL", node.local_url)

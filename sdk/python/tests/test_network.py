@@ -12,9 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_node import FakeNode, http_response, problem_response, write_certificates
+from fake_node import FakeNode, event, problem_response, write_certificates
 from support.polling import until
-from test_session import event
 
 from haltgate import AsyncHaltgate, Haltgate, Unavailable
 from haltgate._transport.http import Credentials
@@ -161,34 +160,18 @@ def test_incomplete_renewal_keeps_the_previous_certificate(tmp_path: Path) -> No
     assert credentials.tls() is not previous
 
 
-@pytest.mark.parametrize(
-    ("state", "reason"),
-    [
-        ({"halted_by": "global"}, "run_halted:global"),
-        ({"halted_by": "org/acme"}, "run_halted:organization"),
-        ({"halted_by": "org/acme/agent/bot-1"}, "run_halted:agent"),
-        ({"halted_by": "org/acme/guard/research"}, "run_halted:guard:research"),
-        ({"halted_by": "org/acme/agent/bot-1/run/a/b"}, "run_halted:session"),
-        ({"circuit": "loop"}, "circuit_open"),
-        ({"status": "TERMINATED"}, "session_terminated"),
-    ],
-)
-def test_silent_event_stream_is_replaced_by_polling(
-    node: FakeNode, client: Haltgate, state: dict[str, str], reason: str
-) -> None:
-    node.events, node.state = [b": a comment is not an event\n\n"], state
-    node.other_handler = lambda request: http_response(b'{"session": "ses_1", "halted": true}')
-    reasons: list[str] = []
+def test_silent_event_stream_is_replaced_by_polling(node: FakeNode, client: Haltgate) -> None:
+    node.events = [b": a comment is not an event\n\n"]
+    data = {"session": "ses_1", "reason": "drill"}
     with client.session() as session:
-        session.on_halt(reasons.append)
-        until(lambda: reasons == [reason])
-
-
-def test_polling_does_not_treat_a_pause_as_a_halt(node: FakeNode, client: Haltgate) -> None:
-    node.events, node.state = [], {"halted_by": "org/acme"}
-    with client.session() as session:
-        until(lambda: sum(each.path.endswith("/heartbeat") for each in node.other_requests) > 1)
-        assert session.halted is None
+        for names, reason in (
+            (["halt"], "drill"),
+            (["pause"], None),
+            (["abort"], "drill"),
+            ([], None),
+        ):
+            node.current_events = [{"event": name, "data": data} for name in names]
+            until(lambda reason=reason: session.halted == reason)  # type: ignore[misc]
 
 
 def test_halt_with_a_unicode_line_separator_is_received(node: FakeNode, client: Haltgate) -> None:

@@ -20,9 +20,11 @@ from typing import Any
 
 import pytest
 from fake_node import (
+    READY,
     FakeNode,
     ReceivedRequest,
     allow_once,
+    event,
     http_response,
     problem_response,
     verdict_response,
@@ -274,15 +276,11 @@ def test_threads_share_a_session(node: FakeNode, client: Haltgate) -> None:
 
 def test_halt_event_sets_halted(node: FakeNode, client: Haltgate) -> None:
     node.events = [
-        b"event: ready\ndata: {}\n\n",
-        b': comment\n\nevent: halt\ndata: {"reason": "drill"}\n\n',
+        READY,
+        b": comment\n\n" + event("halt", "drill"),
     ]
     with client.session("run-1") as session:
         until(lambda: session.halted == "drill")
-
-
-def event(name: str, reason: str = "") -> bytes:
-    return f'event: {name}\ndata: {{"reason": "{reason}"}}\n\n'.encode()
 
 
 def test_pause_event_clears_a_halt(node: FakeNode, client: Haltgate) -> None:
@@ -302,7 +300,7 @@ def test_on_halt_callback_runs_once_per_halt(
     # The callbacks run for the first halt and for the abort. The other two halts arrive while the
     # session is already stopped.
     first = [
-        event("ready"),
+        READY,
         event("halt", "session"),
         event("halt", "organization"),
         event("approval"),

@@ -254,6 +254,7 @@ export class Meter implements AdapterRequest {
       cacheWrite: model.includes("claude") ? "default" : "none",
       signal: options.signal,
     });
+    if (this.call.verdict.forwardUnchanged) return;
     if (options.canLimit === false) this.loweredLimit = undefined;
     else if (this.call.maxOutputTokens !== options.limit) this.limit = this.call.maxOutputTokens;
   }

@@ -19,7 +19,7 @@ import {
   text,
   type Verdict,
 } from "./verdict.js";
-import { Watcher } from "./watcher.js";
+import { EventStream, type Watcher } from "./watcher.js";
 
 // The maximum size of each collection of call IDs that is kept in memory.
 const MAX_REMEMBERED_IDS = 10_000;
@@ -37,7 +37,7 @@ const END_TIMEOUT_MS = 2000;
 export interface ClientState {
   transport: Transport;
   outbox: Outbox;
-  watchers: Set<Watcher>;
+  events?: EventStream;
   /** The end requests that have not been delivered, by session key. */
   endings: Map<string, Report>;
 }
@@ -72,7 +72,8 @@ export interface Attempt {
 
 /** Returns a random call ID. */
 export function newId(): string {
-  return `call_${randomBytes(16).toString("hex")}`;
+  // The time lets the cluster reject a replay of an old ID without storing it.
+  return `call_t_${Date.now().toString(16).padStart(12, "0")}${randomBytes(10).toString("hex")}`;
 }
 
 /** The connection of one session to the cluster. */
@@ -349,7 +350,7 @@ export class Channel {
       .filter(({ tries, timer, isRepeated }) => tries <= 1 && !timer && !isRepeated);
     if (fresh.length > 0) {
       const tried = Promise.all(fresh.map((report) => report.tried));
-      await resolvesWithin(tried, this.transport.timeoutMs / 4);
+      await resolvesWithin(tried, this.transport.responseTimeoutMs);
     }
     // An unknown outcome can block the next call. If the cluster refuses it, its hold expires.
     for (const report of this.#unknownReports) {
@@ -478,9 +479,8 @@ function overrun(verdict: Verdict): Verdict {
   };
 }
 
-/** Starts a watcher. Inside `Channel`, the closure would keep the channel in memory. */
-function watch({ transport, watchers }: ClientState, id: string, channel: Channel): Watcher {
-  const watcher: Watcher = new Watcher(transport, id, channel, () => watchers.delete(watcher));
-  watchers.add(watcher);
-  return watcher;
+/** Adds a session to the client's event stream, which starts if necessary. */
+function watch(client: ClientState, id: string, channel: Channel): Watcher {
+  if (!client.events || client.events.isClosed) client.events = new EventStream(client.transport);
+  return client.events.watch(id, channel);
 }

@@ -16,9 +16,10 @@ export interface HaltgateOptions {
    */
   fetch?: typeof globalThis.fetch | undefined;
   /**
-   * The time limit for obtaining a verdict, including retries on other nodes. The default is 1,000
-   * milliseconds. Each attempt waits for a response for a quarter of this time. A longer timeout
-   * accepts an older ALLOW from a stalled node, which delays the kill switch.
+   * The time limit for obtaining a verdict, including retries on other nodes. The default is 10
+   * seconds, and a verdict may be 500 ms old. If it is set, each attempt waits for a response for
+   * a quarter of this time. A longer timeout accepts an older ALLOW from a stalled node, which
+   * delays the kill switch.
    */
   timeoutMs?: number | undefined;
 }

@@ -21,13 +21,14 @@ export class Haltgate {
   /** Creates a client without connecting. Throws if an option is invalid or a file is missing. */
   constructor(options: HaltgateOptions) {
     checkOptions("Haltgate", options, OPTIONS);
-    const { timeoutMs = 1000 } = options;
-    if (typeof timeoutMs !== "number" || !(timeoutMs > 0 && timeoutMs <= 3_600_000)) {
+    const { timeoutMs } = options;
+    const isValid = typeof timeoutMs === "number" && timeoutMs > 0 && timeoutMs <= 3_600_000;
+    if (timeoutMs !== undefined && !isValid) {
       throw new RangeError("timeoutMs must be a positive number of milliseconds, up to one hour");
     }
     const transport = new Transport(new Connections(options), timeoutMs);
     const outbox = new Outbox(transport);
-    this.#state = { transport, outbox, watchers: new Set(), endings: new Map() };
+    this.#state = { transport, outbox, endings: new Map() };
   }
 
   /**
@@ -89,9 +90,9 @@ export class Haltgate {
    * the cluster, but they do not follow halts until they make another call.
    */
   async close(timeoutMs = 2000): Promise<void> {
-    const { transport, outbox, watchers } = this.#state;
+    const { transport, outbox } = this.#state;
     await outbox.flush(timeoutMs);
-    for (const watcher of watchers) watcher.stop();
+    this.#state.events?.close();
     transport.connections.close();
   }
 

@@ -47,6 +47,8 @@ export interface HttpRequest {
   body?: string;
   /** Whether the response can take long, so that it must not occupy a shared connection. */
   isLong?: boolean;
+  /** Additional headers for this request. */
+  headers?: Record<string, string>;
 }
 
 /** The connection pools of one client. */
@@ -95,10 +97,11 @@ export class Connections {
 
   /** Sends a request once. `onSend` is called when a connection is ready for it. */
   fetch(endpoint: Endpoint, request: HttpRequest, signal: AbortSignal, onSend = () => {}) {
-    const headers = request.id ? { ...this.headers, "idempotency-key": request.id } : this.headers;
+    const headers = { ...this.headers, ...request.headers };
+    if (request.id) headers["idempotency-key"] = request.id;
     const { method, body } = request;
     // A redirect is never followed. Cloudflare Workers do not support the value `error`.
-    const init = { method, body, headers: { ...headers }, signal, redirect: "manual" };
+    const init = { method, body, headers, signal, redirect: "manual" };
     const send = (options: object) =>
       this.#fetch.call(undefined, endpoint.origin + request.path, {
         ...init,

@@ -9,14 +9,26 @@ import { isRecord, type JsonObject, parseJson } from "./json.js";
 const MAX_BODY_BYTES = 2 << 20;
 // A node that is not the leader adds this header to its responses.
 const NOT_LEADER_HEADER = "haltgate-not-leader";
-// The number of responses from followers that start a search for the leader. A short-lived client
-// sends fewer requests, and would gain less than the additional connections cost.
+// A request reports up to 100 calls that this client gave up on, for the availability metric. A node
+// that has recorded them repeats the header.
+const UNANSWERED_HEADER = "haltgate-unanswered-calls";
+const MAX_UNANSWERED_CALLS = 100;
+// The default limits. A request outlasts an election and a fleet's reconnection.
+const TIMEOUT_MS = 10_000;
+const RESPONSE_TIMEOUT_MS = 1000;
+const MAX_BACKOFF_MS = 1000;
+// `kill engage` waits longer than this for a hung node, so that its pending ALLOWs are discarded.
+const MAX_VERDICT_AGE_MS = 500;
+// A search for the leader starts after this many responses from followers within this time. Quieter
+// clients stay where they are, so a fleet's connections do not all move to the leader.
 const MIN_LEADER_HINTS = 16;
+const HINT_WINDOW_MS = 10_000;
 // The minimum time between searches, which limits how often a client can switch nodes.
 const SEARCH_INTERVAL_MS = 5000;
 const PROBE_TIMEOUT_MS = 2000;
 // Every node serves this short, static page without reading its state.
 const PROBE = { method: "GET", path: "/problems/DAEMON_UNAVAILABLE" } as const;
+const STALE = "the verdict came too late; raise timeoutMs to accept it";
 const TIMED_OUT = "no response arrived in time";
 const CERTIFICATE_HINT =
   "; check that HALTGATE_CA (or the option ca) is the path of this cluster's CA certificate";
@@ -48,16 +60,32 @@ class Retryable extends Error {
 export class Transport {
   /** Whether the only endpoint is a private node, which does not come back after it has exited. */
   isPrivate = false;
+  readonly timeoutMs: number;
+  readonly responseTimeoutMs: number;
+  readonly #maxVerdictAgeMs: number;
   /** The index of the endpoint that all requests use until it fails or the leader is found. */
   #current: number;
+  /** The clients of a failed node must not all move to the same one. */
+  readonly #direction = Math.random() < 0.5 ? 1 : -1;
   #leaderHints = 0;
+  #hintWindowEnd = 0;
   #nextSearchAt = 0;
+  #unanswered = 0;
 
   constructor(
     readonly connections: Connections,
-    readonly timeoutMs: number,
+    timeoutMs?: number,
   ) {
+    this.timeoutMs = timeoutMs ?? TIMEOUT_MS;
+    this.responseTimeoutMs = timeoutMs ? timeoutMs / 4 : RESPONSE_TIMEOUT_MS;
+    this.#maxVerdictAgeMs = timeoutMs ? this.responseTimeoutMs : MAX_VERDICT_AGE_MS;
     this.#current = Math.floor(Math.random() * connections.endpoints.length);
+  }
+
+  /** Returns the index of the endpoint to try after the one at `index`. */
+  nextIndex(index: number): number {
+    const { length } = this.connections.endpoints;
+    return (index + this.#direction + length) % length;
   }
 
   /**
@@ -71,7 +99,10 @@ export class Transport {
     const { signal, counts = { sent: 0, answered: 0 } } = request;
     let deadline = performance.now() + this.timeoutMs + (request.longPollMs ?? 0);
     let backoff = 5;
+    let failureCount = 0;
+    let responseMs = this.responseTimeoutMs;
     let isExtended = false;
+    let wasStale = false;
     // A specific problem is kept across attempts, because the last one may simply time out.
     let detail = "";
     let rateLimit: Retryable | undefined;
@@ -82,7 +113,7 @@ export class Transport {
       const clock = { expiresAt: deadline };
       let failure;
       try {
-        const result = parse(await this.#attempt(endpoint, request, deadline, clock));
+        const result = parse(await this.#attempt(endpoint, request, deadline, responseMs, clock));
         counts.answered++;
         return result;
       } catch (error) {
@@ -93,6 +124,9 @@ export class Transport {
       if (failure instanceof Denied || failure === rateLimit) counts.answered++;
       if (failure instanceof Denied) throw failure;
       const problem = describe(failure);
+      // Asking the same node once more costs less than connecting to another.
+      wasStale = problem === STALE && !wasStale;
+      if (wasStale) continue;
       if (this.isPrivate && /ECONNREFUSED|ENOENT/.test(problem)) {
         throw unavailable("daemon_unavailable", "the private node has exited; restart the program");
       }
@@ -107,15 +141,20 @@ export class Transport {
         isExtended = true;
       }
       // Move to the next endpoint, unless a concurrent request has already done so.
-      if (this.#current === index) this.#current = (index + 1) % endpoints.length;
-      const retryAfter = failure instanceof Retryable ? failure.retryAfterMs : 0;
-      backoff = Math.max(retryAfter, backoff * (1 + 2 * Math.random()));
-      if (performance.now() + backoff >= deadline) {
+      if (this.#current === index) this.#current = this.nextIndex(index);
+      // Each timeout costs a slow node a new handshake, so later attempts get more time.
+      if (problem === TIMED_OUT) responseMs *= 2;
+      // A node's outage says nothing about the others, so each is tried before any long wait.
+      const mustWait = ++failureCount >= endpoints.length || failure === rateLimit;
+      const retryAfter = mustWait && failure instanceof Retryable ? failure.retryAfterMs : 0;
+      backoff = Math.min(Math.max(backoff * 2, retryAfter), this.timeoutMs / 10, MAX_BACKOFF_MS);
+      const pause = retryAfter + (backoff * (1 + Math.random())) / 2;
+      if (performance.now() + pause >= deadline) {
+        if (request.path === "/v1/sessions" || request.path.endsWith("/calls")) this.#unanswered++;
         if (rateLimit) throw unavailable("RATE_LIMITED", rateLimit.message);
         throw unavailable("daemon_unavailable", detail);
       }
-      await sleep(backoff, request);
-      backoff = Math.min(backoff, this.timeoutMs / 10);
+      await sleep(pause, request);
     }
   }
 
@@ -124,6 +163,7 @@ export class Transport {
     endpoint: Endpoint,
     request: Request,
     deadline: number,
+    responseMs: number,
     clock: { expiresAt: number },
   ): Promise<JsonObject> {
     const controller = new AbortController();
@@ -138,24 +178,34 @@ export class Transport {
       timer = setTimeout(abort, Math.max(1, clock.expiresAt - performance.now()));
       if (request.isBackground) timer.unref();
     };
-    // The time to connect is generous, because abandoned handshakes add load to a slow node.
-    allow(this.timeoutMs / Math.min(2, this.connections.endpoints.length));
+    allow(2 * responseMs);
+    let sentAt = performance.now();
+    let unreported = request.longPollMs ? 0 : Math.min(this.#unanswered, MAX_UNANSWERED_CALLS);
+    this.#unanswered -= unreported;
+    const outgoing = { ...request, headers: { [UNANSWERED_HEADER]: String(unreported) } };
     const exchange = async () => {
-      const response = await this.connections.fetch(endpoint, request, controller.signal, () => {
+      const response = await this.connections.fetch(endpoint, outgoing, controller.signal, () => {
         if (request.counts) request.counts.sent++;
-        // The time to respond is short, because it limits how old an accepted ALLOW can be.
-        allow(this.timeoutMs / 4 + (request.longPollMs ?? 0));
+        sentAt = performance.now();
+        allow(responseMs + (request.longPollMs ?? 0));
       });
       return [response, await readText(response)] as const;
     };
     request.signal?.addEventListener("abort", abort);
     try {
       const [response, text] = await Promise.race([exchange(), aborted]);
+      if (response.headers.has(UNANSWERED_HEADER)) unreported = 0;
       // A timer cannot fire while the process is suspended or busy, but the response still ages.
       if (performance.now() > clock.expiresAt) throw new Error(TIMED_OUT);
       if (response.headers.has(NOT_LEADER_HEADER)) this.#searchForLeader();
-      return parseResponse(response, text);
+      const body = parseResponse(response, text);
+      const isVerdict = /\/(calls|redeem)$/.test(request.path);
+      const canStartTool = isVerdict && body.verdict !== "DENY" && body.verdict !== "HITL";
+      if (canStartTool && performance.now() - sentAt > this.#maxVerdictAgeMs)
+        throw new Error(STALE);
+      return body;
     } finally {
+      this.#unanswered += unreported;
       clearTimeout(timer);
       request.signal?.removeEventListener("abort", abort);
     }
@@ -169,6 +219,10 @@ export class Transport {
    * no delay.
    */
   #searchForLeader(): void {
+    if (performance.now() >= this.#hintWindowEnd) {
+      this.#leaderHints = 0;
+      this.#hintWindowEnd = performance.now() + HINT_WINDOW_MS;
+    }
     if (++this.#leaderHints < MIN_LEADER_HINTS || performance.now() < this.#nextSearchAt) return;
     this.#leaderHints = 0;
     this.#nextSearchAt = performance.now() + SEARCH_INTERVAL_MS;
@@ -248,7 +302,8 @@ function parseResponse(response: Response, text: string): JsonObject {
   if (code === "BUDGET_HELD" || (status >= 400 && status < 500 && ![408, 429].includes(status))) {
     throw unavailable(code, detail);
   }
-  throw new Retryable(detail, code, Number(body?.retry_after_ms) || 0);
+  const headerMs = 1000 * Number(response.headers.get("retry-after"));
+  throw new Retryable(detail, code, Number(body?.retry_after_ms) || headerMs || 0);
 }
 
 /** Returns the most specific message of an error. That of `fetch` is only "fetch failed". */

@@ -42,6 +42,8 @@ export interface Verdict {
   readonly maxOutputTokens: number;
   /** For an allowed model call whose hold does not cover the worst case, the input that it covers. */
   readonly coveredInputTokens: number;
+  /** Whether shadow mode lets a model request be sent without added limits. */
+  readonly forwardUnchanged: boolean;
   /** For an allowed call, the time in milliseconds after which its reservation expires. */
   readonly holdTtlMs: number;
   /** Whether a rule depends on the call's success, so that later calls wait for its report. */
@@ -140,6 +142,7 @@ export function parseVerdict(body: JsonObject, requestId: string): Verdict {
     replayed,
     maxOutputTokens: optional(body, "max_output_tokens", count) ?? 0,
     coveredInputTokens: optional(body, "covered_input_tokens", count) ?? 0,
+    forwardUnchanged: body.forward_unchanged === true,
     holdTtlMs: optional(body, "hold_ttl_ms", count) ?? 0,
     awaitReport: body.await_report === true,
     balance: balance && {

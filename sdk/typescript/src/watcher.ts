@@ -1,29 +1,45 @@
 /**
- * Keeps a session alive, and learns when its running tools must stop.
+ * The event stream that keeps a client's sessions alive and tells them when their tools must stop.
  *
- * A node announces halts on the session's stream of server-sent events, and an open stream counts
- * as a heartbeat. A proxy that buffers responses holds the events back without reporting an error.
- * A node always sends an event as soon as a stream opens, however, so the silence reveals such a
- * proxy. The watcher polls the session's state whenever it has no stream that is known to work.
+ * A proxy that buffers responses holds the events back without reporting an error. A node sends an
+ * event as soon as a stream opens, so the silence reveals such a proxy, and the client polls instead.
+ * It does not poll during an outage, because a fleet's polls would keep the nodes from recovering.
  */
 
+import type { Endpoint } from "./connections.js";
 import { Denied } from "./errors.js";
-import { contentType, sessionPath, sleep, type Transport } from "./transport.js";
+import { contentType, sleep, type Transport } from "./transport.js";
 
 const POLL_INTERVAL_MS = 400;
-// Polls count against the agent's rate limit, so a process with many sessions polls less often.
-const MAX_POLLS_PER_SECOND = 500;
-const FAILED_POLL_DELAY_MS = 2000;
+// The time to connect, and then to receive `ready`. It grows after failures, like the delay.
+const OPEN_TIMEOUT_MS = 2000;
+const RECONNECT_DELAY_MS = 1000;
+const MAX_BACKOFF_FACTOR = 4;
 // A node sends a keep-alive comment every 15 seconds, so a longer silence means a broken stream.
-const IDLE_TIMEOUT_MS = 17_000;
-// A session becomes stale after 90 seconds without a heartbeat or an open stream.
-const HEARTBEAT_INTERVAL_MS = 15_000;
-const MIN_RECONNECT_DELAY_MS = 500;
-const MAX_RECONNECT_DELAY_MS = 30_000;
+const IDLE_TIMEOUT_MS = 20_000;
+// An unused stream stays open for the next session.
+const LINGER_MS = 5000;
+// The sessions in one request, which a node must answer within one attempt.
+const BATCH = 1000;
 // Events are a few hundred bytes long.
 const MAX_EVENT_LENGTH = 1 << 20;
+const ENDED = "session_terminated";
 
-let pollingCount = 0;
+interface ControlEvent {
+  event: string;
+  data: { session?: string; reason?: string; call?: string; stream?: string };
+}
+
+/** For each stopped session, the reasons of its `halt` and `abort` events. */
+type Stops = Map<string, { halt?: string; abort?: string }>;
+
+/** A stream that has sent `ready`. */
+interface OpenStream {
+  id: string;
+  sequence: number;
+  isUpdating: boolean;
+  controller: AbortController;
+}
 
 /** What a watcher tells about its session. */
 export interface HaltListener {
@@ -35,142 +51,246 @@ export interface HaltListener {
 
 /** Follows one session until it is stopped or its listener is garbage collected. */
 export class Watcher {
-  readonly #transport: Transport;
-  readonly #path: string;
-  readonly #listener: WeakRef<HaltListener>;
-  readonly #stop = new AbortController();
-  readonly #background = { isBackground: true, signal: this.#stop.signal };
-  #hasStream = false;
-  #isPolling = false;
-  #eventCount = 0;
-  #nextHeartbeat = performance.now() + HEARTBEAT_INTERVAL_MS;
+  #listener: WeakRef<HaltListener> | undefined;
 
-  constructor(transport: Transport, session: string, listener: HaltListener, onStop: () => void) {
-    this.#transport = transport;
-    this.#path = sessionPath(session);
+  constructor(listener: HaltListener) {
     this.#listener = new WeakRef(listener);
-    this.#stop.signal.addEventListener("abort", onStop);
-    // The loops end by throwing when the watcher is stopped.
-    this.#followStreams().catch(() => {});
+  }
+
+  get listener(): HaltListener | undefined {
+    return this.#listener?.deref();
   }
 
   get isStopped(): boolean {
-    if (!this.#listener.deref()) this.stop();
-    return this.#stop.signal.aborted;
+    return !this.listener;
   }
 
   stop(): void {
-    this.#stop.abort();
-  }
-
-  #set(reason: string | undefined): void {
-    if (!this.isStopped) this.#listener.deref()?.setHalted(reason);
-  }
-
-  async #followStreams(): Promise<void> {
-    let delay = MIN_RECONNECT_DELAY_MS;
-    this.#pollWithoutStream(POLL_INTERVAL_MS).catch(() => {});
-    while (!this.isStopped) {
-      // No state is lost by reconnecting, because a new stream starts with the current state.
-      await this.#readStream().catch(() => {});
-      if (this.#hasStream) delay = MIN_RECONNECT_DELAY_MS;
-      this.#hasStream = false;
-      this.#pollWithoutStream(0).catch(() => {});
-      delay = Math.min(MAX_RECONNECT_DELAY_MS, delay * (1 + 2 * Math.random()));
-      await sleep(delay, this.#background);
-    }
-  }
-
-  async #readStream(): Promise<void> {
-    const { connections, timeoutMs } = this.#transport;
-    const { endpoints } = connections;
-    const endpoint = endpoints[Math.floor(Math.random() * endpoints.length)]!;
-    const controller = new AbortController();
-    const abort = () => controller.abort();
-    // A stream whose first event is late would also deliver a halt too late.
-    let timer = setTimeout(abort, timeoutMs).unref();
-    this.#stop.signal.addEventListener("abort", abort);
-    try {
-      const request = { method: "GET", path: `${this.#path}/events`, isLong: true } as const;
-      const response = await connections.fetch(endpoint, request, controller.signal);
-      if (response.status !== 200 || contentType(response) !== "text/event-stream") return;
-      // A halt comes from the kill switch, and a later pause replaces it, because a pause lets
-      // running tools continue. An abort stops only this session, and a pause does not clear it.
-      let halted, aborted;
-      for await (const { event, reason, call } of readEvents(response)) {
-        if (this.isStopped) return;
-        if (event === "halt") halted = reason;
-        if (event === "abort") aborted = reason;
-        if (event === "abort_call") this.#listener.deref()?.abortCall(call, reason);
-        if (event === "pause" || event === "resume") halted = undefined;
-        if (event === "resume") aborted = undefined;
-        if (event) {
-          this.#hasStream = true;
-          this.#eventCount++;
-          this.#set(aborted ?? halted);
-        }
-        if (this.#hasStream) {
-          clearTimeout(timer);
-          timer = setTimeout(abort, IDLE_TIMEOUT_MS).unref();
-        }
-      }
-    } finally {
-      clearTimeout(timer);
-      this.#stop.signal.removeEventListener("abort", abort);
-      abort();
-    }
-  }
-
-  async #pollWithoutStream(delay: number): Promise<void> {
-    if (this.#isPolling) return;
-    this.#isPolling = true;
-    pollingCount++;
-    try {
-      for (;;) {
-        await sleep(delay, this.#background);
-        if (this.#hasStream || this.isStopped) return;
-        delay = Math.max(POLL_INTERVAL_MS, (1000 * pollingCount) / MAX_POLLS_PER_SECOND);
-        const eventCount = this.#eventCount;
-        try {
-          const reason = await this.#poll();
-          // An event that arrived during the poll is more recent than its result.
-          if (eventCount === this.#eventCount) this.#set(reason);
-        } catch (error) {
-          const isGone = error instanceof Denied && error.reason === "SESSION_NOT_FOUND";
-          if (isGone) this.#set("session_terminated");
-          delay += FAILED_POLL_DELAY_MS * Math.random();
-        }
-      }
-    } finally {
-      this.#isPolling = false;
-      pollingCount--;
-    }
-  }
-
-  /** Returns the same reason to stop that the event stream would give. */
-  async #poll(): Promise<string | undefined> {
-    const send = (method: "GET" | "POST", path: string) =>
-      this.#transport.send({ method, path, ...this.#background }, (body) => body);
-    const { status, circuit, halted_by: scope, aborted_calls } = await send("GET", this.#path);
-    for (const [id, reason] of Object.entries(aborted_calls ?? {})) {
-      this.#listener.deref()?.abortCall(id, String(reason));
-    }
-    if (status === "TERMINATED") return "session_terminated";
-    let reason;
-    // `halted_by` is also set by a pause, which only the heartbeat distinguishes from a halt.
-    if (scope || performance.now() >= this.#nextHeartbeat) {
-      const { halted } = await send("POST", `${this.#path}/heartbeat`);
-      this.#nextHeartbeat = performance.now() + HEARTBEAT_INTERVAL_MS;
-      if (scope && halted) reason = haltReason(String(scope));
-    }
-    return circuit ? "circuit_open" : reason;
+    this.#listener = undefined;
   }
 }
 
+/** Follows all sessions of a client, and closes itself once it has none. */
+export class EventStream {
+  readonly #transport: Transport;
+  readonly #watchers = new Map<string, Watcher[]>();
+  readonly #closing = new AbortController();
+  readonly #background = { isBackground: true, signal: this.#closing.signal };
+  /** The changes that have not been sent to the current stream. */
+  #added = new Set<string>();
+  readonly #removed = new Set<string>();
+  #stream: OpenStream | undefined;
+  #eventCount = 0;
+  #isStarted = false;
+  #hasWorked = false;
+  #isBuffered = false;
+  #isPolling = false;
+
+  constructor(transport: Transport) {
+    this.#transport = transport;
+  }
+
+  get isClosed(): boolean {
+    return this.#closing.signal.aborted;
+  }
+
+  watch(session: string, listener: HaltListener): Watcher {
+    const watcher = new Watcher(listener);
+    this.#watchers.set(session, [...(this.#watchers.get(session) ?? []), watcher]);
+    this.#added.add(session);
+    this.#removed.delete(session);
+    void this.#update();
+    if (!this.#isStarted) {
+      this.#isStarted = true;
+      // The loops end by throwing when this object is closed.
+      void Promise.allSettled([this.#readStreams(), this.#prune()]);
+    }
+    return watcher;
+  }
+
+  close(): void {
+    for (const watcher of [...this.#watchers.values()].flat()) watcher.stop();
+    this.#closing.abort();
+  }
+
+  async #readStreams(): Promise<void> {
+    const { endpoints } = this.#transport.connections;
+    let index = Math.floor(Math.random() * endpoints.length);
+    for (let factor = 0.5; ; index = this.#transport.nextIndex(index)) {
+      const eventCount = this.#eventCount;
+      // A new stream starts with the current state, so it repairs every failure.
+      await this.#read(endpoints[index]!, OPEN_TIMEOUT_MS * Math.max(1, factor)).catch(() => {});
+      factor = this.#eventCount > eventCount ? 1 : Math.min(MAX_BACKOFF_FACTOR, factor * 2);
+      await sleep(RECONNECT_DELAY_MS * factor * Math.random(), this.#background);
+    }
+  }
+
+  async #read(endpoint: Endpoint, timeoutMs: number): Promise<void> {
+    const controller = new AbortController();
+    const abort = () => controller.abort();
+    let timer: NodeJS.Timeout | undefined, silence: NodeJS.Timeout | undefined;
+    const allow = (ms: number) => {
+      clearTimeout(timer);
+      timer = setTimeout(abort, ms).unref();
+    };
+    const onSilence = () => {
+      this.#isBuffered = !this.#hasWorked;
+      if (this.#isBuffered) void this.#poll();
+    };
+    let isConnected = false;
+    const onSend = () => {
+      isConnected = true;
+      // A proxy that delays the first event would also deliver a halt too late.
+      allow(this.#hasWorked ? timeoutMs : OPEN_TIMEOUT_MS);
+      silence = setTimeout(onSilence, POLL_INTERVAL_MS).unref();
+    };
+    allow(timeoutMs);
+    this.#closing.signal.addEventListener("abort", abort);
+    this.#added = new Set(this.#watchers.keys());
+    this.#removed.clear();
+    const sessions = takeBatch(this.#added);
+    try {
+      const body = JSON.stringify({ sessions });
+      const request = { method: "POST", path: "/v1/events", body, isLong: true } as const;
+      const { connections } = this.#transport;
+      const response = await connections.fetch(endpoint, request, controller.signal, onSend);
+      if (response.status !== 200 || contentType(response) !== "text/event-stream") return;
+      const stops: Stops = new Map();
+      for await (const { event, data } of readEvents(response)) {
+        if (event) this.#eventCount++;
+        this.#apply(stops, { event, data });
+        if (event === "ready") {
+          this.#publish(stops, sessions);
+          this.#stream = { id: String(data.stream), sequence: 0, isUpdating: false, controller };
+          this.#hasWorked = true;
+          this.#isBuffered = false;
+          void this.#update();
+        }
+        if (this.#stream) allow(IDLE_TIMEOUT_MS);
+      }
+    } finally {
+      clearTimeout(timer);
+      clearTimeout(silence);
+      this.#closing.signal.removeEventListener("abort", abort);
+      abort();
+      const needsPoll = isConnected && !this.#stream;
+      this.#stream = undefined;
+      if (needsPoll) void this.#poll();
+    }
+  }
+
+  #apply(stops: Stops, { event, data }: ControlEvent): void {
+    const session = String(data.session);
+    const reason = String(data.reason || event);
+    const watchers = this.#watchers.get(session);
+    if (event === "abort_call") {
+      for (const { listener } of watchers ?? []) listener?.abortCall(String(data.call), reason);
+    }
+    if (event === "halt" || event === "abort") {
+      stops.set(session, { ...stops.get(session), [event]: reason });
+    } else if (event === "pause") {
+      // A pause lets running tools continue. It replaces a halt, but not an abort.
+      delete stops.get(session)?.halt;
+    } else if (event === "resume") {
+      stops.delete(session);
+    } else {
+      return;
+    }
+    this.#publish(stops, [session]);
+    if (reason === ENDED) this.#watchers.delete(session);
+    if (!this.#watchers.has(session)) stops.delete(session);
+  }
+
+  #publish(stops: Stops, sessions: string[]): void {
+    for (const session of sessions) {
+      const { halt, abort } = stops.get(session) ?? {};
+      for (const { listener } of this.#watchers.get(session) ?? [])
+        listener?.setHalted(abort ?? halt);
+    }
+  }
+
+  async #prune(): Promise<void> {
+    for (;;) {
+      await sleep(LINGER_MS, this.#background);
+      for (const [session, watchers] of this.#watchers) {
+        const active = watchers.filter((watcher) => !watcher.isStopped);
+        this.#watchers.set(session, active);
+        if (active.length > 0) continue;
+        this.#watchers.delete(session);
+        this.#added.delete(session);
+        this.#removed.add(session);
+      }
+      if (this.#watchers.size === 0) return this.close();
+      void this.#update();
+    }
+  }
+
+  /** Tells the stream about new and stopped sessions, or ends it if that fails. */
+  async #update(): Promise<void> {
+    const stream = this.#stream;
+    if (!stream || stream.isUpdating) return;
+    stream.isUpdating = true;
+    try {
+      while (stream === this.#stream && this.#added.size + this.#removed.size > 0) {
+        const [add, remove] = [takeBatch(this.#added), takeBatch(this.#removed)];
+        await this.#post(stream.id, { sequence: ++stream.sequence, add, remove });
+      }
+      stream.isUpdating = false;
+    } catch {
+      stream.controller.abort();
+    }
+  }
+
+  /** Polls once, or for as long as the stream is buffered. */
+  async #poll(): Promise<void> {
+    if (this.#isPolling) return;
+    this.#isPolling = true;
+    try {
+      do {
+        const remaining = new Set(this.#watchers.keys());
+        while (remaining.size > 0 && !this.#stream) await this.#pollBatch(takeBatch(remaining));
+        await sleep(POLL_INTERVAL_MS, this.#background);
+      } while (this.#isBuffered);
+    } catch {
+      // The next attempt to open a stream starts polling again if necessary.
+      this.#isBuffered = false;
+    }
+    this.#isPolling = false;
+  }
+
+  async #pollBatch(sessions: string[]): Promise<void> {
+    const eventCount = this.#eventCount;
+    let events: ControlEvent[];
+    try {
+      events = (await this.#post("poll", { sessions })).events as unknown as ControlEvent[];
+    } catch (error) {
+      if (!(error instanceof Denied && error.reason === "SESSION_NOT_FOUND")) throw error;
+      events = sessions.map((session) => ({ event: "abort", data: { session, reason: ENDED } }));
+    }
+    // An event that arrived during the poll may be more recent than its result.
+    if (eventCount !== this.#eventCount) return;
+    const stops: Stops = new Map();
+    for (const event of events) this.#apply(stops, event);
+    this.#publish(stops, sessions);
+  }
+
+  #post(name: string, fields: object) {
+    const request = { path: `/v1/events/${name}`, body: JSON.stringify(fields) };
+    return this.#transport.send(
+      { method: "POST", ...request, ...this.#background },
+      (body) => body,
+    );
+  }
+}
+
+function takeBatch(sessions: Set<string>): string[] {
+  const batch = [...sessions].slice(0, BATCH);
+  for (const session of batch) sessions.delete(session);
+  return batch;
+}
+
 /** Yields the events of a stream. The name of a keep-alive comment is empty. */
-async function* readEvents(
-  response: Response,
-): AsyncGenerator<{ event: string; reason: string; call: string }> {
+async function* readEvents(response: Response): AsyncGenerator<ControlEvent> {
   const decoder = new TextDecoder();
   let buffer = "";
   for await (const chunk of response.body as AsyncIterable<Uint8Array>) {
@@ -183,18 +303,7 @@ async function* readEvents(
       const field = (name: string) =>
         lines.find((line) => line.startsWith(name))?.slice(name.length);
       const event = field("event:")?.trim() ?? "";
-      const { reason, call } = JSON.parse(field("data:") ?? "{}");
-      yield { event, reason: String(reason || event), call: String(call ?? "") };
+      yield { event, data: JSON.parse(field("data:") ?? "{}") };
     }
   }
-}
-
-/** Returns the reason code for a halt of a scope such as `org/acme/agent/bot-1`. */
-function haltReason(scope: string): string {
-  const [root, , kind, ...rest] = scope.split("/");
-  if (root === "global") return "run_halted:global";
-  if (root === "org" && kind === undefined) return "run_halted:organization";
-  if (["agent", "team", "user"].includes(kind!) && rest.length === 1) return `run_halted:${kind}`;
-  if (kind === "guard") return `run_halted:guard:${rest.join("/")}`;
-  return "run_halted:session";
 }

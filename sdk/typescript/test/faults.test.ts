@@ -275,13 +275,46 @@ test("a broken event stream is opened again", async (t) => {
     });
 });
 
-test("behind a buffering proxy, the session polls and sends heartbeats", async (t) => {
+test("sessions share one stream, which is replaced if an update fails", async (t) => {
+  const node = await FakeNode.start(t);
+  node.on.sessions = (request, response) => reply(response, { session: request.body.session_key });
+  const client = node.client();
+  const first = await client.session({ key: "a" }).open();
+  const second = await client.session({ key: "b" }).open();
+  assert.deepEqual((await node.waitFor("update")).body, { sequence: 1, add: ["b"], remove: [] });
+  node.send("halt", { session: "b", reason: "run_halted:session" });
+  await new Promise((resolve) => second.onHalt(resolve));
+  assert.equal(first.halted, undefined);
+  assert.equal(node.received("events").length, 1);
+
+  node.on.update = (_, response) => reply(response, { code: "NOT_FOUND" }, 404);
+  const third = await client.session({ key: "c" }).open();
+  const { sessions } = (await node.waitFor("events", 2)).body;
+  assert.deepEqual(sessions, [first.id, second.id, third.id]);
+});
+
+test("the default timeout accepts the verdict of a distant node", async (t) => {
+  const node = await FakeNode.start(t);
+  node.on.calls = (request, response) => setTimeout(reply, 260, response, verdict(request));
+  const session = node.client({ timeoutMs: undefined }).session();
+  assert.equal(await session.call("search", {}, () => "found"), "found");
+});
+
+test("the default timeout requests a stale ALLOW again", async (t) => {
+  const node = await FakeNode.start(t);
+  const late: Handler = (request, response) => setTimeout(reply, 600, response, verdict(request));
+  node.on.calls = inTurn(late, withFields({ verdict: "DENY", reason: "run_halted:global" }));
+  const call = node.client({ timeoutMs: undefined }).session().call("pay", {}, mustNotRun);
+  await assert.rejects(call, { reason: "run_halted:global" });
+});
+
+test("behind a buffering proxy, the client polls", async (t) => {
   const node = await FakeNode.start(t);
   node.on.events = () => {};
   const session = node.client().session();
   await session.call("crawl", {}, async ({ signal }) => {
-    node.on.state = (_, response) => reply(response, { halted_by: "org/acme" });
-    node.on.heartbeat = (_, response) => reply(response, { halted: true });
+    const data = { session: "ses_1", reason: "run_halted:organization" };
+    node.on.poll = (_, response) => reply(response, { events: [{ event: "halt", data }] });
     await once(signal, "abort");
   });
   assert.equal(session.halted, "run_halted:organization");

@@ -159,6 +159,16 @@ test("searches are limited to what the hold covers", async () => {
   assert.deepEqual([await uses(0), await uses(1), await uses(100_000)], [undefined, 1, 2]);
 });
 
+test("in shadow mode, a request only asks for usage", async () => {
+  const request = { ...CHAT, stream: true };
+  const sent = async (forwardUnchanged: boolean) => {
+    const verdict = { forwardUnchanged };
+    return (await send("api.openai.com/v1/chat/completions", request, { verdict })).sent;
+  };
+  assert.deepEqual(await sent(true), { ...request, stream_options: { include_usage: true } });
+  assert.ok((await sent(false)).max_completion_tokens);
+});
+
 test("a transcription is held by the size of its file, and charged by its duration", async () => {
   const form = new FormData();
   form.set("model", "whisper-1");

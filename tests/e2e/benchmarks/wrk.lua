@@ -1,5 +1,5 @@
 -- Makes wrk send a different prompt in each request, and print its results as JSON.
--- The arguments are the body, in which %d stands for the request's number, and the number of run IDs.
+-- The arguments are the body, in which %d becomes the request's number, and the number of run IDs.
 
 local body, runs
 local number = 0

@@ -74,7 +74,7 @@ case "$1 $2 $3" in
   "audit witness serve") set -- "$@" --listen 127.0.0.1:0 ;;
 esac
 """
-# The default timeout of one second is too short for slow CI machines.
+# The default limit on the age of a verdict is too short for slow CI machines.
 PYTHON_LAUNCHER = """
 import runpy, sys
 from haltgate import Haltgate

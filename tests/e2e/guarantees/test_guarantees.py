@@ -147,6 +147,29 @@ def late_report_resolves(path: CallPath) -> None:
     assert path.run("next")
 
 
+def shadow_mode_lifts_limits_but_not(stop: Action) -> Action:
+    def check(path: CallPath) -> None:
+        path.node.set_budget(path.scope, "0")
+        path.node.cli("guard", "shadow", "on", path.scope)
+        assert path.run("denied", "trip"), "a suspended budget or rule blocked a call"
+        if isinstance(path, paths.McpProxy):
+            # Its server runs one tool at a time.
+            path.report("denied")
+        assert path.run("asked", "mail"), (
+            "a suspended rule opened the breaker or asked for approval"
+        )
+        assert sum(path.balance()) > 0
+        stop(path)
+        assert not path.run("new")
+
+    return check
+
+
+def tenant_shadow_mode_lifts_nothing_of_the_cluster(path: CallPath) -> None:
+    path.node.cli("guard", "shadow", "on", path.scope, "--owner=organization")
+    stops_run(trip_breaker)(path)
+
+
 GUARANTEES: dict[str, Action] = {
     "no_stop": starts_without_a_stop,
     "global_halt": stops_run(lambda path: halt(path, "global")),
@@ -171,6 +194,12 @@ GUARANTEES: dict[str, Action] = {
     "one_charge": one_charge_per_call,
     "attribution": charge_is_attributed,
     "late_report": late_report_resolves,
+    "halt_in_shadow_mode": shadow_mode_lifts_limits_but_not(lambda path: halt(path, path.scope)),
+    "revoked_key_in_shadow_mode": shadow_mode_lifts_limits_but_not(revoke_key),
+    "end_of_shadow_mode": shadow_mode_lifts_limits_but_not(
+        lambda path: path.node.cli("guard", "shadow", "off", path.scope)
+    ),
+    "tenant_shadow_mode": tenant_shadow_mode_lifts_nothing_of_the_cluster,
 }
 PATHS: dict[str, type[CallPath]] = {
     "grpc": paths.Grpc,
@@ -200,9 +229,7 @@ NOT_APPLICABLE = {
 
 @pytest.fixture(scope="module")
 def services() -> Iterator[Services]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("HALTGATE_LIMITS_REGISTERS_PER_SECOND_PER_ADDRESS", "0")
-        node = DevNode()
+    node = DevNode()
     with ThreadPoolExecutor() as threads, node, ModelServer() as model:
         node.set_budget("org/acme", "unlimited")
         node.put_guard(GUARD)

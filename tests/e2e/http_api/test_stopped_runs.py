@@ -68,6 +68,7 @@ def test_new_runs_are_refused_until_stopped_runs_are_cleared(dev_node: DevNode) 
     for key in ["first", "second"]:
         assert start(dev_node, key, calls=2)[1] == "max_repeat_exceeded"
     refused = dev_node.request("/v1/sessions", {"session_key": "third"})
+    assert refused.status == 429
     assert f"haltgate session clear-runs {AGENT}" in refused.body["detail"]
 
     clear = ("session", "clear-runs", AGENT, "--reason=finished")

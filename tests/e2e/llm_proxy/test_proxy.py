@@ -6,6 +6,7 @@ import json
 import os
 import re
 import socket
+import ssl
 import subprocess
 import threading
 import uuid
@@ -27,8 +28,10 @@ from support.proxy_process import (
     Agent,
     ProxyProcess,
     headers,
+    issue_certificate,
     model_request,
     read_rest,
+    upstream_settings,
 )
 
 pytestmark = pytest.mark.starts_first
@@ -306,17 +309,41 @@ def test_pass_through_forwards_only_the_provider_key(agent: Agent, server: Model
     assert agent.settled_spend() > 0
 
 
-def test_proxy_serves_https(agent: Agent, server: ModelServer) -> None:
+def test_proxy_serves_https_and_loads_a_renewed_certificate(
+    agent: Agent, server: ModelServer
+) -> None:
     node = agent.node
-    config = (node.directory / "node-1.toml").read_text()
-    files = re.findall(r'^(cert|key) = "(.*)"', config, re.MULTILINE)[:2]
-    settings = "".join(f'tls.{name} = "{node.directory / path}"\n' for name, path in files)
+    (cert, key), (new_cert, new_key) = (
+        map(Path, issue_certificate(node, "cluster/proxy/llm", "--host", "127.0.0.1").values())
+        for _ in range(2)
+    )
+    settings = f'tls = {{ cert = "{cert}", key = "{key}" }}\n'
     with ProxyProcess(node.url, node.ca, server.url, settings) as proxy:
         assert proxy.url.startswith("https://")
         path, body = model_request("chat")
         request = Request(proxy.url + path, json.dumps(body).encode(), headers(agent.key))
         with urlopen(request, context=node.tls) as response:
             assert b"Hello" in response.read()
+
+        def served() -> str:
+            return ssl.get_server_certificate(("127.0.0.1", int(proxy.url.rpartition(":")[2])))
+
+        old = served()
+        new_cert.replace(cert)
+        until(lambda: served() == old and "keeping the previous one" in proxy.log.read_text())
+        new_key.replace(key)
+        until(lambda: served() == cert.read_text())
+
+
+def test_check_validates_the_settings_without_reading_keys(tmp_path: Path) -> None:
+    config = tmp_path / "proxy.toml"
+    upstreams = upstream_settings("openai", api_key_env="MISSING")
+    upstreams += upstream_settings("anthropic", api_key_file="missing")
+    command = [BINARY, "proxy", "--check", "--config", str(config)]
+    config.write_text(upstreams)
+    subprocess.run(command, check=True)
+    config.write_text(f"max_request_bytes = 0{upstreams}")
+    assert b"max_request_bytes" in subprocess.run(command, check=False, capture_output=True).stderr
 
 
 def test_prompt_and_keys_are_not_logged_traced_or_stored(

@@ -97,6 +97,21 @@ def test_no_overspend_when_the_leader_and_a_proxy_are_killed(deployment: Deploym
     assert bill <= min(recorded, Decimal(1))
 
 
+def test_runs_are_refused_only_at_the_session_limit_and_may_retry(deployment: Deployment) -> None:
+    cluster, runs = deployment.cluster, 1_100
+    cluster.set_budget("org/acme", "1000.00")
+
+    def start_run(number: int) -> int:
+        request = model_request("chat")
+        return deployment.proxies[0].send(cluster.api_key, *request, session=f"run-{number}")[0]
+
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        assert set(pool.map(start_run, range(runs))) == {200}
+    cluster.put_guard("sessions.max_sessions_per_agent = 1")
+    assert start_run(runs) == 429
+    assert start_run(runs - 1) == 200
+
+
 def test_hold_is_renewed_while_a_stream_is_open(deployment: Deployment) -> None:
     cluster = deployment.cluster
     cluster.put_guard("calls.hold_ttl_seconds = 6")

@@ -12,7 +12,6 @@ from collections import defaultdict
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from itertools import cycle
 
 import pytest
 from support.cluster import DevNode
@@ -92,8 +91,7 @@ def replay_all(node: DevNode, recordings: list[Recording]) -> list[dict[str, Exc
     node.cli("guard", "delete", "org/acme")
     node.put_guard(DENY_ALL_TOOLS, "org/acme/agent/denied")
     denied_key = issue_key(node, "denied")
-    # An agent can have only 1,000 open sessions.
-    keys = [issue_key(node, f"allowed-{number}") for number in range(len(recordings) // 400 + 1)]
+    allowed_key = issue_key(node, "allowed")
 
     def send(recording: Recording, variant: str, key: str, body: bytes) -> Exchange:
         replay = server.add(recording, variant)
@@ -106,11 +104,11 @@ def replay_all(node: DevNode, recordings: list[Recording]) -> list[dict[str, Exc
         names = {name.lower(): value for name, value in response.getheaders()}
         return Exchange(replay, Response(response.status, names, read_bytes(response)))
 
-    def send_variants(recording: Recording, key: str) -> dict[str, Exchange]:
-        variants = {"recorded": send(recording, "recorded", key, recording.request)}
+    def send_variants(recording: Recording) -> dict[str, Exchange]:
+        variants = {"recorded": send(recording, "recorded", allowed_key, recording.request)}
         if recording.is_model_call and variants["recorded"].replay.received:
             if body := recording.request_with_tight_limit():
-                variants["tight"] = send(recording, "tight", key, body)
+                variants["tight"] = send(recording, "tight", allowed_key, body)
             if checks.tool_calls(recording.response):
                 variants["denied"] = send(recording, "denied", denied_key, recording.request)
         return variants
@@ -118,7 +116,7 @@ def replay_all(node: DevNode, recordings: list[Recording]) -> list[dict[str, Exc
     with ReplayServer() as server:
         settings = "".join(sorted({upstream(recording, server) for recording in recordings}))
         with ProxyProcess(node.url, node.ca, "", settings) as proxy, ThreadPoolExecutor(4) as pool:
-            exchanges = list(pool.map(send_variants, recordings, cycle(keys)))
+            exchanges = list(pool.map(send_variants, recordings))
             # The proxy exits when it has reported all usage.
             proxy.process.terminate()
             proxy.process.wait(120)

@@ -75,6 +75,7 @@ describe! {
     Mode => |value| match value {
         Mode::Enforce => "enforce",
         Mode::Observe => "observe",
+        Mode::Shadow => "shadow",
     };
     // The condition under which a call needs a person's approval.
     HitlRule => |value| match value {

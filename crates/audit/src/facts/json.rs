@@ -79,6 +79,7 @@ to_json! {
     Mode => |value| match value {
         Mode::Enforce => json!("enforce"),
         Mode::Observe => json!("observe"),
+        Mode::Shadow => json!("shadow"),
     };
     HitlRule => |value| match value {
         HitlRule::Never => json!({ "type": "never" }),

@@ -68,6 +68,9 @@ pub enum Guard {
     /// List the guards that you may access, with the main limits that each one sets.
     #[command(after_help = examples!["haltgate guard list"])]
     List(RemoteArgs),
+    /// Record and charge calls without blocking them, and see what would have been blocked.
+    #[command(subcommand, after_help = examples!["haltgate guard shadow on org/acme", "haltgate guard shadow report"])]
+    Shadow(Shadow),
     /// Print the rules and settings of presets.
     ///
     /// To use a preset, write `extends = ["team"]` in a guard file. Use this command to read its
@@ -108,6 +111,35 @@ pub struct SetGuard {
     pub change: ChangeGuard,
     /// Guard file (TOML).
     pub file: PathBuf,
+}
+
+const SHADOW_SCOPES: &str = "`org/ORG` or `org/ORG/agent/AGENT`";
+
+#[derive(Debug, Subcommand)]
+pub enum Shadow {
+    /// Put an organization or an agent in shadow mode.
+    ///
+    /// This suspends your budgets, rules, approvals and breakers, and the built-in defaults. Halts
+    /// still apply, and an organization cannot suspend the limits of the cluster.
+    #[command(mut_arg("scope", |scope| scope.help(SHADOW_SCOPES)))]
+    #[command(after_help = examples!["haltgate guard shadow on org/acme --reason 'trial week'"])]
+    On(ChangeGuard),
+    /// End shadow mode, and enforce the limits from the next call on.
+    #[command(mut_arg("scope", |scope| scope.help(SHADOW_SCOPES)))]
+    #[command(after_help = examples!["haltgate guard shadow off org/acme"])]
+    Off(ChangeGuard),
+    /// Count the calls that would have been blocked, by reason, budget and agent.
+    #[command(after_help = examples!["haltgate guard shadow report org/acme --since 24h"])]
+    Report {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// `org/ORG` or `org/ORG/agent/AGENT`. The default is everything that you may read.
+        scope: Option<String>,
+        /// Start of the time range: an age such as `2h`, `today`, `yesterday`, a date, or an RFC
+        /// 3339 time. Dates and times are in UTC.
+        #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_time)]
+        since: i64,
+    },
 }
 
 #[derive(Debug, Args)]

@@ -11,7 +11,7 @@ pub struct Proxy {
     /// Configuration file (TOML).
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Validate the configuration file and exit.
+    /// Validate the configuration file and exit, without reading keys or certificates.
     #[arg(long, requires = "config")]
     pub check: bool,
     /// Address to listen on, instead of the one in the file or `127.0.0.1:4000`. Port 0 selects a

@@ -15,6 +15,7 @@ use haltgate_wire::proto::haltgate::audit::v1 as proto;
 use haltgate_wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use serde_json::json;
 
+pub use self::search::warn_if_index_is_behind;
 use crate::args::{Audit, Output, TailAudit};
 use crate::error::CliError;
 use crate::lookup::{self, Among};

@@ -9,6 +9,7 @@ pub mod files;
 mod import_tools;
 pub mod preview;
 pub mod scopes;
+pub mod shadow;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
@@ -34,6 +35,7 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
         Guard::Limits { file } => output::outln!("{}", files::read_as_limits(&file)?),
         Guard::Tools(Tools::Import { file, prefix }) => import_tools::run(&file, &prefix)?,
         Guard::Bundle(command) => bundle::run(command, output).await?,
+        Guard::Shadow(command) => Box::pin(shadow::run(command, output)).await?,
         Guard::Delete(args) => delete(args, output).await?,
         Guard::Show {
             remote,

@@ -45,6 +45,7 @@ pub async fn denial_reasons(
         since_ns: range.since,
         until_ns: range.until,
         limit: DENIAL_REASONS,
+        observed: false,
     };
     let response = ctx.call(request).await?;
     let search = range.limit_search(search.clone()).query("verdict", "DENY");

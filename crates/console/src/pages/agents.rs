@@ -17,6 +17,7 @@ use maud::{Markup, html};
 use crate::auth::PageContext;
 use crate::data::budgets;
 use crate::data::search::{denial_reasons, denied_count, index_warning, session_table};
+use crate::data::shadow::shadow_banner;
 use crate::data::time_range::TimeRange;
 use crate::data::usage::{self, UsageReport};
 use crate::form::{QueryParams, query_param};
@@ -149,6 +150,7 @@ async fn agent_body(
     let is_stopped = halts.iter().any(|halt| {
         halt.mode() == admin::HaltMode::Halt && halt.owned_by_cluster == ctx.user.organization.is_none()
     });
+    let shadow = Box::pin(shadow_banner(ctx)).await;
     let no_budget = empty_state(
         "No budget applies to the whole agent",
         "An operator can create one on the Budgets page.",
@@ -167,6 +169,7 @@ async fn agent_body(
         (breadcrumb(&url("/console/agents"), "All agents"))
         (heading(agent, format!("Agent in {organization}. Activity {}.", range.description()), actions))
         @for halt in &halts { (halt_banner(ctx, halt)) }
+        (shadow)
         div.tiles { (usage.tiles(&search)) }
         div.columns {
             (card("Spend by model", Markup::default(), usage.spend_by_model()))

@@ -9,6 +9,7 @@ use maud::{Markup, html};
 
 use crate::auth::PageContext;
 use crate::data::budgets::{self, Balance, Outlook, PAGE_SIZE, describe};
+use crate::data::shadow::shadow_banner;
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::layout::{Notice, Refresh};
 use crate::view::format::{contains_ignoring_case, counted};
@@ -142,10 +143,12 @@ async fn page(
     draft: Option<&CsrfForm>,
 ) -> Response {
     let can_edit = ctx.can_call(Rpc::BudgetsSet);
+    let shadow = Box::pin(shadow_banner(ctx)).await;
     let body = Box::pin(budget_table(ctx, query)).await.map(|table| {
         let description = "A call must fit into every budget that counts it. Open a budget to see its balances.";
         html! {
             (heading("Budgets", description, html! { @if can_edit { a.button href="#create" { "Create a budget" } } }))
+            (shadow)
             form.filters action="/console/budgets" {
                 (text_field("Budget or organization", "filter", &query_param(query, "filter"), "Part of a name"))
                 button { "Filter" }

@@ -8,13 +8,14 @@ use maud::{Markup, html};
 use serde_json::Value;
 
 use crate::auth::PageContext;
+use crate::data::shadow::{shadow_banner, shadow_report};
 use crate::form::{QueryParams, query_param};
 use crate::layout::Refresh;
 use crate::view::format::{counted, scope_name};
 use crate::view::table::{Column, table};
 use crate::view::url::{guard_url, url};
 use crate::view::widgets::{
-    Tone, badge, collapsible, empty_state, heading, hidden, next_page_link, required_field,
+    Tone, badge, collapsible, empty_state, heading, hidden, next_page_link, or_unavailable, required_field,
 };
 
 const PAGE_SIZE: u32 = 50;
@@ -25,7 +26,10 @@ pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     let request = admin::GuardsListRequest {
         page_size: PAGE_SIZE,
         page_token: query_param(&query, "after"),
+        shadow_only: false,
     };
+    let shadow = Box::pin(shadow_banner(&ctx)).await;
+    let report = Box::pin(shadow_report(&ctx, !shadow.0.is_empty())).await;
     let body = ctx.call(request).await.map(|response| {
         let columns = [
             Column::primary("Applies to"),
@@ -43,6 +47,8 @@ pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
             "A guard sets limits and rules. All guards above an agent apply, and the strictest value wins.";
         html! {
             (heading("Guards", description, Markup::default()))
+            (shadow)
+            (or_unavailable(report.as_ref().cloned()))
             div.card { (table(columns, response.guards.iter().map(row), empty)) }
             (next_page_link(url("/console/guards"), &response.next_page_token))
             form.filters action="/console/guards/edit" {
@@ -68,6 +74,7 @@ fn row(guard: &admin::Guard) -> [Markup; 6] {
         match config.mode() {
             GuardMode::Enforce => badge(Tone::Good, "Enforcing"),
             GuardMode::Observe => badge(Tone::Warning, "Only observing"),
+            GuardMode::Shadow => badge(Tone::Warning, "Shadow mode"),
         },
         html! { (rules(RuleEffect::Deny)) },
         html! { (rules(RuleEffect::Ask)) },

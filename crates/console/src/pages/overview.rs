@@ -6,6 +6,7 @@
 use axum::response::Response;
 use futures::FutureExt as _;
 use haltgate_wire::RpcError;
+use haltgate_wire::admin::halt_text::describe_proxy;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::rpc::Rpc;
 use maud::{Markup, html};
@@ -14,6 +15,7 @@ use crate::auth::PageContext;
 use crate::data::blocked::{incomplete_warning, short_table};
 use crate::data::budgets::{self, Balance, Outlook};
 use crate::data::search::{denial_reasons, denied_count};
+use crate::data::shadow::shadow_banner;
 use crate::data::time_range::TimeRange;
 use crate::data::usage::UsageReport;
 use crate::form::QueryParams;
@@ -22,7 +24,7 @@ use crate::pages::approvals;
 use crate::view::format::{counted, dollars, number, relative_time};
 use crate::view::table::{Column, table};
 use crate::view::url::url;
-use crate::view::widgets::{Tone, card, empty_state, heading, or_unavailable, tile};
+use crate::view::widgets::{Tone, banner, card, empty_state, heading, or_unavailable, tile};
 
 const REFRESH_INTERVAL_SECS: u8 = 30;
 /// The maximum number of budgets, of pending approvals and of blocks that the page lists.
@@ -46,6 +48,7 @@ async fn body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError
         ctx.call(admin::SessionsListBlockedRequest {}).boxed(),
         cluster_tile(ctx).boxed(),
     );
+    let shadow = Box::pin(shadow_banner(ctx)).await;
     let from_usage = |render: fn(&UsageReport) -> Markup| or_unavailable(usage.as_ref().map(render));
     let denials = or_unavailable(denials.as_ref().cloned());
     let pending_table = pending
@@ -59,6 +62,8 @@ async fn body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError
     let description = format!("Activity {}. Days and hours are in UTC.", range.description());
     Ok(html! {
         (heading("Overview", description, range.picker(&url("/console"), &[])))
+        @if let Ok(blocked) = &blocked { (proxy_warning(&blocked.proxies)) }
+        (shadow)
         div.tiles {
             @if let Ok(usage) = &usage { (usage.tiles(&search)) }
             @if let Ok(pending) = &pending { (pending_tile(pending)) }
@@ -99,6 +104,12 @@ pub fn getting_started(range: TimeRange) -> Markup {
         ". To see the console with sample data, run " code { "haltgate demo --console" } "."
     };
     empty_state(&format!("No agent made a call {}", range.description()), hint)
+}
+
+/// Names the proxies that do not fail closed.
+fn proxy_warning(proxies: &[admin::ProxyLease]) -> Markup {
+    let lines = html! { @for proxy in proxies { "The proxy " (describe_proxy(proxy)) "." br; } };
+    html! { @if !proxies.is_empty() { (banner(Tone::Warning, lines)) } }
 }
 
 fn pending_tile(pending: &approvals::Pending) -> Markup {

@@ -63,7 +63,7 @@ pub fn reason_text(code: &str) -> Markup {
             html! { "The call has risk level " b { (level) } ", which requires approval." }
         }
         Some(Reason::Observed(inner)) => {
-            html! { "Observe mode did not stop this call. " (reason_text(&inner.code())) }
+            html! { "This call would have been stopped. " (reason_text(&inner.code())) }
         }
         // The later sentences of an explanation tell the agent what to do instead.
         Some(reason) => {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 use crate::value::spelling_cache::SpellingCache;
+use crate::value::time::Timestamp;
 
 /// An identifier has an invalid length or contains invalid characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -134,6 +135,26 @@ id!(
     /// retries, so the cluster can tell them from those of another process.
     AttemptToken, "attempt", 64, "1 to 64 visible ASCII characters", is_visible
 );
+
+impl RequestId {
+    /// The prefix of a *timed ID*, which a client generates for a call. It is followed by 32
+    /// hexadecimal digits, of which the first 12 are the Unix time in milliseconds. The time lets a
+    /// session reject old IDs without remembering them.
+    pub const TIMED_PREFIX: &str = "call_t_";
+    /// The prefix of a *reusable ID*, which the LLM proxy derives from a provider's ID for a tool
+    /// call. Providers repeat those IDs, so it only connects a call with its report.
+    pub const REUSABLE_PREFIX: &str = "proxy:";
+
+    /// Returns the time in a [timed ID](Self::TIMED_PREFIX), or `None` for any other ID.
+    pub fn time(&self) -> Option<Timestamp> {
+        let digits = self.as_str().strip_prefix(Self::TIMED_PREFIX)?;
+        if digits.len() != 32 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return None;
+        }
+        let millis = u64::from_str_radix(digits.get(..12)?, 16).ok()?;
+        millis.checked_mul(1_000_000).map(Timestamp::from_nanos)
+    }
+}
 
 impl AttemptToken {
     /// The prefix of the tokens of a *relay*: a hook or proxy that sees a tool's result, but possibly

@@ -378,6 +378,10 @@ pub struct Decision {
     /// For an allowed model call, 0 if the hold is a bound or covers the worst case. Otherwise, the
     /// number of input tokens that the hold pays for.
     covered_input_tokens: Option<u64>,
+    /// Present and true for an allowed model call in shadow mode whose cost and tokens nothing
+    /// limits. The caller then adds no limits to its request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    forward_unchanged: Option<bool>,
     /// For an allowed call, the number of milliseconds after which its hold expires unless a
     /// heartbeat renews it.
     hold_ttl_ms: Option<u64>,
@@ -594,6 +598,7 @@ fn to_decision(
         retry_after_ms: response.retry_after_ms,
         max_output_tokens: (is_allowed && is_model_call).then_some(response.max_output_tokens),
         covered_input_tokens: (is_allowed && is_model_call).then_some(response.covered_input_tokens),
+        forward_unchanged: response.forward_unchanged.then_some(true),
         hold_ttl_ms: is_allowed.then_some(response.hold_ttl_ms),
         await_report: response.await_report,
         warnings: response.warnings,

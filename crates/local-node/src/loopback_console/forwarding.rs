@@ -128,6 +128,9 @@ macro_rules! forward_as {
     (AGENTS $kind:ident $message:ty, $forwarder:ident, $request:ident) => {
         Box::pin(std::future::ready(not_forwarded()))
     };
+    (PROXIES $($rest:tt)*) => {
+        forward_as!(AGENTS $($rest)*)
+    };
     (SETTLE $($rest:tt)*) => {
         forward_as!(AGENTS $($rest)*)
     };

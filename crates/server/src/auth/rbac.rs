@@ -108,6 +108,11 @@ const SETTLE: AllowedRoles = AllowedRoles {
     proxies: true,
     ..AGENTS
 };
+/// What only an LLM proxy can do, with its certificate and without a caller's key.
+const PROXIES: AllowedRoles = AllowedRoles {
+    proxies: true,
+    ..DENY_ALL
+};
 /// Routine operations, such as engaging a halt (the kill switch).
 const OPERATE: AllowedRoles = all_users(&[Operator, Admin]);
 /// Releasing a halt and revoking trust require more privilege than engaging a halt.

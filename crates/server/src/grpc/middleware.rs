@@ -28,7 +28,9 @@ use crate::identity::caller::Caller;
 use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody, MULTIPLEX_MESSAGE_BYTES_MAX};
 use crate::limits::response_body::{LimitedResponseBody, OUTGOING_BYTES_MAX};
 use crate::limits::token_bucket::RateLimiter;
+use crate::net::connection;
 use crate::state::ServerState;
+use crate::telemetry::availability::{ClientCount, PendingCall};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::otlp;
 
@@ -47,8 +49,11 @@ pub fn wrap(routes: Routes, state: &Arc<ServerState>, is_tracing: bool) -> Rpcs 
         routes,
         state: Arc::clone(state),
         traces: is_tracing.then(|| RateLimiter::new(TRACES_PER_SECOND)),
-        incoming: QuotaPool::new(INCOMING_BYTES_MAX),
-        outgoing: QuotaPool::new(OUTGOING_BYTES_MAX),
+        incoming: state.admission.pools.create("request_memory", INCOMING_BYTES_MAX),
+        outgoing: state
+            .admission
+            .pools
+            .create("response_memory", OUTGOING_BYTES_MAX),
     });
     Rpcs::new(service_fn(move |request| Arc::clone(&middleware).handle(request)))
 }
@@ -72,9 +77,18 @@ impl Middleware {
         let rpc = Rpc::from_route(request.uri().path());
         let label = rpc_label(request.uri().path());
         let caller = request.extensions().get::<Arc<Caller>>().cloned();
+        let client_count = ClientCount::read(&mut request);
         if let Some(caller) = &caller {
+            let is_essential = rpc.is_some_and(connection::is_essential);
+            if let Err(refusal) = connection::admit(request.extensions_mut(), caller, is_essential) {
+                PendingCall::start(&self.state.metrics, rpc, &request).finish(Some(refusal.code));
+                let mut response: Response<Body> = refusal.to_status().into_http();
+                self.state.health.add_leader_hint(response.headers_mut());
+                return Ok(response);
+            }
             request = request.map(|body| self.limit_body(body, rpc, caller));
         }
+        let call = PendingCall::start(&self.state.metrics, rpc, &request);
         let timeout = grpc_timeout(request.headers()).unwrap_or(REQUEST_TIMEOUT_MAX);
         let timeout = timeout.min(REQUEST_TIMEOUT_MAX);
         let started = Instant::now();
@@ -101,7 +115,9 @@ impl Middleware {
         {
             response = with_detail(&status).into_http();
         }
-        let grpc = Status::from_header_map(response.headers()).map_or(Grpc::Ok, |status| status.code());
+        let failure = Status::from_header_map(response.headers()).filter(|status| status.code() != Grpc::Ok);
+        let grpc = failure.as_ref().map_or(Grpc::Ok, Status::code);
+        call.finish(failure.map(|status| RpcError::from_status(&status).code));
         record_metrics(&self.state.metrics, label, grpc, started);
         self.state.health.add_leader_hint(response.headers_mut());
         if let Some(span) = span {
@@ -111,6 +127,13 @@ impl Middleware {
         if is_client_error(grpc) {
             let time_left = timeout.saturating_sub(started.elapsed());
             self.state.limits.delay_error(&caller, time_left).await;
+        }
+        if let Some(count) = client_count
+            && count.should_record(grpc == Grpc::Ok)
+            && let Ok(identity) = self.state.admission.authenticate(&caller)
+        {
+            let organization = identity.organization().map(|id| id.as_str());
+            count.record(&self.state.metrics, organization, response.headers_mut());
         }
         // If the response carries the permit of its call or stream, move the permit into the body,
         // which holds it until the response has been sent.

@@ -12,6 +12,7 @@ use haltgate_state_machine::command::{
     RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetPriceTable, SetRevocation,
     ViewArguments,
 };
+use haltgate_state_machine::command::{ChargeOutageUsage, RenewProxyLease};
 
 use crate::auth::rbac::{
     Target, budget_write_target, guard_write_target, holder_target, organization_target, scope_target,
@@ -44,6 +45,8 @@ targets! {
     PostExec         => |_| Target::CheckedLater;
     EndSession       => |_| Target::CheckedLater;
     RenewHolds       => |_| Target::CheckedLater;
+    RenewProxyLease  => |_| Target::CheckedLater;
+    ChargeOutageUsage => |command| Target::Organization(&command.caller.organization);
     Redeem           => |_| Target::CheckedLater;
     Decide           => |_| Target::CheckedLater;
     ControlSession   => |_| Target::CheckedLater;

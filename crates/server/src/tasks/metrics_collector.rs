@@ -5,6 +5,7 @@
 //! the events of the state machine.
 
 use std::fs;
+use std::ops::Range;
 use std::time::Duration;
 
 use haltgate_cluster::Node;
@@ -17,6 +18,7 @@ use haltgate_store::StateView;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
 
+use crate::limits::pools::ratio;
 use crate::state::ServerState;
 use crate::state::cluster_access::ClusterAccess;
 use crate::telemetry::metrics::Metrics;
@@ -25,10 +27,14 @@ use crate::telemetry::metrics::Metrics;
 /// the cost of a scan.
 const MAX_SCANNED_ROWS: usize = 1_000;
 const COLLECT_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the agents' session counts are scanned. A fleet can have thousands of agent names.
+const AGENT_SCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// How often all API keys are scanned for upcoming expiry.
 const KEY_SCAN_INTERVAL: Duration = Duration::from_secs(300);
 /// An API key counts as expiring if it expires within this time.
 const EXPIRY_WARNING: DurationNs = DurationNs::from_secs(7 * 86_400);
+/// An API key counts as in use for this long after a call. A replaced key then stops counting.
+const RECENT_USE: DurationNs = DurationNs::from_secs(86_400);
 
 /// Refreshes the gauges that are cheap to compute. This runs on every scrape.
 pub fn refresh_gauges(state: &ServerState) {
@@ -55,6 +61,13 @@ pub fn refresh_gauges(state: &ServerState) {
     metrics.disk_bytes.set(gauge(disk.total_bytes));
     metrics.disk_min_free_bytes.set(gauge(disk.min_free_bytes));
     metrics.disk_space_low.set(i64::from(is_low));
+    let [used, usable] =
+        [disk.free_bytes, disk.min_free_bytes].map(|free| disk.total_bytes.saturating_sub(free));
+    metrics
+        .limit_used_ratio
+        .with_label_values(&["disk"])
+        .set(ratio(used, usable));
+    state.admission.pools.collect_metrics(metrics);
     let out_of_service = &metrics.out_of_service;
     out_of_service.reset();
     if let Err(reason) = node.check_in_service() {
@@ -144,8 +157,12 @@ fn collect_process(metrics: &Metrics) {
     let used = times.filter_map(|field| field.parse::<f64>().ok()).sum::<f64>() / 100.0;
     let counted = &metrics.cpu_seconds_total;
     counted.inc_by((used - counted.get()).max(0.0));
-    let open = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
-    metrics.open_fds.set(gauge(open));
+    // Since Linux 6.2, the directory's size is the count, which saves listing every connection.
+    let open = match fs::metadata("/proc/self/fd").map_or(0, |directory| directory.len()) {
+        0 => gauge(fs::read_dir("/proc/self/fd").map_or(0, Iterator::count)),
+        size => gauge(size),
+    };
+    metrics.open_fds.set(open);
 }
 
 /// Reads RocksDB's compaction backlog. This takes a lock that writers also need.
@@ -173,6 +190,25 @@ fn collect_console(view: &StateView<'_>, metrics: &Metrics) -> Result<(), Fault>
     }
     found.retain(|console| !console.is_link);
     metrics.console_sessions.set(gauge(found.len()));
+    Ok(())
+}
+
+/// Finds the agent or organization that is closest to its limit on sessions.
+fn collect_sessions(view: &StateView<'_>, metrics: &Metrics) -> Result<(), Fault> {
+    let usage = query::session_limit_usage(view)?.into_iter();
+    let highest = usage
+        .map(|(live, max)| f64::from(live) / f64::from(max))
+        .fold(0.0, f64::max);
+    metrics
+        .limit_used_ratio
+        .with_label_values(&["sessions"])
+        .set(highest);
+    Ok(())
+}
+
+fn collect_shadow_mode(view: &StateView<'_>, metrics: &Metrics) -> Result<(), Fault> {
+    let scopes = query::shadow_guards(view, None, page(None))?.items;
+    metrics.shadow_mode_scopes.set(gauge(scopes.len()));
     Ok(())
 }
 
@@ -207,13 +243,16 @@ fn page<T>(after: Option<T>) -> Page<T> {
 /// Counts the API keys that expire soon and must be replaced.
 fn collect_api_keys(cluster: &ClusterAccess, metrics: &Metrics) {
     let principal = Principal::cluster_wide("metrics");
-    let soon = cluster.node.progress().log_time.plus(EXPIRY_WARNING);
+    let now = cluster.now();
     let (mut after, mut expiring) = (None, 0_usize);
     loop {
         let Ok(keys) = cluster.read_local(|view| query::credentials(view, &principal, page(after))) else {
             return;
         };
-        let matching = keys.items.iter().filter(|(_, key)| key.expires_at < soon);
+        let matching = keys
+            .items
+            .iter()
+            .filter(|(_, key)| needs_replacement(key.issued_at..key.expires_at, key.last_used_at, now));
         expiring = expiring.saturating_add(matching.count());
         after = keys.next;
         if after.is_none() {
@@ -223,12 +262,23 @@ fn collect_api_keys(cluster: &ClusterAccess, metrics: &Metrics) {
     metrics.api_keys_expiring.set(gauge(expiring));
 }
 
+/// Returns whether the expiry of an API key is about to stop an agent. A key that was issued for no
+/// longer than the warning period is meant to expire.
+fn needs_replacement(validity: Range<Timestamp>, last_used: Option<Timestamp>, now: Timestamp) -> bool {
+    validity.end < now.plus(EXPIRY_WARNING)
+        && validity.end > validity.start.plus(EXPIRY_WARNING)
+        && last_used.is_some_and(|used| now < used.plus(RECENT_USE))
+}
+
 /// Updates the counters and the expensive gauges until the store closes.
 pub async fn run(state: &ServerState) {
     let (metrics, cluster) = (&state.metrics, &state.cluster);
     let version = env!("CARGO_PKG_VERSION");
     metrics.build_info.with_label_values(&[version]).set(1);
     // Initialize each series to 0. Otherwise Prometheus would miss its first increase.
+    for counted_by in ["client", "node"] {
+        let _zero = metrics.unanswered_calls_total.with_label_values(&[counted_by]);
+    }
     for decision in ["approve", "reject", "modify", "defer", "escalate"] {
         let _zero = metrics.approvals_decided_total.with_label_values(&[decision]);
     }
@@ -237,6 +287,8 @@ pub async fn run(state: &ServerState) {
     let mut leader = None;
     let mut collect = tokio::time::interval(COLLECT_INTERVAL);
     let mut key_scan = tokio::time::interval(KEY_SCAN_INTERVAL);
+    let mut agent_scan = tokio::time::interval(AGENT_SCAN_INTERVAL);
+    agent_scan.set_missed_tick_behavior(MissedTickBehavior::Delay);
     collect.set_missed_tick_behavior(MissedTickBehavior::Delay);
     key_scan.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -245,11 +297,15 @@ pub async fn run(state: &ServerState) {
                 // If a read fails, its gauges keep their previous values.
                 let now = state.node.progress().log_time;
                 let _approvals = cluster.read_local(|view| collect_approvals(view, metrics, now));
+                let _shadow = cluster.read_local(|view| collect_shadow_mode(view, metrics));
                 let _halts = cluster.read_local(|view| collect_halts(view, metrics));
                 let _console = cluster.read_local(|view| collect_console(view, metrics));
-                let _quotas = cluster.read_local(|view| state.audit_quota.collect_metrics(view));
+                state.limits.collect_metrics();
                 collect_storage(&state.node, metrics);
                 collect_process(metrics);
+            }
+            _ = agent_scan.tick() => {
+                let _sessions = cluster.read_local(|view| collect_sessions(view, metrics));
             }
             _ = key_scan.tick() => collect_api_keys(cluster, metrics),
             batch = events.recv() => match batch {
@@ -279,7 +335,7 @@ fn count(metrics: &Metrics, event: &Event) {
         Event::Approval { .. }
         | Event::CircuitReset { .. }
         | Event::CallAborted { .. }
-        | Event::ApplicableHaltsChanged => {}
+        | Event::ApplicableHaltsChanged { .. } => {}
         Event::Settled {
             uncharged,
             is_fallback,
@@ -309,4 +365,29 @@ fn signed_seconds(nanos: i64) -> f64 {
 
 fn gauge(value: impl TryInto<i64>) -> i64 {
     value.try_into().unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use haltgate_decision::{DurationNs, Timestamp};
+
+    use super::needs_replacement;
+
+    #[test]
+    fn only_long_lived_keys_in_use_count_as_expiring() {
+        let day = |number: u64| Timestamp::ZERO.plus(DurationNs::from_secs(number * 86_400));
+        for (case, issued, expires, used, expected) in [
+            ("in use", 0, 90, Some(85), true),
+            ("replaced", 0, 90, Some(83), false),
+            ("never used", 0, 90, None, false),
+            ("short-lived", 83, 90, Some(85), false),
+            ("valid for longer", 0, 93, Some(85), false),
+        ] {
+            assert_eq!(
+                needs_replacement(day(issued)..day(expires), used.map(day), day(85)),
+                expected,
+                "{case}"
+            );
+        }
+    }
 }

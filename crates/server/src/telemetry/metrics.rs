@@ -10,6 +10,9 @@ use prometheus::{
     IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
 };
 
+/// The label value for all organizations, models or budgets, such as when names must not be shown.
+pub const ALL_NAMES: &str = "(all)";
+
 /// The TLS port on which a connection arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Port {
@@ -78,14 +81,15 @@ families! {
         "Number of calls received through third-party protocol adapters, by verdict." ["adapter", "verdict"];
     log_time_ahead_seconds: Gauge "haltgate_log_time_ahead_seconds" "Seconds by which log time is ahead of the voters' clocks. Log time advances more slowly until they catch up.";
     calls_in_flight: IntGauge "haltgate_calls_in_flight" "Number of agent requests in flight on this node.";
-    rate_limited_total: IntCounterVec "haltgate_rate_limited_total" "Number of requests rejected by a rate limit." ["limit"];
+    rate_limited_total: IntCounterVec "haltgate_rate_limited_total" "Number of requests rejected by a limit." ["limit"];
+    limit_used_ratio: GaugeVec "haltgate_limit_used_ratio" "Fraction of a limit that is in use, from 0 to 1." ["limit"];
     unavailable_total: IntCounterVec "haltgate_unavailable_total"
         "Number of requests that failed because the cluster was unavailable or overloaded." ["reason"];
     auth_failures_total: IntCounterVec "haltgate_auth_failures_total"
         "Number of requests that failed authentication or authorization." ["reason"];
     certificate_expiry_seconds: IntGauge "haltgate_certificate_expiry_seconds"
         "Expiry time of this node's certificate, in seconds since the Unix epoch.";
-    api_keys_expiring: IntGauge "haltgate_api_keys_expiring" "Number of API keys that expire within seven days.";
+    api_keys_expiring: IntGauge "haltgate_api_keys_expiring" "Number of long-lived API keys that are in use and expire within seven days.";
     console_sessions: IntGauge "haltgate_console_sessions"
         "Number of active console sessions, capped at 1,000.";
     certificate_reloads_total: IntCounterVec "haltgate_certificate_reloads_total"
@@ -93,6 +97,11 @@ families! {
 
     verdicts_total: IntCounterVec "haltgate_verdicts_total"
         "Number of verdicts returned by this node, including replayed ones." ["verdict", "reason"];
+    unanswered_calls_total: IntCounterVec "haltgate_unanswered_calls_total"
+        "Number of calls that received no verdict after all retries." ["counted_by"];
+    observed_verdicts_total: IntCounterVec "haltgate_observed_verdicts_total"
+        "Number of calls that shadow mode or observe mode allowed, by the first reason that would have blocked them." ["reason"];
+    shadow_mode_scopes: IntGauge "haltgate_shadow_mode_scopes" "Number of guards that set shadow mode, capped at 1,000.";
     verdict_seconds: Histogram "haltgate_verdict_seconds"
         "Time that this node took to return a verdict over any transport, in seconds.";
     replays_total: IntCounter "haltgate_replays_total" "Number of stored verdicts that this node returned again for retried requests.";
@@ -115,6 +124,8 @@ families! {
     tokens_total: IntCounterVec "haltgate_tokens_total" "Number of tokens that agents reported to the cluster." ["organization", "model", "type"];
     budget_used_ratio: GaugeVec "haltgate_budget_used_ratio"
         "Largest fraction of a balance of the budget that is spent, held or reserved." ["organization", "budget", "period"];
+    budget_at_risk_ratio: GaugeVec "haltgate_budget_at_risk_ratio"
+        "Fraction that is spent of a shared balance that will run out before it resets, or else 0." ["organization", "budget", "period"];
     uncharged_usd_total: Counter "haltgate_uncharged_usd_total"
         "Reported cost in USD that was not charged because it exceeded the guard's limit for a single call.";
     fallback_priced_total: IntCounter "haltgate_fallback_priced_total"
@@ -157,8 +168,6 @@ families! {
         "Age of the oldest audit entry that is missing from this node's search index, in seconds.";
     audit_index_rebuilds_total: IntCounter "haltgate_audit_index_rebuilds_total"
         "Number of times that this node has discarded an invalid or deleted search index.";
-    audit_quota_used_ratio: GaugeVec "haltgate_audit_quota_used_ratio"
-        "Largest fraction of a daily audit log quota that any organization has used today." ["quota"];
     log_time_seconds: IntGauge "haltgate_log_time_seconds" "The cluster's log time, in seconds since the Unix epoch.";
     clock_skew_seconds: Gauge "haltgate_clock_skew_seconds"
         "Seconds by which this node's clock is ahead of the voters' median, or NaN if the clocks of a majority are unknown.";

@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use haltgate_cluster::{NewRecord, Unavailable};
-use haltgate_decision::{SessionId, Verdict};
+use haltgate_decision::{Reason, SessionId, Verdict};
 use haltgate_inspect::Inspectors;
 use haltgate_pipeline::evaluate::{self, evaluate_call};
 use haltgate_pipeline::recording::redact_inputs;
@@ -423,6 +423,11 @@ fn signed_response(access: &ClusterAccess, reply: &VerdictReply) -> Result<proto
 fn count(metrics: &Metrics, reply: &VerdictReply) {
     if reply.replayed {
         metrics.replays_total.inc();
+    } else if let Reason::Observed(reason) = &reply.reason {
+        metrics
+            .observed_verdicts_total
+            .with_label_values(&[reason.kind()])
+            .inc();
     }
     let labels = [reply.verdict.as_str(), reply.reason.kind()];
     metrics.verdicts_total.with_label_values(&labels).inc();

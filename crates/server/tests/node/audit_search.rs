@@ -180,6 +180,7 @@ async fn ended_session_is_found_by_name_with_its_timeline() {
     let expected = audit::DenialCount {
         reason: denied.entry.unwrap().reason,
         count: 1,
+        ..Default::default()
     };
     assert_eq!(counted.reasons, [expected]);
     node.stop().await;

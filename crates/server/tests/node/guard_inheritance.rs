@@ -250,7 +250,7 @@ async fn lower_guard_overrides_only_defaults() {
         ),
         (
             "sessions.max_sessions_per_agent = 0",
-            "sessions.max_sessions_per_agent = 5000",
+            "sessions.max_sessions_per_agent = 60000",
             "max_sessions_per_agent",
             "0",
         ),

@@ -3,11 +3,13 @@
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::io;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use haltgate_client::{ALREADY_ALLOWED, Call, Client, Credentials, GuardedSession, Registration, ToolOutput};
-use haltgate_decision::NanoUsd;
+use haltgate_decision::{DurationNs, NanoUsd, Timestamp};
+use haltgate_server::{Clock, SystemClock};
 use haltgate_wire::guard_config;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
@@ -51,7 +53,7 @@ async fn open(node: &TestNode, resume: Option<&str>) -> GuardedSession {
         .unwrap()
 }
 
-fn https_port(node: &TestNode) -> u16 {
+pub fn https_port(node: &TestNode) -> u16 {
     node.server.as_ref().unwrap().addresses().https.unwrap().port()
 }
 
@@ -228,4 +230,35 @@ async fn tags_and_labels_reach_the_rules_of_a_run_with_a_session_key() {
     assert_eq!(denied.reason(), Some("policy:tainted"));
     drop((first, second));
     node.stop().await;
+}
+
+#[tokio::test]
+async fn stale_session_is_resumed_by_its_next_call() {
+    #[derive(Default)]
+    struct FastClock {
+        system: SystemClock,
+        seconds_ahead: AtomicU64,
+    }
+
+    impl Clock for FastClock {
+        fn now(&self) -> Timestamp {
+            let ahead = DurationNs::from_secs(self.seconds_ahead.load(Ordering::Relaxed));
+            self.system.now().plus(ahead)
+        }
+    }
+
+    let clock = Arc::new(FastClock::default());
+    let node = Box::pin(TestNode::start_with_clock("", clock.clone()))
+        .await
+        .unwrap();
+    let mut agent = node.agent().await.unwrap();
+    node.fund_and_register(&mut agent).await.unwrap();
+    let session = open(&node, None).await;
+    let free_call = |number: i64| Call::new("search", json!({ "n": number }));
+    session.run(free_call(1), succeed).await.unwrap();
+    clock.seconds_ahead.store(200, Ordering::Relaxed);
+    let is_stale = async { while session.state().await.unwrap().status().as_str_name() != "STALE" {} };
+    tokio::time::timeout(TIMEOUT, is_stale).await.unwrap();
+    session.run(free_call(2), succeed).await.unwrap();
+    assert_eq!(session.state().await.unwrap().total_calls, 2);
 }

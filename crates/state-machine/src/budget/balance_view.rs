@@ -4,6 +4,7 @@ use haltgate_audit::detail::BalanceReading;
 use haltgate_decision::facts::Shortfall;
 use haltgate_decision::{OrganizationId, Period, Timestamp};
 
+use crate::guard::applicable_guards::GuardPath;
 use crate::row::balance::{BalanceStatus, Exhaustion};
 use crate::row::budget::{Override, UNLIMITED, Unit};
 use crate::row::usage::Label;
@@ -22,6 +23,9 @@ pub struct BalanceView {
     /// The amount that is set aside for other balances.
     pub reserved: i64,
     origin: Origin,
+    /// Whether shadow mode suspends the limit for the caller. This is not stored, because other
+    /// callers can share the balance.
+    pub(crate) is_suspended: bool,
     /// Whether the row does not exist yet.
     pub(crate) is_new: bool,
     /// The reservation of the stored row, which its source has counted.
@@ -122,11 +126,19 @@ impl BalanceView {
             active_override: None,
             reserved: row.reserved,
             origin,
+            is_suspended: false,
             is_new,
             stored_reservation: row.reservation(),
             was_exhausted: row.exhaustion.is_some(),
             row,
         }
+    }
+
+    /// Marks a budget's balance as suspended if the caller with this path is in its owner's shadow
+    /// mode.
+    pub(crate) fn for_caller(mut self, path: &GuardPath) -> Self {
+        self.is_suspended |= self.budget().is_some_and(|budget| path.suspends(budget.id.owner));
+        self
     }
 
     /// Returns the ID of the row.
@@ -212,7 +224,9 @@ impl BalanceView {
 
     /// Returns whether the balance can deny a call.
     pub fn is_enforced(&self) -> bool {
-        !self.row.is_observed && (self.row.amount != UNLIMITED || self.scope().is_some())
+        !self.row.is_observed
+            && !self.is_suspended
+            && (self.row.amount != UNLIMITED || self.scope().is_some())
     }
 
     /// Returns whether this is the source of another balance.

@@ -51,13 +51,21 @@ pub(crate) fn scope_balance(
         Some((amount, mode, path.guard_with_budget(kind).map(GuardScope::owner)))
     };
     let limit = match &scope {
-        ScopeId::Session(_) => {
+        ScopeId::Session(id) => {
+            let is_delegated = path
+                .guards()
+                .iter()
+                .any(|(scope, _)| matches!(scope, GuardScope::Delegation(_, child) if child == id));
             let mut view = BalanceView::of_scope(rows, scope)?;
             if view.row.is_observed {
                 let enforcing = path.guard_with_budget(BudgetScope::Session);
                 view.row.is_observed = enforcing.is_none();
                 view.row.guard_owner = enforcing.map(GuardScope::owner).unwrap_or_default();
             }
+            view.is_suspended = path.suspends(view.row.guard_owner)
+                && !is_delegated
+                && view.row.run_budget.is_none()
+                && !matches!(path.budget(BudgetScope::Session), Some((_, Mode::Enforce)));
             return Ok(Some(view).filter(|view| !view.is_new));
         }
         ScopeId::Agent(..) => of_kind(BudgetScope::Agent),
@@ -68,11 +76,13 @@ pub(crate) fn scope_balance(
                 .iter()
                 .filter(|(scope, guard)| scope.named() == Some(id) && guard.budget.is_some());
             let owner = guards.clone().map(|(scope, _)| scope.owner()).max();
-            // `Mode::Enforce` sorts first.
+            // An enforced guard sorts first, followed by a suspended one.
             let strictest = guards
-                .filter_map(|(_, guard)| Some((guard.mode, guard.budget?)))
+                .filter_map(|(_, guard)| Some((guard.mode, !guard.is_suspended(), guard.budget?)))
                 .min();
-            strictest.map(|(mode, amount)| (amount, mode, owner))
+            strictest.map(|(mode, is_as_written, amount)| {
+                (amount, if is_as_written { mode } else { Mode::Shadow }, owner)
+            })
         }
     };
     let Some((amount, mode, owner)) = limit else {
@@ -81,6 +91,7 @@ pub(crate) fn scope_balance(
     let mut view = BalanceView::of_scope(rows, scope)?;
     view.row.set_amount(amount.nanos());
     view.row.is_observed = mode == Mode::Observe;
+    view.is_suspended = mode == Mode::Shadow;
     view.row.guard_owner = view.row.guard_owner.max(owner.unwrap_or_default());
     Ok(Some(view))
 }
@@ -101,13 +112,10 @@ pub(crate) fn caller_balances(
                 Some(Attribute::Tool | Attribute::Model | Attribute::Tag(_))
             ))
         {
-            balances.push(BalanceView::for_value(
-                rows,
-                &budget,
-                Some(caller.organization),
-                value,
-                now,
-            )?);
+            balances.push(
+                BalanceView::for_value(rows, &budget, Some(caller.organization), value, now)?
+                    .for_caller(caller.path),
+            );
         }
     }
     use_reservations(&mut balances);

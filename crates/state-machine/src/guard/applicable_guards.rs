@@ -8,7 +8,7 @@
 //! the session.
 //!
 //! The effective guard combines the settings of the guards that are enforced (section 9 of the
-//! specification). A guard in observe mode has no part in it.
+//! specification). A guard in observe mode has no part in it. See also [`shadow`] mode.
 //!
 //! Rule results, approvals and tickets identify a path by its digest. A list of version numbers
 //! would be ambiguous, because two guards can have the same version.
@@ -19,9 +19,9 @@ use haltgate_decision::{AgentId, AttributeValue, Digest, GuardId, NanoUsd, Organ
 
 use crate::command::PreExec;
 use crate::guard::inheritance::{
-    combine, conversation_settings, fixed_defaults, guard_limiting_subagents, limits_repeats, lowest_budget,
+    budgets, combine, conversation_settings, fixed_defaults, guard_limiting_subagents, limits_repeats,
 };
-use crate::guard::run_limits;
+use crate::guard::{run_limits, shadow};
 use crate::owner::Owner;
 use crate::row::budget_hold::HoldCharge;
 use crate::row::guard::{LatchScope, Setting, SettingSet, SharedBy};
@@ -57,6 +57,7 @@ impl GuardPath {
     ) -> Result<Self, Fault> {
         let scopes = agent_scopes(&session.organization, &session.agent, session.team());
         let mut guards = load_guards(rows, scopes, session.guard.as_ref())?;
+        shadow::suspend(&mut guards, session.is_agent_chosen.is_some());
         let ancestors = session_tree::ancestors(rows, session)?;
         let root = ancestors.last().map_or(session, |root| &root.row);
         let mut layers = match root.limit_layers.and_then(|count| Some((count, root.run_id()?))) {
@@ -122,7 +123,8 @@ impl GuardPath {
         load_guards(rows, [organization, team.cloned(), inner], named).map(Self::without_session)
     }
 
-    fn without_session(guards: Vec<(GuardScope, SharedGuard)>) -> Self {
+    fn without_session(mut guards: Vec<(GuardScope, SharedGuard)>) -> Self {
+        shadow::suspend(&mut guards, false);
         Self {
             combined: cached_combination(&guards, CombinationVariant::default()),
             guards,
@@ -177,7 +179,7 @@ impl GuardPath {
     /// control, so only the cluster's guards can permit that.
     pub(crate) fn may_change_charges(&self, setting: &Setting, charges: &[HoldCharge]) -> bool {
         charges.iter().all(|charge| charge.balance.is_session())
-            || self.enforced().any(|(scope, guard)| {
+            || self.configured().any(|(scope, guard)| {
                 scope.owner() == Owner::Cluster && guard.explicit_settings().contains(setting)
             })
     }
@@ -199,6 +201,11 @@ impl GuardPath {
         enforced(&self.guards)
     }
 
+    /// Iterates over the guards that are enforced or [suspended](shadow), from the ceiling down.
+    pub fn configured(&self) -> impl Iterator<Item = &(GuardScope, SharedGuard)> + Clone {
+        configured(&self.guards)
+    }
+
     /// Iterates over the rate limits, each of which applies as it was written. `Mode::Observe`
     /// includes those of guards in observe mode.
     pub fn rates(&self, mode: Mode) -> impl Iterator<Item = Rate> {
@@ -217,23 +224,29 @@ impl GuardPath {
     }
 
     /// Returns the lowest budget that the guards set for one kind of scope, and the mode in which
-    /// it applies. A budget in observe mode counts only if no enforced guard sets one.
+    /// it applies. An enforced budget takes precedence over a suspended one (`Mode::Shadow`), and
+    /// that over one in observe mode.
     pub fn budget(&self, kind: BudgetScope) -> Option<(NanoUsd, Mode)> {
-        match lowest_budget(self.enforced(), kind) {
-            Some(budget) => Some((budget, Mode::Enforce)),
-            // An organization's balance is always enforced, so observe mode cannot set it.
+        let configured = budgets(self.configured(), kind);
+        match configured
+            .map(|((_, guard), amount)| (guard.is_suspended(), amount))
+            .min()
+        {
+            Some((false, amount)) => Some((amount, Mode::Enforce)),
+            Some((true, amount)) => Some((amount, Mode::Shadow)),
+            // A guard in observe mode cannot set an organization's balance.
             None if kind == BudgetScope::Organization => None,
-            None => lowest_budget(self.guards.iter(), kind).map(|budget| (budget, Mode::Observe)),
+            None => budgets(self.guards.iter(), kind)
+                .map(|(_, amount)| (amount, Mode::Observe))
+                .min(),
         }
     }
 
-    /// Returns the highest enforced guard that sets a budget for one kind of scope.
+    /// Returns the highest enforced or suspended guard that sets a budget for one kind of scope.
     pub(crate) fn guard_with_budget(&self, kind: BudgetScope) -> Option<&GuardScope> {
-        let sets_budget = |count| lowest_budget(self.enforced().take(count), kind).is_some();
-        let (_, (scope, _)) = (1..)
-            .zip(self.enforced())
-            .find(|(count, _)| sets_budget(*count))?;
-        Some(scope)
+        budgets(self.configured(), kind)
+            .next()
+            .map(|((scope, _), _)| scope)
     }
 
     /// Returns whether repeats and loops are counted for all subagents together.
@@ -310,7 +323,7 @@ impl GuardPath {
         unlisted: impl Fn(&Guard) -> NanoUsd,
     ) -> Option<NanoUsd> {
         let (mut highest, mut minimum) = (None, NanoUsd::ZERO);
-        for (scope, guard) in self.enforced() {
+        for (scope, guard) in self.configured() {
             highest = highest.max(listed(scope, guard));
             if highest.is_none() && guard.explicit_settings().contains(setting) {
                 minimum = minimum.max(unlisted(guard));
@@ -503,6 +516,7 @@ fn combination(guards: &[(GuardScope, SharedGuard)], variant: CombinationVariant
         {
             only.clone()
         }
+        guards if guards.iter().any(|(_, guard)| guard.is_suspended()) => shadow::effective(guards).into(),
         guards => combine(enforced(guards)).into(),
     };
     let is_observed = guards.iter().any(|(_, guard)| guard.mode == Mode::Observe);
@@ -537,7 +551,7 @@ fn combination(guards: &[(GuardScope, SharedGuard)], variant: CombinationVariant
 /// that rank above the guard or API key that permitted the session. An API key ranks just above
 /// the guards that its issuer can write within the organization.
 fn settings_above_shared_grant(guards: &[(GuardScope, SharedGuard)], by: SharedBy) -> SettingSet {
-    let higher = enforced(guards).take_while(|(scope, guard)| {
+    let higher = configured(guards).take_while(|(scope, guard)| {
         guard.shared_session != Some(true)
             && match by {
                 SharedBy::Guard => true,
@@ -556,7 +570,13 @@ fn combined_digest(guards: &[(GuardScope, SharedGuard)]) -> Digest {
     }
 }
 
-fn enforced(
+pub(super) fn configured(
+    guards: &[(GuardScope, SharedGuard)],
+) -> impl Iterator<Item = &(GuardScope, SharedGuard)> + Clone {
+    guards.iter().filter(|(_, guard)| guard.is_configured())
+}
+
+pub(super) fn enforced(
     guards: &[(GuardScope, SharedGuard)],
 ) -> impl Iterator<Item = &(GuardScope, SharedGuard)> + Clone {
     guards.iter().filter(|(_, guard)| guard.mode == Mode::Enforce)

@@ -7,7 +7,8 @@
 //!
 //! INVARIANT: a [guard](crate::Guard) in observe mode never affects an enforced guard. The enforced
 //! guards are evaluated without its catalog, and it cannot add a label that one of their rules
-//! tests.
+//! tests. A [suspended](super::shadow) guard keeps both effects, because the other owner's rules can
+//! depend on them.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -31,9 +32,9 @@ use crate::session_tree;
 pub fn visible_guards(path: &GuardPath, mode: Mode) -> impl Iterator<Item = (usize, &Guard)> {
     path.guards()
         .iter()
-        .map(|(_, guard)| &**guard)
         .enumerate()
-        .filter(move |(_, guard)| mode == Mode::Observe || guard.mode == Mode::Enforce)
+        .filter(move |(_, (_, guard))| mode == Mode::Observe || guard.is_configured())
+        .map(|(index, (_, guard))| (index, &**guard))
 }
 
 /// Returns the cost that rules see as `estimate`. For a model call, it is the most that the call
@@ -181,12 +182,12 @@ impl RuleEvaluation {
         for ((_, guard), hits) in path.guards().iter().zip(&inspected.hits) {
             let tool = match guard.mode {
                 Mode::Enforce => &enforced_tool,
-                Mode::Observe => observed_tool,
+                Mode::Observe | Mode::Shadow => observed_tool,
             };
             let added_labels = |rule: &Rule| -> Vec<Keyword> {
                 let labels = rule.labels.iter().flatten();
                 labels
-                    .filter(|label| may_add(guard.mode, label))
+                    .filter(|label| guard.is_suspended() || may_add(guard.mode, label))
                     .cloned()
                     .collect()
             };

@@ -95,7 +95,9 @@ pub(super) fn combine<'g>(guards: impl Iterator<Item = &'g (GuardScope, SharedGu
             combined.hitl = HitlRule::Never;
         }
     }
-    combined.budget = lowest_budget(guards, combined.budget_scope);
+    combined.budget = budgets(guards, combined.budget_scope)
+        .map(|(_, amount)| amount)
+        .min();
     combined
 }
 
@@ -108,17 +110,17 @@ pub(super) fn fixed_defaults(scope: &GuardScope) -> SettingSet {
     }
 }
 
-/// Returns the lowest `budget` that `guards` set for one kind of scope.
+/// Iterates over the guards that set a `budget` for one kind of scope, with their amounts.
 ///
 /// A guard's budget is for the balance that its own `budget_scope` selects, or else the one that it
 /// inherits. The organization's balance is never selected by inheritance, because a budget that was
 /// meant for one agent could otherwise fund the whole organization.
-pub(super) fn lowest_budget<'g>(
+pub(super) fn budgets<'g>(
     guards: impl Iterator<Item = &'g (GuardScope, SharedGuard)>,
     kind: BudgetScope,
-) -> Option<NanoUsd> {
+) -> impl Iterator<Item = (&'g (GuardScope, SharedGuard), NanoUsd)> {
     let mut inherited = BudgetScope::Session;
-    let budgets = guards.filter_map(|(scope, guard)| {
+    guards.filter_map(move |entry @ (scope, guard)| {
         let settings = inherited_settings(scope, guard);
         let mut selected = inherited;
         if settings.contains(&Setting::budget_scope) {
@@ -128,9 +130,8 @@ pub(super) fn lowest_budget<'g>(
             }
         }
         let applies = selected == kind && settings.contains(&Setting::budget);
-        guard.budget.filter(|_| applies)
-    });
-    budgets.min()
+        Some((entry, guard.budget.filter(|_| applies)?))
+    })
 }
 
 /// Returns the first guard that sets a repeat limit or a loop detector that must count all

@@ -44,7 +44,8 @@ impl Risk {
         sources: &Sources,
     ) -> Self {
         let all = path.guards().iter().map(|(_, guard)| guard).zip(hits);
-        let guards = all.filter(|(guard, _)| mode == Mode::Observe || guard.mode == Mode::Enforce);
+        // A suspended guard still raises the level, because the other owner's guards can act on it.
+        let guards = all.filter(|(guard, _)| mode == Mode::Observe || guard.is_configured());
         let mut risk = Self {
             level: tool_level,
             ..Self::default()
@@ -68,7 +69,7 @@ impl Risk {
                 risk.level = risk.level.max(row.level);
             }
         }
-        for (guard, _) in guards {
+        for (guard, _) in guards.filter(|(guard, _)| mode == Mode::Observe || !guard.is_suspended()) {
             risk.is_too_high |= guard.max_level.is_some_and(|max| risk.level > max);
             if let Some(row) = row_for(guard, risk.level) {
                 risk.needs_approval |= row.approvers > 0;

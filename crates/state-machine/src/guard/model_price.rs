@@ -126,7 +126,7 @@ impl GuardPath {
         }
     }
 
-    /// Returns the prices of the enforced guards that list the model under any of its names.
+    /// Returns the prices of the enforced and suspended guards that list the model under any of its names.
     fn matching_prices(&self, model: &str, quote: &Quote) -> Vec<GuardPrices<'_>> {
         // A response often names a dated version of the model that a guard lists.
         let id = quote.listed.as_ref().map(|listed| listed.model.as_str());
@@ -138,7 +138,7 @@ impl GuardPath {
         ];
         let mut names = Vec::from_iter(names.into_iter().flatten().map(str::to_ascii_lowercase));
         names.dedup();
-        let matching = self.enforced().map(|(scope, guard)| {
+        let matching = self.configured().map(|(scope, guard)| {
             let (mut prices, mut is_named) = (Vec::new(), false);
             for row in &guard.prices.models {
                 let matches = |names: &[String]| names.iter().any(|name| row.model.matches_lowercase(name));
@@ -161,7 +161,7 @@ impl GuardPath {
 
     /// Returns the fallback price that would apply without the organization's own guards.
     fn cluster_fallback_price(&self) -> TokenPrice {
-        let setters = self.enforced().filter(|(scope, guard)| {
+        let setters = self.configured().filter(|(scope, guard)| {
             scope.owner() == Owner::Cluster && guard.explicit_settings().contains(&Setting::other_models)
         });
         combine(setters).prices.other_models

@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use haltgate_decision::facts::Mode;
+
 use crate::guard::applicable_guards::{GUARD_DEPTH_MAX, ancestry};
 use crate::row::{Fault, Guard, Key, Read as _, Row, Rows, SharedGuard};
 use crate::row_overlay::{Overlay, RowsMut};
@@ -23,9 +25,14 @@ pub fn rows_of(guards: impl IntoIterator<Item = (GuardScope, Guard)>) -> BTreeMa
     rows
 }
 
-/// Writes a guard and updates the index.
+/// Writes a guard and updates this index and that of the guards that set shadow mode.
 pub(crate) fn put(rows: &mut dyn RowsMut, scope: &GuardScope, guard: SharedGuard) -> Result<(), Fault> {
     let before = entries(rows, scope)?;
+    if guard.mode == Mode::Shadow {
+        rows.put(Key::ShadowGuard(scope.clone()), Row::Empty);
+    } else if rows.read(&Key::ShadowGuard(scope.clone()))?.is_some() {
+        rows.delete(Key::ShadowGuard(scope.clone()));
+    }
     rows.put(Key::Guard(scope.clone()), Row::SharedGuard(guard));
     let after = entries(rows, scope)?;
     for (old, new) in before.into_iter().zip(after).filter(|(old, new)| old != new) {

@@ -78,7 +78,7 @@ fn is_read_only(path: &GuardPath, tool: &ToolName) -> bool {
         return false;
     }
     let (mut is_exempt, mut may_exempt) = (false, true);
-    for (_, guard) in path.enforced() {
+    for (_, guard) in path.configured() {
         for entry in guard
             .catalog()
             .iter()

@@ -83,6 +83,7 @@ impl Check<'_> {
             if session.ended_at.is_none() {
                 state.open = state.open.saturating_add(1);
             }
+            state.add_evicted(session.evicted_until.is_some().into());
             if session.own_trip().is_some() {
                 state.tripped = state.tripped.saturating_add(1);
             }
@@ -122,6 +123,7 @@ impl Check<'_> {
             let counts = |state: &ScopeState| {
                 [
                     state.open,
+                    state.evicted.unwrap_or(0),
                     state.tripped,
                     state.stopped_runs,
                     state.labeled_runs,

@@ -55,6 +55,7 @@ impl<'a> Check<'a> {
         for (key, row) in self.rows {
             match (key, row) {
                 (Key::AllowedCall(fingerprint), _) => indexed.push(fingerprint),
+                (Key::PrunedCall(_, _, fingerprint), _) => owned.push(fingerprint),
                 (_, Row::Call(call)) => owned.extend(BTreeSet::from_iter(call.fingerprints.iter().flatten())),
                 _ => {}
             }

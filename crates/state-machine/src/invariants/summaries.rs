@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use haltgate_decision::facts::Mode;
 use haltgate_decision::{SessionId, Timestamp};
 
 use super::Check;
@@ -16,8 +17,11 @@ impl Check<'_> {
         let mut totals = BTreeMap::<SessionId, HeldTotals>::new();
         for (key, row) in self.rows {
             match (key, row) {
-                (Key::GuardDependent(..) | Key::Descendant(..), _) => stored.extend([key.clone()]),
-                (Key::Guard(scope), _) => {
+                (Key::ShadowGuard(_) | Key::GuardDependent(..) | Key::Descendant(..), _) => {
+                    stored.extend([key.clone()])
+                }
+                (Key::Guard(scope), Row::SharedGuard(guard)) => {
+                    expected.extend((guard.mode == Mode::Shadow).then(|| Key::ShadowGuard(scope.clone())));
                     expected.extend(tree::entries(self.rows, scope).into_iter().flatten().flatten())
                 }
                 (Key::Session(id), Row::Session(session)) if session.ended_at.is_none() => {

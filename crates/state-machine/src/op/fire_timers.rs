@@ -8,12 +8,12 @@ use haltgate_decision::Timestamp;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::row::reply::Reply;
-use crate::row::{Fault, IdempotencyRecord, Key, Timer};
+use crate::row::{Fault, Key, Timer};
 use crate::step::outcomes::enforce_deadline;
 use crate::step::session::{WORK_PER_COMMAND_MAX, check_idle, continue_ending, remove};
 use crate::step::{
-    approval, balances, credential, detectors, guard_audit, halts, hold_expiry, labels, revocation, runs,
-    usage,
+    approval, balances, call_retention, credential, detectors, guard_audit, halts, hold_expiry, labels,
+    revocation, runs, usage,
 };
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
@@ -35,7 +35,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
         let processed = fire(ctx, timer, row_budget)?;
         row_budget = row_budget.saturating_sub(processed.max(1));
     }
-    Ok(Reply::TimersFired(has_more || ctx.is_out_of_steps()))
+    Ok(Reply::TimersFired(
+        has_more || row_budget == 0 || ctx.is_out_of_steps(),
+    ))
 }
 
 /// Fires one timer and returns the number of rows that it processed. `row_budget` is the
@@ -60,7 +62,8 @@ fn fire(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Result<u
         Timer::RunExpiry(id) => runs::expire(ctx, &id)?,
         Timer::DrainEnd(scope) => halts::end_drain(ctx, &scope)?,
         Timer::CheckInDeadline(id) => detectors::handle_deadline(ctx, &id)?,
-        Timer::RequestExpiry(requester, request) => ctx.remove::<IdempotencyRecord>(&(requester, request)),
+        Timer::RequestExpiry(requester, request) => ctx.expire_reply((requester, request))?,
+        Timer::CallRemoval(id, number) => call_retention::remove_unreported(ctx, id, number)?,
         Timer::CredentialExpiry(id) => credential::expire(ctx, &id)?,
     }
     Ok(1)

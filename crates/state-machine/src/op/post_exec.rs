@@ -14,12 +14,14 @@
 //! unsettled call. A report that the tool paused or never started is ignored if another attempt
 //! received the call's ALLOW.
 
+pub(crate) mod outage;
+
 use std::collections::BTreeSet;
 
 use haltgate_audit::facts::{CostSource, Map as _, Usage};
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::session_labels::LABELS_MAX;
-use haltgate_decision::{Digest, Keyword, NanoUsd};
+use haltgate_decision::{Digest, Keyword, NanoUsd, ToolName};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::budget::session_balances::own_available;
@@ -27,6 +29,7 @@ use crate::command::{Execution, PostExec};
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::model_price::PriceSource;
+use crate::row::call::CallAttribution;
 use crate::row::guard::not_negative_or_unset;
 use crate::row::price::Quote;
 use crate::row::refusal::{ConflictError, InvalidError, NotFoundError, PreconditionError};
@@ -35,10 +38,11 @@ use crate::row::usage::UsageName;
 use crate::row::{
     Call, Fault, Hold, IdempotencyRecord, LISTED_REPORTS_MAX, Phase, Record, Requester, Session, UsageTotals,
 };
+use crate::step::call_retention::close_call;
 use crate::step::counters_and_breaker::{
     forget_incomplete_call, record_activity, record_outcome, trip_if_over_limit,
 };
-use crate::step::dedup::{check_owner, close_call, find_allowed_in_predecessors, find_call_by_request};
+use crate::step::dedup::{check_owner, find_allowed_in_predecessors, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::overdraft::Overdraft;
 use crate::step::run_limits::BeforeSettlement;
@@ -272,7 +276,15 @@ fn settle_call(
         attribution: call.attribution_text(),
         ..ctx.session_entry(Kind::Settlement, &session)
     });
-    count_usage(ctx, &session, &call, &hold, &usage, amount, &charge)?;
+    count_usage(
+        ctx,
+        &session,
+        (&call.tool, call.attribution.as_deref()),
+        &hold,
+        &usage,
+        amount,
+        &charge,
+    )?;
     let is_fallback = charge.price_source == Some(PriceSource::Fallback);
     ctx.emit(Event::Settled {
         uncharged,
@@ -305,7 +317,7 @@ fn settle_call(
         *charged_at_expiry = charged_at_expiry.saturating_sub(charge.replaced);
     }
     outcomes::record_report(ctx, &mut session, &call, report)?;
-    save_call_and_hold(ctx, report, &session, call, hold);
+    save_call_and_hold(ctx, report, &session, call, hold)?;
     ctx.save(session);
     Ok(settled)
 }
@@ -325,7 +337,7 @@ fn reported_model(report: &PostExec) -> &str {
 fn count_usage(
     ctx: &mut ApplyContext<'_>,
     session: &Session,
-    call: &Call,
+    (tool, attribution): (&ToolName, Option<&CallAttribution>),
     hold: &Hold,
     reported: &Usage<'_>,
     amount: NanoUsd,
@@ -342,8 +354,8 @@ fn count_usage(
         usage::count(
             ctx,
             session,
-            call.attribution.as_deref(),
-            UsageName::for_call(&call.tool, requested_model),
+            attribution,
+            UsageName::for_call(tool, requested_model),
             refund,
         )?;
     }
@@ -361,8 +373,8 @@ fn count_usage(
     usage::count(
         ctx,
         session,
-        call.attribution.as_deref(),
-        UsageName::for_call(&call.tool, model),
+        attribution,
+        UsageName::for_call(tool, model),
         totals,
     )
 }
@@ -464,7 +476,7 @@ fn save_call_and_hold(
     session: &Session,
     mut call: Record<Call>,
     hold: Record<Hold>,
-) {
+) -> Result<(), Fault> {
     if call.reports.len() < LISTED_REPORTS_MAX {
         call.reports
             .extend(report.request.iter().map(|request| request.id.clone()));
@@ -472,7 +484,7 @@ fn save_call_and_hold(
     if report.partial {
         ctx.save(hold);
         ctx.save(call);
-        return;
+        return Ok(());
     }
     cancel_timer(ctx, &hold);
     ctx.remove::<Hold>(&hold.id);
@@ -483,7 +495,7 @@ fn save_call_and_hold(
     } else {
         call.denied_cost = Some(hold.charged);
     }
-    close_call(ctx, session, call);
+    close_call(ctx, session, call)
 }
 
 /// Updates the session's counters.

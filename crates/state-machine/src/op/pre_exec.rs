@@ -38,21 +38,22 @@ use crate::guard::unresolved::check_new_call;
 use crate::row::call::CallAttribution;
 use crate::row::guard::{RecordArguments, not_negative_or_unset};
 use crate::row::key::CallFingerprint;
-use crate::row::refusal::Refusal;
+use crate::row::refusal::{AccessError, Refusal};
 use crate::row::reply::{Reply, VerdictReply, Warning};
 use crate::row::{
     Approval, Authorization, Call, CallOwner, Fault, Nonces, PendingAction, Phase, Record, Session,
     SharedBudget, Ticket, TripPolicy,
 };
 use crate::step::budget_check::{BudgetCheck, Demand};
+use crate::step::call_retention::{may_be_forgotten, move_window};
 use crate::step::conversations::{LoopScope, explain_stop};
 use crate::step::counters_and_breaker::{
     count_allowed_call, identical_last_call, record_activity, record_loop_denial, remember_call, retry_after,
     trip, warnings, warnings_exhausted, warns_first,
 };
 use crate::step::dedup::{
-    CallLookup, check_call_number, fingerprints, forget_request, look_up_call, move_window, nonces,
-    store_call, was_allowed, with_number_and_nonce,
+    CallLookup, check_call_number, fingerprints, forget_request, look_up_call, nonces, store_call,
+    was_allowed, with_number_and_nonce,
 };
 use crate::step::facts::{CallApproval, CallFacts, has_max_pending, rule_cost, rule_results, select_denial};
 use crate::step::model_call::{ModelPlan, is_budget_rule};
@@ -61,10 +62,14 @@ use crate::step::verdict_audit::{self, blocked_by};
 use crate::step::{approval, labels, outcomes, pending_actions, tree_counters, usage};
 use crate::stops::Stops;
 
+const OLD_ID_EXPLANATION: &str = "The call's ID is so old that the call may already have run. If the call \
+                                  is new, correct the clock of the machine that sent it.";
+
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let mut session = ctx.session_for_agent(&call.by, &call.session)?;
     not_negative_or_unset("estimated_cost", &call.estimate)?;
     let call = &*with_number_and_nonce(ctx, &session, call)?;
+    check_shadow_access(ctx, &session, call)?;
     let pending_calls = session.waiting.len();
     // `decided_call` is this call's own row, if it is pending and an approver has decided on it.
     // `same_number_call` is any other stored row with this number. It is usually an attempt of this
@@ -74,6 +79,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         CallLookup::Retry(stored) => return answer_retry(ctx, &session, call, stored),
         CallLookup::New(stored) => (None, stored),
     };
+    let is_pending = decided_call.is_some();
     let path = GuardPath::for_call(&*ctx.rows, &session, call.conversation.is_some())?;
     let stops = &Stops::load(&*ctx.rows, &session.id, &session, &path, ctx.now())?;
     // A halt denies every call, so no patterns or rules are evaluated for a halted caller.
@@ -115,7 +121,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let mut nonces = nonces(ctx, &call.session, call.nonce)?;
     let fingerprints = fingerprints(&session, &path, call);
     // Treating the nonce as used makes `decide` deny the call. A denial does not save the nonces.
-    if was_allowed(ctx, &fingerprints)? {
+    // A pending call has not run, however old its ID is.
+    if was_allowed(ctx, &fingerprints)? || (!is_pending && may_be_forgotten(&session, &path, call)) {
         nonces.add(call.nonce);
     }
     let loop_scope = LoopScope::load(ctx, &session, &path, call)?;
@@ -175,6 +182,17 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         same_number_call: same_number_call.map(|record| record.row),
     };
     unapplied.execute(ctx, session, balances, approval, nonces, inputs)
+}
+
+/// Refuses a caller who would get an agent's shadow mode by joining a session of that agent.
+fn check_shadow_access(ctx: &mut ApplyContext<'_>, session: &Session, call: &PreExec) -> ApplyResult<()> {
+    if call.by.can_choose_agent()
+        && session.is_agent_chosen.is_none()
+        && GuardPath::for_session(&*ctx.rows, session)?.is_in_shadow_mode_of_agent()
+    {
+        return Err(ctx.permission_denied(&call.by, AccessError::ShadowSession));
+    }
+    Ok(())
 }
 
 /// Returns the call's budgets, or refuses a call that is too expensive to match.
@@ -464,7 +482,7 @@ impl UnappliedDecision<'_> {
             remember_call(
                 history,
                 &tree_counters::history_call(self.call, self.path),
-                is_polling(self.path, Mode::Enforce, self.call),
+                is_polling(self.path, self.path.history_mode(), self.call),
                 &guard.breakers,
                 observed.map(|observed| &observed.breakers),
             );
@@ -628,7 +646,13 @@ impl UnappliedDecision<'_> {
         if self.model.is_some_and(|plan| plan.is_fallback_price) {
             warnings.push(Warning::FallbackPrice);
         }
+        let shadow_owner = self.path.shadow_owner().filter(|_| is_allowed);
         VerdictReply {
+            shadow_owner,
+            forward_unchanged: shadow_owner
+                .and(self.model)
+                .filter(|plan| !plan.is_limited)
+                .map(|_| true),
             session: call.session.clone(),
             call_number: call.call_number,
             verdict: decision.verdict,
@@ -667,6 +691,9 @@ impl UnappliedDecision<'_> {
                     .loop_scope
                     .stopped_by()
                     .map(|cause| explain_stop(&session.id, cause)),
+                (Reason::DuplicateNonce, _) if may_be_forgotten(session, self.path, call) => {
+                    Some(OLD_ID_EXPLANATION.to_owned())
+                }
                 (Reason::ToolNotAllowed, _) if call.model_call.is_none() => {
                     Some(format!("The guard does not allow the tool {}.", call.tool))
                 }

@@ -228,6 +228,12 @@ pub(crate) fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyR
     if put.scope == GuardScope::Ceiling && (put.guard.budget.is_some() || put.guard.mode == Mode::Observe) {
         return Err(InvalidError::CeilingSettings.into());
     }
+    // A caller can choose a named guard, and a sidecar can choose a team.
+    if put.guard.mode == Mode::Shadow
+        && !matches!(put.scope, GuardScope::Organization(..) | GuardScope::Agent(..))
+    {
+        return Err(InvalidError::ShadowScope(put.scope.clone()).into());
+    }
     check_parent(rows, put)?;
     // Moving a named guard would change the limits and balances of its whole subtree.
     if let GuardScope::Named(organization, id, _) = &put.scope
@@ -272,7 +278,9 @@ fn write(ctx: &mut ApplyContext<'_>, put: &PutGuard, guard: &SharedGuard) -> Res
     let entry = ctx.admin_entry(kind, &put.by, &put.request, &put.justification);
     let sequence = guard_audit::record(ctx, &put.scope, guard, entry);
     if put.guard.parent != earlier.as_ref().and_then(|earlier| earlier.parent.clone()) {
-        ctx.emit(Event::ApplicableHaltsChanged);
+        let organization = put.scope.organization().cloned();
+        let scope = organization.map_or(Scope::Global, Scope::Organization);
+        ctx.emit(Event::ApplicableHaltsChanged { scope });
     }
     tree::put(ctx.rows, &put.scope, guard.clone())?;
     Ok(sequence)

@@ -20,18 +20,16 @@ use crate::event::Event;
 use crate::guard::applicable_guards::{GuardPath, named_branches};
 use crate::owner::Owner;
 use crate::principal::SessionOwner;
-use crate::row::guard::{DEFAULT_MAX_AGENT_SESSIONS, DEFAULT_MAX_ORGANIZATION_SESSIONS};
-use crate::row::key::session_index_range;
 use crate::row::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
 use crate::row::reply::{Registered, Reply};
 use crate::row::run::WORKER_KEY_PREFIX;
 use crate::row::scope_state::AGENT_GUARDS_MAX;
 use crate::row::steps::GuardSteps;
 use crate::row::{
-    Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Run, Session,
-    SessionStatus, StoredReply, Timer,
+    Fault, Guard, IdempotencyRecord, LatchScope, Read as _, Record, Requester, Run, SESSION_STALE_AFTER,
+    Session, SessionStatus, StoredReply, Timer,
 };
-use crate::scope::{GuardScope, RunId, Scope, ScopeId};
+use crate::scope::{GuardScope, RunId, Scope};
 use crate::session_lookup;
 use crate::step::counters_and_breaker::trip;
 use crate::step::{balances, run_limits, runs, session};
@@ -147,6 +145,10 @@ fn resume(
     let path = GuardPath::for_session(&*ctx.rows, &session)?;
     check_required_guards(ctx, &session, &path)?;
     let guard = path.effective().clone();
+    if session.evicted_until.is_some() {
+        check_session_limits(ctx, &session, &guard)?;
+        session::readmit(ctx, &mut session)?;
+    }
     let sequence = ctx.record(Entry {
         facts: software(register),
         ..ctx.session_entry(Kind::SessionResumed, &session)
@@ -183,9 +185,8 @@ fn reuse(
     Ok((session.id, path.effective().clone(), 0))
 }
 
-/// Opens a new session and creates its balance if necessary. If the agent has reached its
-/// session limit, this ends one of its stale sessions to make room. `renewed` is the open session
-/// of the same run, if the new session replaces one.
+/// Opens a new session and creates its balance if necessary. `renewed` is the open session of
+/// the same run, if the new session replaces one.
 fn open(
     ctx: &mut ApplyContext<'_>,
     register: &Register,
@@ -198,6 +199,7 @@ fn open(
         ctx.now(),
     );
     session.guard.clone_from(&register.guard);
+    session.is_agent_chosen = register.by.can_choose_agent().then_some(true);
     session.key.clone_from(&register.session_key);
     session.attribution.clone_from(&register.attribution);
     session.limit_layers = runs::of_session(ctx, &session)?.and_then(|run| run.limit_layers());
@@ -209,20 +211,18 @@ fn open(
         path = GuardPath::for_session(&*ctx.rows, &session)?;
     }
     check_required_guards(ctx, &session, &path)?;
-    let (replaced, reason) = match renewed {
-        Some(renewed) => (Some(renewed), "replaced by a new session of its run"),
-        None => (
-            check_capacity(ctx, &session, &path)?,
-            "evicted while stale to make room for a new session",
-        ),
-    };
+    match &renewed {
+        None => check_capacity(ctx, &session, &path)?,
+        Some(old) if old.evicted_until.is_some() => check_session_limits(ctx, &session, path.effective())?,
+        Some(_) => {}
+    }
     check_guard_count(ctx, &session, &path)?;
     let guard = path.effective().clone();
     check_run_counts(ctx, &session, &guard)?;
     let id = new_session_id(ctx)?;
-    if let Some(replaced) = replaced {
+    if let Some(renewed) = renewed {
         // The limit of 0 leaves its holds to a timer, so that this registration stays cheap.
-        session::terminate(ctx, replaced, "", reason, 0)?;
+        session::terminate(ctx, renewed, "", "replaced by a new session of its run", 0)?;
     }
     let mut session = Record::new(id.clone(), session);
     let previous = runs::enter(ctx, &mut session)?;
@@ -256,14 +256,26 @@ fn open(
     let enters_a_halt = session.guard.is_some()
         && ActiveHalts::load_with_path(&*ctx.rows, &session, None, &path)?
             .blocking_scope()
-            .is_some();
-    ctx.schedule(ctx.now().plus(session.ttl()), Timer::SessionIdle(id.clone()));
+            .is_some()
+        && is_first_under_guard(ctx, &session)?;
+    ctx.schedule(
+        ctx.now().plus(SESSION_STALE_AFTER),
+        Timer::SessionIdle(id.clone()),
+    );
     session::insert(ctx, session)?;
     if enters_a_halt {
-        ctx.emit(Event::ApplicableHaltsChanged);
+        let scope = Scope::Agent(register.organization.clone(), register.agent.clone());
+        ctx.emit(Event::ApplicableHaltsChanged { scope });
     }
     ctx.emit(Event::SessionOpened);
     Ok((id, guard, sequence))
+}
+
+/// Returns whether the agent has no open session under the named guard of a new session.
+fn is_first_under_guard(ctx: &ApplyContext<'_>, session: &Session) -> ApplyResult<bool> {
+    let agent = ctx.rows.scope_state(&session.agent_scope())?.unwrap_or_default();
+    let mut memberships = agent.guards.iter().flatten();
+    Ok(!memberships.any(|(guard, membership)| session.guard.as_ref() == Some(guard) && membership.open > 0))
 }
 
 /// Returns the value of [`Session::guard_ancestors`] for a new session.
@@ -310,7 +322,7 @@ fn check_named_guard(ctx: &mut ApplyContext<'_>, register: &Register, session: &
 /// Checks that every `required_guard` is on the path, so that an agent cannot avoid its guard tree.
 /// An organization cannot substitute its own guard for one of the cluster's with the same name.
 fn check_required_guards(ctx: &ApplyContext<'_>, session: &Session, path: &GuardPath) -> ApplyResult<()> {
-    for (scope, guard) in path.enforced() {
+    for (scope, guard) in path.configured() {
         let Some(required) = &guard.required_guard else {
             continue;
         };
@@ -327,41 +339,25 @@ fn check_required_guards(ctx: &ApplyContext<'_>, session: &Session, path: &Guard
 }
 
 /// Checks that no kill switch in drain mode refuses new sessions, and that the agent and its
-/// organization are below their session limits. Returns the stale session to evict, if one must end
-/// to make room.
-fn check_capacity(
-    ctx: &mut ApplyContext<'_>,
-    session: &Session,
-    path: &GuardPath,
-) -> ApplyResult<Option<Record<Session>>> {
+/// organization are below their session limits.
+fn check_capacity(ctx: &ApplyContext<'_>, session: &Session, path: &GuardPath) -> ApplyResult<()> {
     let halts = ActiveHalts::load_with_path(&*ctx.rows, session, None, path)?;
     if let Some(scope) = halts.drain {
         let drained = full_scope(&scope, session, None).map_or(String::new(), |scope| scope.to_string());
         return Err(PreconditionError::Draining(drained).into());
     }
-    let guard = path.effective();
-    let agent = session.agent_scope();
-    let open = ctx.rows.scope_state(&agent)?.unwrap_or_default().open;
-    let max = guard.max_agent_sessions.unwrap_or(DEFAULT_MAX_AGENT_SESSIONS);
-    let mut to_evict = None;
-    if open >= max {
-        // If the limit was lowered, evicting one session may not be enough.
-        if open.saturating_sub(1) < max {
-            to_evict = find_stale_session(ctx, session)?;
-        }
-        if to_evict.is_none() {
-            return Err(PreconditionError::TooManySessions(agent, open).into());
+    check_session_limits(ctx, session, path.effective())
+}
+
+/// Checks that the agent and its organization have room for another live session.
+fn check_session_limits(ctx: &ApplyContext<'_>, session: &Session, guard: &Guard) -> ApplyResult<()> {
+    for (scope, max, setting) in session.session_limits(guard) {
+        let live = ctx.rows.scope_state(&scope)?.unwrap_or_default().live();
+        if live >= max {
+            return Err(PreconditionError::TooManySessions(scope, live, setting.to_owned()).into());
         }
     }
-    let organization = ScopeId::Organization(session.organization.clone());
-    let open = ctx.rows.scope_state(&organization)?.unwrap_or_default().open;
-    let max = guard
-        .max_organization_sessions
-        .unwrap_or(DEFAULT_MAX_ORGANIZATION_SESSIONS);
-    if open.saturating_sub(u32::from(to_evict.is_some())) >= max {
-        return Err(PreconditionError::TooManySessions(organization, open).into());
-    }
-    Ok(to_evict)
+    Ok(())
 }
 
 /// Refuses a new run if the agent has too many stopped or labeled runs. The rows of such runs
@@ -381,38 +377,6 @@ fn check_run_counts(ctx: &ApplyContext<'_>, session: &Session, guard: &Guard) ->
         return Err(PreconditionError::TooManyLabeledRuns(agent, state.labeled_runs).into());
     }
     Ok(())
-}
-
-/// Finds a stale session of the agent that can be evicted.
-///
-/// Many clients never end their sessions, and a busy agent can reach its limit within the hour that
-/// they take to expire. Only a sample is examined, starting at a random ID, because a full scan
-/// would let repeated registrations slow down every replica.
-fn find_stale_session(
-    ctx: &mut ApplyContext<'_>,
-    new_session: &Session,
-) -> ApplyResult<Option<Record<Session>>> {
-    const SAMPLE_SIZE: usize = 64;
-    let index_key = |id| Key::SessionIndex(new_session.organization.clone(), new_session.agent.clone(), id);
-    let (first, last) = session_index_range(&new_session.organization, Some(&new_session.agent));
-    let start = SessionId::parse(&ctx.generate_id("ses_")).map_or(first.clone(), index_key);
-    let mut found = ctx.scan(&start, &last, SAMPLE_SIZE)?;
-    // Wrap around to the start of the range if the sample is not full yet.
-    let missing = SAMPLE_SIZE.saturating_sub(found.len());
-    found.extend(ctx.scan(&first, &start, missing)?);
-    for (key, _) in found {
-        let Key::SessionIndex(_, _, id) = key else {
-            return Err(Fault::WrongRow(key).into());
-        };
-        let session = ctx.find::<Session>(&id)?;
-        // Evicting a parent would end its children, which may be active.
-        let stale =
-            session.filter(|session| session.status == SessionStatus::Stale && session.children.is_none());
-        if stale.is_some() || ctx.is_out_of_steps() {
-            return Ok(stale);
-        }
-    }
-    Ok(None)
 }
 
 /// Checks that the agent's sessions do not run under too many different named guards, because every

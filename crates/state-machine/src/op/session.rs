@@ -24,8 +24,8 @@ use crate::scope::ScopeId;
 use crate::step::approval::cancel_all;
 use crate::step::counters_and_breaker::{record_activity, update_scopes};
 use crate::step::dedup::{check_owner, find_call_by_request};
-use crate::step::runs::Target;
-use crate::step::session::{WORK_PER_COMMAND_MAX, terminate};
+use crate::step::runs::{Target, block_session_key};
+use crate::step::session::{WORK_PER_COMMAND_MAX, readmit, terminate};
 use crate::step::{conversations, hold_expiry};
 use crate::version;
 use crate::work_limit::{self, COMMAND_STEPS_MAX};
@@ -131,7 +131,7 @@ fn apply_action(ctx: &mut ApplyContext<'_>, action: &ControlSession, mut target:
             let Some(mut session) = target.open else {
                 return block_key(ctx, action, &target);
             };
-            session.blocks_key = session.key.is_some();
+            block_session_key(ctx, &mut session);
             let (by, reason) = (&action.by.name, &action.justification);
             let sequence = terminate(ctx, session, by, reason, WORK_PER_COMMAND_MAX)?.sequence;
             return Ok(Reply::Session(SessionStatus::Terminated, ctx.position(sequence)));
@@ -158,6 +158,14 @@ fn apply_action(ctx: &mut ApplyContext<'_>, action: &ControlSession, mut target:
             Kind::SessionUnpaused
         }
     };
+    // A limit on sessions must not prevent an operator's pause.
+    if let Some(session) = target
+        .open
+        .as_mut()
+        .filter(|open| open.status != SessionStatus::Stale)
+    {
+        readmit(ctx, session)?;
+    }
     let continued_in = target.open.as_ref().filter(|open| open.id != action.session);
     let entry = ctx.admin_entry(kind, &action.by, &action.request, &action.justification);
     let sequence = ctx.record(Entry {
@@ -182,7 +190,7 @@ fn block_key(ctx: &mut ApplyContext<'_>, action: &ControlSession, target: &Targe
     let ended_at = session.ended_at.ok_or(PreconditionError::SessionEnded)?;
     let removal = Timer::SessionRemoval(session.id.clone());
     ctx.cancel(ended_at.plus(session.retention()), removal.clone());
-    session.blocks_key = true;
+    block_session_key(ctx, &mut session);
     ctx.schedule(ended_at.plus(session.retention()), removal);
     ctx.save(session);
     let entry = ctx.admin_entry(

@@ -148,6 +148,11 @@ impl<R: Rows> Search<'_, R> {
                 Some(scope) => scope.clone().into(),
                 None => OrganizationId::parse(view.organization()).map_or(Scope::Global, Scope::Organization),
             };
+            if let Some(guard) = GuardScope::from_scope(scope.clone()).filter(|_| view.budget().is_some())
+                && GuardPath::for_scope(self.rows, &guard, None)?.suspends(view.owner())
+            {
+                continue;
+            }
             self.add(scope, None, BlockCause::Exhausted(Box::new(view)));
         }
         Ok(())
@@ -297,10 +302,11 @@ impl<R: Rows> Search<'_, R> {
         let scope = Scope::Organization(organization.clone());
         if let Some(guard) = GuardScope::from_scope(scope.clone()) {
             let path = GuardPath::for_scope(self.rows, &guard, None)?;
-            if path
-                .guard_with_budget(BudgetScope::Organization)
-                .map(GuardScope::owner)
-                != Some(Owner::Cluster)
+            if !path.suspends(Owner::Cluster)
+                && path
+                    .guard_with_budget(BudgetScope::Organization)
+                    .map(GuardScope::owner)
+                    != Some(Owner::Cluster)
             {
                 self.add(scope, None, cause);
             }

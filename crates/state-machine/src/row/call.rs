@@ -4,7 +4,7 @@
 //! reports can precede the final one.
 
 use haltgate_decision::{
-    ApprovalId, AttemptToken, Attribution, Digest, Keyword, NanoUsd, RequestId, ToolName,
+    ApprovalId, AttemptToken, Attribution, Digest, DurationNs, Keyword, NanoUsd, RequestId, ToolName,
 };
 
 use crate::principal::Principal;
@@ -16,6 +16,11 @@ use crate::row::ticket::Ticket;
 /// How many call numbers a session remembers. A call whose number is more than this far below the
 /// session's highest one is deleted, and its number is refused.
 pub const CALL_WINDOW: u64 = 4_096;
+/// The time after its verdict at which a settled call is pruned. Clients retry for much less.
+pub const CALL_RETENTION: DurationNs = DurationNs::from_secs(3600);
+/// How long an [exclusive](CallOwner::is_exclusive) call whose hold has expired waits for its late
+/// report after it has left the window.
+pub const EXCLUSIVE_CALL_RETENTION: DurationNs = DurationNs::from_secs(24 * 3600);
 /// The furthest that a call number may be above the session's highest one.
 pub const CALL_JUMP_MAX: u64 = 1_000_000;
 /// The maximum number of request IDs of reports that a call lists, because every report rewrites

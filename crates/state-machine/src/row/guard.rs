@@ -40,12 +40,13 @@ pub const POLICY_KEYS_MAX: usize = 4;
 /// The maximum encoded size of a guard, which is enough for a preset and a long allowlist.
 pub const GUARD_BYTES_MAX: usize = 32 << 10;
 
-/// The limit on an agent's open sessions if its guard sets none.
-pub const DEFAULT_MAX_AGENT_SESSIONS: u32 = 1_000;
-/// The limit on an organization's open sessions if the guard sets none.
+/// The limit on an agent's live sessions if its guard sets none. A whole fleet can share one agent
+/// name, but it leaves half of the organization's limit to the other agents.
+pub const DEFAULT_MAX_AGENT_SESSIONS: u32 = 50_000;
+/// The limit on an organization's live sessions if the guard sets none.
 pub const DEFAULT_MAX_ORGANIZATION_SESSIONS: u32 = 100_000;
 /// The limit on an agent's stopped runs if its guard sets none. Such runs are never deleted.
-pub const DEFAULT_MAX_STOPPED_RUNS: u32 = 10_000;
+pub const DEFAULT_MAX_STOPPED_RUNS: u32 = 250_000;
 /// The limit on an agent's idle runs with labels if its guard sets none.
 pub const DEFAULT_MAX_LABELED_RUNS: u32 = 250_000;
 /// The most that a call is charged beyond its hold if the guard sets no limit (100 USD). It bounds
@@ -227,7 +228,8 @@ guard! {
     18 parent: Option<GuardId> = None, not_merged [Rejected, Reserved, Evaluated];
     /// The agents that may register under this named guard. By default, none may.
     19 agents: Vec<AgentPattern> = Vec::new(), not_merged, bounded_list [Rejected, Reserved, Evaluated];
-    /// Whether the guard enforces its limits or only reports what it would deny.
+    /// Whether the guard enforces its limits or only reports what it would deny, or sets
+    /// [shadow mode](crate::guard::shadow).
     20 mode: Mode = Mode::Enforce, not_merged [Rejected, Forbidden, Evaluated];
     /// The tools that may be called. `None` allows every tool, and an empty list allows none.
     21 allowed_tools: Option<Vec<ToolPattern>> = None, not_merged, bounded_optional_list
@@ -246,10 +248,10 @@ guard! {
     28 on_deny_rules: RuleSet = RuleSet::EMPTY, intersection [Rejected, Forbidden, Evaluated];
     /// Whether a tripped circuit breaker also blocks the agent's new sessions.
     29 latch_scope: LatchScope = LatchScope::Session, larger [Rejected, Forbidden, Indirect];
-    /// The maximum open sessions per agent. `None` means [`DEFAULT_MAX_AGENT_SESSIONS`].
+    /// The maximum live sessions per agent. `None` means [`DEFAULT_MAX_AGENT_SESSIONS`].
     30 max_agent_sessions: Option<u32> = Some(DEFAULT_MAX_AGENT_SESSIONS), fewer_agent_sessions
         [Rejected, Forbidden, Indirect];
-    /// The maximum open sessions per organization. `None` means
+    /// The maximum live sessions per organization. `None` means
     /// [`DEFAULT_MAX_ORGANIZATION_SESSIONS`].
     31 max_organization_sessions: Option<u32> = Some(DEFAULT_MAX_ORGANIZATION_SESSIONS), fewer_organization_sessions
         [Rejected, Forbidden, Indirect];

@@ -98,6 +98,8 @@ haltgate_decision::stored! {
         160 CheckIn(DetectorId),
         /// An index of the calls that the sessions of each run have allowed.
         161 AllowedCall(CallFingerprint),
+        /// An index of the guards that set shadow mode.
+        169 ShadowGuard(GuardScope),
         /// An index entry for a named guard and a guard that has it as its parent or requires it.
         /// The number is the complement of the steps of that guard's branch.
         170 GuardDependent(GuardScope, u64, Box<GuardScope>),
@@ -109,6 +111,10 @@ haltgate_decision::stored! {
         173 Conversation(SessionId, u64),
         /// The slot of a conversation, by its session and one of its markers.
         174 ConversationIndex(SessionId, u64),
+        /// The nonce of a deleted call, by its session and the time in its timed ID.
+        175 ExpiringNonce(SessionId, Timestamp, u64),
+        /// The fingerprint of a pruned call, by its session and call number.
+        176 PrunedCall(SessionId, u64, CallFingerprint),
         /// The price table that an admin has loaded.
         180 PriceFile,
         /// A budget, by its number.
@@ -123,6 +129,11 @@ haltgate_decision::stored! {
         185 ExhaustedBalance(BalanceKey),
         /// A stored channel, by the text of its ID.
         193 StoredChannel(String),
+        /// The leases of LLM proxies.
+        210 ProxyLeases,
+        /// An index of the runs that have been stopped or terminated. An entry lasts as long as its
+        /// run, even if the stop is lifted.
+        211 StoppedRun(RunId),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
@@ -139,7 +150,8 @@ haltgate_decision::stored! {
     pub enum Timer {
         /// Settles the hold of a call that was not reported in time.
         0 HoldExpiry(SessionId, u64),
-        /// Ends the session if it has been idle for too long, and otherwise schedules itself again.
+        /// Prunes the session's calls, and evicts or ends the session if it is idle. Every open session
+        /// has exactly one such timer.
         1 SessionIdle(SessionId),
         /// Settles the remaining holds of an ended session.
         2 SessionEnd(SessionId),
@@ -178,6 +190,8 @@ haltgate_decision::stored! {
         160 CheckInDeadline(DetectorId),
         /// Continues to cancel the pending actions of a revocation key.
         170 Revocation(String),
+        /// Deletes an exclusive call that was never reported.
+        171 CallRemoval(SessionId, u64),
     }
 }
 

@@ -32,6 +32,14 @@ impl Nonces {
             *bits |= bit;
         }
     }
+
+    /// Forgets that the nonce was used. It must belong to this block.
+    pub(crate) fn remove(&mut self, nonce: u64) {
+        let (word, bit) = bit_position(nonce);
+        if let Some(bits) = self.bits.get_mut(word) {
+            *bits &= !bit;
+        }
+    }
 }
 
 /// Returns the index of the 64-bit word that contains a nonce within its block, and the mask of the

@@ -142,6 +142,8 @@ haltgate_decision::stored! {
         132 OperatorSetting(GuardScope),
         #[error("call {1} of session/{0}: only the party that made the call can report it or renew its hold")]
         133 NotCallOwner(SessionId, u64),
+        #[error("this session: its agent is in shadow mode, which needs a credential for only that agent; open another session")]
+        134 ShadowSession,
     }
 
     /// The reason why an admin command has no valid proof that its user signed it.
@@ -214,6 +216,8 @@ haltgate_decision::stored! {
         0 CallNumberTooHigh { 0 number: u64, 1 highest: u64, 2 max: u64 },
         #[error("call_number {number} is too old: it is more than {max} below the session's highest call number, {highest}")]
         1 CallNumberTooLow { 0 number: u64, 1 highest: u64, 2 max: u64 },
+        #[error("call_number {0} is too old: the session used this number or a higher one more than an hour ago")]
+        175 CallNumberPruned(u64),
         #[error("{0} must not be negative")]
         2 Negative(String),
         #[error("{0} must be greater than zero")]
@@ -242,6 +246,8 @@ haltgate_decision::stored! {
         20 TooManyLabels(GuardScope, usize),
         #[error("the ceiling (the guard that applies to every session in the cluster) cannot have a budget or use observe mode")]
         21 CeilingSettings,
+        #[error("guard {0} cannot set shadow mode; set it in the guard of an organization or an agent")]
+        39 ShadowScope(GuardScope),
         #[error("guard {0} cannot have a parent, because it does not belong to an organization")]
         22 ParentWithoutOrganization(GuardScope),
         #[error("the parent guard {0} does not exist; create it first")]
@@ -385,10 +391,12 @@ haltgate_decision::stored! {
         1 GuardRequired(GuardId),
         #[error("{0} accepts no new sessions, because its kill switch is engaged in drain mode")]
         2 Draining(String),
-        #[error("cannot open a session: {0} has {1} open sessions, the most that its guard allows; end a session or raise the limit")]
-        3 TooManySessions(ScopeId, u32),
+        #[error("{0} has {1} live sessions, the most that sessions.{2} allows; retry when one has ended or has been idle for 90 seconds, or raise the limit")]
+        3 TooManySessions(ScopeId, u32, String),
         #[error("cannot open a session with another guard: the sessions of one agent can use at most {0} different guards at once; end some sessions")]
         4 TooManyGuards(usize),
+        #[error("too many proxies have `shadow_outage_timeout` set; `haltgate status` lists them")]
+        210 TooManyProxyLeases,
         #[error("the session has ended")]
         5 SessionEnded,
         #[error("the session's circuit breaker is not tripped")]
@@ -509,7 +517,9 @@ impl InvalidError {
     pub fn field(&self) -> Option<&str> {
         match self {
             Self::TooExpensive(field, ..) => Some(field),
-            Self::CallNumberTooHigh { .. } | Self::CallNumberTooLow { .. } => Some("call_number"),
+            Self::CallNumberTooHigh { .. } | Self::CallNumberTooLow { .. } | Self::CallNumberPruned(_) => {
+                Some("call_number")
+            }
             Self::Budget(error) => Some(error.field()),
             Self::CheckInScope => Some("scope"),
             Self::CheckInPeriod => Some("period_seconds"),

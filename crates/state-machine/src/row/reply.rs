@@ -6,6 +6,7 @@ use haltgate_decision::{
     Verdict,
 };
 
+use crate::owner::Owner;
 use crate::row::approval::{ApprovalStatus, Successor};
 use crate::row::balance::BalanceStatus;
 use crate::row::guard::Guard;
@@ -161,6 +162,10 @@ haltgate_decision::stored! {
         20 covered_input_tokens: Option<u64>,
         /// The balance that denied the call, or else the tightest balance of a model call.
         21 balance: Option<Box<BalanceStatus>>,
+        /// For an allowed call in shadow mode, the highest owner whose limits are suspended.
+        22 shadow_owner: Option<Owner>,
+        /// Set for an allowed model call in shadow mode whose cost and tokens nothing limits.
+        23 forward_unchanged: Option<bool>,
     }
 }
 

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 
 use haltgate_decision::{GuardId, Keyword, Labels, Reason, SessionId, Timestamp};
 
+use crate::row::guard::{DEFAULT_MAX_AGENT_SESSIONS, DEFAULT_MAX_ORGANIZATION_SESSIONS, Guard};
 use crate::row::session::Session;
 use crate::scope::ScopeId;
 
@@ -44,6 +45,8 @@ haltgate_decision::stored! {
         /// For an agent, the number of runs whose limits are retained for the longer period. `None`
         /// is zero.
         8 limited_runs: Option<u32>,
+        /// The number of open sessions that are [evicted](Session::evicted_until). `None` is zero.
+        9 evicted: Option<u32>,
     }
 
     /// The labels that are retained on an agent.
@@ -102,6 +105,17 @@ haltgate_decision::stored! {
 }
 
 impl ScopeState {
+    /// Returns the number of sessions that count toward the scope's limit.
+    pub fn live(&self) -> u32 {
+        self.open.saturating_sub(self.evicted.unwrap_or(0))
+    }
+
+    /// Changes the number of evicted sessions.
+    pub(crate) fn add_evicted(&mut self, change: i32) {
+        let count = self.evicted.unwrap_or(0).saturating_add_signed(change);
+        self.evicted = Some(count).filter(|count| *count > 0);
+    }
+
     /// Returns whether a trip in this scope has not been reset yet.
     pub fn is_latched(&self) -> bool {
         self.latch.is_some() || self.tripped > self.unlatched.unwrap_or(0)
@@ -173,6 +187,19 @@ impl ScopeState {
 }
 
 impl Session {
+    /// Returns each scope whose live sessions the guard limits, with the limit and its setting.
+    pub(crate) fn session_limits(&self, guard: &Guard) -> [(ScopeId, u32, &'static str); 2] {
+        let per_agent = guard.max_agent_sessions.unwrap_or(DEFAULT_MAX_AGENT_SESSIONS);
+        let per_organization = guard
+            .max_organization_sessions
+            .unwrap_or(DEFAULT_MAX_ORGANIZATION_SESSIONS);
+        let organization = ScopeId::Organization(self.organization.clone());
+        [
+            (self.agent_scope(), per_agent, "max_sessions_per_agent"),
+            (organization, per_organization, "max_sessions_per_organization"),
+        ]
+    }
+
     /// Returns the scopes whose [`ScopeState`] counts this session.
     pub fn scopes(&self) -> Vec<ScopeId> {
         let organization = ScopeId::Organization(self.organization.clone());

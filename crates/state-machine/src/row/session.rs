@@ -1,9 +1,9 @@
 //! Sessions, with their counters, circuit breaker state and pending calls (section 14 of the
 //! specification).
 //!
-//! `Session::at` computes staleness whenever a session is read. Recording it would take one entry
-//! per session after an outage. Idle time under an earlier leader does not count, because the agent
-//! may have been unable to reach the cluster.
+//! `Session::at` computes staleness whenever a session is read, so it does not depend on a timer.
+//! Idle time under an earlier leader does not count, because the agent may have been unable to reach
+//! the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,6 +35,9 @@ pub const SESSION_TTL: DurationNs = DurationNs::from_secs(24 * 3600);
 /// The time without activity after which a session with a session key ends. It is shorter because
 /// clients rarely end such sessions, and the key simply opens a new one.
 pub const KEYED_SESSION_TTL: DurationNs = DurationNs::from_secs(3600);
+/// The number of an organization's evicted sessions above which those without a key also end after
+/// [`KEYED_SESSION_TTL`], so that clients that abandon sessions do not accumulate a day of them.
+pub const EVICTED_SESSIONS_MAX: u32 = 100_000;
 /// How long an ended session is retained, for late reports and queries.
 pub const SESSION_RETENTION: DurationNs = DurationNs::from_secs(3600);
 /// How long a session with a session key is retained after an operator has terminated it. During
@@ -113,6 +116,9 @@ haltgate_decision::stored! {
         29 rejected: Option<Vec<ApprovalId>>,
         /// The source of the permission to share this session, or `None` if it is not shared.
         30 shared_by: Option<SharedBy>,
+        /// Set if the credential that opened the session could have named another agent. The
+        /// agent's shadow mode then does not apply.
+        25 is_agent_chosen: Option<bool>,
         /// The session's labels, or `None` if it has none.
         31 labels: Option<Labels>,
         /// Whether an operator terminated the session, so that its key opens no new session until
@@ -142,6 +148,14 @@ haltgate_decision::stored! {
         43 denied_cost: Option<NanoUsd>,
         /// The team and the user, which never change, and the tags of the registration.
         44 attribution: Option<Box<Attribution>>,
+        /// The time of the idle timer while the session is *evicted*. Such a session is stale and does
+        /// not count toward the limits on sessions. It keeps all of its state, so eviction lifts no
+        /// stop and resets no counter. Every other open session is *live*.
+        45 evicted_until: Option<Timestamp>,
+        /// The call number below which pruning has examined all calls.
+        46 pruned_below: Option<u64>,
+        /// The latest time in a timed ID that this session or a predecessor has forgotten.
+        47 forgotten_to: Option<Timestamp>,
     }
 }
 
@@ -182,12 +196,16 @@ impl Session {
             undeleted_from: None,
             denied_cost: None,
             attribution: None,
+            evicted_until: None,
+            pruned_below: None,
+            forgotten_to: None,
             conversations: None,
             blocks_key: false,
             settled_below: None,
             key: None,
             rejected: None,
             shared_by: None,
+            is_agent_chosen: None,
             labels: None,
             outcomes: Outcomes::default(),
             denials: 0,

@@ -8,6 +8,7 @@ use std::ops::Deref;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use haltgate_decision::Digest;
+use haltgate_decision::facts::Mode;
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 use crate::row::guard::{Guard, SettingSet, SharedBy};
@@ -22,6 +23,10 @@ pub struct SharedGuard(Arc<CachingGuard>);
 #[derive(Debug)]
 struct CachingGuard {
     guard: Guard,
+    /// The mode that the author set. It differs from that of `guard` in the two copies below.
+    stored_mode: Mode,
+    suspended: OnceLock<SharedGuard>,
+    enforced: OnceLock<SharedGuard>,
     digest: OnceLock<Digest>,
     steps: OnceLock<GuardSteps>,
     explicit_settings: OnceLock<SettingSet>,
@@ -84,6 +89,55 @@ impl SharedGuard {
             .get_or_init(|| self.0.guard.explicit_settings())
     }
 
+    /// Returns whether [shadow mode](crate::guard::shadow) has put this guard in observe mode.
+    pub fn is_suspended(&self) -> bool {
+        self.mode == Mode::Observe && self.0.stored_mode != Mode::Observe
+    }
+
+    /// Returns whether this guard sets shadow mode, and that mode is in effect on its path.
+    pub(crate) fn sets_shadow_mode(&self) -> bool {
+        self.is_suspended() && self.0.stored_mode == Mode::Shadow
+    }
+
+    /// Returns whether the guard is enforced or suspended. The settings that are not limits, such
+    /// as its prices, then apply.
+    pub fn is_configured(&self) -> bool {
+        self.0.stored_mode != Mode::Observe
+    }
+
+    /// Returns the copy of this guard for a path that is in its owner's shadow mode.
+    pub(crate) fn to_suspended(&self) -> Self {
+        self.0
+            .suspended
+            .get_or_init(|| self.copy_with(Mode::Observe))
+            .clone()
+    }
+
+    /// Returns the copy of this guard for a path to which its shadow mode does not apply.
+    pub(crate) fn to_enforced(&self) -> Self {
+        self.0
+            .enforced
+            .get_or_init(|| self.copy_with(Mode::Enforce))
+            .clone()
+    }
+
+    /// The copy keeps the digest, because the audit log contains only the stored guard.
+    fn copy_with(&self, mode: Mode) -> Self {
+        Self(Arc::new(CachingGuard {
+            guard: Guard {
+                mode,
+                ..self.0.guard.clone()
+            },
+            stored_mode: self.0.stored_mode,
+            suspended: OnceLock::new(),
+            enforced: OnceLock::new(),
+            digest: self.digest().into(),
+            steps: OnceLock::new(),
+            explicit_settings: self.explicit_settings().into(),
+            combinations: Mutex::default(),
+        }))
+    }
+
     /// Returns the cached combination of `guards`, or calls `combine` and caches its result.
     pub(crate) fn cached_combination(
         &self,
@@ -128,6 +182,9 @@ impl SharedGuard {
 impl From<Guard> for SharedGuard {
     fn from(guard: Guard) -> Self {
         Self(Arc::new(CachingGuard {
+            stored_mode: guard.mode,
+            suspended: OnceLock::new(),
+            enforced: OnceLock::new(),
             guard,
             digest: OnceLock::new(),
             steps: OnceLock::new(),

@@ -28,7 +28,8 @@ use crate::row::{
     SESSION_RETENTION, Session, SessionStatus, Timer,
 };
 use crate::step::budget_check::BudgetCheck;
-use crate::step::dedup::{close_call, mark_nonce_used};
+use crate::step::call_retention::close_call;
+use crate::step::dedup::mark_nonce_used;
 use crate::step::pending_actions;
 
 /// Opens an approval for a call that got HITL, and pauses the session if its guard requires that.
@@ -151,7 +152,7 @@ pub(crate) fn cancel_call(
     let call = ctx.find::<Call>(&(id.clone(), number))?;
     if let Some(mut call) = call.filter(|call| call.phase == Phase::AwaitingApproval) {
         call.phase = Phase::Cancelled;
-        close_call(ctx, session, call);
+        close_call(ctx, session, call)?;
     }
     Ok(())
 }
@@ -219,7 +220,7 @@ fn make_retryable(
     stop_waiting(ctx, session, approval.call_number);
     let mut call = ctx.require::<Call>(&(approval.session.clone(), approval.call_number))?;
     call.phase = Phase::DeniedRetryable;
-    close_call(ctx, session, call);
+    close_call(ctx, session, call)?;
     Ok(())
 }
 

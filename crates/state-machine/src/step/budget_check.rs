@@ -44,6 +44,11 @@ pub(crate) struct BudgetCheck<'c> {
     pub limit_shortfall: Option<Shortfall>,
     /// The first missing or invalid argument that a budget adds up.
     pub invalid_amount: Option<String>,
+    /// The same for a suspended budget.
+    pub suspended_invalid_amount: Option<String>,
+    /// The least that a model call would accept. A suspended limit that covers this would have
+    /// lowered the output limit or made the call wait, and would not have denied it.
+    pub least_demand: Option<Demand>,
 }
 
 /// The amounts that a call would hold.
@@ -74,7 +79,8 @@ impl<'c> BudgetCheck<'c> {
         for budget in budgets {
             let value = attributes.balance_value(budget);
             let view =
-                BalanceView::for_value(&*ctx.rows, budget, Some(&session.organization), value, ctx.now())?;
+                BalanceView::for_value(&*ctx.rows, budget, Some(&session.organization), value, ctx.now())?
+                    .for_caller(path);
             if !counts_model(budget, &model) {
                 this.uncounted.push(view.id());
                 continue;
@@ -85,7 +91,12 @@ impl<'c> BudgetCheck<'c> {
                 .as_ref()
                 .filter(|argument| amount_of(argument, call).is_none())
             {
-                this.invalid_amount.get_or_insert_with(|| argument.clone());
+                let invalid = if view.is_suspended {
+                    &mut this.suspended_invalid_amount
+                } else {
+                    &mut this.invalid_amount
+                };
+                invalid.get_or_insert_with(|| argument.clone());
             }
             this.balances.push(view);
         }
@@ -98,6 +109,9 @@ impl<'c> BudgetCheck<'c> {
                 .guard_with_budget(BudgetScope::Organization)
                 .map(GuardScope::owner)
                 != Some(Owner::Cluster);
+        if path.suspends(Owner::Cluster) {
+            this.blockers.suspended_organization = std::mem::take(&mut this.blockers.organization);
+        }
         for (id, mode) in latched_guards(&*ctx.rows, session, path)? {
             this.blockers.add_ancestor(id.to_string(), mode);
         }
@@ -139,6 +153,8 @@ impl<'c> BudgetCheck<'c> {
             blockers: Blockers::default(),
             limit_shortfall: None,
             invalid_amount: None,
+            suspended_invalid_amount: None,
+            least_demand: None,
         }
     }
 
@@ -159,12 +175,18 @@ impl<'c> BudgetCheck<'c> {
     fn needed(&self, view: &BalanceView) -> i64 {
         match view.budget().and_then(|budget| budget.argument.as_ref()) {
             Some(argument) => amount_of(argument, self.call).unwrap_or(0),
-            None => self.demand.needed(view.unit()),
+            None => self.demand_on(view).needed(view.unit()),
         }
     }
 
+    fn demand_on(&self, view: &BalanceView) -> Demand {
+        self.least_demand
+            .filter(|_| view.is_suspended)
+            .unwrap_or(self.demand)
+    }
+
     fn available(&self, view: &BalanceView) -> i64 {
-        if self.demand.ignores_holds {
+        if self.demand_on(view).ignores_holds {
             view.unspent()
         } else {
             view.available()
@@ -258,9 +280,11 @@ impl<'c> BudgetCheck<'c> {
     /// of another balance is left out, because it is never the tighter one.
     pub fn headrooms(&self) -> impl Iterator<Item = Headroom> {
         let has_reservation = |source: &BalanceView| {
-            self.balances
-                .iter()
-                .any(|view| source.is_source_of(view) && source.available() >= view.stored_reservation)
+            self.balances.iter().any(|view| {
+                !view.is_suspended
+                    && source.is_source_of(view)
+                    && source.available() >= view.stored_reservation
+            })
         };
         self.balances
             .iter()
@@ -326,6 +350,8 @@ impl<'c> BudgetCheck<'c> {
     /// Takes an allowed call's hold on every balance, stores the hold and schedules its expiry.
     pub fn hold(&mut self, ctx: &mut ApplyContext<'_>, path: &GuardPath) -> Result<(), Fault> {
         self.mark_matched(ctx);
+        // A suspended balance holds the whole amount too.
+        self.least_demand = None;
         let mut views = std::mem::take(&mut self.balances);
         let mut charges = Vec::from_iter(views.iter_mut().filter_map(|view| self.hold_on(view)));
         charges.extend(self.uncounted.drain(..).map(|balance| HoldCharge {

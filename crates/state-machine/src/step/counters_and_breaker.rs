@@ -370,13 +370,7 @@ pub(crate) fn trip_if_over_limit(
     guard: &Guard,
     call_number: u64,
 ) -> Result<(), Fault> {
-    let reason = if guard.max_tokens.is_some_and(|max| session.counters.tokens >= max) {
-        Reason::TokenCeiling
-    } else if guard.max_cost.is_some_and(|max| session.counters.cost >= max) {
-        Reason::CostCeiling
-    } else if guard.breakers.error_rate_exceeded(&session.outcomes) {
-        Reason::ErrorRateExceeded
-    } else {
+    let Some(reason) = reached_limit(session, guard) else {
         return Ok(());
     };
     let is_run_tripped = runs::of_session(ctx, session)?.is_some_and(|run| run.trip.is_some());
@@ -384,6 +378,20 @@ pub(crate) fn trip_if_over_limit(
         return Ok(());
     }
     record_trip(ctx, session, reason, call_number)
+}
+
+/// Returns the limit on tokens, cost or the error rate that the session has reached.
+pub(crate) fn reached_limit(session: &Session, guard: &Guard) -> Option<Reason> {
+    if guard.max_tokens.is_some_and(|max| session.counters.tokens >= max) {
+        Some(Reason::TokenCeiling)
+    } else if guard.max_cost.is_some_and(|max| session.counters.cost >= max) {
+        Some(Reason::CostCeiling)
+    } else {
+        guard
+            .breakers
+            .error_rate_exceeded(&session.outcomes)
+            .then_some(Reason::ErrorRateExceeded)
+    }
 }
 
 /// Returns whether the first denials by a rule are only warnings. This applies to loop detection

@@ -2,7 +2,7 @@
 //!
 //! A request ID identifies a retry, which gets the stored reply. A call number identifies a call
 //! within its session, and only a sliding window of numbers is remembered. A nonce can be used by
-//! only one allowed call, and is remembered for the whole session.
+//! only one allowed call. `step::call_retention` describes how long each of them is remembered.
 //!
 //! A call's ID is the pair of its session ID and its number, so `id.1` is the call number. A
 //! transient denial (`Phase::DeniedRetryable`) is one whose cause can go away, such as a rate
@@ -24,11 +24,10 @@ use crate::guard::applicable_guards::GuardPath;
 use crate::row::key::CallFingerprint;
 use crate::row::refusal::{AccessError, ConflictError, InvalidError};
 use crate::row::{
-    CALL_JUMP_MAX, CALL_WINDOW, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, Phase, Record, Requester,
-    Row, Rows, Session, StoredReply,
+    CALL_JUMP_MAX, CALL_WINDOW, Call, Fault, IdempotencyRecord, Key, Nonces, Phase, Record, Requester, Rows,
+    Session, StoredReply,
 };
 use crate::scope::Scope;
-use crate::work_limit::PAGE_ROWS;
 
 /// The result of looking up an incoming call.
 pub(crate) enum CallLookup {
@@ -70,6 +69,10 @@ pub(crate) fn look_up_call(
     // The request ID is unknown or absent. `earlier` is the stored call with the same number, and
     // `digest` is the digest of a call's parameters.
     let Some(earlier) = ctx.find::<Call>(&(call.session.clone(), call.call_number))? else {
+        // The number may have belonged to a pruned call.
+        if Some(call.call_number) < session.pruned_below {
+            return Err(InvalidError::CallNumberPruned(call.call_number).into());
+        }
         return Ok(CallLookup::New(None));
     };
     let is_identical = earlier.tool == call.tool && earlier.digest == call.digest;
@@ -145,7 +148,7 @@ pub(crate) fn with_number_and_nonce<'c>(
 
 /// Derives a nonce from a request ID. A request keeps its nonce even after its idempotency record
 /// is deleted, so it still runs only once.
-fn derive_nonce(request: &RequestId) -> u64 {
+pub(crate) fn derive_nonce(request: &RequestId) -> u64 {
     to_nonce(Digest::sha256(request.as_str().as_bytes()))
 }
 
@@ -245,13 +248,6 @@ pub(crate) fn was_allowed(ctx: &ApplyContext<'_>, fingerprints: &[CallFingerprin
     Ok(false)
 }
 
-/// Removes a call that is being deleted from the index of allowed calls.
-pub(crate) fn forget_fingerprints(ctx: &mut ApplyContext<'_>, call: &Call) {
-    for fingerprint in call.fingerprints.iter().flatten() {
-        ctx.delete_key(Key::AllowedCall(*fingerprint));
-    }
-}
-
 /// Checks that a call number is within the window. Numbers must be unique but can arrive in any
 /// order, and the window bounds how many are stored.
 pub(crate) fn check_call_number(session: &Session, number: u64) -> Result<(), InvalidError> {
@@ -274,7 +270,7 @@ pub(crate) fn check_call_number(session: &Session, number: u64) -> Result<(), In
 }
 
 /// Returns whether a call number is below the window.
-fn is_below_window(highest: u64, number: u64) -> bool {
+pub(crate) fn is_below_window(highest: u64, number: u64) -> bool {
     number.saturating_add(CALL_WINDOW) < highest
 }
 
@@ -290,93 +286,8 @@ pub(crate) fn store_call(ctx: &mut ApplyContext<'_>, call: &PreExec, row: Call) 
     ctx.save(Record::new((call.session.clone(), call.call_number), row));
 }
 
-/// The most calls that are deleted with individual lookups instead of a scan. Call numbers usually
-/// increase by one, and a scan costs as much as several lookups.
-const POINT_LOOKUPS_MAX: u64 = 4;
-
-/// Advances the window of remembered call numbers to include `number`, and deletes the calls that
-/// fall below it.
-pub(crate) fn move_window(
-    ctx: &mut ApplyContext<'_>,
-    session: &mut Record<Session>,
-    number: u64,
-) -> Result<(), Fault> {
-    if number <= session.highest_call {
-        return Ok(());
-    }
-    let mut oldest = session
-        .undeleted_from
-        .take()
-        .unwrap_or(session.highest_call.saturating_sub(CALL_WINDOW));
-    let new_oldest = number.saturating_sub(CALL_WINDOW);
-    session.highest_call = number;
-    let id = &session.id;
-    if new_oldest.saturating_sub(oldest) <= POINT_LOOKUPS_MAX {
-        for number in oldest..new_oldest {
-            if let Some(call) = ctx.find::<Call>(&(id.clone(), number))? {
-                forget_call(ctx, call);
-            }
-        }
-        return Ok(());
-    }
-    // Call numbers can jump, so scan the rows that exist instead of trying each number.
-    let below = Key::Call(id.clone(), new_oldest);
-    loop {
-        let page = ctx.scan(&Key::Call(id.clone(), oldest), &below, PAGE_ROWS)?;
-        if page.is_empty() {
-            return Ok(());
-        }
-        for (key, row) in page {
-            let (Key::Call(_, number), Row::Call(call)) = (&key, row) else {
-                return Err(Fault::WrongRow(key));
-            };
-            forget_call(ctx, Record::new((id.clone(), *number), *call));
-            oldest = number.saturating_add(1);
-            if ctx.is_out_of_steps() {
-                session.row.undeleted_from = Some(oldest);
-                return Ok(());
-            }
-        }
-    }
-}
-
-/// Returns whether a call must be stored even if it is below the window.
-fn outlasts_window(call: &Call) -> bool {
-    match call.phase {
-        Phase::Allowed | Phase::AwaitingApproval => true,
-        // Anyone who may use the session can move its window and end it. That must not prevent the
-        // owner's late report, which can be higher than the hold.
-        Phase::Expired(_) => call.is_exclusive(),
-        Phase::Denied | Phase::DeniedRetryable | Phase::Cancelled | Phase::Settled { .. } => false,
-    }
-}
-
-/// Deletes a call and its idempotency records. A call that outlasts the window is kept, and is
-/// deleted by `close_call` or with its session.
-fn forget_call(ctx: &mut ApplyContext<'_>, call: Record<Call>) {
-    if outlasts_window(&call) {
-        return;
-    }
-    forget_fingerprints(ctx, &call);
-    let Record { id, row } = call;
-    for request in row.request.into_iter().chain(row.reports) {
-        forget_request(ctx, &id.0, request);
-    }
-    ctx.remove::<Hold>(&id);
-    ctx.remove::<Call>(&id);
-}
-
 pub(crate) fn forget_request(ctx: &mut ApplyContext<'_>, session: &SessionId, request: RequestId) {
     ctx.remove::<IdempotencyRecord>(&(Requester::Session(session.clone()), request));
-}
-
-/// Saves a call that has closed, or deletes it if it has fallen below the window.
-pub(crate) fn close_call(ctx: &mut ApplyContext<'_>, session: &Session, call: Record<Call>) {
-    if is_below_window(session.highest_call, call.id.1) && !outlasts_window(&call) {
-        forget_call(ctx, call);
-    } else {
-        ctx.save(call);
-    }
 }
 
 /// Loads the block of the session's used nonces that contains `nonce`.

@@ -31,7 +31,9 @@ use crate::row::{
 };
 use crate::step::budget_check::BudgetCheck;
 use crate::step::conversations::LoopScope;
-use crate::step::counters_and_breaker::{candidate, current_call, identical_last_call, window_exceeded};
+use crate::step::counters_and_breaker::{
+    candidate, current_call, identical_last_call, reached_limit, window_exceeded,
+};
 use crate::step::model_call::ModelPlan;
 use crate::stops::Stops;
 
@@ -47,9 +49,10 @@ pub(crate) const UNBOUND_TRANSITION: Transition = Transition {
 };
 
 /// Returns the least amount to hold for a call, which is the highest cost that a matching rule of
-/// an enforced guard sets.
+/// an enforced or suspended guard sets.
 pub fn rule_cost(path: &GuardPath, matched: &[Matched]) -> NanoUsd {
-    let costs = rule_results(path, matched, true).filter_map(|found| found.cost);
+    let results = path.guards().iter().zip(matched);
+    let costs = results.filter_map(|((_, guard), found)| found.cost.filter(|_| guard.is_configured()));
     costs.max().unwrap_or(NanoUsd::ZERO)
 }
 
@@ -338,9 +341,32 @@ impl CallFacts<'_> {
         let inputs = DecisionInputs {
             metadata: self.call_metadata(),
             enforced: self.recheck_limits(self.facts(self.path.effective(), Mode::Enforce)),
-            observed: self.path.observed().map(|guard| self.facts(guard, Mode::Observe)),
+            observed: self.path.observed().map(|guard| self.observed_facts(guard)),
         };
         decide_on(&inputs, self.call)
+    }
+
+    /// Builds the facts according to all guards. In shadow mode, they also show the suspended
+    /// budgets, and whether the circuit breaker would be open.
+    fn observed_facts(&self, guard: &Guard) -> Facts<'_> {
+        let (facts, balances) = (self.facts(guard, Mode::Observe), self.balances);
+        if self.path.shadow_owner().is_none() || facts.halt.is_some() {
+            return facts;
+        }
+        let estimate = balances.least_demand.map_or(facts.estimate, |demand| demand.cost);
+        let root = self.path.root().unwrap_or(self.session);
+        Facts {
+            mode: Mode::Shadow,
+            estimate,
+            call_limit_exceeded: guard.max_call.is_some_and(|max| estimate > max),
+            circuit_tripped: facts.circuit_tripped || reached_limit(root, guard).is_some(),
+            organization_exceeded: facts.organization_exceeded || balances.blockers.suspended_organization,
+            budget_exceeded: facts.budget_exceeded || balances.blockers.suspended_budget.is_some(),
+            invalid_amount: facts
+                .invalid_amount
+                .or(balances.suspended_invalid_amount.as_deref()),
+            ..facts
+        }
     }
 
     /// Removes the approval from the facts if the session's limits now deny the approved call.
@@ -391,7 +417,10 @@ impl CallFacts<'_> {
                 .proposal
                 .as_ref()
                 .map(|proposal| evaluation.sources.summary(proposal)),
-            exceeded_budget: self.balances.exceeded_budget(),
+            exceeded_budget: self
+                .balances
+                .exceeded_budget()
+                .or_else(|| self.balances.blockers.suspended_budget.clone()),
             max_output_tokens: self.model.map(|plan| plan.output_tokens),
             hold: self.model.map(|_| self.balances.reserved()),
             hold_kind: self.model.map(|plan| plan.kind.as_str()),
@@ -423,7 +452,7 @@ impl CallFacts<'_> {
         let calls = root.counters.calls;
         let risk = match mode {
             Mode::Enforce => &self.evaluation.risk,
-            Mode::Observe => &self.evaluation.observed_risk,
+            Mode::Observe | Mode::Shadow => &self.evaluation.observed_risk,
         };
         let mut facts = Facts {
             status: match self.approval.can_proceed {
@@ -471,7 +500,8 @@ impl CallFacts<'_> {
                 .is_some_and(|max| total_calls_reached(calls, max)),
             hitl: hitl_rule(guard, call),
             on_deny_rules: guard.on_deny_rules,
-            opaque: call.params == Params::Opaque,
+            opaque: call.params == Params::Opaque
+                && (mode == Mode::Observe || self.path.shadow_owner().is_none()),
             policy_hitl: approval_rule.map(|rule| rule.as_str()),
             level_hitl: risk.needs_approval.then_some(risk.level),
             level_exceeded: risk.is_too_high.then_some(risk.level),

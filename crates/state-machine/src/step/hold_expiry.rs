@@ -11,8 +11,8 @@ use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::usage::UsageName;
 use crate::row::{Call, Fault, Hold, Phase, Record, Session, Timer, Unsettled, UsageTotals};
+use crate::step::call_retention::close_call;
 use crate::step::counters_and_breaker::trip_if_over_limit;
-use crate::step::dedup::close_call;
 use crate::step::run_limits::BeforeSettlement;
 use crate::step::settlement::{Settlement, SettlementKind};
 use crate::step::{outcomes, tree_counters, usage};
@@ -110,7 +110,7 @@ pub(crate) fn expire_hold(
     call.allowed_under = None;
     // The hold stays for a late report, and is deleted with its call.
     ctx.save(hold);
-    close_call(ctx, &session, call);
+    close_call(ctx, &session, call)?;
     ctx.save(session);
     Ok(true)
 }

@@ -32,6 +32,8 @@ pub(crate) struct ModelPlan<'c> {
     pub output_tokens: u64,
     pub is_fallback_price: bool,
     pub kind: HoldKind,
+    /// Whether the caller must apply the output limit, which only shadow mode can waive.
+    pub is_limited: bool,
     /// The input tokens that the call can afford, if they are fewer than in its worst case.
     pub covered_input_tokens: Option<u64>,
     /// Set if the call cannot be granted a limit now.
@@ -75,7 +77,7 @@ impl<'c> ModelPlan<'c> {
     /// Chooses the output limit, and returns the call's balances, checked for that limit.
     /// `min_cost` is the least amount to hold, and `approval` is the approval that the call uses.
     pub fn new(
-        loaded: BudgetCheck<'c>,
+        mut loaded: BudgetCheck<'c>,
         call: &PreExec,
         request: &ModelCall,
         session: &Record<Session>,
@@ -110,6 +112,7 @@ impl<'c> ModelPlan<'c> {
             ignores_holds: true,
             ..demand(tokens)
         };
+        loaded.least_demand = Some(without_holds(min));
         let blocking = |demand: Demand| limits().filter(move |balance| !balance.covers(demand));
         let worst_case = price.worst_case(path);
         let worst_cost = |tokens| {
@@ -200,6 +203,9 @@ impl<'c> ModelPlan<'c> {
             output_tokens,
             is_fallback_price: price.is_fallback(),
             kind,
+            is_limited: path.shadow_owner().is_none()
+                || approval.is_some()
+                || is_limited(path, limits().chain(&rate_limits)),
             covered_input_tokens,
             shortage,
         };
@@ -238,6 +244,15 @@ impl<'c> ModelPlan<'c> {
 /// guards and agent (Q1), or the budgets (Q2).
 pub(crate) fn is_budget_rule(rule: Rule) -> bool {
     matches!(rule, Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2)
+}
+
+/// Returns whether something depends on the output limit. A rule's expression can test the cost.
+fn is_limited<'h>(path: &GuardPath, mut limits: impl Iterator<Item = &'h Headroom>) -> bool {
+    let rules = path.enforced().flat_map(|(_, guard)| &guard.rules);
+    let mut expressions = rules.filter_map(|rule| rule.expr.as_ref());
+    limits.any(|limit| matches!(limit.unit, Unit::Usd | Unit::Tokens))
+        || path.effective().max_call.is_some()
+        || expressions.any(|expr| expr.variables().any(|name| name == "estimate"))
 }
 
 /// Returns the largest number from `low` to `high` that fits. Every number below one that fits must

@@ -52,6 +52,9 @@ impl Overdraft<'_> {
             false => DEFAULT_MAX_OVERDRAFT,
         };
         let views = self.enforced_balances(ctx, Unit::Usd)?;
+        if self.is_suspended(&views) {
+            return Ok(cost);
+        }
         let remaining = hold
             .amount
             .saturating_add(max_overdraft)
@@ -80,8 +83,26 @@ impl Overdraft<'_> {
             return Ok(tokens);
         }
         let views = self.enforced_balances(ctx, Unit::Tokens)?;
+        if self.is_suspended(&views) {
+            return Ok(tokens);
+        }
         let admitted = self.admit_excess(ctx, views, held, excess, TOKEN_OVERDRAFT_MAX)?;
         Ok(tokens.saturating_add_signed(admitted.saturating_sub(excess)))
+    }
+
+    /// Returns whether shadow mode lifts the limits. They remain while they protect an enforced
+    /// balance of the cluster, or the other workers of a delegation.
+    fn is_suspended(&self, views: &[BalanceView]) -> bool {
+        let is_lifted = match self.path.shadow_owner() {
+            None => return false,
+            Some(Owner::Cluster) => true,
+            Some(Owner::Organization) => {
+                !self.path.has_explicit_overdraft() && views.iter().all(|view| view.owner() != Owner::Cluster)
+            }
+        };
+        let protects_workers = self.session.delegation.is_some() && views.iter().any(BalanceView::is_session);
+        let is_selected = self.report.by.can_choose_agent() && self.path.is_in_shadow_mode_of_agent();
+        is_lifted && self.call.phase.was_allowed() && !protects_workers && !is_selected
     }
 
     /// Returns the part of `excess` to charge, and records the overdraft that it uses.

@@ -83,6 +83,11 @@ pub(crate) fn answer_retry(
             let is_same_attempt = call.attempt.is_some() && call.attempt == earlier.attempt;
             return Ok(Reply::Verdict(VerdictReply {
                 replayed: !is_same_attempt,
+                shadow_owner: path.shadow_owner(),
+                forward_unchanged: earlier
+                    .reply
+                    .forward_unchanged
+                    .filter(|_| earlier.allowed_under == Some(path.digest())),
                 ..earlier.row.reply
             }));
         }
@@ -130,6 +135,8 @@ pub(crate) fn answer_retry(
         findings: None,
         hold_ttl: None,
         is_prerequisite: None,
+        shadow_owner: None,
+        forward_unchanged: None,
         max_output_tokens: None,
         covered_input_tokens: None,
         explanation: None,

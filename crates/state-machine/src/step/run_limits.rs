@@ -197,16 +197,17 @@ fn limit_balance(
     budget: NanoUsd,
     earlier: NanoUsd,
 ) -> Result<(), Fault> {
-    let stored = scope_balance(&*ctx.rows, ScopeId::Session(session.id.clone()), path)?.map(|view| view.row);
+    let stored = scope_balance(&*ctx.rows, ScopeId::Session(session.id.clone()), path)?;
     // A balance has one amount, so an enforced budget replaces one that is only observed.
     let enforced = stored
         .as_ref()
-        .filter(|row| !row.is_observed)
-        .map(|row| NanoUsd::new(row.amount));
-    let mut balance = stored.unwrap_or_else(|| Balance {
+        .filter(|view| view.is_enforced())
+        .map(|view| NanoUsd::new(view.row.amount));
+    let new = || Balance {
         spent: session.counters.cost.nanos().max(0),
         ..Balance::default()
-    });
+    };
+    let mut balance = stored.map_or_else(new, |view| view.row);
     balance.is_observed = false;
     let session_limit = match balance.run_budget {
         // An operator may have raised the limit since, which the same budget must not undo.

@@ -7,9 +7,8 @@
 //! entries and the counts of its agent.
 //!
 //! Any eviction policy would be a way to lift a stop, so the state is bounded by refusing new runs.
-//! Retaining ended sessions instead of runs would need much larger rows, and eviction would rarely
-//! find a stale session among them. The index keeps the IDs of stopped sessions, because operators
-//! know runs by those IDs.
+//! Retaining ended sessions instead of runs would need much larger rows. The index keeps the IDs of
+//! stopped sessions, because operators know runs by those IDs.
 
 use haltgate_decision::{AgentId, OrganizationId, SessionId};
 
@@ -19,7 +18,7 @@ use crate::principal::Principal;
 use crate::row::refusal::{AccessError, Refusal};
 use crate::row::session::PREDECESSORS_MAX;
 use crate::row::{
-    Fault, Halts, Read as _, Record, Run, ScopeState, Session, SessionStatus, SharedGuard, Timer,
+    Fault, Halts, Key, Read as _, Record, Run, ScopeState, Session, SessionStatus, SharedGuard, Timer,
 };
 use crate::scope::{RunId, Scope};
 use crate::step::guard_audit;
@@ -131,7 +130,8 @@ pub(crate) fn enter(
         .chain(run.earlier_sessions.iter().rev())
         .take(PREDECESSORS_MAX)
     {
-        if ctx.rows.session(id)?.is_some() {
+        if let Some(earlier) = ctx.rows.session(id)? {
+            session.forgotten_to = session.forgotten_to.max(earlier.forgotten_to);
             predecessors.push(id.clone());
         }
     }
@@ -155,6 +155,14 @@ pub(crate) fn leave(ctx: &mut ApplyContext<'_>, session: &mut Session) -> Result
     }
     (run.is_open, run.changed_at) = (false, ctx.now());
     save(ctx, run)
+}
+
+/// Makes a session that a user terminates deny the later calls with its session key.
+pub(crate) fn block_session_key(ctx: &mut ApplyContext<'_>, session: &mut Session) {
+    if let Some(run) = session.run_id() {
+        session.blocks_key = true;
+        ctx.put_key(Key::StoppedRun(run));
+    }
 }
 
 /// Saves a run. Its retention period restarts whenever a session opens or ends, and whenever the
@@ -199,6 +207,11 @@ fn update_dependents(ctx: &mut ApplyContext<'_>, id: &RunId, old: &Run, new: &Ru
         if let Some(at) = new.expires_at {
             ctx.schedule(at, Timer::RunExpiry(id.clone()));
         }
+    }
+    if new.is_stopped() && !old.is_stopped() {
+        ctx.put_key(Key::StoppedRun(id.clone()));
+    } else if *new == Run::default() && ctx.rows.read(&Key::StoppedRun(id.clone()))?.is_some() {
+        ctx.delete_key(Key::StoppedRun(id.clone()));
     }
     let (old_sessions, new_sessions) = (old.session_ids(), new.session_ids());
     for session in old_sessions.difference(&new_sessions) {

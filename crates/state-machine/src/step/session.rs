@@ -10,21 +10,22 @@
 //! sessions.
 
 use haltgate_audit::{Entry, Kind};
-use haltgate_decision::{GuardId, RequestId, SessionId, Timestamp};
+use haltgate_decision::{DurationNs, GuardId, RequestId, SessionId, Timestamp};
 
 use crate::active_halts;
 use crate::apply_context::ApplyContext;
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::delegation::credential_id;
+use crate::row::session::{EVICTED_SESSIONS_MAX, KEYED_SESSION_TTL};
 use crate::row::{
-    Balance, BalanceId, Credential, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, Row,
+    Balance, BalanceId, Credential, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester,
     SESSION_RETENTION, SESSION_STALE_AFTER, ScopeState, Session, SessionStatus, SharedGuard, Timer, Trip,
 };
 use crate::scope::{GuardScope, Scope, ScopeId};
 use crate::step::counters_and_breaker::update_scopes;
 use crate::step::hold_expiry::expire_hold;
-use crate::step::{approval, balances, dedup, guard_audit, halts, labels, run_limits, runs};
+use crate::step::{approval, balances, call_retention, guard_audit, halts, labels, run_limits, runs};
 use crate::work_limit::PAGE_ROWS;
 
 /// The approximate number of timers and rows that one command processes. The rest is left to the
@@ -92,6 +93,7 @@ pub(crate) fn terminate(
     reason: &str,
     limit: usize,
 ) -> Result<Ended, Fault> {
+    clear_eviction(ctx, &mut session)?;
     let mut work = 0_usize;
     let is_recorded = session.is_ending() && by.is_empty();
     let entry = Entry {
@@ -203,33 +205,83 @@ fn remove_delegation(ctx: &mut ApplyContext<'_>, session: &Record<Session>) -> R
     Ok(())
 }
 
-/// Ends the session if it has been idle for too long, and otherwise schedules the next check.
-/// Returns the amount of work done: the number of holds that it settled if it ended the session,
-/// and otherwise 1.
+/// Handles a session's idle timer. It prunes old calls, evicts the session if it is stale, ends it if
+/// it has been idle for too long, and schedules the next check. Returns the amount of work done.
 pub(crate) fn check_idle(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) -> Result<usize, Fault> {
-    let Some(session) = ctx.find::<Session>(&id)? else {
+    let session = ctx.find::<Session>(&id)?;
+    let Some(mut session) = session.filter(|session| session.status != SessionStatus::Terminated) else {
         return Ok(1);
     };
+    // The idle timer of a delegated session fires only once, when its TTL expires.
+    if session.delegation.is_some() {
+        return Ok(terminate(ctx, session, "", "delegation expired", limit)?.settled);
+    }
     let now = ctx.now();
     // Heartbeats could not be recorded while there was no leader, so that time does not count.
     let term_start = ctx.cluster.leader_term.map_or(Timestamp::ZERO, |term| term.since);
-    let end = session.last_activity.max(term_start).plus(session.ttl());
-    let next_check = match session.status {
-        SessionStatus::Terminated => return Ok(1),
-        // The idle timer of a delegated session fires only once, when its TTL expires.
-        _ if session.delegation.is_some() => {
-            return Ok(terminate(ctx, session, "", "delegation expired", limit)?.settled);
-        }
-        SessionStatus::Stale | SessionStatus::Paused if now >= end => {
-            return Ok(terminate(ctx, session, "", "idle timeout", limit)?.settled);
-        }
-        SessionStatus::Stale => end,
-        // The session was active in the meantime, has a pending call, or is within a new leader's
-        // grace period. Wait at least `SESSION_STALE_AFTER`, because `end` may already have passed.
-        SessionStatus::Active | SessionStatus::Paused => end.max(now.plus(SESSION_STALE_AFTER)),
+    let last_seen = session.last_activity.max(term_start);
+    let ttl = idle_timeout(ctx, &session)?;
+    let end = match session.evicted_until {
+        // Restarting the whole timeout would make all evicted sessions end at the same moment.
+        Some(_) => session
+            .last_activity
+            .plus(ttl)
+            .max(term_start.plus(SESSION_STALE_AFTER)),
+        None => last_seen.plus(ttl),
     };
-    ctx.schedule(next_check.max(now.just_after()), Timer::SessionIdle(id));
-    Ok(1)
+    if session.status != SessionStatus::Active && now >= end {
+        return Ok(terminate(ctx, session, "", "idle timeout", limit)?.settled);
+    }
+    let pruned = call_retention::prune(ctx, &mut session, limit)?;
+    let is_stale = session.status == SessionStatus::Stale;
+    let next_check = match last_seen.plus(SESSION_STALE_AFTER) {
+        _ if pruned == limit => now.just_after(),
+        _ if is_stale => end,
+        stale_at if now < stale_at => stale_at,
+        // The session is paused or has a pending call.
+        _ => now.plus(SESSION_STALE_AFTER),
+    };
+    if is_stale && session.evicted_until.replace(next_check).is_none() {
+        update_scopes(ctx, &session, |_, state| state.add_evicted(1))?;
+    }
+    if is_stale || pruned > 0 {
+        ctx.save(session);
+    }
+    ctx.schedule(next_check, Timer::SessionIdle(id));
+    Ok(pruned)
+}
+
+/// Returns how long the session can be idle, which depends on [`EVICTED_SESSIONS_MAX`].
+fn idle_timeout(ctx: &ApplyContext<'_>, session: &Session) -> Result<DurationNs, Fault> {
+    // Ending a parent would end its children, which may be active.
+    if session.status == SessionStatus::Stale && session.children.is_none() {
+        let organization = ScopeId::Organization(session.organization.clone());
+        if ctx.find_or_default::<ScopeState>(&organization)?.evicted > Some(EVICTED_SESSIONS_MAX) {
+            return Ok(KEYED_SESSION_TTL);
+        }
+    }
+    Ok(session.ttl())
+}
+
+/// Makes a session live again if it is evicted. The caller changes its status and saves it.
+pub(crate) fn readmit(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> Result<(), Fault> {
+    if clear_eviction(ctx, session)? {
+        ctx.schedule(
+            ctx.now().plus(SESSION_STALE_AFTER),
+            Timer::SessionIdle(session.id.clone()),
+        );
+    }
+    Ok(())
+}
+
+/// Undoes the eviction of a session and cancels its timer. Returns whether it was evicted.
+fn clear_eviction(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> Result<bool, Fault> {
+    let Some(at) = session.evicted_until.take() else {
+        return Ok(false);
+    };
+    ctx.cancel(at, Timer::SessionIdle(session.id.clone()));
+    update_scopes(ctx, session, |_, state| state.add_evicted(-1))?;
+    Ok(true)
 }
 
 /// Settles up to `limit` holds of an ended session, and returns how many it settled. It returns
@@ -290,10 +342,7 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) ->
             let page = ctx.scan(from, until, row_budget.min(PAGE_ROWS))?;
             let count = page.len();
             for (key, row) in page {
-                if let Row::Call(call) = row {
-                    dedup::forget_fingerprints(ctx, &call);
-                }
-                ctx.delete_key(key);
+                call_retention::remove_with_fingerprints(ctx, key, &row);
             }
             row_budget = if count > 0 && ctx.is_out_of_steps() {
                 0
@@ -367,7 +416,7 @@ fn remove_tripped(ctx: &mut ApplyContext<'_>, session: &Record<Session>, trip: &
 
 /// Returns the key ranges of a session's rows in the order in which they are deleted. A row is
 /// deleted before the rows that it refers to.
-fn row_ranges(id: &SessionId) -> [(Key, Key); 6] {
+fn row_ranges(id: &SessionId) -> [(Key, Key); 8] {
     let requester = Requester::Session(id.clone());
     [
         (
@@ -376,6 +425,14 @@ fn row_ranges(id: &SessionId) -> [(Key, Key); 6] {
         ),
         (Key::Hold(id.clone(), 0), Key::Hold(id.clone(), u64::MAX)),
         (Key::Call(id.clone(), 0), Key::Call(id.clone(), u64::MAX)),
+        (
+            Key::PrunedCall(id.clone(), 0, (0, 0)),
+            Key::PrunedCall(id.clone(), u64::MAX, (0, 0)),
+        ),
+        (
+            Key::ExpiringNonce(id.clone(), Timestamp::ZERO, 0),
+            Key::ExpiringNonce(id.clone(), Timestamp::MAX, 0),
+        ),
         (Key::Nonces(id.clone(), 0), Key::Nonces(id.clone(), u64::MAX)),
         (
             Key::ConversationIndex(id.clone(), 0),

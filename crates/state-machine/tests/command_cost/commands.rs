@@ -52,6 +52,8 @@ pub fn kind(command: &Command) -> Option<&'static str> {
         | Command::EndConsole(_)
         | Command::ViewArguments(_)
         | Command::RecordAuthFailure(_) => return None,
+        // The first uses one bounded row, and the second the balances of a model call.
+        Command::RenewProxyLease(_) | Command::ChargeOutageUsage(_) => return None,
         // Only nodes and cluster-wide users send these.
         Command::Init(_)
         | Command::RegisterKey(_)

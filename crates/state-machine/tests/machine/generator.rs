@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use haltgate_audit::{Entry, Signer};
+use haltgate_decision::facts::Mode;
 use haltgate_decision::{
     AgentId, ApprovalId, AttributeValue, Attribution, Digest, DurationNs, Keyword, NanoUsd, OrganizationId,
     SessionId, SessionKey, ToolName,
@@ -247,9 +248,15 @@ impl Generator {
                 request,
             } => {
                 let scope: GuardScope = GUARD_SCOPES[*scope].parse().unwrap();
+                let is_shadow =
+                    request % 4 == 1 && matches!(scope, GuardScope::Organization(..) | GuardScope::Agent(..));
                 let request = admin_request(*request, &format!("{scope} {guard}"));
                 let mut guard = match self.deletes && guard.is_multiple_of(3) {
                     true => haltgate_state_machine::Guard::deletion(0),
+                    false if is_shadow => haltgate_state_machine::Guard {
+                        mode: Mode::Shadow,
+                        ..guard_at(&scope, *guard)
+                    },
                     false => guard_at(&scope, *guard),
                 };
                 guard.version = if *stale { 1 } else { 0 };

@@ -545,10 +545,12 @@ impl Script {
         agent: &str,
     ) -> Result<Principal, ScriptError> {
         let default_name = format!("org/{org}/agent/{agent}");
-        Ok(Principal {
-            credential: args.take_key("key").map(CredentialId::parse).transpose()?,
-            ..self.agent_named(args.take_key("by").unwrap_or(&default_name))?
-        })
+        let mut by = self.agent_named(args.take_key("by").unwrap_or(&default_name))?;
+        by.credential = args.take_key("key").map(CredentialId::parse).transpose()?;
+        if flag(args, "any_agent")? {
+            by.agents = vec![AgentPattern::Prefix(String::new())];
+        }
+        Ok(by)
     }
 
     fn agent_named(&self, name: &str) -> Result<Principal, ScriptError> {

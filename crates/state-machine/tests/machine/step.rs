@@ -60,7 +60,8 @@ pub enum Step {
         change: BudgetChange,
         request: u16,
     },
-    /// Writes the test guard with the index `guard` at one of `GUARD_SCOPES`.
+    /// Writes the test guard with the index `guard` at one of `GUARD_SCOPES`. For an organization
+    /// or an agent, a quarter of the request IDs also set shadow mode.
     Guard {
         scope: usize,
         guard: usize,

@@ -138,6 +138,7 @@ fn timer() -> impl Strategy<Value = Timer> {
         (session(), number()).prop_map(|(id, number)| Timer::HoldExpiry(id, number)),
         (session(), number()).prop_map(|(id, number)| Timer::CallDeadline(id, number)),
         session().prop_map(Timer::SessionIdle),
+        (session(), number()).prop_map(|(id, number)| Timer::CallRemoval(id, number)),
         session().prop_map(Timer::SessionEnd),
         session().prop_map(Timer::SessionRemoval),
         (requester(), request()).prop_map(|(requester, id)| Timer::RequestExpiry(requester, id)),
@@ -192,6 +193,13 @@ fn key() -> impl Strategy<Value = Key> {
         (session(), number()).prop_map(|(id, number)| Key::Call(id, number)),
         (session(), number()).prop_map(|(id, number)| Key::Hold(id, number)),
         (session(), number()).prop_map(|(id, block)| Key::Nonces(id, block)),
+        (session(), number(), number()).prop_map(|(id, time, nonce)| Key::ExpiringNonce(
+            id,
+            Timestamp::from_nanos(time),
+            nonce
+        )),
+        (session(), number(), (number(), number()))
+            .prop_map(|(id, number, hash)| Key::PrunedCall(id, number, hash)),
         (session(), number()).prop_map(|(id, slot)| Key::Conversation(id, slot)),
         (session(), number()).prop_map(|(id, marker)| Key::ConversationIndex(id, marker)),
         (requester(), request()).prop_map(|(requester, id)| Key::Request(requester, id)),
@@ -294,6 +302,7 @@ fn encoding_is_stable() {
         (Key::Channel("c".to_owned()), "17630000"),
         (Key::Authorities, "18"),
         (Key::PriceFile, "b4"),
+        (Key::ProxyLeases, "d2"),
     ];
     for (key, hex) in rows {
         let bytes: String = encode(&key).iter().map(|byte| format!("{byte:02x}")).collect();

@@ -274,6 +274,8 @@ fn kind(command: &Command) -> &'static str {
         Command::RevealSecrets(_) => "RevealSecrets",
         Command::ViewArguments(_) => "ViewArguments",
         Command::EraseArguments(_) => "EraseArguments",
+        Command::RenewProxyLease(_) => "RenewProxyLease",
+        Command::ChargeOutageUsage(_) => "ChargeOutageUsage",
         Command::RenewHolds(_) => "RenewHolds",
         Command::Redeem(_) => "Redeem",
         Command::ActivateVersion(_) => "ActivateVersion",

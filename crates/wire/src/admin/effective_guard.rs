@@ -9,9 +9,10 @@
 use haltgate_decision::breaker::session_limits::Rate;
 use haltgate_decision::facts::Mode;
 use haltgate_decision::{Signal, Signals, ToolName};
+use haltgate_state_machine::guard::shadow::SUSPENDED_SETTINGS;
 use haltgate_state_machine::query::GuardPreview;
 use haltgate_state_machine::row::{SharedGuard, Window};
-use haltgate_state_machine::{BudgetScope, Guard, GuardPath, GuardScope, Setting, SettingSet};
+use haltgate_state_machine::{BudgetScope, Guard, GuardPath, GuardScope, Owner, Setting, SettingSet};
 use serde_json::Value;
 
 use crate::guard_config::file::key_path;
@@ -218,6 +219,12 @@ fn entries(path: &GuardPath) -> Vec<Entry> {
                 is_observed,
             }));
         };
+    for owner in Owner::HIGHEST_FIRST {
+        if let Some(scope) = path.shadow_guard(owner) {
+            let pair = (format!("mode ({owner})"), Value::from("shadow"));
+            add(&Setting::mode, vec![pair], vec![scope.clone()], false);
+        }
+    }
     let effective = &effective_guard(path);
     for setting in Setting::ALL
         .iter()
@@ -266,8 +273,8 @@ fn entries(path: &GuardPath) -> Vec<Entry> {
         }
     }
     for (scope, guard) in path.guards() {
-        let is_observed = guard.mode == Mode::Observe;
         for setting in guard.explicit_settings().without(NOT_REPORTED).iter() {
+            let is_observed = !applies(guard, setting);
             let mut pairs = render(guard, setting);
             if *setting == Setting::budget && scope.named().is_some() {
                 pairs
@@ -280,6 +287,11 @@ fn entries(path: &GuardPath) -> Vec<Entry> {
         }
     }
     entries
+}
+
+/// Returns whether a setting of a guard on a path takes effect, as opposed to being only observed.
+fn applies(guard: &SharedGuard, setting: &Setting) -> bool {
+    guard.mode == Mode::Enforce || guard.is_suspended() && !SUSPENDED_SETTINGS.contains(setting)
 }
 
 /// Returns the guard's limit if the setting is one of [`CALL_RATES`].
@@ -307,8 +319,10 @@ fn effective_guard(path: &GuardPath) -> Guard {
 /// exactly that value, or else all that contributed to it. It is empty for a built-in default.
 fn sources(path: &GuardPath, setting: &Setting, combined: &Guard) -> Vec<GuardScope> {
     let is_own_balance = [Setting::budget, Setting::budget_scope].contains(setting);
-    let setters = path.enforced().filter(|(scope, guard)| {
-        guard.explicit_settings().contains(setting) && !(is_own_balance && scope.named().is_some())
+    let setters = path.guards().iter().filter(|(scope, guard)| {
+        applies(guard, setting)
+            && guard.explicit_settings().contains(setting)
+            && !(is_own_balance && scope.named().is_some())
     });
     match setters
         .clone()
@@ -319,6 +333,12 @@ fn sources(path: &GuardPath, setting: &Setting, combined: &Guard) -> Vec<GuardSc
         None if *setting == Setting::ignore_subagents => {
             Vec::from_iter(path.guard_limiting_subagents().cloned())
         }
+        // Only shadow mode changes a default without a guard that sets it.
+        None if setters.clone().next().is_none() => Vec::from_iter(
+            path.shadow_owner()
+                .and_then(|owner| path.shadow_guard(owner))
+                .cloned(),
+        ),
         None => setters.map(|(scope, _)| scope.clone()).collect(),
     }
 }
@@ -386,6 +406,9 @@ fn is_less_strict(
         return false;
     };
     let setting = entry.setting;
+    if *setting == Setting::mode {
+        return old.is_none();
+    }
     if CALL_RATES.iter().any(|(rate, _)| *rate == setting) {
         let mut old_rates = before
             .enforced()

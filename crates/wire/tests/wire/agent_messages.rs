@@ -546,6 +546,8 @@ fn verdict_reply(verdict: Verdict, reason: Reason) -> VerdictReply {
         retry_after: None,
         hold_ttl: None,
         is_prerequisite: None,
+        shadow_owner: None,
+        forward_unchanged: None,
         argument_retention: None,
         max_output_tokens: None,
         covered_input_tokens: None,

@@ -336,7 +336,7 @@ fn malformed_guard_reports_invalid_field() {
         ("unsettled_policy", |config| config.unsettled_policy = Some(2)),
         ("trip_policy", |config| config.trip_policy = Some(3)),
         ("pause_scope", |config| config.pause_scope = Some(2)),
-        ("mode", |config| config.mode = Some(2)),
+        ("mode", |config| config.mode = Some(3)),
         ("latch_scope", |config| config.latch_scope = Some(2)),
         ("window_duration_s", |config| config.window_max_calls = Some(1)),
         ("rate_window_seconds", |config| config.rate_max_calls = Some(1)),

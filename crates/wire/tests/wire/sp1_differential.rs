@@ -471,6 +471,8 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
             retry_after: None,
             hold_ttl: None,
             is_prerequisite: None,
+            shadow_owner: None,
+            forward_unchanged: None,
             argument_retention: None,
             max_output_tokens: None,
             covered_input_tokens: None,

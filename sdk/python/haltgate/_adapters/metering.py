@@ -274,7 +274,7 @@ class Meter:
         yield from call._authorize()
         self._call = call
         limit = min(call.max_output_tokens, self._options["max_output_tokens"])
-        if self._can_limit and limit != self._own_limit:
+        if self._can_limit and limit != self._own_limit and not call._is_unlimited:
             self.limit = limit
 
     def _lower_rejected_limit(self, error: Exception) -> bool:

@@ -320,9 +320,10 @@ class _Exchange:
         self._meter = ResponseMeter(self._request, call.max_output_tokens)
         call._current_usage, call._outcome = self._meter.usage, None
         covered_tokens = 0 if call.verdict is None else call.verdict.covered_input_tokens
+        limit = None if call._is_unlimited else call.max_output_tokens
         try:
             with assigned(_sending, self._target.address):
-                yield self._request.content(call.max_output_tokens, covered_tokens)
+                yield self._request.content(limit, covered_tokens)
         except BaseException as error:
             if self.late.finish(self._meter):
                 raise
@@ -362,6 +363,8 @@ class _Exchange:
     def lower_rejected_limit(self, response: Incoming, content: bytes | None) -> bool:
         """Prepares another attempt if the provider rejected the limit that the SDK added."""
         if response.status not in (400, 422) or self._retries >= _MAX_LIMIT_RETRIES:
+            return False
+        if self.call._is_unlimited:
             return False
         if limit := self._request.limit_after_error(self.call.max_output_tokens, content or b""):
             self.call.max_output_tokens, self._retries = limit, self._retries + 1

@@ -64,7 +64,7 @@ def numeric_limits(node: NodeAddress, guard: Limits) -> Limits:
     numbers = {key: value for key, value in guard.items() if type(value) in (int, float)}
     # The count of repeats does not continue, and a later start must be able to raise its limit.
     numbers.pop("max_repeat_calls", None)
-    while numbers and guard.get("mode") != "observe":
+    while numbers and guard.get("mode", "enforce") == "enforce":
         try:
             accepted: Limits = _run_on_file(node, ["limits"], _guard_file(numbers), "limits")
             return accepted

@@ -224,6 +224,10 @@ class ModelCall:
         self._allowed = request
 
     @property
+    def _is_unlimited(self) -> bool:
+        return self.verdict is not None and self.verdict.forward_unchanged
+
+    @property
     def _is_counting(self) -> bool:
         """Whether this call will be charged unless the HTTP layer takes it over."""
         return bool(self._allowed)

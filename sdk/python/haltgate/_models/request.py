@@ -163,14 +163,15 @@ class ModelRequest:
             "tags": self.tags,
         }
 
-    def content(self, limit: int, covered_input_tokens: int) -> bytes:
+    def content(self, limit: int | None, covered_input_tokens: int) -> bytes:
         """Returns the body to send, with the limits that a hold covers and the option for usage."""
-        keeps_limit = limit == self.max_output_tokens and not self._must_write_limit
+        if limit == self.max_output_tokens and not self._must_write_limit:
+            limit = None
         limits_tools = covered_input_tokens and self.hosted_tools
-        if not self._can_limit or (keeps_limit and not self.adds_usage_chunk and not limits_tools):
+        if not self._can_limit or (limit is None and not (self.adds_usage_chunk or limits_tools)):
             return self._content
         body = parse(self._content)
-        if not keeps_limit:
+        if limit is not None:
             self._set_limit(body, limit)
         if limits_tools:
             self._limit_tool_uses(body, covered_input_tokens)

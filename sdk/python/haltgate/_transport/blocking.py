@@ -9,7 +9,6 @@ from __future__ import annotations
 import atexit
 import contextvars
 import os
-import random
 import sys
 import threading
 import time
@@ -19,6 +18,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from haltgate._transport.client_logic import Attempt, Cluster, Steps, fail_closed, run_async
+from haltgate._transport.event_stream import EventStream
 from haltgate._transport.http import (
     Connection,
     Credentials,
@@ -30,6 +30,7 @@ from haltgate._transport.http import (
 )
 from haltgate._transport.leader_search import LeaderSearch
 from haltgate._transport.outbox import Outbox
+from haltgate._transport.watcher import Watcher
 
 T = TypeVar("T")
 
@@ -78,8 +79,9 @@ class Transport:
         self._cluster.reset_process_state()
         self._idle: dict[Endpoint, list[Connection]] = {}
         self._lazy_outbox: Outbox | None = None
-        # The watchers that are polling because they have no event stream.
-        self._polling: weakref.WeakSet[object] = weakref.WeakSet()
+        # The stream's threads keep it alive, and it keeps this object alive.
+        self._events: weakref.ref[EventStream] | None = None
+        self._events_lock = threading.RLock()
         # The lock is reentrant because a signal handler may report an outcome.
         self._outbox_lock = threading.RLock()
 
@@ -162,7 +164,8 @@ class Transport:
         """Returns a pooled connection that uses the current certificates, if there is one."""
         tls = self._credentials.tls()
         with suppress(IndexError):
-            while (connection := self._idle.get(endpoint, []).pop()).tls is not tls:
+            idle = self._idle.get(endpoint, [])
+            while (connection := idle.pop()).tls is not tls or connection.http.has_expired():
                 connection.close()
             return connection
         return None
@@ -182,11 +185,18 @@ class Transport:
             while True:
                 idle.pop().close()
 
-    def _connect(self) -> Connection:
-        """Opens a dedicated connection to a random node, for an event stream."""
-        endpoint = random.choice(self._cluster.endpoints)
-        route = self._cluster.routes[endpoint]
-        return Connection(endpoint, route, self._credentials, self._cluster.timeout)
+    def _watch(self, watcher: Watcher) -> None:
+        """Adds a session to the event stream, which starts if necessary."""
+        with self._events_lock:
+            if self._events and (events := self._events()) and events.add(watcher):
+                return
+            events = EventStream(self._cluster, self._connect, self._run)
+            events.start(watcher)
+            self._events = weakref.ref(events)
+
+    def _connect(self, endpoint: Endpoint, timeout: float) -> Connection:
+        """Opens the connection of the event stream."""
+        return Connection(endpoint, self._cluster.routes[endpoint], self._credentials, timeout)
 
 
 # The references are weak, but a transport with unsent reports is kept alive by its worker threads.

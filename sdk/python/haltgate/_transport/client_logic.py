@@ -12,6 +12,7 @@ import os
 import random
 import re
 import threading
+import time
 from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -41,12 +42,20 @@ Wait = str | float
 TEMPORARY_REASONS = ("daemon_unavailable", "RATE_LIMITED")
 """The reasons of `Unavailable` after which the same request may succeed later."""
 
+# The default limits, in seconds. A request outlasts an election and a fleet's reconnection.
+_TIMEOUT = 10.0
+_RESPONSE_TIMEOUT = 1.0
+_MAX_BACKOFF = 1.0
+# `kill engage` waits longer than this for a hung node, so that its pending ALLOWs are discarded.
+_MAX_VERDICT_AGE = 0.5
 # The length of one long poll for an approval, in seconds. If the node fails during a poll, the
 # client may not notice until the poll times out.
 _APPROVAL_POLL_SECONDS = 20
 # Without this limit, hundreds of simultaneous calls would each open a connection, and each call
 # would be delayed by the TLS handshakes of all the others.
 _MAX_CONCURRENT_REQUESTS = 32
+# A node accepts a report of at most this many unanswered calls with one request.
+_MAX_UNANSWERED_CALLS = 100
 _UNDECIDED_STATUSES = ("pending", "deferred", "escalated")
 # This precision fits the largest amount, and does not depend on the application's decimal context.
 _DECIMAL_CONTEXT = Context(prec=30)
@@ -81,7 +90,7 @@ Steps = Generator[Attempt | float, Any, T]
 class Cluster:
     """The cluster's endpoints, and the retry policy for requests to them."""
 
-    def __init__(self, endpoints: str | Sequence[str], timeout: float) -> None:
+    def __init__(self, endpoints: str | Sequence[str], timeout: float | None) -> None:
         urls = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         self.endpoints = [Endpoint.parse(url) for url in urls]
         if not self.endpoints:
@@ -92,7 +101,12 @@ class Cluster:
             endpoint: None if endpoint.socket else Route(endpoint.host, endpoint.port)
             for endpoint in self.endpoints
         }
-        self.timeout = timeout
+        self.timeout = timeout or _TIMEOUT
+        self.response_timeout = timeout / 4 if timeout else _RESPONSE_TIMEOUT
+        self._max_verdict_age = timeout / 4 if timeout else _MAX_VERDICT_AGE
+        self._max_loop_delay = timeout or _RESPONSE_TIMEOUT
+        # The clients of a failed node must not all move to the same one.
+        self._direction = random.choice((1, -1))
         # The index of the endpoint that all requests use until it fails or the leader is found.
         self.current = random.randrange(len(self.endpoints))
         self.reset_process_state()
@@ -100,6 +114,12 @@ class Cluster:
     def reset_process_state(self) -> None:
         """Creates the state that a forked child must not share with its parent."""
         self._permits = threading.Semaphore(_MAX_CONCURRENT_REQUESTS)
+        # The calls that this client gave up on and has yet to report, for the availability metric.
+        self._unanswered = 0
+        self._unanswered_lock = threading.RLock()
+
+    def next_index(self, index: int) -> int:
+        return (index + self._direction) % len(self.endpoints)
 
     def send(self, request: Request, parse: Callable[[Any], T], long_poll: float = 0.0) -> Steps[T]:
         """Tries the endpoints in rotation and returns the first valid response, parsed by `parse`.
@@ -109,19 +129,17 @@ class Cluster:
         Raises `Unavailable` if the request is rejected or the timeout expires.
         """
         deadline = monotonic() + self.timeout + long_poll
-        # The connect timeout is generous, because abandoned handshakes add load to a slow node.
-        connect_timeout = self.timeout / min(2, len(self.endpoints))
-        # The response timeout is short because it limits how old an accepted ALLOW can be. An ALLOW
-        # that was decided just before a halt can still start a tool for this long afterward.
-        response_timeout = self.timeout / 4 + long_poll
-        backoff = 0.005
+        time_limit = self.response_timeout
+        backoff, failure_count = 0.005, 0
         # A hint or a rate limit is kept across attempts, because the last one may simply time out.
         hint = ""
         rate_limit: RetryableError | None = None
-        is_extended = False
+        is_extended = was_stale = False
+        is_verdict = request.path.endswith(("/calls", "/redeem"))
         while True:
             index = self.current
             endpoint = self.endpoints[index]
+            connect_timeout, response_timeout = 2 * time_limit, time_limit + long_poll
             try:
                 attempt = Attempt(request, endpoint, connect_timeout, response_timeout, deadline)
                 # Long polls take no permit, so that they do not block other requests.
@@ -129,12 +147,18 @@ class Cluster:
                 # The response may be stale if this process was suspended while it waited.
                 if response.elapsed > response_timeout:
                     raise RetryableError("the response arrived after the timeout")
-                if response.loop_delay > self.timeout:
+                if response.loop_delay > self._max_loop_delay:
                     # The node is not at fault, so the request gets its time again, but only once.
                     deadline += 0 if is_extended else response.loop_delay
                     is_extended = True
                     raise RetryableError("the event loop was blocked for longer than the timeout")
-                result = parse(parse_response(response))
+                result = parse(body := parse_response(response))
+                can_start_tool = is_verdict and body.get("verdict") not in ("DENY", "HITL")
+                if can_start_tool and response.elapsed > self._max_verdict_age:
+                    # Asking the same node once more costs less than connecting to another.
+                    if (was_stale := not was_stale) and monotonic() < deadline:
+                        continue
+                    raise RetryableError("the verdict came too late; raise `timeout` to accept it")
                 request.answer_count += 1
                 return result
             except Denied:
@@ -147,22 +171,31 @@ class Cluster:
                     rate_limit = error
             except OSError as error:
                 failure = RetryableError(str(error) or "the request timed out")
+                # Each timeout costs a slow node a new handshake, so later attempts get more time.
+                time_limit *= 2 if isinstance(error, TimeoutError) else 1
                 if isinstance(error, SSLCertVerificationError):
                     hint = _CERTIFICATE_HINT
             except Exception as error:  # noqa: BLE001 (a malformed response can raise anything)
                 failure = RetryableError(f"malformed response ({type(error).__name__})")
             # Move to the next endpoint, unless a concurrent request has already done so.
             if self.current == index:
-                self.current = (index + 1) % len(self.endpoints)
-            backoff = max(failure.retry_after, backoff * random.uniform(1, 3))
-            if monotonic() + backoff >= deadline:
+                self.current = self.next_index(index)
+            failure_count += 1
+            # A node's outage says nothing about the others, so each is tried before any long wait.
+            must_wait = failure is rate_limit or failure_count >= len(self.endpoints)
+            retry_after = failure.retry_after if must_wait else 0
+            backoff = min(max(backoff * 2, retry_after), self.timeout / 10, _MAX_BACKOFF)
+            pause = retry_after + backoff * random.uniform(0.5, 1)
+            if monotonic() + pause >= deadline:
+                with self._unanswered_lock:
+                    self._unanswered += request.path.endswith(("/calls", "/v1/sessions"))
                 if rate_limit:
                     raise unavailable("RATE_LIMITED", str(rate_limit)) from failure
                 if (route := self.routes[endpoint]) and route.proxy:
                     hint += f"; HTTPS_PROXY selected the proxy {route.proxy!r}, see also NO_PROXY"
                 detail = f"the request to {endpoint.url} failed: {failure}{hint}"
                 raise unavailable("daemon_unavailable", detail) from failure
-            yield backoff
+            yield pause
 
     def _with_permit(self, attempt: Attempt) -> Steps[Response]:
         """Performs `attempt` as soon as fewer than `_MAX_CONCURRENT_REQUESTS` are in flight."""
@@ -170,10 +203,20 @@ class Cluster:
             if monotonic() > attempt.deadline:
                 raise RetryableError("too many concurrent requests from this client")
             yield 0.005
+        unreported = 0
         try:
-            return cast(Response, (yield attempt))
+            with self._unanswered_lock:
+                unreported = min(self._unanswered, _MAX_UNANSWERED_CALLS)
+                self._unanswered -= unreported
+            attempt.request.unanswered_calls = unreported
+            response = cast(Response, (yield attempt))
+            if response.has_counted:
+                unreported = 0
+            return response
         finally:
             self._permits.release()
+            with self._unanswered_lock:
+                self._unanswered += unreported
 
     def decide(self, request: Request, wait: float) -> Steps[Verdict]:
         """Returns the verdict for a call, waiting up to `wait` seconds if it needs approval."""
@@ -278,7 +321,7 @@ def parse_response(response: Response) -> Any:
     # BUDGET_HELD also has status 429, but a model call waits for it with its own schedule.
     if code == "BUDGET_HELD" or 400 <= response.status < 500 and response.status not in (408, 429):
         raise unavailable(code, detail)
-    raise RetryableError(detail, retry_after_ms / 1000, code)
+    raise RetryableError(detail, retry_after_ms / 1000 or response.retry_after, code)
 
 
 def parse_strict_json(data: bytes) -> Any:
@@ -333,6 +376,7 @@ def parse_verdict(body: Any, request_id: str) -> Verdict:
         audit_sequence=body["audit_sequence"],
         replayed=bool(body["replayed"]),
         max_output_tokens=int(body.get("max_output_tokens") or 0),
+        forward_unchanged=body.get("forward_unchanged") is True,
         covered_input_tokens=int(body.get("covered_input_tokens") or 0),
         hold_ttl_ms=int(body.get("hold_ttl_ms") or 0),
         await_report=body.get("await_report") is True,
@@ -367,8 +411,8 @@ def unavailable(reason: str, detail: str) -> Unavailable:
 
 
 def new_id() -> str:
-    """Returns a random call ID."""
-    return f"call_{os.urandom(16).hex()}"
+    """Returns a timed call ID, which the cluster can reject as a replay without storing it."""
+    return f"call_t_{time.time_ns() // 1_000_000:012x}{os.urandom(10).hex()}"
 
 
 def new_attempt_token() -> str:

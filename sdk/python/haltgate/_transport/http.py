@@ -30,6 +30,9 @@ StrPath = str | os.PathLike[str]
 # The largest legitimate response contains the parameters of a call that an approver has edited,
 # which are limited to 1 MiB.
 _MAX_BODY_BYTES = 2 << 20
+# A node closes a connection that has been idle for 30 seconds.
+_MAX_IDLE_SECONDS = 28
+_UNANSWERED_HEADER = "haltgate-unanswered-calls"
 
 
 class RetryableError(Exception):
@@ -60,6 +63,8 @@ class Request:
     """Whether the caller has given up, so that a thread that is still connecting must not send."""
     is_accepted: bool = False
     """For a report, whether the cluster has accepted it."""
+    unanswered_calls: int = 0
+    """The number of earlier calls without a verdict that the current attempt reports."""
 
 
 class Response(NamedTuple):
@@ -74,6 +79,10 @@ class Response(NamedTuple):
     """The time for which the response then waited for a busy event loop, in seconds."""
     not_leader: bool = False
     """Whether the node reported that it is not the leader."""
+    retry_after: int = 0
+    """The `Retry-After` header, in seconds."""
+    has_counted: bool = False
+    """Whether the node has recorded `Request.unanswered_calls`."""
 
 
 class Endpoint(NamedTuple):
@@ -187,6 +196,8 @@ class HttpProtocol:
         self.status = 0
         self.content_type = ""
         self.not_leader = False
+        self.retry_after = 0
+        self.has_counted = False
         self.body = bytearray()
         self._sent_at = 0.0
 
@@ -198,6 +209,7 @@ class HttpProtocol:
         if request.is_abandoned:
             raise RetryableError("the request was canceled")
         headers = [("content-length", str(len(request.body)))]
+        headers.append((_UNANSWERED_HEADER, str(request.unanswered_calls)))
         if request.id:
             headers.append(("idempotency-key", request.id))
         if parent := traceparent():
@@ -227,6 +239,9 @@ class HttpProtocol:
                 if isinstance(event, h11.Response):
                     self.status = event.status_code
                     self.not_leader = (b"haltgate-not-leader", b"1") in event.headers
+                    seconds = dict(event.headers).get(b"retry-after", b"")
+                    self.retry_after = int(seconds[:9]) if seconds.isdigit() else 0
+                    self.has_counted = _UNANSWERED_HEADER.encode() in dict(event.headers)
                     # Duplicate headers are joined, so the result matches no accepted type.
                     types = [value for name, value in event.headers if name == b"content-type"]
                     self.content_type = (
@@ -250,10 +265,19 @@ class HttpProtocol:
         """Returns the completed response and clears the body buffer."""
         elapsed = monotonic() - self._sent_at
         response = Response(
-            self.status, self.content_type, bytes(self.body), elapsed, not_leader=self.not_leader
+            self.status,
+            self.content_type,
+            bytes(self.body),
+            elapsed,
+            not_leader=self.not_leader,
+            retry_after=self.retry_after,
+            has_counted=self.has_counted,
         )
         self.body.clear()
         return response
+
+    def has_expired(self) -> bool:
+        return monotonic() - self._sent_at > _MAX_IDLE_SECONDS
 
     def try_reuse(self) -> bool:
         """Prepares the connection for another request, and returns whether that is safe.
@@ -296,6 +320,7 @@ class PrivateNodeProtocol(HttpProtocol):
             headers = dict(line.split(": ", 1) for line in lines)
             self.status, self._length = int(status.split()[1]), int(headers["content-length"])
             self.content_type = headers.get("content-type", "")
+            self.has_counted = _UNANSWERED_HEADER in headers
             del self.body[: end + 4]
         if len(self.body) > (_MAX_BODY_BYTES if self._length is None else self._length):
             raise RetryableError("the response is longer than expected")

@@ -15,9 +15,10 @@ from time import monotonic
 from haltgate._transport.client_logic import Cluster
 from haltgate._transport.http import Connection, Credentials, Request, Response
 
-# The number of responses from followers that start a search. A short-lived client sends fewer
-# requests, and would gain less than the additional connections cost.
+# A search starts after this many responses from followers within this many seconds. Quieter clients
+# stay where they are, so a fleet's connections do not all move to the leader.
 _MIN_HINTS = 16
+_HINT_WINDOW = 10.0
 # The minimum number of seconds between searches, which limits how often a client can switch nodes.
 _SEARCH_INTERVAL = 5.0
 _PROBE_TIMEOUT = 2.0
@@ -32,12 +33,14 @@ class LeaderSearch:
         self._cluster = cluster
         self._credentials = credentials
         self._hints = 0
-        self._next_search = 0.0
+        self._next_search = self._window_end = 0.0
 
     def observe(self, response: Response) -> None:
         """Starts a search if a follower sent `response` and a search is due."""
         if not response.not_leader:
             return
+        if monotonic() >= self._window_end:
+            self._hints, self._window_end = 0, monotonic() + _HINT_WINDOW
         self._hints += 1
         if self._hints < _MIN_HINTS or monotonic() < self._next_search:
             return

@@ -81,7 +81,7 @@ class Scripted(Haltgate):
             verdict = {"replayed": first != body["attempt"], **verdict}
         return _verdict_response(request.id, session, verdict)
 
-    def _connect(self) -> NoReturn:
+    def _connect(self, endpoint: object, timeout: float) -> NoReturn:
         raise ConnectionRefusedError("a scripted client has no event stream")
 
 

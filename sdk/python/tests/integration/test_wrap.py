@@ -180,7 +180,7 @@ def test_examples_of_the_guide_run(
     }
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    # The default timeout of one second is too short for slow CI machines.
+    # The default limit on the age of a verdict is too short for slow CI machines.
     monkeypatch.setattr(client, "Cluster", lambda endpoints, timeout: Cluster(endpoints, 20))
     bills = []
     for code in re.findall(r"^```python\n(.*?)^```", GUIDE.read_text(), re.DOTALL | re.MULTILINE):

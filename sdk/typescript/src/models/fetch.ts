@@ -201,10 +201,11 @@ class MeteredRequest {
     try {
       call.signal.throwIfAborted();
       http.signal?.throwIfAborted();
-      const body = request.limitedBody(limit, call.verdict.coveredInputTokens);
+      const { forwardUnchanged, coveredInputTokens } = call.verdict;
+      const body = request.limitedBody(forwardUnchanged ? undefined : limit, coveredInputTokens);
       isSent = true;
       const response = await this.#forward(http.changed(signal, body));
-      if ([400, 422].includes(response.status) && retries > 0) {
+      if ([400, 422].includes(response.status) && retries > 0 && !forwardUnchanged) {
         isSent = false;
         const lower = request.limitAfterError(limit, await response.clone().text());
         if (lower) return await this.#exchange(call, request, abortSignal, lower, retries - 1);

@@ -182,10 +182,12 @@ export class ModelRequest {
    * Returns the body with limits on output and on hosted tools, and with the option that reports the
    * usage. It returns `undefined` if the body needs no change.
    *
+   * @param limit The output limit, or `undefined` to leave that of the request unchanged.
    * @param coveredInput The input tokens that the hold pays for, or 0 if it covers the worst case.
    */
-  limitedBody(limit: number, coveredInput: number): string | undefined {
-    const keepsLimit = limit === this.maxOutputTokens && !this.#mustWriteLimit;
+  limitedBody(limit: number | undefined, coveredInput: number): string | undefined {
+    const keepsLimit =
+      limit === undefined || (limit === this.maxOutputTokens && !this.#mustWriteLimit);
     const limitsTools = coveredInput > 0 && this.hostedTools.size > 0;
     if (!this.#canLimit || (keepsLimit && !this.addsUsageChunk && !limitsTools)) return undefined;
     const body = parseObject(this.#text);

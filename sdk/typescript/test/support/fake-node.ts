@@ -45,7 +45,7 @@ export class FakeNode {
     events: (_, response) => {
       response.writeHead(200, { "content-type": "text/event-stream" });
       this.#stream = response;
-      this.send("ready");
+      this.send("ready", { stream: "update" });
     },
   };
   url = "";
@@ -78,7 +78,8 @@ export class FakeNode {
 
   /** Sends an event on the most recent stream. */
   send(event: string, data: object = {}): void {
-    this.#stream!.write(`event: ${event}\ndata: ${JSON.stringify(data)}\n\n`);
+    const json = JSON.stringify({ session: "ses_1", ...data });
+    this.#stream!.write(`event: ${event}\ndata: ${json}\n\n`);
   }
 
   /** Returns the requests of one kind. */

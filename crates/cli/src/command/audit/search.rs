@@ -62,17 +62,20 @@ pub async fn run(args: SearchAudit, output: Output) -> Result<(), CliError> {
             "your role can search only the entries about sessions; an auditor can search all entries",
         );
     }
-    if last.indexed_sequence < last.head_sequence {
+    warn_if_index_is_behind(last.indexed_sequence, last.head_sequence, &last.index_problem);
+    Ok(())
+}
+
+pub fn warn_if_index_is_behind(indexed: u64, head: u64, problem: &str) {
+    if indexed < head {
         output::warning(&format!(
-            "the search index is behind: it has {} of {} entries, so newer entries are missing",
-            last.indexed_sequence, last.head_sequence
+            "the search index is behind: it has {indexed} of {head} entries, so newer entries are missing"
         ));
-        output::hint(match last.index_problem.as_str() {
+        output::hint(match problem {
             "" => "the node is indexing them; search again in a moment",
             problem => problem,
         });
     }
-    Ok(())
 }
 
 /// Builds the request and validates it, so that an error can name the option instead of the field.

@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 
 use crate::args::{Output, Status};
 use crate::command::cluster::members;
+use crate::command::guard::shadow;
 use crate::command::prices::{check_prices, warn_about_prices};
 use crate::connection::no_certificate;
 use crate::error::CliError;
@@ -44,6 +45,11 @@ pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
         false => query_cluster(&cluster, &status).await?,
     };
     problems.extend(cluster_problems);
+    // If the blocks could not be read, this request would only fail in the same way.
+    let shadow_scopes = match blocks.log_index {
+        0 => None,
+        _ => Some(shadow::list(&remote.connect()?).await?),
+    };
     let old_prices = status
         .price_table
         .as_ref()
@@ -52,6 +58,7 @@ pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
         let mut value = status_json(&status, &problems, old_prices.as_ref());
         if !args.local {
             output::add_fields(&mut value, blocked::json_fields(&blocks));
+            output::add_fields(&mut value, json!({ "shadow_mode": shadow_scopes }));
         }
         outln!("{value}");
         return check_health(&status, &problems, args.local);
@@ -66,6 +73,7 @@ pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
         false => (Style::Bad, "; some calls are blocked"),
     };
     output::headline(style, &format!("node {}: {health}{suffix}", status.node_id));
+    shadow::print_status(&shadow_scopes.unwrap_or_default());
     problems.iter().for_each(print_problem);
     if !problems.is_empty() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
         output::hint(KUBERNETES_HINT);

@@ -48,6 +48,15 @@ pub fn warn_if_less_strict(preview: Result<admin::GuardsPreviewResponse, CliErro
     let Ok(preview) = preview else {
         return output::warning("could not determine whether the change is less strict");
     };
+    // A file without `mode` replaces a guard that `haltgate guard shadow on` has changed.
+    for change in &preview.changes {
+        if change.key().starts_with("mode (") && change.after.is_none() {
+            output::warning(&format!(
+                "{} has left shadow mode, so its limits are enforced now",
+                change.scope
+            ));
+        }
+    }
     let changes = preview.changes.iter().filter(|change| change.less_strict);
     let mut counts = BTreeMap::<_, usize>::new();
     for change in changes.clone() {

@@ -196,6 +196,20 @@ pub async fn list(
 ) -> Result<proto::GuardsListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
     let principal = ctx.principal();
+    if message.shadow_only {
+        let read =
+            |view: &StateView<'_>, _| query::shadow_guards(view, principal.organization.as_ref(), page);
+        let (listed, log_index) = state.cluster.read_at(ctx, read).await?;
+        let guard = |scope: &GuardScope| proto::Guard {
+            scope: scope.to_string(),
+            ..Default::default()
+        };
+        return Ok(proto::GuardsListResponse {
+            guards: listed.items.iter().map(guard).collect(),
+            next_page_token: listed.next.map(|scope| scope.to_string()).unwrap_or_default(),
+            log_index,
+        });
+    }
     let (listed, log_index) = state
         .cluster
         .read_at(ctx, |view, _| query::guards(view, &principal, page))

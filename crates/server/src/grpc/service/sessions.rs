@@ -90,6 +90,11 @@ pub async fn list_blocked(
             )
             .collect(),
         incomplete: blocked.is_incomplete,
+        proxies: super::halts::proxies(
+            state,
+            ctx.identity.organization(),
+            state.node.progress().halt_epoch,
+        )?,
         log_index,
     })
 }

@@ -52,22 +52,13 @@ fn open(ctx: &mut ApplyContext<'_>, command: &Delegate, mut parent: Record<Sessi
         Some(budget) => budget_source(ctx, &ancestors, &path, budget)?,
         None => None,
     };
-    let evicted = check_capacity(ctx, &parent, &path)?;
+    check_capacity(ctx, &parent, &path)?;
     let id = new_session_id(ctx)?;
     let key_id = credential_id(&id).ok_or(InvalidError::SessionIdCollision)?;
     if ctx.find::<Credential>(&key_id)?.is_some() {
         return Err(InvalidError::SessionIdCollision.into());
     }
 
-    if let Some(evicted) = evicted {
-        session::terminate(
-            ctx,
-            evicted,
-            "",
-            "evicted while stale to make room for a new session",
-            0,
-        )?;
-    }
     if let Some(budget) = command.budget {
         let mut view = BalanceView::of_scope(&*ctx.rows, ScopeId::Session(id.clone()))?;
         (view.row.amount, view.row.source) = (budget.nanos(), source.map(Box::new));
@@ -84,6 +75,9 @@ fn open(ctx: &mut ApplyContext<'_>, command: &Delegate, mut parent: Record<Sessi
         guard: parent.guard.clone(),
         guard_ancestors: parent.guard_ancestors.clone(),
         shared_by: parent.shared_by,
+        is_agent_chosen: parent
+            .is_agent_chosen
+            .or(command.by.can_choose_agent().then_some(true)),
         attribution: parent.attribution.clone(),
         delegation: Some(Box::new(Delegation {
             ancestors,

@@ -126,7 +126,7 @@ fn guard_with_a_negative_cost_or_nonpositive_budget_is_rejected() {
 
 #[test]
 fn default_session_limits_apply_if_the_guard_sets_none() {
-    for (key, max) in [("org/acme/agent/bot-1", 1_000), ("org/acme", 100_000)] {
+    for (key, max) in [("org/acme/agent/bot-1", 50_000), ("org/acme", 100_000)] {
         for (open, is_accepted) in [(max - 1, true), (max, false)] {
             let mut world = World::with_guard(Guard::default());
             let key = Key::ScopeState(key.parse().unwrap());
@@ -135,6 +135,8 @@ fn default_session_limits_apply_if_the_guard_sets_none() {
             };
             // Set the counter directly instead of registering that many sessions.
             scope_state.open = open;
+            let usage = haltgate_state_machine::query::session_limit_usage(&world.rows).unwrap();
+            assert!(usage.contains(&(open, max)), "{usage:?}");
             // Bypass `World::apply`, because the changed counter violates the invariants. The
             // number 9 is an arbitrary unused log position.
             let reply = run(&mut world.rows, &[], 9, &batch(9, 1, vec![register()]))
@@ -150,7 +152,7 @@ fn default_session_limits_apply_if_the_guard_sets_none() {
 }
 
 #[test]
-fn audit_usage_starts_again_each_day() {
+fn audit_usage_is_halved_each_day() {
     let mut world = World::with_guard(Guard::default());
     let key = Key::AuditUsage(haltgate_decision::OrganizationId::parse("acme").unwrap());
     let usage = |world: &World| match world.rows.get(&key) {
@@ -163,12 +165,12 @@ fn audit_usage_starts_again_each_day() {
     assert!(0 < after_register && after_register < usage.agents, "{usage:?}");
     let at = |seconds: u64| haltgate_decision::Timestamp::from_nanos(seconds * 1_000_000_000);
     assert_eq!(usage.on_day_of(at(86_399)), usage);
-    assert_eq!(usage.resets_in(at(86_399)).secs(), 1);
-    assert_eq!(usage.on_day_of(at(86_400)).agents, 0);
+    assert_eq!(usage.on_day_of(at(86_400)).agents, usage.agents / 2);
+    assert_eq!(usage.on_day_of(at(100 * 86_400)).agents, 0);
 }
 
 #[test]
-fn registrations_under_a_halted_guard_use_the_quota_of_halted_agents() {
+fn registrations_under_a_halted_guard_use_the_share_of_halted_agents() {
     let mut world = World::with_guard(Guard::default());
     let acme = haltgate_decision::OrganizationId::parse("acme").unwrap();
     let guard_id = |name: &str| haltgate_decision::GuardId::parse(name).unwrap();

@@ -159,8 +159,16 @@ impl Harness {
                 (Key::Balance(BalanceId::Scope(ScopeId::Session(_))) | Key::Halt(Scope::Session(_)), _)
                 | (Key::Session(_) | Key::SessionIndex(..) | Key::Call(..) | Key::Hold(..), _)
                 | (Key::Nonces(..) | Key::Request(..) | Key::Timer(..) | Key::ScopeState(_), _)
-                | (Key::Run(_) | Key::RunIndex(_) | Key::Halt(Scope::Run(_)) | Key::PendingAction(_), _)
+                | (
+                    Key::Run(_)
+                    | Key::StoppedRun(_)
+                    | Key::RunIndex(_)
+                    | Key::Halt(Scope::Run(_))
+                    | Key::PendingAction(_),
+                    _,
+                )
                 | (Key::CurrentUsage(..) | Key::UsagePeriod(..) | Key::TrackedCalls(..), _)
+                | (Key::ExpiringNonce(..) | Key::PrunedCall(..) | Key::AllowedCall(_), _)
                 | (Key::Approval(_) | Key::ApprovalIndex(..), _) => {
                     return Err(format!("row {key:?} was never deleted"));
                 }
@@ -228,7 +236,7 @@ impl Harness {
     }
 
     /// Checks that a replayed reply or a rejection changed nothing except log time, the audit
-    /// chain and the usage of the audit quota.
+    /// chain and the counts of written bytes.
     fn check_state_unchanged(&self, before: &Rows, command: &Command) -> Checked {
         let without_clock_and_chain = |rows: &Rows| -> Rows {
             let is_compared = |key: &Key| !matches!(key, Key::Cluster | Key::Chain | Key::AuditUsage(_));

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_audit::chain::follows;
 use haltgate_audit::{ChainHead, Detail, Entry, Kind};
+use haltgate_decision::facts::Mode;
 use haltgate_decision::{Attribute, HaltMode, NanoUsd, Reason, SessionId, Verdict};
 use haltgate_state_machine::command::PreExec;
 use haltgate_state_machine::reply::{Reply, VerdictReply};
@@ -402,7 +403,8 @@ impl Oracle {
     }
 
     /// Checks that the hold of an allowed call has overdrawn no balance, except the session's own if
-    /// a user approved the call, and those of guards in observe mode.
+    /// a user approved the call, those of guards in observe mode, and those of an owner that has
+    /// set shadow mode.
     pub fn check_hold_covered(
         &self,
         before: &Rows,
@@ -442,7 +444,20 @@ impl Oracle {
             let Some(Row::Balance(balance)) = rows.get(&Key::Balance(id.clone())) else {
                 return Err(format!("the hold refers to {id:?}, which does not exist"));
             };
+            let owner = match id {
+                BalanceId::Budget(key) => match rows.get(&Key::Budget(key.budget)) {
+                    Some(Row::SharedBudget(budget)) => Some(budget.id.owner),
+                    _ => return Err(format!("{id:?} has no budget")),
+                },
+                // Either owner can set the amount. `hostile_tenant.rs` tells them apart.
+                BalanceId::Scope(_) => None,
+            };
+            let is_suspended = guard_path.guards().iter().any(|(scope, _)| {
+                owner.is_none_or(|owner| owner == scope.owner())
+                    && matches!(before.get(&Key::Guard(scope.clone())), Some(Row::SharedGuard(stored)) if stored.mode == Mode::Shadow)
+            });
             let is_exempt = balance.is_observed
+                || is_suspended
                 || balance.amount == UNLIMITED
                 || approved && *id == BalanceId::session(&call.session);
             ensure(

@@ -68,6 +68,7 @@ const COMMANDS: &[(usize, &str)] = &[
     (5, "$change $balance $value $amount by=acme"),
     (1, "delete-budget $balance by=acme"),
     (6, "guard $own $setting $setting by=acme"),
+    (2, "guard $own shadow=true $setting by=acme"),
     (2, "$write $foreign $setting by=acme"),
     (1, "guard $own deleted=true by=acme"),
     (1, "call session=7 n=$n cost=0;adjust $controlled 1000 by=acme;post $latest cost=1;\
@@ -109,7 +110,7 @@ const CHOICES: &[(&str, &str)] = &[
     ("own", "org/acme/own|org/acme/own/agent/bot-1|org/acme/own/team/data|org/acme/own/guard/lab agents=bot-1"),
     ("write", "guard|bundle"),
     ("foreign", "default|ceiling|org/$org|org/acme/agent/bot-1|org/$org/guard/lab|org/globex/own"),
-    ("setting", "observe=true|budget=100|budget=100 scope=organization|budget=7 scope=organization|\
+    ("setting", "observe=true|shadow=true|budget=100|budget=100 scope=organization|budget=7 scope=organization|\
                  scope=agent|scope=session|tools='*'|max_overdraft=0|unsettled=release|ttl=1s|\
                  model='*/0/0'|other_input=0|price='*/0'|hitl=always|hitl=on_deny on_deny=P2|deleted=true"),
     ("scope", "global|org/globex|$stopped|$stopped|org/acme/agent/drained|session/$anyone"),
@@ -191,6 +192,7 @@ fn tenant_cannot_escape_the_cluster_or_affect_another_tenant() {
         "token_issued",
         "budget_exceeded",
         "hitl_transition:approve",
+        "observe:budget_exceeded",
     ] {
         assert!(seen.borrow().contains(event), "no step caused {event}");
     }
@@ -310,6 +312,10 @@ impl World {
                 "a stop did not hold",
             );
             self.check(!command.contains("tool=delete"), "a forbidden tool was allowed");
+            self.check(
+                !reply.contains("shadow cluster"),
+                "acme has selected the cluster's shadow mode",
+            );
             self.latest = Some(call.clone());
             self.calls.insert(call, (cost, false));
             let used: i128 = self.calls.values().map(|(cost, _)| cost).sum();

@@ -95,6 +95,12 @@ pub fn verdict(reply: &VerdictReply) -> String {
     if let Some(tokens) = reply.covered_input_tokens {
         text.push_str(&format!(" covers {tokens}"));
     }
+    if let Some(owner) = reply.shadow_owner {
+        text.push_str(&format!(" shadow {owner}"));
+    }
+    if reply.forward_unchanged.is_some() {
+        text.push_str(" unchanged");
+    }
     if reply.authorization.is_some() {
         text.push_str(" ticket");
     }

@@ -210,6 +210,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
                     .map(|name| AgentId::parse(name).map(AgentPattern::Exact))
                     .collect::<Result<_, _>>()?;
             }
+            "shadow" if value == "true" => guard.mode = Mode::Shadow,
             "observe" => {
                 guard.mode = if value.parse()? {
                     Mode::Observe

@@ -70,14 +70,51 @@ const STOPS: &[(&str, &str, &str, [&str; 2])] = &[
     ("other unresolved call", "", "call n=2 digest=b;post n=2 execution=unknown", ["retry ticket call"; 2]),
 ];
 
+/// The stops that a limit causes, so that they do not happen in the cluster's shadow mode.
+const SUSPENDED: [&str; 8] = [
+    "pause for an approval",
+    "tripped root",
+    "latched guard",
+    "empty budget",
+    "overdrawn agent",
+    "overdrawn organization",
+    "missed deadline",
+    "other unresolved call",
+];
+
 #[test]
 fn every_stop_holds_for_every_caller() {
+    check_stops(SETUP, |_| None);
+}
+
+#[test]
+fn shadow_mode_of_the_cluster_lifts_only_limits() {
+    check_stops(
+        &format!("{SETUP};guard org/acme shadow=true"),
+        |name| match name {
+            "aborted call" => Some(THIS_CALL),
+            _ => SUSPENDED.contains(&name).then_some(""),
+        },
+    );
+}
+
+#[test]
+fn shadow_mode_of_a_tenant_lifts_only_built_in_defaults() {
+    check_stops(
+        &format!("{SETUP};guard org/acme/own shadow=true by=acme"),
+        |name| (name == "pause for an approval").then_some(""),
+    );
+}
+
+/// Runs the table. `exception` returns the callers that a stop affects, if they differ from it.
+fn check_stops(setup: &str, exception: fn(&str) -> Option<&'static str>) {
     let mut failures = Vec::new();
     for (name, settings, commands, expected) in STOPS {
+        let expected = &exception(name).map_or(*expected, |callers| [callers; 2]);
         for (session, expected) in ["1", "2"].into_iter().zip(expected) {
             let stopped_state = || {
                 let mut script = Script::default();
-                run(&mut script, &SETUP.replace("SETTINGS", settings), session);
+                run(&mut script, &setup.replace("SETTINGS", settings), session);
                 assert!(run(&mut script, CALL, session).starts_with("ALLOW"), "{name}");
                 run(&mut script, commands, session);
                 script
@@ -150,8 +187,8 @@ fn run(script: &mut Script, commands: &str, session: &str) -> String {
 fn is_announced(script: &Script, session: &str) -> bool {
     let (rows, id) = (&script.rows, script.session(session).unwrap());
     let session = rows.session(&id).unwrap().unwrap();
-    let halt = query::halted(rows, &id, &session).unwrap();
-    let abort = query::stops(rows, &id, &session).unwrap().abort_reason();
+    let (stops, halt) = query::stops(rows, &id, &session).unwrap();
+    let abort = stops.abort_reason();
     let view = query::session_view(rows, &id, 0).unwrap().unwrap();
     assert_eq!(view.halted_by.is_some(), halt.is_some());
     assert_eq!(

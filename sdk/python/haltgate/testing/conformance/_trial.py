@@ -116,10 +116,10 @@ class RecordingClient(Haltgate):
             return self._backend.exchange(attempt.request)
         return super()._exchange(attempt)
 
-    def _connect(self) -> Any:
+    def _connect(self, endpoint: Any, timeout: float) -> Any:
         if isinstance(self._backend, FakeCluster):
             raise ConnectionRefusedError("the fake cluster has no event stream")
-        return super()._connect()
+        return super()._connect(endpoint, timeout)
 
 
 class AsyncRecordingClient(AsyncHaltgate):

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::blocked;
 use crate::args::Output;
+use crate::command::guard::shadow;
 use crate::error::CliError;
 
 pub async fn run(remote: &Remote, organization: &str, user: &str, output: Output) -> Result<(), CliError> {
@@ -19,6 +20,7 @@ pub async fn run(remote: &Remote, organization: &str, user: &str, output: Output
         remote.list(admin::SessionsListRequest::default()),
         remote.list(admin::ApprovalsListRequest::default()),
     )?;
+    let shadow_scopes = shadow::list(remote).await?;
     let [active, paused, stale] =
         [SessionStatus::Active, SessionStatus::Paused, SessionStatus::Stale].map(|status| {
             sessions
@@ -43,6 +45,7 @@ pub async fn run(remote: &Remote, organization: &str, user: &str, output: Output
             "sessions": { "active": active, "paused": paused, "stale": stale },
         });
         output::add_fields(&mut value, blocked::json_fields(&blocks));
+        output::add_fields(&mut value, json!({ "shadow_mode": shadow_scopes }));
         outln!("{value}");
         return Ok(());
     }
@@ -51,6 +54,7 @@ pub async fn run(remote: &Remote, organization: &str, user: &str, output: Output
         false => (Style::Bad, "some calls are blocked"),
     };
     output::headline(style, &format!("organization {organization}: {state}"));
+    shadow::print_status(&shadow_scopes);
     blocked::print(&blocks);
     outln!("");
     let fields = json!({

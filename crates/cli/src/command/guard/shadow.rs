@@ -1,0 +1,209 @@
+//! `haltgate guard shadow`: turns shadow mode on and off, and reports what it would have blocked.
+
+use haltgate_client::remote::Remote;
+use haltgate_client::request_id;
+use haltgate_state_machine::{GuardScope, Owner, Scope};
+use haltgate_terminal::output::{self, Style};
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::haltgate::audit::v1::{AuditCountDenialsRequest, DenialCount};
+use haltgate_wire::proto::shackle::v1::GuardMode;
+use serde_json::json;
+
+use super::{bundle, fetch, preview, print_preview, scopes};
+use crate::args::{ChangeGuard, Output, Shadow};
+use crate::command::audit::warn_if_index_is_behind;
+use crate::error::CliError;
+
+/// The most rows that a node returns.
+const REPORT_ROWS: u32 = 100;
+
+pub async fn run(command: Shadow, output: Output) -> Result<(), CliError> {
+    match command {
+        Shadow::On(change) => switch(change, true, output).await,
+        Shadow::Off(change) => switch(change, false, output).await,
+        Shadow::Report { remote, scope, since } => {
+            report(&remote.connect()?, scope.unwrap_or_default(), since, output).await
+        }
+    }
+}
+
+/// Changes only the `mode` of a guard.
+async fn switch(change: ChangeGuard, is_on: bool, output: Output) -> Result<(), CliError> {
+    let remote = change.remote.connect()?;
+    let scope = scopes::to_write(&change.scope, &change.owner, &change.remote).await?;
+    let stored = fetch(&remote, &scope).await?.unwrap_or_default();
+    // The version makes the change fail if another user has changed the guard in the meantime.
+    let mut config = stored.config.unwrap_or_default();
+    let old_mode = config.mode();
+    let is_changed = is_on != (old_mode == GuardMode::Shadow);
+    if is_changed {
+        config.mode = is_on.then_some(GuardMode::Shadow.into());
+    }
+    if change.dry_run {
+        print_preview(&preview(&remote, &scope, Some(config)).await?, output);
+        return Ok(());
+    }
+    if is_changed {
+        let request = admin::GuardsPutRequest {
+            request_id: request_id(),
+            scope: scope.clone(),
+            config: Some(config),
+            justification: change.reason,
+            signature: bundle::parse_signature(&change.signature)?,
+            source: with_mode(&stored.source, is_on),
+        };
+        remote.call(request).await?;
+    }
+    let state = match (is_changed, is_on) {
+        (true, true) => {
+            "is now in shadow mode: calls are recorded and charged, but your limits do not block them"
+        }
+        (true, false) => "no longer sets shadow mode",
+        (false, true) => "is already in shadow mode",
+        (false, false) => "does not set shadow mode",
+    };
+    output.summary(
+        json!({ "scope": scope, "shadow": is_on, "changed": is_changed }),
+        format!("{scope} {state}"),
+    );
+    if is_on && old_mode == GuardMode::Observe {
+        output::warning("this guard was in observe mode, and will be enforced when shadow mode ends");
+    }
+    let scope: GuardScope = scope.parse().map_err(CliError::failure)?;
+    let guards = remote.list(admin::GuardsListRequest::default()).await?;
+    print_exceptions(&scope, is_on, &guards);
+    Ok(())
+}
+
+/// Says where the result differs from what the user probably expects.
+fn print_exceptions(scope: &GuardScope, is_on: bool, guards: &[admin::Guard]) {
+    let is_agent = |scope: &GuardScope| matches!(scope, GuardScope::Agent(..));
+    for guard in guards {
+        let (Ok(other), Some(config)) = (guard.scope.parse::<GuardScope>(), &guard.config) else {
+            continue;
+        };
+        let is_other_agent =
+            is_agent(scope) && is_agent(&other) && Scope::from(other.clone()) != scope.clone().into();
+        if other == *scope || other.organization() != scope.organization() || is_other_agent {
+            continue;
+        }
+        if !is_on && config.mode() == GuardMode::Shadow {
+            output::warning(&format!("{other} still sets shadow mode"));
+        }
+        let is_lower = other.owner() == scope.owner() && !matches!(other, GuardScope::Organization(..));
+        if is_on && is_lower && !config.policy_keys.is_empty() {
+            output::warning(&format!(
+                "sessions under {other} stay enforced, unless its policy keys had to sign this change"
+            ));
+        }
+    }
+    if is_on {
+        output::note(match scope.owner() {
+            Owner::Cluster => {
+                "the budgets and guards that the organization has set itself are still enforced"
+            }
+            Owner::Organization => "the budgets and guards of the cluster are still enforced",
+        });
+    }
+    if is_on && is_agent(scope) {
+        output::note("credentials that can also act as other agents are still enforced");
+    }
+}
+
+/// Replaces the `mode` line of a guard file, so that its comments and presets are kept.
+fn with_mode(source: &str, is_on: bool) -> String {
+    if source.is_empty() {
+        return String::new();
+    }
+    let mut lines = Vec::from_iter(source.lines());
+    let is_mode = |line: &&str| {
+        line.split_once('=')
+            .is_some_and(|(key, _)| key.trim().trim_matches(['"', '\'']) == "mode")
+    };
+    if let Some(index) = lines
+        .iter()
+        .take_while(|line| !line.starts_with('['))
+        .position(is_mode)
+    {
+        lines.remove(index);
+    }
+    if is_on {
+        lines.insert(0, "mode = \"shadow\"");
+    }
+    lines.join("\n") + "\n"
+}
+
+async fn report(remote: &Remote, scope: String, since_ns: i64, output: Output) -> Result<(), CliError> {
+    // `status` prints the scope of a guard, which can name an owner.
+    let scope = scope
+        .parse::<GuardScope>()
+        .map_or(scope, |guard| Scope::from(guard).to_string());
+    let request = AuditCountDenialsRequest {
+        scope,
+        since_ns,
+        until_ns: 0,
+        limit: REPORT_ROWS,
+        observed: true,
+    };
+    let response = remote.call(request).await?;
+    let row = |found: &DenialCount| {
+        let agents = found.agents.iter();
+        let agents = match output {
+            Output::Json => agents
+                .map(|top| json!({ "agent": top.agent, "calls": top.count }))
+                .collect(),
+            Output::Table => {
+                json!(Vec::from_iter(agents.map(|top| format!("{} ({})", top.agent, top.count))).join(", "))
+            }
+        };
+        json!({ "calls": found.count, "reason": found.reason, "budget": found.budget, "top_agents": agents })
+    };
+    if response.reasons.is_empty() && output == Output::Table {
+        output::outln!("no call would have been blocked");
+    } else {
+        output.list(
+            &Vec::from_iter(response.reasons.iter().map(row)),
+            "calls reason budget top_agents",
+        );
+    }
+    if response.reasons.iter().map(|found| found.count).sum::<u64>() < response.total {
+        output::note("only the most frequent reasons are shown; name an agent to see others");
+    }
+    warn_if_index_is_behind(
+        response.indexed_sequence,
+        response.head_sequence,
+        &response.index_problem,
+    );
+    Ok(())
+}
+
+/// Returns the scopes of the guards that set shadow mode.
+pub async fn list(remote: &Remote) -> Result<Vec<String>, CliError> {
+    let request = admin::GuardsListRequest {
+        shadow_only: true,
+        ..Default::default()
+    };
+    Ok(remote
+        .list(request)
+        .await?
+        .into_iter()
+        .map(|guard| guard.scope)
+        .collect())
+}
+
+/// Announces shadow mode in the output of `haltgate status`.
+pub fn print_status(scopes: &[String]) {
+    const LISTED_MAX: usize = 10;
+    if scopes.is_empty() {
+        return;
+    }
+    let names = match scopes.split_at_checked(LISTED_MAX) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => scopes.join(", "),
+    };
+    output::headline(
+        Style::Bad,
+        &format!("SHADOW MODE: limits are not enforced for {names}"),
+    );
+    output::outln!("  to see what they would have blocked, run `haltgate guard shadow report`");
+}
