@@ -34,6 +34,7 @@ from haltgate._transport.http import (
     HttpProtocol,
     Request,
     Response,
+    RetryableError,
     StrPath,
     handshake_timeout,
     log,
@@ -367,6 +368,10 @@ class _AsyncConnection:
             self._writer.write(self.http.encode(request))
             while not self.http.receive(await self._reader.read(65536)):
                 pass
+        except RetryableError:
+            if asyncio.get_running_loop().time() >= timer.when():
+                raise TimeoutError from None
+            raise
         finally:
             timer.cancel()
         return self.http.take_response()
