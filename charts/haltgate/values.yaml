@@ -53,7 +53,8 @@ provisioningPrune: false
 
 # The data volume of each node.
 storage:
-  size: 20Gi
+  # This is enough for 100 new runs per second. See docs/operations/sizing.md.
+  size: 64Gi
   # The StorageClass. If it is empty, the cluster's default is used. Choose fast storage, because
   # every verdict waits for a disk write.
   class: ""

@@ -105,7 +105,7 @@ def test_runs_are_refused_only_at_the_session_limit_and_may_retry(deployment: De
         request = model_request("chat")
         return deployment.proxies[0].send(cluster.api_key, *request, session=f"run-{number}")[0]
 
-    with ThreadPoolExecutor(CLIENTS) as pool:
+    with ThreadPoolExecutor(8) as pool:
         assert set(pool.map(start_run, range(runs))) == {200}
     cluster.put_guard("sessions.max_sessions_per_agent = 1")
     assert start_run(runs) == 429

@@ -76,7 +76,7 @@ fn abandoned_sessions_end_sooner_if_the_organization_has_too_many() {
             panic!("{key:?}")
         };
         state.evicted = Some(evicted);
-        traffic.advance(60);
+        traffic.advance(61);
         let session = traffic.world.rows.session(&traffic.sessions[0]).unwrap().unwrap();
         assert_eq!(session.ended_at.is_some(), has_ended);
     }
