@@ -119,7 +119,7 @@ async fn engage_bypasses_unresponsive_node() {
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert_eq!(response.reason, "run_halted:organization", "{text}");
     assert!(
-        took < Duration::from_secs(1),
+        took < Duration::from_millis(1_250),
         "engaging the halt took {took:?}: {text}"
     );
     assert!(

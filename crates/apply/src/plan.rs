@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use haltgate_decision::OrganizationId;
+use haltgate_decision::facts::Mode;
 use haltgate_state_machine::row::BudgetId;
 use haltgate_state_machine::row::channel::ChannelId;
 use haltgate_state_machine::{GuardScope, Owner, Scope};
@@ -87,6 +88,11 @@ impl Plan {
         let (mut tighten, mut loosen, mut channels) = <([Stage; 2], [Stage; 2], [Stage; 2])>::default();
         let (mut suspend, mut resume, mut stopped) = (Stage::new(), Stage::new(), BTreeSet::new());
         let absent = Settings::default();
+        // An empty budget does not stop the agents that are in shadow mode.
+        let shadowed = BTreeSet::from_iter(current.iter().chain(&target).filter_map(|(scope, settings)| {
+            let mode = settings.guard.as_ref()?.mode;
+            scope.organization().filter(|_| mode == Mode::Shadow).cloned()
+        }));
         for (scope, new) in &target {
             let old = current.get(scope).unwrap_or(&absent);
             match (old.is_suspended(), new.is_suspended()) {
@@ -104,7 +110,7 @@ impl Plan {
                 budget.amount == 0 && budget.filter.is_empty() && !old.budgets.contains_key(name)
             });
             if let GuardScope::Organization(id, _) = scope
-                && (old.is_suspended() || new.is_suspended() || has_no_funds)
+                && (old.is_suspended() || new.is_suspended() || (has_no_funds && !shadowed.contains(id)))
             {
                 stopped.insert(id.clone());
             }

@@ -679,7 +679,7 @@ fn is_permanent(status: &Status) -> bool {
     match status.code() {
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => false,
         // A connection failure during a request also has these codes, but no Haltgate error detail.
-        Code::Unknown | Code::Internal => error_detail(status).is_some(),
+        Code::Unknown | Code::Internal | Code::ResourceExhausted => error_detail(status).is_some(),
         _ => true,
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct SessionWatch {
 #[derive(Debug, Default)]
 pub(crate) struct WatchedSessions {
     members: HashMap<String, Member>,
-    /// The changes that the current stream has not been told about.
+    /// The changes that have not been sent to the current stream.
     added: BTreeSet<String>,
     removed: BTreeSet<String>,
     /// Whether a task is responsible for the stream.
@@ -36,7 +36,7 @@ pub(crate) struct WatchedSessions {
 #[derive(Debug, Default)]
 struct Member {
     stop: StopSender,
-    /// What the current stream has reported about the session.
+    /// The session's state, as the current stream has reported it.
     is_halted: bool,
     is_aborted: bool,
 }

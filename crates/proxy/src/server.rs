@@ -233,7 +233,7 @@ impl Proxy {
     }
 }
 
-/// Binds `address`. On a host without IPv6, `[::]` stands for all IPv4 addresses.
+/// Binds `address`. On a host without IPv6, `[::]` means all IPv4 addresses.
 fn listen(address: SocketAddr) -> std::io::Result<(SocketAddr, TcpListener)> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,

@@ -13,6 +13,7 @@ pub mod model_price;
 pub mod owners;
 pub(crate) mod polling;
 pub mod run_limits;
-pub mod shadow;
 pub mod tree;
 pub(crate) mod unresolved;
+
+pub use applicable_guards::shadow;

@@ -68,7 +68,7 @@ pub enum Guard {
     /// List the guards that you may access, with the main limits that each one sets.
     #[command(after_help = examples!["haltgate guard list"])]
     List(RemoteArgs),
-    /// Record and charge calls without blocking them, and see what would have been blocked.
+    /// Record and charge calls without blocking them.
     #[command(subcommand, after_help = examples!["haltgate guard shadow on org/acme", "haltgate guard shadow report"])]
     Shadow(Shadow),
     /// Print the rules and settings of presets.

@@ -139,7 +139,8 @@ async fn keep_trying<T, F: Future<Output = Result<T, CliError>>>(
         tokio::time::sleep(SLOW_ENGAGE).await;
         output::warning(&format!(
             "{cluster} has NOT confirmed the halt yet, so agents may still be running; this command keeps \
-             trying until you interrupt it with Ctrl-C"
+             trying until you interrupt it with Ctrl+C. If any proxies have `shadow_outage_timeout`, block their \
+             access to the providers"
         ));
         std::future::pending().await
     };

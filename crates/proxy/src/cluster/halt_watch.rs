@@ -28,7 +28,7 @@ use tonic::{Status, Streaming};
 use crate::cluster::sessions::Session;
 use crate::failure::Failure;
 
-/// The number of sessions that a node accepts in one stream.
+/// The most sessions in one stream. Adding a session reopens the stream, which reads them all again.
 const GROUP_SIZE_MAX: usize = 1_000;
 /// How long a session stays in its stream after the start of its last request.
 const LINGER: Duration = Duration::from_secs(10);

@@ -33,10 +33,10 @@ use crate::telemetry::metrics::Metrics;
 
 /// The pause between probes, and the shortest wait of a renewal for a halt.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// How long no node must have served the proxy before the cluster counts as unreachable. This is
+/// The time without contact to a quorum after which the cluster counts as unreachable. This is
 /// longer than an election, and short enough that the waiting requests have not timed out yet.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
-/// What each caller adds to the time between renewals, which limits the work for the nodes.
+/// The additional time between renewals for each caller, which limits the work for the nodes.
 const WAIT_PER_CALLER_MS: u32 = 2;
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a caller's permit is renewed after its last request.
@@ -429,6 +429,10 @@ impl Fallback {
         caller: &Caller,
         outdated: Option<&Arc<Session>>,
     ) -> Result<Arc<Session>, Failure> {
+        if let Some(permit) = self.active_permit() {
+            let cached = sessions.cached(caller);
+            return Ok(cached.unwrap_or_else(|| Arc::clone(&permit.placeholder)));
+        }
         let permit = tokio::select! {
             biased;
             result = Box::pin(sessions.get(caller, outdated)) => match result {

@@ -37,7 +37,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 const RETRIES_MAX: usize = 8_192;
 /// The number of unfunded calls that are reported at once, so that a backlog does not overload a
 /// cluster that has just recovered.
-const BACKLOG_SENDERS_MAX: usize = 64;
+const BACKLOG_SENDERS_MAX: usize = 16;
 
 /// The outcome of a call.
 pub enum Report {
@@ -53,6 +53,8 @@ pub struct Reporter {
     shutdown_deadline: CancellationToken,
     retries: Arc<Semaphore>,
     backlog_senders: Arc<Semaphore>,
+    /// Lets only one of those senders retry, because a node closes a connection with many resets.
+    backlog_retry: Arc<Semaphore>,
     lost_reports: IntCounter,
 }
 
@@ -63,6 +65,7 @@ impl Reporter {
             shutdown_deadline,
             retries: Arc::new(Semaphore::new(RETRIES_MAX)),
             backlog_senders: Arc::new(Semaphore::new(BACKLOG_SENDERS_MAX)),
+            backlog_retry: Arc::new(Semaphore::new(1)),
             lost_reports,
         }
     }
@@ -104,8 +107,8 @@ impl Reporter {
         call: &UnfundedCall,
     ) -> Option<Settlement> {
         let send = async {
+            let (mut turn, mut retry) = (self.backlog_senders.acquire().await.ok(), None);
             loop {
-                let turn = self.backlog_senders.acquire().await;
                 let status = match Box::pin(client.call(report, WAIT_MAX)).await {
                     Ok(response) => return NanoUsd::new(response.charged_nanos),
                     Err(status) => status,
@@ -113,9 +116,11 @@ impl Reporter {
                 tracing::warn!(error = status.message(), "cannot report the backlog yet");
                 // The whole backlog pauses, unless the error concerns only this report.
                 if matches!(status.code(), Code::InvalidArgument | Code::PermissionDenied) {
-                    drop(turn);
+                    drop((turn.take(), retry.take()));
                 }
                 sleep(RETRY_DELAY_MAX).await;
+                drop(retry.take());
+                retry = self.backlog_retry.acquire().await.ok();
             }
         };
         let give_up = async {

@@ -142,20 +142,7 @@ impl Sessions {
         outdated: Option<&Arc<Session>>,
     ) -> Result<Arc<Session>, Failure> {
         let api_key = self.api_key(caller)?;
-        let run = match self.single_run {
-            Some(_) => bounded_map::key(&[]),
-            None => {
-                let session_key = caller.run.as_deref().unwrap_or_default();
-                bounded_map::key(&[
-                    api_key,
-                    &caller.agent,
-                    &caller.team,
-                    &caller.user,
-                    &caller.guard,
-                    session_key,
-                ])
-            }
-        };
+        let run = self.run(caller, api_key);
         let cached = find(&mut self.cache.lock(), run, outdated);
         if let Some(registration) = cached {
             return registration.await;
@@ -182,6 +169,30 @@ impl Sessions {
             })
         };
         registration.await
+    }
+
+    /// Returns the caller's session if that needs no request to the cluster.
+    pub fn cached(&self, caller: &Caller) -> Option<Arc<Session>> {
+        let run = self.run(caller, self.api_key(caller).ok()?);
+        let registration = find(&mut self.cache.lock(), run, None)?;
+        registration.now_or_never()?.ok()
+    }
+
+    fn run(&self, caller: &Caller, api_key: &str) -> Digest {
+        match self.single_run {
+            Some(_) => bounded_map::key(&[]),
+            None => {
+                let session_key = caller.run.as_deref().unwrap_or_default();
+                bounded_map::key(&[
+                    api_key,
+                    &caller.agent,
+                    &caller.team,
+                    &caller.user,
+                    &caller.guard,
+                    session_key,
+                ])
+            }
+        }
     }
 
     /// Returns what the proxy knows about the caller's key, without asking the cluster.

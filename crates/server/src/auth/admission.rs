@@ -166,8 +166,9 @@ impl Admission {
         let caller = caller.ok_or_else(missing)?;
         let mut ctx = self.authorize(caller, rpc, timeout)?;
         // The permit is acquired only after the whole message has arrived, so slow senders cannot
-        // exhaust the pool.
-        if rpc.is_agent_rpc() {
+        // exhaust the pool. Event streams count only as streams, so a fleet that reopens them after
+        // a failover does not displace its own calls.
+        if rpc.is_agent_rpc() && rpc != Rpc::WatchControl {
             let permit = match rpc {
                 Rpc::PostExec => self
                     .in_flight

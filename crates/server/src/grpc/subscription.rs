@@ -25,7 +25,7 @@ use crate::state::subscribers::{Changes, Inbox, Interest, Topic};
 pub const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of idle subscriptions that check their credential in each `LIVENESS_INTERVAL`. If there
 /// are more, each checks less often. That is safe, because every delivery has its own check.
-const IDLE_CHECKS_MAX: usize = 100;
+const IDLE_CHECKS_MAX: usize = 16;
 /// How often a stream reads its sessions again and records their heartbeats. A session becomes stale
 /// after 90 seconds without one.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);

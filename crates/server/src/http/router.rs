@@ -147,8 +147,10 @@ async fn authenticate(
     if !haltgate_http_api::is_public(request.uri().path()) {
         http.state.admission.authenticate(&caller).map_err(Problem)?;
         let route = request.extensions().get::<MatchedPath>();
-        let is_report = route.is_some_and(|route| route.as_str().ends_with("/outcome"));
-        admitted = connection::admit(request.extensions_mut(), &caller, is_report);
+        let route = route.map_or("", MatchedPath::as_str);
+        // An agent whose event stream is refused learns about halts by polling.
+        let is_essential = route.ends_with("/outcome") || route == "/v1/events/poll";
+        admitted = connection::admit(request.extensions_mut(), &caller, is_essential);
     }
     let mut response = match admitted {
         Ok(()) => {

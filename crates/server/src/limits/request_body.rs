@@ -281,7 +281,7 @@ mod tests {
     #[tokio::test]
     async fn stalled_sender_cannot_exhaust_pool() {
         const LARGE: usize = 1 << 20;
-        let pool = QuotaPool::new("test", 16 * LARGE);
+        let pool = QuotaPool::new("test", 64 * LARGE);
         let start = |quota_key: &str| {
             let body = Body::new(Stalled(Some(vec![7; LARGE].into())));
             let mut message = LimitedRequestBody::new(
@@ -297,8 +297,8 @@ mod tests {
             )
             .then_some(message)
         };
-        let admitted: Vec<LimitedRequestBody> = (0..16).filter_map(|_| start("a")).collect();
-        assert_eq!(admitted.len(), 14, "one identity gets seven eighths of the pool");
+        let admitted: Vec<LimitedRequestBody> = (0..64).filter_map(|_| start("a")).collect();
+        assert_eq!(admitted.len(), 56, "one identity gets seven eighths of the pool");
         assert!(start("b").is_some());
         drop(admitted);
         assert_eq!(pool.used(), 0);

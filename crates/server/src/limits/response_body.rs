@@ -147,18 +147,18 @@ mod tests {
     #[test]
     fn slow_reader_cannot_exhaust_pool() {
         const LARGE: usize = 1 << 20;
-        let pool = QuotaPool::new("test", 16 * LARGE);
-        let mut responses: Vec<LimitedResponseBody> = (0..16).map(|_| response(&pool, "a", LARGE)).collect();
+        let pool = QuotaPool::new("test", 64 * LARGE);
+        let mut responses: Vec<LimitedResponseBody> = (0..64).map(|_| response(&pool, "a", LARGE)).collect();
         let unread: Vec<Bytes> = responses
             .iter_mut()
             .filter_map(|response| next(response).into_data().ok())
             .collect();
-        assert_eq!(unread.len(), 14, "one identity gets seven eighths of the pool");
+        assert_eq!(unread.len(), 56, "one identity gets seven eighths of the pool");
         assert!(next(&mut response(&pool, "b", LARGE)).is_data());
         // HTTP/2 polls for the next frame long before it has sent the previous one.
         assert!(next(&mut responses[0]).is_trailers());
-        drop(responses.drain(..14));
-        assert_eq!(pool.used(), 14 * LARGE);
+        drop(responses.drain(..56));
+        assert_eq!(pool.used(), 56 * LARGE);
         drop(unread);
         assert_eq!(pool.used(), 0);
         // A response that exceeded the quota ends with its error.

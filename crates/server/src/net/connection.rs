@@ -51,7 +51,7 @@ const SEND_BUFFER_BYTES: usize = 32 << 10;
 /// consecutive failures, so the client first has time to receive an error that explains why.
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a connection checks whether it must make room for a lighter organization.
-const SHED_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const SHED_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The time that the requests on such a connection have to finish.
 const SHED_GRACE: Duration = Duration::from_secs(2);
 
@@ -85,7 +85,11 @@ pub fn admit(request: &mut Extensions, caller: &Caller, is_essential: bool) -> R
 
 /// Returns whether an RPC is served even if its caller has too many connections.
 pub fn is_essential(rpc: Rpc) -> bool {
-    rpc.is_stop() || matches!(rpc, Rpc::PostExec | Rpc::ReportOutageUsage | Rpc::RenewProxyLease)
+    rpc.is_stop()
+        || matches!(
+            rpc,
+            Rpc::PostExec | Rpc::ReportOutageUsage | Rpc::RenewProxyLease | Rpc::ProbeNode
+        )
 }
 
 /// The state that a connection shares with its requests, as an extension.
@@ -330,7 +334,7 @@ async fn serve_connection<I, S, B>(
                 }
                 continue;
             }
-            () = tokio::time::sleep(REVOCATION_CHECK_INTERVAL) => {
+            () = tokio::time::sleep(REVOCATION_CHECK_INTERVAL), if caller.identity.is_ok() => {
                 let is_valid = revocation.check(caller).is_ok();
                 if was_invalid && !is_valid {
                     break;

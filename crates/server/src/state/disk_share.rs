@@ -74,8 +74,6 @@ impl DiskShare {
             Command::OpenConsole(_) => true,
             // A rejected check-in would pause the detector's scope.
             Command::CheckIn(_) => true,
-            // A proxy confirms halts with its lease, and reports calls that have already run.
-            Command::RenewProxyLease(_) | Command::ChargeOutageUsage(_) => true,
             // A detector runs unattended, so it may exceed the share only to stop a running scope.
             Command::DetectorReport(_) => false,
             _ => rpc.is_stop(),
@@ -106,6 +104,10 @@ impl DiskShare {
             Command::EndSession(_) => Ok(WritePermission::ProposeIfRecorded),
             Command::PostExec(report) if !report.partial || has_grace => {
                 Ok(WritePermission::ProposeIfRecorded)
+            }
+            // A proxy confirms halts with its lease, and reports calls that have already run.
+            Command::RenewProxyLease(_) | Command::ChargeOutageUsage(_) if has_grace => {
+                Ok(WritePermission::Propose)
             }
             _ if usage.agents >= allowance => Err(self.refuse(organization, "agents")),
             _ => Err(self.refuse(organization, HALTED_AGENTS)),

@@ -253,7 +253,7 @@ impl Inbox {
     }
 }
 
-/// What has happened since a stream last looked.
+/// The events that a stream has not processed yet.
 #[derive(Default)]
 pub struct Changes {
     /// The sessions whose state may have changed.

@@ -230,8 +230,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use haltgate_decision::{AgentId, OrganizationId, Timestamp};
-    use haltgate_state_machine::ScopeId;
     use haltgate_state_machine::row::{Balance, BalanceId, Fault, Key, Row, Rows};
+    use haltgate_state_machine::{Guard, GuardScope, ScopeId};
 
     use super::{BudgetCollector, Ratios, SCOPES_MAX, SERIES_MAX, Sweep, export, lasts_until_reset};
     use crate::telemetry::metrics::Metrics;
@@ -260,7 +260,11 @@ mod tests {
                     Row::Balance(Balance::default()),
                 )
             });
-            let rows = CountingRows(balances.collect(), Cell::new(0));
+            let guard = (
+                Key::Guard(GuardScope::Default),
+                Row::SharedGuard(Guard::default().into()),
+            );
+            let rows = CountingRows(balances.chain([guard]).collect(), Cell::new(0));
             let metrics = Metrics::new().unwrap();
             BudgetCollector::default()
                 .collect(&rows, Timestamp::ZERO, true, &metrics)

@@ -53,6 +53,7 @@ pub async fn pre_exec(
     message: proto::PreExecRequest,
 ) -> Result<proto::PreExecResponse, RpcError> {
     let started = Instant::now();
+    let applied_at_start = state.node.progress().applied_index;
     state.emergency.check()?;
     // Check the size first, so that an oversized request reserves no memory.
     haltgate_wire::agent::check_params_size(&message.params_json)?;
@@ -65,7 +66,8 @@ pub async fn pre_exec(
         haltgate_pipeline::request::parse_call(&message, ctx.principal_with_certificate_keys(), &prices)?;
     state.limits.check_session(ctx, &request.call.session)?;
     state.check_session_owner(ctx, &request.call.session).await?;
-    let reply = if request.dry_run {
+    let is_dry_run = request.dry_run;
+    let reply = if is_dry_run {
         let dry_run = |view: &StateView<'_>| {
             let rules = evaluate_rules(state, view, &request)?;
             evaluate::dry_run(view, log_index(view), &request.call, rules)
@@ -92,10 +94,12 @@ pub async fn pre_exec(
         ..signed_response(&state.cluster, &reply)?
     };
     count(&state.metrics, &reply);
-    state
-        .metrics
-        .verdict_seconds
-        .observe(started.elapsed().as_secs_f64());
+    // Availability uses this histogram's count, so a retry that gets a stored verdict must not add
+    // to it. Such a verdict keeps its original position in the log.
+    if !is_dry_run && reply.position.log_index > applied_at_start {
+        let latency = started.elapsed().as_secs_f64();
+        state.metrics.verdict_seconds.observe(latency);
+    }
     otlp::record_verdict(&response);
     Ok(response)
 }

@@ -63,6 +63,21 @@ async fn retries_of_one_call_count_as_one_unanswered_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn repeated_verdict_counts_as_one_answered_call() {
+    let node = TestNode::start("").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let mut request = call(&node.fund_and_register(&mut agent).await.unwrap(), 1);
+    (request.request_id, request.attempt) = ("call-1".to_owned(), "attempt-1".to_owned());
+    for _ in 0..3 {
+        agent.pre_exec(request.clone()).await.unwrap();
+        // This read waits until the node has applied the call.
+        node.state_hash().await.unwrap();
+    }
+    assert_eq!(metric(&node, "haltgate_verdict_seconds_count"), 1);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn node_counts_only_for_clients_that_do_not_count() {
     let (node, _root, key) = start_with_api_key().await;
     let mut agent = node.agent().await.unwrap();

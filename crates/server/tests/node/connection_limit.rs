@@ -81,6 +81,8 @@ async fn full_node_still_serves_halts_reports_and_other_tenants() {
     let outcome = r#"{"ok": true, "session_key": "run", "call": "call-1"}"#;
     assert_eq!(post(&acme, "/v1/calls/outcome", outcome).await.0, 200);
     assert!(post(&globex, CALLS, body).await.1["verdict"].is_string());
+    let poll = json!({ "sessions": [session] }).to_string();
+    assert_eq!(post(&acme, "/v1/events/poll", &poll).await.0, 200);
     let halt = json!({ "scope": "org/acme", "reason": "flood" });
     let engaged = admin_api::send(&node, token["token"].as_str().unwrap(), "halts/engage", halt).await;
     assert_eq!(engaged.0, 200, "{}", engaged.1);

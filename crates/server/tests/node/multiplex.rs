@@ -50,14 +50,15 @@ impl Stream {
 
     async fn receive(&mut self) -> (u64, Outcome) {
         let response = self.responses.message().await.unwrap().unwrap();
-        assert!(!response.not_leader);
         (response.correlation_id, response.result.unwrap())
     }
 
     /// Sends one request, and returns the gRPC code of its result.
     async fn code_of(&mut self, request: Option<Request>) -> Code {
         self.send(0, request);
-        match self.receive().await.1 {
+        let response = self.responses.message().await.unwrap().unwrap();
+        assert!(!response.not_leader);
+        match response.result.unwrap() {
             Outcome::Error(error) => error.grpc_code.into(),
             Outcome::PreExec(_) | Outcome::PostExec(_) => Code::Ok,
         }

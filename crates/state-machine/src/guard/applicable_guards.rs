@@ -13,6 +13,8 @@
 //! Rule results, approvals and tickets identify a path by its digest. A list of version numbers
 //! would be ambiguous, because two guards can have the same version.
 
+pub mod shadow;
+
 use haltgate_decision::breaker::session_limits::Rate;
 use haltgate_decision::facts::Mode;
 use haltgate_decision::{AgentId, AttributeValue, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
@@ -21,7 +23,7 @@ use crate::command::PreExec;
 use crate::guard::inheritance::{
     budgets, combine, conversation_settings, fixed_defaults, guard_limiting_subagents, limits_repeats,
 };
-use crate::guard::{run_limits, shadow};
+use crate::guard::run_limits;
 use crate::owner::Owner;
 use crate::row::budget_hold::HoldCharge;
 use crate::row::guard::{LatchScope, Setting, SettingSet, SharedBy};

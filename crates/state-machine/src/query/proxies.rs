@@ -8,6 +8,7 @@ use crate::command::ProxyCaller;
 use crate::guard::applicable_guards::GuardPath;
 use crate::owner::Owner;
 use crate::principal::{Principal, SessionOwner};
+use crate::row::budget::SharedBudgetIndex;
 use crate::row::proxy_lease::{ProxyLease, ProxyLeases};
 use crate::row::{Fault, Key, Read as _, Revoked, Rows, Run};
 use crate::scope::RunId;
@@ -56,7 +57,12 @@ pub fn outage_permit<R: Rows>(
     let is_halted = halts.blocking_scope().is_some() || halts.drain.is_some();
     // The cluster's shadow mode leaves an organization's own limits in force, and so must an outage.
     let budgets = CallAttributes::new(&session, &path, None).budgets(rows)?;
+    // Each request chooses its tags, so it can match budgets that the caller alone does not.
+    let has_own_tag_budget = rows
+        .get::<SharedBudgetIndex>(&(Some(caller.organization.clone()), String::new()))?
+        .is_some_and(|index| index.tags.keys().any(|(owner, _)| !path.suspends(*owner)));
     let is_unrestricted = path.suspends(Owner::Cluster)
+        && !has_own_tag_budget
         && path.enforced().next().is_none()
         && budgets.is_ok_and(|(budgets, _)| budgets.iter().all(|budget| path.suspends(budget.id.owner)));
     if is_halted || !is_unrestricted || !path.permits_agent(&session) {

@@ -501,7 +501,7 @@ impl CallFacts<'_> {
             hitl: hitl_rule(guard, call),
             on_deny_rules: guard.on_deny_rules,
             opaque: call.params == Params::Opaque
-                && (mode == Mode::Observe || self.path.shadow_owner().is_none()),
+                && (mode == Mode::Observe || self.path.checks_opaque_context()),
             policy_hitl: approval_rule.map(|rule| rule.as_str()),
             level_hitl: risk.needs_approval.then_some(risk.level),
             level_exceeded: risk.is_too_high.then_some(risk.level),
@@ -528,6 +528,8 @@ impl CallFacts<'_> {
                 is_polling(self.path, mode, call),
             )
         };
+        // Even without thresholds, the loop detector would deny a call that it has denied before.
+        facts.loop_detected &= mode == Mode::Observe || self.path.history_mode() == Mode::Enforce;
         // A child starts with an unspent budget, so the threshold must also apply to the root's budget.
         if let Some(root) = self.path.root()
             && let HitlRule::OnThreshold(ratio) = facts.hitl

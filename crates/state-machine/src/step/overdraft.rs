@@ -51,10 +51,9 @@ impl Overdraft<'_> {
             true => path.effective().max_overdraft,
             false => DEFAULT_MAX_OVERDRAFT,
         };
-        let views = self.enforced_balances(ctx, Unit::Usd)?;
-        if self.is_suspended(&views) {
+        let Some(views) = self.protected_balances(ctx, Unit::Usd)? else {
             return Ok(cost);
-        }
+        };
         let remaining = hold
             .amount
             .saturating_add(max_overdraft)
@@ -82,27 +81,35 @@ impl Overdraft<'_> {
         if excess <= 0 || self.report.by.is_proxy_itself() {
             return Ok(tokens);
         }
-        let views = self.enforced_balances(ctx, Unit::Tokens)?;
-        if self.is_suspended(&views) {
+        let Some(views) = self.protected_balances(ctx, Unit::Tokens)? else {
             return Ok(tokens);
-        }
+        };
         let admitted = self.admit_excess(ctx, views, held, excess, TOKEN_OVERDRAFT_MAX)?;
         Ok(tokens.saturating_add_signed(admitted.saturating_sub(excess)))
     }
 
-    /// Returns whether shadow mode lifts the limits. They remain while they protect an enforced
-    /// balance of the cluster, or the other workers of a delegation.
-    fn is_suspended(&self, views: &[BalanceView]) -> bool {
-        let is_lifted = match self.path.shadow_owner() {
-            None => return false,
-            Some(Owner::Cluster) => true,
-            Some(Owner::Organization) => {
-                !self.path.has_explicit_overdraft() && views.iter().all(|view| view.owner() != Owner::Cluster)
-            }
+    /// Loads the balances that the limits protect, or returns `None` if shadow mode lifts the limits.
+    /// They remain for the balances of the other owner, and for the other workers of a delegation.
+    fn protected_balances(
+        &self,
+        ctx: &ApplyContext<'_>,
+        unit: Unit,
+    ) -> Result<Option<Vec<BalanceView>>, Fault> {
+        let (path, mut views) = (self.path, self.enforced_balances(ctx, unit)?);
+        let Some(owner) = path.shadow_owner().filter(|_| self.call.phase.was_allowed()) else {
+            return Ok(Some(views));
         };
         let protects_workers = self.session.delegation.is_some() && views.iter().any(BalanceView::is_session);
-        let is_selected = self.report.by.can_choose_agent() && self.path.is_in_shadow_mode_of_agent();
-        is_lifted && self.call.phase.was_allowed() && !protects_workers && !is_selected
+        let is_selected = self.report.by.can_choose_agent() && path.is_in_shadow_mode_of_agent();
+        if protects_workers || is_selected {
+            return Ok(Some(views));
+        }
+        views.retain(|view| !path.suspends(view.owner()));
+        let is_lifted = match owner {
+            Owner::Cluster => views.iter().all(BalanceView::is_session),
+            Owner::Organization => views.is_empty() && !path.has_explicit_overdraft(),
+        };
+        Ok((!is_lifted).then_some(views))
     }
 
     /// Returns the part of `excess` to charge, and records the overdraft that it uses.

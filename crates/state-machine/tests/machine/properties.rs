@@ -178,9 +178,14 @@ fn random_steps_cover_the_expected_reasons_and_entries() {
     let steps = vec(step(), 100..150);
     let mut seen = std::collections::BTreeSet::new();
     // Try up to 5,000 sequences, and stop as soon as every outcome has occurred.
-    for guard in (0..GUARDS).cycle().take(5_000) {
-        if EXPECTED_OUTCOMES.iter().all(|name| seen.contains(*name)) {
+    for (number, guard) in (0..GUARDS).cycle().take(5_000).enumerate() {
+        let missing = Vec::from_iter(EXPECTED_OUTCOMES.iter().filter(|name| !seen.contains(**name)));
+        if missing.is_empty() {
             break;
+        }
+        // This explains a timeout.
+        if number % 100 == 99 {
+            eprintln!("still missing before sequence {number}: {missing:?}");
         }
         let steps: Vec<Step> = steps.new_tree(&mut runner).unwrap().current();
         let mut harness = Harness::initialized(guard);

@@ -15,11 +15,11 @@ use crate::event::{Kind, Log};
 
 /// The time for all attempts of a request.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for the first response. It doubles after each timeout, and connecting gets twice as long.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time for the first attempt to connect. It doubles after each timeout.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A verdict that takes longer is requested again, because a halt may have overtaken it.
+/// An ALLOW that takes longer is requested again, because a halt may have overtaken it.
 const MAX_VERDICT_AGE: Duration = Duration::from_millis(500);
+const MAX_IDLE_TIME: Duration = Duration::from_secs(28);
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
@@ -28,7 +28,8 @@ pub struct Client {
     cluster: Arc<Cluster>,
     /// The nodes in the order in which to try them, starting with the current one.
     nodes: Vec<SocketAddr>,
-    idle: HashMap<SocketAddr, Connection>,
+    /// The open connections, and the times of their latest requests.
+    idle: HashMap<SocketAddr, (Connection, Instant)>,
     log: Log,
     /// The number of failed attempts of the latest request.
     pub failures: usize,
@@ -48,12 +49,12 @@ impl Client {
     /// Tries the nodes in rotation, and returns the first valid response or the last failure.
     pub async fn send<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Failure> {
         let deadline = Instant::now() + TIMEOUT;
-        let (mut connect_timeout, mut backoff) = (CONNECT_TIMEOUT, MIN_BACKOFF);
+        let (mut response_timeout, mut backoff) = (RESPONSE_TIMEOUT, MIN_BACKOFF);
         let mut was_stale = false;
         self.failures = 0;
         loop {
             let started = SystemTime::now();
-            let failure = match self.attempt(request, connect_timeout, deadline).await {
+            let failure = match self.attempt(request, response_timeout, deadline).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
@@ -80,7 +81,7 @@ impl Client {
             sleep(pause).await;
             backoff *= 2;
             if matches!(failure, Failure::Timeout(_)) {
-                connect_timeout *= 2;
+                response_timeout *= 2;
             }
         }
     }
@@ -88,24 +89,25 @@ impl Client {
     async fn attempt<T: DeserializeOwned>(
         &mut self,
         request: &Request,
-        connect_timeout: Duration,
+        response_timeout: Duration,
         deadline: Instant,
     ) -> Result<T, Failure> {
         let after = |timeout: Duration| deadline.min(Instant::now() + timeout);
         let node = self.nodes.first().copied();
         let node = node.ok_or_else(|| std::io::Error::other("there are no nodes"))?;
         let mut connection = match self.idle.remove(&node) {
-            Some(connection) => connection,
-            None => self.cluster.connect(node, after(connect_timeout)).await?,
+            Some((connection, used_at)) if used_at.elapsed() <= MAX_IDLE_TIME => connection,
+            _ => self.cluster.connect(node, after(response_timeout * 2)).await?,
         };
         let sent_at = Instant::now();
         let exchange = async { Ok(connection.send(request).await?.collect().await?.to_bytes()) };
-        let response = wait_for("a response", after(RESPONSE_TIMEOUT), exchange).await;
+        let response = wait_for("a response", after(response_timeout), exchange).await;
         if matches!(response, Ok(_) | Err(Failure::Rejected { .. })) && connection.is_reusable {
-            self.idle.insert(node, connection);
+            self.idle.insert(node, (connection, sent_at));
         }
         let body = response?;
-        if request.path.ends_with("/calls") && sent_at.elapsed() > MAX_VERDICT_AGE {
+        let is_allow = || String::from_utf8_lossy(&body).contains(r#""verdict":"ALLOW""#);
+        if sent_at.elapsed() > MAX_VERDICT_AGE && is_allow() {
             return Err(Failure::StaleVerdict);
         }
         Ok(serde_json::from_slice(&body)?)

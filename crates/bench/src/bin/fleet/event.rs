@@ -35,7 +35,7 @@ pub enum Kind {
     Reported,
     /// The cluster rejected the outcome of an allowed call.
     ReportFailed,
-    /// The event stream told the agent to stop, for the reason in the detail.
+    /// The agent received a stop event. The detail is its reason.
     Halted,
 }
 

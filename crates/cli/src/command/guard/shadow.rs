@@ -98,9 +98,10 @@ fn print_exceptions(scope: &GuardScope, is_on: bool, guards: &[admin::Guard]) {
         }
     }
     if is_on {
+        output::warning("these calls can use up a budget that they share with callers who are enforced");
         output::note(match scope.owner() {
             Owner::Cluster => {
-                "the budgets and guards that the organization has set itself are still enforced"
+                "if the organization has set budgets or guards itself, those are still enforced"
             }
             Owner::Organization => "the budgets and guards of the cluster are still enforced",
         });

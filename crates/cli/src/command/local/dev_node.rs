@@ -97,7 +97,7 @@ fn print(node: &DevNode, selected_context: Option<&str>) {
         outln!("The local node of `haltgate run` is running too, so load this node's variables first:");
         outln!("  . {dir}/env");
     } else {
-        outln!("Other commands, including `haltgate console`, find this node automatically:");
+        outln!("Admin commands, including `haltgate console`, find this node automatically:");
     }
     outln!("  haltgate budget list");
 }

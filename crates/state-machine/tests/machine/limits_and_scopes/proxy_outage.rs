@@ -1,12 +1,14 @@
-//! Tests the leases and the late charges of proxies that forward requests during an outage.
+//! Tests the leases, permits and late charges of proxies that forward requests during an outage,
+//! and the charges in the shadow mode that they require.
 
+use haltgate_decision::facts::Mode;
 use haltgate_decision::{AgentId, CredentialId, DurationNs, GuardId, NanoUsd, OrganizationId};
 use haltgate_state_machine::command::{
-    ChargeOutageUsage, PostExec, Principal, ProxyCaller, RenewProxyLease, Usage,
+    ChargeOutageUsage, PostExec, Principal, ProxyCaller, PutGuard, RenewProxyLease, Usage,
 };
 use haltgate_state_machine::row::Row;
 use haltgate_state_machine::row::proxy_lease::ORGANIZATION_LEASES_MAX;
-use haltgate_state_machine::{Command, Guard, Refusal, Reply, query};
+use haltgate_state_machine::{Command, Guard, GuardScope, Owner, Refusal, Reply, query};
 
 use super::fixture::{World, request, root};
 use crate::sample_budgets::set_budget;
@@ -86,4 +88,59 @@ fn leases_are_limited_and_separate_for_each_organization_and_expire() {
     world.now = visible[0].expires_at().nanos();
     assert!(renew(&mut world, "acme", ORGANIZATION_LEASES_MAX));
     assert_eq!(query::proxy_leases(&world.rows, None).unwrap().len(), 1);
+}
+
+fn start_shadow_mode(world: &mut World, owner: Owner) {
+    let reply = world.apply(Command::PutGuard(PutGuard {
+        by: root(),
+        scope: GuardScope::Organization(OrganizationId::parse("acme").unwrap(), owner),
+        guard: Guard {
+            mode: Mode::Shadow,
+            ..Guard::default()
+        },
+        request: request(&format!("shadow-{owner:?}")),
+        justification: "test".into(),
+    }));
+    assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
+}
+
+#[test]
+fn enforced_budget_for_a_tag_prevents_a_permit() {
+    let mut world = World::with_guard(Guard::default());
+    let caller = ProxyCaller {
+        key: CredentialId::parse(&"0".repeat(32)).unwrap(),
+        organization: OrganizationId::parse("acme").unwrap(),
+        agent: AgentId::parse("bot-1").unwrap(),
+        guard: None,
+        attribution: Default::default(),
+    };
+    let holder = Principal::agent(&caller.organization, &caller.agent);
+    let permit = |world: &World| query::outage_permit(&world.rows, &holder, &caller).unwrap();
+    let settings = "0 where=tag:customer:trial";
+    start_shadow_mode(&mut world, Owner::Cluster);
+    world.apply(set_budget("org/acme/budget/trial", settings, "cluster"));
+    assert!(permit(&world).is_some());
+    world.apply(set_budget("org/acme/own/budget/trial", settings, "own"));
+    assert!(permit(&world).is_none());
+    start_shadow_mode(&mut world, Owner::Organization);
+    assert!(permit(&world).is_some());
+}
+
+#[test]
+fn overdraft_limit_protects_a_budget_until_its_owner_sets_shadow_mode() {
+    let mut world = World::with_guard(Guard::default());
+    world.apply(set_budget("org/acme/own/budget/total", "500", "own"));
+    let cost = NanoUsd::new(1_000_000_000_000);
+    for (number, owner, is_charged_in_full) in [(1, Owner::Cluster, false), (2, Owner::Organization, true)] {
+        start_shadow_mode(&mut world, owner);
+        world.call(world.default_call(number)).unwrap();
+        let Command::PostExec(mut report) = world.report(number) else {
+            panic!()
+        };
+        report.actual = Some(cost);
+        let Reply::Settled(settled) = world.apply(Command::PostExec(report)) else {
+            panic!()
+        };
+        assert_eq!(settled.charged == cost, is_charged_in_full, "{owner:?}");
+    }
 }

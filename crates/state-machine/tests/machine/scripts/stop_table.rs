@@ -93,6 +93,8 @@ fn shadow_mode_of_the_cluster_lifts_only_limits() {
         &format!("{SETUP};guard org/acme shadow=true"),
         |name| match name {
             "aborted call" => Some(THIS_CALL),
+            // Calls are not tracked, so the operator gets an error instead of a reconciliation.
+            "reconciled call" => Some(""),
             _ => SUSPENDED.contains(&name).then_some(""),
         },
     );

@@ -91,6 +91,15 @@ impl GuardPath {
         Owner::HIGHEST_FIRST.into_iter().any(is_for_agent)
     }
 
+    /// Returns whether an opaque context requires approval (R9). The cluster's rules rely on this
+    /// built-in default, so a tenant cannot suspend it while they apply.
+    pub(crate) fn checks_opaque_context(&self) -> bool {
+        self.shadow_owner().is_none()
+            || self.enforced().any(|(scope, guard)| {
+                scope.owner() == Owner::Cluster && (guard.require_params || !guard.rules.is_empty())
+            })
+    }
+
     /// Returns the mode whose settings determine how a call is added to its session's history. The
     /// history serves the suspended loop detectors, unless an enforced one needs it.
     pub(crate) fn history_mode(&self) -> Mode {
@@ -161,10 +170,6 @@ pub(super) fn effective(guards: &[(GuardScope, SharedGuard)]) -> Guard {
                 &limits
             },
         );
-    }
-    // Even without thresholds, the loop detector would deny a call that it has denied before.
-    if !detects_loops(guards) {
-        effective.breakers.loops = None;
     }
     effective
 }
