@@ -80,7 +80,8 @@ class Proxy:
         self, home: Home, directory: Path, *options: str, name: str = "", **env: str
     ) -> None:
         self.home, self.directory = home, directory
-        self.name = name or uuid.uuid4().hex[:8]
+        # Random letters could spell `db`, which would make the server count as a database.
+        self.name = name or str(uuid.uuid4().int)[-8:]
         self.run = uuid.uuid4().hex
         self.notifications: list[Message] = []
         self._inbox: queue.Queue[Message] = queue.Queue()

@@ -3,7 +3,8 @@
  *
  * A proxy that buffers responses holds the events back without reporting an error. A node sends an
  * event as soon as a stream opens, so the silence reveals such a proxy, and the client polls instead.
- * It does not poll during an outage, because a fleet's polls would keep the nodes from recovering.
+ * It also polls after each failure to open a stream, because its other connections may still work.
+ * After a failed poll, it waits until it can connect, so that a fleet does not delay a recovery.
  */
 
 import type { Endpoint } from "./connections.js";
@@ -85,6 +86,7 @@ export class EventStream {
   #hasWorked = false;
   #isBuffered = false;
   #isPolling = false;
+  #isReachable = true;
 
   constructor(transport: Transport) {
     this.#transport = transport;
@@ -137,9 +139,8 @@ export class EventStream {
       this.#isBuffered = !this.#hasWorked;
       if (this.#isBuffered) void this.#poll();
     };
-    let isConnected = false;
     const onSend = () => {
-      isConnected = true;
+      this.#isReachable = true;
       // A proxy that delays the first event would also deliver a halt too late.
       allow(this.#hasWorked ? timeoutMs : OPEN_TIMEOUT_MS);
       silence = setTimeout(onSilence, POLL_INTERVAL_MS).unref();
@@ -173,7 +174,7 @@ export class EventStream {
       clearTimeout(silence);
       this.#closing.signal.removeEventListener("abort", abort);
       abort();
-      const needsPoll = isConnected && !this.#stream;
+      const needsPoll = this.#isReachable && !this.#stream;
       this.#stream = undefined;
       if (needsPoll) void this.#poll();
     }
@@ -252,8 +253,9 @@ export class EventStream {
         await sleep(POLL_INTERVAL_MS, this.#background);
       } while (this.#isBuffered);
     } catch {
-      // The next attempt to open a stream starts polling again if necessary.
+      // The next attempt that connects starts polling again if necessary.
       this.#isBuffered = false;
+      this.#isReachable = this.#stream !== undefined;
     }
     this.#isPolling = false;
   }

@@ -2,7 +2,8 @@
 
 A proxy that buffers responses holds the events back without reporting an error. A node sends an
 event as soon as a stream opens, so the silence reveals such a proxy, and the client polls instead.
-It does not poll during an outage, because a fleet's polls would keep the nodes from recovering.
+It also polls after each failure to open a stream, because its other connections may still work.
+After a failed poll, it waits until it can connect, so that a fleet does not delay a recovery.
 """
 
 from __future__ import annotations
@@ -57,6 +58,7 @@ class EventStream:
         self._id: str | None = None
         self._event_count = 0
         self._is_closed = self._has_worked = self._is_buffered = self._needs_poll = False
+        self._is_reachable = True
 
     def start(self, first: Watcher) -> None:
         self.add(first)
@@ -84,12 +86,11 @@ class EventStream:
             event_count = self._event_count
             # A new stream starts with the current state, so it repairs every failure.
             with suppress(Exception), closing(self._connect(endpoint, timeout)) as connection:
-                try:
-                    # A proxy that delays the first event would also deliver a halt too late.
-                    self._read(connection, timeout if self._has_worked else _OPEN_TIMEOUT)
-                finally:
-                    self._id, self._needs_poll = None, self._event_count == event_count
-                    self._wake.set()
+                self._is_reachable = True
+                # A proxy that delays the first event would also deliver a halt too late.
+                self._read(connection, timeout if self._has_worked else _OPEN_TIMEOUT)
+            self._id, self._needs_poll = None, self._event_count == event_count
+            self._wake.set()
             index = self._cluster.next_index(index)
             delay = 1 if self._event_count > event_count else min(_MAX_RECONNECT_DELAY, delay * 2)
             sleep(random.uniform(0, delay))
@@ -162,13 +163,14 @@ class EventStream:
             try:
                 if id:
                     self._update(id, sequence)
-                elif self._is_buffered or self._needs_poll:
+                elif self._is_buffered or (self._needs_poll and self._is_reachable):
                     self._needs_poll = False
                     self._poll()
             except Exception:  # noqa: BLE001 (the reader's next attempt repairs any failure)
                 with self._lock:
                     if self._id == id:
                         self._id, self._is_buffered = None, False
+                        self._is_reachable = id is not None
 
     def _prune(self) -> None:
         with self._lock:

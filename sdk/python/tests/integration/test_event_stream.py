@@ -91,12 +91,14 @@ def test_distant_client_gets_verdicts_and_halts(nodes: ThreeNodeCluster) -> None
             halt(nodes, session)
 
 
-def test_client_waits_out_an_outage_without_polling(nodes: ThreeNodeCluster) -> None:
+def test_client_waits_out_an_outage_after_one_failed_poll(nodes: ThreeNodeCluster) -> None:
     with Client(nodes, nodes.https) as client, client.session() as session:
         until(client.has_stream)
         for node in nodes.nodes:
             node.kill()
         nodes.local.kill_all()
+        assert client._events and (events := client._events())
+        until(lambda: not events._is_reachable)
         attempts, polls = client.stream_count, client.poll_count
         until(lambda: client.stream_count >= attempts + 2)
         assert client.poll_count == polls
