@@ -97,7 +97,8 @@ def test_client_waits_out_an_outage_after_one_failed_poll(nodes: ThreeNodeCluste
         for node in nodes.nodes:
             node.kill()
         nodes.local.kill_all()
-        assert client._events and (events := client._events())
+        events = client._events and client._events()
+        assert events
         until(lambda: not events._is_reachable)
         attempts, polls = client.stream_count, client.poll_count
         until(lambda: client.stream_count >= attempts + 2)
