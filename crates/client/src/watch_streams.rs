@@ -123,7 +123,7 @@ async fn apply_next(
     Ok(event)
 }
 
-/// Tells the stream about new and dropped sessions, until it has none.
+/// Adds and removes the sessions of the stream, until it has none.
 async fn send_updates(client: &Client, stream_id: String) -> Result<(), Status> {
     let mut request = sp::UpdateWatchRequest {
         stream_id,

@@ -94,7 +94,7 @@ pub fn not_confirmed(nodes: &[NodeHaltEpoch], epoch: u64) -> Vec<u64> {
     missing.map(|node| node.node_id).collect()
 }
 
-/// Says what a proxy does without the cluster, or that a halt has not reached it.
+/// Describes a proxy's behavior during an outage, or reports that a halt has not reached it.
 pub fn describe_proxy(proxy: &ProxyLease) -> String {
     let name = format!("{} ({})", proxy.instance, proxy.identity);
     if proxy.confirmed {

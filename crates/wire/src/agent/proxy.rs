@@ -36,7 +36,7 @@ pub fn renewal(
     })
 }
 
-/// Parses a caller, and takes what it omits from the credential of `holder`.
+/// Parses a caller, and takes omitted fields from the credential of `holder`.
 pub fn caller(message: &proto::ProxyCaller, holder: &Principal) -> Result<ProxyCaller, ValidationError> {
     let (organization, agent) = named_agent(&message.organization_id, &message.agent_id, holder)?;
     let mut attribution = attribution::parse(&message.team, &message.user, &message.key_tags)?;

@@ -11,7 +11,7 @@ use haltgate_terminal::output::outln;
 use serde::Serialize;
 use serde_json::json;
 
-/// What happened. The detail of a failure is its cause.
+/// The kind of event. The detail of a failure is its cause.
 #[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {

@@ -1,6 +1,6 @@
 //! Simulates many agents, each of which behaves like one process that uses the Python SDK.
 //!
-//! This program only generates the load and prints what happens.
+//! This program only generates the load and prints its events.
 //! `tests/e2e/benchmarks/benchmark_fleet.py` starts it and the nodes, and evaluates the events.
 
 mod agent;

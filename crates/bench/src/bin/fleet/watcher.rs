@@ -25,7 +25,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct Watcher {
     pub cluster: Arc<Cluster>,
     pub session: String,
-    /// Tells the agent to poll for events, which it does on its connection for requests.
+    /// Signals the agent to poll for events, which it does on its connection for requests.
     pub needs_poll: Arc<Notify>,
     pub log: Log,
 }

@@ -75,7 +75,7 @@ async fn switch(change: ChangeGuard, is_on: bool, output: Output) -> Result<(), 
     Ok(())
 }
 
-/// Says where the result differs from what the user probably expects.
+/// Prints the guards, budgets and credentials that the change does not affect.
 fn print_exceptions(scope: &GuardScope, is_on: bool, guards: &[admin::Guard]) {
     let is_agent = |scope: &GuardScope| matches!(scope, GuardScope::Agent(..));
     for guard in guards {
