@@ -163,15 +163,10 @@ async fn forward<'a>(
     // A small metered request is cheap to parse, so the halt check can wait for its verdict.
     if target.endpoint.is_none() || compression.is_some() || !inbound::is_small(unread) {
         // A disconnect does not cancel this, because a node closes a connection with many resets.
-        let mut checked = fallback
-            .unless_active(Box::pin(check_not_halted(&session)))
+        let checked = fallback
+            .unless_active(|| check_not_halted(&session))
             .await
             .unwrap_or(Ok(()));
-        if let Err(failure) = &checked
-            && fallback.permit_after(failure).await.is_some()
-        {
-            checked = Ok(());
-        }
         if let (Some(_), Err(failure)) = (&target.endpoint, &checked) {
             if failure.is_outage() {
                 state.client.record_unanswered_call();

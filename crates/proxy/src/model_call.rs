@@ -20,8 +20,8 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use haltgate_client::Settlement;
 use haltgate_model_api::{
-    Api, EndedBy, Endpoint, InvalidRequest, Request, RequestHead, ResponseFilter, TIMEOUT_STATUSES, ToolCall,
-    ToolVerdict, WHOLE_LIMIT_WARNING,
+    Api, ESTIMATE_WARNING, EndedBy, Endpoint, InvalidRequest, Request, RequestHead, ResponseFilter,
+    TIMEOUT_STATUSES, ToolCall, ToolVerdict, WHOLE_LIMIT_WARNING,
 };
 use hyper::StatusCode;
 use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
@@ -119,7 +119,7 @@ impl<'a> ModelCall<'a> {
         let hold = Box::pin(self.reserve(session, &mut request)).await?;
         for model in &request.other_models {
             let provider = request.provider.price_provider();
-            let check = verdicts::check_model(&hold.session, model, provider, self.tags.clone());
+            let check = || verdicts::check_model(&hold.session, model, provider, self.tags.clone());
             if hold.unfunded.is_none()
                 && let Ok(Err(failure)) = self.interrupts.fallback.unless_active(check).await
             {
@@ -159,7 +159,7 @@ impl<'a> ModelCall<'a> {
         let relay = Box::pin(relay(
             self.forwarder,
             response,
-            is_event_stream,
+            &hold,
             &mut self.client_delay,
             &mut filter,
             &mut memory,
@@ -511,6 +511,8 @@ impl<'a> ModelCall<'a> {
             && usage.output_tokens >= hold.grant.max_output_tokens.max(1)
         {
             self.warn_once(WHOLE_LIMIT_WARNING);
+        } else if usage.is_estimated && usage.output_tokens > 0 {
+            self.warn_once(ESTIMATE_WARNING);
         }
         if hold.has_shortened(&usage) {
             self.state.totals.record_shortened();
@@ -539,7 +541,12 @@ impl<'a> ModelCall<'a> {
         };
         let (reporter, fallback) = (&self.state.reporter, self.interrupts.fallback.clone());
         let sent = reporter.send_then(&hold.session.settlement_client, hold.address(report), record);
-        async move { drop(fallback.unless_active(sent).await) }
+        async move {
+            tokio::select! {
+                () = sent => {}
+                _ = fallback.activated() => {}
+            }
+        }
     }
 
     fn warn_once(&self, warning: &'static str) {
@@ -587,7 +594,7 @@ async fn renewing<T>(hold: &Hold, work: impl Future<Output = T>) -> T {
 async fn relay(
     forwarder: &Forwarder,
     mut response: reqwest::Response,
-    is_event_stream: bool,
+    hold: &Hold,
     client_delay: &mut Duration,
     filter: &mut ResponseFilter,
     memory: &mut ResponseMemory,
@@ -599,6 +606,7 @@ async fn relay(
     }
     // The headers keep the connection's first read buffer allocated.
     *response.headers_mut() = hyper::HeaderMap::new();
+    let is_event_stream = filter.is_event_stream();
     if is_event_stream {
         reply.send(Bytes::new()).await;
     }
@@ -607,6 +615,7 @@ async fn relay(
         let mut output = filter
             .feed(&chunk)
             .map_err(|error| forwarder.rejected_response(error))?;
+        filter.record_arrival(hold.age());
         memory.grow_to(filter.buffered_bytes())?;
         if output.is_empty() && is_event_stream && last_write.elapsed() >= KEEP_ALIVE_INTERVAL {
             output = filter.keep_alive();

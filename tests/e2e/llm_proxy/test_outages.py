@@ -221,6 +221,16 @@ def test_new_leader_names_a_partitioned_proxy_and_charges_its_usage(site: Site) 
     assert lease["instance"] not in site.command("status").communicate()[0]
 
 
+def test_proxy_that_stops_during_a_short_outage_is_not_named(site: Site) -> None:
+    proxy = site.proxy_with_permit()
+    site.cluster.local.kill_all()
+    proxy.process.terminate()
+    time.sleep(2)  # The length of the outage is the test's input.
+    site.restart_nodes()
+    assert proxy.process.wait(60) == 0
+    assert not site.cluster.cli("kill", "engage", "org/acme", REASON)["unconfirmed_proxies"]
+
+
 def test_funded_stream_outlasts_a_lost_quorum_only_with_the_setting(site: Site) -> None:
     site.cluster.put_guard("calls.hold_ttl_seconds = 6")
     proxy = site.proxy('stream_outage_timeout = "5m"')

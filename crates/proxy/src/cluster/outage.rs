@@ -34,11 +34,16 @@ use crate::telemetry::metrics::Metrics;
 /// The pause between probes, and the shortest wait of a renewal for a halt.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The time without contact to a quorum after which the cluster counts as unreachable. This is
-/// longer than an election, and short enough that the waiting requests have not timed out yet.
+/// longer than an election.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
 /// The additional time between renewals for each caller, which limits the work for the nodes.
 const WAIT_PER_CALLER_MS: u32 = 2;
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a shutdown waits for the renewal in progress. It exceeds the longest wait for a halt.
+const LAST_RENEWAL_WAIT_MAX: Duration = Duration::from_secs(3);
+/// How long a request with a permit is repeated while the probes find no outage. This covers the loss
+/// of the leader's lease and two rounds of probes, or the election that follows a recovery.
+const RETRY_PERIOD: Duration = Duration::from_secs(10);
 /// How long a caller's permit is renewed after its last request.
 const CALLER_IDLE_MAX: Duration = Duration::from_secs(3_600);
 /// The number of forwarded requests whose usage can wait in memory.
@@ -52,6 +57,8 @@ pub struct Outage {
     view: Mutex<View>,
     view_changed: Notify,
     has_new_caller: Notify,
+    /// Locked during each renewal.
+    renewing: tokio::sync::Mutex<()>,
     callers: Pool,
     backlog: Pool,
     forwarding: IntGauge,
@@ -113,6 +120,7 @@ impl Outage {
             }),
             view_changed: Notify::new(),
             has_new_caller: Notify::new(),
+            renewing: tokio::sync::Mutex::new(()),
             callers: metrics.pool("outage_callers", CALLERS_MAX),
             backlog: metrics.pool("outage_backlog", BACKLOG_MAX),
             forwarding: metrics.outage_forwarding.clone(),
@@ -128,8 +136,13 @@ impl Outage {
     /// Probes the nodes and renews the lease while `work` runs, and then ends the lease.
     pub async fn run_during(self: &Arc<Self>, work: impl Future<Output = ()>) {
         tracing::warn!(instance = self.instance, timeout = ?self.timeout, "callers in shadow mode do not fail closed");
+        let finished = async {
+            work.await;
+            // An abandoned renewal could be committed after the end, and create the lease again.
+            let _guard = tokio::time::timeout(LAST_RENEWAL_WAIT_MAX, self.renewing.lock()).await;
+        };
         tokio::select! {
-            () = work => {}
+            () = finished => {}
             never = Box::pin(self.keep_probing()) => match never {},
             never = Box::pin(self.keep_renewing()) => match never {},
         }
@@ -137,8 +150,14 @@ impl Outage {
             instance: self.instance.clone(),
             ..Default::default()
         };
-        // If this fails, the lease expires.
-        let _ = Box::pin(self.client.call(&end, SILENCE_MIN)).await;
+        if let Err(status) = Box::pin(self.client.call(&end, RENEWAL_TIMEOUT)).await {
+            tracing::warn!(
+                instance = self.instance,
+                error = status.message(),
+                "cannot tell the cluster that this proxy has stopped; `haltgate kill engage` will list \
+                 it as unconfirmed until its lease expires"
+            );
+        }
     }
 
     async fn keep_probing(self: &Arc<Self>) -> Infallible {
@@ -162,6 +181,7 @@ impl Outage {
     async fn keep_renewing(&self) -> Infallible {
         let mut is_urgent = true;
         loop {
+            let _guard = self.renewing.lock().await;
             let (ids, mut request) = self.next_renewal();
             let delay =
                 Duration::from_millis((u32::try_from(ids.len()).unwrap_or(0) * WAIT_PER_CALLER_MS).into());
@@ -395,13 +415,6 @@ impl Fallback {
         }
     }
 
-    /// Gives the probes time to confirm an outage that a request has noticed first.
-    pub async fn permit_after(&self, failure: &Failure) -> Option<Arc<Permit>> {
-        self.permit()
-            .filter(|_| failure.is_outage() && !failure.is_overload)?;
-        tokio::time::timeout(SILENCE_MIN * 2, self.activated()).await.ok()
-    }
-
     /// Completes when no permit covers the request.
     pub async fn withdrawn(&self) {
         if let Some(state) = &self.0 {
@@ -412,12 +425,36 @@ impl Fallback {
         }
     }
 
-    /// Runs `work`, but skips or abandons it if the request must continue without the cluster.
-    pub async fn unless_active<T>(&self, work: impl Future<Output = T>) -> Result<T, Arc<Permit>> {
+    /// Sends an idempotent request to the cluster, but skips or abandons it if the caller must
+    /// continue without the cluster.
+    pub async fn unless_active<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        send: impl Fn() -> F,
+    ) -> Result<Result<T, Failure>, Arc<Permit>> {
         tokio::select! {
             biased;
             permit = self.activated() => Err(permit),
-            output = work => Ok(output),
+            result = self.retry(send) => Ok(result),
+        }
+    }
+
+    /// Repeats an unanswered request if the caller has a permit. An outage can outlast the request's
+    /// timeout and still end before the probes confirm it.
+    async fn retry<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        send: impl Fn() -> F,
+    ) -> Result<T, Failure> {
+        let started = Instant::now();
+        loop {
+            match Box::pin(send()).await {
+                Err(failure)
+                    if failure.is_outage()
+                        && !failure.is_overload
+                        && started.elapsed() < RETRY_PERIOD
+                        && self.permit().is_some() => {}
+                result => return result,
+            }
+            sleep(INTERVAL).await;
         }
     }
 
@@ -433,15 +470,9 @@ impl Fallback {
             let cached = sessions.cached(caller);
             return Ok(cached.unwrap_or_else(|| Arc::clone(&permit.placeholder)));
         }
-        let permit = tokio::select! {
-            biased;
-            result = Box::pin(sessions.get(caller, outdated)) => match result {
-                Err(failure) => self.permit_after(&failure).await.ok_or(failure)?,
-                result => return result,
-            },
-            permit = self.activated() => permit,
-        };
-        Ok(Arc::clone(&permit.placeholder))
+        self.unless_active(|| sessions.get(caller, outdated))
+            .await
+            .unwrap_or_else(|permit| Ok(Arc::clone(&permit.placeholder)))
     }
 
     /// Reserves room for the usage of a request, or fails if it could not be reported later.
@@ -464,7 +495,73 @@ impl Fallback {
 mod tests {
     use haltgate_wire::{Code, RpcError};
 
-    use super::{CALLER_IDLE_MAX, HashMap, Instant, Status, View, sp};
+    use super::{
+        Arc, CALLER_IDLE_MAX, Caller, Client, Digest, Failure, Fallback, HashMap, Instant, Metrics, Mutex,
+        Outage, Session, Status, View, sp,
+    };
+    use crate::cluster::tenants::Tenants;
+    use crate::config::Secret;
+
+    /// Returns the fallback of a caller with a permit, at a proxy whose probes find no outage.
+    fn permitted() -> Fallback {
+        let client = Client::connect(&["unix:///unused".to_owned()], "".as_ref()).unwrap();
+        let outage = Arc::new(Outage::new(
+            CALLER_IDLE_MAX,
+            client.clone(),
+            &Metrics::new().unwrap(),
+        ));
+        let caller = Caller {
+            api_key: Some(Secret::new("key")),
+            ..Caller::default()
+        };
+        let (fallback, tenants) = (Fallback::new(Some(&outage), &caller), Tenants::default());
+        let session = Session {
+            id: "session".to_owned(),
+            watch_client: client.clone(),
+            settlement_client: client.clone(),
+            client,
+            key: tenants.key("key"),
+            organization: tenants.organization("acme".to_owned()),
+            run: Digest::sha256(b"run"),
+        };
+        let verdict = sp::PreExecResponse {
+            verdict: sp::Verdict::Allow.into(),
+            shadow_mode: sp::ShadowMode::Cluster.into(),
+            forward_unchanged: true,
+            ..Default::default()
+        };
+        fallback.observe(&session, &Ok(verdict));
+        let (ids, mut request) = outage.next_renewal();
+        let response = sp::RenewProxyLeaseResponse {
+            halt_epoch: 0,
+            permits: vec![sp::OutagePermit {
+                caller: request.callers.pop(),
+                expires_in_ms: u64::MAX,
+                stopped_runs: Vec::new(),
+            }],
+        };
+        outage.update(|view| view.record_renewal(ids, response, CALLER_IDLE_MAX));
+        fallback
+    }
+
+    #[tokio::test]
+    async fn request_with_a_permit_survives_an_outage_that_the_probes_miss() {
+        let overload = Failure {
+            is_overload: true,
+            ..Failure::lost_contact()
+        };
+        for (fallback, failure, succeeds) in [
+            (permitted(), Failure::lost_contact(), true),
+            (permitted(), overload, false),
+            (permitted(), Failure::stopped("run_halted", ""), false),
+            (Fallback::default(), Failure::lost_contact(), false),
+        ] {
+            let first = Mutex::new(Some(failure));
+            let send = || std::future::ready(first.lock().take().map_or(Ok(()), Err));
+            let result = fallback.unless_active(send).await;
+            assert_eq!(result.ok().map(|answer| answer.is_ok()), Some(succeeds));
+        }
+    }
 
     #[test]
     fn only_silence_or_a_lost_quorum_is_an_outage() {

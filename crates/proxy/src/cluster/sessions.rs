@@ -15,9 +15,9 @@ use haltgate_decision::{Digest, NanoUsd};
 use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
+use crate::capacity::{Pool, Reservation};
 use crate::cluster::bounded_map::{self, BoundedMap};
 use crate::cluster::tenants::{Key, Organization, Tenants};
 use crate::failure::Failure;
@@ -33,8 +33,9 @@ const AGE_MAX: Duration = Duration::from_secs(3_600);
 /// The number of connections over which open streams are spread. Each API key needs its own
 /// streams, and verdicts would have to wait if streams filled their connection.
 const WATCH_CONNECTIONS: usize = 8;
-/// How long a registration waits for the other registrations of its key, which absorbs a burst.
-const REGISTRATION_WAIT_MAX: Duration = Duration::from_secs(10);
+/// The most registrations in progress. A node accepts this number of requests on one connection, so
+/// none of them waits for another.
+pub const REGISTRATIONS_MAX: usize = 1_024;
 
 /// Puts all requests into one run, as `haltgate run` does.
 #[derive(Clone, Default)]
@@ -102,6 +103,9 @@ impl Session {
 pub struct Sessions {
     client: Client,
     watch_clients: Vec<Client>,
+    /// Has its own connections, so that a burst of registrations cannot fill those of the verdicts.
+    registration_client: Client,
+    registrations: Pool,
     single_run: Option<sp::RegisterRequest>,
     cache: Mutex<BoundedMap<Entry>>,
     tenants: Arc<Tenants>,
@@ -122,10 +126,13 @@ impl Sessions {
         client: Client,
         has_certificate: bool,
         single_run: Option<sp::RegisterRequest>,
+        registrations: Pool,
     ) -> Result<Self, OpenError> {
         let watch_clients = (0..WATCH_CONNECTIONS).map(|_| client.with_own_connections());
         Ok(Self {
             watch_clients: watch_clients.collect::<Result<_, _>>()?,
+            registration_client: client.with_own_connections()?,
+            registrations,
             client,
             single_run,
             cache: Mutex::new(BoundedMap::new(CACHE_GENERATION_SIZE)),
@@ -143,22 +150,14 @@ impl Sessions {
     ) -> Result<Arc<Session>, Failure> {
         let api_key = self.api_key(caller)?;
         let run = self.run(caller, api_key);
-        let cached = find(&mut self.cache.lock(), run, outdated);
-        if let Some(registration) = cached {
-            return registration.await;
-        }
-        let key = self.tenants.key(api_key);
-        let permit = Arc::clone(&key.registrations).acquire_owned();
-        let permit = timeout(REGISTRATION_WAIT_MAX, permit)
-            .await
-            .ok()
-            .and_then(Result::ok);
-        let permit = permit.ok_or_else(|| Failure::overloaded("registrations"))?;
         let registration = {
-            // Another request of the run may have registered it during the wait.
             let mut cache = self.cache.lock();
-            find(&mut cache, run, outdated).unwrap_or_else(|| {
-                let registration = self.start_registration(caller, api_key, key, run, permit);
+            if let Some(registration) = find(&mut cache, run, outdated) {
+                registration
+            } else {
+                let key = self.tenants.key(api_key);
+                let slot = self.registrations.reserve(key.consumer(), 1)?;
+                let registration = self.start_registration(caller, api_key, key, run, slot);
                 let entry = Entry {
                     registration: registration.clone(),
                     created: Instant::now(),
@@ -166,7 +165,7 @@ impl Sessions {
                 };
                 cache.insert(run, entry);
                 registration
-            })
+            }
         };
         registration.await
     }
@@ -218,14 +217,20 @@ impl Sessions {
         api_key: &str,
         key: Arc<Key>,
         run: Digest,
-        permit: OwnedSemaphorePermit,
+        slot: Reservation,
     ) -> Registration {
         let index = usize::from(key.digest.as_bytes()[0]) % WATCH_CONNECTIONS;
         let watch_client = self.watch_clients.get(index).unwrap_or(&self.client);
-        let (client, watch_client, mut request) = match &self.single_run {
-            Some(registration) => (self.client.clone(), watch_client.clone(), registration.clone()),
+        let (client, registration_client, watch_client, mut request) = match &self.single_run {
+            Some(registration) => (
+                self.client.clone(),
+                self.client.clone(),
+                watch_client.clone(),
+                registration.clone(),
+            ),
             None => (
                 self.client.with_api_key(api_key),
+                self.registration_client.with_api_key(api_key),
                 watch_client.with_api_key(api_key),
                 register_request(caller, api_key),
             ),
@@ -239,8 +244,8 @@ impl Sessions {
             // With the request ID of an earlier registration, the cluster would replay that response
             // instead of resuming a stale session.
             request.request_id.clear();
-            let response = client.register_request(request).await?;
-            drop(permit);
+            let response = registration_client.register_request(request).await?;
+            drop(slot);
             if own_client.is_some() && response.proxy.is_empty() {
                 let message = "The cluster did not receive the Haltgate proxy's certificate. Connect the \
                                proxy to the nodes without a load balancer that terminates TLS.";
@@ -309,5 +314,38 @@ fn register_request(caller: &Caller, api_key: &str) -> sp::RegisterRequest {
         shared_session: caller.run.is_none(),
         framework: "haltgate-proxy".to_owned(),
         ..sp::RegisterRequest::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use prometheus::IntGauge;
+
+    use super::{Caller, Client, Pool, REGISTRATIONS_MAX, Sessions};
+    use crate::config::Secret;
+
+    #[tokio::test]
+    async fn burst_of_registrations_is_refused_at_once_beyond_the_share_of_its_key() {
+        let client = Client::connect(&["unix:///unused".to_owned()], "".as_ref()).unwrap();
+        let pool = Pool::new(
+            "registrations",
+            REGISTRATIONS_MAX,
+            IntGauge::new("used", "Used.").unwrap(),
+        );
+        let sessions = Sessions::new(client, false, None, pool).unwrap();
+        // This test never yields, so every registration stays in progress.
+        let refusal = |key: &str, run: usize| {
+            let caller = Caller {
+                api_key: Some(Secret::new(key)),
+                run: Some(run.to_string()),
+                ..Caller::default()
+            };
+            sessions.get(&caller, None).now_or_never().and_then(Result::err)
+        };
+        assert!((0..910).all(|run| refusal("heavy", run).is_none()));
+        let failure = refusal("heavy", 910).unwrap();
+        assert!(failure.message.contains("`registrations`") && failure.retry_after.is_some());
+        assert!(refusal("heavy", 0).is_none() && refusal("light", 0).is_none());
     }
 }

@@ -16,10 +16,6 @@ use crate::failure::Failure;
 const KEYS_GENERATION_SIZE: usize = 16_384;
 /// The proxy remembers at most twice this number of stored objects for each organization.
 const OBJECTS_GENERATION_SIZE: usize = 50_000;
-/// The registrations that one key may have in progress. Its further ones wait, so that they do not
-/// fill the connection to the cluster, which all keys share. This is enough for 100 a second with a
-/// round trip of 300 ms.
-const REGISTRATIONS_MAX: usize = 32;
 /// The maximum number of threads that parse one organization's large requests.
 const PARSERS_MAX: usize = 2;
 
@@ -35,7 +31,6 @@ pub struct Key {
     pub digest: Digest,
     /// Set when the cluster first accepts the key.
     pub organization: OnceLock<Arc<Organization>>,
-    pub registrations: Arc<Semaphore>,
 }
 
 pub struct Organization {
@@ -63,7 +58,6 @@ impl Tenants {
         let key = Arc::new(Key {
             digest,
             organization: OnceLock::new(),
-            registrations: Arc::new(Semaphore::new(REGISTRATIONS_MAX)),
         });
         keys.insert(digest, Arc::clone(&key));
         key

@@ -28,17 +28,8 @@ pub async fn request(
     reporter: &Reporter,
     attempt: &Attempt,
 ) -> Result<sp::PreExecResponse, Failure> {
-    let result = Box::pin(session.client.pre_exec(attempt.request().clone()))
-        .await
-        .map_err(Failure::from);
-    // The call may have been allowed although the response was lost.
-    let may_have_hold = match &result {
-        Ok(verdict) => Attempt::may_hide_allow(verdict),
-        Err(failure) => failure.is_outage(),
-    };
-    if may_have_hold {
-        release(session, reporter, attempt);
-    }
+    let result = send(session, attempt).await;
+    release_if_lost(session, reporter, attempt, &result);
     result
 }
 
@@ -58,13 +49,32 @@ pub async fn request_or_permit(
     if let Some(permit) = fallback.active_permit() {
         return Err(permit);
     }
-    let result = fallback.unless_active(request(session, reporter, attempt)).await;
-    match result.inspect_err(|_| release(session, reporter, attempt))? {
-        Err(failure) => fallback
-            .permit_after(&failure)
-            .await
-            .map_or(Ok(Err(failure)), Err),
-        verdict => Ok(verdict),
+    // A release is final, so it must follow the last retry.
+    fallback
+        .unless_active(|| send(session, attempt))
+        .await
+        .inspect(|result| release_if_lost(session, reporter, attempt, result))
+        .inspect_err(|_| release(session, reporter, attempt))
+}
+
+async fn send(session: &Session, attempt: &Attempt) -> Result<sp::PreExecResponse, Failure> {
+    Box::pin(session.client.pre_exec(attempt.request().clone()))
+        .await
+        .map_err(Failure::from)
+}
+
+/// Releases a call's hold if `result` may have taken the place of an ALLOW.
+fn release_if_lost(
+    session: &Session,
+    reporter: &Reporter,
+    attempt: &Attempt,
+    result: &Result<sp::PreExecResponse, Failure>,
+) {
+    if result
+        .as_ref()
+        .map_or_else(Failure::is_outage, Attempt::may_hide_allow)
+    {
+        release(session, reporter, attempt);
     }
 }
 
