@@ -152,8 +152,16 @@ impl ArgumentRecorder {
                 self.queue.lock().push((record, permit));
                 self.queued.notify_one();
             }
-            None => add(&self.dropped, 1),
+            None => {
+                memory.count_refusal();
+                add(&self.dropped, 1);
+            }
         }
+    }
+
+    /// Returns the pools that limit the memory of the queue.
+    pub fn pools(&self) -> [Arc<QuotaPool>; 2] {
+        [&self.approval_memory, &self.other_memory].map(Arc::clone)
     }
 
     /// Returns the matching calls from all reachable nodes. The caller must first perform a

@@ -37,7 +37,7 @@ pub enum ChannelError {
     #[error("the receiver did not respond in time")]
     Timeout,
     /// The caller has used up its share of the concurrent tests.
-    #[error("too many tests are in progress; try again later")]
+    #[error("reached the limit `channel_tests`: too many tests are in progress; try again later")]
     TooManyTests,
     /// The receiver returned a status other than 2xx.
     #[error("the receiver returned HTTP {0}")]

@@ -54,6 +54,11 @@ impl Notifier {
         }
     }
 
+    /// Returns the pool that limits the test notifications in progress.
+    pub fn test_pool(&self) -> Arc<QuotaPool> {
+        Arc::clone(&self.tests)
+    }
+
     /// Returns the channels in the node's configuration.
     pub fn configured(&self) -> &[Arc<Channel>] {
         &self.configured
@@ -109,10 +114,10 @@ impl Notifier {
         timeout: Duration,
     ) -> Result<(), ChannelError> {
         let key = QuotaKey::new(by.organization.as_ref().map(AsRef::as_ref), &by.name);
-        let _permit = self
-            .tests
-            .try_acquire(&key, 1)
-            .ok_or(ChannelError::TooManyTests)?;
+        let Some(_permit) = self.tests.try_acquire(&key, 1) else {
+            self.tests.count_refusal();
+            return Err(ChannelError::TooManyTests);
+        };
         let message = Message::for_test(&channel.id.to_string(), &by.name);
         let sending = transport::send_to(&channel.destination, &self.network, &message);
         tokio::time::timeout(timeout, sending)

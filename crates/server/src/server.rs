@@ -451,13 +451,15 @@ impl Running {
 
     fn serve_probes(&mut self, listener: TcpListener) {
         let routes = probes::router(Arc::clone(&self.state));
+        let listener = probes::LimitedListener::new(listener);
+        self.state.admission.pools.add([Arc::clone(&listener.pool)]);
         // This server ignores draining, so that probes can report that the node is stopping.
         let serving = supervise(
             &self.node,
             "the HTTP port",
             self.draining.subscribe(),
             async move {
-                if let Err(error) = axum::serve(probes::LimitedListener::new(listener), routes).await {
+                if let Err(error) = axum::serve(listener, routes).await {
                     tracing::warn!(%error, "the HTTP port for probes and metrics failed");
                 }
             },

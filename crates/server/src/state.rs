@@ -100,8 +100,11 @@ impl ServerState {
     ) -> Self {
         let section = config.notifications.clone();
         let network = Network::new(section.private_origins, section.proxy, section.proxy_origins);
+        let notifier = Arc::new(Notifier::new(&config.channel, network, config.console_url()));
         let pools = Pools::default();
         pools.add(node.queue_pools());
+        pools.add(node.arguments().pools());
+        pools.add([notifier.test_pool()]);
         let cluster = ClusterAccess {
             node: node.clone(),
             metrics: Arc::clone(&metrics),
@@ -127,7 +130,7 @@ impl ServerState {
             usage_queries: Arc::new(Semaphore::new(USAGE_QUERIES_MAX)),
             health,
             emergency: Arc::new(EmergencyStop::open(&config.node.data_dir)),
-            notifier: Arc::new(Notifier::new(&config.channel, network, config.console_url())),
+            notifier,
             protected: config.protected(),
             rules_in_use: AtomicBool::new(false),
             session_owners: BoundedSet::default(),

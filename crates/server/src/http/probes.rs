@@ -82,7 +82,7 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct LimitedListener {
     listener: TcpListener,
-    pool: Arc<QuotaPool>,
+    pub(crate) pool: Arc<QuotaPool>,
 }
 
 impl LimitedListener {
@@ -105,6 +105,7 @@ impl axum::serve::Listener for LimitedListener {
             // Close the connection if there is no permit. Idle connections release theirs within a
             // second.
             let Some(permit) = self.pool.try_acquire(&quota_key::for_address(address.ip()), 1) else {
+                self.pool.count_refusal();
                 continue;
             };
             let limited = DeadlineStream {

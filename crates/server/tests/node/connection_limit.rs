@@ -94,6 +94,10 @@ async fn full_node_still_serves_halts_reports_and_other_tenants() {
         metrics.contains("haltgate_limit_used_ratio{limit=\"connections\"} 0.8"),
         "{metrics}"
     );
+    for limit in ["probes", "channel_tests", "recording_memory"] {
+        let series = format!("haltgate_limit_used_ratio{{limit=\"{limit}\"}}");
+        assert!(metrics.contains(&series), "{limit}");
+    }
     for series in metrics.split("haltgate_limit_used_ratio{limit=\"").skip(1) {
         let (limit, _) = series.split_once('"').unwrap();
         assert!(guide.contains(&format!("| `{limit}` |")), "{limit}");
