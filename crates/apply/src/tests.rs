@@ -277,6 +277,38 @@ fn change_without_a_safe_order_is_rejected() {
     );
 }
 
+#[test]
+fn shadow_mode_changes_after_budgets_are_lowered_and_before_they_are_raised() {
+    let file = |mode: &str, amount: u8| {
+        format!("organizations.a = {{ guard.mode = '{mode}', budgets.total.amount = {amount} }}")
+    };
+    let (shadow, enforced) = (file("shadow", 9), file("enforce", 5));
+    assert_eq!(
+        commands(&shadow, &enforced),
+        ["org/a/budget/total 5.00", "put org/a"]
+    );
+    assert_eq!(
+        commands(&enforced, &shadow),
+        ["put org/a", "org/a/budget/total 9.00"]
+    );
+}
+
+#[test]
+fn unfunded_organization_needs_a_safe_order_only_if_it_uses_shadow_mode() {
+    let (calls, tokens, budget) = (
+        "max_total_calls = 5",
+        "usage.max_tokens = 5",
+        "budgets.total.amount = 1",
+    );
+    let shadow = "agents.b.guard.mode = 'shadow'";
+    for (before, after, is_accepted) in [("", "", true), (shadow, "", false), ("", shadow, false)] {
+        let old = many(calls, tokens).replace(budget, before);
+        let new = many(tokens, calls).replace(budget, &format!("{budget}\n{after}"));
+        let plan = Plan::new(&parse(&old), &parse(&new), Cluster, true);
+        assert_eq!(plan.is_ok(), is_accepted, "{before:?} to {after:?}");
+    }
+}
+
 /// The tables of the guards that the property test varies. All of them are on one path.
 const LEVELS: [&str; 4] = [
     "default",

@@ -175,6 +175,30 @@ def test_only_turning_it_on_is_less_strict(agent: Agent) -> None:
     assert "mode (cluster)" in less_strict("on")
 
 
+@pytest.mark.parametrize("command", ["shadow", "set", "apply"])
+def test_every_change_of_mode_warns_about_budgets(
+    agent: Agent, command: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    node, name, file = agent.node, agent.scope.rpartition("/")[2], tmp_path / "tenants.toml"
+
+    def change_to(mode: str) -> str:
+        capfd.readouterr()
+        if command == "shadow":
+            node.cli("guard", "shadow", "on" if mode == "shadow" else "off", agent.scope)
+        elif command == "set":
+            node.put_guard(f'mode = "{mode}"', agent.scope)
+        else:
+            file.write_text(f'organizations.acme.agents.{name}.guard.mode = "{mode}"')
+            node.cli("apply", "-f", str(file))
+        return capfd.readouterr().err
+
+    assert agent.send("chat")[0] == 200
+    assert "is OVERDRAWN" in change_to("enforce")
+    assert f"{agent.scope} can use up a budget" in change_to("shadow")
+    repeated = change_to("shadow")
+    assert "can use up" not in repeated and "OVERDRAWN" not in repeated
+
+
 def test_apply_puts_an_unfunded_organization_in_shadow_mode(
     dev_node: DevNode, proxy: ProxyProcess, server: ModelServer, tmp_path: Path
 ) -> None:

@@ -18,6 +18,7 @@ use serde_json::json;
 
 use self::execute::{execute, send};
 use crate::args::{Apply, Output, RemoteArgs};
+use crate::command::guard::shadow;
 use crate::error::{CliError, file_error};
 
 /// The limit for standard input, which is enough for several thousand guards of the largest size.
@@ -77,7 +78,11 @@ pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
         changes.iter().for_each(report::print);
     }
     if !args.dry_run {
-        execute(&remote, &plan, &args.reason).await.map_err(|error| {
+        let shadow_scopes = shadow::list(&remote).await.ok();
+        let result = execute(&remote, &plan, &args.reason).await;
+        // A plan that fails may have changed some guards.
+        shadow::warn_about_changes(&remote, shadow_scopes).await;
+        result.map_err(|error| {
             error.with_hint(
                 "some changes may have been applied; correct the problem and run this command again",
             )

@@ -124,15 +124,8 @@ async fn set(SetGuard { change, file }: SetGuard, output: Output) -> Result<(), 
     }
     // A mistyped name would create a guard that no session uses.
     let is_new = scope.contains("/guard/") && matches!(fetch(&remote, &scope).await, Ok(None));
-    let request = admin::GuardsPutRequest {
-        request_id: request_id(),
-        scope: scope.clone(),
-        config: Some(config),
-        justification: change.reason,
-        signature: bundle::parse_signature(&change.signature)?,
-        source,
-    };
-    let response = remote.call(request).await?;
+    let shadow_scopes = shadow::list(&remote).await.ok();
+    let response = put(&remote, &scope, config, source, &change).await?;
     if is_new {
         output::warning(&format!(
             "{scope} had no guard before; check that the name is correct"
@@ -145,7 +138,27 @@ async fn set(SetGuard { change, file }: SetGuard, output: Output) -> Result<(), 
     let (version, rules, tools) = (saved.version, saved.rules.len(), saved.tools.len());
     let message = format!("guard {scope} saved as version {version} (rules: {rules}, tools: {tools})");
     output.summary(guard_json(guard)?, message);
+    shadow::warn_about_changes(&remote, shadow_scopes).await;
     Ok(())
+}
+
+/// Writes a guard with the reason and the signature of `change`. `source` is the text of its file.
+async fn put(
+    remote: &Remote,
+    scope: &str,
+    config: GuardConfig,
+    source: String,
+    change: &ChangeGuard,
+) -> Result<admin::GuardsPutResponse, CliError> {
+    let request = admin::GuardsPutRequest {
+        request_id: request_id(),
+        scope: scope.to_owned(),
+        config: Some(config),
+        justification: change.reason.clone(),
+        signature: bundle::parse_signature(&change.signature)?,
+        source,
+    };
+    Ok(Box::pin(remote.call(request)).await?)
 }
 
 /// Returns whether the scope is an agent that has neither a guard nor a stored session. The cluster
@@ -189,6 +202,7 @@ async fn delete(change: ChangeGuard, output: Output) -> Result<(), CliError> {
         justification: change.reason,
         signature: bundle::parse_signature(&change.signature)?,
     };
+    let shadow_scopes = shadow::list(&remote).await.ok();
     let version = remote.call(request).await?.version;
     warn_if_less_strict(preview);
     let value = json!({ "scope": scope, "version": version, "deleted": true });
@@ -196,6 +210,7 @@ async fn delete(change: ChangeGuard, output: Output) -> Result<(), CliError> {
         value,
         format!("guard {scope} deleted (recorded as version {version})"),
     );
+    shadow::warn_about_changes(&remote, shadow_scopes).await;
     Ok(())
 }
 

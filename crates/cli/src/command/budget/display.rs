@@ -164,7 +164,7 @@ fn warn(output: Output, mut texts: impl Iterator<Item = String>) {
 }
 
 /// Describes an overdraft, which occurs if calls exceed their estimates or if a limit is lowered.
-fn overdraft(balance: &admin::Balance) -> Option<String> {
+pub fn overdraft(balance: &admin::Balance) -> Option<String> {
     let excess = format_amount(balance.available.strip_prefix('-')?, &balance.unit);
     let separator = if balance.value.is_empty() { "" } else { " for " };
     Some(format!(

@@ -13,7 +13,7 @@ use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::json;
 
 use super::preview::{print_lint_warnings, print_preview};
-use super::{files, scopes};
+use super::{files, scopes, shadow};
 use crate::args::{self, Bundle, Output};
 use crate::error::{CliError, file_error};
 
@@ -46,13 +46,16 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
                 signature: parse_signature(&signature)?,
                 deletions: Vec::new(),
             };
-            let response = remote.connect()?.call(request).await?;
+            let remote = remote.connect()?;
+            let shadow_scopes = shadow::list(&remote).await.ok();
+            let response = remote.call(request).await?;
             print_lint_warnings(&response.lint_warnings);
             let rows = response.guards.into_iter().map(|guard| {
                 let version = guard.config.map(|config| config.version);
                 json!({ "scope": guard.scope, "version": version })
             });
             output.list(&Vec::from_iter(rows), "scope version");
+            shadow::warn_about_changes(&remote, shadow_scopes).await;
         }
         Bundle::Sign {
             with: key_file,

@@ -1,7 +1,8 @@
 //! `haltgate guard shadow`: turns shadow mode on and off, and reports what it would have blocked.
 
+use std::collections::BTreeSet;
+
 use haltgate_client::remote::Remote;
-use haltgate_client::request_id;
 use haltgate_state_machine::{GuardScope, Owner, Scope};
 use haltgate_terminal::output::{self, Style};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
@@ -9,13 +10,16 @@ use haltgate_wire::proto::haltgate::audit::v1::{AuditCountDenialsRequest, Denial
 use haltgate_wire::proto::shackle::v1::GuardMode;
 use serde_json::json;
 
-use super::{bundle, fetch, preview, print_preview, scopes};
+use super::{fetch, preview, print_preview, put, scopes};
 use crate::args::{ChangeGuard, Output, Shadow};
 use crate::command::audit::warn_if_index_is_behind;
+use crate::command::budget::overdraft;
 use crate::error::CliError;
 
 /// The most rows that a node returns.
 const REPORT_ROWS: u32 = 100;
+/// The most scopes or balances that a message names.
+const LISTED_MAX: usize = 10;
 
 pub async fn run(command: Shadow, output: Output) -> Result<(), CliError> {
     match command {
@@ -43,16 +47,9 @@ async fn switch(change: ChangeGuard, is_on: bool, output: Output) -> Result<(), 
         print_preview(&preview(&remote, &scope, Some(config)).await?, output);
         return Ok(());
     }
+    let shadow_scopes = list(&remote).await.ok();
     if is_changed {
-        let request = admin::GuardsPutRequest {
-            request_id: request_id(),
-            scope: scope.clone(),
-            config: Some(config),
-            justification: change.reason,
-            signature: bundle::parse_signature(&change.signature)?,
-            source: with_mode(&stored.source, is_on),
-        };
-        remote.call(request).await?;
+        put(&remote, &scope, config, with_mode(&stored.source, is_on), &change).await?;
     }
     let state = match (is_changed, is_on) {
         (true, true) => {
@@ -69,10 +66,80 @@ async fn switch(change: ChangeGuard, is_on: bool, output: Output) -> Result<(), 
     if is_on && old_mode == GuardMode::Observe {
         output::warning("this guard was in observe mode, and will be enforced when shadow mode ends");
     }
+    warn_about_changes(&remote, shadow_scopes).await;
     let scope: GuardScope = scope.parse().map_err(CliError::failure)?;
     let guards = remote.list(admin::GuardsListRequest::default()).await?;
     print_exceptions(&scope, is_on, &guards);
     Ok(())
+}
+
+/// Warns about the effect on budgets if scopes have entered or left shadow mode. `before` is the
+/// result of [`list`] from before a command changed guards, or `None` if that failed.
+pub async fn warn_about_changes(remote: &Remote, before: Option<Vec<String>>) {
+    let warnings = match before {
+        Some(before) => Box::pin(budget_warnings(remote, &before)).await.ok(),
+        None => None,
+    };
+    match warnings {
+        Some(warnings) => warnings.iter().for_each(|warning| output::warning(warning)),
+        None => output::warning("could not check for changes to shadow mode; run `haltgate status`"),
+    }
+}
+
+async fn budget_warnings(remote: &Remote, before: &[String]) -> Result<Vec<String>, CliError> {
+    let (after, mut warnings) = (list(remote).await?, Vec::new());
+    let entered = Vec::from_iter(after.iter().filter(|scope| !before.contains(scope)).cloned());
+    if !entered.is_empty() {
+        warnings.push(format!(
+            "in shadow mode, the calls of {} can use up a budget that they share with callers who are enforced",
+            abbreviate(&entered)
+        ));
+    }
+    let left = before.iter().filter(|scope| !after.contains(scope));
+    let organizations = BTreeSet::from_iter(left.filter_map(|scope| {
+        scope
+            .parse::<GuardScope>()
+            .ok()?
+            .organization()
+            .map(ToString::to_string)
+    }));
+    let mut overdrafts = BTreeSet::new();
+    for organization in organizations {
+        overdrafts.extend(
+            balances(remote, &organization)
+                .await?
+                .iter()
+                .filter_map(overdraft),
+        );
+    }
+    if !overdrafts.is_empty() {
+        warnings.push(format!(
+            "{}; outside shadow mode, an overdrawn budget denies calls until you raise it or run `haltgate budget adjust`",
+            abbreviate(&Vec::from_iter(overdrafts))
+        ));
+    }
+    Ok(warnings)
+}
+
+/// Returns the balances of all budgets that apply to an organization.
+async fn balances(remote: &Remote, organization: &str) -> Result<Vec<admin::Balance>, CliError> {
+    let request = admin::BudgetsListRequest {
+        organization_id: organization.to_owned(),
+        ..Default::default()
+    };
+    let (budgets, mut balances) = (remote.list(request).await?, Vec::new());
+    for budget in budgets {
+        balances.extend(budget.balance);
+        if budget.settings.is_some_and(|settings| !settings.each.is_empty()) {
+            let request = admin::BudgetsGetRequest {
+                budget: budget.id,
+                organization_id: organization.to_owned(),
+                ..Default::default()
+            };
+            balances.extend(remote.list(request).await?);
+        }
+    }
+    Ok(balances)
 }
 
 /// Prints the guards, budgets and credentials that the change does not affect.
@@ -98,7 +165,6 @@ fn print_exceptions(scope: &GuardScope, is_on: bool, guards: &[admin::Guard]) {
         }
     }
     if is_on {
-        output::warning("these calls can use up a budget that they share with callers who are enforced");
         output::note(match scope.owner() {
             Owner::Cluster => {
                 "if the organization has set budgets or guards itself, those are still enforced"
@@ -194,17 +260,20 @@ pub async fn list(remote: &Remote) -> Result<Vec<String>, CliError> {
 
 /// Announces shadow mode in the output of `haltgate status`.
 pub fn print_status(scopes: &[String]) {
-    const LISTED_MAX: usize = 10;
     if scopes.is_empty() {
         return;
     }
-    let names = match scopes.split_at_checked(LISTED_MAX) {
-        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
-        _ => scopes.join(", "),
-    };
+    let names = abbreviate(scopes);
     output::headline(
         Style::Bad,
         &format!("SHADOW MODE: limits are not enforced for {names}"),
     );
     output::outln!("  to see what they would have blocked, run `haltgate guard shadow report`");
+}
+
+fn abbreviate(items: &[String]) -> String {
+    match items.split_at_checked(LISTED_MAX) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => items.join(", "),
+    }
 }
