@@ -1,4 +1,4 @@
-"""The event stream that keeps a client's sessions alive and tells them when their tools must stop.
+"""The event stream that keeps a client's sessions alive and delivers their halts.
 
 A proxy that buffers responses holds the events back without reporting an error. A node sends an
 event as soon as a stream opens, so the silence reveals such a proxy, and the client polls instead.
