@@ -8,6 +8,7 @@ use unicode_normalization::UnicodeNormalization as _;
 
 use crate::constants;
 use crate::json::Json;
+use crate::usage::Usage;
 
 /// Estimates the tokens of a request, or of a part of its messages.
 pub(crate) fn value(json: &Json) -> u64 {
@@ -84,6 +85,23 @@ pub(crate) fn output(json: &Json) -> u64 {
             json.members().map(member).sum()
         }
     }
+}
+
+/// Estimates the output tokens that a broken stream has lost.
+///
+/// The `reported` input and the `seen` output are certainly billed. Assuming a loss of the same
+/// value covers a bill of up to twice that amount, and stays below three times the lowest bill.
+/// Only a stall is evidence of a greater loss.
+pub(crate) fn lost_output(reported: Option<&Usage>, seen: u64, silent_seconds: u64) -> u64 {
+    let input = reported.map_or(0, |usage| {
+        usage.input_tokens.saturating_sub(usage.cache_read_tokens) / constants::INPUT_PER_OUTPUT
+            + usage.cache_read_tokens / constants::CACHED_INPUT_PER_OUTPUT
+    });
+    let lost = seen.saturating_add(input).max(constants::UNDELIVERED_OUTPUT);
+    if silent_seconds < constants::STALL_SECONDS {
+        return lost;
+    }
+    lost.max(silent_seconds.saturating_mul(constants::STALLED_OUTPUT_PER_SECOND))
 }
 
 fn is_encrypted(object: &Json, key: &str) -> bool {

@@ -87,6 +87,8 @@ pub(crate) struct Meter {
     output_seen: u64,
     /// The size of that output. No token is shorter than a byte.
     output_bytes: u64,
+    /// When the latest output arrived. It is `None` until that time has been recorded.
+    pub last_output_at: Option<Duration>,
     error: Option<ProviderError>,
     /// Whether the request or the response shows that the model may reason.
     pub may_reason: bool,
@@ -137,6 +139,7 @@ impl Meter {
             answer: Answer::default(),
             output_seen: 0,
             output_bytes: 0,
+            last_output_at: Some(Duration::ZERO),
             error: None,
             may_reason: request.may_reason,
             candidates: request.candidates.into(),
@@ -180,6 +183,7 @@ impl Meter {
         if tokens > 0 {
             let bytes = u64::try_from(output_bytes(output)).unwrap_or(u64::MAX);
             self.output_bytes = self.output_bytes.saturating_add(bytes);
+            self.last_output_at = None;
             self.is_report_current = false;
         }
     }
@@ -273,7 +277,6 @@ impl Meter {
         usage.output_tokens = if has_output {
             reported_output
         } else {
-            let estimate = self.estimate_output(has_ended, is_event_stream, elapsed);
             let margin = match (ended_by, self.error) {
                 (EndedBy::Caller, _) => u64::MAX,
                 (EndedBy::Interruption, _) | (_, Some(ProviderError::Other)) => {
@@ -281,6 +284,7 @@ impl Meter {
                 }
                 (EndedBy::Provider, _) => 0,
             };
+            let estimate = self.estimate_output(has_ended, is_event_stream, elapsed, margin);
             let highest = estimate.saturating_add(margin).min(self.held.output_tokens);
             estimate.max(highest).max(reported_output)
         };
@@ -318,7 +322,7 @@ impl Meter {
         usage
     }
 
-    fn estimate_output(&self, has_ended: bool, is_event_stream: bool, elapsed: Duration) -> u64 {
+    fn estimate_output(&self, has_ended: bool, is_event_stream: bool, elapsed: Duration, margin: u64) -> u64 {
         // Without a stream, nothing shows how far the provider got, and it does not stop early.
         if !has_ended && !is_event_stream {
             return self.held.output_tokens;
@@ -338,8 +342,13 @@ impl Meter {
         };
         let undelivered = if has_ended {
             1
-        } else {
+        } else if hidden > 0 {
             constants::UNDELIVERED_OUTPUT
+        } else {
+            let silence = elapsed.saturating_sub(self.last_output_at.unwrap_or(elapsed));
+            // The margin that is added to this estimate also covers lost output.
+            let seen = self.output_seen.saturating_sub(margin);
+            estimate::lost_output(self.reported.as_ref(), seen, silence.as_secs())
         };
         self.output_seen
             .saturating_add(hidden)

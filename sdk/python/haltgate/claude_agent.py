@@ -98,6 +98,7 @@ def guard(
     for event, matcher in {
         "PreToolUse": HookMatcher(hooks=[guarded.before], timeout=timeout, on_failure="block"),
         "UserPromptSubmit": HookMatcher(hooks=[guarded.before_model], **blocking),
+        "PreCompact": HookMatcher(hooks=[guarded.before_compaction]),
         "PostToolUse": HookMatcher(hooks=[guarded.after]),
         "PostToolUseFailure": HookMatcher(hooks=[guarded.after]),
         "PostToolBatch": HookMatcher(hooks=[guarded.after_batch], **blocking),
@@ -264,6 +265,12 @@ class _Hooks:
             event.get("prompt") or event.get("tool_calls"), event.get("agent_id")
         )
         return _end_turn(turn)
+
+    async def before_compaction(
+        self, event: Any, tool_use_id: str | None, context: HookContext
+    ) -> Any:
+        await _turn.get().read_initial_totals()
+        return {}
 
     async def before(self, event: Any, tool_use_id: str | None, context: HookContext) -> Any:
         execution = await self._begin(_call_for(event), event["tool_name"], event["tool_input"])

@@ -15,15 +15,15 @@ import type { Authorizer, Origin } from "./adapter.js";
 import { current } from "./local/current.js";
 import { Denied, RunStopped, stopsRun, warn } from "./errors.js";
 import { interceptFetch } from "./local/metering.js";
-import { DEFAULT_OUTPUT_TOKENS, LIMIT_ERROR } from "./models/call.js";
+import { DEFAULT_OUTPUT_TOKENS, LIMIT_ERROR, warnOnce } from "./models/call.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";
 import {
   BYTES_PER_ESTIMATED_TOKEN,
+  ESTIMATE_WARNING,
   TIMEOUT_STATUSES,
-  UNDELIVERED_OUTPUT,
   USEFUL_OUTPUT,
 } from "./models/constants.js";
-import { textTokens } from "./models/estimate.js";
+import { lostOutput, textTokens } from "./models/estimate.js";
 import { anySignal, globalFetches, isUnsent } from "./models/fetch.js";
 import { adoptDenial } from "./models/holds.js";
 import { type Json, object } from "./models/json.js";
@@ -88,7 +88,8 @@ export class Meter implements AdapterRequest {
   /** Who counts the request. It is `expected` while `fetch` has yet to see it. */
   private counter: "adapter" | "expected" | "fetch" | "proxy" = "adapter";
   private inputTokens = 0;
-  private undeliveredTokens = UNDELIVERED_OUTPUT;
+  private isComplete = false;
+  private lastOutputAt = 0;
   // An estimate of the output that has arrived, or `undefined` if none has.
   private outputTokens: number | undefined;
 
@@ -186,6 +187,7 @@ export class Meter implements AdapterRequest {
   received(output: unknown, { isWhole = false } = {}): void {
     const text = typeof output === "string" ? output : (JSON.stringify(output) ?? "");
     this.outputTokens = (isWhole ? 0 : (this.outputTokens ?? 0)) + textTokens(text);
+    this.lastOutputAt = performance.now();
   }
 
   /**
@@ -195,7 +197,7 @@ export class Meter implements AdapterRequest {
    *   framework would otherwise take the incomplete response for the final answer.
    */
   async done(usage?: Usage): Promise<void> {
-    this.undeliveredTokens = 0;
+    this.isComplete = true;
     if (!usage?.inputTokens && !usage?.outputTokens) return void (await this.failed(undefined));
     this.release();
     const denial = await this.holdIfUnseen();
@@ -213,8 +215,11 @@ export class Meter implements AdapterRequest {
     const chain = causes(error);
     this.release();
     if (this.outputTokens !== undefined) {
-      const outputTokens = this.outputTokens + this.undeliveredTokens;
+      const [seen, silentMs] = [this.outputTokens, performance.now() - this.lastOutputAt];
+      const lost = this.isComplete ? 0 : lostOutput(undefined, seen, silentMs);
       const denial = await this.holdIfUnseen();
+      const outputTokens = Math.max(seen, Math.min(seen + lost, this.call?.maxOutputTokens ?? 0));
+      if (this.call && !this.call.isReported) warnOnce(ESTIMATE_WARNING);
       await this.call?.done({ inputTokens: this.inputTokens, outputTokens, estimated: true });
       if (denial) throw denial;
     } else if (chain.some((cause) => isRejection(cause) || isUnsent(cause))) {

@@ -48,9 +48,22 @@ export function guard(start: typeof query, adapterOptions: AdapterOptions = {}):
     if (session.tags && process.env.HALTGATE_PROXY_URL) addTags(env, session.tags);
     // The turn or the process may already have ended.
     const interrupt = () => void running.interrupt().catch(() => {});
-    const turn = new Turn(authorizer, env, interrupt, options.systemPrompt);
+    const requestTotals = async () => {
+      const usage = await running.usage_EXPERIMENTAL_MAY_CHANGE_DO_NOT_RELY_ON_THIS_API_YET({
+        skipBehaviors: true,
+      });
+      return usage.session.model_usage;
+    };
+    const mayResume = options.resume || options.continue || options.extraArgs;
+    const turn = new Turn(
+      authorizer,
+      env,
+      interrupt,
+      options.systemPrompt,
+      mayResume ? requestTotals : undefined,
+    );
     const hooks = new Hooks(authorizer, turn, options);
-    const running = start({
+    const running: Query = start({
       ...parameters,
       options: {
         ...options,

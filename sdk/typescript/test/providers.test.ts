@@ -5,6 +5,7 @@ import { readFileSync } from "node:fs";
 import { describe, test, type TestContext } from "node:test";
 
 import { ModelCall, type ModelCallOptions, type Verdict } from "../src/index.js";
+import { ESTIMATE_WARNING, WHOLE_LIMIT_WARNING } from "../src/models/constants.js";
 import { shared } from "../src/shared.js";
 import { type Exchange, replay } from "./support/replay.js";
 
@@ -116,7 +117,16 @@ describe("the cases that the proxy and both SDKs share", () => {
           usage_estimated: report.usage_estimated ?? false,
         },
       };
-      assert.deepEqual(actual, { other_models: [], warnings: [], ...expected });
+      const expectedWarnings = [...(expected.warnings ?? [])];
+      if (expected.usage.usage_estimated) {
+        const isWholeLimit = expected.usage.tokens_out === limit;
+        expectedWarnings.push(isWholeLimit ? WHOLE_LIMIT_WARNING : ESTIMATE_WARNING);
+      }
+      assert.deepEqual(actual, {
+        other_models: [],
+        ...expected,
+        warnings: expectedWarnings.sort(),
+      });
     });
   }
 });

@@ -237,6 +237,17 @@ def test_broken_stream_is_charged_by_estimate(
     assert agent.settled_spend() > 0
 
 
+def test_stream_that_loses_much_output_is_charged_its_bill_with_a_warning(
+    agent: Agent, server: ModelServer
+) -> None:
+    before = server.bill.cost("2.50", "10")
+    # The server bills 1.8 tokens for each one that arrives.
+    server.script = Reply("word " * 1000, output_tokens=1800, fault="truncate", fault_after=500)
+    agent.send("chat", stream=True, limit=4000)
+    assert 1 <= agent.settled_spend() / (server.bill.cost("2.50", "10") - before) <= 3
+    until(lambda: "ended without its usage" in agent.proxy.log.read_text())
+
+
 def test_request_that_the_provider_rejects_costs_nothing(agent: Agent, server: ModelServer) -> None:
     server.script = Reply("The provider is overloaded.", status=529)
     status, body = agent.send("messages")

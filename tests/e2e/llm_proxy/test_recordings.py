@@ -27,6 +27,7 @@ SELECTION = os.environ.get("RECORDINGS", "")
 REQUIRED_SHARE = 0.97
 DENY_ALL_TOOLS = '[[rules]]\nid = "no-tools"\ntools = ["*"]\neffect = "deny"\n'
 # The recorder replaced this case's prompt of 18,131 tokens with five words, so no bound can hold.
+# Its source, test_prompt_cache.yaml in traceloop/openllmetry, has `Content-Length: 67988`.
 # The case still counts as incorrect in the shares.
 WRONG_EXPECTED_COSTS = {"6a41368253"}
 

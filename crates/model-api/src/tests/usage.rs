@@ -221,7 +221,7 @@ fn interrupted_stream_keeps_the_reported_input_and_estimates_the_output() {
     let after = filter.usage(Duration::ZERO, EndedBy::Provider, 0);
     assert!(before.is_estimated && after.is_estimated);
     assert_eq!((after.input_tokens, after.cache_read_tokens), (905, 900));
-    assert!((500..1000).contains(&(after.output_tokens - before.output_tokens)));
+    assert!((850..2000).contains(&(after.output_tokens - before.output_tokens)));
 }
 
 #[test]
@@ -265,7 +265,20 @@ fn allowance_for_hidden_reasoning_grows_with_time_and_candidates_up_to_the_hold(
         128 + 2 * (8192 + 30_000)
     );
     assert_eq!(output(json!({"model": "gpt-5"}), 600), 100_000);
-    assert_eq!(output(json!({}), 600), 128);
+}
+
+#[test]
+fn lost_output_grows_with_the_output_that_arrived_and_with_a_stall() {
+    let mut filter = stream_filter(ChatCompletions);
+    let events = vec![chat_delta(json!({"content": "word"})); 500];
+    filter.feed(sse(&events).as_bytes()).unwrap();
+    filter.record_arrival(Duration::from_secs(60));
+    filter.feed(b": keep-alive\n\n").unwrap();
+    filter.record_arrival(Duration::from_secs(65));
+    for (seconds, expected) in [(69, 1000), (80, 2500), (600, LIMIT)] {
+        let usage = filter.usage(Duration::from_secs(seconds), EndedBy::Provider, 0);
+        assert_eq!(usage.output_tokens, expected);
+    }
 }
 
 #[test]

@@ -5,7 +5,10 @@ PRESET_PROMPT_TOKENS = 7500
 SUBAGENT_PROMPT_TOKENS = 2500
 TOKENS_PER_TOOL = 1000
 MAX_LOADED_TOOLS = 30
+MAX_LOST_OUTPUT = 32000
 UNSENT_ERROR = 'ECONNREFUSED|ENOTFOUND|EAI_AGAIN|E(HOST|NET)UNREACH|certificate'
 NO_FALLBACK = 'CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK'
 FALLBACK_WARNING = 'Claude Code does not show whether a stream failed before this rejected request, so budgets may miss its cost; unset CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK to count it'
-COMPACTION_WARNING = 'budgets do not count the request with which Claude Code compacted the conversation; to count such requests, start the program with haltgate run'
+TOTALS_WARNING = 'Claude Code did not report its token totals, so budgets may miss its internal requests, such as compaction; to count them, start the program with haltgate run'
+MODEL_AFFIXES = '^.*(?=claude-)|([-@]\\d{8}|-v\\d|\\[).*$'
+TOTALS_TIMEOUT = 10

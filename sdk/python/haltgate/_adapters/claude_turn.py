@@ -24,21 +24,24 @@ from typing import Any, Literal
 from haltgate._adapters.authorizer import Authorizer
 from haltgate._adapters.claude_estimates import (
     BASE_TOKENS,
-    COMPACTION_WARNING,
     FALLBACK_WARNING,
     MAX_LOADED_TOOLS,
+    MAX_LOST_OUTPUT,
     NO_FALLBACK,
     PRESET_PROMPT_TOKENS,
     SUBAGENT_PROMPT_TOKENS,
     TOKENS_PER_TOOL,
+    TOTALS_TIMEOUT,
+    TOTALS_WARNING,
     UNSENT_ERROR,
 )
+from haltgate._adapters.claude_totals import Totals
 from haltgate._adapters.metering import Meter, attribute, check_run, count
 from haltgate._models.call import ModelCall, warn_once
-from haltgate._models.constants import TIMEOUT_STATUSES, UNDELIVERED_OUTPUT
+from haltgate._models.constants import ESTIMATE_WARNING, TIMEOUT_STATUSES, UNDELIVERED_OUTPUT
 from haltgate._models.estimate import text_tokens
 from haltgate._models.run_proxy import proxy_url
-from haltgate._models.usage import Usage, estimate_input_tokens
+from haltgate._models.usage import Usage, estimate_input_tokens, lost_output
 from haltgate.verdict import Denied
 
 
@@ -87,12 +90,28 @@ class Turn:
         # Whether an unstreamed request can follow a failed stream, and whether one is failing.
         self._can_fall_back = not is_true(self._env.get(NO_FALLBACK, "1"))
         self._is_retrying_stream = False
-        self._is_closed = self._has_result = False
+        self._is_closed = self._has_result = self._has_uncharged_compaction = False
+        self._last_output_at = 0.0
+        self._may_resume = bool(
+            options.resume or options.continue_conversation or options.extra_args
+        )
+        self._totals = None if self._may_resume else Totals({})
         self._read_messages = query.transport.read_messages
         query.transport.read_messages = self._read
 
+    async def read_initial_totals(self) -> None:
+        """Reads the totals that a resumed session starts with. Call this before any request."""
+        if self._may_resume:
+            self._may_resume = False
+            # This request is experimental. If it fails, the first result causes a warning.
+            with suppress(Exception):
+                request = {"subtype": "get_usage", "skip_behaviors": True}
+                response = await self._query._send_control_request(request, TOTALS_TIMEOUT)
+                self._totals = Totals(response["session"]["model_usage"])
+
     async def before_request(self, new_input: object, subagent: str | None) -> None:
         """Sets `denial` unless the next request may be sent."""
+        await self.read_initial_totals()
         if not subagent:
             self._new_tokens += estimate_input_tokens(new_input)
         try:
@@ -111,6 +130,8 @@ class Turn:
     async def close(self) -> None:
         """Reports the open requests, because Claude Code has exited."""
         self._is_closed = True
+        if self._has_uncharged_compaction:
+            _warn_about_missed_cost(TOTALS_WARNING)
         await self._settle()
         for id in list(self._subagents):
             await self._settle_subagent(id, "")
@@ -147,16 +168,37 @@ class Turn:
                 self._response_ids[parent] = response.get("id")
                 await self._report_unstreamed(response, parent, message.get("agent_id"))
             elif running := self._subagents.get(message.get("agent_id")):
-                running.uncharged_output += estimate_input_tokens(response.get("content"))
+                tokens = estimate_input_tokens(response.get("content"))
+                running.uncharged_output += tokens
+                self._record_charge(Usage(0, tokens, model=response.get("model")))
         elif retry := message.get("subagent_retry"):
             if running := self._subagents.get(retry["agent_id"]):
                 running.unanswered += _may_be_billed(retry.get("error_status"))
+        elif kind == "conversation_reset":
+            self._totals = Totals({})
         elif kind == "result":
             await self._settle()
+            if totals := message.get("modelUsage"):
+                await self._charge_internal_requests(totals)
             self._response_ids.clear()
             self._is_retrying_stream = False
             if self.denial:
                 message[self.DENIAL_KEY], self.denial = self.denial, None
+
+    async def _charge_internal_requests(self, totals: dict[str, Any]) -> None:
+        if not self._totals:
+            _warn_about_missed_cost(TOTALS_WARNING)
+            self._totals = Totals(totals)
+        denial, self._has_uncharged_compaction = self.denial, False
+        for usage in self._totals.take_uncharged(totals, bool(self._subagents)):
+            await self._charge(usage, None)
+        # The turn is complete, so a denial of these charges does not withhold its result.
+        self.denial = denial
+
+    def _record_charge(self, usage: Usage) -> None:
+        """Records the charge for a response. The totals omit the requests without one."""
+        if self._totals:
+            self._totals.record_charge(usage)
 
     async def _observe_system(self, message: dict[str, Any]) -> None:
         kind = message.get("subtype")
@@ -176,7 +218,7 @@ class Turn:
             error = message.get("summary", "") if message.get("status") == "failed" else ""
             await self._settle_subagent(message["task_id"], error)
         elif kind == "compact_boundary":
-            _warn_about_missed_cost(COMPACTION_WARNING)
+            self._has_uncharged_compaction = True
         elif kind == "api_retry":
             self._is_retrying_stream = not message.get("error_status")
             if self._progress != "none":
@@ -214,10 +256,12 @@ class Turn:
             self._model, self._usage = response["model"], dict(response.get("usage") or {})
             self._response_ids[None], self._progress = response["id"], "started"
             self._new_tokens = self._received_tokens = 0
+            self._last_output_at = monotonic()
             self._meter = self._meter or await self._authorize_sent_request(self._current_usage())
         elif event["type"] == "content_block_delta":
             parts = (event["delta"].get(name, "") for name in ("text", "thinking", "partial_json"))
             self._received_tokens += text_tokens("".join(parts))
+            self._last_output_at = monotonic()
         elif event["type"] == "message_delta":
             # The counts are totals, and a count that is absent has not changed.
             self._usage |= {name: n for name, n in (event.get("usage") or {}).items() if n}
@@ -238,7 +282,8 @@ class Turn:
             return last
         output = max(last.output_tokens, self._received_tokens)
         if self._progress == "started":
-            return replace(last, output_tokens=output + UNDELIVERED_OUTPUT, estimated=True)
+            lost = lost_output(last, output, monotonic() - self._last_output_at)
+            return replace(last, output_tokens=output + min(lost, MAX_LOST_OUTPUT), estimated=True)
         tokens = last.input_tokens or self._initial_input_tokens
         last = replace(last, input_tokens=tokens, output_tokens=output)
         return self._estimate_next(last, self._new_tokens)
@@ -267,6 +312,7 @@ class Turn:
         if parent or not response.get("stop_reason"):
             seen = estimate_input_tokens(response.get("content"))
             usage = replace(usage, output_tokens=max(usage.output_tokens, seen), estimated=True)
+        self._record_charge(usage)
         if running := self._subagents.get(agent):
             running.latest, running.new_tokens = usage, 0
             usage = running.with_uncharged_output(usage)
@@ -288,6 +334,8 @@ class Turn:
         elif error:
             ended.unanswered += self._can_fall_back
         usages = [self._estimate_next(ended.latest, ended.new_tokens)] * ended.unanswered
+        if usages:
+            _warn_about_missed_cost(ESTIMATE_WARNING)
         if ended.uncharged_output and not usages:
             usages = [Usage(1, 0, model=ended.latest.model, estimated=True)]
         for usage in usages:
@@ -322,7 +370,10 @@ class Turn:
         meter, usages = self._meter, [unstreamed] if unstreamed else []
         if meter and self._progress != "none":
             usages.append(self._current_usage())
+            self._record_charge(usages[-1])
         unanswered = self._unanswered + (self._sent_at <= monotonic())
+        if unanswered or self._progress == "started":
+            _warn_about_missed_cost(ESTIMATE_WARNING)
         self._meter, self._progress, self._sent_at, self._unanswered = None, "none", inf, 0
         for usage in usages + [self._current_usage()] * unanswered:
             await self._charge(usage, meter)

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
+from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
@@ -36,12 +37,11 @@ from haltgate._models.call import (
 from haltgate._models.constants import (
     BYTES_PER_ESTIMATED_TOKEN,
     TIMEOUT_STATUSES,
-    UNDELIVERED_OUTPUT,
     USEFUL_OUTPUT,
 )
 from haltgate._models.estimate import text_tokens
 from haltgate._models.run_proxy import https_proxy, is_proxied, proxy_url, shares_budgets
-from haltgate._models.usage import Usage, estimate_input_tokens
+from haltgate._models.usage import Usage, estimate_input_tokens, lost_output
 from haltgate._transport.client_logic import Steps, encode_json, new_attempt_token, new_id
 from haltgate._transport.http import log
 from haltgate._transport.requests import CallRequest
@@ -210,10 +210,14 @@ class Meter:
         self._output_tokens = tokens + (0 if is_whole else self._output_tokens or 0)
         # The call keeps the estimate, because garbage collection can report it before the exit.
         if call := self._call:
-            # A provider generates a little more before it notices that a stream has closed.
-            tokens = min(self._output_tokens + UNDELIVERED_OUTPUT, call.max_output_tokens)
-            usage = Usage(self._input_tokens, max(tokens, self._output_tokens), estimated=True)
-            call._current_usage = lambda: usage
+            input_tokens, seen = self._input_tokens, self._output_tokens
+            limit, arrival = max(seen, call.max_output_tokens), monotonic()
+
+            def usage() -> Usage:
+                lost = lost_output(None, seen, monotonic() - arrival)
+                return Usage(input_tokens, min(seen + lost, limit), estimated=True)
+
+            call._current_usage = usage
 
     def done(self, usage: Usage) -> None:
         """Sets the usage. Frameworks fill missing usage with zeros, which are therefore ignored."""

@@ -19,7 +19,12 @@ from functools import cache
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from haltgate._models.constants import BYTES_PER_ESTIMATED_TOKEN, LIMIT_ERRORS, WHOLE_LIMIT_WARNING
+from haltgate._models.constants import (
+    BYTES_PER_ESTIMATED_TOKEN,
+    ESTIMATE_WARNING,
+    LIMIT_ERRORS,
+    WHOLE_LIMIT_WARNING,
+)
 from haltgate._models.usage import Usage
 from haltgate._outcome import build_outcome, nanos, token_count
 from haltgate._transport.blocking import Transport
@@ -418,6 +423,8 @@ class ModelCall:
             usage = self._usage_so_far()
             if usage.estimated and usage.output_tokens >= self.max_output_tokens > 0:
                 warn_once(WHOLE_LIMIT_WARNING)
+            elif usage.estimated and usage.output_tokens:
+                warn_once(ESTIMATE_WARNING)
         return self._report(allowed, error)
 
     def _usage_so_far(self) -> Usage:

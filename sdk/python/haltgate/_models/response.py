@@ -20,7 +20,7 @@ from typing import Any
 from haltgate._models import constants, estimate
 from haltgate._models.json_values import Json, at, dump, has, items, members, parse, repeated, text
 from haltgate._models.request import ModelRequest, price_option
-from haltgate._models.usage import Usage
+from haltgate._models.usage import Usage, lost_output
 
 _END_OF_EVENT = re.compile(rb"\r\n\r\n|\n\n|\r\r")
 # A longer event is passed on without being read. The largest real ones contain images.
@@ -64,6 +64,7 @@ class ResponseMeter:
             self._tool_uses["web_searches"] = 1
         self._has_started_paid_tool = False
         self._output_tokens = self._output_bytes = 0
+        self._last_output_at = self._start
         self._finished_candidates: set[str] = set()
         # Whether the model has stopped generating.
         self._has_ended = False
@@ -155,6 +156,7 @@ class ResponseMeter:
         # Beyond twice the limit, the server has ignored it.
         if not has_media and seen // 2 > self._held_output:
             return seen
+        margin = max(0, self._output_bytes - seen) if self._error == "other" else 0
         tokens = seen + (1 if self._has_ended else constants.UNDELIVERED_OUTPUT)
         if self._may_reason or has_media:
             hidden = (
@@ -162,9 +164,10 @@ class ResponseMeter:
                 + int(monotonic() - self._start) * constants.HIDDEN_OUTPUT_PER_SECOND
             )
             tokens += max(hidden * self._request.candidates, seen)
-        if self._error == "other":
-            tokens += max(0, self._output_bytes - seen)
-        return min(tokens, self._held_output)
+        elif not self._has_ended:
+            silence = monotonic() - self._last_output_at
+            tokens = seen + lost_output(self._reported, max(0, seen - margin), silence)
+        return min(tokens + margin, self._held_output)
 
     def _event_length(self, start: int) -> int:
         """Returns the length of the first event in the buffer, or 0 if it is incomplete."""
@@ -381,6 +384,7 @@ class ResponseMeter:
         if tokens := estimate.output_tokens(output):
             self._output_tokens += tokens
             self._output_bytes += _output_bytes(output)
+            self._last_output_at = monotonic()
             self._is_report_current = False
 
     def _record_error(self, data: Json) -> None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Any
 
+from haltgate._models import constants
 from haltgate._models.constants import CONTENT_KEYS, ENCRYPTED_BYTES_PER_TOKEN
 from haltgate._models.estimate import text_tokens
 
@@ -79,6 +80,15 @@ def estimate_input_tokens(value: object) -> int:
             It can contain JSON values, bytes, dataclasses and pydantic models.
     """
     return _TOKENS_PER_REQUEST + _count(value, (), is_content=True)
+
+
+def lost_output(reported: Usage | None, seen: int, silent_seconds: float) -> int:
+    """Estimates the output tokens that a broken stream has lost, as `estimate.rs` does."""
+    if reported:
+        seen += (reported.input_tokens - reported.cache_read_tokens) // constants.INPUT_PER_OUTPUT
+        seen += reported.cache_read_tokens // constants.CACHED_INPUT_PER_OUTPUT
+    stall = int(silent_seconds) if silent_seconds >= constants.STALL_SECONDS else 0
+    return max(constants.UNDELIVERED_OUTPUT, seen, stall * constants.STALLED_OUTPUT_PER_SECOND)
 
 
 def _count(value: Any, parents: tuple[int, ...], is_content: bool = False) -> int:

@@ -46,13 +46,16 @@ def _private_node() -> Iterator[None]:
     haltgate.shutdown()
 
 
-def new_client(server: ModelServer, home: Path, *tools: str, **env: str) -> ClaudeSDKClient:
+def new_client(
+    server: ModelServer, home: Path, *tools: str, resumes: Any = False, **env: str
+) -> ClaudeSDKClient:
     options = ClaudeAgentOptions(
         model=MODEL,
         tools=list(tools),
         setting_sources=[],
         include_partial_messages=True,
         cwd=home,
+        continue_conversation=resumes,
         env={**environment(str(home), server.url), **env},
     )
     return ClaudeSDKClient(guard(options))
@@ -178,17 +181,34 @@ def test_rejection_causes_a_warning_if_it_can_hide_a_stream(
     assert ("budgets may miss its cost" in caplog.text) == bool(env)
 
 
-def test_compaction_causes_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def main() -> None:
-        async with new_client(server, tmp_path) as client:
-            for prompt in "Hello.", "Continue.", "/compact":
+def test_internal_requests_are_charged_once(tmp_path: Path) -> None:
+    async def ask(*prompts: str) -> None:
+        async with new_client(server, tmp_path, resumes=bool(server.requests)) as client:
+            for prompt in prompts:
                 await client.query(prompt)
                 async for _ in client.receive_response():
                     pass
-                assert ("Claude Code compacted" in caplog.text) == (prompt == "/compact")
+                assert spent(run) == server.bill.cost("1", "5"), prompt
 
-    with ModelServer(Reply(TEXT)) as server, haltgate.run():
-        asyncio.run(main())
+    with ModelServer(Reply(TEXT)) as server, haltgate.run(budget_usd=1) as run:
+        asyncio.run(ask("Hello.", "Continue.", "/compact", "Continue."))
+        asyncio.run(ask("/compact", "/clear", "Hello.", "Continue.", "/compact"))
+
+
+@pytest.mark.parametrize("name", [f"us.anthropic.{MODEL}-20251001-v1:0", f"{MODEL}[1m]", "alias"])
+def test_totals_under_another_name_are_not_charged_again(name: str) -> None:
+    result = {**RESULT, "modelUsage": {name: {"inputTokens": 9000}}}
+    with haltgate.run(budget_usd=1) as run:
+        observe(new_turn(run), unstreamed("msg_1", input_tokens=9000), result)
+        assert spent(run) == Decimal("0.009")
+
+
+def test_unknown_initial_totals_cause_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    warn_once.cache_clear()
+    with haltgate.run(budget_usd=1) as run:
+        observe(new_turn(run, resume="id"), {**RESULT, "modelUsage": {MODEL: {"inputTokens": 9}}})
+        assert spent(run) == 0
+    assert "did not report its token totals" in caplog.text
 
 
 @pytest.mark.parametrize("is_proxy", [True, False])

@@ -11,10 +11,16 @@ export const TOKENS_PER_TOOL = 1000;
 // prettier-ignore
 export const MAX_LOADED_TOOLS = 30;
 // prettier-ignore
+export const MAX_LOST_OUTPUT = 32000;
+// prettier-ignore
 export const UNSENT_ERROR = "ECONNREFUSED|ENOTFOUND|EAI_AGAIN|E(HOST|NET)UNREACH|certificate";
 // prettier-ignore
 export const NO_FALLBACK = "CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK";
 // prettier-ignore
 export const FALLBACK_WARNING = "Claude Code does not show whether a stream failed before this rejected request, so budgets may miss its cost; unset CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK to count it";
 // prettier-ignore
-export const COMPACTION_WARNING = "budgets do not count the request with which Claude Code compacted the conversation; to count such requests, start the program with haltgate run";
+export const TOTALS_WARNING = "Claude Code did not report its token totals, so budgets may miss its internal requests, such as compaction; to count them, start the program with haltgate run";
+// prettier-ignore
+export const MODEL_AFFIXES = "^.*(?=claude-)|([-@]\\d{8}|-v\\d|\\[).*$";
+// prettier-ignore
+export const TOTALS_TIMEOUT = 10;

@@ -59,6 +59,7 @@ export class Hooks {
     add("PostToolUse", (event) => this.after(event), "continue");
     add("PostToolUseFailure", (event) => this.after(event), "continue");
     add("PostToolBatch", (event) => this.afterBatch(event), "block");
+    add("PreCompact", () => this.turn.readInitialTotals().then(() => ({})), "continue");
     add("UserPromptSubmit", (event) => this.beforeModel(event.prompt, event), "block");
     const { canUseTool } = this.own;
     return { hooks, canUseTool: canUseTool && this.wrapPermissionCallback(canUseTool) };

@@ -19,11 +19,19 @@ import { Meter, afterDenial, checkRun } from "../adapter-metering.js";
 import { type Authorizer } from "../adapter.js";
 import { Denied } from "../errors.js";
 import { type ModelCall, warnOnce } from "../models/call.js";
-import { textTokens } from "../models/estimate.js";
-import { UNDELIVERED_OUTPUT } from "../models/constants.js";
+import { lostOutput, textTokens } from "../models/estimate.js";
+import { ESTIMATE_WARNING } from "../models/constants.js";
 import { object } from "../models/json.js";
 import { type Usage, estimateInputTokens } from "../models/usage.js";
-import { COMPACTION_WARNING, FALLBACK_WARNING, NO_FALLBACK } from "./estimates.js";
+import { resolvesWithin } from "../transport.js";
+import {
+  FALLBACK_WARNING,
+  MAX_LOST_OUTPUT,
+  NO_FALLBACK,
+  TOTALS_TIMEOUT,
+  TOTALS_WARNING,
+} from "./estimates.js";
+import { Totals, type TotalsByModel } from "./totals.js";
 import { Subagents, UnansweredRequests } from "./unanswered.js";
 
 /** The `usage` of a response of Anthropic's Messages API. */
@@ -45,6 +53,10 @@ export class Turn {
   // How far the response to the open request has progressed.
   private progress: "none" | "started" | "counted" = "none";
   private receivedTokens = 0;
+  private lastOutputAt = 0;
+  // Only the charges for responses are recorded here, because the totals omit other requests.
+  private totals: Totals | undefined;
+  private hasUnchargedCompaction = false;
   // The ID of the latest response, by the tool call that started its subagent.
   private readonly responseIds = new Map<string | null, string>();
   private readonly unanswered: UnansweredRequests;
@@ -52,12 +64,15 @@ export class Turn {
   private readonly url: string;
   private observing: Promise<void> = Promise.resolve();
 
+  /** @param requestTotals Asks Claude Code for its totals, if it may resume a session. */
   constructor(
     private readonly authorizer: Authorizer,
     env: NonNullable<Options["env"]>,
     private readonly interrupt: () => void,
     systemPrompt: Options["systemPrompt"],
+    private requestTotals: (() => Promise<TotalsByModel>) | undefined,
   ) {
+    this.totals = requestTotals ? undefined : new Totals({});
     const canFallBack = !TRUE.test(env[NO_FALLBACK] ?? "");
     this.unanswered = new UnansweredRequests(systemPrompt, canFallBack);
     this.subagents = new Subagents(this.unanswered);
@@ -76,8 +91,19 @@ export class Turn {
     );
   }
 
+  /** Reads the totals that a resumed session starts with. Call this before any request. */
+  async readInitialTotals(): Promise<void> {
+    // This request is experimental. If it fails, the first result causes a warning.
+    const totals = this.requestTotals?.()
+      .then((initial) => new Totals(initial))
+      .catch(() => undefined);
+    this.requestTotals = undefined;
+    if (totals && (await resolvesWithin(totals, TOTALS_TIMEOUT * 1000))) this.totals = await totals;
+  }
+
   /** Sets `denial` unless the next request may be sent. */
   async beforeRequest(newInput: unknown, subagent: string | undefined): Promise<void> {
+    await this.readInitialTotals();
     // The SDK runs a hook at once, even if earlier messages have not been observed yet.
     for (let observed; observed !== this.observing; await setImmediate()) {
       await (observed = this.observing);
@@ -105,12 +131,15 @@ export class Turn {
 
   /** Reports the open requests, because Claude Code has exited. */
   async close(): Promise<void> {
+    if (this.hasUnchargedCompaction) warnAboutMissedCost(TOTALS_WARNING);
     await this.settle();
     await this.charge(this.subagents.endAll());
   }
 
   private async charge(usages: Usage[]): Promise<void> {
     for (const usage of usages) {
+      // A usage without real input only carries the last blocks of a complete response.
+      if (usage.estimated && usage.inputTokens > 1) warnAboutMissedCost(ESTIMATE_WARNING);
       const meter = await this.authorizeSentRequest(usage.model ?? this.unanswered.model, usage);
       await meter?.done(usage);
     }
@@ -120,6 +149,7 @@ export class Turn {
   private async settle(): Promise<void> {
     if (this.progress !== "none") await this.settleOpen();
     for (const usage of this.unanswered.take(usageOf(this.counts, this.model))) {
+      warnAboutMissedCost(ESTIMATE_WARNING);
       const meter = this.meter ?? (await this.authorizeSentRequest(this.unanswered.model, usage));
       this.meter = undefined;
       await meter?.done(usage);
@@ -131,11 +161,16 @@ export class Turn {
     const { meter, progress } = this;
     [this.meter, this.progress] = [undefined, "none"];
     if (progress === "none") return meter?.notStarted();
-    const usage = usageOf(this.counts, this.model);
-    if (progress === "counted") return meter?.done(usage);
-    // The first event has the exact input, most of which is usually read from the cache.
-    const outputTokens = this.receivedTokens + UNDELIVERED_OUTPUT;
-    await meter?.done({ ...usage, outputTokens, estimated: true });
+    let usage = usageOf(this.counts, this.model);
+    if (progress === "started") {
+      warnAboutMissedCost(ESTIMATE_WARNING);
+      // The first event has the exact input, most of which is usually read from the cache.
+      const seen = Math.max(usage.outputTokens, this.receivedTokens);
+      const lost = lostOutput(usage, seen, performance.now() - this.lastOutputAt);
+      usage = { ...usage, outputTokens: seen + Math.min(lost, MAX_LOST_OUTPUT), estimated: true };
+    }
+    if (meter) this.totals?.recordCharge(usage);
+    await meter?.done(usage);
   }
 
   private stop(error: unknown): void {
@@ -144,16 +179,22 @@ export class Turn {
     this.denial ??= error;
   }
 
-  private warnAboutMissedCost(message: SDKMessage): void {
-    // The proxy of `haltgate run` sees every request.
-    if (process.env.HALTGATE_PROXY_URL) return;
-    const { subtype, api_error_status } = object(message);
-    if (subtype === "compact_boundary") warnOnce(COMPACTION_WARNING);
-    if (api_error_status && this.unanswered.canFallBack) warnOnce(FALLBACK_WARNING);
+  private async chargeInternalRequests(totals: TotalsByModel): Promise<void> {
+    if (Object.keys(totals).length === 0) return;
+    if (!this.totals) warnAboutMissedCost(TOTALS_WARNING);
+    this.totals ??= new Totals(totals);
+    this.hasUnchargedCompaction = false;
+    for (const usage of this.totals.takeUncharged(totals, this.subagents.isAnyRunning)) {
+      // The turn is complete, so a denial of these charges does not withhold its result.
+      const meter = await this.authorizeSentRequest(usage.model!, usage, { endsTurn: false });
+      await meter?.done(usage);
+    }
   }
 
   private async meterMessage(message: SDKMessage): Promise<void> {
-    this.warnAboutMissedCost(message);
+    const { subtype, api_error_status } = object(message);
+    if (subtype === "compact_boundary") this.hasUnchargedCompaction = true;
+    if (api_error_status && this.unanswered.canFallBack) warnAboutMissedCost(FALLBACK_WARNING);
     this.unanswered.observe(message);
     await this.charge(this.subagents.observe(message));
     if (message.type === "stream_event" && !message.parent_tool_use_id) {
@@ -163,6 +204,9 @@ export class Turn {
     } else if (message.type === "result") {
       this.responseIds.clear();
       await this.settle();
+      await this.chargeInternalRequests(message.modelUsage ?? {});
+    } else if (message.type === "conversation_reset") {
+      this.totals = new Totals({});
     }
   }
 
@@ -174,11 +218,12 @@ export class Turn {
       const { id, model, usage } = event.message;
       [this.model, this.counts, this.progress] = [model, { ...usage }, "started"];
       this.responseIds.set(null, id);
-      this.receivedTokens = 0;
+      [this.receivedTokens, this.lastOutputAt] = [0, performance.now()];
       this.meter ??= await this.authorizeSentRequest(model, usageOf(usage, model));
     } else if (event.type === "content_block_delta") {
       const { type: _, ...content } = event.delta;
       this.receivedTokens += textTokens(Object.values(content).join(""));
+      this.lastOutputAt = performance.now();
     } else if (event.type === "message_delta") {
       // The counts are totals, and a count that is absent has not changed.
       for (const [name, count] of Object.entries(event.usage)) if (count) this.counts[name] = count;
@@ -200,7 +245,8 @@ export class Turn {
     // Claude Code repeats the received part of a broken stream under a longer ID.
     const latest = this.responseIds.get(parent);
     if (latest && message.id.endsWith(latest)) {
-      return this.subagents.continued(agent, message.content);
+      const outputTokens = this.subagents.continued(agent, message.content);
+      return this.totals?.recordCharge({ inputTokens: 0, outputTokens, model: message.model });
     }
     this.responseIds.set(parent, message.id);
     const usage = usageOf(message.usage ?? {}, message.model);
@@ -214,22 +260,24 @@ export class Turn {
       [this.model, this.counts] = [message.model, { ...message.usage }];
     }
     const outputTokens = Math.max(usage.outputTokens, estimateInputTokens(message.content));
+    this.totals?.recordCharge({ ...usage, outputTokens });
     const estimate = this.subagents.answered(agent, { ...usage, outputTokens, estimated: true });
     meter ??= await this.authorizeSentRequest(message.model, estimate);
     await meter?.done(estimate);
     if (isLatest) await this.settle();
   }
 
-  /** Returns the call that charges a request with any verdict. A denial ends the turn. */
+  /** Returns the call that charges a request with any verdict. A denial can end the turn. */
   private async authorizeSentRequest(
     model: string,
     usage: Usage,
+    { endsTurn = true } = {},
   ): Promise<Meter | ModelCall | undefined> {
     try {
       return await this.begin(model, undefined, usage.inputTokens);
     } catch (error) {
       if (!(error instanceof Denied)) throw error;
-      this.stop(error);
+      if (endsTurn) this.stop(error);
       return afterDenial(this.authorizer.session, model, { url: this.url }, error);
     }
   }
@@ -238,6 +286,11 @@ export class Turn {
     const { url } = this;
     return Meter.begin(this.authorizer, { model, prompt, inputTokens, canLimit: false, url });
   }
+}
+
+function warnAboutMissedCost(warning: string): void {
+  // The proxy of `haltgate run` sees every request.
+  if (!process.env.HALTGATE_PROXY_URL) warnOnce(warning);
 }
 
 function usageOf(counts: Counts, model: string | undefined): Usage {

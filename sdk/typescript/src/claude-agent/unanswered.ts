@@ -119,6 +119,10 @@ export class Subagents {
 
   constructor(private readonly main: UnansweredRequests) {}
 
+  get isAnyRunning(): boolean {
+    return this.running.size > 0;
+  }
+
   /** Announces a request that adds `newInput` to a subagent's conversation. */
   expect(id: string, newInput: unknown): void {
     const subagent = this.running.get(id);
@@ -136,10 +140,13 @@ export class Subagents {
     return withUnchargedOutput(subagent, usage);
   }
 
-  /** Records a further block of a response. */
-  continued(id: string, content: unknown): void {
+  /** Records a further block of a response, and returns the tokens that it will be charged. */
+  continued(id: string, content: unknown): number {
     const subagent = this.running.get(id);
-    if (subagent) subagent.unchargedOutput += estimateInputTokens(content);
+    if (!subagent) return 0;
+    const tokens = estimateInputTokens(content);
+    subagent.unchargedOutput += tokens;
+    return tokens;
   }
 
   /** Returns the usage of each request without a response, if the message ends a subagent. */

@@ -10,7 +10,7 @@ import { warn } from "../errors.js";
 import { shared } from "../shared.js";
 import type { Wait } from "../units.js";
 import type { Verdict } from "../verdict.js";
-import { LIMIT_ERRORS, WHOLE_LIMIT_WARNING } from "./constants.js";
+import { ESTIMATE_WARNING, LIMIT_ERRORS, WHOLE_LIMIT_WARNING } from "./constants.js";
 import { type Json, tokenCount } from "./json.js";
 import { withOwner } from "./owner.js";
 import type { Usage } from "./usage.js";
@@ -142,6 +142,11 @@ export class ModelCall {
     dropped.register(this, [hold, this.#outcome(this.#heldUsage())], this);
   }
 
+  /** @internal Whether the call has ended. */
+  get isReported(): boolean {
+    return this.#report !== undefined;
+  }
+
   /** Calls `request`, whose requests this call stands for. They are neither metered nor refused. */
   send<T>(request: () => T | PromiseLike<T>): Promise<T> {
     return withOwner(undefined, request);
@@ -151,6 +156,8 @@ export class ModelCall {
   done(usage: Usage): Promise<void> {
     // A JavaScript caller can pass the missing usage of a response, which must not be free.
     const hasCounts = usage?.inputTokens !== undefined || usage?.outputTokens !== undefined;
+    // An application that passes its own estimate needs no warning.
+    if (this.currentUsage) this.#warnIfEstimated(usage);
     return hasCounts ? this.#settle(this.#outcome(usage)) : this.interrupted();
   }
 
@@ -167,8 +174,7 @@ export class ModelCall {
    */
   interrupted(error?: unknown): Promise<void> {
     const usage = this.currentUsage?.() ?? this.#heldUsage();
-    const isWholeLimit = usage.estimated && usage.outputTokens >= Math.max(this.maxOutputTokens, 1);
-    if (isWholeLimit && !this.#report) warnOnce(WHOLE_LIMIT_WARNING);
+    this.#warnIfEstimated(usage);
     // Only the type is reported, because a provider's message can quote the prompt.
     const hasFailed = error instanceof Error && error.name !== "AbortError";
     const failure = hasFailed ? { ok: false, error: error.name } : {};
@@ -177,6 +183,11 @@ export class ModelCall {
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.interrupted();
+  }
+
+  #warnIfEstimated({ estimated, outputTokens }: Usage): void {
+    if (!estimated || !outputTokens || this.#report) return;
+    warnOnce(outputTokens >= this.maxOutputTokens ? WHOLE_LIMIT_WARNING : ESTIMATE_WARNING);
   }
 
   #heldUsage(): Usage {

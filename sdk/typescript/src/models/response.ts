@@ -6,7 +6,7 @@
  */
 
 import * as constants from "./constants.js";
-import { outputTokens } from "./estimate.js";
+import { lostOutput, outputTokens } from "./estimate.js";
 import { isEmpty, items, type Json, members, object, objects } from "./json.js";
 import { parseObject, sum, text } from "./json.js";
 import { type ModelRequest, priceOption } from "./request.js";
@@ -56,6 +56,7 @@ export class ResponseMeter {
   #statedCostNanos: number | undefined;
   #outputSeen = 0;
   #outputBytes = 0;
+  #lastOutputAt = performance.now();
   #error: "overload" | "other" | undefined;
   #hasStartedPaidTool = false;
   /** Whether the provider has stopped generating. */
@@ -173,8 +174,12 @@ export class ResponseMeter {
       Math.floor((elapsedMs * constants.HIDDEN_OUTPUT_PER_SECOND) / 1000);
     const mayHide = this.#mayReason || this.#mediaUnit;
     const hidden = mayHide ? Math.max(allowance * this.#request.candidates, seen) : 0;
-    const visible = this.#error === "other" ? Math.max(seen, this.#outputBytes) : seen;
-    return Math.min(limit, visible + hidden + (this.#hasEnded ? 1 : constants.UNDELIVERED_OUTPUT));
+    const margin = this.#error === "other" ? Math.max(0, this.#outputBytes - seen) : 0;
+    const silentMs = performance.now() - this.#lastOutputAt;
+    const lost = mayHide
+      ? constants.UNDELIVERED_OUTPUT
+      : lostOutput(this.#reported, Math.max(0, seen - margin), silentMs);
+    return Math.min(limit, seen + margin + hidden + (this.#hasEnded ? 1 : lost));
   }
 
   /** Reads a whole response, or an event that has the same format. */
@@ -371,6 +376,7 @@ export class ResponseMeter {
     if (tokens === 0) return;
     this.#outputSeen += tokens;
     this.#outputBytes += outputBytes(output);
+    this.#lastOutputAt = performance.now();
     this.#isReportCurrent = false;
   }
 

@@ -36,6 +36,13 @@ const READ = 150;
 const ENDINGS = {
   completes: {},
   fails: { fault: "disconnect", fault_after: READ },
+  // The server bills 1.7 tokens for each one that arrives.
+  "loses much output": {
+    text: "word ".repeat(700),
+    output_tokens: 1190,
+    fault: "disconnect",
+    fault_after: 450,
+  },
   "is aborted": { fault: "stall", fault_after: READ + 20 },
   "is abandoned": {},
   // Some frameworks read on, so this response ends, but soon enough for an estimate to cover it.
@@ -277,13 +284,24 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
     }
   });
 
-  test("causes a warning because it omits a compaction", async (t) => {
-    const { mock } = t.mock.method(console, "warn", () => {});
+  test("includes a compaction, but not the earlier turns of a resumed session", async () => {
     for (const prompt of [PROMPT, "Continue.", "/compact"]) {
+      const [session, before] = [fixture.session(), await bill()];
       const options = { persistSession: true, continue: prompt !== PROMPT };
-      await collect(Promise.resolve(start(fixture.session(), {}, options, prompt)));
-      assert.equal(mock.callCount(), Number(prompt === "/compact"));
+      await collect(Promise.resolve(start(session, {}, options, prompt)));
+      checkRatio(Number(await used(session)) / ((await bill()) - before), "completes");
     }
+  });
+
+  test("leaves a compaction to the proxy of haltgate run", async (t) => {
+    process.env.HALTGATE_PROXY_URL = fixture.url;
+    t.after(() => delete process.env.HALTGATE_PROXY_URL);
+    const [session, env] = [fixture.session(), { ANTHROPIC_BASE_URL: `${fixture.url}/` }];
+    for (const prompt of [PROMPT, "Continue.", "/compact"]) {
+      const options = { env, persistSession: true, continue: prompt !== PROMPT };
+      await collect(Promise.resolve(start(session, {}, options, prompt)));
+    }
+    assert.equal(await used(session), 0n);
   });
 
   test("has the session's tags at the proxy, or causes a warning", (t) => {

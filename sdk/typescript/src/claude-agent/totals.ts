@@ -1,0 +1,92 @@
+/** Finds the usage that only Claude Code's running totals show, such as that of a compaction. */
+
+import type { ModelUsage } from "@anthropic-ai/claude-agent-sdk";
+
+import type { Usage } from "../models/usage.js";
+import { MODEL_AFFIXES } from "./estimates.js";
+
+export type TotalsByModel = Record<string, ModelUsage>;
+
+const FIELDS = [
+  "inputTokens",
+  "outputTokens",
+  "cacheReadInputTokens",
+  "cacheCreationInputTokens",
+  "cacheCreationEphemeral1hInputTokens",
+  "webSearchRequests",
+] as const;
+type Counts = Record<(typeof FIELDS)[number], number>;
+
+/** Compares the totals by model with the charges. */
+export class Totals {
+  private readonly previous = new Map<string, Counts>();
+  private readonly charged = new Map<string, Counts>();
+
+  /** @param initial The totals of earlier processes. */
+  constructor(initial: TotalsByModel) {
+    for (const [model, total] of Object.entries(initial)) this.previous.set(model, counts(total));
+  }
+
+  recordCharge(usage: Usage): void {
+    const { cacheReadTokens = 0, cacheWriteTokens = 0 } = usage;
+    const charged = entry(this.charged, nameOf(usage.model ?? ""));
+    charged.inputTokens += usage.inputTokens - cacheReadTokens - cacheWriteTokens;
+    charged.outputTokens += usage.outputTokens;
+    charged.cacheReadInputTokens += cacheReadTokens;
+    charged.cacheCreationInputTokens += cacheWriteTokens;
+    charged.cacheCreationEphemeral1hInputTokens += usage.details?.["cache_write_1h_tokens"] ?? 0;
+  }
+
+  /** Returns the usage by which the totals have grown more than the charges. */
+  takeUncharged(totals: TotalsByModel, hasOpenRequests: boolean): Usage[] {
+    // A gateway can answer under another name than the one that Claude Code counts.
+    const names = Object.keys(totals).map(nameOf);
+    const aliases = [...this.charged.keys()].filter((name) => !names.includes(name));
+    const usages: Usage[] = [];
+    for (const [model, total] of Object.entries(totals)) {
+      const [rest, previous] = [counts(total), entry(this.previous, model)];
+      const charges = [nameOf(model), ...aliases].map((name) => entry(this.charged, name));
+      for (const field of FIELDS) {
+        rest[field] = Math.max(0, rest[field] - previous[field]);
+        previous[field] += rest[field];
+        for (const charged of charges) {
+          const covered = Math.min(rest[field], charged[field]);
+          rest[field] -= covered;
+          charged[field] -= covered;
+        }
+      }
+      if (FIELDS.some((field) => rest[field] > 0)) usages.push(usageOf(rest, model));
+    }
+    // The margin of an estimate must not pay for the requests of later turns.
+    if (!hasOpenRequests) this.charged.clear();
+    return usages;
+  }
+}
+
+function usageOf(rest: Counts, model: string): Usage {
+  const { cacheReadInputTokens: reads, cacheCreationInputTokens: writes } = rest;
+  return {
+    inputTokens: Math.max(rest.inputTokens + reads + writes, 1),
+    outputTokens: rest.outputTokens,
+    cacheReadTokens: reads,
+    cacheWriteTokens: writes,
+    details: {
+      cache_write_1h_tokens: rest.cacheCreationEphemeral1hInputTokens,
+      web_searches: rest.webSearchRequests,
+    },
+    model: model.split("[")[0],
+  };
+}
+
+function entry(table: Map<string, Counts>, name: string): Counts {
+  if (!table.has(name)) table.set(name, counts({}));
+  return table.get(name)!;
+}
+
+function counts(total: Partial<Counts>): Counts {
+  return Object.fromEntries(FIELDS.map((field) => [field, total[field] ?? 0])) as Counts;
+}
+
+function nameOf(model: string): string {
+  return model.replace(new RegExp(MODEL_AFFIXES, "g"), "");
+}
