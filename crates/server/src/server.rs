@@ -362,7 +362,7 @@ impl Running {
         {
             tracing::warn!("the search index was still being written when the shutdown timeout expired");
         }
-        self.agent_runtime.shutdown(DRAIN_TIMEOUT).await;
+        drop(self.agent_runtime);
         if let Some(traces) = self.traces.take() {
             let sent =
                 tokio::task::spawn_blocking(move || traces.shutdown_with_timeout(TRANSFER_TIMEOUT)).await;
@@ -422,6 +422,9 @@ impl Running {
     fn serve_http_api(&mut self, routes: Router, https: Option<TcpListener>, socket: Option<UnixListener>) {
         let admission = &self.state.admission;
         if let Some(listener) = https {
+            // If handshakes had a higher priority than requests, a busy node would keep accepting
+            // connections whose requests then time out, and each timeout causes another handshake.
+            let _entered = self.agent_runtime.handle().enter();
             let incoming = incoming(Listener::Tcp(listener), Port::Https, admission);
             let (routes, draining) = (routes.clone(), self.draining.subscribe());
             let serving = serve(

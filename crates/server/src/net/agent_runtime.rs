@@ -11,9 +11,11 @@ use tokio::runtime::{Builder, Handle, Runtime};
 /// The increase of the agent threads' `nice` value. When the CPU is saturated, a thread that
 /// processes a halt gets about three times the share of an agent thread.
 const NICE_INCREMENT: i32 = 5;
+/// How long a shutdown waits for blocking work, such as a read from a stalled disk.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The runtime for agent traffic and its handle. Dropping it stops the threads. The first field
-/// is `None` if there is no separate runtime, or if it has been shut down.
+/// is `None` if there is no separate runtime.
 #[derive(Debug)]
 pub struct AgentRuntime(Option<Runtime>, Handle);
 
@@ -40,14 +42,6 @@ impl AgentRuntime {
     pub fn handle(&self) -> &Handle {
         &self.1
     }
-
-    /// Cancels all tasks and waits for them. The last task may close the store, which must not
-    /// happen while the process is exiting.
-    pub async fn shutdown(&mut self, timeout: Duration) {
-        if let Some(runtime) = self.0.take() {
-            let _ended = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(timeout)).await;
-        }
-    }
 }
 
 fn lower_priority() {
@@ -66,10 +60,12 @@ fn lower_priority() {
 }
 
 impl Drop for AgentRuntime {
+    /// Cancels all tasks and waits for them. The last task may close RocksDB, which aborts the
+    /// process if it is already exiting.
     fn drop(&mut self) {
-        // This must not block, because it may run inside an asynchronous task.
         if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
+            // Tokio refuses to wait for a runtime on a thread that belongs to another one.
+            let _ended = std::thread::spawn(|| runtime.shutdown_timeout(SHUTDOWN_TIMEOUT)).join();
         }
     }
 }
@@ -78,11 +74,11 @@ impl Drop for AgentRuntime {
 mod tests {
     use std::sync::Arc;
 
-    use super::{AgentRuntime, Duration};
+    use super::AgentRuntime;
 
     #[tokio::test]
-    async fn shutdown_drops_stalled_tasks() {
-        let (mut runtime, store) = (AgentRuntime::start().unwrap(), Arc::new(()));
+    async fn no_task_outlives_the_runtime() {
+        let (runtime, store) = (AgentRuntime::start().unwrap(), Arc::new(()));
         for _ in 0..10_000 {
             let reference = Arc::clone(&store);
             runtime.handle().spawn(async move {
@@ -90,7 +86,7 @@ mod tests {
                 std::future::pending::<()>().await;
             });
         }
-        runtime.shutdown(Duration::from_secs(60)).await;
+        drop(runtime);
         assert_eq!(Arc::strong_count(&store), 1);
     }
 }

@@ -51,7 +51,7 @@ pub struct Handshakes {
     /// Finished handshakes are removed when `pending` reaches this length.
     sweep_threshold: usize,
     /// The queues for the two phases of a handshake. They limit the CPU time of handshakes, which
-    /// run on the same threads as Raft and must not starve it.
+    /// share their threads with Raft or with requests.
     queues: [FairQueues; 2],
     /// Ordered from oldest to newest. It includes some handshakes that have finished.
     pending: VecDeque<PendingHandshake>,

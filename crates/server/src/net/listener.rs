@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use futures::FutureExt as _;
+use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio_rustls::LazyConfigAcceptor;
@@ -269,6 +271,12 @@ pub fn split_agent_connections(
     (agents, others)
 }
 
+/// Returns whether the client of a TCP connection is known to have closed it.
+fn is_closed(socket: &Socket) -> bool {
+    let Either::Left(tcp) = socket else { return false };
+    matches!(tcp.ready(Interest::READABLE).now_or_never(), Some(Ok(ready)) if ready.is_read_closed())
+}
+
 /// Performs the TLS handshake and identifies the client.
 async fn handshake(
     socket: Socket,
@@ -289,7 +297,11 @@ async fn handshake(
     // between, the recorded generation is outdated, and the chain is verified again.
     let generation = tls.generation();
     let stream = handshake_permit
-        .run_phases(|| hello.into_stream(tls.server(port)))
+        .run_phases(|| match is_closed(&hello.io) {
+            // The client gave up while it waited. Skipping it lets a long queue drain.
+            true => Either::Left(std::future::ready(Err(io::ErrorKind::ConnectionAborted.into()))),
+            false => Either::Right(hello.into_stream(tls.server(port))),
+        })
         .await?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let (identity, credential, mut revocation_keys) = match chain.first() {
