@@ -8,18 +8,19 @@
 //! check that they detect it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use haltgate_decision::Timestamp;
 use haltgate_store::{Member, StateView, injected_bug};
 use haltgate_wire::proto::haltgate::peer::v1 as peer;
 use openraft::ReadPolicy;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::error::Unavailable;
 use crate::replica::Replica;
 use crate::replica::leadership::Leader;
+use crate::supervisor::Supervisor;
 use crate::time::cluster_clock::ClusterClock;
 use crate::transport::connection::TrafficClass;
 
@@ -28,6 +29,10 @@ use crate::transport::connection::TrafficClass;
 const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause before a failed read index request is retried.
 const READ_INDEX_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// The pause after a request that served several reads, so that even more share the next one.
+const LINGER: Duration = Duration::from_millis(5);
+
+type Responder = oneshot::Sender<Result<ReadIndex, Unavailable>>;
 
 /// The log position and time at which a linearizable read takes place.
 #[derive(Debug, Clone, Copy)]
@@ -43,21 +48,20 @@ pub(crate) struct ReadIndex {
 pub(crate) struct LinearizableReader {
     replica: Arc<Replica>,
     clock: Arc<ClusterClock>,
-    /// The number of read index requests that have been started.
-    requests: AtomicU64,
-    /// The sequence number and result of the latest successful request. The lock is held while a
-    /// request is in flight.
-    latest: tokio::sync::Mutex<Option<(u64, ReadIndex)>>,
+    /// The reads that wait for the next read index request.
+    waiting: mpsc::UnboundedSender<Responder>,
 }
 
 impl LinearizableReader {
-    pub fn new(replica: &Arc<Replica>, clock: &Arc<ClusterClock>) -> Self {
-        Self {
+    pub fn start(replica: &Arc<Replica>, clock: &Arc<ClusterClock>, tasks: &Supervisor) -> Arc<Self> {
+        let (waiting, receiver) = mpsc::unbounded_channel();
+        let reader = Arc::new(Self {
             replica: replica.clone(),
             clock: clock.clone(),
-            requests: AtomicU64::default(),
-            latest: tokio::sync::Mutex::default(),
-        }
+            waiting,
+        });
+        tasks.spawn("the read index task", reader.clone().run(receiver));
+        reader
     }
 
     /// Waits until the local state includes every write that completed before this call, and then
@@ -94,36 +98,46 @@ impl LinearizableReader {
     }
 
     /// Returns a read index that was requested after this call began.
-    ///
-    /// Each request costs a round trip to a quorum, so one result is shared by all callers that
-    /// were waiting when the request started. This keeps a client that floods the node with reads
-    /// from delaying other clients.
     async fn read_index(&self) -> Result<ReadIndex, Unavailable> {
         if matches!(self.replica.leadership.leader(), Leader::Isolated) {
             return Err(Unavailable::NoQuorum);
         }
-        // Requests are numbered in the order in which they start. A result can be reused only if
-        // its number is greater than this count. An earlier request could miss a write that
-        // completed just before this call.
-        let started_before = self.requests.load(Ordering::Acquire);
-        let mut latest = self.latest.lock().await;
-        if let Some((number, read_point)) = *latest
-            && number > started_before
-        {
-            return Ok(read_point);
+        let (responder, response) = oneshot::channel();
+        self.waiting
+            .send(responder)
+            .map_err(|_stopped| Unavailable::NoLeader)?;
+        response.await.unwrap_or(Err(Unavailable::NoLeader))
+    }
+
+    /// Requests one read index for all reads that are waiting, because each request costs a round
+    /// trip to a quorum. A read that arrives meanwhile needs the next one, or it could miss a write.
+    ///
+    /// This is a separate task, because the tasks of an overloaded tenant are polled rarely. If the
+    /// callers passed a lock to each other instead, that tenant would delay everyone's reads.
+    async fn run(self: Arc<Self>, mut waiting: mpsc::UnboundedReceiver<Responder>) {
+        let mut batch = Vec::new();
+        while waiting.recv_many(&mut batch, usize::MAX).await > 0 {
+            let is_busy = batch.len() > 1;
+            let result = self.request_read_index().await;
+            for responder in batch.drain(..) {
+                let _canceled = responder.send(result.clone());
+            }
+            if is_busy {
+                tokio::time::sleep(LINGER).await;
+            }
         }
-        let number = self.requests.fetch_add(1, Ordering::AcqRel).wrapping_add(1);
-        let read_point = match self.replica.leadership.leader() {
+    }
+
+    async fn request_read_index(&self) -> Result<ReadIndex, Unavailable> {
+        match self.replica.leadership.leader() {
             Leader::Local => {
                 let confirming = tokio::time::timeout(READ_INDEX_TIMEOUT, self.local_read_index());
-                confirming.await.unwrap_or(Err(Unavailable::Deadline))?
+                confirming.await.unwrap_or(Err(Unavailable::Deadline))
             }
-            Leader::Isolated => return Err(Unavailable::NoQuorum),
-            Leader::Remote(raft_id, member) => self.remote_read_index(raft_id, &member).await?,
-            Leader::Unknown => return Err(Unavailable::NoLeader),
-        };
-        *latest = Some((number, read_point));
-        Ok(read_point)
+            Leader::Isolated => Err(Unavailable::NoQuorum),
+            Leader::Remote(raft_id, member) => self.remote_read_index(raft_id, &member).await,
+            Leader::Unknown => Err(Unavailable::NoLeader),
+        }
     }
 
     /// Confirms with a quorum that this node is the leader, and returns its read index.

@@ -48,7 +48,7 @@ pub(crate) struct Components {
     pub disk: Arc<DiskAdmission>,
     pub transfer: Arc<LeaderTransfer>,
     pub submitter: Arc<Submitter>,
-    pub reads: LinearizableReader,
+    pub reads: Arc<LinearizableReader>,
     pub key: Arc<SigningKey>,
     pub membership: Arc<Membership>,
     pub bootstrapper: Bootstrapper,

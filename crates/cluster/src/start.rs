@@ -170,7 +170,7 @@ impl Node {
         );
 
         Ok(Self(Arc::new(Components {
-            reads: LinearizableReader::new(&replica, &clock),
+            reads: LinearizableReader::start(&replica, &clock, &tasks),
             bootstrapper: Bootstrapper {
                 replica: replica.clone(),
                 submitter: submitter.clone(),

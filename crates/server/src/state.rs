@@ -17,10 +17,10 @@ mod tightening;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use haltgate_audit::signed_command::{Signature, Statement};
-use haltgate_cluster::{Clock as _, Node, Priority, SystemClock};
+use haltgate_cluster::{Clock as _, Node, Priority, SystemClock, Unavailable};
 use haltgate_decision::SessionId;
 use haltgate_notify::{Network, Notifier};
 use haltgate_pipeline::evaluate::Protected;
@@ -41,6 +41,7 @@ use crate::auth::revocation::RevocationChecker;
 use crate::config::Config;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::limits::connections::ConnectionTable;
+use crate::limits::load_shed::InFlightGuard;
 use crate::limits::pools::Pools;
 use crate::limits::request_body::STREAM_BUFFER_BYTES_MAX;
 use crate::limits::token_bucket::BoundedSet;
@@ -210,6 +211,16 @@ impl ServerState {
         self.admission.check_may_act_on(ctx, id, &session)?;
         self.session_owners.insert(key);
         Ok(())
+    }
+
+    /// Applies load shedding to a request, and returns the guard that counts it as in flight.
+    ///
+    /// # Errors
+    /// Fails if the caller's organization is overloaded.
+    pub fn shed_load(&self, ctx: &RequestContext) -> Result<InFlightGuard<'_>, RpcError> {
+        let (organization, identity) = (ctx.identity.organization(), ctx.caller.quota_key.name());
+        let admitted = self.limits.shedder.enter(organization, identity, Instant::now());
+        admitted.ok_or_else(|| self.cluster.unavailable(&Unavailable::Overloaded))
     }
 
     /// Checks the caller's access to the command's target, the rate limits and the disk share, and

@@ -175,7 +175,7 @@ impl RevocationChecker {
     /// Checks that the cluster still has a valid credential with this ID, and returns the error
     /// `otherwise` if it does not.
     fn check_exists(&self, id: &CredentialId, otherwise: CredentialError) -> Result<(), CredentialError> {
-        let credential = self.node.reader().at(|view| query::credential(view, id))??;
+        let credential = query::credential(&self.node.reader().cached(), id)?;
         credential.map(drop).ok_or(otherwise)
     }
 

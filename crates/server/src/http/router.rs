@@ -18,11 +18,11 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Version};
-use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use haltgate_cluster::QuotaKey;
 use haltgate_http_api::{Problem, RpcClient, Rpcs};
-use haltgate_state_machine::row::{Read as _, RevokedCredential};
+use haltgate_state_machine::row::RevokedCredential;
 use haltgate_wire::rpc::Rpc;
 use haltgate_wire::{Code, RpcError};
 use tower::ServiceExt as _;
@@ -38,6 +38,7 @@ use crate::identity::bearer_credential::{ApiKey, TOKEN_PREFIX};
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::net::connection;
 use crate::state::ServerState;
+use crate::state::cluster_access::storage_error;
 use crate::telemetry::availability::{self, ClientCount};
 use crate::telemetry::metrics::Metrics;
 
@@ -63,23 +64,22 @@ pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigErro
         .merge(websocket_routes)
         .merge(console_routes)
         .merge(slack_routes);
-    let all = all.layer(map_response(disable_proxy_buffering));
-    let all = all.layer(from_fn_with_state(state.metrics.clone(), record_metrics));
-    Ok(all.layer(from_fn_with_state((http, rpcs), serve_grpc)))
+    Ok(all.layer(from_fn_with_state((http, rpcs), serve)))
 }
 
-/// Serves an HTTP/2 request as a call to the agent service, and passes other requests on. It adds
-/// the leader hint to the responses that do not come from the gRPC middleware.
-async fn serve_grpc(
-    State((http, rpcs)): State<(Arc<HttpState>, Rpcs)>,
-    request: Request,
-    next: Next,
-) -> Response {
-    if request.version() != Version::HTTP_2 {
-        let mut response = next.run(request).await;
-        http.state.health.add_leader_hint(response.headers_mut());
-        return response;
+/// Serves an HTTP/2 request as a gRPC call, and passes other requests on.
+async fn serve(State((http, rpcs)): State<(Arc<HttpState>, Rpcs)>, request: Request, next: Next) -> Response {
+    if request.version() == Version::HTTP_2 {
+        return Box::pin(serve_grpc(&http, rpcs, request)).await;
     }
+    let mut response = record_metrics(&http.state.metrics, request, next).await;
+    disable_proxy_buffering(response.headers_mut());
+    http.state.health.add_leader_hint(response.headers_mut());
+    response
+}
+
+/// Serves a call to the agent service.
+async fn serve_grpc(http: &HttpState, rpcs: Rpcs, request: Request) -> Response {
     let (mut parts, body) = request.into_parts();
     let admitted = async {
         if !Rpc::from_route(parts.uri.path()).is_some_and(Rpc::is_agent_rpc) {
@@ -108,20 +108,18 @@ async fn serve_grpc(
 
 /// Sets a header that makes a reverse proxy forward each event immediately. By default, nginx
 /// waits until its buffer is full, which would delay the announcement of a halt indefinitely.
-async fn disable_proxy_buffering(mut response: Response) -> Response {
-    let headers = response.headers_mut();
+fn disable_proxy_buffering(headers: &mut HeaderMap) {
     if headers
         .get(CONTENT_TYPE)
         .is_some_and(|value| value == "text/event-stream")
     {
         headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     }
-    response
 }
 
 /// Records the metrics of a request. The label is the matched route, so clients cannot create new
 /// label values.
-async fn record_metrics(State(metrics): State<Arc<Metrics>>, request: Request, next: Next) -> Response {
+async fn record_metrics(metrics: &Metrics, request: Request, next: Next) -> Response {
     let path = request.extensions().get::<MatchedPath>().cloned();
     let route = path.as_ref().map_or("other", MatchedPath::as_str);
     let started = Instant::now();
@@ -207,10 +205,8 @@ impl HttpState {
         }
         let key = ApiKey::parse(key)
             .ok_or_else(|| reject("malformed API key: expected 69 characters starting with \"hg_\""))?;
-        let revoked = self
-            .state
-            .cluster
-            .read_local(|view| view.get::<RevokedCredential>(&key.id))?;
+        let revoked = self.state.node.reader().row::<RevokedCredential>(&key.id);
+        let revoked = revoked.map_err(storage_error)?;
         if let Some(revoked) = revoked.filter(|revoked| revoked.secret == key.digest()) {
             let failures = &self.state.admission.failures;
             failures.record_revoked(revoked.holder, &format!("API key {}", key.id));

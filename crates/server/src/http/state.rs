@@ -8,7 +8,6 @@ use haltgate_cluster::QuotaPool;
 use haltgate_decision::CredentialId;
 use haltgate_state_machine::query;
 use haltgate_state_machine::row::Credential;
-use haltgate_store::StateView;
 use haltgate_wire::RpcError;
 use tokio::runtime::Handle;
 use tonic::body::Body;
@@ -17,6 +16,7 @@ use crate::identity::caller::Caller;
 use crate::limits::fair_scheduler::FairQueues;
 use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody};
 use crate::state::ServerState;
+use crate::state::cluster_access::storage_error;
 
 /// The timeout for looking up a credential in the cluster.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -84,12 +84,17 @@ impl HttpState {
         connection: &Caller,
         id: &CredentialId,
     ) -> Result<Option<Credential>, RpcError> {
-        let read = |view: &StateView<'_>| query::credential(view, id);
-        if let Some(local) = self.state.cluster.read_local(read)? {
+        let local = query::credential(&self.state.node.reader().cached(), id);
+        if let Some(local) = local.map_err(storage_error)? {
             return Ok(Some(local));
         }
         self.state.limits.check_unknown_credential(connection)?;
-        let read = self.state.node.read(LOOKUP_TIMEOUT, read).await;
+        let read = Box::pin(
+            self.state
+                .node
+                .read(LOOKUP_TIMEOUT, |view| query::credential(view, id)),
+        )
+        .await;
         read.map_err(|error| self.state.cluster.unavailable(&error))?
             .map_err(RpcError::unavailable)
     }

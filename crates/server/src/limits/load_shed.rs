@@ -1,4 +1,4 @@
-//! Load shedding for unary PreExec calls.
+//! Load shedding for unary PreExec calls and new sessions.
 //!
 //! If calls arrive faster than the cluster decides them, queueing only makes all of them late. The
 //! shedder divides time into windows of `limits.overload_wait_ms`. By Little's law, a call waits

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use haltgate_cluster::{NewRecord, Unavailable};
+use haltgate_cluster::NewRecord;
 use haltgate_decision::{Reason, SessionId, Verdict};
 use haltgate_inspect::Inspectors;
 use haltgate_pipeline::evaluate::{self, evaluate_call};
@@ -74,7 +74,9 @@ pub async fn pre_exec(
         };
         Box::pin(state.cluster.read(ctx, dry_run)).await??
     } else {
-        let in_flight = shed(state, ctx)?;
+        // Streams are slowed by backpressure instead.
+        let is_unary = ctx.rpc != Rpc::PreExecStream;
+        let in_flight = is_unary.then(|| state.shed_load(ctx)).transpose()?;
         let reply = decide(state, ctx, &request).await?;
         in_flight.into_iter().for_each(InFlightGuard::mark_decided);
         let reply = recheck_halts(state, ctx, &request, reply).await?;
@@ -102,20 +104,6 @@ pub async fn pre_exec(
     }
     otlp::record_verdict(&response);
     Ok(response)
-}
-
-/// Applies load shedding to a unary call, and returns the guard that counts it as in flight. Fails
-/// if the call is shed. Returns `None` for a streamed call, because streams are slowed by
-/// backpressure instead.
-fn shed<'d>(state: &'d ServerState, ctx: &RequestContext) -> Result<Option<InFlightGuard<'d>>, RpcError> {
-    if ctx.rpc == Rpc::PreExecStream {
-        return Ok(None);
-    }
-    let (organization, identity) = (ctx.identity.organization(), ctx.caller.quota_key.name());
-    match state.limits.shedder.enter(organization, identity, Instant::now()) {
-        None => Err(state.cluster.unavailable(&Unavailable::Overloaded)),
-        admitted => Ok(admitted),
-    }
 }
 
 /// Evaluates the policy rules and commits the call, retrying if the rules changed in between.

@@ -48,7 +48,10 @@ impl Watcher {
                     (delay_seconds, has_worked) = (0, true);
                     stream.read_until_failure().await
                 }
-                Err(failure) => Err(failure),
+                Err(failure) => {
+                    self.needs_poll.notify_one();
+                    Err(failure)
+                }
             };
             self.log.record(Kind::StreamFailed, started, failure);
             delay_seconds = (delay_seconds * 2).clamp(1, MAX_RECONNECT_SECONDS);
@@ -79,7 +82,7 @@ impl Watcher {
         loop {
             tokio::select! {
                 biased;
-                result = &mut ready => return result.inspect_err(|_| self.needs_poll.notify_one()),
+                result = &mut ready => return result,
                 () = sleep(POLL_INTERVAL), if !has_worked => self.needs_poll.notify_one(),
             }
         }

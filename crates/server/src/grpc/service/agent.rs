@@ -71,7 +71,12 @@ pub async fn register(
     let registered = match find_existing(state, ctx, &register, message.lookup_only).await? {
         Some(registered) => registered,
         None if message.lookup_only => return Err(Refusal::SessionNotFound.into()),
-        None => state.propose(ctx, register.clone()).await?,
+        None => {
+            let in_flight = state.shed_load(ctx)?;
+            let registered = state.propose(ctx, register.clone()).await?;
+            in_flight.mark_decided();
+            registered
+        }
     };
     let version = env!("CARGO_PKG_VERSION");
     Ok(haltgate_wire::agent::register_response(
@@ -97,6 +102,11 @@ async fn find_existing(
         true => query::latest_session(view, register, log_index(view)),
         false => query::find_by_session_key(view, register, log_index(view)),
     };
+    // A new session needs no round trip to the leader here. If this node is merely behind, the state
+    // machine finds the session when it applies the registration.
+    if !include_ended && state.cluster.read_local(find)?.is_none() {
+        return Ok(None);
+    }
     state.cluster.read(ctx, find).await
 }
 
