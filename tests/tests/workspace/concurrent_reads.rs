@@ -1,9 +1,10 @@
-//! Tests that a read does not block writes.
+//! Tests that a read blocks neither writes nor other reads.
 //!
 //! The node runs on real threads, because the simulation has only one and cannot show a deadlock.
 
 use std::io;
 use std::sync::{Arc, mpsc};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use haltgate_audit::Signer;
@@ -36,6 +37,16 @@ async fn writes_complete_during_a_linearizable_read() {
         receiver.recv_timeout(TIMEOUT / 2).is_ok()
     });
     assert!(reading.await.unwrap(), "the read blocked the writes");
+}
+
+/// The tasks of an overloaded tenant wait a long time between two polls.
+#[tokio::test]
+async fn stalled_read_does_not_block_other_reads() {
+    let node = Box::pin(start_single_node()).await;
+    let mut stalled = Box::pin(node.read(TIMEOUT, |_view| ()));
+    let mut context = Context::from_waker(Waker::noop());
+    assert!(stalled.as_mut().poll(&mut context).is_pending());
+    node.read(TIMEOUT, |_view| ()).await.unwrap();
 }
 
 async fn start_single_node() -> Node {
