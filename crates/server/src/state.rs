@@ -41,6 +41,7 @@ use crate::auth::revocation::RevocationChecker;
 use crate::config::Config;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::limits::connections::ConnectionTable;
+use crate::limits::fair_scheduler;
 use crate::limits::load_shed::InFlightGuard;
 use crate::limits::pools::Pools;
 use crate::limits::request_body::STREAM_BUFFER_BYTES_MAX;
@@ -219,7 +220,10 @@ impl ServerState {
     /// Fails if the caller's organization is overloaded.
     pub fn shed_load(&self, ctx: &RequestContext) -> Result<InFlightGuard<'_>, RpcError> {
         let (organization, identity) = (ctx.identity.organization(), ctx.caller.quota_key.name());
-        let admitted = self.limits.shedder.enter(organization, identity, Instant::now());
+        let admitted =
+            self.limits
+                .shedder
+                .enter(organization, identity, fair_scheduler::backlog(), Instant::now());
         admitted.ok_or_else(|| self.cluster.unavailable(&Unavailable::Overloaded))
     }
 

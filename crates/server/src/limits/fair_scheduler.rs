@@ -15,7 +15,7 @@
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 
 use futures::task::AtomicWaker;
@@ -43,17 +43,23 @@ pub struct FairQueues {
 
 #[derive(Debug, Default)]
 struct QueueMap {
-    /// The semaphore of each identity and organization, by name.
-    queues: HashMap<Arc<str>, Arc<Semaphore>>,
+    /// The semaphore and the backlog of each identity and organization, by name.
+    queues: HashMap<Arc<str>, (Arc<Semaphore>, Arc<Backlog>)>,
     /// Unused queues are removed when the map reaches this size.
     sweep_threshold: usize,
 }
+
+/// Counts the tasks that wait in a queue. Each holds a strong reference, and so does the map.
+#[derive(Debug, Default)]
+struct Backlog;
 
 /// The queue of one caller. The default value never waits.
 #[derive(Debug, Clone, Default)]
 pub struct FairQueue {
     /// The semaphores of an identity and of its organization, in that order.
     semaphores: Vec<Arc<Semaphore>>,
+    /// The backlog of the identity.
+    backlog: Weak<Backlog>,
     /// The queue to which all tasks of a connection move once it has been authenticated.
     successor: Option<Arc<OnceLock<FairQueue>>>,
 }
@@ -98,17 +104,19 @@ impl FairQueues {
         let mut map = self.map.lock();
         if map.queues.len() >= map.sweep_threshold {
             // A semaphore that only this map refers to is not used by any task.
-            map.queues.retain(|_, queue| Arc::strong_count(queue) > 1);
+            map.queues.retain(|_, (queue, _)| Arc::strong_count(queue) > 1);
             map.sweep_threshold = map.queues.len().saturating_mul(2);
         }
-        let queues = key.names().map(|name| {
-            let queue = map.queues.entry(Arc::clone(name));
-            Arc::clone(queue.or_insert_with(|| Arc::new(Semaphore::new(self.threads))))
-        });
-        FairQueue {
-            semaphores: queues.collect(),
-            successor: None,
+        let mut queue = FairQueue::default();
+        for name in key.names() {
+            let create = || (Arc::new(Semaphore::new(self.threads)), Arc::default());
+            let (semaphore, backlog) = map.queues.entry(Arc::clone(name)).or_insert_with(create);
+            if queue.semaphores.is_empty() {
+                queue.backlog = Arc::downgrade(backlog);
+            }
+            queue.semaphores.push(Arc::clone(semaphore));
         }
+        queue
     }
 }
 
@@ -138,10 +146,12 @@ impl FairQueue {
     pub fn run<F: Future>(self, work: F) -> impl Future<Output = F::Output> + use<F> {
         let (mut queues, mut successor) = (self.waiters(), self.successor.clone());
         let (mut slots, bypass) = (Vec::new(), Arc::<Bypass>::default());
+        let (mut backlog, mut place) = (self.backlog.clone(), None);
         let mut work = Box::pin(CURRENT.scope((self, Arc::clone(&bypass)), work));
         poll_fn(move |context| {
-            if let Some(moved) = successor.as_deref().and_then(OnceLock::get).map(Self::waiters) {
-                (queues, successor) = (moved, None);
+            if let Some(moved) = successor.as_deref().and_then(OnceLock::get) {
+                (queues, backlog) = (moved.waiters(), moved.backlog.clone());
+                (successor, place) = (None, None);
                 slots.clear();
             }
             // The identity's slot is held while waiting for the organization's slot, so the
@@ -152,6 +162,7 @@ impl FairQueue {
                 slots.push(slot);
             }
             let has_slot = slots.len() == queues.len();
+            place = place.take().or_else(|| backlog.upgrade()).filter(|_| !has_slot);
             bypass.task.register(context.waker());
             if !bypass.is_granted.swap(false, Ordering::AcqRel) && !has_slot {
                 return Poll::Pending;
@@ -171,6 +182,15 @@ impl FairQueue {
 fn current() -> Option<(FairQueue, Arc<Bypass>)> {
     let current = CURRENT.try_with(Clone::clone).ok();
     current.filter(|(queue, _)| !queue.semaphores.is_empty())
+}
+
+/// Returns the number of tasks of the current task's identity that are waiting for CPU time.
+pub fn backlog() -> usize {
+    let references = CURRENT.try_with(|(queue, _)| {
+        let moved = queue.successor.as_deref().and_then(OnceLock::get);
+        moved.unwrap_or(queue).backlog.strong_count()
+    });
+    references.map_or(0, |references| references.saturating_sub(1))
 }
 
 /// Spawns a task in the same queue as the current task.
@@ -310,6 +330,21 @@ mod tests {
         aborted.abort();
         drop(slot);
         assert!(tokio::time::timeout(TIMEOUT, eve.run(async {})).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn backlog_counts_the_waiting_tasks_of_one_identity() {
+        let queues = FairQueues::new();
+        let [ada, bob] = ["ada", "bob"].map(|name| queues.for_key(&key("acme", name)));
+        // This task occupies the organization's only slot.
+        let counting = ada.clone().run(async {
+            let mut waiting = [&ada, &ada, &bob].map(|queue| Box::pin(queue.clone().run(async {})));
+            assert!(waiting.iter_mut().all(|task| task.now_or_never().is_none()));
+            assert_eq!(backlog(), 2);
+            drop(waiting);
+            assert_eq!(backlog(), 0);
+        });
+        counting.await;
     }
 
     #[tokio::test]

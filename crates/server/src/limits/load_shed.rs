@@ -10,6 +10,9 @@
 //! flight exceeds the limit. It is still admitted, unless the limit was also exceeded in each of
 //! the five preceding windows.
 //!
+//! A node that is short of CPU time has not even read most of the waiting calls. The tasks that wait
+//! in the caller's scheduling queue therefore count toward the limit too.
+//!
 //! The leader serves organizations round-robin, so each organization has its own queue and is shed
 //! independently.
 
@@ -26,6 +29,8 @@ const OVERLOADED_WINDOWS_MIN: u32 = 5;
 /// node fill one log entry. A lower limit would not reduce latency, because a smaller entry takes
 /// just as long to write to disk.
 const IN_FLIGHT_FLOOR: usize = 96;
+/// This many waiting tasks count as one call, because a call and its report need several turns.
+const TASKS_PER_CALL: usize = 4;
 
 /// Tracks the unary calls that are waiting for a verdict on this node.
 #[derive(Debug)]
@@ -82,6 +87,7 @@ impl LoadShedder {
         &self,
         organization: Option<&OrganizationId>,
         identity: Arc<str>,
+        waiting_tasks: usize,
         now: Instant,
     ) -> Option<InFlightGuard<'_>> {
         let mut queues = self.queues.lock();
@@ -89,7 +95,7 @@ impl LoadShedder {
             .entry(organization.cloned())
             .or_insert_with(|| Queue::new(now));
         queue.advance(self.window, now);
-        if queue.in_flight >= queue.max {
+        if queue.in_flight.max(waiting_tasks / TASKS_PER_CALL) >= queue.max {
             queue.stats.limit_exceeded = true;
             let identity_calls = queue
                 .by_identity

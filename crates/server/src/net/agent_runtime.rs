@@ -1,50 +1,66 @@
-//! A separate Tokio runtime for agent traffic (a bulkhead).
+//! Separate Tokio runtimes for agent traffic (bulkheads).
 //!
 //! Raft, peer connections and admin requests run on the main runtime, so no backlog of agent calls
 //! can occupy their threads. The agent threads also have a lower scheduling priority.
+//!
+//! HTTPS handshakes have the lowest priority. A client whose request times out opens a new
+//! connection, so if handshakes could delay requests, an overloaded node would never recover.
 
 use std::io;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// The increase of the agent threads' `nice` value. When the CPU is saturated, a thread that
-/// processes a halt gets about three times the share of an agent thread.
-const NICE_INCREMENT: i32 = 5;
+/// The difference between the `nice` values of two adjacent runtimes. When the CPU is saturated, a
+/// thread gets about three times the share of one on the next runtime.
+const NICE_STEP: i32 = 5;
 /// How long a shutdown waits for blocking work, such as a read from a stalled disk.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The runtime for agent traffic and its handle. Dropping it stops the threads. The first field
-/// is `None` if there is no separate runtime.
+/// The runtimes for agent traffic. Dropping this value stops their threads.
 #[derive(Debug)]
-pub struct AgentRuntime(Option<Runtime>, Handle);
+pub struct AgentRuntimes {
+    /// Serves connections and their requests.
+    pub calls: Handle,
+    /// Computes the TLS handshakes of the HTTPS port.
+    pub handshakes: Handle,
+    owned: Vec<Runtime>,
+}
 
-impl AgentRuntime {
-    /// Starts the runtime.
+impl AgentRuntimes {
+    /// Starts the runtimes.
     ///
     /// # Errors
     /// Fails if the operating system cannot create the threads.
     pub fn start() -> io::Result<Self> {
-        let runtime = Builder::new_multi_thread()
-            .thread_name("calls")
-            .on_thread_start(lower_priority)
-            .enable_all()
-            .build()?;
-        let handle = runtime.handle().clone();
-        Ok(Self(Some(runtime), handle))
+        let mut runtimes = Self::shared();
+        runtimes.calls = runtimes.add("calls", NICE_STEP)?;
+        runtimes.handshakes = runtimes.add("handshakes", 2 * NICE_STEP)?;
+        Ok(runtimes)
     }
 
     /// Returns a value that runs agent traffic on the current runtime.
     pub fn shared() -> Self {
-        Self(None, Handle::current())
+        Self {
+            calls: Handle::current(),
+            handshakes: Handle::current(),
+            owned: Vec::new(),
+        }
     }
 
-    pub fn handle(&self) -> &Handle {
-        &self.1
+    fn add(&mut self, thread_name: &str, nice_increment: i32) -> io::Result<Handle> {
+        let runtime = Builder::new_multi_thread()
+            .thread_name(thread_name)
+            .on_thread_start(move || lower_priority(nice_increment))
+            .enable_all()
+            .build()?;
+        let handle = runtime.handle().clone();
+        self.owned.push(runtime);
+        Ok(handle)
     }
 }
 
-fn lower_priority() {
+fn lower_priority(nice_increment: i32) {
     // On other systems, the priority belongs to the whole process.
     if !cfg!(target_os = "linux") {
         return;
@@ -52,18 +68,18 @@ fn lower_priority() {
     // `None` selects the calling thread. Raising the nice value needs no privilege, and a failure
     // only loses the prioritization.
     let result = rustix::process::getpriority_process(None).and_then(|current| {
-        rustix::process::setpriority_process(None, current.saturating_add(NICE_INCREMENT))
+        rustix::process::setpriority_process(None, current.saturating_add(nice_increment))
     });
     if let Err(error) = result {
         tracing::debug!(%error, "cannot lower the priority of an agent thread");
     }
 }
 
-impl Drop for AgentRuntime {
+impl Drop for AgentRuntimes {
     /// Cancels all tasks and waits for them. The last task may close RocksDB, which aborts the
     /// process if it is already exiting.
     fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
+        for runtime in self.owned.drain(..) {
             // Tokio refuses to wait for a runtime on a thread that belongs to another one.
             let _ended = std::thread::spawn(|| runtime.shutdown_timeout(SHUTDOWN_TIMEOUT)).join();
         }
@@ -74,14 +90,14 @@ impl Drop for AgentRuntime {
 mod tests {
     use std::sync::Arc;
 
-    use super::AgentRuntime;
+    use super::AgentRuntimes;
 
     #[tokio::test]
     async fn no_task_outlives_the_runtime() {
-        let (runtime, store) = (AgentRuntime::start().unwrap(), Arc::new(()));
+        let (runtime, store) = (AgentRuntimes::start().unwrap(), Arc::new(()));
         for _ in 0..10_000 {
             let reference = Arc::clone(&store);
-            runtime.handle().spawn(async move {
+            runtime.calls.spawn(async move {
                 let _reference = reference;
                 std::future::pending::<()>().await;
             });

@@ -16,6 +16,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use haltgate_cluster::{Permit, QuotaKey, QuotaPool};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -45,6 +47,8 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(2);
 
 /// The handshakes in progress on one port.
 pub struct Handshakes {
+    /// The runtime that processes ClientHellos, if it is not the current one.
+    pub hello_runtime: Option<Handle>,
     pool: Arc<QuotaPool>,
     /// The table that lends file descriptors, and the pool that limits how many are borrowed.
     lender: Option<(Arc<ConnectionTable>, Arc<QuotaPool>)>,
@@ -80,23 +84,36 @@ pub struct HandshakePermit {
     _permit: (Permit, Option<OpenFile>),
     progress: Arc<HandshakeProgress>,
     queues: [FairQueue; 2],
+    hello_runtime: Option<Handle>,
 }
 
 impl HandshakePermit {
     /// Runs the two phases of a handshake. The first phase is `process_client_hello`. The second is
-    /// the future that it returns, which completes the handshake.
+    /// the future that it returns, which completes the handshake. Returns `None` if the first phase
+    /// does.
     ///
     /// The phases use separate queues so that the second phase never waits behind a flood of new
     /// ClientHellos. Otherwise, disconnected clients would keep their permits for a long time, and
     /// a legitimate handshake could be delayed until it counts as stalled.
-    pub async fn run_phases<F: Future>(&self, process_client_hello: impl FnOnce() -> F) -> F::Output {
+    pub async fn run_phases<F: Future + Send + 'static>(
+        &self,
+        process_client_hello: impl FnOnce() -> Option<F> + Send + 'static,
+    ) -> Option<F::Output> {
         let [hello_queue, finish_queue] = self.queues.clone();
         self.progress.hello_received.store(true, Ordering::Relaxed);
-        let finish = hello_queue
-            .run(futures::future::lazy(|_| process_client_hello()))
-            .await;
+        // The queue gets only a weak reference, so that an eviction closes the socket immediately.
+        let job = Arc::new(Mutex::new(Some(process_client_hello)));
+        let queued_job = Arc::downgrade(&job);
+        let first_phase = hello_queue.run(futures::future::lazy(move |_| {
+            let process = queued_job.upgrade()?.lock().take()?;
+            process()
+        }));
+        let finish = match &self.hello_runtime {
+            Some(runtime) => runtime.spawn(first_phase).await.ok()??,
+            None => first_phase.await?,
+        };
         self.progress.responded.get_or_init(Instant::now);
-        finish_queue.run(finish).await
+        Some(finish_queue.run(finish).await)
     }
 }
 
@@ -104,6 +121,7 @@ impl Handshakes {
     pub fn new(connections: usize, pools: &Pools) -> Self {
         Self {
             pool: pools.create("handshakes", connections.min(HANDSHAKES_MAX)),
+            hello_runtime: None,
             lender: None,
             sweep_threshold: HANDSHAKES_MAX,
             queues: [FairQueues::new(), FairQueues::new()],
@@ -140,6 +158,7 @@ impl Handshakes {
             let (progress, is_borrowed) = (Arc::<HandshakeProgress>::default(), permit.1.is_some());
             let task = tokio::spawn(handshake(HandshakePermit {
                 _permit: permit,
+                hello_runtime: self.hello_runtime.clone(),
                 progress: Arc::clone(&progress),
                 queues: self.queues.each_ref().map(|queues| queues.for_key(&network)),
             }));

@@ -5,11 +5,12 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -29,6 +30,9 @@ use crate::tls::{Tls, allows_server_auth, not_after};
 
 /// The timeout of a TLS handshake, which holds a permit while it runs.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest time that a ClientHello waits for its turn. Without this limit, a long queue would
+/// deliver each one just before its handshake times out, and none would complete.
+const HELLO_WAIT_MAX: Duration = Duration::from_secs(3);
 /// The listen backlog, which equals the default maximum on Linux. If it is full, the kernel ignores
 /// new clients, and they retry after one second.
 const BACKLOG: u32 = 4_096;
@@ -82,11 +86,13 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Accepts connections until the receiver is dropped.
+/// Accepts connections until the receiver is dropped. ClientHellos are processed on `hello_runtime`
+/// if there is one.
 pub fn incoming(
     listener: Listener,
     port: Port,
     admission: &Admission,
+    hello_runtime: Option<Handle>,
 ) -> mpsc::UnboundedReceiver<Connection> {
     let (sender, receiver) = mpsc::unbounded_channel();
     let acceptor = Arc::new(Acceptor {
@@ -101,6 +107,7 @@ pub fn incoming(
         metrics: Arc::clone(&admission.metrics),
     });
     let mut handshakes = Handshakes::new(admission.connections.capacity(), &admission.pools);
+    handshakes.hello_runtime = hello_runtime;
     // Fleets use the HTTPS port. The queue of the other ports stays short, so that an operator or a
     // peer does not wait long during a flood.
     if port == Port::Https {
@@ -113,7 +120,7 @@ pub fn incoming(
 /// The reason why a connection was closed before its first request.
 #[derive(Clone, Copy)]
 enum Rejection {
-    /// The handshake took longer than `HANDSHAKE_TIMEOUT`.
+    /// The handshake took too long, or the client gave up while it waited.
     Timeout,
     /// The handshake failed, for example because the certificate is not trusted.
     Tls,
@@ -200,7 +207,10 @@ impl Acceptor {
         }
         let (stream, caller) = result.map_err(|_elapsed| Rejection::Timeout)?.map_err(|error| {
             tracing::debug!(%error, peer = %from, "TLS handshake failed");
-            Rejection::Tls
+            match error.kind() {
+                io::ErrorKind::TimedOut => Rejection::Timeout,
+                _ => Rejection::Tls,
+            }
         })?;
         // A revoked certificate, or one without an identity, cannot call any RPC.
         match (&caller.identity, &caller.credential) {
@@ -296,13 +306,13 @@ async fn handshake(
     // Read the generation before the configuration. If the certificate files are reloaded in
     // between, the recorded generation is outdated, and the chain is verified again.
     let generation = tls.generation();
-    let stream = handshake_permit
-        .run_phases(|| match is_closed(&hello.io) {
-            // The client gave up while it waited. Skipping it lets a long queue drain.
-            true => Either::Left(std::future::ready(Err(io::ErrorKind::ConnectionAborted.into()))),
-            false => Either::Right(hello.into_stream(tls.server(port))),
-        })
-        .await?;
+    let (config, received) = (tls.server(port), Instant::now());
+    let process_hello = move || {
+        let is_current = received.elapsed() <= HELLO_WAIT_MAX && !is_closed(&hello.io);
+        is_current.then(|| Box::pin(hello.into_stream(config)))
+    };
+    let stream = handshake_permit.run_phases(process_hello).await;
+    let stream = stream.ok_or(io::ErrorKind::TimedOut)??;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let (identity, credential, mut revocation_keys) = match chain.first() {
         Some(leaf) => (
