@@ -227,17 +227,17 @@ mod tests {
                 .by_ref()
                 .take((load.arrivals)(ms).min(1_024 - queue.len()))
             {
-                match shedder.enter(acme.as_ref(), identity.to_string().into(), now) {
+                match shedder.enter(acme.as_ref(), identity.to_string().into(), 0, now) {
                     Some(waiting) => queue.push_back((ms, waiting)),
                     None => rejected = Some(ms),
                 }
             }
             shedder
-                .enter(globex.as_ref(), "tenant".into(), now)
+                .enter(globex.as_ref(), "tenant".into(), 0, now)
                 .unwrap()
                 .mark_decided();
             if load.identities == 1 && rejected == Some(ms) {
-                assert!(shedder.enter(acme.as_ref(), "neighbor".into(), now).is_some());
+                assert!(shedder.enter(acme.as_ref(), "neighbor".into(), 0, now).is_some());
             }
             queue.retain(|(arrived, _)| ms - arrived < load.timeout);
             for (arrived, waiting) in queue.drain(..(load.decided)(ms).min(queue.len())) {
@@ -266,6 +266,20 @@ mod tests {
             rejected.is_none() && longest > 500,
             "shedding is disabled: {longest}"
         );
+    }
+
+    #[test]
+    fn lasting_backlog_of_tasks_is_shed_although_few_calls_are_in_flight() {
+        let (start, window) = (Instant::now(), Duration::from_millis(100));
+        let shedder = LoadShedder::new(window);
+        let enter =
+            |tasks, windows: u32| shedder.enter(None, "fleet".into(), tasks, start + window * windows);
+        let _slow_call = enter(0, 0);
+        for windows in 0..5 {
+            enter(1_000, windows).unwrap().mark_decided();
+        }
+        assert!(enter(1_000, 5).is_none());
+        assert!(enter(100, 5).is_some());
     }
 
     #[test]

@@ -246,7 +246,7 @@ mod tests {
         let handshake = |permit: super::HandshakePermit| async move {
             let _alive = alive;
             if sends_hello {
-                permit.run_phases(pending::<()>).await;
+                permit.run_phases(|| Some(pending::<()>())).await;
             }
             pending().await
         };
@@ -303,6 +303,26 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn eviction_closes_the_socket_while_the_hello_runtime_is_starved() {
+        // Nothing ever runs the tasks of this runtime.
+        let starved = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let mut handshakes = Handshakes::new(2, &Pools::default());
+        handshakes.hello_runtime = Some(starved.handle().clone());
+        let (socket, mut watch) = oneshot::channel::<()>();
+        let handshake = |permit: super::HandshakePermit| async move {
+            permit.run_phases(|| Some(async { socket.send(()) })).await;
+        };
+        handshakes.start("192.0.2.1".parse().unwrap(), handshake).await;
+        tokio::task::yield_now().await;
+        assert_eq!(watch.try_recv(), Err(TryRecvError::Empty));
+        for other in ["192.0.2.2", "192.0.2.3"] {
+            assert!(is_admitted(&mut handshakes, other, false).await);
+        }
+        assert_eq!(watch.try_recv(), Err(TryRecvError::Closed));
+        starved.shutdown_background();
+    }
+
+    #[tokio::test]
     async fn handshake_waiting_for_server_is_not_evicted() {
         // With two permits, one network can hold only one.
         let mut handshakes = Handshakes::new(2, &Pools::default());
@@ -313,9 +333,9 @@ mod tests {
             let slowly = || {
                 std::thread::sleep(super::CLIENT_FINISHED_GRACE);
                 responded.send(()).unwrap();
-                pending()
+                Some(pending::<()>())
             };
-            permit.run_phases(slowly).await
+            permit.run_phases(slowly).await;
         };
         handshakes.start("192.0.2.1".parse().unwrap(), handshake).await;
         has_responded.await.unwrap();
