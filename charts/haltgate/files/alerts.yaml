@@ -198,8 +198,8 @@ groups:
 
   - name: haltgate-limits
     rules:
-      # A node starts to refuse its heaviest tenant at about 85%. The delays ignore the burst with
-      # which a fleet starts or reconnects.
+      # A node starts to refuse its heaviest tenant at about 85%. The average and the `for` delay
+      # filter out the burst when a fleet starts or reconnects.
       - alert: HaltgateLimitNearlyReached
         expr: max by (cluster, limit) (avg_over_time(haltgate_limit_used_ratio[5m])) > 0.7
         for: 10m
@@ -440,7 +440,8 @@ groups:
 
   - name: haltgate-agents
     rules:
-      # A large fleet always has a few loops, so more than one call in 1,000 must trip a breaker.
+      # A large fleet always has a few loops, so this fires only if more than one call in 1,000
+      # trips a breaker.
       - alert: HaltgateCircuitsTrip
         expr: |
           max by (cluster) (increase(haltgate_circuit_trips_total[15m])) > 20

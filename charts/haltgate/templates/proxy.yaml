@@ -60,7 +60,8 @@ spec:
             matchLabels: {{- $selector | nindent 14 }}
         {{- end }}
         {{- end }}
-      # The scheduler ignores both default constraints on hosts that have no zone label.
+      # This is a fallback for hosts without a zone label, where the scheduler ignores both default
+      # spread constraints.
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -140,7 +141,7 @@ metadata:
   {{- include "haltgate.metadata" (list . "-proxy") | nindent 2 }}
 spec:
   maxUnavailable: 1
-  # No proxy is ready while the cluster is down, which must not block the repair of a host.
+  # Proxies can be unready while the cluster is down. That must not block draining a host.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {{- $selector | nindent 6 }}

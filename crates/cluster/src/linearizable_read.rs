@@ -29,7 +29,7 @@ use crate::transport::connection::TrafficClass;
 const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause before a failed read index request is retried.
 const READ_INDEX_RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// The pause after a request that served several reads, so that even more share the next one.
+/// The pause after a request that served several reads, which makes the next batch larger.
 const LINGER: Duration = Duration::from_millis(5);
 
 type Responder = oneshot::Sender<Result<ReadIndex, Unavailable>>;
@@ -109,8 +109,9 @@ impl LinearizableReader {
         response.await.unwrap_or(Err(Unavailable::NoLeader))
     }
 
-    /// Requests one read index for all reads that are waiting, because each request costs a round
-    /// trip to a quorum. A read that arrives meanwhile needs the next one, or it could miss a write.
+    /// Requests one read index for all waiting reads, because each request costs a round trip to a
+    /// quorum. A read that arrives during a request waits for the next request, because it could
+    /// otherwise miss a write.
     ///
     /// This is a separate task, because the tasks of an overloaded tenant are polled rarely. If the
     /// callers passed a lock to each other instead, that tenant would delay everyone's reads.

@@ -89,9 +89,10 @@ pub(crate) fn output(json: &Json) -> u64 {
 
 /// Estimates the output tokens that a broken stream has lost.
 ///
-/// The `reported` input and the `seen` output are certainly billed. Assuming a loss of the same
-/// value covers a bill of up to twice that amount, and stays below three times the lowest bill.
-/// Only a stall is evidence of a greater loss.
+/// The provider always bills the `reported` input and the `seen` output. The lost output is assumed
+/// to cost about as much as both together, so the charge covers a bill of up to twice the known
+/// cost, and stays below three times that cost. The estimate can be higher if the stream has
+/// stalled.
 pub(crate) fn lost_output(reported: Option<&Usage>, seen: u64, silent_seconds: u64) -> u64 {
     let input = reported.map_or(0, |usage| {
         usage.input_tokens.saturating_sub(usage.cache_read_tokens) / constants::INPUT_PER_OUTPUT

@@ -106,7 +106,8 @@ impl ResponseFilter {
         result.inspect_err(|error| self.outcome = Some(Err(*error)))
     }
 
-    /// Records when the latest chunk arrived, as the `elapsed` time of [`Self::usage`].
+    /// Records the arrival time of the latest chunk if it contained output. `elapsed` is measured
+    /// as for [`Self::usage`].
     pub fn record_arrival(&mut self, elapsed: Duration) {
         self.meter.last_output_at.get_or_insert(elapsed);
     }

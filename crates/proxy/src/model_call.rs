@@ -613,8 +613,9 @@ async fn renewing<T>(hold: &Hold, work: impl Future<Output = T>) -> T {
 
 /// Returns whether the proxy waits for the usage of a request that `failure` has interrupted.
 ///
-/// Without a stream, the provider bills the whole response in any case. The kill switch must still
-/// close the connection, and no stop may keep hosted tools or an unknown API running.
+/// The provider bills an unstreamed response in full even if the connection closes, so waiting
+/// costs nothing. The proxy does not wait if the kill switch interrupted the request, or if waiting
+/// could keep hosted tools or an unknown API running.
 fn may_finish(request: &Request, failure: &Failure) -> bool {
     matches!(failure.code.as_str(), "circuit_open" | "session_terminated")
         && !request.is_streamed
@@ -622,7 +623,8 @@ fn may_finish(request: &Request, failure: &Failure) -> bool {
         && request.hosted_tools.is_empty()
 }
 
-/// Reads the usage of a response that no client receives. Returns its status if that succeeds.
+/// Reads a response into `filter` to get its usage, after the client has received an error. Returns
+/// the response's status, or `None` if it could not be read.
 async fn read_late(
     state: &State,
     hold: &Hold,

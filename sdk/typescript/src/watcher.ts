@@ -1,10 +1,11 @@
 /**
- * The event stream that keeps a client's sessions alive and tells them when their tools must stop.
+ * The event stream that keeps a client's sessions alive and delivers their halts.
  *
  * A proxy that buffers responses holds the events back without reporting an error. A node sends an
  * event as soon as a stream opens, so the silence reveals such a proxy, and the client polls instead.
  * It also polls after each failure to open a stream, because its other connections may still work.
- * After a failed poll, it waits until it can connect, so that a fleet does not delay a recovery.
+ * After a failed poll, it stops polling until it can connect again, so that the polls of a fleet do
+ * not slow down a recovering node.
  */
 
 import type { Endpoint } from "./connections.js";
@@ -12,7 +13,7 @@ import { Denied } from "./errors.js";
 import { contentType, sleep, type Transport } from "./transport.js";
 
 const POLL_INTERVAL_MS = 400;
-// The time to connect, and then to receive `ready`. It grows after failures, like the delay.
+// The timeout for connecting, and then for receiving `ready`. It grows with the backoff factor.
 const OPEN_TIMEOUT_MS = 2000;
 const RECONNECT_DELAY_MS = 1000;
 const MAX_BACKOFF_FACTOR = 4;
@@ -20,7 +21,7 @@ const MAX_BACKOFF_FACTOR = 4;
 const IDLE_TIMEOUT_MS = 20_000;
 // An unused stream stays open for the next session.
 const LINGER_MS = 5000;
-// The sessions in one request, which a node must answer within one attempt.
+// The maximum number of sessions in one request, so that a node can answer before the timeout.
 const BATCH = 1000;
 // Events are a few hundred bytes long.
 const MAX_EVENT_LENGTH = 1 << 20;
@@ -42,7 +43,7 @@ interface OpenStream {
   controller: AbortController;
 }
 
-/** What a watcher tells about its session. */
+/** Receives the halts and aborts of one session. */
 export interface HaltListener {
   /** Receives the reason to stop, or `undefined` if tools may run. */
   setHalted(reason: string | undefined): void;
@@ -120,7 +121,7 @@ export class EventStream {
     let index = Math.floor(Math.random() * endpoints.length);
     for (let factor = 0.5; ; index = this.#transport.nextIndex(index)) {
       const eventCount = this.#eventCount;
-      // A new stream starts with the current state, so it repairs every failure.
+      // Errors can be ignored, because the next stream starts with the current state.
       await this.#read(endpoints[index]!, OPEN_TIMEOUT_MS * Math.max(1, factor)).catch(() => {});
       factor = this.#eventCount > eventCount ? 1 : Math.min(MAX_BACKOFF_FACTOR, factor * 2);
       await sleep(RECONNECT_DELAY_MS * factor * Math.random(), this.#background);
@@ -291,7 +292,7 @@ function takeBatch(sessions: Set<string>): string[] {
   return batch;
 }
 
-/** Yields the events of a stream. The name of a keep-alive comment is empty. */
+/** Yields the events of a stream. A keep-alive comment yields an event with an empty name. */
 async function* readEvents(response: Response): AsyncGenerator<ControlEvent> {
   const decoder = new TextDecoder();
   let buffer = "";

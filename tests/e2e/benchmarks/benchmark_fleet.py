@@ -1,4 +1,4 @@
-"""Runs a fleet of agents on three nodes with default settings, kills the leader, and halts it.
+"""Runs a fleet against three nodes with default settings, kills the leader, and halts the fleet.
 
 Run this through `make bench SUITE=fleet`. docs/internals/benchmark-method.md describes the load.
 The exit status is 1 if a target is missed.
@@ -44,7 +44,8 @@ OPEN_FILES = 20_000
 ESTIMATE, COST = Decimal("0.002"), Decimal("0.001")
 HALTED = "run_halted:organization"
 PROGRESS_SECONDS = 10
-# The SDK moves a busy client to the leader, which the load generator does not imitate.
+# The minimum seconds between the calls of an agent. The SDK moves a busier client to the leader,
+# and the load generator does not imitate that.
 MIN_CALL_INTERVAL = 2
 # The groups of agents. The first two are the fleet.
 SIMULATED, SDK, OTHER = "Simulated agents", "Python SDK", "Second organization"

@@ -41,8 +41,8 @@ const WAIT_PER_CALLER_MS: u32 = 2;
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a shutdown waits for the renewal in progress. It exceeds the longest wait for a halt.
 const LAST_RENEWAL_WAIT_MAX: Duration = Duration::from_secs(3);
-/// How long a request with a permit is repeated while the probes find no outage. This covers the loss
-/// of the leader's lease and two rounds of probes, or the election that follows a recovery.
+/// How long a request with a permit is retried while the probes find no outage. This allows for the
+/// expiry of the leader's lease plus two rounds of probes, or for an election after a recovery.
 const RETRY_PERIOD: Duration = Duration::from_secs(10);
 /// How long a caller's permit is renewed after its last request.
 const CALLER_IDLE_MAX: Duration = Duration::from_secs(3_600);
@@ -138,7 +138,7 @@ impl Outage {
         tracing::warn!(instance = self.instance, timeout = ?self.timeout, "callers in shadow mode do not fail closed");
         let finished = async {
             work.await;
-            // An abandoned renewal could be committed after the end, and create the lease again.
+            // An abandoned renewal could be committed after the lease has ended, and recreate it.
             let _guard = tokio::time::timeout(LAST_RENEWAL_WAIT_MAX, self.renewing.lock()).await;
         };
         tokio::select! {
@@ -438,7 +438,7 @@ impl Fallback {
         }
     }
 
-    /// Repeats an unanswered request if the caller has a permit. An outage can outlast the request's
+    /// Retries an unanswered request if the caller has a permit. An outage can outlast the request's
     /// timeout and still end before the probes confirm it.
     async fn retry<T, F: Future<Output = Result<T, Failure>>>(
         &self,

@@ -33,8 +33,8 @@ const AGE_MAX: Duration = Duration::from_secs(3_600);
 /// The number of connections over which open streams are spread. Each API key needs its own
 /// streams, and verdicts would have to wait if streams filled their connection.
 const WATCH_CONNECTIONS: usize = 8;
-/// The most registrations in progress. A node accepts this number of requests on one connection, so
-/// none of them waits for another.
+/// The maximum number of registrations in progress. A node accepts this many concurrent requests on
+/// one connection, so no registration waits for another.
 pub const REGISTRATIONS_MAX: usize = 1_024;
 
 /// Puts all requests into one run, as `haltgate run` does.
@@ -103,7 +103,7 @@ impl Session {
 pub struct Sessions {
     client: Client,
     watch_clients: Vec<Client>,
-    /// Has its own connections, so that a burst of registrations cannot fill those of the verdicts.
+    /// Uses separate connections, so that verdicts do not queue behind a burst of registrations.
     registration_client: Client,
     registrations: Pool,
     single_run: Option<sp::RegisterRequest>,

@@ -63,7 +63,7 @@ async fn send(session: &Session, attempt: &Attempt) -> Result<sp::PreExecRespons
         .map_err(Failure::from)
 }
 
-/// Releases a call's hold if `result` may have taken the place of an ALLOW.
+/// Releases a call's hold if the cluster may have allowed the call in a response that was lost.
 fn release_if_lost(
     session: &Session,
     reporter: &Reporter,

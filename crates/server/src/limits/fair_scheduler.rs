@@ -49,7 +49,8 @@ struct QueueMap {
     sweep_threshold: usize,
 }
 
-/// Counts the tasks that wait in a queue. Each holds a strong reference, and so does the map.
+/// A marker whose reference count gives the number of tasks that wait in a queue. Each waiting task
+/// holds one strong reference, and [`QueueMap`] holds one more.
 #[derive(Debug, Default)]
 struct Backlog;
 

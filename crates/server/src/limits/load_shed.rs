@@ -29,7 +29,8 @@ const OVERLOADED_WINDOWS_MIN: u32 = 5;
 /// node fill one log entry. A lower limit would not reduce latency, because a smaller entry takes
 /// just as long to write to disk.
 const IN_FLIGHT_FLOOR: usize = 96;
-/// This many waiting tasks count as one call, because a call and its report need several turns.
+/// The number of waiting tasks that count as one call. Serving a call and its report requires tasks
+/// to be scheduled several times.
 const TASKS_PER_CALL: usize = 4;
 
 /// Tracks the unary calls that are waiting for a verdict on this node.

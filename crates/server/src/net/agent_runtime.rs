@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// The difference between the `nice` values of two adjacent runtimes. When the CPU is saturated, a
-/// thread gets about three times the share of one on the next runtime.
+/// The increase in the `nice` value from the main runtime to `calls`, and from `calls` to
+/// `handshakes`. When the CPU is saturated, each step reduces the share of a thread to about a
+/// third.
 const NICE_STEP: i32 = 5;
 /// How long a shutdown waits for blocking work, such as a read from a stalled disk.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -89,8 +89,8 @@ pub struct HandshakePermit {
 
 impl HandshakePermit {
     /// Runs the two phases of a handshake. The first phase is `process_client_hello`. The second is
-    /// the future that it returns, which completes the handshake. Returns `None` if the first phase
-    /// does.
+    /// the future that it returns, which completes the handshake. Returns `None` if
+    /// `process_client_hello` returns `None`.
     ///
     /// The phases use separate queues so that the second phase never waits behind a flood of new
     /// ClientHellos. Otherwise, disconnected clients would keep their permits for a long time, and

@@ -16,7 +16,7 @@ _FIELDS = (
 
 
 class Totals:
-    """Compares the totals by model with the charges. `initial` has those of earlier processes."""
+    """Compares each model's totals with its charges. A resumed session starts from `initial`."""
 
     def __init__(self, initial: dict[str, Any]) -> None:
         self._previous = {model: _counts(total) for model, total in initial.items()}
@@ -30,8 +30,8 @@ class Totals:
         self._charged[_name(usage.model or "")].update(dict(zip(_FIELDS, counts, strict=True)))
 
     def take_uncharged(self, totals: dict[str, Any], has_open_requests: bool) -> list[Usage]:
-        """Returns the usage by which the totals have grown more than the charges."""
-        # A gateway can answer under another name than the one that Claude Code counts.
+        """Returns the increase in the totals that has not been charged yet."""
+        # A gateway's response can use a different model name from Claude Code's totals.
         names = set(map(_name, totals))
         aliases = [name for name in self._charged if name not in names]
         usages = []
@@ -45,7 +45,7 @@ class Totals:
                 details = {"cache_write_1h_tokens": long_writes, "web_searches": searches}
                 tokens, name = uncached + reads + writes, model.partition("[")[0]
                 usages.append(Usage(max(tokens, 1), output, reads, writes, details, name))
-        # The margin of an estimate must not pay for the requests of later turns.
+        # An overestimate in this turn must not offset the usage of later turns.
         if not has_open_requests:
             self._charged.clear()
         return usages

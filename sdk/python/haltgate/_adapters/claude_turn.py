@@ -196,7 +196,7 @@ class Turn:
         self.denial = denial
 
     def _record_charge(self, usage: Usage) -> None:
-        """Records the charge for a response. The totals omit the requests without one."""
+        """Records the charge for a response. Claude Code's totals omit unanswered requests."""
         if self._totals:
             self._totals.record_charge(usage)
 

@@ -17,7 +17,7 @@ const FIELDS = [
 ] as const;
 type Counts = Record<(typeof FIELDS)[number], number>;
 
-/** Compares the totals by model with the charges. */
+/** Compares each model's totals with its charges. */
 export class Totals {
   private readonly previous = new Map<string, Counts>();
   private readonly charged = new Map<string, Counts>();
@@ -37,9 +37,9 @@ export class Totals {
     charged.cacheCreationEphemeral1hInputTokens += usage.details?.["cache_write_1h_tokens"] ?? 0;
   }
 
-  /** Returns the usage by which the totals have grown more than the charges. */
+  /** Returns the increase in the totals that has not been charged yet. */
   takeUncharged(totals: TotalsByModel, hasOpenRequests: boolean): Usage[] {
-    // A gateway can answer under another name than the one that Claude Code counts.
+    // A gateway's response can use a different model name from Claude Code's totals.
     const names = Object.keys(totals).map(nameOf);
     const aliases = [...this.charged.keys()].filter((name) => !names.includes(name));
     const usages: Usage[] = [];
@@ -57,7 +57,7 @@ export class Totals {
       }
       if (FIELDS.some((field) => rest[field] > 0)) usages.push(usageOf(rest, model));
     }
-    // The margin of an estimate must not pay for the requests of later turns.
+    // An overestimate in this turn must not offset the usage of later turns.
     if (!hasOpenRequests) this.charged.clear();
     return usages;
   }

@@ -138,7 +138,7 @@ export class Turn {
 
   private async charge(usages: Usage[]): Promise<void> {
     for (const usage of usages) {
-      // A usage without real input only carries the last blocks of a complete response.
+      // One input token is a placeholder, used to charge the last blocks of a complete response.
       if (usage.estimated && usage.inputTokens > 1) warnAboutMissedCost(ESTIMATE_WARNING);
       const meter = await this.authorizeSentRequest(usage.model ?? this.unanswered.model, usage);
       await meter?.done(usage);
@@ -267,7 +267,7 @@ export class Turn {
     if (isLatest) await this.settle();
   }
 
-  /** Returns the call that charges a request with any verdict. A denial can end the turn. */
+  /** Returns the call that charges a sent request, even after a denial, which can end the turn. */
   private async authorizeSentRequest(
     model: string,
     usage: Usage,

@@ -18,7 +18,7 @@ use crate::error::CliError;
 
 /// The most rows that a node returns.
 const REPORT_ROWS: u32 = 100;
-/// The most scopes or balances that a message names.
+/// The maximum number of scopes or balances that a message lists.
 const LISTED_MAX: usize = 10;
 
 pub async fn run(command: Shadow, output: Output) -> Result<(), CliError> {
