@@ -260,7 +260,7 @@ impl Pool {
             transport: Arc::clone(&self.transport),
             preferred: Arc::new(AtomicUsize::new(self.preferred.load(Ordering::Relaxed))),
             leader_search: Mutex::default(),
-            unanswered: Arc::default(),
+            unanswered: Arc::clone(&self.unanswered),
         })
     }
 

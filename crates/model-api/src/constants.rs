@@ -177,7 +177,7 @@ pub const WHOLE_LIMIT_WARNING: &str = "a model request ended before its usage ar
 /// The warning for any other request whose output is estimated.
 pub const ESTIMATE_WARNING: &str = "a model request ended without its usage, so it is charged an \
     estimate; the provider can bill more if it generated much more output than arrived, so compare \
-    the spend with its usage page if this happens often";
+    the spend with the provider's usage page if this happens often";
 pub const GUARDRAIL_WARNING: &str = "budgets do not count the fees for Amazon Bedrock's guardrails, \
     which depend on the guardrail's policies; to allow for them, raise the model's price with \
     prices.model_prices in a guard";
@@ -265,10 +265,6 @@ pub const UNDELIVERED_OUTPUT: u64 = 128;
 pub const INPUT_PER_OUTPUT: u64 = 8;
 /// The same for input tokens that are read from a cache.
 pub const CACHED_INPUT_PER_OUTPUT: u64 = 80;
-/// The seconds without output after which a stream counts as stalled.
-pub const STALL_SECONDS: u64 = 10;
-/// The tokens that a model is assumed to generate in each second of a stall.
-pub const STALLED_OUTPUT_PER_SECOND: u64 = 100;
 /// The HTTP statuses with which a provider or its gateway stops waiting for a model. The model may
 /// still finish, so the request is charged like one whose connection was lost.
 pub const TIMEOUT_STATUSES: [u16; 3] = [408, 504, 524];

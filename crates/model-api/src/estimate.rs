@@ -91,18 +91,13 @@ pub(crate) fn output(json: &Json) -> u64 {
 ///
 /// The provider always bills the `reported` input and the `seen` output. The lost output is assumed
 /// to cost about as much as both together, so the charge covers a bill of up to twice the known
-/// cost, and stays below three times that cost. The estimate can be higher if the stream has
-/// stalled.
-pub(crate) fn lost_output(reported: Option<&Usage>, seen: u64, silent_seconds: u64) -> u64 {
+/// cost, and stays below three times that cost.
+pub(crate) fn lost_output(reported: Option<&Usage>, seen: u64) -> u64 {
     let input = reported.map_or(0, |usage| {
         usage.input_tokens.saturating_sub(usage.cache_read_tokens) / constants::INPUT_PER_OUTPUT
             + usage.cache_read_tokens / constants::CACHED_INPUT_PER_OUTPUT
     });
-    let lost = seen.saturating_add(input).max(constants::UNDELIVERED_OUTPUT);
-    if silent_seconds < constants::STALL_SECONDS {
-        return lost;
-    }
-    lost.max(silent_seconds.saturating_mul(constants::STALLED_OUTPUT_PER_SECOND))
+    seen.saturating_add(input).max(constants::UNDELIVERED_OUTPUT)
 }
 
 fn is_encrypted(object: &Json, key: &str) -> bool {

@@ -106,17 +106,6 @@ impl ResponseFilter {
         result.inspect_err(|error| self.outcome = Some(Err(*error)))
     }
 
-    /// Records the arrival time of the latest chunk if it contained output. `elapsed` is measured
-    /// as for [`Self::usage`].
-    pub fn record_arrival(&mut self, elapsed: Duration) {
-        self.meter.last_output_at.get_or_insert(elapsed);
-    }
-
-    /// Returns whether the response is read as an event stream.
-    pub fn is_event_stream(&self) -> bool {
-        self.codec.is_some()
-    }
-
     /// Returns the size of the filter's buffers, which never shrink.
     pub fn buffered_bytes(&self) -> usize {
         self.body.len()

@@ -87,8 +87,6 @@ pub(crate) struct Meter {
     output_seen: u64,
     /// The size of that output. No token is shorter than a byte.
     output_bytes: u64,
-    /// When the latest output arrived. It is `None` until that time has been recorded.
-    pub last_output_at: Option<Duration>,
     error: Option<ProviderError>,
     /// Whether the request or the response shows that the model may reason.
     pub may_reason: bool,
@@ -139,7 +137,6 @@ impl Meter {
             answer: Answer::default(),
             output_seen: 0,
             output_bytes: 0,
-            last_output_at: Some(Duration::ZERO),
             error: None,
             may_reason: request.may_reason,
             candidates: request.candidates.into(),
@@ -183,7 +180,6 @@ impl Meter {
         if tokens > 0 {
             let bytes = u64::try_from(output_bytes(output)).unwrap_or(u64::MAX);
             self.output_bytes = self.output_bytes.saturating_add(bytes);
-            self.last_output_at = None;
             self.is_report_current = false;
         }
     }
@@ -345,10 +341,9 @@ impl Meter {
         } else if hidden > 0 {
             constants::UNDELIVERED_OUTPUT
         } else {
-            let silence = elapsed.saturating_sub(self.last_output_at.unwrap_or(elapsed));
             // The margin that is added to this estimate also covers lost output.
             let seen = self.output_seen.saturating_sub(margin);
-            estimate::lost_output(self.reported.as_ref(), seen, silence.as_secs())
+            estimate::lost_output(self.reported.as_ref(), seen)
         };
         self.output_seen
             .saturating_add(hidden)

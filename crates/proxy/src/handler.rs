@@ -139,7 +139,7 @@ async fn forward<'a>(
     };
     let pending = state
         .pending_work
-        .reserve(state.sessions.key(&caller)?.consumer(), 1)?;
+        .reserve(state.sessions.key(&caller)?.consumer_at(caller.address), 1)?;
     // The session comes first, so that a caller without a valid key cannot use up the memory.
     let session = interrupts
         .guard(fallback.session(&state.sessions, &caller, None))

@@ -52,9 +52,6 @@ const CLIENT_STALL_MAX: Duration = Duration::from_secs(300);
 /// How long the proxy waits for the end of a stream after its final event, so that it can reuse the
 /// connection.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the proxy waits for the usage of a request whose session has stopped. It is the default
-/// timeout of the SDKs of OpenAI and Anthropic.
-const LATE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The total wait for a client after which it counts as slow. The provider may then be far ahead of
 /// the proxy, or may drop the connection because of the client.
 const SLOW_CLIENT_DELAY: Duration = Duration::from_secs(2);
@@ -162,7 +159,7 @@ impl<'a> ModelCall<'a> {
         let relay = Box::pin(relay(
             self.forwarder,
             response,
-            &hold,
+            is_event_stream,
             &mut self.client_delay,
             &mut filter,
             &mut memory,
@@ -343,41 +340,23 @@ impl<'a> ModelCall<'a> {
             let copy = may_resend.then(|| (head.clone(), body.clone()));
             let pending = PendingBody::new(body);
             let is_wanted = self.interrupts.check();
-            let mut send = Box::pin(async {
+            let send = async {
                 is_wanted?;
                 self.forwarder
                     .send(head, self.target, &pending, &self.signature)
                     .await
-            });
-            // The outer error is an interruption, which leaves `send` unfinished.
-            let guarded = self.interrupts.guard_without_client(send.as_mut().map(Ok));
-            let sent = renewing(hold, guarded).await;
-            let response = match sent {
-                Ok(Ok(response)) => response,
-                Ok(Err(failure)) | Err(failure) if pending.withdraw() => {
-                    drop(send);
+            };
+            let response = match renewing(hold, self.interrupts.guard_without_client(Box::pin(send))).await {
+                Ok(response) => response,
+                Err(failure) if pending.withdraw() => {
                     self.release(hold).await;
                     return Err(failure);
                 }
-                Err(failure) if may_finish(request, &failure) => {
-                    self.reply.fail(&failure);
-                    let mut filter = self.new_filter(hold, request, false);
-                    let status = Box::pin(read_late(self.state, hold, send, &mut filter)).await;
-                    if status.is_some_and(|status| {
-                        !status.is_success() && !TIMEOUT_STATUSES.contains(&status.as_u16())
-                    }) {
-                        self.release(hold).await;
-                        return Err(failure);
-                    }
-                    return Err(self.abort(hold, &filter, failure).await);
-                }
-                Ok(Err(failure)) | Err(failure) => {
-                    drop(send);
+                Err(failure) => {
                     let filter = self.new_filter(hold, request, request.is_streamed);
                     return Err(self.abort(hold, &filter, failure).await);
                 }
             };
-            drop(send);
             drop(pending);
             self.forwarder.copy_head(&response, self.reply);
             self.reply.describe_balance(hold.balance.as_deref());
@@ -611,50 +590,11 @@ async fn renewing<T>(hold: &Hold, work: impl Future<Output = T>) -> T {
     }
 }
 
-/// Returns whether the proxy waits for the usage of a request that `failure` has interrupted.
-///
-/// The provider bills an unstreamed response in full even if the connection closes, so waiting
-/// costs nothing. The proxy does not wait if the kill switch interrupted the request, or if waiting
-/// could keep hosted tools or an unknown API running.
-fn may_finish(request: &Request, failure: &Failure) -> bool {
-    matches!(failure.code.as_str(), "circuit_open" | "session_terminated")
-        && !request.is_streamed
-        && request.api != Api::FixedPrice
-        && request.hosted_tools.is_empty()
-}
-
-/// Reads a response into `filter` to get its usage, after the client has received an error. Returns
-/// the response's status, or `None` if it could not be read.
-async fn read_late(
-    state: &State,
-    hold: &Hold,
-    send: impl Future<Output = Result<reqwest::Response, Failure>>,
-    filter: &mut ResponseFilter,
-) -> Option<StatusCode> {
-    let read = Box::pin(async move {
-        let mut response = send.await.ok()?;
-        if response.status().is_success() {
-            let mut memory = state.response_memory(&hold.session);
-            while let Some(chunk) = response.chunk().await.ok()? {
-                filter.feed(&chunk).ok()?;
-                memory.grow_to(filter.buffered_bytes()).ok()?;
-            }
-            filter.finish().ok()?;
-        }
-        Some(response.status())
-    });
-    tokio::select! {
-        status = renewing(hold, read) => status,
-        () = sleep(LATE_RESPONSE_TIMEOUT) => None,
-        () = state.shutdown_deadline.cancelled() => None,
-    }
-}
-
 /// Passes a response to the client as far as the filter permits, and returns its tool calls.
 async fn relay(
     forwarder: &Forwarder,
     mut response: reqwest::Response,
-    hold: &Hold,
+    is_event_stream: bool,
     client_delay: &mut Duration,
     filter: &mut ResponseFilter,
     memory: &mut ResponseMemory,
@@ -666,7 +606,6 @@ async fn relay(
     }
     // The headers keep the connection's first read buffer allocated.
     *response.headers_mut() = hyper::HeaderMap::new();
-    let is_event_stream = filter.is_event_stream();
     if is_event_stream {
         reply.send(Bytes::new()).await;
     }
@@ -675,7 +614,6 @@ async fn relay(
         let mut output = filter
             .feed(&chunk)
             .map_err(|error| forwarder.rejected_response(error))?;
-        filter.record_arrival(hold.age());
         memory.grow_to(filter.buffered_bytes())?;
         if output.is_empty() && is_event_stream && last_write.elapsed() >= KEEP_ALIVE_INTERVAL {
             output = filter.keep_alive();

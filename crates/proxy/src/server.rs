@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -284,10 +284,11 @@ async fn refuse(state: Arc<State>, stream: TcpStream, tls: Option<TlsAcceptor>) 
 async fn accept(state: Arc<State>, stream: TcpStream, tls: Option<TlsAcceptor>, closing: CancellationToken) {
     // Without this, the kernel would delay the small chunks of a stream.
     let _ = stream.set_nodelay(true);
+    let address = stream.peer_addr().ok().map(|peer| peer.ip());
     let mut upgrade = match tls {
-        None => Box::pin(serve_connection(&state, None, stream, &closing)).await,
+        None => Box::pin(serve_connection(&state, None, address, stream, &closing)).await,
         Some(tls) => match timeout(HANDSHAKE_TIMEOUT, Box::pin(tls.accept(stream))).await {
-            Ok(Ok(stream)) => Box::pin(serve_connection(&state, None, stream, &closing)).await,
+            Ok(Ok(stream)) => Box::pin(serve_connection(&state, None, address, stream, &closing)).await,
             Ok(Err(_)) | Err(_) => None,
         },
     };
@@ -302,11 +303,17 @@ async fn accept(state: Arc<State>, stream: TcpStream, tls: Option<TlsAcceptor>, 
 async fn serve_connection(
     state: &Arc<State>,
     tunnel: Option<Arc<InterceptedHost>>,
+    client_address: Option<IpAddr>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     closing: &CancellationToken,
 ) -> Option<Upgrade> {
     let slot = UpgradeSlot::default();
-    let service = service_fn(|request| respond(state, tunnel.clone(), request, Arc::clone(&slot)));
+    let service = service_fn(|mut request: Request<Incoming>| {
+        if let Some(address) = client_address {
+            request.extensions_mut().insert(address);
+        }
+        respond(state, tunnel.clone(), request, Arc::clone(&slot))
+    });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
@@ -388,5 +395,5 @@ async fn serve_upgrade(state: &Arc<State>, upgrade: Upgrade, closing: &Cancellat
         Box::pin(serve_http2(state, host, stream, closing)).await;
         return None;
     }
-    Box::pin(serve_connection(state, Some(host), stream, closing)).await
+    Box::pin(serve_connection(state, Some(host), None, stream, closing)).await
 }

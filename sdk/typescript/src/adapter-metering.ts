@@ -89,7 +89,6 @@ export class Meter implements AdapterRequest {
   private counter: "adapter" | "expected" | "fetch" | "proxy" = "adapter";
   private inputTokens = 0;
   private isComplete = false;
-  private lastOutputAt = 0;
   // An estimate of the output that has arrived, or `undefined` if none has.
   private outputTokens: number | undefined;
 
@@ -187,7 +186,6 @@ export class Meter implements AdapterRequest {
   received(output: unknown, { isWhole = false } = {}): void {
     const text = typeof output === "string" ? output : (JSON.stringify(output) ?? "");
     this.outputTokens = (isWhole ? 0 : (this.outputTokens ?? 0)) + textTokens(text);
-    this.lastOutputAt = performance.now();
   }
 
   /**
@@ -215,8 +213,8 @@ export class Meter implements AdapterRequest {
     const chain = causes(error);
     this.release();
     if (this.outputTokens !== undefined) {
-      const [seen, silentMs] = [this.outputTokens, performance.now() - this.lastOutputAt];
-      const lost = this.isComplete ? 0 : lostOutput(undefined, seen, silentMs);
+      const seen = this.outputTokens;
+      const lost = this.isComplete ? 0 : lostOutput(undefined, seen);
       const denial = await this.holdIfUnseen();
       const outputTokens = Math.max(seen, Math.min(seen + lost, this.call?.maxOutputTokens ?? 0));
       if (this.call && !this.call.isReported) warnOnce(ESTIMATE_WARNING);

@@ -229,20 +229,6 @@ def test_caller_that_hangs_up_pays_the_real_usage(holder: Holder, proxy: ProxyPr
     assert holder.settled_spend() == FILE_COST
 
 
-def test_unstreamed_request_that_outlives_its_session_costs_its_bill(
-    holder: Holder, proxy: ProxyProcess, server: ModelServer
-) -> None:
-    server.script, server.bill = Reply("One two.", gate=holder.gate), Bill()
-    path, body = priced_request("chat", "Hello.", stream=False)
-    with closing(HTTPConnection(proxy.url.removeprefix("http://"), timeout=60)) as connection:
-        connection.request("POST", path, json.dumps(body), headers(holder.key, "run"))
-        until(lambda: server.bill.requests)
-        holder.post(f"{holder.session_path()}/end", {})
-        assert connection.getresponse().status == 402
-    holder.gate.set()
-    until(lambda: holder.balance() == (server.bill.cost("2", "8"), 0), 20)
-
-
 def test_caller_that_ends_the_session_pays_for_the_context_window(
     holder: Holder, proxy: ProxyProcess
 ) -> None:

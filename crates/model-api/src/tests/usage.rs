@@ -265,19 +265,17 @@ fn allowance_for_hidden_reasoning_grows_with_time_and_candidates_up_to_the_hold(
         128 + 2 * (8192 + 30_000)
     );
     assert_eq!(output(json!({"model": "gpt-5"}), 600), 100_000);
+    assert_eq!(output(json!({}), 600), 128);
 }
 
 #[test]
-fn lost_output_grows_with_the_output_that_arrived_and_with_a_stall() {
+fn lost_output_grows_with_the_output_that_arrived_but_not_with_time() {
     let mut filter = stream_filter(ChatCompletions);
     let events = vec![chat_delta(json!({"content": "word"})); 500];
     filter.feed(sse(&events).as_bytes()).unwrap();
-    filter.record_arrival(Duration::from_secs(60));
-    filter.feed(b": keep-alive\n\n").unwrap();
-    filter.record_arrival(Duration::from_secs(65));
-    for (seconds, expected) in [(69, 1000), (80, 2500), (600, LIMIT)] {
+    for seconds in [0, 600] {
         let usage = filter.usage(Duration::from_secs(seconds), EndedBy::Provider, 0);
-        assert_eq!(usage.output_tokens, expected);
+        assert_eq!(usage.output_tokens, 1000);
     }
 }
 

@@ -156,7 +156,7 @@ impl Sessions {
                 registration
             } else {
                 let key = self.tenants.key(api_key);
-                let slot = self.registrations.reserve(key.consumer(), 1)?;
+                let slot = self.registrations.reserve(key.consumer_at(caller.address), 1)?;
                 let registration = self.start_registration(caller, api_key, key, run, slot);
                 let entry = Entry {
                     registration: registration.clone(),
@@ -325,15 +325,35 @@ mod tests {
     use super::{Caller, Client, Pool, REGISTRATIONS_MAX, Sessions};
     use crate::config::Secret;
 
-    #[tokio::test]
-    async fn burst_of_registrations_is_refused_at_once_beyond_the_share_of_its_key() {
+    fn sessions() -> Sessions {
         let client = Client::connect(&["unix:///unused".to_owned()], "".as_ref()).unwrap();
         let pool = Pool::new(
             "registrations",
             REGISTRATIONS_MAX,
             IntGauge::new("used", "Used.").unwrap(),
         );
-        let sessions = Sessions::new(client, false, None, pool).unwrap();
+        Sessions::new(client, false, None, pool).unwrap()
+    }
+
+    #[tokio::test]
+    async fn invalid_keys_do_not_block_a_new_key_from_another_address() {
+        let sessions = sessions();
+        let is_refused = |key: &str, address: &str| {
+            let caller = Caller {
+                api_key: Some(Secret::new(key)),
+                address: Some(address.parse().unwrap()),
+                ..Caller::default()
+            };
+            sessions.get(&caller, None).now_or_never().is_some()
+        };
+        assert!((0..REGISTRATIONS_MAX).any(|key| is_refused(&key.to_string(), "2001:db8::1")));
+        assert!(is_refused("new", "2001:db8::2"));
+        assert!(!is_refused("new", "192.0.2.1"));
+    }
+
+    #[tokio::test]
+    async fn burst_of_registrations_is_refused_at_once_beyond_the_share_of_its_key() {
+        let sessions = sessions();
         // This test never yields, so every registration stays in progress.
         let refusal = |key: &str, run: usize| {
             let caller = Caller {

@@ -1,6 +1,7 @@
 //! What the proxy remembers about each API key and each organization.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use haltgate_decision::Digest;
@@ -76,16 +77,24 @@ impl Tenants {
 }
 
 impl Key {
-    /// Returns the key as a consumer of capacity. All keys that the cluster has not accepted count
-    /// as one organization.
+    /// Returns the key of a registered session as a consumer of capacity.
     pub fn consumer(&self) -> Consumer {
-        let id = self
-            .organization
-            .get()
-            .map_or("", |organization| &organization.id);
+        self.consumer_at(None)
+    }
+
+    /// Returns the key as a consumer of capacity. The keys that the cluster has not accepted count
+    /// as one organization for each client address.
+    pub fn consumer_at(&self, address: Option<IpAddr>) -> Consumer {
+        let organization = match (self.organization.get(), address.map(|ip| ip.to_canonical())) {
+            (Some(organization), _) => bounded_map::key(&["organization", &organization.id]),
+            (None, Some(IpAddr::V4(ip))) => bounded_map::key(&["address", &ip.to_string()]),
+            // One host can use every address of a /64 network.
+            (None, Some(IpAddr::V6(ip))) => bounded_map::key(&["network", &(ip.to_bits() >> 64).to_string()]),
+            (None, None) => bounded_map::key(&["address", ""]),
+        };
         Consumer {
             key: self.digest,
-            organization: bounded_map::key(&["organization", id]),
+            organization,
         }
     }
 }

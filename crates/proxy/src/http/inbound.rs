@@ -1,6 +1,7 @@
 //! Reads the caller of a request from its path and headers, and reads its body.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,6 +56,8 @@ pub struct Caller {
     pub tags: HashMap<String, String>,
     pub guard: String,
     pub subagent: String,
+    /// The address of the connection's peer, unless the connection is intercepted.
+    pub address: Option<IpAddr>,
 }
 
 impl Caller {
@@ -98,6 +101,7 @@ impl Caller {
         let lossy_text =
             |name| String::from_utf8_lossy(headers.get(name).map_or(&[], AsRef::as_ref)).into_owned();
         Ok(Self {
+            address: request.extensions.get::<IpAddr>().copied(),
             api_key: api_key.map(Secret::new),
             run,
             agent: text("x-haltgate-agent"),

@@ -37,11 +37,13 @@ class Totals:
         usages = []
         for model, total in totals.items():
             previous = self._previous.get(model, Counter())
-            rest, self._previous[model] = _counts(total) - previous, _counts(total) | previous
+            uncharged, self._previous[model] = _counts(total) - previous, _counts(total) | previous
             for name in _name(model), *aliases:
-                rest, self._charged[name] = rest - self._charged[name], self._charged[name] - rest
-            if rest:
-                uncached, output, reads, writes, long_writes, searches = (rest[n] for n in _FIELDS)
+                charged = self._charged[name]
+                uncharged, self._charged[name] = uncharged - charged, charged - uncharged
+            if uncharged:
+                counts = (uncharged[field] for field in _FIELDS)
+                uncached, output, reads, writes, long_writes, searches = counts
                 details = {"cache_write_1h_tokens": long_writes, "web_searches": searches}
                 tokens, name = uncached + reads + writes, model.partition("[")[0]
                 usages.append(Usage(max(tokens, 1), output, reads, writes, details, name))

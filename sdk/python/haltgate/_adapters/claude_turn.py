@@ -31,6 +31,7 @@ from haltgate._adapters.claude_estimates import (
     PRESET_PROMPT_TOKENS,
     SUBAGENT_PROMPT_TOKENS,
     TOKENS_PER_TOOL,
+    TOOLS_WITH_REQUESTS,
     TOTALS_TIMEOUT,
     TOTALS_WARNING,
     UNSENT_ERROR,
@@ -90,8 +91,9 @@ class Turn:
         # Whether an unstreamed request can follow a failed stream, and whether one is failing.
         self._can_fall_back = not is_true(self._env.get(NO_FALLBACK, "1"))
         self._is_retrying_stream = False
-        self._is_closed = self._has_result = self._has_uncharged_compaction = False
-        self._last_output_at = 0.0
+        self._is_closed = self._has_result = False
+        # Whether there may be usage that only the totals of the next result show.
+        self._needs_totals = False
         self._may_resume = bool(
             options.resume or options.continue_conversation or options.extra_args
         )
@@ -127,10 +129,15 @@ class Turn:
         except Denied as denied:
             self.denial = self.denial or denied
 
+    def record_tool(self, name: str) -> None:
+        """Records that a tool has been allowed to run."""
+        if re.search(TOOLS_WITH_REQUESTS, name):
+            self._needs_totals = True
+
     async def close(self) -> None:
         """Reports the open requests, because Claude Code has exited."""
         self._is_closed = True
-        if self._has_uncharged_compaction:
+        if self._needs_totals:
             _warn_about_missed_cost(TOTALS_WARNING)
         await self._settle()
         for id in list(self._subagents):
@@ -189,11 +196,10 @@ class Turn:
         if not self._totals:
             _warn_about_missed_cost(TOTALS_WARNING)
             self._totals = Totals(totals)
-        denial, self._has_uncharged_compaction = self.denial, False
+        self._needs_totals = bool(self._subagents)
         for usage in self._totals.take_uncharged(totals, bool(self._subagents)):
-            await self._charge(usage, None)
-        # The turn is complete, so a denial of these charges does not withhold its result.
-        self.denial = denial
+            # The turn is complete, so a denial of these charges does not withhold its result.
+            await self._charge(usage, None, ends_turn=False)
 
     def _record_charge(self, usage: Usage) -> None:
         """Records the charge for a response. Claude Code's totals omit unanswered requests."""
@@ -214,11 +220,12 @@ class Turn:
             initial = Usage(self._initial_input_tokens + SUBAGENT_PROMPT_TOKENS, 0)
             tokens = estimate_input_tokens(message.get("prompt"))
             self._subagents.setdefault(message["task_id"], _Subagent(initial, tokens))
+            self._needs_totals = True
         elif kind == "task_notification":
             error = message.get("summary", "") if message.get("status") == "failed" else ""
             await self._settle_subagent(message["task_id"], error)
         elif kind == "compact_boundary":
-            self._has_uncharged_compaction = True
+            self._needs_totals = True
         elif kind == "api_retry":
             self._is_retrying_stream = not message.get("error_status")
             if self._progress != "none":
@@ -256,12 +263,10 @@ class Turn:
             self._model, self._usage = response["model"], dict(response.get("usage") or {})
             self._response_ids[None], self._progress = response["id"], "started"
             self._new_tokens = self._received_tokens = 0
-            self._last_output_at = monotonic()
             self._meter = self._meter or await self._authorize_sent_request(self._current_usage())
         elif event["type"] == "content_block_delta":
             parts = (event["delta"].get(name, "") for name in ("text", "thinking", "partial_json"))
             self._received_tokens += text_tokens("".join(parts))
-            self._last_output_at = monotonic()
         elif event["type"] == "message_delta":
             # The counts are totals, and a count that is absent has not changed.
             self._usage |= {name: n for name, n in (event.get("usage") or {}).items() if n}
@@ -282,7 +287,7 @@ class Turn:
             return last
         output = max(last.output_tokens, self._received_tokens)
         if self._progress == "started":
-            lost = lost_output(last, output, monotonic() - self._last_output_at)
+            lost = lost_output(last, output)
             return replace(last, output_tokens=output + min(lost, MAX_LOST_OUTPUT), estimated=True)
         tokens = last.input_tokens or self._initial_input_tokens
         last = replace(last, input_tokens=tokens, output_tokens=output)
@@ -341,18 +346,23 @@ class Turn:
         for usage in usages:
             await self._charge(ended.with_uncharged_output(usage), None)
 
-    async def _charge(self, usage: Usage, meter: Meter | ModelCall | None) -> None:
-        if meter := meter or await self._authorize_sent_request(usage):
+    async def _charge(
+        self, usage: Usage, meter: Meter | ModelCall | None, *, ends_turn: bool = True
+    ) -> None:
+        if meter := meter or await self._authorize_sent_request(usage, ends_turn=ends_turn):
             meter.done(usage)
             await meter.__aexit__(None, None, None)
 
-    async def _authorize_sent_request(self, usage: Usage) -> Meter | ModelCall | None:
-        """Returns the call that charges a request with any verdict. A denial ends the turn."""
+    async def _authorize_sent_request(
+        self, usage: Usage, *, ends_turn: bool = True
+    ) -> Meter | ModelCall | None:
+        """Returns the call that charges a request with any verdict. A denial can end the turn."""
         meter = self._new_meter(usage.model, None, usage.input_tokens)
         try:
             return await meter.__aenter__()
         except Denied as denied:
-            self._stop(denied)
+            if ends_turn:
+                self._stop(denied)
             return await meter.after_denial(denied)
 
     def _new_meter(self, model: str | None, prompt: object, input_tokens: int) -> Meter:

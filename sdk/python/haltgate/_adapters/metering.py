@@ -18,7 +18,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
-from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
@@ -210,14 +209,10 @@ class Meter:
         self._output_tokens = tokens + (0 if is_whole else self._output_tokens or 0)
         # The call keeps the estimate, because garbage collection can report it before the exit.
         if call := self._call:
-            input_tokens, seen = self._input_tokens, self._output_tokens
-            limit, arrival = max(seen, call.max_output_tokens), monotonic()
-
-            def usage() -> Usage:
-                lost = lost_output(None, seen, monotonic() - arrival)
-                return Usage(input_tokens, min(seen + lost, limit), estimated=True)
-
-            call._current_usage = usage
+            seen = self._output_tokens
+            tokens = min(seen + lost_output(None, seen), call.max_output_tokens)
+            usage = Usage(self._input_tokens, max(tokens, seen), estimated=True)
+            call._current_usage = lambda: usage
 
     def done(self, usage: Usage) -> None:
         """Sets the usage. Frameworks fill missing usage with zeros, which are therefore ignored."""

@@ -64,7 +64,6 @@ class ResponseMeter:
             self._tool_uses["web_searches"] = 1
         self._has_started_paid_tool = False
         self._output_tokens = self._output_bytes = 0
-        self._last_output_at = self._start
         self._finished_candidates: set[str] = set()
         # Whether the model has stopped generating.
         self._has_ended = False
@@ -165,8 +164,7 @@ class ResponseMeter:
             )
             tokens += max(hidden * self._request.candidates, seen)
         elif not self._has_ended:
-            silence = monotonic() - self._last_output_at
-            tokens = seen + lost_output(self._reported, max(0, seen - margin), silence)
+            tokens = seen + lost_output(self._reported, max(0, seen - margin))
         return min(tokens + margin, self._held_output)
 
     def _event_length(self, start: int) -> int:
@@ -384,7 +382,6 @@ class ResponseMeter:
         if tokens := estimate.output_tokens(output):
             self._output_tokens += tokens
             self._output_bytes += _output_bytes(output)
-            self._last_output_at = monotonic()
             self._is_report_current = False
 
     def _record_error(self, data: Json) -> None:

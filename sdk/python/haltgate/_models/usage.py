@@ -82,13 +82,12 @@ def estimate_input_tokens(value: object) -> int:
     return _TOKENS_PER_REQUEST + _count(value, (), is_content=True)
 
 
-def lost_output(reported: Usage | None, seen: int, silent_seconds: float) -> int:
+def lost_output(reported: Usage | None, seen: int) -> int:
     """Estimates the output tokens that a broken stream has lost, as `estimate.rs` does."""
     if reported:
         seen += (reported.input_tokens - reported.cache_read_tokens) // constants.INPUT_PER_OUTPUT
         seen += reported.cache_read_tokens // constants.CACHED_INPUT_PER_OUTPUT
-    stall = int(silent_seconds) if silent_seconds >= constants.STALL_SECONDS else 0
-    return max(constants.UNDELIVERED_OUTPUT, seen, stall * constants.STALLED_OUTPUT_PER_SECOND)
+    return max(constants.UNDELIVERED_OUTPUT, seen)
 
 
 def _count(value: Any, parents: tuple[int, ...], is_content: bool = False) -> int:

@@ -203,6 +203,38 @@ def test_totals_under_another_name_are_not_charged_again(name: str) -> None:
         assert spent(run) == Decimal("0.009")
 
 
+@pytest.mark.parametrize("has_result", [True, False])
+@pytest.mark.parametrize("tool", ["WebSearch", "WebFetch", "Agent", "Glob"])
+def test_closing_warns_about_missed_totals(
+    tool: str, has_result: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_once.cache_clear()
+    with haltgate.run() as run:
+        turn = new_turn(run)
+        turn.record_tool(tool)
+        if tool == "Agent":
+            task = {"type": "system", "task_type": "local_agent", "task_id": "1"}
+            observe(turn, INIT, {**task, "subtype": "task_started"})
+            observe(turn, {**task, "subtype": "task_notification"})
+        if has_result:
+            observe(turn, {**RESULT, "modelUsage": {MODEL: {"inputTokens": 9}}})
+        asyncio.run(turn.close())
+    assert ("its token totals" in caplog.text) == (tool != "Glob" and not has_result)
+
+
+@pytest.mark.parametrize("denial", [None, Mock()])
+def test_denied_internal_request_keeps_only_a_concurrent_denial(denial: Any) -> None:
+    async def main() -> None:
+        asyncio.get_running_loop().call_soon(setattr, turn, "denial", denial)
+        await turn._charge_internal_requests({MODEL: {"inputTokens": 9000}})
+        assert turn.denial is denial
+
+    with haltgate.run(budget_usd=1, allowed_models=["other"]) as run:
+        turn = new_turn(run)
+        asyncio.run(main())
+        assert spent(run) == Decimal("0.009")
+
+
 def test_unknown_initial_totals_cause_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     warn_once.cache_clear()
     with haltgate.run(budget_usd=1) as run:

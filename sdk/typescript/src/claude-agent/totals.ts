@@ -44,18 +44,18 @@ export class Totals {
     const aliases = [...this.charged.keys()].filter((name) => !names.includes(name));
     const usages: Usage[] = [];
     for (const [model, total] of Object.entries(totals)) {
-      const [rest, previous] = [counts(total), entry(this.previous, model)];
+      const [uncharged, previous] = [counts(total), entry(this.previous, model)];
       const charges = [nameOf(model), ...aliases].map((name) => entry(this.charged, name));
       for (const field of FIELDS) {
-        rest[field] = Math.max(0, rest[field] - previous[field]);
-        previous[field] += rest[field];
+        uncharged[field] = Math.max(0, uncharged[field] - previous[field]);
+        previous[field] += uncharged[field];
         for (const charged of charges) {
-          const covered = Math.min(rest[field], charged[field]);
-          rest[field] -= covered;
+          const covered = Math.min(uncharged[field], charged[field]);
+          uncharged[field] -= covered;
           charged[field] -= covered;
         }
       }
-      if (FIELDS.some((field) => rest[field] > 0)) usages.push(usageOf(rest, model));
+      if (FIELDS.some((field) => uncharged[field] > 0)) usages.push(usageOf(uncharged, model));
     }
     // An overestimate in this turn must not offset the usage of later turns.
     if (!hasOpenRequests) this.charged.clear();
@@ -63,16 +63,16 @@ export class Totals {
   }
 }
 
-function usageOf(rest: Counts, model: string): Usage {
-  const { cacheReadInputTokens: reads, cacheCreationInputTokens: writes } = rest;
+function usageOf(uncharged: Counts, model: string): Usage {
+  const { cacheReadInputTokens: reads, cacheCreationInputTokens: writes } = uncharged;
   return {
-    inputTokens: Math.max(rest.inputTokens + reads + writes, 1),
-    outputTokens: rest.outputTokens,
+    inputTokens: Math.max(uncharged.inputTokens + reads + writes, 1),
+    outputTokens: uncharged.outputTokens,
     cacheReadTokens: reads,
     cacheWriteTokens: writes,
     details: {
-      cache_write_1h_tokens: rest.cacheCreationEphemeral1hInputTokens,
-      web_searches: rest.webSearchRequests,
+      cache_write_1h_tokens: uncharged.cacheCreationEphemeral1hInputTokens,
+      web_searches: uncharged.webSearchRequests,
     },
     model: model.split("[")[0],
   };

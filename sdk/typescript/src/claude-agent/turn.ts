@@ -28,6 +28,7 @@ import {
   FALLBACK_WARNING,
   MAX_LOST_OUTPUT,
   NO_FALLBACK,
+  TOOLS_WITH_REQUESTS,
   TOTALS_TIMEOUT,
   TOTALS_WARNING,
 } from "./estimates.js";
@@ -53,10 +54,10 @@ export class Turn {
   // How far the response to the open request has progressed.
   private progress: "none" | "started" | "counted" = "none";
   private receivedTokens = 0;
-  private lastOutputAt = 0;
   // Only the charges for responses are recorded here, because the totals omit other requests.
   private totals: Totals | undefined;
-  private hasUnchargedCompaction = false;
+  // Whether there may be usage that only the totals of the next result show.
+  private needsTotals = false;
   // The ID of the latest response, by the tool call that started its subagent.
   private readonly responseIds = new Map<string | null, string>();
   private readonly unanswered: UnansweredRequests;
@@ -124,6 +125,11 @@ export class Turn {
     }
   }
 
+  /** Records that a tool has been allowed to run. */
+  recordTool(name: string): void {
+    this.needsTotals ||= new RegExp(TOOLS_WITH_REQUESTS).test(name);
+  }
+
   /** Meters a message of Claude Code. Call this for each message, in order. */
   observe(message: SDKMessage): Promise<void> {
     return (this.observing = this.meterMessage(message).catch((error) => this.stop(error)));
@@ -131,7 +137,7 @@ export class Turn {
 
   /** Reports the open requests, because Claude Code has exited. */
   async close(): Promise<void> {
-    if (this.hasUnchargedCompaction) warnAboutMissedCost(TOTALS_WARNING);
+    if (this.needsTotals) warnAboutMissedCost(TOTALS_WARNING);
     await this.settle();
     await this.charge(this.subagents.endAll());
   }
@@ -166,7 +172,7 @@ export class Turn {
       warnAboutMissedCost(ESTIMATE_WARNING);
       // The first event has the exact input, most of which is usually read from the cache.
       const seen = Math.max(usage.outputTokens, this.receivedTokens);
-      const lost = lostOutput(usage, seen, performance.now() - this.lastOutputAt);
+      const lost = lostOutput(usage, seen);
       usage = { ...usage, outputTokens: seen + Math.min(lost, MAX_LOST_OUTPUT), estimated: true };
     }
     if (meter) this.totals?.recordCharge(usage);
@@ -183,7 +189,7 @@ export class Turn {
     if (Object.keys(totals).length === 0) return;
     if (!this.totals) warnAboutMissedCost(TOTALS_WARNING);
     this.totals ??= new Totals(totals);
-    this.hasUnchargedCompaction = false;
+    this.needsTotals = this.subagents.isAnyRunning;
     for (const usage of this.totals.takeUncharged(totals, this.subagents.isAnyRunning)) {
       // The turn is complete, so a denial of these charges does not withhold its result.
       const meter = await this.authorizeSentRequest(usage.model!, usage, { endsTurn: false });
@@ -193,10 +199,11 @@ export class Turn {
 
   private async meterMessage(message: SDKMessage): Promise<void> {
     const { subtype, api_error_status } = object(message);
-    if (subtype === "compact_boundary") this.hasUnchargedCompaction = true;
+    if (subtype === "compact_boundary") this.needsTotals = true;
     if (api_error_status && this.unanswered.canFallBack) warnAboutMissedCost(FALLBACK_WARNING);
     this.unanswered.observe(message);
     await this.charge(this.subagents.observe(message));
+    this.needsTotals ||= this.subagents.isAnyRunning;
     if (message.type === "stream_event" && !message.parent_tool_use_id) {
       await this.meterEvent(message.event);
     } else if (message.type === "assistant") {
@@ -218,12 +225,11 @@ export class Turn {
       const { id, model, usage } = event.message;
       [this.model, this.counts, this.progress] = [model, { ...usage }, "started"];
       this.responseIds.set(null, id);
-      [this.receivedTokens, this.lastOutputAt] = [0, performance.now()];
+      this.receivedTokens = 0;
       this.meter ??= await this.authorizeSentRequest(model, usageOf(usage, model));
     } else if (event.type === "content_block_delta") {
       const { type: _, ...content } = event.delta;
       this.receivedTokens += textTokens(Object.values(content).join(""));
-      this.lastOutputAt = performance.now();
     } else if (event.type === "message_delta") {
       // The counts are totals, and a count that is absent has not changed.
       for (const [name, count] of Object.entries(event.usage)) if (count) this.counts[name] = count;

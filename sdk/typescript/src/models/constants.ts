@@ -83,7 +83,7 @@ export const CLAUDE_WITHOUT_REGIONAL_PRICE = ["claude-3", "claude-sonnet-4@", "c
 // prettier-ignore
 export const WHOLE_LIMIT_WARNING = "a model request ended before its usage arrived, so it is charged for its whole output limit, which can be far more than the provider bills; to reduce such charges, stream the response or set a lower output limit";
 // prettier-ignore
-export const ESTIMATE_WARNING = "a model request ended without its usage, so it is charged an estimate; the provider can bill more if it generated much more output than arrived, so compare the spend with its usage page if this happens often";
+export const ESTIMATE_WARNING = "a model request ended without its usage, so it is charged an estimate; the provider can bill more if it generated much more output than arrived, so compare the spend with the provider's usage page if this happens often";
 // prettier-ignore
 export const GUARDRAIL_WARNING = "budgets do not count the fees for Amazon Bedrock's guardrails, which depend on the guardrail's policies; to allow for them, raise the model's price with prices.model_prices in a guard";
 // prettier-ignore
@@ -122,10 +122,6 @@ export const UNDELIVERED_OUTPUT = 128;
 export const INPUT_PER_OUTPUT = 8;
 // prettier-ignore
 export const CACHED_INPUT_PER_OUTPUT = 80;
-// prettier-ignore
-export const STALL_SECONDS = 10;
-// prettier-ignore
-export const STALLED_OUTPUT_PER_SECOND = 100;
 // prettier-ignore
 export const TIMEOUT_STATUSES = [408, 504, 524];
 // prettier-ignore

@@ -216,14 +216,10 @@ function wordCost(word: string): number {
 export function lostOutput(
   reported: { inputTokens: number; cacheReadTokens?: number | undefined } | undefined,
   seen: number,
-  silentMs: number,
 ): number {
   const { inputTokens = 0, cacheReadTokens = 0 } = reported ?? {};
   const input =
     Math.floor((inputTokens - cacheReadTokens) / constants.INPUT_PER_OUTPUT) +
     Math.floor(cacheReadTokens / constants.CACHED_INPUT_PER_OUTPUT);
-  const seconds = Math.floor(silentMs / 1000);
-  const stall = seconds >= constants.STALL_SECONDS ? seconds : 0;
-  const stalled = stall * constants.STALLED_OUTPUT_PER_SECOND;
-  return Math.max(constants.UNDELIVERED_OUTPUT, seen + input, stalled);
+  return Math.max(constants.UNDELIVERED_OUTPUT, seen + input);
 }

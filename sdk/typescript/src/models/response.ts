@@ -56,7 +56,6 @@ export class ResponseMeter {
   #statedCostNanos: number | undefined;
   #outputSeen = 0;
   #outputBytes = 0;
-  #lastOutputAt = performance.now();
   #error: "overload" | "other" | undefined;
   #hasStartedPaidTool = false;
   /** Whether the provider has stopped generating. */
@@ -175,10 +174,9 @@ export class ResponseMeter {
     const mayHide = this.#mayReason || this.#mediaUnit;
     const hidden = mayHide ? Math.max(allowance * this.#request.candidates, seen) : 0;
     const margin = this.#error === "other" ? Math.max(0, this.#outputBytes - seen) : 0;
-    const silentMs = performance.now() - this.#lastOutputAt;
     const lost = mayHide
       ? constants.UNDELIVERED_OUTPUT
-      : lostOutput(this.#reported, Math.max(0, seen - margin), silentMs);
+      : lostOutput(this.#reported, Math.max(0, seen - margin));
     return Math.min(limit, seen + margin + hidden + (this.#hasEnded ? 1 : lost));
   }
 
@@ -376,7 +374,6 @@ export class ResponseMeter {
     if (tokens === 0) return;
     this.#outputSeen += tokens;
     this.#outputBytes += outputBytes(output);
-    this.#lastOutputAt = performance.now();
     this.#isReportCurrent = false;
   }
 

@@ -14,6 +14,7 @@ import { fetch as undiciFetch } from "undici";
 import { Meter } from "../../src/adapter-metering.js";
 import { Authorizer } from "../../src/adapter.js";
 import { guard as guardQuery } from "../../src/claude-agent.js";
+import { Turn } from "../../src/claude-agent/turn.js";
 import { RunStopped, type Session } from "../../src/index.js";
 import { haltgateCallback, haltgateMiddleware } from "../../src/langchain.js";
 import { guard } from "../../src/openai-agents.js";
@@ -290,6 +291,28 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
       const options = { persistSession: true, continue: prompt !== PROMPT };
       await collect(Promise.resolve(start(session, {}, options, prompt)));
       checkRatio(Number(await used(session)) / ((await bill()) - before), "completes");
+    }
+  });
+
+  test("causes a warning if closing misses the totals of a web tool or a subagent", async (t) => {
+    const { mock } = t.mock.method(console, "warn", () => {});
+    const task = {
+      type: "system",
+      subtype: "task_started",
+      task_type: "local_agent",
+      task_id: "1",
+    };
+    for (const tool of ["WebSearch", "WebFetch", "Agent", "Glob"]) {
+      shared("costWarnings", () => new Set()).clear();
+      mock.resetCalls();
+      const authorizer = new Authorizer({ session: fixture.session() });
+      const turn = new Turn(authorizer, {}, () => {}, undefined, undefined);
+      await turn.observe({ type: "system", subtype: "init", model: SONNET, tools: [] } as never);
+      turn.recordTool(tool);
+      if (tool === "Agent") await turn.observe(task as never);
+      await turn.close();
+      const hasWarned = mock.calls.some((call) => /token totals/.test(String(call.arguments)));
+      assert.equal(hasWarned, tool !== "Glob", tool);
     }
   });
 

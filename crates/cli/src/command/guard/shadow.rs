@@ -91,7 +91,7 @@ async fn budget_warnings(remote: &Remote, before: &[String]) -> Result<Vec<Strin
     let entered = Vec::from_iter(after.iter().filter(|scope| !before.contains(scope)).cloned());
     if !entered.is_empty() {
         warnings.push(format!(
-            "in shadow mode, the calls of {} can use up a budget that they share with callers who are enforced",
+            "in shadow mode, the calls of {} can use up a budget that they share with callers outside shadow mode",
             abbreviate(&entered)
         ));
     }
