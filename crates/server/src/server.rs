@@ -40,7 +40,7 @@ use crate::http::{oidc, probes, router, slack_buttons};
 use crate::identity::Identity;
 use crate::identity::caller::Caller;
 use crate::limits::connections::connections_within;
-use crate::net::agent_runtime::AgentRuntimes;
+use crate::net::agent_runtime::AgentRuntime;
 use crate::net::connection::{grpc, http1_and_grpc, http2, serve, supervise};
 use crate::net::listener::{Listener, incoming, split_agent_connections};
 use crate::net::unix;
@@ -132,9 +132,9 @@ pub struct Running {
     closing: watch::Sender<bool>,
     /// The servers of the gRPC port, the HTTPS port and the Unix socket.
     servers: JoinSet<()>,
-    /// Separate Tokio runtimes for agent connections, so that they cannot starve Raft and
+    /// A separate Tokio runtime for agent connections, so that they cannot starve Raft and
     /// operators.
-    agent_runtimes: AgentRuntimes,
+    agent_runtime: AgentRuntime,
     /// The server of the peer port.
     peers: JoinSet<()>,
     /// The background tasks and the server for probes and metrics.
@@ -287,9 +287,9 @@ impl Running {
             draining,
             closing: watch::Sender::new(false),
             servers: JoinSet::new(),
-            agent_runtimes: match private {
-                Some(_) => AgentRuntimes::shared(),
-                None => AgentRuntimes::start().map_err(internal)?,
+            agent_runtime: match private {
+                Some(_) => AgentRuntime::shared(),
+                None => AgentRuntime::start().map_err(internal)?,
             },
             peers: JoinSet::new(),
             tasks: JoinSet::new(),
@@ -362,7 +362,7 @@ impl Running {
         {
             tracing::warn!("the search index was still being written when the shutdown timeout expired");
         }
-        drop(self.agent_runtimes);
+        drop(self.agent_runtime);
         if let Some(traces) = self.traces.take() {
             let sent =
                 tokio::task::spawn_blocking(move || traces.shutdown_with_timeout(TRANSFER_TIMEOUT)).await;
@@ -373,7 +373,7 @@ impl Running {
 
     fn serve_peers(&mut self, listener: TcpListener) {
         let admission = &self.state.admission;
-        let incoming = incoming(Listener::Tcp(listener), Port::Peers, admission, None);
+        let incoming = incoming(Listener::Tcp(listener), Port::Peers, admission);
         let interceptor = InterceptorLayer::new(peers_only(Arc::clone(&self.state)));
         let service = interceptor.layer(Routes::new(self.node.peer_service()).prepare());
         let closing = self.closing.subscribe();
@@ -398,7 +398,7 @@ impl Running {
             // Older tools support only the v1alpha reflection service.
             routes.add_service(reflection().build_v1alpha().map_err(internal)?);
         }
-        let incoming = incoming(listener, Port::Clients, admission, None);
+        let incoming = incoming(listener, Port::Clients, admission);
         dispatch::add_all(&mut routes, state);
         let service = middleware::wrap(routes.routes().prepare(), state, self.traces.is_some());
         let http = grpc();
@@ -407,7 +407,8 @@ impl Running {
             serve("the gRPC port", admission, incoming, http, service, draining)
         };
         let (agents, others) = split_agent_connections(incoming);
-        self.servers.spawn_on(serving(agents), &self.agent_runtimes.calls);
+        self.servers
+            .spawn_on(serving(agents), self.agent_runtime.handle());
         self.servers.spawn(serving(others));
         let http_routes = router::routes(state, service)?;
         let (state, draining) = (Arc::clone(state), self.draining.subscribe());
@@ -422,13 +423,8 @@ impl Running {
         let admission = &self.state.admission;
         if let Some(listener) = https {
             // A socket belongs to the runtime that accepts it, which should be the one that serves it.
-            let _entered = self.agent_runtimes.calls.enter();
-            let incoming = incoming(
-                Listener::Tcp(listener),
-                Port::Https,
-                admission,
-                Some(self.agent_runtimes.handshakes.clone()),
-            );
+            let _entered = self.agent_runtime.handle().enter();
+            let incoming = incoming(Listener::Tcp(listener), Port::Https, admission);
             let (routes, draining) = (routes.clone(), self.draining.subscribe());
             let serving = serve(
                 "the HTTPS port",
@@ -438,7 +434,7 @@ impl Running {
                 routes,
                 draining,
             );
-            self.servers.spawn_on(serving, &self.agent_runtimes.calls);
+            self.servers.spawn_on(serving, self.agent_runtime.handle());
         }
         if let Some(listener) = socket {
             let incoming = unix::incoming(listener, admission);
@@ -451,7 +447,7 @@ impl Running {
                 routes,
                 draining,
             );
-            self.servers.spawn_on(serving, &self.agent_runtimes.calls);
+            self.servers.spawn_on(serving, self.agent_runtime.handle());
         }
     }
 

@@ -220,10 +220,11 @@ impl ServerState {
     /// Fails if the caller's organization is overloaded.
     pub fn shed_load(&self, ctx: &RequestContext) -> Result<InFlightGuard<'_>, RpcError> {
         let (organization, identity) = (ctx.identity.organization(), ctx.caller.quota_key.name());
-        let admitted =
-            self.limits
-                .shedder
-                .enter(organization, identity, fair_scheduler::backlog(), Instant::now());
+        let waiting_tasks = fair_scheduler::waiting_tasks(&identity);
+        let admitted = self
+            .limits
+            .shedder
+            .enter(organization, identity, waiting_tasks, Instant::now());
         admitted.ok_or_else(|| self.cluster.unavailable(&Unavailable::Overloaded))
     }
 

@@ -72,6 +72,16 @@ def test_retries_try_every_node_and_then_honor_retry_after_with_jitter() -> None
     assert (len(orders), len(waits)) == (6, 200)
 
 
+def test_full_queue_makes_the_client_wait_on_the_same_node() -> None:
+    problem = b'{"code": "DAEMON_UNAVAILABLE", "detail": "reached the limit `queue`: retry"}'
+    steps = Cluster("https://a,https://b,https://c", None).send(Request("POST", "/"), dict)
+    first = next(steps)
+    pause = steps.send(Response(503, "application/problem+json", problem))
+    second = next(steps)
+    assert isinstance(first, Attempt) and isinstance(second, Attempt) and isinstance(pause, float)
+    assert second.endpoint == first.endpoint and pause >= 1
+
+
 def test_internal_client_errors_raise_unavailable(
     session: Session, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -52,7 +52,19 @@ struct QueueMap {
 /// A marker whose reference count gives the number of tasks that wait in a queue. Each waiting task
 /// holds one strong reference, and [`QueueMap`] holds one more.
 #[derive(Debug, Default)]
-struct Backlog;
+pub struct Backlog {
+    /// The name of the identity or organization.
+    owner: Arc<str>,
+    /// The lock with which `handshake_pacer` lets the owner's handshakes take turns.
+    pub handshake_turns: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Backlog {
+    /// Returns the number of waiting tasks.
+    pub fn tasks(backlog: &Weak<Self>) -> usize {
+        backlog.strong_count().saturating_sub(1)
+    }
+}
 
 /// The queue of one caller. The default value never waits.
 #[derive(Debug, Clone, Default)]
@@ -110,7 +122,13 @@ impl FairQueues {
         }
         let mut queue = FairQueue::default();
         for name in key.names() {
-            let create = || (Arc::new(Semaphore::new(self.threads)), Arc::default());
+            let create = || {
+                let backlog = Backlog {
+                    owner: Arc::clone(name),
+                    handshake_turns: Arc::default(),
+                };
+                (Arc::new(Semaphore::new(self.threads)), Arc::new(backlog))
+            };
             let (semaphore, backlog) = map.queues.entry(Arc::clone(name)).or_insert_with(create);
             if queue.semaphores.is_empty() {
                 queue.backlog = Arc::downgrade(backlog);
@@ -135,6 +153,12 @@ impl FairQueue {
         }
     }
 
+    /// Returns the backlog of the queue in which this queue's tasks currently wait.
+    pub fn backlog(&self) -> &Weak<Backlog> {
+        let successor = self.successor.as_deref().and_then(OnceLock::get);
+        &successor.unwrap_or(self).backlog
+    }
+
     fn waiters(&self) -> Vec<PollSemaphore> {
         self.semaphores.iter().cloned().map(PollSemaphore::new).collect()
     }
@@ -147,12 +171,12 @@ impl FairQueue {
     pub fn run<F: Future>(self, work: F) -> impl Future<Output = F::Output> + use<F> {
         let (mut queues, mut successor) = (self.waiters(), self.successor.clone());
         let (mut slots, bypass) = (Vec::new(), Arc::<Bypass>::default());
-        let (mut backlog, mut place) = (self.backlog.clone(), None);
+        let (mut backlog, mut backlog_entry) = (self.backlog.clone(), None);
         let mut work = Box::pin(CURRENT.scope((self, Arc::clone(&bypass)), work));
         poll_fn(move |context| {
             if let Some(moved) = successor.as_deref().and_then(OnceLock::get) {
                 (queues, backlog) = (moved.waiters(), moved.backlog.clone());
-                (successor, place) = (None, None);
+                (successor, backlog_entry) = (None, None);
                 slots.clear();
             }
             // The identity's slot is held while waiting for the organization's slot, so the
@@ -163,7 +187,10 @@ impl FairQueue {
                 slots.push(slot);
             }
             let has_slot = slots.len() == queues.len();
-            place = place.take().or_else(|| backlog.upgrade()).filter(|_| !has_slot);
+            backlog_entry = backlog_entry
+                .take()
+                .or_else(|| backlog.upgrade())
+                .filter(|_| !has_slot);
             bypass.task.register(context.waker());
             if !bypass.is_granted.swap(false, Ordering::AcqRel) && !has_slot {
                 return Poll::Pending;
@@ -185,13 +212,16 @@ fn current() -> Option<(FairQueue, Arc<Bypass>)> {
     current.filter(|(queue, _)| !queue.semaphores.is_empty())
 }
 
-/// Returns the number of tasks of the current task's identity that are waiting for CPU time.
-pub fn backlog() -> usize {
-    let references = CURRENT.try_with(|(queue, _)| {
-        let moved = queue.successor.as_deref().and_then(OnceLock::get);
-        moved.unwrap_or(queue).backlog.strong_count()
-    });
-    references.map_or(0, |references| references.saturating_sub(1))
+/// Returns the number of tasks that wait in the current task's queue. Returns 0 unless `identity`
+/// owns that queue, because the callers behind a load balancer can share a connection.
+pub fn waiting_tasks(identity: &str) -> usize {
+    let backlog = CURRENT
+        .try_with(|(queue, _)| queue.backlog().clone())
+        .unwrap_or_default();
+    let is_owner = backlog
+        .upgrade()
+        .is_some_and(|backlog| &*backlog.owner == identity);
+    if is_owner { Backlog::tasks(&backlog) } else { 0 }
 }
 
 /// Spawns a task in the same queue as the current task.
@@ -341,9 +371,10 @@ mod tests {
         let counting = ada.clone().run(async {
             let mut waiting = [&ada, &ada, &bob].map(|queue| Box::pin(queue.clone().run(async {})));
             assert!(waiting.iter_mut().all(|task| task.now_or_never().is_none()));
-            assert_eq!(backlog(), 2);
+            let count = |name| waiting_tasks(&key("acme", name).name());
+            assert_eq!((count("ada"), count("bob")), (2, 0));
             drop(waiting);
-            assert_eq!(backlog(), 0);
+            assert_eq!(count("ada"), 0);
         });
         counting.await;
     }

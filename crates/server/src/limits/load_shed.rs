@@ -103,6 +103,7 @@ impl LoadShedder {
                 .get(&identity)
                 .map_or(1, |identity_calls| identity_calls + 1);
             if queue.overloaded_windows >= OVERLOADED_WINDOWS_MIN
+                && queue.in_flight > 0
                 && identity_calls >= queue.in_flight / queue.by_identity.len().max(1)
             {
                 return None;

@@ -79,6 +79,11 @@ pub fn admit(request: &mut Extensions, caller: &Caller, is_essential: bool) -> R
     };
     connection.is_unused.store(false, Ordering::Relaxed);
     connection.queue.move_to(|| connection.queues.for_caller(caller));
+    // Clients with certificates are exempt, so that a busy gRPC port cannot slow the HTTPS port.
+    if caller.is_agent() && connection.caller.identity.is_err() {
+        let pacer = &connection.slot.table().pacer;
+        pacer.record(caller.address, connection.queue.backlog());
+    }
     let assigned = connection.slot.assign(caller).inspect_err(|_| connection.close());
     if is_essential { Ok(()) } else { assigned }
 }

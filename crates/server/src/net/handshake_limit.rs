@@ -16,8 +16,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use haltgate_cluster::{Permit, QuotaKey, QuotaPool};
-use parking_lot::Mutex;
-use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -47,8 +45,6 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(2);
 
 /// The handshakes in progress on one port.
 pub struct Handshakes {
-    /// The runtime that processes ClientHellos, if it is not the current one.
-    pub hello_runtime: Option<Handle>,
     pool: Arc<QuotaPool>,
     /// The table that lends file descriptors, and the pool that limits how many are borrowed.
     lender: Option<(Arc<ConnectionTable>, Arc<QuotaPool>)>,
@@ -84,36 +80,28 @@ pub struct HandshakePermit {
     _permit: (Permit, Option<OpenFile>),
     progress: Arc<HandshakeProgress>,
     queues: [FairQueue; 2],
-    hello_runtime: Option<Handle>,
 }
 
 impl HandshakePermit {
+    /// Records that the client is waiting for this node, and so does not count as stalled.
+    pub fn mark_hello_received(&self) {
+        self.progress.hello_received.store(true, Ordering::Relaxed);
+    }
+
     /// Runs the two phases of a handshake. The first phase is `process_client_hello`. The second is
-    /// the future that it returns, which completes the handshake. Returns `None` if
-    /// `process_client_hello` returns `None`.
+    /// the future that it returns, which completes the handshake.
     ///
     /// The phases use separate queues so that the second phase never waits behind a flood of new
     /// ClientHellos. Otherwise, disconnected clients would keep their permits for a long time, and
     /// a legitimate handshake could be delayed until it counts as stalled.
-    pub async fn run_phases<F: Future + Send + 'static>(
-        &self,
-        process_client_hello: impl FnOnce() -> Option<F> + Send + 'static,
-    ) -> Option<F::Output> {
+    pub async fn run_phases<F: Future>(&self, process_client_hello: impl FnOnce() -> F) -> F::Output {
         let [hello_queue, finish_queue] = self.queues.clone();
-        self.progress.hello_received.store(true, Ordering::Relaxed);
-        // The queue gets only a weak reference, so that an eviction closes the socket immediately.
-        let job = Arc::new(Mutex::new(Some(process_client_hello)));
-        let queued_job = Arc::downgrade(&job);
-        let first_phase = hello_queue.run(futures::future::lazy(move |_| {
-            let process = queued_job.upgrade()?.lock().take()?;
-            process()
-        }));
-        let finish = match &self.hello_runtime {
-            Some(runtime) => runtime.spawn(first_phase).await.ok()??,
-            None => first_phase.await?,
-        };
+        self.mark_hello_received();
+        let finish = hello_queue
+            .run(futures::future::lazy(|_| process_client_hello()))
+            .await;
         self.progress.responded.get_or_init(Instant::now);
-        Some(finish_queue.run(finish).await)
+        finish_queue.run(finish).await
     }
 }
 
@@ -121,7 +109,6 @@ impl Handshakes {
     pub fn new(connections: usize, pools: &Pools) -> Self {
         Self {
             pool: pools.create("handshakes", connections.min(HANDSHAKES_MAX)),
-            hello_runtime: None,
             lender: None,
             sweep_threshold: HANDSHAKES_MAX,
             queues: [FairQueues::new(), FairQueues::new()],
@@ -158,7 +145,6 @@ impl Handshakes {
             let (progress, is_borrowed) = (Arc::<HandshakeProgress>::default(), permit.1.is_some());
             let task = tokio::spawn(handshake(HandshakePermit {
                 _permit: permit,
-                hello_runtime: self.hello_runtime.clone(),
                 progress: Arc::clone(&progress),
                 queues: self.queues.each_ref().map(|queues| queues.for_key(&network)),
             }));
@@ -246,7 +232,7 @@ mod tests {
         let handshake = |permit: super::HandshakePermit| async move {
             let _alive = alive;
             if sends_hello {
-                permit.run_phases(|| Some(pending::<()>())).await;
+                permit.run_phases(pending::<()>).await;
             }
             pending().await
         };
@@ -303,26 +289,6 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn eviction_closes_the_socket_while_the_hello_runtime_is_starved() {
-        // Nothing ever runs the tasks of this runtime.
-        let starved = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let mut handshakes = Handshakes::new(2, &Pools::default());
-        handshakes.hello_runtime = Some(starved.handle().clone());
-        let (socket, mut watch) = oneshot::channel::<()>();
-        let handshake = |permit: super::HandshakePermit| async move {
-            permit.run_phases(|| Some(async { socket.send(()) })).await;
-        };
-        handshakes.start("192.0.2.1".parse().unwrap(), handshake).await;
-        tokio::task::yield_now().await;
-        assert_eq!(watch.try_recv(), Err(TryRecvError::Empty));
-        for other in ["192.0.2.2", "192.0.2.3"] {
-            assert!(is_admitted(&mut handshakes, other, false).await);
-        }
-        assert_eq!(watch.try_recv(), Err(TryRecvError::Closed));
-        starved.shutdown_background();
-    }
-
-    #[tokio::test]
     async fn handshake_waiting_for_server_is_not_evicted() {
         // With two permits, one network can hold only one.
         let mut handshakes = Handshakes::new(2, &Pools::default());
@@ -333,9 +299,9 @@ mod tests {
             let slowly = || {
                 std::thread::sleep(super::CLIENT_FINISHED_GRACE);
                 responded.send(()).unwrap();
-                Some(pending::<()>())
+                pending()
             };
-            permit.run_phases(slowly).await;
+            permit.run_phases(slowly).await
         };
         handshakes.start("192.0.2.1".parse().unwrap(), handshake).await;
         has_responded.await.unwrap();

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
-use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -22,6 +21,7 @@ use crate::auth::revocation::RevocationChecker;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::{Identity, IdentityError, quota_key};
 use crate::limits::connections::{ConnectionSlot, ConnectionTable};
+use crate::limits::handshake_pacer::{HandshakePacer, Turn};
 use crate::limits::token_bucket::BoundedSet;
 use crate::net::handshake_limit::{HandshakePermit, Handshakes};
 use crate::telemetry::metrics::{Metrics, Port};
@@ -86,13 +86,11 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Accepts connections until the receiver is dropped. ClientHellos are processed on `hello_runtime`
-/// if there is one.
+/// Accepts connections until the receiver is dropped.
 pub fn incoming(
     listener: Listener,
     port: Port,
     admission: &Admission,
-    hello_runtime: Option<Handle>,
 ) -> mpsc::UnboundedReceiver<Connection> {
     let (sender, receiver) = mpsc::unbounded_channel();
     let acceptor = Arc::new(Acceptor {
@@ -107,7 +105,6 @@ pub fn incoming(
         metrics: Arc::clone(&admission.metrics),
     });
     let mut handshakes = Handshakes::new(admission.connections.capacity(), &admission.pools);
-    handshakes.hello_runtime = hello_runtime;
     // Fleets use the HTTPS port. The queue of the other ports stays short, so that an operator or a
     // peer does not wait long during a flood.
     if port == Port::Https {
@@ -193,6 +190,7 @@ impl Acceptor {
             &self.revocation.tls,
             self.port,
             &handshake_permit,
+            &self.table.pacer,
         );
         let (result, revoked) = with_revoked_leaf(tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)).await;
         drop(handshake_permit);
@@ -294,6 +292,7 @@ async fn handshake(
     tls: &Tls,
     port: Port,
     handshake_permit: &HandshakePermit,
+    pacer: &HandshakePacer,
 ) -> io::Result<(TlsStream<Socket>, Arc<Caller>)> {
     if let Either::Left(tcp) = &socket {
         tcp.set_nodelay(true)?;
@@ -303,16 +302,24 @@ async fn handshake(
         socket,
     ))
     .await?;
+    let received = Instant::now();
+    handshake_permit.mark_hello_received();
+    let turn = match port {
+        Port::Https => pacer.wait(address).await,
+        Port::Clients | Port::Peers => None,
+    };
     // Read the generation before the configuration. If the certificate files are reloaded in
     // between, the recorded generation is outdated, and the chain is verified again.
     let generation = tls.generation();
-    let (config, received) = (tls.server(port), Instant::now());
-    let process_hello = move || {
-        let is_current = received.elapsed() <= HELLO_WAIT_MAX && !is_closed(&hello.io);
-        is_current.then(|| Box::pin(hello.into_stream(config)))
+    let process_hello = || {
+        if received.elapsed() > HELLO_WAIT_MAX || is_closed(&hello.io) {
+            return Either::Left(std::future::ready(Err(io::ErrorKind::TimedOut.into())));
+        }
+        let finishing = Box::pin(hello.into_stream(tls.server(port)));
+        turn.into_iter().for_each(Turn::finish);
+        Either::Right(finishing)
     };
-    let stream = handshake_permit.run_phases(process_hello).await;
-    let stream = stream.ok_or(io::ErrorKind::TimedOut)??;
+    let stream = handshake_permit.run_phases(process_hello).await?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let (identity, credential, mut revocation_keys) = match chain.first() {
         Some(leaf) => (

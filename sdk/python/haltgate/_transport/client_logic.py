@@ -177,14 +177,19 @@ class Cluster:
                     hint = _CERTIFICATE_HINT
             except Exception as error:  # noqa: BLE001 (a malformed response can raise anything)
                 failure = RetryableError(f"malformed response ({type(error).__name__})")
+            # All nodes share the leader's queue, and a new connection would only add load.
+            is_overloaded = "reached the limit `queue`" in str(failure)
             # Move to the next endpoint, unless a concurrent request has already done so.
-            if self.current == index:
+            if self.current == index and not is_overloaded:
                 self.current = self.next_index(index)
             failure_count += 1
             # A node's outage says nothing about the others, so each is tried before any long wait.
             must_wait = failure is rate_limit or failure_count >= len(self.endpoints)
             retry_after = failure.retry_after if must_wait else 0
-            backoff = min(max(backoff * 2, retry_after), self.timeout / 10, _MAX_BACKOFF)
+            max_backoff = min(self.timeout / 10, _MAX_BACKOFF)
+            if is_overloaded:
+                retry_after = max(retry_after, max_backoff)
+            backoff = min(max(backoff * 2, retry_after), max_backoff)
             pause = retry_after + backoff * random.uniform(0.5, 1)
             if monotonic() + pause >= deadline:
                 with self._unanswered_lock:

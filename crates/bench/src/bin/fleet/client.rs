@@ -19,6 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// An ALLOW that takes longer is requested again, because a halt may have overtaken it.
 const MAX_VERDICT_AGE: Duration = Duration::from_millis(500);
+const OVERLOADED: &str = "reached the limit `queue`";
 const MAX_IDLE_TIME: Duration = Duration::from_secs(28);
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
@@ -69,9 +70,15 @@ impl Client {
             let Some(mut retry_after) = failure.retry_after() else {
                 return Err(failure);
             };
-            self.nodes.rotate_left(1);
-            if self.failures < self.nodes.len() && !matches!(failure, Failure::Rejected { status: 429, .. }) {
-                retry_after = Duration::ZERO;
+            if matches!(&failure, Failure::Rejected { detail, .. } if detail.contains(OVERLOADED)) {
+                retry_after = retry_after.max(MAX_BACKOFF);
+            } else {
+                self.nodes.rotate_left(1);
+                if self.failures < self.nodes.len()
+                    && !matches!(failure, Failure::Rejected { status: 429, .. })
+                {
+                    retry_after = Duration::ZERO;
+                }
             }
             backoff = backoff.max(retry_after).min(MAX_BACKOFF);
             let pause = retry_after + backoff / 2 + random_part(backoff / 2);
