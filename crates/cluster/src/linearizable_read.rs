@@ -49,6 +49,7 @@ pub(crate) struct LinearizableReader {
     replica: Arc<Replica>,
     clock: Arc<ClusterClock>,
     /// The reads that wait for the next read index request.
+    /// The limits on requests bound its length, because it is emptied for each request.
     waiting: mpsc::UnboundedSender<Responder>,
 }
 

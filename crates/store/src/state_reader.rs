@@ -107,7 +107,7 @@ impl StateReader {
     }
 
     /// Returns a reader that uses the row cache. Its reads are not consistent with each other, so
-    /// use it only for data that is immutable or that the state machine checks again.
+    /// use it only if each row is checked on its own, or if the state machine checks them again.
     pub fn cached(&self) -> CachedReader {
         CachedReader(self.ctx.current.state())
     }

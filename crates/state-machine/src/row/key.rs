@@ -246,12 +246,14 @@ pub(crate) fn channel_range(prefix: &str) -> (Key, Key) {
 }
 
 /// Returns the bounds for scanning all pending actions.
+#[cfg(feature = "invariants")]
 pub(crate) fn pending_action_range() -> (Key, Key) {
     let (first, last) = PendingAction::bounds();
     (Key::PendingAction(first), Key::PendingAction(last))
 }
 
 /// Returns the bounds for scanning the whole index of pending actions.
+#[cfg(feature = "invariants")]
 pub(crate) fn pending_action_index_range() -> (Key, Key) {
     let (first, last) = PendingAction::bounds();
     (
