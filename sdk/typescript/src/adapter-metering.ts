@@ -216,7 +216,9 @@ export class Meter implements AdapterRequest {
       const seen = this.outputTokens;
       const lost = this.isComplete ? 0 : lostOutput(undefined, seen);
       const denial = await this.holdIfUnseen();
-      const outputTokens = Math.max(seen, Math.min(seen + lost, this.call?.maxOutputTokens ?? 0));
+      // A denied request has no hold, so its output limit is unknown.
+      const limit = (!denial && this.call?.maxOutputTokens) || Infinity;
+      const outputTokens = Math.max(seen, Math.min(seen + lost, limit));
       if (this.call && !this.call.isReported) warnOnce(ESTIMATE_WARNING);
       await this.call?.done({ inputTokens: this.inputTokens, outputTokens, estimated: true });
       if (denial) throw denial;
