@@ -61,26 +61,24 @@ impl Indexer {
         }
 
         let running = Arc::clone(&self.running).lock_owned().await;
-        let guard = StopGuard(Arc::clone(&self));
-        let spawned = thread::Builder::new()
-            .name("audit-index".to_owned())
-            .spawn(move || {
-                haltgate_store::lower_thread_priority();
-                self.follow(&node);
-                self.index.close();
-                // The node keeps the data directory locked, so drop it before `stopped` returns.
-                drop((node, self));
-                drop(running);
-            });
-        match spawned {
-            Ok(handle) => {
-                guard.0.thread.get_or_init(|| handle.thread().clone());
-                // A runtime waits for its blocking tasks when it is dropped. Without this, the
-                // process could exit while the thread is closing RocksDB, which aborts it.
-                tokio::task::spawn_blocking(|| handle.join());
+        let _guard = StopGuard(Arc::clone(&self));
+        let run = move || {
+            self.thread.get_or_init(thread::current);
+            haltgate_store::lower_thread_priority();
+            self.follow(&node);
+            self.index.close();
+            // The node keeps the data directory locked, so drop it before `stopped` returns.
+            drop((node, self));
+            drop(running);
+        };
+        // A runtime that is dropped waits for the blocking tasks that have started. Without this, the
+        // process could exit while the thread is closing RocksDB, which aborts it.
+        tokio::task::spawn_blocking(|| {
+            let spawned = thread::Builder::new().name("audit-index".to_owned()).spawn(run);
+            if let Err(error) = spawned.map(thread::JoinHandle::join) {
+                tracing::error!(%error, "cannot start the thread that indexes the audit log");
             }
-            Err(error) => tracing::error!(%error, "cannot start the thread that indexes the audit log"),
-        }
+        });
         std::future::pending::<()>().await;
     }
 

@@ -57,13 +57,15 @@ impl Executor {
         if self == Self::Inline {
             return Ok(job());
         }
-        let thread = std::thread::Builder::new()
-            .name("background".to_owned())
-            .spawn(|| {
-                lower_thread_priority();
-                job()
-            })?;
-        let joined = spawn_blocking(|| thread.join()).await.map_err(io::Error::other)?;
+        let run = || {
+            lower_thread_priority();
+            job()
+        };
+        // A runtime that is dropped waits only for the blocking tasks that have started, so the task
+        // that joins the thread must also start it.
+        let builder = std::thread::Builder::new().name("background".to_owned());
+        let joining = spawn_blocking(|| builder.spawn(run).map(std::thread::JoinHandle::join));
+        let joined = joining.await.map_err(io::Error::other)??;
         joined.map_err(|_panic| io::Error::other("the background thread panicked"))
     }
 
