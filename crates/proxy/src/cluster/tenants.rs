@@ -83,18 +83,19 @@ impl Key {
     }
 
     /// Returns the key as a consumer of capacity. The keys that the cluster has not accepted count
-    /// as one organization for each client address.
+    /// as one key for each client address, and together as one organization.
     pub fn consumer_at(&self, address: Option<IpAddr>) -> Consumer {
-        let organization = match (self.organization.get(), address.map(|ip| ip.to_canonical())) {
-            (Some(organization), _) => bounded_map::key(&["organization", &organization.id]),
+        let organization = self.organization.get();
+        let key = match (organization, address.map(|ip| ip.to_canonical())) {
+            (Some(_), _) | (None, None) => self.digest,
             (None, Some(IpAddr::V4(ip))) => bounded_map::key(&["address", &ip.to_string()]),
             // One host can use every address of a /64 network.
             (None, Some(IpAddr::V6(ip))) => bounded_map::key(&["network", &(ip.to_bits() >> 64).to_string()]),
-            (None, None) => bounded_map::key(&["address", ""]),
         };
+        let id = organization.map_or("", |organization| &organization.id);
         Consumer {
-            key: self.digest,
-            organization,
+            key,
+            organization: bounded_map::key(&["organization", id]),
         }
     }
 }
