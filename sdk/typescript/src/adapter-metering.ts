@@ -216,8 +216,8 @@ export class Meter implements AdapterRequest {
       const seen = this.outputTokens;
       const lost = this.isComplete ? 0 : lostOutput(undefined, seen);
       const denial = await this.holdIfUnseen();
-      // A denied request has no hold, so its output limit is unknown.
-      const limit = (!denial && this.call?.maxOutputTokens) || Infinity;
+      // Only a limit that the request carried has restricted the provider.
+      const limit = this.limit || this.options.limit || Infinity;
       const outputTokens = Math.max(seen, Math.min(seen + lost, limit));
       if (this.call && !this.call.isReported) warnOnce(ESTIMATE_WARNING);
       await this.call?.done({ inputTokens: this.inputTokens, outputTokens, estimated: true });

@@ -140,7 +140,7 @@ export class Transport {
         deadline = performance.now() + this.timeoutMs + (request.longPollMs ?? 0);
         isExtended = true;
       }
-      // All nodes share the leader's queue, and a new connection would only add load.
+      // The other nodes are usually just as busy, and a new connection would add load.
       const isOverloaded = problem.includes("reached the limit `queue`");
       // Move to the next endpoint, unless a concurrent request has already done so.
       if (this.#current === index && !isOverloaded) this.#current = this.nextIndex(index);

@@ -210,7 +210,9 @@ class Meter:
         # The call keeps the estimate, because garbage collection can report it before the exit.
         if call := self._call:
             seen = self._output_tokens
-            tokens = min(seen + lost_output(None, seen), call.max_output_tokens)
+            tokens = seen + lost_output(None, seen)
+            # Only a limit that the request carried has restricted the provider.
+            tokens = min(tokens, self.limit or self._own_limit or tokens)
             usage = Usage(self._input_tokens, max(tokens, seen), estimated=True)
             call._current_usage = lambda: usage
 

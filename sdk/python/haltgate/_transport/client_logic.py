@@ -177,7 +177,7 @@ class Cluster:
                     hint = _CERTIFICATE_HINT
             except Exception as error:  # noqa: BLE001 (a malformed response can raise anything)
                 failure = RetryableError(f"malformed response ({type(error).__name__})")
-            # All nodes share the leader's queue, and a new connection would only add load.
+            # The other nodes are usually just as busy, and a new connection would add load.
             is_overloaded = "reached the limit `queue`" in str(failure)
             # Move to the next endpoint, unless a concurrent request has already done so.
             if self.current == index and not is_overloaded:
