@@ -42,7 +42,7 @@ from haltgate._models.call import ModelCall, warn_once
 from haltgate._models.constants import ESTIMATE_WARNING, TIMEOUT_STATUSES, UNDELIVERED_OUTPUT
 from haltgate._models.estimate import text_tokens
 from haltgate._models.run_proxy import proxy_url
-from haltgate._models.usage import Usage, estimate_input_tokens, lost_output
+from haltgate._models.usage import Usage, _lost_output, estimate_input_tokens
 from haltgate.verdict import Denied
 
 
@@ -287,7 +287,7 @@ class Turn:
             return last
         output = max(last.output_tokens, self._received_tokens)
         if self._progress == "started":
-            lost = lost_output(last, output)
+            lost = _lost_output(last, output)
             return replace(last, output_tokens=output + min(lost, MAX_LOST_OUTPUT), estimated=True)
         tokens = last.input_tokens or self._initial_input_tokens
         last = replace(last, input_tokens=tokens, output_tokens=output)

@@ -40,7 +40,7 @@ from haltgate._models.constants import (
 )
 from haltgate._models.estimate import text_tokens
 from haltgate._models.run_proxy import https_proxy, is_proxied, proxy_url, shares_budgets
-from haltgate._models.usage import Usage, estimate_input_tokens, lost_output
+from haltgate._models.usage import Usage, _lost_output, estimate_input_tokens
 from haltgate._transport.client_logic import Steps, encode_json, new_attempt_token, new_id
 from haltgate._transport.http import log
 from haltgate._transport.requests import CallRequest
@@ -210,7 +210,7 @@ class Meter:
         # The call keeps the estimate, because garbage collection can report it before the exit.
         if call := self._call:
             seen = self._output_tokens
-            tokens = seen + lost_output(None, seen)
+            tokens = seen + _lost_output(None, seen)
             # Only a limit that the request carried has restricted the provider.
             tokens = min(tokens, self.limit or self._own_limit or tokens)
             usage = Usage(self._input_tokens, max(tokens, seen), estimated=True)

@@ -20,7 +20,7 @@ from typing import Any
 from haltgate._models import constants, estimate
 from haltgate._models.json_values import Json, at, dump, has, items, members, parse, repeated, text
 from haltgate._models.request import ModelRequest, price_option
-from haltgate._models.usage import Usage, lost_output
+from haltgate._models.usage import Usage, _lost_output
 
 _END_OF_EVENT = re.compile(rb"\r\n\r\n|\n\n|\r\r")
 # A longer event is passed on without being read. The largest real ones contain images.
@@ -164,7 +164,7 @@ class ResponseMeter:
             )
             tokens += max(hidden * self._request.candidates, seen)
         elif not self._has_ended:
-            tokens = seen + lost_output(self._reported, max(0, seen - margin))
+            tokens = seen + _lost_output(self._reported, max(0, seen - margin))
         return min(tokens + margin, self._held_output)
 
     def _event_length(self, start: int) -> int:

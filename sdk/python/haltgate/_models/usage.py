@@ -82,7 +82,7 @@ def estimate_input_tokens(value: object) -> int:
     return _TOKENS_PER_REQUEST + _count(value, (), is_content=True)
 
 
-def lost_output(reported: Usage | None, seen: int) -> int:
+def _lost_output(reported: Usage | None, seen: int) -> int:
     """Estimates the output tokens that a broken stream has lost, as `estimate.rs` does."""
     if reported:
         seen += (reported.input_tokens - reported.cache_read_tokens) // constants.INPUT_PER_OUTPUT
