@@ -2,7 +2,7 @@
 //!
 //! Open requests cannot be taken back, so a small part must stay free for newcomers. A key may use
 //! eight times as much as remains free, and an organization sixteen times as much. Alone, they can
-//! therefore have 8/9 and 16/17 of a pool.
+//! therefore have 8/9 and 16/17 of a pool. The share of a client network lies between those two.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use prometheus::IntGauge;
 use crate::failure::Failure;
 
 const KEY_FACTOR: usize = 8;
+const NETWORK_FACTOR: usize = 12;
 const ORGANIZATION_FACTOR: usize = 16;
 /// The part of a response buffer that needs no reservation, so that a full pool does not cut
 /// ordinary responses. The limit on open requests bounds the total.
@@ -30,7 +31,7 @@ struct PoolState {
     limit: &'static str,
     gauge: IntGauge,
     free: usize,
-    /// The amount that each key and each organization uses, if it is not zero.
+    /// The amount that each key, network and organization uses, if it is not zero.
     used: HashMap<Digest, usize>,
 }
 
@@ -38,7 +39,18 @@ struct PoolState {
 #[derive(Clone, Copy)]
 pub struct Consumer {
     pub key: Digest,
+    /// The client's network, which counts only until the cluster has accepted the key.
+    pub network: Option<Digest>,
     pub organization: Digest,
+}
+
+impl Consumer {
+    /// Returns the ID of each share, and the multiple of the free amount that it may use.
+    fn shares(self) -> impl Iterator<Item = (Digest, usize)> {
+        [(self.key, KEY_FACTOR), (self.organization, ORGANIZATION_FACTOR)]
+            .into_iter()
+            .chain(self.network.map(|network| (network, NETWORK_FACTOR)))
+    }
 }
 
 /// A part of a pool, which is returned when this value is dropped.
@@ -74,24 +86,22 @@ impl Pool {
 impl Reservation {
     /// Reserves `amount` more units, or fails if that would exceed the consumer's share.
     pub fn grow(&mut self, amount: usize) -> Result<(), Failure> {
-        let Consumer { key, organization } = self.consumer;
         let mut state = self.pool.0.lock();
         let free = state
             .free
             .checked_sub(amount)
             .ok_or_else(|| Failure::overloaded(state.limit))?;
-        let [by_key, by_organization] =
-            [key, organization].map(|id| state.used.get(&id).unwrap_or(&0) + amount);
-        if by_key > free.saturating_mul(KEY_FACTOR)
-            || by_organization > free.saturating_mul(ORGANIZATION_FACTOR)
-        {
+        let fits = |(id, factor): (Digest, usize)| {
+            state.used.get(&id).unwrap_or(&0) + amount <= free.saturating_mul(factor)
+        };
+        if !self.consumer.shares().all(fits) {
             return Err(Failure::overloaded(state.limit));
         }
         state.free = free;
         state.gauge.add(i64::try_from(amount).unwrap_or(0));
-        state
-            .used
-            .extend([(key, by_key), (organization, by_organization)]);
+        for (id, _) in self.consumer.shares() {
+            *state.used.entry(id).or_default() += amount;
+        }
         self.amount += amount;
         Ok(())
     }
@@ -152,7 +162,7 @@ impl Drop for Reservation {
         let mut state = self.pool.0.lock();
         state.free += self.amount;
         state.gauge.sub(i64::try_from(self.amount).unwrap_or(0));
-        for id in [self.consumer.key, self.consumer.organization] {
+        for (id, _) in self.consumer.shares() {
             if let Some(used) = state.used.remove(&id).filter(|used| *used > self.amount) {
                 state.used.insert(id, used - self.amount);
             }
@@ -168,10 +178,17 @@ mod tests {
         Pool::new("test", size, IntGauge::new("used", "Used.").unwrap())
     }
 
+    fn consumer(organization: &[u8], key: u8) -> Consumer {
+        Consumer {
+            key: Digest::sha256(&[key]),
+            network: None,
+            organization: Digest::sha256(organization),
+        }
+    }
+
     #[test]
     fn response_counts_until_the_client_has_read_it() {
-        let (key, organization) = (Digest::sha256(b"key"), Digest::sha256(b"acme"));
-        let mut memory = ResponseMemory::new(&pool(2 << 20), Consumer { key, organization });
+        let mut memory = ResponseMemory::new(&pool(2 << 20), consumer(b"acme", 1));
         let unread = memory.reserve_chunk(vec![0_u8; 1 << 20].into()).unwrap();
         assert!(memory.grow_to(1000).is_ok());
         assert!(memory.grow_to(1 << 20).is_err());
@@ -183,9 +200,8 @@ mod tests {
     fn organization_with_many_keys_leaves_room_for_others() {
         let pool = pool(153);
         let take_all = |organization: &[u8], key: u8| {
-            let (key, organization) = (Digest::sha256(&[key]), Digest::sha256(organization));
             Vec::from_iter(std::iter::from_fn(|| {
-                pool.reserve(Consumer { key, organization }, 1).ok()
+                pool.reserve(consumer(organization, key), 1).ok()
             }))
         };
         let taken = [1, 2, 3].map(|key| take_all(b"acme", key));

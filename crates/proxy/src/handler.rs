@@ -164,7 +164,7 @@ async fn forward<'a>(
     if target.endpoint.is_none() || compression.is_some() || !inbound::is_small(unread) {
         // A disconnect does not cancel this, because a node closes a connection with many resets.
         let checked = fallback
-            .unless_active(|| check_not_halted(&session))
+            .try_cluster(|| check_not_halted(&session))
             .await
             .unwrap_or(Ok(()));
         if let (Some(_), Err(failure)) = (&target.endpoint, &checked) {

@@ -121,7 +121,7 @@ impl<'a> ModelCall<'a> {
             let provider = request.provider.price_provider();
             let check = || verdicts::check_model(&hold.session, model, provider, self.tags.clone());
             if hold.unfunded.is_none()
-                && let Ok(Err(failure)) = self.interrupts.fallback.unless_active(check).await
+                && let Ok(Err(failure)) = self.interrupts.fallback.try_cluster(check).await
             {
                 self.release(&hold).await;
                 return Err(failure);

@@ -418,6 +418,7 @@ def connect(proxy: ProxyProcess) -> socket.socket:
     return socket.create_connection(("127.0.0.1", int(proxy.url.rpartition(":")[2])), 30)
 
 
+@pytest.mark.suite("proxy")
 def test_halted_key_cannot_block_new_runs_of_others(holder: Holder, server: ModelServer) -> None:
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     if limit < 8000:

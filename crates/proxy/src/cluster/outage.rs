@@ -427,7 +427,7 @@ impl Fallback {
 
     /// Sends an idempotent request to the cluster, but skips or abandons it if the caller must
     /// continue without the cluster.
-    pub async fn unless_active<T, F: Future<Output = Result<T, Failure>>>(
+    pub async fn try_cluster<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         send: impl Fn() -> F,
     ) -> Result<Result<T, Failure>, Arc<Permit>> {
@@ -470,7 +470,7 @@ impl Fallback {
             let cached = sessions.cached(caller);
             return Ok(cached.unwrap_or_else(|| Arc::clone(&permit.placeholder)));
         }
-        self.unless_active(|| sessions.get(caller, outdated))
+        self.try_cluster(|| sessions.get(caller, outdated))
             .await
             .unwrap_or_else(|permit| Ok(Arc::clone(&permit.placeholder)))
     }
@@ -558,7 +558,7 @@ mod tests {
         ] {
             let first = Mutex::new(Some(failure));
             let send = || std::future::ready(first.lock().take().map_or(Ok(()), Err));
-            let result = fallback.unless_active(send).await;
+            let result = fallback.try_cluster(send).await;
             assert_eq!(result.ok().map(|answer| answer.is_ok()), Some(succeeds));
         }
     }

@@ -15,7 +15,7 @@ use haltgate_decision::{Digest, NanoUsd};
 use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::capacity::{Pool, Reservation};
 use crate::cluster::bounded_map::{self, BoundedMap};
@@ -34,8 +34,11 @@ const AGE_MAX: Duration = Duration::from_secs(3_600);
 /// streams, and verdicts would have to wait if streams filled their connection.
 const WATCH_CONNECTIONS: usize = 8;
 /// The maximum number of registrations in progress. A node accepts this many concurrent requests on
-/// one connection, so no registration waits for another.
+/// one connection.
 pub const REGISTRATIONS_MAX: usize = 1_024;
+/// How long a registration waits for the earlier ones of its key before it is sent anyway. During an
+/// outage, it would otherwise wait until all of them have timed out.
+const TURN_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Puts all requests into one run, as `haltgate run` does.
 #[derive(Clone, Default)]
@@ -244,8 +247,9 @@ impl Sessions {
             // With the request ID of an earlier registration, the cluster would replay that response
             // instead of resuming a stale session.
             request.request_id.clear();
+            let turn = timeout(TURN_WAIT_MAX, key.registration_turns.acquire()).await;
             let response = registration_client.register_request(request).await?;
-            drop(slot);
+            drop((slot, turn));
             if own_client.is_some() && response.proxy.is_empty() {
                 let message = "The cluster did not receive the Haltgate proxy's certificate. Connect the \
                                proxy to the nodes without a load balancer that terminates TLS.";
@@ -358,6 +362,7 @@ mod tests {
         let refusal = |key: &str, run: usize| {
             let caller = Caller {
                 api_key: Some(Secret::new(key)),
+                address: Some([192, 0, 2, 1].into()),
                 run: Some(run.to_string()),
                 ..Caller::default()
             };

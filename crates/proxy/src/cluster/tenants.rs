@@ -19,6 +19,9 @@ const KEYS_GENERATION_SIZE: usize = 16_384;
 const OBJECTS_GENERATION_SIZE: usize = 50_000;
 /// The maximum number of threads that parse one organization's large requests.
 const PARSERS_MAX: usize = 2;
+/// The number of registrations that one key sends at a time, so that those of other keys do not queue
+/// behind its burst. This is enough for 100 a second with a round trip of 300 ms.
+const CONCURRENT_REGISTRATIONS: usize = 32;
 
 /// The keys that callers have presented recently, and their organizations.
 pub struct Tenants {
@@ -32,6 +35,7 @@ pub struct Key {
     pub digest: Digest,
     /// Set when the cluster first accepts the key.
     pub organization: OnceLock<Arc<Organization>>,
+    pub registration_turns: Semaphore,
 }
 
 pub struct Organization {
@@ -59,6 +63,7 @@ impl Tenants {
         let key = Arc::new(Key {
             digest,
             organization: OnceLock::new(),
+            registration_turns: Semaphore::new(CONCURRENT_REGISTRATIONS),
         });
         keys.insert(digest, Arc::clone(&key));
         key
@@ -83,18 +88,19 @@ impl Key {
     }
 
     /// Returns the key as a consumer of capacity. The keys that the cluster has not accepted count
-    /// as one key for each client address, and together as one organization.
+    /// together as one organization, and also against the network of the client's `address`.
     pub fn consumer_at(&self, address: Option<IpAddr>) -> Consumer {
         let organization = self.organization.get();
-        let key = match (organization, address.map(|ip| ip.to_canonical())) {
-            (Some(_), _) | (None, None) => self.digest,
-            (None, Some(IpAddr::V4(ip))) => bounded_map::key(&["address", &ip.to_string()]),
+        let address = address.filter(|_| organization.is_none());
+        let network = address.map(|ip| match ip.to_canonical() {
+            IpAddr::V4(ip) => ip.to_string(),
             // One host can use every address of a /64 network.
-            (None, Some(IpAddr::V6(ip))) => bounded_map::key(&["network", &(ip.to_bits() >> 64).to_string()]),
-        };
+            IpAddr::V6(ip) => (ip.to_bits() >> 64).to_string(),
+        });
         let id = organization.map_or("", |organization| &organization.id);
         Consumer {
-            key,
+            key: self.digest,
+            network: network.map(|network| bounded_map::key(&["network", &network])),
             organization: bounded_map::key(&["organization", id]),
         }
     }

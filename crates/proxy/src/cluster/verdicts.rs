@@ -51,7 +51,7 @@ pub async fn request_or_permit(
     }
     // A release is final, so it must follow the last retry.
     fallback
-        .unless_active(|| send(session, attempt))
+        .try_cluster(|| send(session, attempt))
         .await
         .inspect(|result| release_if_lost(session, reporter, attempt, result))
         .inspect_err(|_| release(session, reporter, attempt))

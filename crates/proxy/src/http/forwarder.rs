@@ -359,6 +359,7 @@ mod tests {
         assert_eq!((reply.status.as_u16(), reply.headers.len()), (307, 0));
         let key = haltgate_decision::Digest::sha256(b"key");
         let consumer = crate::capacity::Consumer {
+            network: None,
             key,
             organization: key,
         };
