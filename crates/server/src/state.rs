@@ -218,7 +218,7 @@ impl ServerState {
     ///
     /// # Errors
     /// Fails if the caller's organization is overloaded.
-    pub fn shed_load(&self, ctx: &RequestContext) -> Result<InFlightGuard<'_>, RpcError> {
+    pub fn admit_or_shed(&self, ctx: &RequestContext) -> Result<InFlightGuard<'_>, RpcError> {
         let (organization, identity) = (ctx.identity.organization(), ctx.caller.quota_key.name());
         let waiting_tasks = fair_scheduler::waiting_tasks(&identity);
         let admitted = self

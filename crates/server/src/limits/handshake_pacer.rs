@@ -5,6 +5,9 @@
 //!
 //! The caller is unknown during a handshake, so the pacer remembers the source networks from which
 //! an identity with a long [`Backlog`] has sent requests. Other networks never wait.
+//!
+//! Clients that offer HTTP/2 do not wait either. The Python and TypeScript SDKs do not offer it, but
+//! browsers, curl and the LLM proxy do, so an operator can halt a fleet from the fleet's own network.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

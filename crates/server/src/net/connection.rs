@@ -202,6 +202,9 @@ fn with_http2() -> Http {
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .max_concurrent_streams(STREAMS_MAX)
+        // By default, a connection closes if 20 requests time out before the node has read them, which
+        // fails the requests of all other callers of a proxy.
+        .max_pending_accept_reset_streams(usize::try_from(STREAMS_MAX).ok())
         .max_send_buf_size(SEND_BUFFER_BYTES);
     http
 }
@@ -358,5 +361,52 @@ async fn serve_connection<I, S, B>(
     let upgraded = upgrade.0.lock().take();
     if let Some(upgraded) = upgraded {
         upgraded.await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::{Body, Incoming, Infallible, Request, Response, TokioIo, grpc, mpsc, service_fn};
+
+    // Frame types and flags from RFC 9113, and indexed headers from RFC 7541.
+    const SETTINGS: [u8; 2] = [4, 0];
+    const FINAL_HEADERS: [u8; 2] = [1, 5];
+    const RESET: [u8; 2] = [3, 0];
+    const GET_ROOT: &[u8] = &[0x82, 0x86, 0x84];
+    const POST_ROOT: &[u8] = &[0x83, 0x86, 0x84];
+    const CANCEL: &[u8] = &[0, 0, 0, 8];
+
+    fn frame([kind, flags]: [u8; 2], stream: u8, payload: &[u8]) -> Vec<u8> {
+        let length = u8::try_from(payload.len()).unwrap();
+        [&[0, 0, length, kind, flags, 0, 0, 0, stream], payload].concat()
+    }
+
+    #[tokio::test]
+    async fn connection_survives_requests_that_are_canceled_before_they_are_read() {
+        let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+        bytes.extend(frame(SETTINGS, 0, &[]));
+        for stream in (1..200).step_by(2) {
+            bytes.extend(frame(FINAL_HEADERS, stream, GET_ROOT));
+            bytes.extend(frame(RESET, stream, CANCEL));
+        }
+        bytes.extend(frame(FINAL_HEADERS, 201, POST_ROOT));
+        let (mut client, server) = tokio::io::duplex(1 << 16);
+        client.write_all(&bytes).await.unwrap();
+
+        let (posted, mut posts) = mpsc::unbounded_channel();
+        let service = service_fn(move |request: Request<Incoming>| {
+            if request.method() == "POST" {
+                posted.send(()).unwrap();
+            }
+            std::future::pending::<Result<Response<Body>, Infallible>>()
+        });
+        let http = grpc();
+        let post = tokio::select! {
+            _closed = http.serve_connection(TokioIo::new(server), service) => None,
+            post = posts.recv() => post,
+        };
+        assert!(post.is_some(), "the node closed the connection");
     }
 }

@@ -26,7 +26,7 @@ use crate::limits::token_bucket::BoundedSet;
 use crate::net::handshake_limit::{HandshakePermit, Handshakes};
 use crate::telemetry::metrics::{Metrics, Port};
 use crate::tls::client_verifier::with_revoked_leaf;
-use crate::tls::{Tls, allows_server_auth, not_after};
+use crate::tls::{ALPN_HTTP2, Tls, allows_server_auth, not_after};
 
 /// The timeout of a TLS handshake, which holds a permit while it runs.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -285,6 +285,14 @@ fn is_closed(socket: &Socket) -> bool {
     matches!(tcp.ready(Interest::READABLE).now_or_never(), Some(Ok(ready)) if ready.is_read_closed())
 }
 
+fn offers_http2(hello: &rustls::server::ClientHello<'_>) -> bool {
+    hello
+        .alpn()
+        .into_iter()
+        .flatten()
+        .any(|protocol| protocol == ALPN_HTTP2)
+}
+
 /// Performs the TLS handshake and identifies the client.
 async fn handshake(
     socket: Socket,
@@ -305,8 +313,8 @@ async fn handshake(
     let received = Instant::now();
     handshake_permit.mark_hello_received();
     let turn = match port {
-        Port::Https => pacer.wait(address).await,
-        Port::Clients | Port::Peers => None,
+        Port::Https if !offers_http2(&hello.client_hello()) => pacer.wait(address).await,
+        Port::Https | Port::Clients | Port::Peers => None,
     };
     // Read the generation before the configuration. If the certificate files are reloaded in
     // between, the recorded generation is outdated, and the chain is verified again.

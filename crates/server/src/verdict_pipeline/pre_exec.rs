@@ -76,7 +76,7 @@ pub async fn pre_exec(
     } else {
         // Streams are slowed by backpressure instead.
         let is_unary = ctx.rpc != Rpc::PreExecStream;
-        let in_flight = is_unary.then(|| state.shed_load(ctx)).transpose()?;
+        let in_flight = is_unary.then(|| state.admit_or_shed(ctx)).transpose()?;
         let reply = decide(state, ctx, &request).await?;
         in_flight.into_iter().for_each(InFlightGuard::mark_decided);
         let reply = recheck_halts(state, ctx, &request, reply).await?;

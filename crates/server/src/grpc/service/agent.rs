@@ -72,7 +72,7 @@ pub async fn register(
         Some(registered) => registered,
         None if message.lookup_only => return Err(Refusal::SessionNotFound.into()),
         None => {
-            let in_flight = state.shed_load(ctx)?;
+            let in_flight = state.admit_or_shed(ctx)?;
             let registered = state.propose(ctx, register.clone()).await?;
             in_flight.mark_decided();
             registered
