@@ -574,6 +574,8 @@ impl Pool {
         let (mut first, mut pinned, mut backoff) = (assigned, None, BACKOFF_INITIAL);
         // An error from a node is more informative than a later failure to reach another node.
         let mut node_error: Option<Status> = None;
+        // The last attempt may have almost no time, so its timeout must not hide an earlier cause.
+        let mut connection_error: Option<Status> = None;
         loop {
             let chosen = first.take().or(pinned);
             let node = chosen.unwrap_or_else(|| self.preferred.load(Ordering::Relaxed));
@@ -641,13 +643,17 @@ impl Pool {
                 }
                 None => {
                     let endpoint = self.endpoints.get(node).map_or("", String::as_str);
-                    Status::new(status.code(), format!("{endpoint}: {}", describe(&status)))
+                    let status = Status::new(status.code(), format!("{endpoint}: {}", describe(&status)));
+                    if started.elapsed() < attempt_timeout {
+                        connection_error = Some(status.clone());
+                    }
+                    status
                 }
             };
             backoff = backoff.max(retry_after).min(backoff_max);
             let pause = retry_after.saturating_add(backoff / 2 + jitter(backoff / 2));
             if pause >= deadline.saturating_duration_since(Instant::now()) {
-                return Err(node_error.unwrap_or(status));
+                return Err(node_error.or(connection_error).unwrap_or(status));
             }
             tokio::time::sleep(pause).await;
             backoff *= 2;
@@ -728,4 +734,25 @@ fn causes(error: &dyn std::error::Error) -> String {
         cause = next.source();
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{AtomicBool, Duration, Ordering, Pool, Response, RetryPolicy, Status, Transport};
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_of_the_last_attempt_does_not_hide_an_earlier_error() {
+        let transport = Transport::ApiKey { ca: "".into() };
+        let pool = Pool::new(&["unix:///unused".to_owned()], transport).unwrap();
+        let is_retry = AtomicBool::new(false);
+        let invoke = |_| async {
+            if is_retry.swap(true, Ordering::Relaxed) {
+                std::future::pending::<()>().await;
+            }
+            Err::<Response<()>, _>(Status::unavailable("untrusted certificate"))
+        };
+        let policy = RetryPolicy::within(Duration::from_secs(5));
+        let error = pool.retry(None, None, policy, invoke).await.unwrap_err();
+        assert!(error.message().ends_with("untrusted certificate"));
+    }
 }
