@@ -30,7 +30,7 @@ async fn connection_flood_does_not_block_operator() {
     cluster.set_budget("org/acme", "5.00");
     // Open more agent connections than the limit allows, and keep them open.
     let mut connections = Vec::new();
-    for number in 0..60 {
+    for number in 0..150 {
         let pool = cluster.pool_on(number % 3, "agent");
         let mut client = ShackleDaemonClient::new(pool.channel());
         let probe = sp::GetSessionStateRequest {
@@ -65,6 +65,7 @@ async fn connection_flood_does_not_block_operator() {
                 "org/acme",
                 "--reason",
                 "flood",
+                "--no-wait",
                 // Shorter than the handshake timeout, so the idle connections are still open.
                 "--timeout",
                 "2s",

@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -22,6 +23,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::cluster::sessions::SingleRun;
 use crate::config::{Config, Secret, StartError};
@@ -43,6 +45,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection may wait for the head of its next request. It exceeds the idle timeout of
 /// most load balancers, so that they close a connection first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// How long the client of a closing connection gets to read a response that is complete.
+const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of a connection's buffers, which also limits the head of a request.
 const BUFFER_BYTES_MAX: usize = 32 << 10;
 /// The delay after a failure to accept a connection, which usually means that the process has no
@@ -287,10 +291,13 @@ async fn accept(state: Arc<State>, stream: TcpStream, tls: Option<TlsAcceptor>, 
     let address = stream.peer_addr().ok().map(|peer| peer.ip());
     let mut upgrade = match tls {
         None => Box::pin(serve_connection(&state, None, address, stream, &closing)).await,
-        Some(tls) => match timeout(HANDSHAKE_TIMEOUT, Box::pin(tls.accept(stream))).await {
-            Ok(Ok(stream)) => Box::pin(serve_connection(&state, None, address, stream, &closing)).await,
-            Ok(Err(_)) | Err(_) => None,
-        },
+        Some(tls) => {
+            let handshake = timeout(HANDSHAKE_TIMEOUT, Box::pin(tls.accept(stream)));
+            let Some(Ok(Ok(stream))) = closing.run_until_cancelled(handshake).await else {
+                return;
+            };
+            Box::pin(serve_connection(&state, None, address, stream, &closing)).await
+        }
     };
     // An intercepted connection can be upgraded a second time, to a WebSocket.
     while let Some(next) = upgrade {
@@ -308,11 +315,13 @@ async fn serve_connection(
     closing: &CancellationToken,
 ) -> Option<Upgrade> {
     let slot = UpgradeSlot::default();
+    let (has_requested, handlers) = (AtomicBool::new(false), TaskTracker::new());
     let service = service_fn(|mut request: Request<Incoming>| {
+        has_requested.store(true, Ordering::Relaxed);
         if let Some(address) = client_address {
             request.extensions_mut().insert(address);
         }
-        respond(state, tunnel.clone(), request, Arc::clone(&slot))
+        respond(state, tunnel.clone(), request, Arc::clone(&slot), &handlers)
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -322,9 +331,15 @@ async fn serve_connection(
         .with_upgrades();
     let mut connection = pin!(connection);
     // A client that disconnects or sends malformed HTTP is not an error of the proxy.
-    if closing.run_until_cancelled(connection.as_mut()).await.is_none() {
+    let is_open = closing.run_until_cancelled(connection.as_mut()).await.is_none();
+    // Hyper would wait for a client that never completes its first request or reads its response.
+    if is_open && has_requested.load(Ordering::Relaxed) {
         connection.as_mut().graceful_shutdown();
-        let _ = connection.await;
+        handlers.close();
+        tokio::select! {
+            _closed = connection => {}
+            () = handlers.wait().then(|()| sleep(LAST_RESPONSE_TIMEOUT)) => {}
+        }
     }
     slot.lock().take()
 }
@@ -337,8 +352,16 @@ async fn serve_http2(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     closing: &CancellationToken,
 ) {
-    let service =
-        service_fn(|request| respond(state, Some(Arc::clone(&host)), request, UpgradeSlot::default()));
+    let handlers = TaskTracker::new();
+    let service = service_fn(|request| {
+        respond(
+            state,
+            Some(Arc::clone(&host)),
+            request,
+            UpgradeSlot::default(),
+            &handlers,
+        )
+    });
     let builder = http2::Builder::new(TokioExecutor::new());
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
     if closing.run_until_cancelled(connection.as_mut()).await.is_none() {
@@ -353,15 +376,11 @@ fn respond(
     tunnel: Option<Arc<InterceptedHost>>,
     request: Request<Incoming>,
     slot: UpgradeSlot,
+    handlers: &TaskTracker,
 ) -> impl Future<Output = Result<Response<Body>, Cut>> + use<> {
     let (reply, response) = Reply::new();
-    state.tasks.spawn(forward_proxy::handle(
-        Arc::clone(state),
-        tunnel,
-        request,
-        reply,
-        slot,
-    ));
+    let handler = forward_proxy::handle(Arc::clone(state), tunnel, request, reply, slot);
+    state.tasks.spawn(handlers.track_future(handler));
     response
 }
 

@@ -11,7 +11,7 @@ use crate::capacity::{Pool, ResponseMemory};
 use crate::cluster::halt_watch::HaltWatch;
 use crate::cluster::outage::Outage;
 use crate::cluster::reports::Reporter;
-use crate::cluster::sessions::{Delegation, REGISTRATIONS_MAX, Session, Sessions, SingleRun};
+use crate::cluster::sessions::{Delegation, Session, Sessions, SingleRun};
 use crate::cluster::tool_calls::DeliveredCalls;
 use crate::config::{Config, StartError};
 use crate::http::forwarder::Forwarder;
@@ -96,7 +96,7 @@ impl State {
                 client.clone(),
                 config.has_certificate,
                 single_run.map(|run| run.registration),
-                metrics.pool("registrations", REGISTRATIONS_MAX),
+                &metrics,
             )
             .map_err(|error| StartError::invalid("the cluster's credentials", error))?,
             halt_watch: HaltWatch::new(config.stream_outage_timeout),

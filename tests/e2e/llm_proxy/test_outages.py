@@ -28,6 +28,14 @@ from e2e.llm_proxy.network_link import NetworkLink
 pytestmark = pytest.mark.suite("proxy")
 
 FORWARDING = 'shadow_outage_timeout = "5m"\n'
+APPROVAL_GUARD = """
+prices.default_cost_usd = 0
+
+[[rules]]
+id = "payments"
+tools = ["pay"]
+effect = "ask"
+"""
 REASON = "--reason=test"
 CHAT = model_request("chat")
 # The list prices of gpt-4o per million input and output tokens.
@@ -315,8 +323,23 @@ def test_heaviest_key_is_refused_first_and_idle_connections_make_room(site: Site
     assert len(streams) > 0.85 * metric(proxy, 'limit_capacity{limit="requests"}')
     address = "127.0.0.1", int(proxy.url.rpartition(":")[2])
     for _ in range(1500):
-        site.stack.enter_context(socket.create_connection(address))
+        site.stack.enter_context(socket.create_connection(address)).sendall(b"G")
     site.server.script = "Hello."
-    until(lambda: proxy.send(other, *CHAT)[0] == 200)
+    until(lambda: proxy.send(other, *CHAT)[0] == 200, timeout=20)
     gate.set()
     assert all("[DONE]" in read_rest(stream) for stream in streams)
+
+
+def test_waiting_approvals_do_not_delay_a_halt(site: Site) -> None:
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    site.cluster.put_guard(APPROVAL_GUARD)
+    proxy = site.proxy()
+    site.server.script = Reply("Paying.", [ToolCall("pay", {})], input_tokens=1, output_tokens=1)
+    request = model_request("chat", stream=True, limit=10)
+    streams = [proxy.open(site.key, *request, session=f"run-{run}") for run in range(1100)]
+    assert "the limit `approval_waits`" in read_rest(streams[-1])
+    stream, gate = site.open_stream(proxy)
+    site.cluster.cli("kill", "engage", "org/acme", REASON)
+    assert "halted" in read_rest(stream)
+    gate.set()

@@ -518,6 +518,8 @@ mod tests {
         let session = Session {
             id: "session".to_owned(),
             watch_client: client.clone(),
+            approval_client: client.clone(),
+            approval_waits: outage.backlog.clone(),
             settlement_client: client.clone(),
             client,
             key: tenants.key("key"),

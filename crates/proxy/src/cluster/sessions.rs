@@ -22,6 +22,7 @@ use crate::cluster::bounded_map::{self, BoundedMap};
 use crate::cluster::tenants::{Key, Organization, Tenants};
 use crate::failure::Failure;
 use crate::http::inbound::Caller;
+use crate::telemetry::metrics::Metrics;
 
 /// The cache has at most twice this number of sessions.
 const CACHE_GENERATION_SIZE: usize = 8_192;
@@ -35,9 +36,11 @@ const AGE_MAX: Duration = Duration::from_secs(3_600);
 const WATCH_CONNECTIONS: usize = 8;
 /// The maximum number of registrations in progress. A node accepts this many concurrent requests on
 /// one connection.
-pub const REGISTRATIONS_MAX: usize = 1_024;
-/// How long a registration waits for the earlier ones of its key before it is sent anyway. During an
-/// outage, it would otherwise wait until all of them have timed out.
+const REGISTRATIONS_MAX: usize = 1_024;
+/// The maximum number of calls that wait for an approver. They also share one connection.
+const APPROVAL_WAITS_MAX: usize = 1_024;
+/// How long a registration waits for the earlier ones of its key before it is refused. A proxy
+/// detects an outage sooner, so a request with a permit can still continue.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Puts all requests into one run, as `haltgate run` does.
@@ -75,8 +78,11 @@ pub struct Session {
     pub id: String,
     /// The client with the caller's credentials.
     pub client: Client,
-    /// The same client on other connections, for the streams that stay open.
+    /// The same client on other connections, for the streams that watch for halts.
     pub watch_client: Client,
+    /// The same client on a connection of its own, so that waiting approvals cannot delay a halt.
+    pub approval_client: Client,
+    pub approval_waits: Pool,
     /// The client that reports model calls and renews their holds. If the proxy has a certificate,
     /// this does not use the caller's key, which can be revoked or rate limited.
     pub settlement_client: Client,
@@ -109,6 +115,8 @@ pub struct Sessions {
     /// Uses separate connections, so that verdicts do not queue behind a burst of registrations.
     registration_client: Client,
     registrations: Pool,
+    approval_client: Client,
+    approval_waits: Pool,
     single_run: Option<sp::RegisterRequest>,
     cache: Mutex<BoundedMap<Entry>>,
     tenants: Arc<Tenants>,
@@ -129,13 +137,15 @@ impl Sessions {
         client: Client,
         has_certificate: bool,
         single_run: Option<sp::RegisterRequest>,
-        registrations: Pool,
+        metrics: &Metrics,
     ) -> Result<Self, OpenError> {
         let watch_clients = (0..WATCH_CONNECTIONS).map(|_| client.with_own_connections());
         Ok(Self {
             watch_clients: watch_clients.collect::<Result<_, _>>()?,
             registration_client: client.with_own_connections()?,
-            registrations,
+            registrations: metrics.pool("registrations", REGISTRATIONS_MAX),
+            approval_client: client.with_own_connections()?,
+            approval_waits: metrics.pool("approval_waits", APPROVAL_WAITS_MAX),
             client,
             single_run,
             cache: Mutex::new(BoundedMap::new(CACHE_GENERATION_SIZE)),
@@ -224,20 +234,17 @@ impl Sessions {
     ) -> Registration {
         let index = usize::from(key.digest.as_bytes()[0]) % WATCH_CONNECTIONS;
         let watch_client = self.watch_clients.get(index).unwrap_or(&self.client);
-        let (client, registration_client, watch_client, mut request) = match &self.single_run {
-            Some(registration) => (
-                self.client.clone(),
-                self.client.clone(),
-                watch_client.clone(),
-                registration.clone(),
-            ),
-            None => (
-                self.client.with_api_key(api_key),
-                self.registration_client.with_api_key(api_key),
-                watch_client.with_api_key(api_key),
-                register_request(caller, api_key),
-            ),
+        let (registration_client, mut request) = match &self.single_run {
+            Some(registration) => (&self.client, registration.clone()),
+            None => (&self.registration_client, register_request(caller, api_key)),
         };
+        let as_caller = |client: &Client| match self.single_run {
+            Some(_) => client.clone(),
+            None => client.with_api_key(api_key),
+        };
+        let (client, registration_client) = (as_caller(&self.client), as_caller(registration_client));
+        let (watch_client, approval_client) = (as_caller(watch_client), as_caller(&self.approval_client));
+        let approval_waits = self.approval_waits.clone();
         let (tenants, own_client) = (
             Arc::clone(&self.tenants),
             self.has_certificate.then(|| self.client.clone()),
@@ -248,6 +255,7 @@ impl Sessions {
             // instead of resuming a stale session.
             request.request_id.clear();
             let turn = timeout(TURN_WAIT_MAX, key.registration_turns.acquire()).await;
+            let turn = turn.map_err(|_| Failure::overloaded("registrations"))?;
             let response = registration_client.register_request(request).await?;
             drop((slot, turn));
             if own_client.is_some() && response.proxy.is_empty() {
@@ -256,15 +264,18 @@ impl Sessions {
                 tracing::error!("{message}");
                 return Err(Failure::unavailable("proxy_unavailable", message));
             }
-            let organization = key
-                .organization
-                .get_or_init(|| tenants.organization(response.organization_id));
+            let organization = tenants.mark_verified(&key, response.organization_id);
+            if own_client.is_none() {
+                tenants.warn_if_shared();
+            }
             Ok(Arc::new(Session {
                 id: response.session_id,
                 settlement_client: own_client.unwrap_or_else(|| client.clone()),
                 client,
                 watch_client,
-                organization: Arc::clone(organization),
+                approval_client,
+                approval_waits,
+                organization,
                 key,
                 run,
             }))
@@ -324,19 +335,13 @@ fn register_request(caller: &Caller, api_key: &str) -> sp::RegisterRequest {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use prometheus::IntGauge;
 
-    use super::{Caller, Client, Pool, REGISTRATIONS_MAX, Sessions};
+    use super::{Caller, Client, Metrics, REGISTRATIONS_MAX, Sessions};
     use crate::config::Secret;
 
     fn sessions() -> Sessions {
         let client = Client::connect(&["unix:///unused".to_owned()], "".as_ref()).unwrap();
-        let pool = Pool::new(
-            "registrations",
-            REGISTRATIONS_MAX,
-            IntGauge::new("used", "Used.").unwrap(),
-        );
-        Sessions::new(client, false, None, pool).unwrap()
+        Sessions::new(client, false, None, &Metrics::new().unwrap()).unwrap()
     }
 
     #[tokio::test]

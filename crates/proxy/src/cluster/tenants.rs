@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 
 use haltgate_decision::Digest;
 use hyper::StatusCode;
@@ -13,7 +13,7 @@ use crate::capacity::Consumer;
 use crate::cluster::bounded_map::{self, BoundedMap};
 use crate::failure::Failure;
 
-/// The proxy remembers at most twice this number of keys.
+/// The proxy remembers at most twice this number of verified keys, and as many others.
 const KEYS_GENERATION_SIZE: usize = 16_384;
 /// The proxy remembers at most twice this number of stored objects for each organization.
 const OBJECTS_GENERATION_SIZE: usize = 50_000;
@@ -26,6 +26,8 @@ const CONCURRENT_REGISTRATIONS: usize = 32;
 /// The keys that callers have presented recently, and their organizations.
 pub struct Tenants {
     keys: Mutex<BoundedMap<Arc<Key>>>,
+    /// The keys that the cluster has accepted, which a flood of invented keys must not displace.
+    verified_keys: Mutex<BoundedMap<Arc<Key>>>,
     /// This has only organizations that exist in the cluster, which bounds its size.
     organizations: Mutex<HashMap<String, Arc<Organization>>>,
 }
@@ -49,6 +51,7 @@ impl Default for Tenants {
     fn default() -> Self {
         Self {
             keys: Mutex::new(BoundedMap::new(KEYS_GENERATION_SIZE)),
+            verified_keys: Mutex::new(BoundedMap::new(KEYS_GENERATION_SIZE)),
             organizations: Mutex::default(),
         }
     }
@@ -56,7 +59,11 @@ impl Default for Tenants {
 
 impl Tenants {
     pub fn key(&self, api_key: &str) -> Arc<Key> {
-        let (digest, mut keys) = (bounded_map::key(&[api_key]), self.keys.lock());
+        let digest = bounded_map::key(&[api_key]);
+        if let Some(key) = self.verified_keys.lock().get(digest) {
+            return Arc::clone(key);
+        }
+        let mut keys = self.keys.lock();
         if let Some(key) = keys.get(digest) {
             return Arc::clone(key);
         }
@@ -67,6 +74,26 @@ impl Tenants {
         });
         keys.insert(digest, Arc::clone(&key));
         key
+    }
+
+    /// Records that the cluster has accepted a key of this organization, which it returns.
+    pub fn mark_verified(&self, key: &Arc<Key>, organization: String) -> Arc<Organization> {
+        self.verified_keys.lock().insert(key.digest, Arc::clone(key));
+        Arc::clone(key.organization.get_or_init(|| self.organization(organization)))
+    }
+
+    /// Warns once if a proxy without a certificate serves several organizations. A node counts each
+    /// connection of such a proxy against the first organization that uses it.
+    pub fn warn_if_shared(&self) {
+        static WARNING: Once = Once::new();
+        if self.organizations.lock().len() > 1 {
+            WARNING.call_once(|| {
+                tracing::warn!(
+                    "this proxy serves several organizations without a certificate, so one of them can slow \
+                     down the others; give it a proxy certificate with --cert and --key"
+                );
+            });
+        }
     }
 
     pub fn organization(&self, id: String) -> Arc<Organization> {
@@ -137,4 +164,19 @@ impl Organization {
 
 fn object_key(upstream: &str, id: Digest) -> Digest {
     Digest::sha256_all([Digest::sha256(upstream.as_bytes()), id].into_iter())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{KEYS_GENERATION_SIZE, Tenants};
+
+    #[test]
+    fn invented_keys_do_not_displace_a_verified_key() {
+        let tenants = Tenants::default();
+        tenants.mark_verified(&tenants.key("valid"), "acme".to_owned());
+        for number in 0..=2 * KEYS_GENERATION_SIZE {
+            tenants.key(&number.to_string());
+        }
+        assert!(tenants.key("valid").organization.get().is_some());
+    }
 }

@@ -122,10 +122,11 @@ pub async fn wait_for_approval(
     wait: Wait,
     interrupts: &mut Interrupts,
 ) -> Result<(), Failure> {
+    let _slot = session.approval_waits.reserve(session.key.consumer(), 1)?;
     let decided = async {
         sleep(wait.delay).await;
         Ok(session
-            .watch_client
+            .approval_client
             .wait_approval(wait.approval, APPROVAL_WAIT_MAX)
             .await?)
     };

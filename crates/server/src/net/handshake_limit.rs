@@ -83,11 +83,6 @@ pub struct HandshakePermit {
 }
 
 impl HandshakePermit {
-    /// Records that the client is waiting for this node, and so does not count as stalled.
-    pub fn mark_hello_received(&self) {
-        self.progress.hello_received.store(true, Ordering::Relaxed);
-    }
-
     /// Runs the two phases of a handshake. The first phase is `process_client_hello`. The second is
     /// the future that it returns, which completes the handshake.
     ///
@@ -96,7 +91,7 @@ impl HandshakePermit {
     /// a legitimate handshake could be delayed until it counts as stalled.
     pub async fn run_phases<F: Future>(&self, process_client_hello: impl FnOnce() -> F) -> F::Output {
         let [hello_queue, finish_queue] = self.queues.clone();
-        self.mark_hello_received();
+        self.progress.hello_received.store(true, Ordering::Relaxed);
         let finish = hello_queue
             .run(futures::future::lazy(|_| process_client_hello()))
             .await;
