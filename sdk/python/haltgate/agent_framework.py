@@ -130,7 +130,7 @@ class _ChatMeter(ChatMiddleware):
 
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(meter)
-            result = await meter.send(send)
+            result = await meter.send(send, None if context.stream else _usage)
             if not isinstance(result, ResponseStream):
                 meter.received([*map(_contents, attribute(result, "messages") or ())])
                 meter.done(_usage(result))

@@ -276,7 +276,6 @@ class _Hooks:
         execution = await self._begin(_call_for(event), event["tool_name"], event["tool_input"])
         if isinstance(execution, Denied):
             return {**_deny(execution.model_message), **_end_turn(_turn.get())}
-        _turn.get().record_tool(event["tool_name"])
         is_changed = canonical(execution.values) != canonical(event["tool_input"])
         return _hook_output(updatedInput=execution.values) if is_changed else {}
 

@@ -223,7 +223,7 @@ class _MeteredModel:
                 return self._model.get_response(*args, **kwargs)
 
             try:
-                response = await meter.send(send)
+                response = await meter.send(send, lambda response: _usage(response.usage))
             except ModelBehaviorError as error:
                 # A response that reached its output limit is an error, but it is billed.
                 meter.done(_usage(attribute(error, "_terminal_usage")))

@@ -96,7 +96,8 @@ class _MeteredModel(WrapperModel):
             response: ModelResponse = await meter.send(
                 lambda: self.wrapped.request(
                     messages, _with_limit(model_settings, meter.limit), model_request_parameters
-                )
+                ),
+                _usage,
             )
             meter.received(response.parts)
             meter.done(_usage(response))

@@ -15,6 +15,7 @@ import type { Authorizer, Origin } from "./adapter.js";
 import { current } from "./local/current.js";
 import { Denied, RunStopped, stopsRun, warn } from "./errors.js";
 import { interceptFetch } from "./local/metering.js";
+import { finishInBackground } from "./models/background.js";
 import { DEFAULT_OUTPUT_TOKENS, LIMIT_ERROR, warnOnce } from "./models/call.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";
 import {
@@ -83,6 +84,8 @@ export class Meter implements AdapterRequest {
   readonly session: Session;
   private readonly model: string;
   private readonly stop = new AbortController();
+  /** Follows `signal` once `fetch` has seen the request, because `fetch` then finishes it. */
+  private readonly afterHandOver = new AbortController();
   private readonly releaseSignal: () => void;
   private call: ModelCall | undefined;
   /** Who counts the request. It is `expected` while `fetch` has yet to see it. */
@@ -136,6 +139,9 @@ export class Meter implements AdapterRequest {
     if (this.counter === "adapter" && this.model !== UNKNOWN_MODEL && !this.isModel(model)) return;
     const { call } = this;
     [this.counter, this.call] = ["fetch", undefined];
+    const abort = () => this.afterHandOver.abort(this.signal.reason);
+    if (this.signal.aborted) abort();
+    else if (call) this.signal.addEventListener("abort", abort);
     await call?.notStarted();
   }
 
@@ -180,6 +186,26 @@ export class Meter implements AdapterRequest {
       [this.limit, this.loweredLimit] = [fallback, undefined];
       return this.send(request);
     }
+  }
+
+  /**
+   * Works like `send` for a request that is not streamed, and passes its result to `report`.
+   *
+   * An aborted request finishes in the background if its model has a URL. Any other model may run
+   * local code, such as a coding agent, which an abort must stop.
+   */
+  sendUnstreamed<T>(
+    request: (signal: AbortSignal) => PromiseLike<T>,
+    report: (result: T) => Promise<void>,
+  ): Promise<T> {
+    const send = async (cut: AbortSignal) => {
+      const { signal, release } = anySignal([cut, this.afterHandOver.signal]);
+      const result = await this.send(() => request(signal)).finally(release);
+      await report(result);
+      return result;
+    };
+    if (!this.call || !this.options.url) return send(this.signal);
+    return finishInBackground(send, this.signal, this.call.signal);
   }
 
   /** Records a response or a part of one. Its size is charged if no usage arrives. */

@@ -103,11 +103,7 @@ export function haltgateMiddleware(options: GuardModelOptions = {}): LanguageMod
   const authorizer = new Authorizer(options, OTHER_OPTIONS);
   let hasWarned = false;
 
-  async function send<T>(
-    model: Model,
-    params: ModelParams,
-    request: (params: ModelParams) => PromiseLike<T>,
-  ): Promise<[Meter, T]> {
+  async function begin(model: Model, params: ModelParams) {
     const hasTools = params.tools?.some((tool) => tool.type === "function");
     if (hasTools && !guardedTools.exist && !hasWarned) {
       hasWarned = true;
@@ -129,24 +125,29 @@ export function haltgateMiddleware(options: GuardModelOptions = {}): LanguageMod
       subagent: options.subagent,
       signal: params.abortSignal,
     });
-    const result = await meter.send(() => {
+    const limited = (abortSignal: AbortSignal) => {
       const maxOutputTokens = meter.limit ? meter.limit - thinkingTokens : params.maxOutputTokens;
-      return request({ ...params, maxOutputTokens, abortSignal: meter.signal });
-    });
-    return [meter, result];
+      return { ...params, maxOutputTokens, abortSignal };
+    };
+    return { meter, limited };
   }
 
   return {
     specificationVersion: "v3",
     async wrapGenerate({ model, params }) {
-      const [meter, result] = await send(model, params, (sent) => model.doGenerate(sent));
-      meter.received(result.content);
-      await meter.done(toUsage(result.usage));
-      return result;
+      const { meter, limited } = await begin(model, params);
+      return meter.sendUnstreamed(
+        (signal) => model.doGenerate(limited(signal)),
+        (result) => {
+          meter.received(result.content);
+          return meter.done(toUsage(result.usage));
+        },
+      );
     },
     async wrapStream({ model, params }) {
       try {
-        const [meter, result] = await send(model, params, (sent) => model.doStream(sent));
+        const { meter, limited } = await begin(model, params);
+        const result = await meter.send(() => model.doStream(limited(meter.signal)));
         return { ...result, stream: meteredStream(result.stream, meter) };
       } catch (error) {
         if (!(error instanceof Denied)) throw error;

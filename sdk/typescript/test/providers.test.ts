@@ -83,7 +83,7 @@ describe("the cases that the proxy and both SDKs share", () => {
       t.mock.method(console, "warn", (text: string) =>
         warnings.push(text.replace("haltgate: ", "")),
       );
-      shared("costWarnings", () => new Set()).clear();
+      shared("costWarnings", () => new Map()).clear();
       const {
         hold = {},
         report = {},

@@ -191,7 +191,7 @@ describe("a wrapped client", () => {
 
   for (const cause of ["a halt", "the time limit"]) {
     test(`charges the whole limit if ${cause} cuts an aborted request`, async (t) => {
-      shared("costWarnings", () => new Set()).clear();
+      shared("costWarnings", () => new Map()).clear();
       const { mock } = t.mock.method(console, "warn", () => {});
       const [session, controller, before] = [
         fixture.session(),

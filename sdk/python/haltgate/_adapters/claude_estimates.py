@@ -8,7 +8,6 @@ MAX_LOADED_TOOLS = 30
 MAX_LOST_OUTPUT = 32000
 UNSENT_ERROR = 'ECONNREFUSED|ENOTFOUND|EAI_AGAIN|E(HOST|NET)UNREACH|certificate'
 NO_FALLBACK = 'CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK'
-TOOLS_WITH_REQUESTS = '^Web(Search|Fetch)$'
 FALLBACK_WARNING = 'Claude Code does not show whether a stream failed before this rejected request, so budgets may miss its cost; unset CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK to count it'
 TOTALS_WARNING = 'Claude Code did not report its token totals, so budgets may miss its internal requests, such as compaction; to count them, start the program with haltgate run'
 MODEL_AFFIXES = '^.*(?=claude-)|([-@]\\d{8}|-v\\d|\\[).*$'

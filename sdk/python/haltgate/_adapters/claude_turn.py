@@ -31,14 +31,13 @@ from haltgate._adapters.claude_estimates import (
     PRESET_PROMPT_TOKENS,
     SUBAGENT_PROMPT_TOKENS,
     TOKENS_PER_TOOL,
-    TOOLS_WITH_REQUESTS,
     TOTALS_TIMEOUT,
     TOTALS_WARNING,
     UNSENT_ERROR,
 )
 from haltgate._adapters.claude_totals import Totals
 from haltgate._adapters.metering import Meter, attribute, check_run, count
-from haltgate._models.call import ModelCall, warn_once
+from haltgate._models.call import ModelCall, warn_each_time, warn_once
 from haltgate._models.constants import ESTIMATE_WARNING, TIMEOUT_STATUSES, UNDELIVERED_OUTPUT
 from haltgate._models.estimate import text_tokens
 from haltgate._models.run_proxy import proxy_url
@@ -114,6 +113,7 @@ class Turn:
     async def before_request(self, new_input: object, subagent: str | None) -> None:
         """Sets `denial` unless the next request may be sent."""
         await self.read_initial_totals()
+        self._needs_totals = True
         if not subagent:
             self._new_tokens += estimate_input_tokens(new_input)
         try:
@@ -129,16 +129,11 @@ class Turn:
         except Denied as denied:
             self.denial = self.denial or denied
 
-    def record_tool(self, name: str) -> None:
-        """Records that a tool has been allowed to run."""
-        if re.search(TOOLS_WITH_REQUESTS, name):
-            self._needs_totals = True
-
     async def close(self) -> None:
         """Reports the open requests, because Claude Code has exited."""
         self._is_closed = True
-        if self._needs_totals:
-            _warn_about_missed_cost(TOTALS_WARNING)
+        if self._needs_totals and not proxy_url():
+            warn_each_time(TOTALS_WARNING)
         await self._settle()
         for id in list(self._subagents):
             await self._settle_subagent(id, "")
@@ -185,7 +180,10 @@ class Turn:
             self._totals = Totals({})
         elif kind == "result":
             await self._settle()
-            if totals := message.get("modelUsage"):
+            totals = message.get("modelUsage")
+            if totals or message.get("subtype") != "error_during_execution":
+                self._needs_totals = bool(self._subagents)
+            if totals:
                 await self._charge_internal_requests(totals)
             self._response_ids.clear()
             self._is_retrying_stream = False
@@ -196,7 +194,6 @@ class Turn:
         if not self._totals:
             _warn_about_missed_cost(TOTALS_WARNING)
             self._totals = Totals(totals)
-        self._needs_totals = bool(self._subagents)
         for usage in self._totals.take_uncharged(totals, bool(self._subagents)):
             # The turn is complete, so a denial of these charges does not withhold its result.
             await self._charge(usage, None, ends_turn=False)
@@ -208,6 +205,8 @@ class Turn:
 
     async def _observe_system(self, message: dict[str, Any]) -> None:
         kind = message.get("subtype")
+        # A slash command starts a turn without the hook for prompts.
+        self._needs_totals |= kind == "init" or message.get("status") == "compacting"
         if kind == "init":
             # The name can have a suffix such as `[1m]`.
             self._first_model = message.get("model", "").partition("[")[0]
@@ -220,12 +219,9 @@ class Turn:
             initial = Usage(self._initial_input_tokens + SUBAGENT_PROMPT_TOKENS, 0)
             tokens = estimate_input_tokens(message.get("prompt"))
             self._subagents.setdefault(message["task_id"], _Subagent(initial, tokens))
-            self._needs_totals = True
         elif kind == "task_notification":
             error = message.get("summary", "") if message.get("status") == "failed" else ""
             await self._settle_subagent(message["task_id"], error)
-        elif kind == "compact_boundary":
-            self._needs_totals = True
         elif kind == "api_retry":
             self._is_retrying_stream = not message.get("error_status")
             if self._progress != "none":

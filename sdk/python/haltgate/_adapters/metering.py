@@ -18,13 +18,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
+from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
 from haltgate._adapters.authorizer import Authorizer, cancel_on_halt
 from haltgate._adapters.interception import assigned
 from haltgate._http import hooks
-from haltgate._http.background import is_asyncio
+from haltgate._http.background import BackgroundRequest, is_asyncio
 from haltgate._models.call import (
     DEFAULT_OUTPUT_TOKENS,
     FALLBACK_OUTPUT_TOKENS,
@@ -102,7 +103,7 @@ class Meter:
         parts = prompt if isinstance(prompt, list) else []
         items = sum(len(part) for part in parts if isinstance(part, list))
         overhead = _TOKENS_PER_REQUEST + items * _TOKENS_PER_ITEM
-        self._is_proxied = _is_proxied(client)
+        self._client, self._is_proxied = client, _is_proxied(client)
         self._model_key = self._model, provider, type(client)
         self._own_limit, self._can_limit = int(limit) if limit else None, can_limit
         budget = count(thinking, "budget_tokens")
@@ -155,14 +156,24 @@ class Meter:
                 if not self._lower_rejected_limit(error):
                     raise
 
-    async def send(self, request: Callable[[], Any]) -> Any:
-        """Awaits `request()`, and cancels it if the session is halted."""
+    async def send(
+        self, request: Callable[[], Any], usage: Callable[[Any], Usage] | None = None
+    ) -> Any:
+        """Awaits `request()`, and cancels it if the session is halted.
+
+        Args:
+            usage: Returns the usage of the result. Pass it only if `request` neither streams nor
+                runs tools or middleware, because a canceled request then finishes in the background.
+        """
         while True:
             try:
                 with self._sending():
                     if not is_asyncio():
                         return await request()
                     async with cancel_on_halt(self._session):
+                        # A model without a URL may run local code, such as a coding agent.
+                        if usage and self._call and _url(self._client):
+                            return await self._send_in_task(self._call, request, usage)
                         return await request()
             except Exception as error:
                 if not self._lower_rejected_limit(error):
@@ -257,6 +268,25 @@ class Meter:
             with self._authorizer.stopping():
                 self._call.raise_if_stopped()
 
+    async def _send_in_task(
+        self, call: ModelCall, request: Callable[[], Any], usage: Callable[[Any], Usage]
+    ) -> Any:
+        async def attempt() -> Any:
+            try:
+                result = await request()
+            except Exception as error:
+                if call._is_in_background and _is_rejection(error):
+                    call.not_started()
+                raise
+            self.done(usage(result))
+            return result, copy_context()
+
+        result, context = await BackgroundRequest(call).run_for_adapter(attempt())
+        # A framework can read the variables that its model has set.
+        for variable, value in context.items():
+            variable.set(value)
+        return result
+
     def _sending(self) -> AbstractContextManager[None]:
         """Returns the context in which to send the request, so that the HTTP layer finds it."""
         if self._call:
@@ -294,7 +324,7 @@ class Meter:
         return self._has_usage or self._output_tokens is not None
 
     def _settle(self, error: BaseException | None) -> Steps[None]:
-        if self._call:
+        if self._call and not self._call._is_in_background:
             self._call._is_announced = False
             # After any other error, a request without a response costs its whole hold.
             if error is not None and not self._has_response() and _is_rejection(error):
@@ -360,6 +390,11 @@ def _model_name(model: object) -> str:
     )
 
 
+def _url(client: object) -> object:
+    urls = (attribute(client, f"{owner}.{url}") for owner in _CLIENT_PATHS for url in _URL_PATHS)
+    return client if isinstance(client, str) else next(filter(None, urls), None)
+
+
 def _is_proxied(client: object) -> bool:
     """Returns whether a model's requests go to the proxy of `haltgate run`.
 
@@ -367,8 +402,7 @@ def _is_proxied(client: object) -> bool:
     """
     if not (proxy := proxy_url()):
         return False
-    urls = (attribute(client, f"{owner}.{url}") for owner in _CLIENT_PATHS for url in _URL_PATHS)
-    url = client if isinstance(client, str) else next(filter(None, urls), None)
+    url = _url(client)
     has_own_url = not url or urlsplit(str(url)).netloc == urlsplit(proxy).netloc
     return has_own_url or is_proxied(str(url), https_proxy())
 

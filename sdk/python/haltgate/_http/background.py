@@ -44,6 +44,18 @@ class BackgroundRequest:
             raise
         return task.result()
 
+    async def run_for_adapter(self, attempt: Coroutine[Any, Any, Any]) -> Any:
+        """Awaits `attempt`. A cancellation reaches it only if the HTTP layer has taken its call."""
+        self._task = task = self._loop.create_task(attempt)
+        try:
+            return await asyncio.shield(task)
+        except asyncio.CancelledError:
+            if self._call._is_counting:
+                self._detach(is_unsent=False)
+            elif task.cancel():
+                await asyncio.wait([task])
+            raise
+
     def cut(self, reason: str = "") -> None:
         """Stops the request from any thread, and reports it."""
         if self._call._pid == os.getpid():

@@ -123,9 +123,9 @@ def send(request: Outgoing, metering: Metering) -> Any:
     exchange = _Exchange(target, parsed)
     metering.session._transport._run(exchange.authorize())
     while True:
-        with exchange.sending() as body:
-            with nullcontext() if exchange.is_incremental else exchange.late.watching():
-                response: Incoming = request.send(body)
+        watching = nullcontext() if exchange.is_incremental else exchange.late.watching()
+        with exchange.sending() as body, watching:
+            response: Incoming = request.send(body)
             try:
                 if exchange.is_stream(response):
                     return response.with_body(exchange.stream(response, SyncStream))

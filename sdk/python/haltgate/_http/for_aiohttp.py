@@ -85,6 +85,8 @@ class _Request:
             request.send, request._timer = send_on, aiohttp.helpers.TimerNoop()
             cleanup.callback(delattr, request, "send")
             response = await self.forward()
+            if "json" in response.content_type and response.connection:
+                response.connection.add_callback(cleanup.pop_all().close)
         if response.connection and not response.content.is_eof():
             response.connection.protocol.start_timeout()
         # The caller reads a stream of events later, when only this timer enforces the timeout.

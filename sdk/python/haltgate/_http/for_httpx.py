@@ -207,11 +207,14 @@ class _AsyncRequest(_Request):
             request.extensions = self._trace.extensions
         response = await self._send(request, stream=True)
         request.extensions = self._request.extensions
-        return _AsyncResponse(self._httpx, response, start, self._is_streamed)
+        incoming = _AsyncResponse(self._httpx, response, start, self._is_streamed)
+        # The caller reads a stream of events later, when only httpcore can enforce the timeout.
+        incoming.trace = self._trace if "json" in incoming.content_type else None
+        return incoming
 
 
 class _Trace:
-    """Follows httpcore's events, and takes over its timeout for the start of the response."""
+    """Follows httpcore's events, and takes over its read timeout."""
 
     def __init__(self, extensions: dict[str, Any], time_out: Callable[[], None]) -> None:
         self._own_trace, self._time_out = extensions.get("trace"), time_out
@@ -219,19 +222,32 @@ class _Trace:
         self._seconds = self._timeouts.get("read")
         self._timer: Any = None
         self.extensions = {**extensions, "timeout": self._timeouts, "trace": self._on_event}
-        self.is_sent = False
+        self.is_sent = self._times_body = False
 
-    async def _on_event(self, name: str, info: dict[str, Any]) -> None:
+    async def timed(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        self._times_body = True
+        async for chunk in chunks:
+            self._reset_timer(bool(self._timer))
+            yield chunk
+
+    def _reset_timer(self, is_waiting: bool) -> None:
         import asyncio
 
         if self._timer:
             self._timer.cancel()
             self._timer, self._timeouts["read"] = None, self._seconds
-        if name.endswith("_headers.started") and info["request"].method != b"CONNECT":
-            self.is_sent = True
-            if "receive_response" in name and self._seconds is not None:
-                self._timer = asyncio.get_running_loop().call_later(self._seconds, self._time_out)
-                self._timeouts["read"] = None
+        if is_waiting and self._seconds is not None:
+            self._timer = asyncio.get_running_loop().call_later(self._seconds, self._time_out)
+            self._timeouts["read"] = None
+
+    async def _on_event(self, name: str, info: dict[str, Any]) -> None:
+        is_head = name.endswith("_headers.started") and info["request"].method != b"CONNECT"
+        is_body = name.endswith("_body.started") and self._times_body
+        self.is_sent |= is_head
+        self._times_body &= not is_head
+        # HTTP/2 can receive settings in the middle of a wait.
+        if "receive_response" in name:
+            self._reset_timer(is_head or is_body)
         if self._own_trace:
             await self._own_trace(name, info)
 
@@ -277,8 +293,11 @@ class _Response:
 
 
 class _AsyncResponse(_Response):
+    trace: _Trace | None = None
+
     def chunks(self) -> Any:
-        return self.original.aiter_bytes()
+        chunks = self.original.aiter_bytes()
+        return self.trace.timed(chunks) if self.trace else chunks
 
     def close(self) -> Any:
         return self.original.aclose()

@@ -8,10 +8,8 @@ from collections.abc import AsyncIterator, Callable
 from contextvars import ContextVar
 from typing import Any
 
-from haltgate._adapters.interception import assigned
 from haltgate._http import exchange
 from haltgate._http.exchange import FIELD_MASK, Metering, Stream, without_length
-from haltgate._models.call import BACKGROUND_SECONDS
 from haltgate._tags import TAGS_HEADER
 
 _OnTimeout = Callable[[Exception], None]
@@ -30,15 +28,17 @@ def send_async(
     return exchange.send_async(_AsyncRequest(original, transport, request), metering)
 
 
-async def read_head(original: Callable[..., Any], *args: Any, **options: Any) -> Any:
-    """Replaces `StdlibAsyncTransport._read_head`, to keep waiting after the caller's timeout."""
+async def wait_for(original: Any, error: Any, step: Any, timeout: Any, **options: Any) -> Any:
+    """Replaces lm15's `wait_for`, to keep reading after the caller's timeout."""
+    import asyncio
+
+    if not (timeout and (fail := _on_timeout.get()) and getattr(step, "__name__", "") == "read"):
+        return await original(step, timeout, **options)
+    timer = asyncio.get_running_loop().call_later(timeout, fail, error("read timed out"))
     try:
-        return await original(*args, **options)
-    except Exception as error:
-        if type(error).__name__ != "ReadTimeout" or not (on_timeout := _on_timeout.get()):
-            raise
-        on_timeout(error)
-    return await original(*args, **{**options, "read_timeout": BACKGROUND_SECONDS})
+        return await step
+    finally:
+        timer.cancel()
 
 
 class _Request:
@@ -86,8 +86,9 @@ class _AsyncRequest(_Request):
         return lambda: False
 
     async def send(self, body: bytes) -> Any:
-        with assigned(_on_timeout, self._on_timeout):
-            return _AsyncResponse(await self._send(body))
+        # The value ends with the task of the `BackgroundRequest`.
+        _on_timeout.set(self._on_timeout)
+        return _AsyncResponse(await self._send(body))
 
 
 class _Response:

@@ -140,8 +140,9 @@ def _patch_aiohttp(module: ModuleType) -> None:
 def _patch_lm15(module: ModuleType) -> None:
     _intercept(module.StdlibTransport, "stream", partial(_metered, for_lm15.send))
     _intercept(module.StdlibAsyncTransport, "_do_stream", partial(_metered, for_lm15.send_async))
-    if hasattr(module.StdlibAsyncTransport, "_read_head"):
-        _intercept(module.StdlibAsyncTransport, "_read_head", for_lm15.read_head)
+    source: Any = sys.modules[module.StdlibAsyncTransport.__module__]
+    if hasattr(source, "wait_for") and not isinstance(source.wait_for, partial):
+        source.wait_for = partial(for_lm15.wait_for, source.wait_for, source.ReadTimeout)
 
 
 def _patch_method(cls: str, name: str, send: Callable[..., Any]) -> Callable[[ModuleType], None]:

@@ -72,6 +72,8 @@ proxied_session: ContextVar[object] = ContextVar("haltgate_proxied_session", def
 _announced: ContextVar[tuple[weakref.ref[ModelCall], ...]] = ContextVar("haltgate_announced_calls")
 # The model calls of this process that hold money, in any session.
 _open_call_ids: set[str] = set()
+# How often each warning has occurred, and when it may be logged again.
+_warnings: dict[str, tuple[int, float]] = {}
 
 
 def announced_call() -> ModelCall | None:
@@ -145,6 +147,7 @@ class ModelCall:
         # The model that the hold is for, and whether it comes from an `_ExpectedRequest`.
         self._held_model: str = fields["model"]
         self._is_expected = False
+        self._is_in_background = False
         self._tags: Mapping[str, str] = fields.get("tags") or {}
         self._rate_limit_wait = 0.0
         self._pid = os.getpid()
@@ -206,6 +209,7 @@ class ModelCall:
 
     def _continue_in_background(self, request: Any) -> None:
         """Lets a halt or a shutdown cut a request whose caller has stopped waiting."""
+        self._is_in_background = True
         self._session._background_requests.add(request)
         all_background_requests.add(request)
         if self._session.halted:
@@ -350,6 +354,12 @@ class ModelCall:
         """
         if not outer._allowed or outer._outcome:
             return False
+        if outer._is_in_background:
+            from asyncio import CancelledError
+
+            # The caller was canceled while the framework was still preparing this request.
+            outer.not_started()
+            raise CancelledError
         held, needed = outer._request, self._request
         worst_case = needed.get("max_input_tokens", 0)
         is_covered = (
@@ -422,7 +432,7 @@ class ModelCall:
         if not self._outcome:
             usage = self._usage_so_far()
             if usage.estimated and usage.output_tokens >= self.max_output_tokens > 0:
-                warn_once(WHOLE_LIMIT_WARNING)
+                warn_each_time(WHOLE_LIMIT_WARNING)
             elif usage.estimated and usage.output_tokens:
                 warn_once(ESTIMATE_WARNING)
         return self._report(allowed, error)
@@ -551,6 +561,15 @@ all_background_requests = OpenStreams()
 @cache
 def warn_once(message: str) -> None:
     log.warning("%s", message)
+
+
+def warn_each_time(message: str) -> None:
+    """Logs the first ten occurrences of a warning, and then at most one per minute."""
+    count, due = _warnings.get(message, (0, 0.0))
+    if count < 10 or monotonic() >= due:
+        due = monotonic() + 60
+        log.warning("%s%s", message, f" ({count + 1} times so far)" if count else "")
+    _warnings[message] = count + 1, due
 
 
 def stopped_error(reason: str) -> RunStopped:

@@ -24,7 +24,7 @@ from support.polling import until
 import haltgate
 from haltgate._adapters.authorizer import Authorizer
 from haltgate._adapters.claude_turn import Turn
-from haltgate._models.call import warn_once
+from haltgate._models.call import _warnings, warn_once
 from haltgate.claude_agent import guard
 from haltgate.testing.conformance.claude_agent import environment
 
@@ -204,22 +204,15 @@ def test_totals_under_another_name_are_not_charged_again(name: str) -> None:
 
 
 @pytest.mark.parametrize("has_result", [True, False])
-@pytest.mark.parametrize("tool", ["WebSearch", "WebFetch", "Agent", "Glob"])
-def test_closing_warns_about_missed_totals(
-    tool: str, has_result: bool, caplog: pytest.LogCaptureFixture
+def test_each_early_close_warns_about_missed_totals(
+    has_result: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    warn_once.cache_clear()
+    _warnings.clear()
     with haltgate.run() as run:
-        turn = new_turn(run)
-        turn.record_tool(tool)
-        if tool == "Agent":
-            task = {"type": "system", "task_type": "local_agent", "task_id": "1"}
-            observe(turn, INIT, {**task, "subtype": "task_started"})
-            observe(turn, {**task, "subtype": "task_notification"})
-        if has_result:
-            observe(turn, {**RESULT, "modelUsage": {MODEL: {"inputTokens": 9}}})
-        asyncio.run(turn.close())
-    assert ("its token totals" in caplog.text) == (tool != "Glob" and not has_result)
+        for turn in new_turn(run), new_turn(run):
+            observe(turn, INIT, *[RESULT] * has_result)
+            asyncio.run(turn.close())
+    assert caplog.text.count("its token totals") == (0 if has_result else 2)
 
 
 @pytest.mark.parametrize("denial", [None, Mock()])

@@ -20,7 +20,7 @@ from support.model_server import ModelServer, Reply
 from support.polling import until
 
 import haltgate
-from haltgate._models.call import warn_once
+from haltgate._models.call import _warnings
 
 pytestmark = pytest.mark.suite("python", environment="providers")
 
@@ -106,7 +106,7 @@ def test_canceled_request_that_is_cut_costs_its_limit(
     caplog: pytest.LogCaptureFixture,
     cause: str,
 ) -> None:
-    warn_once.cache_clear()
+    _warnings.clear()
 
     async def main() -> None:
         await cancel_post(with_one_connection(httpx), server, run)

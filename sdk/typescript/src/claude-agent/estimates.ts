@@ -17,8 +17,6 @@ export const UNSENT_ERROR = "ECONNREFUSED|ENOTFOUND|EAI_AGAIN|E(HOST|NET)UNREACH
 // prettier-ignore
 export const NO_FALLBACK = "CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK";
 // prettier-ignore
-export const TOOLS_WITH_REQUESTS = "^Web(Search|Fetch)$";
-// prettier-ignore
 export const FALLBACK_WARNING = "Claude Code does not show whether a stream failed before this rejected request, so budgets may miss its cost; unset CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK to count it";
 // prettier-ignore
 export const TOTALS_WARNING = "Claude Code did not report its token totals, so budgets may miss its internal requests, such as compaction; to count them, start the program with haltgate run";

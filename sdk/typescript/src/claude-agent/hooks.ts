@@ -88,7 +88,6 @@ export class Hooks {
     const execution = await this.begin(call, event.tool_name, event.tool_use_id, input, signal);
     if (execution instanceof Denied)
       return { ...deny(execution.modelMessage), ...this.endOfTurn() };
-    this.turn.recordTool(event.tool_name);
     if (isSame(execution.raw, input)) return {};
     const updatedInput = paramsOf(execution.raw);
     return { hookSpecificOutput: { hookEventName: "PreToolUse", updatedInput } };

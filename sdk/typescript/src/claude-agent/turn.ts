@@ -18,7 +18,7 @@ import type { SDKPartialAssistantMessage } from "@anthropic-ai/claude-agent-sdk"
 import { Meter, afterDenial, checkRun } from "../adapter-metering.js";
 import { type Authorizer } from "../adapter.js";
 import { Denied } from "../errors.js";
-import { type ModelCall, warnOnce } from "../models/call.js";
+import { type ModelCall, warnEachTime, warnOnce } from "../models/call.js";
 import { lostOutput, textTokens } from "../models/estimate.js";
 import { ESTIMATE_WARNING } from "../models/constants.js";
 import { object } from "../models/json.js";
@@ -28,7 +28,6 @@ import {
   FALLBACK_WARNING,
   MAX_LOST_OUTPUT,
   NO_FALLBACK,
-  TOOLS_WITH_REQUESTS,
   TOTALS_TIMEOUT,
   TOTALS_WARNING,
 } from "./estimates.js";
@@ -109,6 +108,7 @@ export class Turn {
     for (let observed; observed !== this.observing; await setImmediate()) {
       await (observed = this.observing);
     }
+    this.needsTotals = true;
     try {
       if (subagent || !this.model || this.meter) {
         await checkRun(this.authorizer);
@@ -125,11 +125,6 @@ export class Turn {
     }
   }
 
-  /** Records that a tool has been allowed to run. */
-  recordTool(name: string): void {
-    this.needsTotals ||= new RegExp(TOOLS_WITH_REQUESTS).test(name);
-  }
-
   /** Meters a message of Claude Code. Call this for each message, in order. */
   observe(message: SDKMessage): Promise<void> {
     return (this.observing = this.meterMessage(message).catch((error) => this.stop(error)));
@@ -137,7 +132,7 @@ export class Turn {
 
   /** Reports the open requests, because Claude Code has exited. */
   async close(): Promise<void> {
-    if (this.needsTotals) warnAboutMissedCost(TOTALS_WARNING);
+    if (this.needsTotals) warnAboutMissedCost(TOTALS_WARNING, warnEachTime);
     await this.settle();
     await this.charge(this.subagents.endAll());
   }
@@ -186,10 +181,8 @@ export class Turn {
   }
 
   private async chargeInternalRequests(totals: TotalsByModel): Promise<void> {
-    if (Object.keys(totals).length === 0) return;
     if (!this.totals) warnAboutMissedCost(TOTALS_WARNING);
     this.totals ??= new Totals(totals);
-    this.needsTotals = this.subagents.isAnyRunning;
     for (const usage of this.totals.takeUncharged(totals, this.subagents.isAnyRunning)) {
       // The turn is complete, so a denial of these charges does not withhold its result.
       const meter = await this.authorizeSentRequest(usage.model!, usage, { endsTurn: false });
@@ -198,12 +191,12 @@ export class Turn {
   }
 
   private async meterMessage(message: SDKMessage): Promise<void> {
-    const { subtype, api_error_status } = object(message);
-    if (subtype === "compact_boundary") this.needsTotals = true;
+    const { subtype, status, api_error_status } = object(message);
+    // A slash command starts a turn without the hook for prompts.
+    this.needsTotals ||= subtype === "init" || status === "compacting";
     if (api_error_status && this.unanswered.canFallBack) warnAboutMissedCost(FALLBACK_WARNING);
     this.unanswered.observe(message);
     await this.charge(this.subagents.observe(message));
-    this.needsTotals ||= this.subagents.isAnyRunning;
     if (message.type === "stream_event" && !message.parent_tool_use_id) {
       await this.meterEvent(message.event);
     } else if (message.type === "assistant") {
@@ -211,7 +204,11 @@ export class Turn {
     } else if (message.type === "result") {
       this.responseIds.clear();
       await this.settle();
-      await this.chargeInternalRequests(message.modelUsage ?? {});
+      const hasTotals = Object.keys(message.modelUsage ?? {}).length > 0;
+      if (hasTotals || subtype !== "error_during_execution") {
+        this.needsTotals = this.subagents.isAnyRunning;
+      }
+      if (hasTotals) await this.chargeInternalRequests(message.modelUsage);
     } else if (message.type === "conversation_reset") {
       this.totals = new Totals({});
     }
@@ -294,9 +291,9 @@ export class Turn {
   }
 }
 
-function warnAboutMissedCost(warning: string): void {
+function warnAboutMissedCost(warning: string, warn = warnOnce): void {
   // The proxy of `haltgate run` sees every request.
-  if (!process.env.HALTGATE_PROXY_URL) warnOnce(warning);
+  if (!process.env.HALTGATE_PROXY_URL) warn(warning);
 }
 
 function usageOf(counts: Counts, model: string | undefined): Usage {

@@ -17,11 +17,11 @@ const requests = shared("backgroundRequests", () => new Set<AbortController>());
  * Returns the response of `send`, or rejects as soon as `signal` is aborted. The request then continues
  * until it ends, a halt aborts `halt`, the time limit passes or the program has nothing else to do.
  */
-export function finishInBackground(
-  send: (abortSignal: AbortSignal) => Promise<Response>,
+export function finishInBackground<T>(
+  send: (abortSignal: AbortSignal) => Promise<T>,
   signal: AbortSignal,
   halt: AbortSignal,
-): Promise<Response> {
+): Promise<T> {
   const controller = new AbortController();
   const abort = () => controller.abort(signal.reason);
   const response = send(controller.signal);
@@ -35,7 +35,7 @@ export function finishInBackground(
       requests.add(controller);
       const timers = [setTimeout(abort, TIME_LIMIT_MS), setInterval(abortIfIdle, IDLE_CHECK_MS)];
       for (const timer of timers) timer.unref?.();
-      await response.then(({ body }) => body?.cancel()).catch(() => {});
+      await response.then((result) => Object(result).body?.cancel()).catch(() => {});
       for (const timer of timers) clearTimeout(timer);
       requests.delete(controller);
     };

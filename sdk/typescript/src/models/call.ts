@@ -29,12 +29,21 @@ const MAX_PRICE_CONTEXT = 8;
 const MAX_NAME_BYTES = 64;
 const MAX_MODEL_BYTES = 256;
 
-const warnings = shared("costWarnings", () => new Set<string>());
+// How often each warning has occurred, and when it may be logged again.
+const warnings = shared("costWarnings", () => new Map<string, { count: number; due: number }>());
 
 /** @internal Logs a warning unless this process has already logged it. */
 export function warnOnce(message: string): void {
-  if (!warnings.has(message)) warn(message);
-  warnings.add(message);
+  if (!warnings.has(message)) warnEachTime(message);
+}
+
+/** @internal Logs the first ten occurrences of a warning, and then at most one per minute. */
+export function warnEachTime(message: string): void {
+  const state = warnings.get(message) ?? { count: 0, due: 0 };
+  warnings.set(message, state);
+  if (++state.count > 10 && performance.now() < state.due) return;
+  state.due = performance.now() + 60_000;
+  warn(state.count > 1 ? `${message} (${state.count} times so far)` : message);
 }
 
 /** The options of `Session.modelCall`. */
@@ -101,7 +110,10 @@ export interface Hold {
 }
 
 /** Reports calls that the application has dropped, so that their holds are not renewed forever. */
-const dropped = new FinalizationRegistry<[Hold, Json]>(([hold, outcome]) => hold.settle(outcome));
+const dropped = new FinalizationRegistry<[Hold, Json]>(([hold, outcome]) => {
+  if (outcome.tokens_out) warnEachTime(WHOLE_LIMIT_WARNING);
+  void hold.settle(outcome);
+});
 
 /**
  * An allowed request to a model. Create it with `Session.modelCall`.
@@ -187,7 +199,8 @@ export class ModelCall {
 
   #warnIfEstimated({ estimated, outputTokens }: Usage): void {
     if (!estimated || !outputTokens || this.#report) return;
-    warnOnce(outputTokens >= this.maxOutputTokens ? WHOLE_LIMIT_WARNING : ESTIMATE_WARNING);
+    if (outputTokens >= this.maxOutputTokens) warnEachTime(WHOLE_LIMIT_WARNING);
+    else warnOnce(ESTIMATE_WARNING);
   }
 
   #heldUsage(): Usage {

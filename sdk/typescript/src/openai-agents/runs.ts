@@ -8,7 +8,14 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
-import type { Model, ModelProvider, ModelRequest, Runner, StreamEvent } from "@openai/agents";
+import type {
+  Model,
+  ModelProvider,
+  ModelRequest,
+  ModelResponse,
+  Runner,
+  StreamEvent,
+} from "@openai/agents";
 
 import { Meter } from "../adapter-metering.js";
 import { type Authorizer } from "../adapter.js";
@@ -102,12 +109,16 @@ function wrapModel(model: Model, name: string | undefined): Model {
     async getResponse(request) {
       const meter = await begin(model, name, request);
       if (!meter) return model.getResponse(request);
-      const response = await meter
-        .send(() => model.getResponse(withLimit(request, meter)))
+      const report = (response: ModelResponse) => {
+        meter.received(response.output);
+        return meter.done(usageOf(response));
+      };
+      return meter
+        .sendUnstreamed(
+          (signal) => model.getResponse({ ...withLimit(request, meter), signal }),
+          report,
+        )
         .catch((error: unknown) => Promise.reject(stopIfTruncated(meter, error)));
-      meter.received(response.output);
-      await meter.done(usageOf(response));
-      return response;
     },
 
     async *getStreamedResponse(request) {

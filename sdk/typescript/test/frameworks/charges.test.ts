@@ -275,7 +275,7 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
   });
 
   test("causes a warning if a rejection can hide a failed stream", async (t) => {
-    shared("costWarnings", () => new Set()).clear();
+    shared("costWarnings", () => new Map()).clear();
     const { mock } = t.mock.method(console, "warn", () => {});
     for (const [warnings, value] of ["1", "0"].entries()) {
       const env = { CLAUDE_CODE_DISABLE_NONSTREAMING_FALLBACK: value };
@@ -294,25 +294,18 @@ describe("the charge of the adapter for the Claude Agent SDK", () => {
     }
   });
 
-  test("causes a warning if closing misses the totals of a web tool or a subagent", async (t) => {
+  test("causes a warning at each close before the result", async (t) => {
     const { mock } = t.mock.method(console, "warn", () => {});
-    const task = {
-      type: "system",
-      subtype: "task_started",
-      task_type: "local_agent",
-      task_id: "1",
-    };
-    for (const tool of ["WebSearch", "WebFetch", "Agent", "Glob"]) {
-      shared("costWarnings", () => new Set()).clear();
+    shared("costWarnings", () => new Map()).clear();
+    for (const hasResult of [false, true, false]) {
       mock.resetCalls();
       const authorizer = new Authorizer({ session: fixture.session() });
       const turn = new Turn(authorizer, {}, () => {}, undefined, undefined);
       await turn.observe({ type: "system", subtype: "init", model: SONNET, tools: [] } as never);
-      turn.recordTool(tool);
-      if (tool === "Agent") await turn.observe(task as never);
+      if (hasResult) await turn.observe({ type: "result" } as never);
       await turn.close();
       const hasWarned = mock.calls.some((call) => /token totals/.test(String(call.arguments)));
-      assert.equal(hasWarned, tool !== "Glob", tool);
+      assert.equal(hasWarned, !hasResult);
     }
   });
 

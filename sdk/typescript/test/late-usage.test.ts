@@ -1,0 +1,51 @@
+/** Tests the charge for an aborted request that is not streamed and that only an adapter sees. */
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { createOpenAI } from "@ai-sdk/openai";
+import { generateText } from "ai";
+
+import { shared } from "../src/shared.js";
+import { guardModel } from "../src/vercel-ai.js";
+import { FakeNode } from "./support/fake-node.js";
+
+const RESPONSE = {
+  choices: [{ index: 0, message: { role: "assistant", content: "Hi." } }],
+  usage: { prompt_tokens: 5, completion_tokens: 7 },
+};
+
+for (const ending of ["a response", "a halt"]) {
+  test(`an aborted request stays open until ${ending}`, async (t) => {
+    // An idle program would cut the request.
+    t.mock.method(process, "getActiveResourcesInfo", () => Array(9).fill("Timeout"));
+    const node = await FakeNode.start(t);
+    const [session, controller] = [node.client().session(), new AbortController()];
+    let respond!: (response: Response) => void;
+    const fetch = (_: unknown, init?: RequestInit) =>
+      new Promise<Response>((resolve, reject) => {
+        respond = resolve;
+        init!.signal!.addEventListener("abort", () => reject(init!.signal!.reason));
+        controller.abort();
+      });
+    const provider = createOpenAI({ baseURL: "http://127.0.0.1:2/v1", apiKey: "key", fetch });
+    const model = guardModel(provider.chat("gpt-4o"), { session });
+    const options = { prompt: "Hi.", maxOutputTokens: 1000, abortSignal: controller.signal };
+    await assert.rejects(generateText({ model, ...options }), /aborted/);
+    await node.waitFor("events");
+    const isHalted = ending.includes("halt");
+    if (isHalted) node.send("halt", { reason: "run_halted:session" });
+    else respond(Response.json(RESPONSE));
+    assert.equal((await node.waitFor("outcome")).body.tokens_out, isHalted ? 1000 : 7);
+  });
+}
+
+test("the warning about a whole output limit is repeated without a flood", async (t) => {
+  shared("costWarnings", () => new Map()).clear();
+  const { mock } = t.mock.method(console, "warn", () => {});
+  const session = (await FakeNode.start(t)).client().session();
+  const begin = () => session.modelCall("m", { inputTokens: 1 });
+  const calls = await Promise.all(Array.from({ length: 12 }, begin));
+  await Promise.all(calls.map((call) => call.interrupted()));
+  assert.equal(mock.calls.filter((call) => /whole output/.test(call.arguments[0])).length, 10);
+});
