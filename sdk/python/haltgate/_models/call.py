@@ -564,7 +564,7 @@ def warn_once(message: str) -> None:
 
 
 def warn_each_time(message: str) -> None:
-    """Logs the first ten occurrences of a warning, and then at most one per minute."""
+    # After ten occurrences, a warning is logged at most once per minute.
     count, due = _warnings.get(message, (0, 0.0))
     if count < 10 or monotonic() >= due:
         due = monotonic() + 60
