@@ -2,7 +2,7 @@
 //!
 //! Open requests cannot be taken back, so a small part must stay free for newcomers. A key may use
 //! eight times as much as remains free, and an organization sixteen times as much. Alone, they can
-//! therefore have 8/9 and 16/17 of a pool. The share of a client network lies between those two.
+//! therefore have 8/9 and 16/17 of a pool. The unverified keys of one network can have 9/10.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use prometheus::IntGauge;
 use crate::failure::Failure;
 
 const KEY_FACTOR: usize = 8;
-const NETWORK_FACTOR: usize = 12;
+const NETWORK_FACTOR: usize = 9;
 const ORGANIZATION_FACTOR: usize = 16;
 /// The part of a response buffer that needs no reservation, so that a full pool does not cut
 /// ordinary responses. The limit on open requests bounds the total.

@@ -45,8 +45,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection may wait for the head of its next request. It exceeds the idle timeout of
 /// most load balancers, so that they close a connection first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
-/// How long the client of a closing connection gets to read a response that is complete.
-const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the client of an evicted connection gets to read a response that is complete.
+const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size of a connection's buffers, which also limits the head of a request.
 const BUFFER_BYTES_MAX: usize = 32 << 10;
 /// The delay after a failure to accept a connection, which usually means that the process has no
@@ -221,8 +221,8 @@ impl Proxy {
             timeout = ?state.config.shutdown_timeout,
             "waiting for open requests and their reports; a second signal cuts them"
         );
-        closing.cancel();
         state.tasks.close();
+        closing.cancel();
         let finished = async {
             while connections.join_next().await.is_some() {}
             state.tasks.wait().await;
@@ -336,9 +336,11 @@ async fn serve_connection(
     if is_open && has_requested.load(Ordering::Relaxed) {
         connection.as_mut().graceful_shutdown();
         handlers.close();
+        let unread = handlers.wait().then(|()| sleep(LAST_RESPONSE_TIMEOUT));
         tokio::select! {
             _closed = connection => {}
-            () = handlers.wait().then(|()| sleep(LAST_RESPONSE_TIMEOUT)) => {}
+            // A shutdown has its own timeout.
+            () = unread, if !state.tasks.is_closed() => {}
         }
     }
     slot.lock().take()
@@ -352,14 +354,13 @@ async fn serve_http2(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     closing: &CancellationToken,
 ) {
-    let handlers = TaskTracker::new();
     let service = service_fn(|request| {
         respond(
             state,
             Some(Arc::clone(&host)),
             request,
             UpgradeSlot::default(),
-            &handlers,
+            &state.tasks,
         )
     });
     let builder = http2::Builder::new(TokioExecutor::new());
@@ -409,7 +410,8 @@ async fn serve_upgrade(state: &Arc<State>, upgrade: Upgrade, closing: &Cancellat
         }
         stream.ok()
     };
-    let stream = timeout(IDLE_TIMEOUT, Box::pin(handshake)).await.ok()??;
+    let handshake = timeout(IDLE_TIMEOUT, Box::pin(handshake));
+    let stream = closing.run_until_cancelled(handshake).await?.ok()??;
     if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
         Box::pin(serve_http2(state, host, stream, closing)).await;
         return None;

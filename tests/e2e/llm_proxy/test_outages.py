@@ -337,8 +337,10 @@ def test_waiting_approvals_do_not_delay_a_halt(site: Site) -> None:
     proxy = site.proxy()
     site.server.script = Reply("Paying.", [ToolCall("pay", {})], input_tokens=1, output_tokens=1)
     request = model_request("chat", stream=True, limit=10)
-    streams = [proxy.open(site.key, *request, session=f"run-{run}") for run in range(1100)]
-    assert "the limit `approval_waits`" in read_rest(streams[-1])
+    for run in range(1100):
+        site.stack.enter_context(proxy.open(site.key, *request, session=f"run-{run}"))
+    until(lambda: metric(proxy, 'limit_used{limit="approval_waits"}') == 910)
+    assert "the limit `approval_waits`" in proxy.send(site.key, *request, session="last")[1]
     stream, gate = site.open_stream(proxy)
     site.cluster.cli("kill", "engage", "org/acme", REASON)
     assert "halted" in read_rest(stream)

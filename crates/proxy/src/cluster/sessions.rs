@@ -37,9 +37,9 @@ const WATCH_CONNECTIONS: usize = 8;
 /// The maximum number of registrations in progress. A node accepts this many concurrent requests on
 /// one connection.
 const REGISTRATIONS_MAX: usize = 1_024;
-/// The maximum number of calls that wait for an approver. They also share one connection.
+/// The maximum number of calls that wait for an approver. They share one connection.
 const APPROVAL_WAITS_MAX: usize = 1_024;
-/// How long a registration waits for the earlier ones of its key before it is refused. A proxy
+/// How long a registration waits for the earlier ones of its key before it fails. A proxy
 /// detects an outage sooner, so a request with a permit can still continue.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(10);
 
@@ -255,7 +255,11 @@ impl Sessions {
             // instead of resuming a stale session.
             request.request_id.clear();
             let turn = timeout(TURN_WAIT_MAX, key.registration_turns.acquire()).await;
-            let turn = turn.map_err(|_| Failure::overloaded("registrations"))?;
+            let turn = turn.map_err(|_| {
+                let message =
+                    "The Haltgate cluster is too slow to open this many sessions. Try again shortly.";
+                Failure::unavailable(haltgate_client::UNAVAILABLE, message)
+            })?;
             let response = registration_client.register_request(request).await?;
             drop((slot, turn));
             if own_client.is_some() && response.proxy.is_empty() {
@@ -266,7 +270,7 @@ impl Sessions {
             }
             let organization = tenants.mark_verified(&key, response.organization_id);
             if own_client.is_none() {
-                tenants.warn_if_shared();
+                tenants.warn_about_missing_isolation();
             }
             Ok(Arc::new(Session {
                 id: response.session_id,

@@ -21,7 +21,7 @@ const OBJECTS_GENERATION_SIZE: usize = 50_000;
 const PARSERS_MAX: usize = 2;
 /// The number of registrations that one key sends at a time, so that those of other keys do not queue
 /// behind its burst. This is enough for 100 a second with a round trip of 300 ms.
-const CONCURRENT_REGISTRATIONS: usize = 32;
+const REGISTRATIONS_PER_KEY_MAX: usize = 32;
 
 /// The keys that callers have presented recently, and their organizations.
 pub struct Tenants {
@@ -70,21 +70,24 @@ impl Tenants {
         let key = Arc::new(Key {
             digest,
             organization: OnceLock::new(),
-            registration_turns: Semaphore::new(CONCURRENT_REGISTRATIONS),
+            registration_turns: Semaphore::new(REGISTRATIONS_PER_KEY_MAX),
         });
         keys.insert(digest, Arc::clone(&key));
         key
     }
 
     /// Records that the cluster has accepted a key of this organization, which it returns.
-    pub fn mark_verified(&self, key: &Arc<Key>, organization: String) -> Arc<Organization> {
+    pub fn mark_verified(&self, key: &Arc<Key>, organization_id: String) -> Arc<Organization> {
         self.verified_keys.lock().insert(key.digest, Arc::clone(key));
-        Arc::clone(key.organization.get_or_init(|| self.organization(organization)))
+        Arc::clone(
+            key.organization
+                .get_or_init(|| self.organization(organization_id)),
+        )
     }
 
-    /// Warns once if a proxy without a certificate serves several organizations. A node counts each
-    /// connection of such a proxy against the first organization that uses it.
-    pub fn warn_if_shared(&self) {
+    /// Warns once if there are several organizations. A proxy without a certificate calls this,
+    /// because a node counts each of its connections against the first organization that uses it.
+    pub fn warn_about_missing_isolation(&self) {
         static WARNING: Once = Once::new();
         if self.organizations.lock().len() > 1 {
             WARNING.call_once(|| {

@@ -23,7 +23,7 @@ use crate::cluster::interrupts::Interrupts;
 use crate::cluster::reports::Reporter;
 use crate::cluster::sessions::Session;
 use crate::cluster::verdicts;
-use crate::failure::{Failure, counted_reason};
+use crate::failure::{Failure, OVERLOADED, counted_reason};
 
 /// The proxy remembers at most twice this number of keys. A call has up to three.
 const GENERATION_SIZE: usize = 49_152;
@@ -184,7 +184,13 @@ impl ToolCalls<'_> {
                     }));
                 }
                 Step::Wait(wait) => {
-                    verdicts::wait_for_approval(self.session, &mut attempt, wait, interrupts).await?;
+                    match verdicts::wait_for_approval(self.session, &mut attempt, wait, interrupts).await {
+                        // After an error, the client would retry and pay for another response.
+                        Err(failure) if failure.code == OVERLOADED => {
+                            return Ok(Some(denial(call, failure.code, &failure.message)));
+                        }
+                        result => result?,
+                    }
                 }
                 Step::Deny(denied) => return deny_or_cut(call, denied, &verdict).map(Some),
             }

@@ -8,6 +8,7 @@
 //!
 //! Clients that offer HTTP/2 do not wait either. The Python and TypeScript SDKs do not offer it, but
 //! browsers, curl and the LLM proxy do, so an operator can halt a fleet from the fleet's own network.
+//! The pacer therefore handles only honest overload. `handshake_limit` defends against floods.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -36,8 +36,8 @@ const CLIENT_HELLO_GRACE: Duration = Duration::from_millis(10);
 /// an intercontinental round trip. With a shorter time, many clients that connect at once would
 /// evict each other, and no handshake would complete.
 ///
-/// A client that is waiting for the ServerHello does not count as stalled. Otherwise a slow node
-/// would evict every client before responding.
+/// A client that is waiting for the ServerHello does not count as stalled, unless it is being paced.
+/// Otherwise a slow node would evict every client before responding.
 const CLIENT_FINISHED_GRACE: Duration = Duration::from_millis(250);
 /// How long a network's new handshakes are rejected without a search after a search has found no
 /// stalled one. Searching for each connection of a flood would let the listen backlog fill up.
@@ -70,7 +70,7 @@ struct PendingHandshake {
 /// The phases that a handshake has completed.
 #[derive(Default)]
 struct HandshakeProgress {
-    hello_received: AtomicBool,
+    hello_queued: AtomicBool,
     /// The time at which this node finished processing the ClientHello.
     responded: OnceLock<Instant>,
 }
@@ -91,7 +91,7 @@ impl HandshakePermit {
     /// a legitimate handshake could be delayed until it counts as stalled.
     pub async fn run_phases<F: Future>(&self, process_client_hello: impl FnOnce() -> F) -> F::Output {
         let [hello_queue, finish_queue] = self.queues.clone();
-        self.progress.hello_received.store(true, Ordering::Relaxed);
+        self.progress.hello_queued.store(true, Ordering::Relaxed);
         let finish = hello_queue
             .run(futures::future::lazy(|_| process_client_hello()))
             .await;
@@ -184,8 +184,7 @@ impl Handshakes {
             return self.pending.remove(oldest);
         }
         let lacks_client_hello = |other: &PendingHandshake| {
-            !other.progress.hello_received.load(Ordering::Relaxed)
-                && other.started + CLIENT_HELLO_GRACE <= now
+            !other.progress.hello_queued.load(Ordering::Relaxed) && other.started + CLIENT_HELLO_GRACE <= now
         };
         let lacks_client_finished = |other: &PendingHandshake| {
             let responded = other.progress.responded.get();

@@ -311,7 +311,7 @@ async fn handshake(
     ))
     .await?;
     let received = Instant::now();
-    // A handshake that waits here counts as stalled, so it cannot keep out one that need not wait.
+    // A new connection may evict a handshake that waits here.
     let turn = match port {
         Port::Https if !offers_http2(&hello.client_hello()) => pacer.wait(address).await,
         Port::Https | Port::Clients | Port::Peers => None,
