@@ -71,6 +71,7 @@ INTERNAL = {
     "stopped_error",
     "options_from_env",
     "stops_run",
+    "warn_each_time",
     "warn_once",
 }
 
