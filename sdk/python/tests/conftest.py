@@ -1,7 +1,10 @@
 """Fixtures for the tests that use a fake node."""
 
+import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from fake_node import FakeNode
@@ -14,6 +17,17 @@ def _forget_ended_sessions() -> None:
     """Clears the record of ended sessions, because every fake node uses the session ID `ses_1`."""
     while "ses_1" in _session._recently_ended:
         _session._recently_ended.remove("ses_1")
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Stops the clock of this thread's retries. Set `return_value` to advance it."""
+    clock, thread = Mock(return_value=0.0), threading.get_ident()
+    monkeypatch.setattr(
+        "haltgate._transport.client_logic.monotonic",
+        lambda: clock() if threading.get_ident() == thread else time.monotonic(),
+    )
+    return clock
 
 
 @pytest.fixture

@@ -143,6 +143,7 @@ def test_reconfirmation_repeats_the_allowed_request(
     ]
 
 
+@pytest.mark.usefixtures("clock")
 def test_response_that_waited_for_a_blocked_event_loop_is_requested_again() -> None:
     steps = Cluster("https://node", timeout=1).send(Request("POST", "/"), lambda body: body)
     next(steps)

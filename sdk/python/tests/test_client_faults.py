@@ -11,6 +11,7 @@ import threading
 import time
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from fake_node import FakeNode, verdict_response
@@ -19,9 +20,12 @@ from test_session import outcomes
 
 from haltgate import AsyncHaltgate, Denied, Haltgate, Session, Unavailable
 from haltgate._transport.client_logic import Attempt, Cluster
+from haltgate._transport.event_stream import EventStream
 from haltgate._transport.http import Request, Response
+from haltgate._transport.watcher import Watcher
 
 
+@pytest.mark.usefixtures("clock")
 def test_response_older_than_the_attempt_timeout_is_discarded() -> None:
     # `send` is a generator that yields an `Attempt` to send, or a delay before a retry. Each
     # attempt may take a quarter of the timeout, so 0.3 seconds is too late and 0.2 seconds is not.
@@ -33,6 +37,7 @@ def test_response_older_than_the_attempt_timeout_is_discarded() -> None:
         steps.send(Response(200, "application/json", b"{}", elapsed=0.2))
 
 
+@pytest.mark.usefixtures("clock")
 def test_default_timeout_accepts_a_distant_response_but_not_a_stale_one() -> None:
     steps = Cluster("https://node", None).send(Request("POST", "/calls"), lambda body: body)
     distant = Response(200, "application/json", b"{}", elapsed=0.4)
@@ -45,6 +50,7 @@ def test_default_timeout_accepts_a_distant_response_but_not_a_stale_one() -> Non
         steps.send(distant)
 
 
+@pytest.mark.usefixtures("clock")
 def test_attempt_after_a_timeout_waits_longer_but_accepts_no_older_allow() -> None:
     steps = Cluster("https://node", None).send(Request("POST", "/calls"), dict)
     next(steps)
@@ -57,6 +63,7 @@ def test_attempt_after_a_timeout_waits_longer_but_accepts_no_older_allow() -> No
         steps.send(late._replace(body=b'{"verdict": "DENY"}'))
 
 
+@pytest.mark.usefixtures("clock")
 def test_retries_try_every_node_and_then_honor_retry_after_with_jitter() -> None:
     orders, waits = set(), set()
     for _ in range(200):
@@ -72,14 +79,58 @@ def test_retries_try_every_node_and_then_honor_retry_after_with_jitter() -> None
     assert (len(orders), len(waits)) == (6, 200)
 
 
-def test_full_queue_makes_the_client_wait_on_the_same_node() -> None:
+def test_full_queue_keeps_the_client_on_its_node_for_half_of_the_timeout(clock: Mock) -> None:
     problem = b'{"code": "DAEMON_UNAVAILABLE", "detail": "reached the limit `queue`: retry"}'
     steps = Cluster("https://a,https://b,https://c", None).send(Request("POST", "/"), dict)
     first = next(steps)
-    pause = steps.send(Response(503, "application/problem+json", problem))
-    second = next(steps)
-    assert isinstance(first, Attempt) and isinstance(second, Attempt) and isinstance(pause, float)
-    assert second.endpoint == first.endpoint and pause >= 1
+    for seconds, stays in (0, True), (4.9, True), (5.1, False):
+        clock.return_value = seconds
+        pause = steps.send(Response(503, "application/problem+json", problem))
+        retry = next(steps)
+        assert isinstance(first, Attempt) and isinstance(retry, Attempt)
+        assert (retry.endpoint == first.endpoint) == stays
+        assert isinstance(pause, float) and (pause > 1) == stays
+
+
+@pytest.mark.parametrize(
+    ("seconds", "error"), [(9.999, TimeoutError()), (10, ConnectionError("the lookup timed out"))]
+)
+def test_attempt_that_runs_out_of_time_does_not_hide_an_earlier_error(
+    clock: Mock, seconds: float, error: OSError
+) -> None:
+    steps = Cluster("https://a,https://b", None).send(Request("POST", "/"), dict)
+    first = next(steps)
+    assert isinstance(first, Attempt)
+    steps.throw(ConnectionError("not a Haltgate node"))
+    next(steps)
+    clock.return_value = seconds
+    with pytest.raises(Unavailable, match=f"{first.endpoint.url} failed: not a Haltgate node"):
+        steps.throw(error)
+
+
+def test_failed_poll_is_repeated_while_the_stream_is_buffered() -> None:
+    is_reconnecting, is_done = threading.Event(), threading.Event()
+    silent = Mock(http=Mock(status=0, body=b""), receive=Mock(side_effect=[TimeoutError, True]))
+    halt = {"events": [{"event": "halt", "data": {"session": "s", "reason": "drill"}}]}
+    failures = [OSError()]
+
+    def connect(*_: object) -> Any:
+        if silent.receive.called:
+            is_reconnecting.set()
+            is_done.wait()
+        return silent
+
+    def poll(_: object) -> Any:
+        is_reconnecting.wait()
+        if failures:
+            raise failures.pop()
+        return halt
+
+    watcher = Watcher("s", Mock(_halt_listeners=[]))
+    EventStream(Cluster("https://a", None), connect, poll).start(watcher)
+    until(lambda: watcher.halted == "drill")
+    watcher.stopped = True
+    is_done.set()
 
 
 def test_internal_client_errors_raise_unavailable(

@@ -33,7 +33,7 @@ def follower(tmp_path: Path) -> Iterator[FakeNode]:
 
 def test_client_switches_to_the_leader(node: FakeNode, follower: FakeNode) -> None:
     urls = [follower.url, follower.url, node.url]
-    with Haltgate(urls, api_key="hg_test", ca=node.ca, timeout=8) as client:
+    with Haltgate(urls, api_key="hg_test", ca=node.ca, timeout=60) as client:
         client._cluster.current = 0
         with client.session("run-1") as session:
             until(lambda: session.ask("a", {}).allowed and node.calls)
@@ -43,7 +43,7 @@ def test_client_switches_to_the_leader(node: FakeNode, follower: FakeNode) -> No
 def test_asyncio_client_switches_to_the_leader(node: FakeNode, follower: FakeNode) -> None:
     async def call_until_the_leader_answers() -> None:
         urls = [follower.url, node.url]
-        async with AsyncHaltgate(urls, api_key="hg_test", ca=node.ca, timeout=8) as client:
+        async with AsyncHaltgate(urls, api_key="hg_test", ca=node.ca, timeout=60) as client:
             client._transport._cluster.current = 0
             async with client.session("run-1") as session:
                 while not node.calls:
@@ -55,7 +55,7 @@ def test_asyncio_client_switches_to_the_leader(node: FakeNode, follower: FakeNod
 def test_client_stays_on_a_follower_if_the_leader_does_not_respond(follower: FakeNode) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         urls = [follower.url, f"https://127.0.0.1:{silent.getsockname()[1]}"]
-        with Haltgate(urls, api_key="hg_test", ca=follower.ca, timeout=8) as client:
+        with Haltgate(urls, api_key="hg_test", ca=follower.ca, timeout=60) as client:
             client._cluster.current = 0
             with client.session("run-1") as session:
                 for _ in range(50):

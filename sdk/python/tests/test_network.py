@@ -175,6 +175,6 @@ def test_silent_event_stream_is_replaced_by_polling(node: FakeNode, client: Halt
 
 
 def test_halt_with_a_unicode_line_separator_is_received(node: FakeNode, client: Haltgate) -> None:
-    node.events = [event("halt", "first\u2028second")]
+    node.events += [event("halt", "first\u2028second")]
     with client.session() as session:
         until(lambda: session.halted)

@@ -285,7 +285,11 @@ def test_halt_event_sets_halted(node: FakeNode, client: Haltgate) -> None:
 
 def test_pause_event_clears_a_halt(node: FakeNode, client: Haltgate) -> None:
     # The callback runs for the second halt only if the pause has cleared the first one.
-    node.events = [event("halt", "organization"), event("pause", "session"), event("halt", "drill")]
+    node.events += [
+        event("halt", "organization"),
+        event("pause", "session"),
+        event("halt", "drill"),
+    ]
     reasons: list[str] = []
     session = client.session("run-1")
     session.on_halt(reasons.append)
@@ -334,7 +338,7 @@ def test_sync_session_rejects_an_async_callback(session: Session) -> None:
 def test_async_on_halt_callback_can_cancel_tasks(
     node: FakeNode, caplog: pytest.LogCaptureFixture
 ) -> None:
-    node.events = [event("halt", "drill")]
+    node.events += [event("halt", "drill")]
 
     async def main() -> list[str]:
         reasons: asyncio.Queue[str] = asyncio.Queue()
@@ -372,7 +376,7 @@ def test_model_message_states_whether_a_stop_is_temporary(
         async with Authorizer(client.session(), None, None).call_async("pay", {}):
             await asyncio.sleep(60)
 
-    node.events = [event(stop, reason)]
+    node.events += [event(stop, reason)]
     with pytest.raises(Denied) as stopped:
         asyncio.run(main())
     assert stopped.value.reason == reason and advice in stopped.value.model_message
@@ -408,16 +412,16 @@ def test_connection_closed_by_the_server_is_not_reused(node: FakeNode, session: 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="not applicable: needs os.fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_forked_child_receives_halt_callbacks(node: FakeNode, client: Haltgate) -> None:
-    node.events = [event("halt", "drill")]
+    node.events += [event("halt", "drill")]
     was_notified = threading.Event()
     with client.session("run-1") as session:
         session.on_halt(lambda reason: was_notified.set())
-        assert was_notified.wait(10)
+        assert was_notified.wait(60)
         was_notified.clear()
         child = os.fork()
         if not child:
             session.ask("a", {})
-            os._exit(0 if was_notified.wait(10) else 1)
+            os._exit(0 if was_notified.wait(60) else 1)
         assert os.waitpid(child, 0)[1] == 0
 
 

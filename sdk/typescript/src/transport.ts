@@ -140,17 +140,18 @@ export class Transport {
         deadline = performance.now() + this.timeoutMs + (request.longPollMs ?? 0);
         isExtended = true;
       }
-      // The other nodes are usually just as busy, and a new connection would add load.
-      const isOverloaded = problem.includes("reached the limit `queue`");
+      // The other nodes are usually just as busy, so they get only half of the timeout.
+      const isEarly = deadline - performance.now() > this.timeoutMs / 2;
+      const mustStay = isEarly && problem.includes("reached the limit `queue`");
       // Move to the next endpoint, unless a concurrent request has already done so.
-      if (this.#current === index && !isOverloaded) this.#current = this.nextIndex(index);
+      if (this.#current === index && !mustStay) this.#current = this.nextIndex(index);
       // Each timeout costs a slow node a new handshake, so later attempts get more time.
       if (problem === TIMED_OUT) responseMs *= 2;
       // A node's outage says nothing about the others, so each is tried before any long wait.
       const mustWait = ++failureCount >= endpoints.length || failure === rateLimit;
       let retryAfter = mustWait && failure instanceof Retryable ? failure.retryAfterMs : 0;
       const maxBackoff = Math.min(this.timeoutMs / 10, MAX_BACKOFF_MS);
-      if (isOverloaded) retryAfter = Math.max(retryAfter, maxBackoff);
+      if (mustStay) retryAfter = Math.max(retryAfter, maxBackoff);
       backoff = Math.min(Math.max(backoff * 2, retryAfter), maxBackoff);
       const pause = retryAfter + (backoff * (1 + Math.random())) / 2;
       if (performance.now() + pause >= deadline) {

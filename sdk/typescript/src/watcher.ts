@@ -4,8 +4,8 @@
  * A proxy that buffers responses holds the events back without reporting an error. A node sends an
  * event as soon as a stream opens, so the silence reveals such a proxy, and the client polls instead.
  * It also polls after each failure to open a stream, because its other connections may still work.
- * After a failed poll, it stops polling until it can connect again, so that the polls of a fleet do
- * not slow down a recovering node.
+ * If both a stream and a poll fail, it stops polling until it can connect again, so that the polls
+ * of a fleet do not slow down a recovering node.
  */
 
 import type { Endpoint } from "./connections.js";
@@ -88,6 +88,8 @@ export class EventStream {
   #isBuffered = false;
   #isPolling = false;
   #isReachable = true;
+  /** Whether the last stream ended with an error. Silence is not an error. */
+  #hasFailed = false;
 
   constructor(transport: Transport) {
     this.#transport = transport;
@@ -137,6 +139,7 @@ export class EventStream {
       timer = setTimeout(abort, ms).unref();
     };
     const onSilence = () => {
+      this.#hasFailed = false;
       this.#isBuffered = !this.#hasWorked;
       if (this.#isBuffered) void this.#poll();
     };
@@ -174,6 +177,7 @@ export class EventStream {
       clearTimeout(timer);
       clearTimeout(silence);
       this.#closing.signal.removeEventListener("abort", abort);
+      this.#hasFailed = !(silence && controller.signal.aborted);
       abort();
       const needsPoll = this.#isReachable && !this.#stream;
       this.#stream = undefined;
@@ -247,17 +251,18 @@ export class EventStream {
   async #poll(): Promise<void> {
     if (this.#isPolling) return;
     this.#isPolling = true;
-    try {
-      do {
+    do {
+      try {
         const remaining = new Set(this.#watchers.keys());
         while (remaining.size > 0 && !this.#stream) await this.#pollBatch(takeBatch(remaining));
-        await sleep(POLL_INTERVAL_MS, this.#background);
-      } while (this.#isBuffered);
-    } catch {
-      // The next attempt that connects starts polling again if necessary.
-      this.#isBuffered = false;
-      this.#isReachable = this.#stream !== undefined;
-    }
+      } catch {
+        // The next attempt that connects starts polling again if necessary.
+        this.#isBuffered &&= !this.#hasFailed;
+        this.#isReachable = this.#stream !== undefined;
+        if (!this.#isBuffered) break;
+      }
+      await sleep(POLL_INTERVAL_MS, { isBackground: true });
+    } while (this.#isBuffered && !this.isClosed);
     this.#isPolling = false;
   }
 

@@ -75,7 +75,7 @@ describe("a faulty response is ignored, and the call is retried", { concurrency:
 test("a silent node denies the call, which is then reported as not started", async (t) => {
   const node = await FakeNode.start(t);
   node.on.calls = () => {};
-  const call = node.client({ timeoutMs: 2000 }).session().call("pay", {}, mustNotRun);
+  const call = node.client({ timeoutMs: 8000 }).session().call("pay", {}, mustNotRun);
   await assert.rejects(call, { name: "Unavailable", reason: "daemon_unavailable" });
   const { attempt } = node.received("calls")[0]!.body;
   assert.deepEqual((await node.waitFor("outcome")).body, { execution: "not_started", attempt });

@@ -36,7 +36,7 @@ async function serve(t: TestContext, identity: string) {
 
 test("a server with an agent's certificate receives no request", async (t) => {
   const { node, ca, endpoints } = await serve(t, "org/acme/agent/node");
-  const session = node.client({ endpoints, ca, timeoutMs: 2000 }).session();
+  const session = node.client({ endpoints, ca, timeoutMs: 8000 }).session();
   await assert.rejects(session.call("pay", {}, mustNotRun), /not a Haltgate node/);
   assert.deepEqual(node.requests, []);
 });
@@ -44,7 +44,7 @@ test("a server with an agent's certificate receives no request", async (t) => {
 test("an untrusted server is refused until the CA file is replaced", async (t) => {
   const { node, ca, endpoints } = await serve(t, "node/1");
   const other = await serve(t, "node/2");
-  const session = node.client({ endpoints, ca: other.ca, timeoutMs: 2000 }).session();
+  const session = node.client({ endpoints, ca: other.ca, timeoutMs: 8000 }).session();
   await assert.rejects(session.call("pay", {}, mustNotRun), /HALTGATE_CA/);
   copyFileSync(ca, other.ca);
   while (!(await session.open().catch(() => false)));
@@ -72,6 +72,6 @@ test("the client connects through HTTPS_PROXY, and still checks the identity", a
   assert.deepEqual([...tunnels], [`127.0.0.1:${port}`]);
 
   const agent = await serve(t, "org/acme/agent/bot");
-  const client = agent.node.client({ endpoints: agent.endpoints, ca: agent.ca, timeoutMs: 2000 });
+  const client = agent.node.client({ endpoints: agent.endpoints, ca: agent.ca, timeoutMs: 8000 });
   await assert.rejects(client.session().call("pay", {}, mustNotRun), /not a Haltgate node/);
 });

@@ -131,8 +131,8 @@ class Cluster:
         deadline = monotonic() + self.timeout + long_poll
         time_limit = self.response_timeout
         backoff, failure_count = 0.005, 0
-        # A hint or a rate limit is kept across attempts, because the last one may simply time out.
-        hint = ""
+        # A specific problem is kept across attempts, because the last one may simply time out.
+        detail = hint = ""
         rate_limit: RetryableError | None = None
         is_extended = was_stale = False
         is_verdict = request.path.endswith(("/calls", "/redeem"))
@@ -140,6 +140,7 @@ class Cluster:
             index = self.current
             endpoint = self.endpoints[index]
             connect_timeout, response_timeout = 2 * time_limit, time_limit + long_poll
+            has_timed_out = False
             try:
                 attempt = Attempt(request, endpoint, connect_timeout, response_timeout, deadline)
                 # Long polls take no permit, so that they do not block other requests.
@@ -171,35 +172,38 @@ class Cluster:
                     rate_limit = error
             except OSError as error:
                 failure = RetryableError(str(error) or "the request timed out")
+                has_timed_out = isinstance(error, TimeoutError)
                 # Each timeout costs a slow node a new handshake, so later attempts get more time.
-                time_limit *= 2 if isinstance(error, TimeoutError) else 1
+                time_limit *= 2 if has_timed_out else 1
                 if isinstance(error, SSLCertVerificationError):
                     hint = _CERTIFICATE_HINT
             except Exception as error:  # noqa: BLE001 (a malformed response can raise anything)
                 failure = RetryableError(f"malformed response ({type(error).__name__})")
-            # The other nodes are usually just as busy, and a new connection would add load.
-            is_overloaded = "reached the limit `queue`" in str(failure)
+            time_left = deadline - monotonic()
+            if not detail or (time_left > 0 and not has_timed_out):
+                detail = f"the request to {endpoint.url} failed: {failure}"
+                if (route := self.routes[endpoint]) and route.proxy:
+                    detail += f"; HTTPS_PROXY selected the proxy {route.proxy!r}, see also NO_PROXY"
+            # The other nodes are usually just as busy, so they get only half of the timeout.
+            must_stay = "reached the limit `queue`" in str(failure) and time_left > self.timeout / 2
             # Move to the next endpoint, unless a concurrent request has already done so.
-            if self.current == index and not is_overloaded:
+            if self.current == index and not must_stay:
                 self.current = self.next_index(index)
             failure_count += 1
             # A node's outage says nothing about the others, so each is tried before any long wait.
             must_wait = failure is rate_limit or failure_count >= len(self.endpoints)
             retry_after = failure.retry_after if must_wait else 0
             max_backoff = min(self.timeout / 10, _MAX_BACKOFF)
-            if is_overloaded:
+            if must_stay:
                 retry_after = max(retry_after, max_backoff)
             backoff = min(max(backoff * 2, retry_after), max_backoff)
             pause = retry_after + backoff * random.uniform(0.5, 1)
-            if monotonic() + pause >= deadline:
+            if pause >= time_left:
                 with self._unanswered_lock:
                     self._unanswered += request.path.endswith(("/calls", "/v1/sessions"))
                 if rate_limit:
                     raise unavailable("RATE_LIMITED", str(rate_limit)) from failure
-                if (route := self.routes[endpoint]) and route.proxy:
-                    hint += f"; HTTPS_PROXY selected the proxy {route.proxy!r}, see also NO_PROXY"
-                detail = f"the request to {endpoint.url} failed: {failure}{hint}"
-                raise unavailable("daemon_unavailable", detail) from failure
+                raise unavailable("daemon_unavailable", detail + hint) from failure
             yield pause
 
     def _with_permit(self, attempt: Attempt) -> Steps[Response]:

@@ -3,7 +3,7 @@
 A proxy that buffers responses holds the events back without reporting an error. A node sends an
 event as soon as a stream opens, so the silence reveals such a proxy, and the client polls instead.
 It also polls after each failure to open a stream, because its other connections may still work.
-After a failed poll, it waits until it can connect, so that a fleet does not delay a recovery.
+If both a stream and a poll fail, it waits until it can connect, so that a node can recover.
 """
 
 from __future__ import annotations
@@ -59,6 +59,8 @@ class EventStream:
         self._event_count = 0
         self._is_closed = self._has_worked = self._is_buffered = self._needs_poll = False
         self._is_reachable = True
+        # Whether the last stream ended with an error. Silence is not an error.
+        self._has_failed = False
 
     def start(self, first: Watcher) -> None:
         self.add(first)
@@ -83,12 +85,14 @@ class EventStream:
         index, delay = random.randrange(len(self._cluster.endpoints)), 0.5
         while not self._is_closed:
             endpoint, timeout = self._cluster.endpoints[index], _OPEN_TIMEOUT * max(1, delay)
-            event_count = self._event_count
+            event_count, has_failed = self._event_count, True
             # A new stream starts with the current state, so it repairs every failure.
             with suppress(Exception), closing(self._connect(endpoint, timeout)) as connection:
                 self._is_reachable = True
                 # A proxy that delays the first event would also deliver a halt too late.
                 self._read(connection, timeout if self._has_worked else _OPEN_TIMEOUT)
+                has_failed = False
+            self._has_failed = has_failed
             self._id, self._needs_poll = None, self._event_count == event_count
             self._wake.set()
             index = self._cluster.next_index(index)
@@ -169,7 +173,8 @@ class EventStream:
             except Exception:  # noqa: BLE001 (the reader's next attempt repairs any failure)
                 with self._lock:
                     if self._id == id:
-                        self._id, self._is_buffered = None, False
+                        self._id = None
+                        self._is_buffered &= not self._has_failed
                         self._is_reachable = id is not None
 
     def _prune(self) -> None:
