@@ -132,6 +132,8 @@ async fn relay(listener: TcpListener, port: u16) {
         // The TCP handshake takes one round trip.
         sleep(ROUND_TRIP).await;
         let node = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+        client.set_nodelay(true).unwrap();
+        node.set_nodelay(true).unwrap();
         let ((from_client, to_client), (from_node, to_node)) = (client.into_split(), node.into_split());
         directions.spawn(delay(from_client, to_node));
         directions.spawn(delay(from_node, to_client));

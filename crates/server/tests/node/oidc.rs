@@ -657,13 +657,11 @@ async fn oidc_provider_faults_do_not_affect_other_users() {
     let mut pending: FuturesUnordered<_> = pending.collect();
     // The node limits concurrent requests to the provider. One client address may use only a part
     // of that capacity, so some of these logins are rejected immediately.
-    let mut rejected = 0;
-    while let Ok(Some(page)) = tokio::time::timeout(Duration::from_secs(4), pending.next()).await {
+    for _ in 0..12 {
+        let page = pending.next().await.unwrap();
         assert_eq!(page.status, 503, "{}", page.text);
         assert!(page.text.contains("reached the limit"), "{}", page.text);
-        rejected += 1;
     }
-    assert!(rejected >= 12, "{rejected} of 72");
     let ada = node.authority.issue("org/acme/approver/ada").unwrap();
     let browser = Browser {
         certificate: Some(&ada),
@@ -671,7 +669,9 @@ async fn oidc_provider_faults_do_not_affect_other_users() {
     };
     assert_eq!(get(&node, browser, APPROVALS).await.status, 200);
     provider.behavior.send_replace(Behavior::Healthy);
-    let pages: Vec<Page> = pending.collect().await;
+    let mut pages: Vec<Page> = pending.collect().await;
+    pages.retain(|page| !page.text.contains("reached the limit"));
+    assert!(pages.len() >= 32, "only {} logins were admitted", pages.len());
     assert!(pages.iter().all(|page| page.status == 303));
     node.stop().await;
     std::fs::remove_dir_all(dir).unwrap();

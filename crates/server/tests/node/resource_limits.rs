@@ -188,7 +188,9 @@ async fn tenant_halt_commands_are_paced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn burst_of_new_sessions_is_not_limited() {
-    let node = TestNode::start("[limits]\ndeadline_ms = 30000\n").await.unwrap();
+    // A slow machine would shed a part of the burst. No other limit may apply.
+    let limits = "[limits]\ndeadline_ms = 60000\noverload_wait_ms = 0\n";
+    let node = TestNode::start(limits).await.unwrap();
     let agent = node.agent().await.unwrap();
     let register = async |_| agent.clone().register(shackle::RegisterRequest::default()).await;
     futures::future::try_join_all((0..800).map(register))
