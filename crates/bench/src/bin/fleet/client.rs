@@ -70,7 +70,9 @@ impl Client {
             let Some(mut retry_after) = failure.retry_after() else {
                 return Err(failure);
             };
-            if matches!(&failure, Failure::Rejected { detail, .. } if detail.contains(OVERLOADED)) {
+            if matches!(&failure, Failure::Rejected { detail, .. } if detail.contains(OVERLOADED))
+                && Instant::now() + TIMEOUT / 2 < deadline
+            {
                 retry_after = retry_after.max(MAX_BACKOFF);
             } else {
                 self.nodes.rotate_left(1);
