@@ -84,7 +84,7 @@ export class Meter implements AdapterRequest {
   readonly session: Session;
   private readonly model: string;
   private readonly stop = new AbortController();
-  /** Follows `signal` once `fetch` has seen the request, because `fetch` then finishes it. */
+  /** Passes an abort on to `fetch` after `handOver`, because `fetch` then finishes the request. */
   private readonly afterHandOver = new AbortController();
   private readonly releaseSignal: () => void;
   private call: ModelCall | undefined;
@@ -205,7 +205,7 @@ export class Meter implements AdapterRequest {
       return result;
     };
     if (!this.call || !this.options.url) return send(this.signal);
-    return finishInBackground(send, this.signal, this.call.signal);
+    return finishInBackground(send, this.signal, this.call.signal, this.session);
   }
 
   /** Records a response or a part of one. Its size is charged if no usage arrives. */

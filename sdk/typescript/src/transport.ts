@@ -140,7 +140,7 @@ export class Transport {
         deadline = performance.now() + this.timeoutMs + (request.longPollMs ?? 0);
         isExtended = true;
       }
-      // The other nodes are usually just as busy, so they get only half of the timeout.
+      // The other nodes are usually just as busy, so stay for the first half of the timeout.
       const isEarly = deadline - performance.now() > this.timeoutMs / 2;
       const mustStay = isEarly && problem.includes("reached the limit `queue`");
       // Move to the next endpoint, unless a concurrent request has already done so.

@@ -125,19 +125,19 @@ export function haltgateMiddleware(options: GuardModelOptions = {}): LanguageMod
       subagent: options.subagent,
       signal: params.abortSignal,
     });
-    const limited = (abortSignal: AbortSignal) => {
+    const paramsWith = (abortSignal: AbortSignal) => {
       const maxOutputTokens = meter.limit ? meter.limit - thinkingTokens : params.maxOutputTokens;
       return { ...params, maxOutputTokens, abortSignal };
     };
-    return { meter, limited };
+    return { meter, paramsWith };
   }
 
   return {
     specificationVersion: "v3",
     async wrapGenerate({ model, params }) {
-      const { meter, limited } = await begin(model, params);
+      const { meter, paramsWith } = await begin(model, params);
       return meter.sendUnstreamed(
-        (signal) => model.doGenerate(limited(signal)),
+        (signal) => model.doGenerate(paramsWith(signal)),
         (result) => {
           meter.received(result.content);
           return meter.done(toUsage(result.usage));
@@ -146,8 +146,8 @@ export function haltgateMiddleware(options: GuardModelOptions = {}): LanguageMod
     },
     async wrapStream({ model, params }) {
       try {
-        const { meter, limited } = await begin(model, params);
-        const result = await meter.send(() => model.doStream(limited(meter.signal)));
+        const { meter, paramsWith } = await begin(model, params);
+        const result = await meter.send(() => model.doStream(paramsWith(meter.signal)));
         return { ...result, stream: meteredStream(result.stream, meter) };
       } catch (error) {
         if (!(error instanceof Denied)) throw error;

@@ -89,7 +89,7 @@ export class EventStream {
   #isPolling = false;
   #isReachable = true;
   /** Whether the last stream ended with an error. Silence is not an error. */
-  #hasFailed = false;
+  #hasStreamFailed = false;
 
   constructor(transport: Transport) {
     this.#transport = transport;
@@ -139,7 +139,7 @@ export class EventStream {
       timer = setTimeout(abort, ms).unref();
     };
     const onSilence = () => {
-      this.#hasFailed = false;
+      this.#hasStreamFailed = false;
       this.#isBuffered = !this.#hasWorked;
       if (this.#isBuffered) void this.#poll();
     };
@@ -177,7 +177,7 @@ export class EventStream {
       clearTimeout(timer);
       clearTimeout(silence);
       this.#closing.signal.removeEventListener("abort", abort);
-      this.#hasFailed = !(silence && controller.signal.aborted);
+      this.#hasStreamFailed = !(silence && controller.signal.aborted);
       abort();
       const needsPoll = this.#isReachable && !this.#stream;
       this.#stream = undefined;
@@ -257,7 +257,7 @@ export class EventStream {
         while (remaining.size > 0 && !this.#stream) await this.#pollBatch(takeBatch(remaining));
       } catch {
         // The next attempt that connects starts polling again if necessary.
-        this.#isBuffered &&= !this.#hasFailed;
+        this.#isBuffered &&= !this.#hasStreamFailed;
         this.#isReachable = this.#stream !== undefined;
         if (!this.#isBuffered) break;
       }

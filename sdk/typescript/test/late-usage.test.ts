@@ -15,7 +15,7 @@ const RESPONSE = {
   usage: { prompt_tokens: 5, completion_tokens: 7 },
 };
 
-for (const ending of ["a response", "a halt"]) {
+for (const ending of ["a response", "a halt", "an operator ends the session"]) {
   test(`an aborted request stays open until ${ending}`, async (t) => {
     // An idle program would cut the request.
     t.mock.method(process, "getActiveResourcesInfo", () => Array(9).fill("Timeout"));
@@ -33,9 +33,14 @@ for (const ending of ["a response", "a halt"]) {
     const options = { prompt: "Hi.", maxOutputTokens: 1000, abortSignal: controller.signal };
     await assert.rejects(generateText({ model, ...options }), /aborted/);
     await node.waitFor("events");
-    const isHalted = ending.includes("halt");
-    if (isHalted) node.send("halt", { reason: "run_halted:session" });
-    else respond(Response.json(RESPONSE));
+    const isHalted = ending !== "a response";
+    if (isHalted) {
+      const halted = new Promise((resolve) => session.onHalt(resolve));
+      if (ending === "a halt") node.send("halt", { reason: "run_halted:session" });
+      else node.send("abort", { reason: "session_terminated" });
+      await halted;
+    }
+    respond(Response.json(RESPONSE));
     assert.equal((await node.waitFor("outcome")).body.tokens_out, isHalted ? 1000 : 7);
   });
 }

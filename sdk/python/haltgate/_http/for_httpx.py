@@ -222,10 +222,10 @@ class _Trace:
         self._seconds = self._timeouts.get("read")
         self._timer: Any = None
         self.extensions = {**extensions, "timeout": self._timeouts, "trace": self._on_event}
-        self.is_sent = self._times_body = False
+        self.is_sent = self._is_body_timed = False
 
     async def timed(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-        self._times_body = True
+        self._is_body_timed = True
         async for chunk in chunks:
             self._reset_timer(bool(self._timer))
             yield chunk
@@ -242,9 +242,9 @@ class _Trace:
 
     async def _on_event(self, name: str, info: dict[str, Any]) -> None:
         is_head = name.endswith("_headers.started") and info["request"].method != b"CONNECT"
-        is_body = name.endswith("_body.started") and self._times_body
+        is_body = name.endswith("_body.started") and self._is_body_timed
         self.is_sent |= is_head
-        self._times_body &= not is_head
+        self._is_body_timed &= not is_head
         # HTTP/2 can receive settings in the middle of a wait.
         if "receive_response" in name:
             self._reset_timer(is_head or is_body)

@@ -86,7 +86,7 @@ class _AsyncRequest(_Request):
         return lambda: False
 
     async def send(self, body: bytes) -> Any:
-        # The value ends with the task of the `BackgroundRequest`.
+        # No reset is needed, because a `BackgroundRequest` has its own task.
         _on_timeout.set(self._on_timeout)
         return _AsyncResponse(await self._send(body))
 

@@ -228,7 +228,7 @@ def _receive_event(
         if type(error).__name__ == "ReadTimeout" and len(connection._events) == 1:
             kept = copy.copy(connection)
             kept._read_exception, kept._read_lock = None, threading.Lock()
-            # httpcore closes these instead.
+            # httpcore now closes the connection, so it gets placeholders to close.
             connection._h2_state = type(kept._h2_state)()
             connection._network_stream = type(stream)(socket.socket())
             late.keep(stream._sock, partial(_parse_http2, kept, stream_id))

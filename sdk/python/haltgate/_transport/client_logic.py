@@ -184,7 +184,7 @@ class Cluster:
                 detail = f"the request to {endpoint.url} failed: {failure}"
                 if (route := self.routes[endpoint]) and route.proxy:
                     detail += f"; HTTPS_PROXY selected the proxy {route.proxy!r}, see also NO_PROXY"
-            # The other nodes are usually just as busy, so they get only half of the timeout.
+            # The other nodes are usually just as busy, so stay for the first half of the timeout.
             must_stay = "reached the limit `queue`" in str(failure) and time_left > self.timeout / 2
             # Move to the next endpoint, unless a concurrent request has already done so.
             if self.current == index and not must_stay:

@@ -60,7 +60,7 @@ class EventStream:
         self._is_closed = self._has_worked = self._is_buffered = self._needs_poll = False
         self._is_reachable = True
         # Whether the last stream ended with an error. Silence is not an error.
-        self._has_failed = False
+        self._has_stream_failed = False
 
     def start(self, first: Watcher) -> None:
         self.add(first)
@@ -92,7 +92,7 @@ class EventStream:
                 # A proxy that delays the first event would also deliver a halt too late.
                 self._read(connection, timeout if self._has_worked else _OPEN_TIMEOUT)
                 has_failed = False
-            self._has_failed = has_failed
+            self._has_stream_failed = has_failed
             self._id, self._needs_poll = None, self._event_count == event_count
             self._wake.set()
             index = self._cluster.next_index(index)
@@ -174,7 +174,7 @@ class EventStream:
                 with self._lock:
                     if self._id == id:
                         self._id = None
-                        self._is_buffered &= not self._has_failed
+                        self._is_buffered &= not self._has_stream_failed
                         self._is_reachable = id is not None
 
     def _prune(self) -> None:

@@ -21,6 +21,7 @@ export function finishInBackground<T>(
   send: (abortSignal: AbortSignal) => Promise<T>,
   signal: AbortSignal,
   halt: AbortSignal,
+  session: { halted: string | undefined },
 ): Promise<T> {
   const controller = new AbortController();
   const abort = () => controller.abort(signal.reason);
@@ -28,8 +29,10 @@ export function finishInBackground<T>(
   return new Promise((resolve, reject) => {
     const detach = async () => {
       reject(signal.reason);
-      // The request outlives its session, because a late report corrects the charge of its hold.
-      const abortIfHalted = () => halt.reason?.reason !== "session_terminated" && abort();
+      // The request continues if the application ends the session, but not if an operator does.
+      const abortIfHalted = () => {
+        if (session.halted || halt.reason?.reason !== "session_terminated") abort();
+      };
       if (halt.aborted) abortIfHalted();
       halt.addEventListener("abort", abortIfHalted);
       requests.add(controller);
