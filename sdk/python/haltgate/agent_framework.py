@@ -130,7 +130,8 @@ class _ChatMeter(ChatMiddleware):
 
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(meter)
-            result = await meter.send(send, None if context.stream else _usage)
+            # A request that finished in the background would overwrite the `context` of a retry.
+            result = await meter.send(send)
             if not isinstance(result, ResponseStream):
                 meter.received([*map(_contents, attribute(result, "messages") or ())])
                 meter.done(_usage(result))

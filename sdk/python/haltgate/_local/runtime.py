@@ -40,7 +40,7 @@ from haltgate._local.totals import (
     set_node_budget,
     warn_about_worker,
 )
-from haltgate._models.call import all_background_requests
+from haltgate._models.call import _warn_about_open_calls, all_background_requests
 from haltgate._proposal import Proposal
 from haltgate._tags import session_tags
 from haltgate._transport.client_logic import Money, Wait, parse_wait
@@ -405,7 +405,10 @@ def _stop_at_exit() -> None:
         for worker in multiprocessing.active_children():
             if not worker.daemon:
                 worker.join()
+    was_active = _context.default()
     _stop()
+    if was_active:
+        _warn_about_open_calls()
 
 
 class _Inheritance:

@@ -70,8 +70,8 @@ proxied_session: ContextVar[object] = ContextVar("haltgate_proxied_session", def
 """The session of an adapter that opens no call, because `haltgate run` counts its request."""
 # The last call or batch entered in this context. Weak references let dropped calls be reported.
 _announced: ContextVar[tuple[weakref.ref[ModelCall], ...]] = ContextVar("haltgate_announced_calls")
-# The model calls of this process that hold money, in any session.
-_open_call_ids: set[str] = set()
+# The model calls that hold money in any session, each with the ID of its process.
+_open_call_ids: dict[str, int] = {}
 # How often each warning has occurred, and when it may be logged again.
 _warnings: dict[str, tuple[int, float]] = {}
 
@@ -495,7 +495,7 @@ class HoldRenewer:
             self._reset()
         with self._condition:
             self._calls[call.id] = session_id
-            _open_call_ids.add(call.id)
+            _open_call_ids[call.id] = self._pid
             # Two renewals in a row can fail before the hold expires.
             self._interval = min(self._interval, ttl / 4)
             self._due = min(self._due, monotonic() + self._interval)
@@ -508,7 +508,7 @@ class HoldRenewer:
                     log.warning("cannot start a thread to renew holds: %s", error)
 
     def discard(self, call: ModelCall) -> None:
-        _open_call_ids.discard(call.id)
+        _open_call_ids.pop(call.id, None)
         if self._pid == os.getpid():
             with self._condition:
                 self._calls.pop(call.id, None)
@@ -570,6 +570,12 @@ def warn_each_time(message: str) -> None:
         due = monotonic() + 60
         log.warning("%s%s", message, f" ({count + 1} times so far)" if count else "")
     _warnings[message] = count + 1, due
+
+
+def _warn_about_open_calls() -> None:
+    # At exit, a daemon thread can have a call that will never be reported.
+    if os.getpid() in _open_call_ids.copy().values():
+        log.warning("%s", WHOLE_LIMIT_WARNING)
 
 
 def stopped_error(reason: str) -> RunStopped:

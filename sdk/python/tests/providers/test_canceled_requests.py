@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+import subprocess
+import sys
 import threading
 import urllib.request
 from collections.abc import Iterator
@@ -123,6 +125,27 @@ def test_canceled_request_that_is_cut_costs_its_limit(
         assert not run._renewer._calls
         assert spent(run) > LIMIT_COST
     assert "whole output limit" in caplog.text
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+def test_exit_warns_about_an_open_request_in_a_daemon_thread(
+    server: ModelServer, gate: threading.Event, is_open: bool
+) -> None:
+    program = f"""
+import sys, threading, urllib.request, haltgate
+haltgate.init(budget_usd=1)
+request = "{server.openai_url}/chat/completions", {json.dumps(CHAT).encode()!r}
+thread = threading.Thread(target=urllib.request.urlopen, args=request, daemon=True)
+thread.start()
+sys.stdin.read() if {is_open} else thread.join()
+"""
+    if not is_open:
+        gate.set()
+    command, pipe = [sys.executable, "-c", program], subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stderr=pipe, text=True) as process:
+        until(lambda: server.requests, timeout=120)
+        _, errors = process.communicate()
+    assert errors.count("whole output limit") == int(is_open), errors
 
 
 def test_closing_the_loop_leaves_no_hold(server: ModelServer) -> None:
