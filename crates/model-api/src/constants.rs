@@ -171,9 +171,9 @@ pub const CLAUDE_WITHOUT_REGIONAL_PRICE: [&str; 4] = [
 // Warnings about charges that differ from the bill.
 
 /// The warning for a request whose output is unknown.
-pub const WHOLE_LIMIT_WARNING: &str = "a model request ended before its usage arrived, so it is \
-    charged for its whole output limit, which can be far more than the provider bills; to reduce \
-    such charges, stream the response or set a lower output limit";
+pub const WHOLE_LIMIT_WARNING: &str = "a model request ended before its usage arrived, so Haltgate \
+    charges its whole output limit, which can be far more than the provider bills; to reduce \
+    such charges, set a low max_tokens or stream the response";
 /// The warning for any other request whose output is estimated.
 pub const ESTIMATE_WARNING: &str = "a model request ended without its usage, so it is charged an \
     estimate; the provider can bill more if it generated much more output than arrived, so compare \

@@ -81,7 +81,7 @@ export const SYSTEM_TOOL_OUTPUT = ["toolResult", "citation", "citationsContent"]
 // prettier-ignore
 export const CLAUDE_WITHOUT_REGIONAL_PRICE = ["claude-3", "claude-sonnet-4@", "claude-opus-4@", "claude-opus-4-1@"];
 // prettier-ignore
-export const WHOLE_LIMIT_WARNING = "a model request ended before its usage arrived, so it is charged for its whole output limit, which can be far more than the provider bills; to reduce such charges, stream the response or set a lower output limit";
+export const WHOLE_LIMIT_WARNING = "a model request ended before its usage arrived, so Haltgate charges its whole output limit, which can be far more than the provider bills; to reduce such charges, set a low max_tokens or stream the response";
 // prettier-ignore
 export const ESTIMATE_WARNING = "a model request ended without its usage, so it is charged an estimate; the provider can bill more if it generated much more output than arrived, so compare the spend with the provider's usage page if this happens often";
 // prettier-ignore
