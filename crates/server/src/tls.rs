@@ -44,7 +44,7 @@ use crate::telemetry::metrics::{Metrics, Port};
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// The timeout for connecting to a peer, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
+const ALPN_HTTP2: &[u8] = b"h2";
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 
 /// The node's current certificate and trusted CAs.

@@ -52,16 +52,14 @@ struct QueueMap {
 /// A marker whose reference count gives the number of tasks that wait in a queue. Each waiting task
 /// holds one strong reference, and [`QueueMap`] holds one more.
 #[derive(Debug, Default)]
-pub struct Backlog {
+struct Backlog {
     /// The name of the identity or organization.
     owner: Arc<str>,
-    /// The lock with which `handshake_pacer` lets the owner's handshakes take turns.
-    pub handshake_turns: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Backlog {
     /// Returns the number of waiting tasks.
-    pub fn tasks(backlog: &Weak<Self>) -> usize {
+    fn tasks(backlog: &Weak<Self>) -> usize {
         backlog.strong_count().saturating_sub(1)
     }
 }
@@ -125,7 +123,6 @@ impl FairQueues {
             let create = || {
                 let backlog = Backlog {
                     owner: Arc::clone(name),
-                    handshake_turns: Arc::default(),
                 };
                 (Arc::new(Semaphore::new(self.threads)), Arc::new(backlog))
             };
@@ -154,7 +151,7 @@ impl FairQueue {
     }
 
     /// Returns the backlog of the queue in which this queue's tasks currently wait.
-    pub fn backlog(&self) -> &Weak<Backlog> {
+    fn backlog(&self) -> &Weak<Backlog> {
         let successor = self.successor.as_deref().and_then(OnceLock::get);
         &successor.unwrap_or(self).backlog
     }

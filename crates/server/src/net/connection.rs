@@ -32,6 +32,7 @@ use crate::auth::revocation::RevocationChecker;
 use crate::identity::caller::Caller;
 use crate::limits::connections::ConnectionSlot;
 use crate::limits::fair_scheduler::{FairExecutor, FairQueue, FairQueues};
+use crate::limits::handshake_pacer::Source;
 use crate::net::listener::Connection;
 
 /// The interval between HTTP/2 keepalive pings.
@@ -79,10 +80,12 @@ pub fn admit(request: &mut Extensions, caller: &Caller, is_essential: bool) -> R
     };
     connection.is_unused.store(false, Ordering::Relaxed);
     connection.queue.move_to(|| connection.queues.for_caller(caller));
-    // Clients with certificates are exempt, so that a busy gRPC port cannot slow the HTTPS port.
-    if caller.is_agent() && connection.caller.identity.is_err() {
-        let pacer = &connection.slot.table().pacer;
-        pacer.record(caller.address, connection.queue.backlog());
+    if let Some(source) = connection.source.lock().take_if(|_| caller.is_agent()) {
+        let (pacer, queue) = (
+            &connection.slot.table().pacer,
+            connection.queues.for_caller(caller),
+        );
+        pacer.record(source, &caller.quota_key, queue);
     }
     let assigned = connection.slot.assign(caller).inspect_err(|_| connection.close());
     if is_essential { Ok(()) } else { assigned }
@@ -101,6 +104,8 @@ pub fn is_essential(rpc: Rpc) -> bool {
 struct ConnectionState {
     caller: Arc<Caller>,
     slot: ConnectionSlot,
+    /// The first request of an agent passes this to the pacer.
+    source: Mutex<Option<Source>>,
     queue: FairQueue,
     queues: Arc<FairQueues>,
     /// Whether [`HEADER_TIMEOUT`] closes the connection. Hyper applies no timeout until it knows the
@@ -111,11 +116,17 @@ struct ConnectionState {
 }
 
 impl ConnectionState {
-    fn new(caller: Arc<Caller>, slot: ConnectionSlot, queues: &Arc<FairQueues>) -> Arc<Self> {
+    fn new(
+        caller: Arc<Caller>,
+        slot: ConnectionSlot,
+        source: Option<Source>,
+        queues: &Arc<FairQueues>,
+    ) -> Arc<Self> {
         let (queue, is_anonymous) = (queues.for_caller(&caller), caller.identity.is_err());
         Arc::new(Self {
             caller,
             slot,
+            source: Mutex::new(source),
             queue: if is_anonymous { queue.movable() } else { queue },
             queues: Arc::clone(queues),
             is_unused: AtomicBool::new(is_anonymous),
@@ -236,7 +247,7 @@ where
             };
             let Some(connection) = connection else { break };
             let (http, service, revocation) = (http.clone(), service.clone(), Arc::clone(&revocation));
-            let state = ConnectionState::new(connection.caller, connection.slot, &queues);
+            let state = ConnectionState::new(connection.caller, connection.slot, connection.source, &queues);
             let serving = serve_connection(
                 Box::new(connection.stream),
                 Arc::clone(&state),

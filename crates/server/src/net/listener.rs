@@ -21,12 +21,12 @@ use crate::auth::revocation::RevocationChecker;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::{Identity, IdentityError, quota_key};
 use crate::limits::connections::{ConnectionSlot, ConnectionTable};
-use crate::limits::handshake_pacer::{HandshakePacer, Turn};
+use crate::limits::handshake_pacer::{HandshakePacer, Source, Turn};
 use crate::limits::token_bucket::BoundedSet;
 use crate::net::handshake_limit::{HandshakePermit, Handshakes};
 use crate::telemetry::metrics::{Metrics, Port};
 use crate::tls::client_verifier::with_revoked_leaf;
-use crate::tls::{ALPN_HTTP2, Tls, allows_server_auth, not_after};
+use crate::tls::{Tls, allows_server_auth, not_after};
 
 /// The timeout of a TLS handshake, which holds a permit while it runs.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,6 +72,8 @@ pub struct Connection<S = TlsStream<Socket>> {
     pub stream: S,
     pub caller: Arc<Caller>,
     pub slot: ConnectionSlot,
+    /// `None` unless an HTTPS client sent a fleet label.
+    pub source: Option<Source>,
 }
 
 /// Binds a TCP listener to `address`.
@@ -203,7 +205,7 @@ impl Acceptor {
             let credential = format!("{}, which is listed in a CRL", key.unwrap_or_default());
             self.failures.record_revoked(identity.principal(), &credential);
         }
-        let (stream, caller) = result.map_err(|_elapsed| Rejection::Timeout)?.map_err(|error| {
+        let (stream, caller, source) = result.map_err(|_elapsed| Rejection::Timeout)?.map_err(|error| {
             tracing::debug!(%error, peer = %from, "TLS handshake failed");
             match error.kind() {
                 io::ErrorKind::TimedOut => Rejection::Timeout,
@@ -224,7 +226,12 @@ impl Acceptor {
         }
         let gauge = self.metrics.connections.with_label_values(&[self.port.as_str()]);
         let slot = self.table.open(&caller, gauge).ok_or(Rejection::Full)?;
-        Ok(Connection { stream, caller, slot })
+        Ok(Connection {
+            stream,
+            caller,
+            slot,
+            source,
+        })
     }
 
     /// Warns once about a client certificate that also allows `serverAuth`. Its holder could
@@ -285,14 +292,6 @@ fn is_closed(socket: &Socket) -> bool {
     matches!(tcp.ready(Interest::READABLE).now_or_never(), Some(Ok(ready)) if ready.is_read_closed())
 }
 
-fn offers_http2(hello: &rustls::server::ClientHello<'_>) -> bool {
-    hello
-        .alpn()
-        .into_iter()
-        .flatten()
-        .any(|protocol| protocol == ALPN_HTTP2)
-}
-
 /// Performs the TLS handshake and identifies the client.
 async fn handshake(
     socket: Socket,
@@ -301,7 +300,7 @@ async fn handshake(
     port: Port,
     handshake_permit: &HandshakePermit,
     pacer: &HandshakePacer,
-) -> io::Result<(TlsStream<Socket>, Arc<Caller>)> {
+) -> io::Result<(TlsStream<Socket>, Arc<Caller>, Option<Source>)> {
     if let Either::Left(tcp) = &socket {
         tcp.set_nodelay(true)?;
     }
@@ -311,10 +310,14 @@ async fn handshake(
     ))
     .await?;
     let received = Instant::now();
+    let source = match port {
+        Port::Https => Source::new(address, hello.client_hello().alpn().into_iter().flatten()),
+        Port::Clients | Port::Peers => None,
+    };
     // A new connection may evict a handshake that waits here.
-    let turn = match port {
-        Port::Https if !offers_http2(&hello.client_hello()) => pacer.wait(address).await,
-        Port::Https | Port::Clients | Port::Peers => None,
+    let turn = match &source {
+        Some(source) => pacer.wait(source).await,
+        None => None,
     };
     // Read the generation before the configuration. If the certificate files are reloaded in
     // between, the recorded generation is outdated, and the chain is verified again.
@@ -357,7 +360,7 @@ async fn handshake(
         credential,
         revocation_keys,
     });
-    Ok((stream, caller))
+    Ok((stream, caller, source))
 }
 
 #[cfg(test)]

@@ -69,7 +69,12 @@ pub fn incoming(
                 failures.with_label_values(&[PORT_LABEL, "full"]).inc();
                 continue;
             };
-            let _stopping = sender.send(Connection { stream, caller, slot });
+            let _stopping = sender.send(Connection {
+                stream,
+                caller,
+                slot,
+                source: None,
+            });
         }
     });
     receiver
