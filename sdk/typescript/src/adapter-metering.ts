@@ -45,6 +45,8 @@ const TOKENS_PER_REQUEST = 512;
 const MAX_RATE_LIMIT_WAIT_MS = 60_000;
 // The prefixes with which gateways and Google's SDK qualify the name of a model.
 const MODEL_PREFIX = /^(openai|anthropic|google|gemini|models)\//;
+// The frameworks' names for hosted providers whose models may have no URL that an adapter can find.
+const HOSTED_PROVIDER = /google|vertex|bedrock|cohere|xai/;
 // A chain of causes can contain a cycle.
 const MAX_CAUSES = 8;
 
@@ -68,6 +70,8 @@ export interface MeterOptions extends Pick<Origin, "subagent" | "signal"> {
   url?: string | undefined;
   /** The `fetch` function that the model is known to use. */
   fetch?: unknown;
+  /** Whether the adapter also charges the retries of the provider's client. */
+  seesRetries?: boolean | undefined;
 }
 
 // An application can use an adapter without importing the main module.
@@ -205,7 +209,7 @@ export class Meter implements AdapterRequest {
       return result;
     };
     if (!this.call || !this.options.url) return send(this.signal);
-    return finishInBackground(send, this.signal, this.call.signal, this.session);
+    return finishInBackground(send, this.signal, this.call, this.session);
   }
 
   /** Records a response or a part of one. Its size is charged if no usage arrives. */
@@ -225,6 +229,7 @@ export class Meter implements AdapterRequest {
     if (!usage?.inputTokens && !usage?.outputTokens) return void (await this.failed(undefined));
     this.release();
     const denial = await this.holdIfUnseen();
+    this.warnIfUnseen();
     await this.call?.done(usage);
     if (denial) throw denial;
     if (usage.outputTokens < (this.loweredLimit ?? Infinity)) return;
@@ -246,6 +251,7 @@ export class Meter implements AdapterRequest {
       const limit = this.limit || this.options.limit || Infinity;
       const outputTokens = Math.max(seen, Math.min(seen + lost, limit));
       if (this.call && !this.call.isReported) warnOnce(ESTIMATE_WARNING);
+      this.warnIfUnseen();
       await this.call?.done({ inputTokens: this.inputTokens, outputTokens, estimated: true });
       if (denial) throw denial;
     } else if (chain.some((cause) => isRejection(cause) || isUnsent(cause))) {
@@ -306,6 +312,18 @@ export class Meter implements AdapterRequest {
     }
     this.loweredLimit = undefined;
     return undefined;
+  }
+
+  /** Warns if a server has answered a request that `fetch` did not meter. */
+  private warnIfUnseen(): void {
+    const { url, provider, seesRetries } = this.options;
+    if (!this.call || this.call.isReported || seesRetries) return;
+    if (!url && !HOSTED_PROVIDER.test(provider ?? "")) return;
+    warnOnce(
+      "Haltgate cannot meter the HTTP requests of a model, so if its client retries one, only the " +
+        "last attempt is charged; turn off the client's retries (maxRetries: 0), or use a " +
+        "supported API through the global fetch and import Haltgate before you create the client",
+    );
   }
 
   private isModel(name: string): boolean {

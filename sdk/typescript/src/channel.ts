@@ -157,6 +157,11 @@ export class Channel {
     this.#isRegistered = true;
   }
 
+  /** Whether the event stream delivers the halts of the session with this ID. */
+  isWatching(id: string): boolean {
+    return id === this.id && this.#watcher?.isStopped === false;
+  }
+
   /** The API key of a delegated session. */
   get credential(): string {
     return this.#credential;

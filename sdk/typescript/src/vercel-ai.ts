@@ -120,6 +120,8 @@ export function haltgateMiddleware(options: GuardModelOptions = {}): LanguageMod
       limit: params.maxOutputTokens && params.maxOutputTokens + thinkingTokens,
       thinkingTokens,
       url,
+      // The AI SDK retries outside of middleware, so each attempt has its own meter.
+      seesRetries: true,
       // The official providers use the global `fetch` unless they are given another.
       fetch: url && (object(object(model)["config"])["fetch"] ?? globalThis.fetch),
       subagent: options.subagent,

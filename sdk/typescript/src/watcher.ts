@@ -27,7 +27,8 @@ const BATCH = 1000;
 const MAX_EVENT_LENGTH = 1 << 20;
 const ENDED = "session_terminated";
 
-interface ControlEvent {
+/** An event of a stream or a poll. */
+export interface ControlEvent {
   event: string;
   data: { session?: string; reason?: string; call?: string; stream?: string };
 }

@@ -6,16 +6,20 @@ import { test } from "node:test";
 import { createOpenAI } from "@ai-sdk/openai";
 import { generateText } from "ai";
 
+import { Authorizer } from "../src/adapter.js";
+import { Meter } from "../src/adapter-metering.js";
 import { shared } from "../src/shared.js";
 import { guardModel } from "../src/vercel-ai.js";
-import { FakeNode } from "./support/fake-node.js";
+import { FakeNode, reply } from "./support/fake-node.js";
 
 const RESPONSE = {
   choices: [{ index: 0, message: { role: "assistant", content: "Hi." } }],
   usage: { prompt_tokens: 5, completion_tokens: 7 },
 };
 
-for (const ending of ["a response", "a halt", "an operator ends the session"]) {
+const LATE_HALT = "a halt after the end of its session";
+
+for (const ending of ["a response", "a halt", "an operator ends the session", LATE_HALT]) {
   test(`an aborted request stays open until ${ending}`, async (t) => {
     // An idle program would cut the request.
     t.mock.method(process, "getActiveResourcesInfo", () => Array(9).fill("Timeout"));
@@ -34,7 +38,17 @@ for (const ending of ["a response", "a halt", "an operator ends the session"]) {
     await assert.rejects(generateText({ model, ...options }), /aborted/);
     await node.waitFor("events");
     const isHalted = ending !== "a response";
-    if (isHalted) {
+    if (ending === LATE_HALT) {
+      // Only the last of these events cuts the request.
+      const events = ["abort", "pause", "halt"];
+      node.on.poll = (_, response) =>
+        reply(response, {
+          events: [{ event: events.shift() ?? "halt", data: { session: session.id } }],
+        });
+      await session.end();
+      await node.waitFor("outcome");
+      assert.deepEqual(events, []);
+    } else if (isHalted) {
       const halted = new Promise((resolve) => session.onHalt(resolve));
       if (ending === "a halt") node.send("halt", { reason: "run_halted:session" });
       else node.send("abort", { reason: "session_terminated" });
@@ -54,3 +68,27 @@ test("the warning about a whole output limit is repeated without a flood", async
   await Promise.all(calls.map((call) => call.interrupted()));
   assert.equal(mock.calls.filter((call) => /whole output/.test(call.arguments[0])).length, 10);
 });
+
+const url = "http://127.0.0.1:2/v1";
+for (const [name, options, warnings] of [
+  ["a model with a URL", { url }, 1],
+  ["a hosted provider", { provider: "amazon_bedrock" }, 1],
+  ["a request that fetch sees", { url }, 0],
+  ["an adapter that sees retries", { url, seesRetries: true }, 0],
+  ["a fake model", {}, 0],
+] as const) {
+  test(`${name} causes ${warnings} warning(s) about uncharged retries`, async (t) => {
+    shared("costWarnings", () => new Map()).clear();
+    const { mock } = t.mock.method(console, "warn", () => {});
+    const authorizer = new Authorizer({ session: (await FakeNode.start(t)).client().session() });
+    for (const prompt of ["Hi.", "Bye."]) {
+      const meter = await Meter.begin(authorizer, { model: "m", prompt, ...options });
+      if (name.includes("fetch")) await meter.handOver("m");
+      await meter.done({ inputTokens: 5, outputTokens: 7 });
+    }
+    assert.equal(
+      mock.calls.filter((call) => /last attempt/.test(call.arguments[0])).length,
+      warnings,
+    );
+  });
+}

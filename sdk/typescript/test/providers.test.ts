@@ -26,6 +26,7 @@ async function send(
     return new ModelCall(model, options, {
       verdict: { coveredInputTokens: 0, ...verdict } as Verdict,
       signal: new AbortController().signal,
+      pollForHalt: () => () => {},
       settle: async (outcome) => void (report = outcome),
     });
   };

@@ -368,6 +368,7 @@ class Turn:
             prompt,
             input_tokens=input_tokens,
             can_limit=False,
+            sees_retries=True,
             client=self._env.get("ANTHROPIC_BASE_URL"),
         )
 

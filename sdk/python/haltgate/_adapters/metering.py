@@ -16,6 +16,7 @@ layer saw (see `_ExpectedRequest`).
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
@@ -33,6 +34,7 @@ from haltgate._models.call import (
     ModelCall,
     enclosing_call,
     proxied_session,
+    warn_once,
 )
 from haltgate._models.constants import (
     BYTES_PER_ESTIMATED_TOKEN,
@@ -65,6 +67,8 @@ _MODEL_PREFIXES = ("openai/", "anthropic/", "gemini/", "models/")
 # The attributes in which the frameworks' models keep a provider's client, and a client its URL.
 _CLIENT_PATHS = ("root_client", "_client", "client", "api_client", "anthropic_client", "")
 _URL_PATHS = ("base_url", "_api_client._http_options.base_url", "meta.endpoint_url", "api_base")
+# The frameworks' names for hosted providers whose models may have no URL that an adapter can find.
+_HOSTED_PROVIDER = re.compile("google|vertex|bedrock|cohere|xai")
 
 
 class Meter:
@@ -83,6 +87,7 @@ class Meter:
         subagent: str | None = None,
         client: object = None,
         input_tokens: int = 0,
+        sees_retries: bool = False,
     ) -> None:
         """Describes the request.
 
@@ -94,6 +99,7 @@ class Meter:
             thinking: Anthropic's `thinking` option. The output limit must exceed its budget.
             client: The framework's model object, or the URL to which it sends requests.
             input_tokens: The input tokens that `prompt` does not contain.
+            sees_retries: Whether the adapter also charges the retries of the provider's client.
         """
         hooks.install_once()
         self._authorizer, self._session = authorizer, authorizer.session
@@ -120,7 +126,7 @@ class Meter:
             "wait": authorizer.wait,
         }
         self._call: ModelCall | None = None
-        self._has_usage = False
+        self._has_usage, self._sees_retries = False, sees_retries
         self.is_truncated = False
         """Whether the response reached a limit that the budget lowered. Exiting then raises."""
         # An estimate of the output that has arrived, or `None` if none has.
@@ -279,6 +285,7 @@ class Meter:
                     call.not_started()
                 raise
             self.done(usage(result))
+            self._warn_if_unseen(call)
             return result, copy_context()
 
         result, context = await BackgroundRequest(call).run_for_adapter(attempt())
@@ -329,7 +336,20 @@ class Meter:
             # After any other error, a request without a response costs its whole hold.
             if error is not None and not self._has_response() and _is_rejection(error):
                 self._call.not_started()
+            self._warn_if_unseen(self._call)
             yield from self._call._settle(error)
+
+    def _warn_if_unseen(self, call: ModelCall) -> None:
+        """Warns if a server has answered a request that the HTTP layer did not meter."""
+        is_charged = call._is_counting and "execution" not in (call._outcome or {})
+        if self._sees_retries or not (is_charged and self._has_response()):
+            return
+        if _url(self._client) or _HOSTED_PROVIDER.search(str(self._options["provider"])):
+            warn_once(
+                "Haltgate cannot meter the HTTP requests of a model, so if its client retries one, "
+                "only the last attempt is charged; turn off the client's retries (max_retries=0), "
+                "or use a supported API through httpx, requests, aiohttp or botocore"
+            )
 
     def _raise_if_stopped_by(self, error: BaseException | None) -> None:
         """Raises `RunStopped` if a stop or the budget ended the request, whatever `error` says."""

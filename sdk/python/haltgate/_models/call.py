@@ -12,11 +12,11 @@ import random
 import re
 import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache
-from time import monotonic
+from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from haltgate._models.constants import (
@@ -31,6 +31,7 @@ from haltgate._transport.blocking import Transport
 from haltgate._transport.client_logic import Steps, encode_json, new_attempt_token, new_id
 from haltgate._transport.http import Request, log
 from haltgate._transport.requests import CallRequest, denial_error, outcome_request, session_path
+from haltgate._transport.watcher import Watcher
 from haltgate.verdict import Denied, RunStopped, Unavailable, Verdict, stops_run
 
 if TYPE_CHECKING:
@@ -56,6 +57,7 @@ _MIN_BACKOFF = 0.025
 _MAX_BACKOFF = 0.5
 # The session learns that a halt was released within this many seconds.
 _RELEASE_DELAY = 1.0
+_HALT_POLL_SECONDS = 1.0
 # These are the limits of the HTTP API.
 _MAX_RENEWALS = 256
 _MAX_DETAILS = 32
@@ -102,6 +104,7 @@ class _ExpectedRequest(NamedTuple):
 class _Session(Protocol):
     id: str
     _transport: Transport
+    _watcher: Watcher
     _renewer: HoldRenewer
     _pending_ids: set[str]
     _tags: dict[str, str]
@@ -554,7 +557,58 @@ class OpenStreams:
                 stream.cut(reason)
 
 
-all_background_requests = OpenStreams()
+class _BackgroundRequests(OpenStreams):
+    """Polls for the halts of requests that outlive their session, which leaves the event stream."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        # By process ID, a lock that is held while the polling thread runs.
+        self._locks: dict[int, threading.Lock] = {}
+
+    def add(self, stream: Any) -> None:
+        super().add(stream)
+        lock = self._locks.setdefault(os.getpid(), threading.Lock())
+        if lock.acquire(blocking=False):
+            try:
+                threading.Thread(
+                    target=self._run, args=[lock], name="haltgate-halts", daemon=True
+                ).start()
+            except RuntimeError as error:
+                lock.release()
+                log.warning("cannot start a thread to poll for halts: %s", error)
+
+    def _run(self, lock: threading.Lock) -> None:
+        while True:
+            sleep(_HALT_POLL_SECONDS)
+            self._poll()
+            # Releasing before the check ensures that a request that is added now has a thread.
+            lock.release()
+            if not (any(self._running()) and lock.acquire(blocking=False)):
+                return
+
+    def _running(self) -> Iterator[tuple[Any, _Session, str]]:
+        """Yields each unreported request, its session, and the ID that the session had."""
+        for reference in self._streams.copy():
+            call = (request := reference()) and request._call
+            if call and call._pid == os.getpid() and (allowed := call._allowed):
+                yield request, call._session, allowed.session_id
+
+    def _poll(self) -> None:
+        unwatched: dict[Transport, dict[str, list[Any]]] = {}
+        for request, session, id in self._running():
+            if session._watcher.stopped or session._watcher.id != id:
+                unwatched.setdefault(session._transport, {}).setdefault(id, []).append(request)
+        for transport, requests in unwatched.items():
+            poll = Request("POST", "/v1/events/poll", body=encode_json({"sessions": [*requests]}))
+            # The next poll repairs any failure.
+            with suppress(Exception):
+                for each in transport._run(transport._cluster.send(poll, dict))["events"]:
+                    if each["event"] == "halt":
+                        for request in requests[each["data"]["session"]]:
+                            request.cut()
+
+
+all_background_requests = _BackgroundRequests()
 """The requests without a caller in all sessions. They must be reported before the node stops."""
 
 

@@ -22,7 +22,7 @@ from support.model_server import ModelServer, Reply
 from support.polling import until
 
 import haltgate
-from haltgate._models.call import _warnings
+from haltgate._models.call import _warnings, all_background_requests
 
 pytestmark = pytest.mark.suite("python", environment="providers")
 
@@ -223,6 +223,26 @@ def test_synchronous_request_that_is_cut_costs_its_limit(
         until(lambda: server.requests[0].disconnected)
         assert not run._renewer._calls
         assert spent(run) > LIMIT_COST
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+def test_halt_cuts_the_request_of_an_ended_run(server: ModelServer, is_async: bool) -> None:
+    async def main() -> None:
+        async with with_one_connection(httpx) as client:
+            with haltgate.run() as run:
+                if is_async:
+                    await cancel_post(client, server, run)
+                else:
+                    time_out(httpx, server)
+            run._transport.close(timeout=60)
+            # The end of the session is not a halt.
+            all_background_requests._poll()
+            assert run._renewer._calls and run._approver
+            run._approver.node.command("kill", "engage", f"session/{run.id}", "--reason=test")
+            await asyncio.to_thread(until, lambda: server.requests[0].disconnected)
+
+    asyncio.run(main())
+    until(lambda: all(thread.name != "haltgate-halts" for thread in threading.enumerate()))
 
 
 def test_shutdown_cuts_the_request_of_an_ended_run(server: ModelServer) -> None:

@@ -172,3 +172,32 @@ def test_warning_is_repeated_without_a_flood(
         with session.model_call("m", input_tokens=1):
             pass
     assert caplog.text.count("whole output limit") == 11
+
+
+@pytest.mark.parametrize(
+    ("options", "case", "warnings"),
+    [
+        ({"client": UNUSED_URL}, "unseen", 1),
+        ({"provider": "google_vertexai"}, "unseen", 1),
+        ({"client": UNUSED_URL}, "seen", 0),
+        ({"client": UNUSED_URL}, "not sent", 0),
+        ({"client": UNUSED_URL, "sees_retries": True}, "unseen", 0),
+        ({"provider": "test"}, "unseen", 0),
+    ],
+)
+def test_warning_about_uncharged_retries(
+    session: Session, caplog: pytest.LogCaptureFixture, options: Any, case: str, warnings: int
+) -> None:
+    call.warn_once.cache_clear()
+    client = httpx.Client(
+        transport=httpx.MockTransport(lambda _: httpx.Response(200, content=BODY))
+    )
+    for _ in range(2):
+        with Meter(Authorizer(session, None, None), "m", "Hi.", **options) as meter:
+            if case == "seen":
+                meter.send_sync(lambda: client.post(UNUSED_URL, json=CHAT))
+            if case == "not sent":
+                meter.not_started()
+            else:
+                meter.done(Usage(5, 7))
+    assert caplog.text.count("only the last attempt") == warnings

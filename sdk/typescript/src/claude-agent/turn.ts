@@ -287,7 +287,14 @@ export class Turn {
 
   private begin(model: string, prompt: unknown, inputTokens: number): Promise<Meter> {
     const { url } = this;
-    return Meter.begin(this.authorizer, { model, prompt, inputTokens, canLimit: false, url });
+    return Meter.begin(this.authorizer, {
+      model,
+      prompt,
+      inputTokens,
+      canLimit: false,
+      seesRetries: true,
+      url,
+    });
   }
 }
 

@@ -6,6 +6,7 @@
  */
 
 import { shared } from "../shared.js";
+import type { ModelCall } from "./call.js";
 
 // This is also the default timeout of the SDKs of OpenAI and Anthropic.
 const TIME_LIMIT_MS = 600_000;
@@ -15,12 +16,12 @@ const requests = shared("backgroundRequests", () => new Set<AbortController>());
 
 /**
  * Returns the response of `send`, or rejects as soon as `signal` is aborted. The request then continues
- * until it ends, a halt aborts `halt`, the time limit passes or the program has nothing else to do.
+ * until it ends, the session is halted, the time limit passes or the program has nothing else to do.
  */
 export function finishInBackground<T>(
   send: (abortSignal: AbortSignal) => Promise<T>,
   signal: AbortSignal,
-  halt: AbortSignal,
+  call: ModelCall,
   session: { halted: string | undefined },
 ): Promise<T> {
   const controller = new AbortController();
@@ -29,17 +30,20 @@ export function finishInBackground<T>(
   return new Promise((resolve, reject) => {
     const detach = async () => {
       reject(signal.reason);
+      const halt = call.signal;
       // The request continues if the application ends the session, but not if an operator does.
       const abortIfHalted = () => {
         if (session.halted || halt.reason?.reason !== "session_terminated") abort();
       };
       if (halt.aborted) abortIfHalted();
       halt.addEventListener("abort", abortIfHalted);
+      const stopPolling = call.pollForHalt(abort);
       requests.add(controller);
       const timers = [setTimeout(abort, TIME_LIMIT_MS), setInterval(abortIfIdle, IDLE_CHECK_MS)];
       for (const timer of timers) timer.unref?.();
       await response.then((result) => Object(result).body?.cancel()).catch(() => {});
       for (const timer of timers) clearTimeout(timer);
+      stopPolling();
       requests.delete(controller);
     };
     if (signal.aborted) return void detach();

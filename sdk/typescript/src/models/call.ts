@@ -105,6 +105,8 @@ export interface Hold {
   readonly verdict: Verdict;
   /** Is aborted when the session is halted or ends. */
   readonly signal: AbortSignal;
+  /** Calls `onHalt` on a halt that the session no longer sees. Returns a function that stops this. */
+  pollForHalt(onHalt: () => void): () => void;
   /** Stops renewing the hold and sends the report, which is queued if that fails. */
   settle(outcome: Json): Promise<void>;
 }
@@ -157,6 +159,11 @@ export class ModelCall {
   /** @internal Whether the call has ended. */
   get isReported(): boolean {
     return this.#report !== undefined;
+  }
+
+  /** @internal See `Hold.pollForHalt`. */
+  pollForHalt(onHalt: () => void): () => void {
+    return this.#hold.pollForHalt(onHalt);
   }
 
   /** Calls `request`, whose requests this call stands for. They are neither metered nor refused. */

@@ -174,7 +174,7 @@ class MeteredRequest {
       this.#exchange(call, request, abortSignal, call.maxOutputTokens, MAX_LOWERED_LIMITS);
     // These two kinds of response are passed on while they arrive.
     if (!http.signal || request.isStreamed || request.api === "speech") return send(http.signal);
-    return finishInBackground(send, http.signal, call.signal, session);
+    return finishInBackground(send, http.signal, call, session);
   }
 
   /**

@@ -6,6 +6,7 @@ import { resolvesWithin, sessionPath, sleep } from "../transport.js";
 import { parseWait } from "../units.js";
 import { parseVerdict, type Verdict } from "../verdict.js";
 import { DEFAULT_OUTPUT_TOKENS, type Hold, ModelCall, type ModelCallOptions } from "./call.js";
+import { pollForHalt } from "./halt-poll.js";
 import { isEmpty, tokenCount } from "./json.js";
 
 const OPTIONS = [
@@ -163,6 +164,7 @@ function openHold(channel: Channel, attempt: Attempt, verdict: Verdict): Hold {
   return {
     verdict,
     signal: controller.signal,
+    pollForHalt: (onHalt) => pollForHalt(channel, attempt.session, onHalt),
     async settle(outcome) {
       untrack();
       renewer.delete(attempt);
