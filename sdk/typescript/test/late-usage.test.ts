@@ -19,7 +19,13 @@ const RESPONSE = {
 
 const LATE_HALT = "a halt after the end of its session";
 
-for (const ending of ["a response", "a halt", "an operator ends the session", LATE_HALT]) {
+for (const ending of [
+  "a response",
+  "a halt",
+  "an operator ends the session",
+  LATE_HALT,
+  "a poll fails",
+]) {
   test(`an aborted request stays open until ${ending}`, async (t) => {
     // An idle program would cut the request.
     t.mock.method(process, "getActiveResourcesInfo", () => Array(9).fill("Timeout"));
@@ -48,6 +54,10 @@ for (const ending of ["a response", "a halt", "an operator ends the session", LA
       await session.end();
       await node.waitFor("outcome");
       assert.deepEqual(events, []);
+    } else if (ending === "a poll fails") {
+      node.on.poll = (_, response) => reply(response, {}, 401);
+      await session.end();
+      await node.waitFor("outcome");
     } else if (isHalted) {
       const halted = new Promise((resolve) => session.onHalt(resolve));
       if (ending === "a halt") node.send("halt", { reason: "run_halted:session" });

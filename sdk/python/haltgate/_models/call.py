@@ -600,12 +600,16 @@ class _BackgroundRequests(OpenStreams):
                 unwatched.setdefault(session._transport, {}).setdefault(id, []).append(request)
         for transport, requests in unwatched.items():
             poll = Request("POST", "/v1/events/poll", body=encode_json({"sessions": [*requests]}))
-            # The next poll repairs any failure.
-            with suppress(Exception):
-                for each in transport._run(transport._cluster.send(poll, dict))["events"]:
-                    if each["event"] == "halt":
-                        for request in requests[each["data"]["session"]]:
-                            request.cut()
+            try:
+                events = transport._run(transport._cluster.send(poll, dict))["events"]
+                halted = [each["data"]["session"] for each in events if each["event"] == "halt"]
+            except Exception:
+                # The retries have failed too, so a halt could go unnoticed.
+                halted = [*requests]
+            for id in halted:
+                for request in requests.get(id, ()):
+                    with suppress(Exception):
+                        request.cut()
 
 
 all_background_requests = _BackgroundRequests()

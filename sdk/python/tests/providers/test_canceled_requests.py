@@ -245,6 +245,17 @@ def test_halt_cuts_the_request_of_an_ended_run(server: ModelServer, is_async: bo
     until(lambda: all(thread.name != "haltgate-halts" for thread in threading.enumerate()))
 
 
+def test_failed_poll_cuts_the_request_of_an_ended_run(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with haltgate.run() as run:
+        time_out(httpx, server)
+    with monkeypatch.context() as patch:
+        patch.setattr(run._transport._credentials, "headers", [("authorization", "Bearer wrong")])
+        run._transport.close(timeout=60)
+        until(lambda: server.requests[0].disconnected)
+
+
 def test_shutdown_cuts_the_request_of_an_ended_run(server: ModelServer) -> None:
     with haltgate.run():
         time_out(httpx, server)

@@ -39,10 +39,11 @@ async function poll(transport: Transport, { listeners, stop }: Poller): Promise<
   const background = { isBackground: true, signal: stop.signal };
   for (;;) {
     await sleep(POLL_INTERVAL_MS, background);
+    const unwatched = [...listeners].filter((each) => !each.channel.isWatching(each.session));
+    if (unwatched.length === 0) continue;
+    const sessions = [...new Set(unwatched.map((each) => each.session))];
+    let halted: unknown[];
     try {
-      const unwatched = [...listeners].filter((each) => !each.channel.isWatching(each.session));
-      if (unwatched.length === 0) continue;
-      const sessions = [...new Set(unwatched.map((each) => each.session))];
       const events = await transport.send(
         {
           method: "POST",
@@ -52,10 +53,11 @@ async function poll(transport: Transport, { listeners, stop }: Poller): Promise<
         },
         (body) => body.events as unknown as ControlEvent[],
       );
-      const halted = events.filter(({ event }) => event === "halt").map(({ data }) => data.session);
-      for (const { session, onHalt } of listeners) if (halted.includes(session)) onHalt();
+      halted = events.filter(({ event }) => event === "halt").map(({ data }) => data.session);
     } catch {
-      // The next poll repairs any failure.
+      // The retries have failed too, so a halt could go unnoticed.
+      halted = sessions;
     }
+    for (const { session, onHalt } of listeners) if (halted.includes(session)) onHalt();
   }
 }

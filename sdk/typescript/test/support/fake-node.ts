@@ -42,6 +42,7 @@ export class FakeNode {
   readonly on: Record<string, Handler> = {
     sessions: (_, response) => reply(response, { session: "ses_1" }),
     calls: (request, response) => reply(response, verdict(request)),
+    poll: (_, response) => reply(response, { events: [] }),
     events: (_, response) => {
       response.writeHead(200, { "content-type": "text/event-stream" });
       this.#stream = response;
