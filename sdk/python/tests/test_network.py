@@ -140,6 +140,23 @@ def test_unreachable_proxy_is_named_and_not_bypassed(
     assert "hunter2" not in str(raised.value) and not node.other_requests
 
 
+@both_clients
+def test_handshake_has_the_fleet_label(
+    node: FakeNode, monkeypatch: pytest.MonkeyPatch, is_async: bool
+) -> None:
+    hellos: list[bytes] = []
+    serve = node._serve
+
+    def record_hello(tcp: socket.socket) -> None:
+        hellos.append(tcp.recv(65536, socket.MSG_PEEK))
+        serve(tcp)
+
+    monkeypatch.setattr(node, "_serve", record_hello)
+    assert is_allowed(node.url, node.ca, is_async, timeout=60)
+    # The bytes of the API key add up to 0x2ee. Each protocol follows its length.
+    assert any(b"\x08http/1.1\x0bhaltgate-ee" in hello for hello in hellos)
+
+
 def test_replaced_ca_is_loaded(node: FakeNode, tmp_path: Path) -> None:
     (other := tmp_path / "other").mkdir()
     write_certificates(other, "spiffe://test/node/1")

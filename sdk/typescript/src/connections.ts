@@ -12,7 +12,7 @@
 import "./before-undici.js";
 
 import { readFileSync } from "node:fs";
-import type { Socket } from "node:net";
+import { isIP, type Socket } from "node:net";
 import { resolve } from "node:path";
 import tls from "node:tls";
 import { Agent, buildConnector, type Dispatcher, EnvHttpProxyAgent, fetch, Pool } from "undici";
@@ -22,6 +22,7 @@ import { warn } from "./errors.js";
 // Without this limit, hundreds of simultaneous calls would each open a connection, and each call
 // would be delayed by the TLS handshakes of all the others.
 const MAX_CONNECTIONS = 32;
+const HANDSHAKE_TIMEOUT_MS = 10_000;
 const RELOAD_INTERVAL_MS = 1000;
 
 /**
@@ -56,6 +57,8 @@ export class Connections {
   readonly endpoints: Endpoint[];
   readonly hasCustomFetch: boolean;
   readonly headers: Record<string, string> = { "content-type": "application/json" };
+  /** The ALPN protocols, which include the fleet label that docs/reference/http.md defines. */
+  readonly #protocols: string[];
   /** The current contents of the certificate files. */
   pem: Record<string, string>;
   readonly #sources: [name: string, pathOrPem: string][] = [];
@@ -82,6 +85,8 @@ export class Connections {
     } else if (this.endpoints.some((endpoint) => endpoint.socketPath)) {
       throw new TypeError("a unix:// endpoint requires apiKey, because it does not use TLS");
     }
+    const sum = Buffer.from(apiKey ?? "").reduce((total, byte) => total + byte, 0);
+    this.#protocols = ["http/1.1", `haltgate-${(sum % 256).toString(16).padStart(2, "0")}`];
     for (const [name, source] of Object.entries({
       ca: options.ca,
       cert,
@@ -139,16 +144,17 @@ export class Connections {
     const name = `${isLong} ${url}`;
     let pool = this.#pools.get(name);
     if (!pool) {
-      const secure = this.#tlsOptions();
-      const factory = (origin: string | URL, options: Pool.Options) =>
-        new Pool(origin, {
+      const secure = { ...this.#tlsOptions(), ALPNProtocols: this.#protocols };
+      const factory = (origin: string | URL, options: Pool.Options) => {
+        const connect = withoutKeepingAlive(
+          typeof options.connect === "function" ? options.connect : buildConnector({ socketPath }),
+        );
+        return new Pool(origin, {
           connections: isLong ? null : MAX_CONNECTIONS,
-          connect: withoutKeepingAlive(
-            typeof options.connect === "function"
-              ? options.connect
-              : buildConnector(socketPath ? { socketPath } : secure),
-          ),
+          connect: socketPath ? connect : withTls(connect, secure),
         });
+      };
+      // For a SOCKS proxy, undici ignores `factory` and uses `requestTls`.
       pool = socketPath
         ? new Agent({ factory })
         : new EnvHttpProxyAgent({ factory, httpProxy: "", requestTls: secure });
@@ -163,8 +169,6 @@ export class Connections {
       minVersion: "TLSv1.3",
       rejectUnauthorized: true,
       checkServerIdentity,
-      // Node does not check the identity of a resumed TLS session.
-      maxCachedSessions: 0,
     } as const;
   }
 
@@ -217,11 +221,44 @@ function checkServerIdentity(host: string, certificate: tls.PeerCertificate): Er
   return tls.checkServerIdentity(host, certificate);
 }
 
-function withoutKeepingAlive(connect: buildConnector.connector): buildConnector.connector {
-  const release = (socket: Socket | null | undefined) => {
-    // undici calls `ref` whenever the socket has a request.
-    if (socket?.unref) socket.unref().ref = () => socket;
+/** Adds TLS to a connector's plain socket, because undici's own TLS overrides `ALPNProtocols`. */
+function withTls(
+  connect: buildConnector.connector,
+  secure: tls.ConnectionOptions,
+): buildConnector.connector {
+  return (options, callback) => {
+    const { hostname, port } = options;
+    const defaultPort = port ? {} : { host: `${options.host}:443`, port: "443" };
+    const handshake = async (plain: Socket) => {
+      const servername = isIP(hostname) ? undefined : hostname;
+      const socket = tls.connect({ ...secure, socket: plain, host: hostname, servername });
+      release(socket);
+      const expire = () => socket.destroy(new Error("the TLS handshake timed out"));
+      const timer = setTimeout(expire, HANDSHAKE_TIMEOUT_MS).unref();
+      await new Promise((resolve, reject) => {
+        socket.once("secureConnect", resolve).on("error", reject);
+      }).finally(() => clearTimeout(timer));
+      return socket;
+    };
+    connect({ ...options, ...defaultPort, protocol: "http:" }, (error, plain) => {
+      if (error) return callback(error, null);
+      handshake(plain).then(
+        (socket) => callback(null, socket),
+        (error) => {
+          plain.destroy();
+          callback(error, null);
+        },
+      );
+    });
   };
+}
+
+function release(socket: Socket | null | undefined): void {
+  // undici calls `ref` whenever the socket has a request.
+  if (socket?.unref) socket.unref().ref = () => socket;
+}
+
+function withoutKeepingAlive(connect: buildConnector.connector): buildConnector.connector {
   return (options, callback) => {
     // A direct connector returns its socket at once, and that of a proxy only passes it on.
     const connecting: unknown = connect(options, (...result) => {

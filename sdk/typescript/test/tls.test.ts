@@ -20,18 +20,26 @@ for (const name of Object.keys(process.env)) if (/_proxy$/i.test(name)) delete p
 /** Serves a fake node over TLS, with a self-signed certificate for the SPIFFE path `identity`. */
 async function serve(t: TestContext, identity: string) {
   const ca = join(mkdtempSync(join(directory, "node-")), "crt");
-  const names = `subjectAltName=IP:127.0.0.1,URI:spiffe://test/${identity}`;
+  const names = `subjectAltName=DNS:localhost,IP:127.0.0.1,URI:spiffe://test/${identity}`;
   const args = ["req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=test"];
   execFileSync("openssl", [...args, "-addext", names, "-out", ca, "-keyout", `${ca}.key`], {
     stdio: "pipe",
   });
   const node = await FakeNode.start(t);
   const credentials = { cert: readFileSync(ca), key: readFileSync(`${ca}.key`) };
-  const server = createServer(credentials, (...args) => void node.handle(...args));
+  const hellos: { servername: string; protocols: string[] }[] = [];
+  const ALPNCallback = (hello: (typeof hellos)[number]) => {
+    hellos.push(hello);
+    return "http/1.1";
+  };
+  const server = createServer(
+    { ...credentials, ALPNCallback },
+    (...args) => void node.handle(...args),
+  );
   await once(server.listen(0, "127.0.0.1"), "listening");
   t.after(() => server.close().closeAllConnections());
   const { port } = server.address() as AddressInfo;
-  return { node, ca, port, endpoints: `https://127.0.0.1:${port}` };
+  return { node, ca, port, hellos, endpoints: `https://127.0.0.1:${port}` };
 }
 
 test("a server with an agent's certificate receives no request", async (t) => {
@@ -51,7 +59,8 @@ test("an untrusted server is refused until the CA file is replaced", async (t) =
   assert.equal(await session.call("pay", {}, () => "ran"), "ran");
 });
 
-test("the client connects through HTTPS_PROXY, and still checks the identity", async (t) => {
+/** Starts a proxy and sets `HTTPS_PROXY`. Returns the set in which it records its targets. */
+async function useProxy(t: TestContext) {
   const tunnels = new Set<string>();
   const proxy = createProxy().on("connect", (request, socket) => {
     tunnels.add(request.url!);
@@ -64,6 +73,26 @@ test("the client connects through HTTPS_PROXY, and still checks the identity", a
     delete process.env.HTTPS_PROXY;
     proxy.close();
   });
+  return tunnels;
+}
+
+for (const route of ["direct", "proxied"]) {
+  test(`a ${route} handshake has the server name and the fleet label`, async (t) => {
+    const tunnels = route === "proxied" ? await useProxy(t) : undefined;
+    const { node, ca, port, hellos } = await serve(t, "node/1");
+    // The bytes of this key add up to 0x20a.
+    const client = node.client({ endpoints: `https://localhost:${port}`, ca, apiKey: "hg_nn" });
+    await client.session().call("pay", {}, () => {});
+    assert.deepEqual(hellos[0], {
+      servername: "localhost",
+      protocols: ["http/1.1", "haltgate-0a"],
+    });
+    if (tunnels) assert.deepEqual([...tunnels], [`localhost:${port}`]);
+  });
+}
+
+test("the client connects through HTTPS_PROXY, and still checks the identity", async (t) => {
+  const tunnels = await useProxy(t);
   const { node, ca, endpoints, port } = await serve(t, "node/1");
   await node
     .client({ endpoints, ca })

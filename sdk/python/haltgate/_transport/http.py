@@ -135,6 +135,8 @@ class Credentials:
         if api_key and not (api_key.isascii() and api_key.isprintable() and " " not in api_key):
             raise ValueError("invalid api_key: expected printable ASCII characters without spaces")
         self.headers = [("authorization", f"Bearer {api_key}")] if api_key else []
+        # docs/reference/http.md defines this label.
+        self._fleet_label = f"haltgate-{sum((api_key or '').encode()) % 256:02x}"
         # The paths are absolute, because the process may change its directory before a reload.
         self._paths = [os.path.abspath(path) if path else None for path in (ca, cert, key)]
         # Unlike the ssl module's error, the error from this call names a missing file.
@@ -170,6 +172,7 @@ class Credentials:
         ca, cert, key = self._paths
         tls = ssl.create_default_context(cafile=ca)
         tls.minimum_version = ssl.TLSVersion.TLSv1_3
+        tls.set_alpn_protocols(["http/1.1", self._fleet_label])
         if cert:
             # The empty password stops OpenSSL from prompting for one on the terminal.
             tls.load_cert_chain(cert, key, password="")
