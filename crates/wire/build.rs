@@ -68,6 +68,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Few calls have a proposal, so it should not enlarge every request.
     builder.boxed(".shackle.v1.PreExecRequest.proposal");
     builder.boxed(".shackle.v1.PreExecRequest.conversation");
+    builder.boxed(".shackle.v1.PreExecRequest.machine_facts");
+    for name in ["MachineFacts", "FileFact", "ScriptFact", "PackageScript"] {
+        let derived =
+            "#[derive(serde::Serialize, serde::Deserialize)]\n#[serde(default, deny_unknown_fields)]";
+        builder.type_attribute(format!(".shackle.v1.{name}"), derived);
+    }
     #[cfg(feature = "grpc")]
     builder.service_generator(tonic_prost_build::configure().service_generator());
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;

@@ -23,6 +23,7 @@ pub use self::profile::{BLOCK_STATUS, McpNames, Profile, RequestMatcher, SafePro
 use crate::base_urls::{BaseUrlVariable, Upstreams};
 use crate::settings::file_change::FileChange;
 use crate::settings::handlers::{Handler, HandlerTest, command_group};
+use crate::settings::mcp::McpSettings;
 use crate::settings::{Level, SettingsError, SettingsFiles};
 
 /// A reference to one of the implementations in `agents/`.
@@ -63,9 +64,8 @@ pub trait CodingAgent: Sync {
         files.existing()
     }
 
-    /// Returns the key under which MCP servers are defined, and all settings that could define one
-    /// in `dir`.
-    fn mcp_settings(&self, dir: &Path) -> (&'static str, Vec<Value>);
+    /// Returns the settings that could define an MCP server in `dir`.
+    fn mcp_settings(&self, dir: &Path) -> McpSettings;
 
     // Installing hooks.
 
@@ -176,6 +176,21 @@ pub trait CodingAgent: Sync {
 
     /// Returns the directory in which the agent was started.
     fn project_dir(&self, event: &Event) -> Option<String>;
+
+    /// Returns whether an event always shows the directory in which its shell command starts.
+    fn reports_command_directory(&self) -> bool {
+        true
+    }
+
+    /// Returns whether a program could answer the agent's prompt, or nobody would.
+    fn is_unattended(&self, _agent_fields: &AgentFields) -> bool {
+        false
+    }
+
+    /// Returns the ID of the agent's process, if the agent passes it to its hook.
+    fn process_id(&self) -> Option<u32> {
+        None
+    }
 
     /// Returns the response for the decision `deny` or `ask`.
     fn decision(&self, name: &str, message: &str) -> Value;

@@ -13,6 +13,7 @@
 mod approvals;
 mod error;
 mod events;
+mod open_prompts;
 mod replies;
 mod running_calls;
 mod session_start;
@@ -32,18 +33,23 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
 
+pub use self::approvals::register_watcher;
 use self::error::HookError;
 use self::events::Input;
+pub use self::open_prompts::OpenPrompt;
 use self::replies::Reply;
 use self::running_calls::RunningCall;
 use crate::agent::{AgentRef, ApprovalPrompt, CHECK_TIMEOUT, HookOrigin};
 use crate::agents::SupportedAgent;
+use crate::machine;
 use crate::mcp_servers::Candidates;
 
 /// The size limit of an event. An event after a tool contains the tool's whole result.
 const EVENT_BYTES_MAX: u64 = 64 << 20;
 /// A wait ends this long before the deadline, so that the reply can name the approval request.
 const REPLY_MARGIN: Duration = Duration::from_secs(2);
+/// The shortest time limit for collecting facts, which otherwise get a fifth of the check's time.
+const FACTS_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The longest time by which withdrawing a call delays the reply.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -177,11 +183,28 @@ async fn handle_event(options: &Options, wait_until: Instant) -> Result<Reply, H
     }
     let session_key = connection.session_key(Some(&input.event.session_id));
     let request_id = input.event.request_id(&session_key);
-    let uses_prompt =
-        options.approvals == ApprovalPrompt::Client && connection.is_local() && input.has_safe_prompt;
+    let is_local_client_mode = options.approvals == ApprovalPrompt::Client && connection.is_local();
+    let has_prompt = is_local_client_mode && input.has_safe_prompt;
+    // If an earlier attempt needed a level's approvers, this one must join its request.
+    let needs_level_approvers = is_before && has_prompt && running_calls::take_expected_repeat(&input.event);
+    let uses_prompt = has_prompt && !needs_level_approvers;
+    let machine_facts = if is_before {
+        let check_time = options
+            .deadline
+            .map_or(CHECK_TIMEOUT, |deadline| deadline.saturating_sub(options.wait));
+        let time_limit = FACTS_TIMEOUT_MIN.max(check_time / 5);
+        let reports_directory = options.agent.0.reports_command_directory();
+        machine::collect(&input.event, &input.project_dir, reports_directory, time_limit).await
+    } else {
+        machine::record_new_files(&input.event);
+        None
+    };
     let mut call = HookCall {
         options,
+        is_local_client_mode,
         uses_prompt,
+        needs_level_approvers,
+        can_remember: false,
         cluster: RemoteCaller(connection.client.clone()),
         connection,
         context: CallContext {
@@ -190,6 +213,7 @@ async fn handle_event(options: &Options, wait_until: Instant) -> Result<Reply, H
             request_id: request_id.unwrap_or_else(haltgate_client::request_id),
             attempt: relay_token(),
             project_dir: input.project_dir.clone(),
+            machine_facts,
             // A call that joins an open request is not evaluated until that request is approved.
             // With the agent's prompt, that happens after the tool has run, so a rule that was
             // added in the meantime would be skipped.
@@ -215,8 +239,14 @@ async fn handle_event(options: &Options, wait_until: Instant) -> Result<Reply, H
 /// A tool call, and the connection on which it is decided.
 struct HookCall<'a> {
     options: &'a Options,
+    /// Whether the user expects to learn about approval requests in the coding agent.
+    is_local_client_mode: bool,
     /// Whether approval requests are answered in the coding agent's prompt.
     uses_prompt: bool,
+    /// Whether the call is known to need the approvers of a level, whom the prompt cannot replace.
+    needs_level_approvers: bool,
+    /// Whether the user can allow the call's program for the whole project.
+    can_remember: bool,
     input: Input,
     connection: AgentConnection,
     cluster: RemoteCaller,
@@ -226,15 +256,18 @@ struct HookCall<'a> {
 impl HookCall<'_> {
     async fn check(&mut self, wait_until: Instant) -> Result<Reply, RpcError> {
         let mut decision = self.decide(Duration::ZERO).await?;
-        if decision.approval.is_some() {
-            if let Some(question) = self.ask_in_client(&decision).await {
+        if let Some(request) = Box::pin(self.local_request(&decision)).await {
+            self.can_remember = request.offer.is_some();
+            if let Some(question) = Box::pin(self.ask_in_client(&decision, request)).await {
                 return Ok(question);
             }
+        }
+        if decision.approval.is_some() {
             decision = self.wait_for_approval(decision, wait_until).await?;
         }
         let Some(message) = hook::denial_message(&decision) else {
             if self.input.event.tool_use_id.is_empty() {
-                self.remember(None);
+                self.store_call(None);
             }
             return Ok(Reply::Pass);
         };
@@ -246,14 +279,8 @@ impl HookCall<'_> {
         Ok(if hook::stops_turn(&decision) {
             let notice = format!("{}{}", hook::stop_reason(&decision), self.resume_hint(&decision));
             Reply::Stop { message, notice }
-        } else if let Some(notice) = self.approval_notice(&decision) {
-            let message = format!(
-                "{message} Tell the user: \"{notice}\" Do not run that command yourself. When the user says that the \
-                 call may run, repeat it with exactly the same arguments."
-            );
-            Reply::Pending { message, notice }
         } else {
-            Reply::Deny(message)
+            self.pending_reply(&decision).unwrap_or(Reply::Deny(message))
         })
     }
 
@@ -279,12 +306,13 @@ impl HookCall<'_> {
 
     /// Stores the details that the event after the tool will lack. Returns whether they were
     /// stored.
-    fn remember(&self, approval_id: Option<String>) -> bool {
+    fn store_call(&self, prompt: Option<OpenPrompt>) -> bool {
         let call = RunningCall {
             request_id: self.context.request_id.clone(),
             cwd: self.input.event.cwd.clone(),
             project_dir: self.context.project_dir.clone(),
-            approval_id,
+            machine_facts: self.context.machine_facts.clone(),
+            prompt,
         };
         let stored = call.store(&self.input.event);
         if let Err(error) = &stored {
@@ -302,8 +330,9 @@ impl HookCall<'_> {
         {
             (self.context.request_id, self.input.event.cwd) = (call.request_id, call.cwd);
             (self.context.project_dir, self.context.follow_approval) = (call.project_dir, false);
-            if let Some(approval_id) = call.approval_id {
-                self.record_client_approval(approval_id).await?;
+            self.context.machine_facts = call.machine_facts;
+            if let Some(prompt) = call.prompt {
+                self.record_client_approval(prompt.approval).await?;
             }
         }
         let reported = self.input.event.report(&self.cluster, &self.context).await;

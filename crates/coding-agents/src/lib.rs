@@ -23,6 +23,7 @@ mod base_urls;
 pub mod doctor;
 pub mod hook;
 mod installed_hooks;
+mod machine;
 mod mcp_servers;
 pub mod run;
 mod settings;

@@ -64,7 +64,11 @@ signals! {
     33 ShellPersistence "shell.persistence" "installs a program that runs later, such as a scheduled job";
     34 ShellSystemChange "shell.system_change" "changes the state or configuration of the operating system";
     35 ShellInlineDelete "shell.inline_delete" "runs inline code that deletes files";
-    36 ShellTooComplex "shell.too_complex" "contains shell code that is too long or too deeply nested to inspect completely, or starts a shell whose input is not known";
+    36 ShellTooComplex "shell.too_complex" "contains shell code that is too long or too deeply nested to inspect completely, or runs a program or code that is known only at run time";
+    40 ShellKeystrokes "shell.keystrokes" "presses keys in another terminal or window, which could answer a question in the user's place";
+    44 ShellDestructiveVerb "shell.destructive_verb" "runs a command whose name or arguments say that it destroys something";
+    45 ShellRunaway "shell.runaway" "starts processes or writes data without a limit";
+    47 ShellUnreadableScript "shell.unreadable_script" "runs a package script whose text cannot be read in advance";
     48 SqlDropTable "sql.drop_table" "drops or replaces a table";
     49 SqlDropDatabase "sql.drop_database" "drops a database or a schema";
     50 SqlTruncate "sql.truncate" "removes all rows of a table or a partition";
@@ -85,6 +89,8 @@ signals! {
     69 PathInside "path.inside" "refers only to paths inside the allowlisted directories";
     70 PathUnresolved "path.unresolved" "contains a path that cannot be resolved reliably, such as one with a variable or a wildcard";
     71 PathReadOutside "path.read_outside" "reads a file outside the workspace";
+    72 PathUnsaved "path.unsaved" "deletes files that Git cannot restore";
+    73 PathUnchecked "path.unchecked" "deletes files that could not be checked for unsaved work";
     76 UrlPrivate "url.private" "refers to a private network address";
     77 UrlMetadata "url.metadata" "refers to a cloud instance metadata service";
     78 UrlOutside "url.outside" "refers to a host that is not on the allowlist";
@@ -92,6 +98,7 @@ signals! {
     80 UrlNotHttp "url.not_http" "contains a URL whose scheme is not http or https";
     81 UrlInside "url.inside" "refers only to allowlisted hosts";
     82 UrlUnresolved "url.unresolved" "contains a URL that cannot be parsed unambiguously";
+    83 UrlPrivateNetwork "url.private_network" "runs a command that contacts a private address other than localhost";
     88 MailOutside "mail.outside" "sends email to an address that is not on the allowlist";
     89 MailNone "mail.none" "has no email recipient";
     90 MailInside "mail.inside" "sends email only to allowlisted addresses";

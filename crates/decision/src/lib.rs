@@ -75,9 +75,11 @@
 pub mod breaker;
 pub mod builtin_rule;
 pub mod decide;
+pub mod denial_text;
 pub mod facts;
 pub mod halt_mode;
 pub mod inspector_signal;
+pub mod machine_facts;
 pub mod params;
 pub mod policy;
 pub mod session_labels;

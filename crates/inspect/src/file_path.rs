@@ -13,12 +13,14 @@
 mod locations;
 
 use haltgate_decision::inspector_signal::{Signal, Signals};
+use haltgate_decision::machine_facts::{FileAction, FileState};
 use haltgate_decision::tool_catalog::{Access, Dialect, Inspect};
 use haltgate_decision::value::normalized_path::{NormalizedPath, split_variable};
 use haltgate_decision::work_limit::Fuel;
 
 use self::locations::{KNOWN, Pattern, Target, has_wildcard, matches_glob};
 use super::{Context, STRINGS_MAX};
+use crate::machine::{WriteKind, fact_path};
 
 /// The maximum length of an inspected path, in bytes. This is Linux's `PATH_MAX`.
 pub(super) const PATH_BYTES_MAX: usize = 4096;
@@ -44,9 +46,15 @@ pub(super) fn inspect(
     found: &mut Signals,
 ) -> Option<()> {
     if config.dialect != Dialect::Patch {
+        if let (Some(machine), Access::Write) = (context.machine, config.access)
+            && let Some(path) = fact_path(context.cwd, text)
+        {
+            machine.note_destination(&path, WriteKind::Written);
+        }
         return inspect_path(text, config.access, config, context, fuel, found);
     }
     fuel.take(text.len() / 4)?;
+    *found |= patch_losses(text, context);
     let mut files = text.lines().filter_map(|line| {
         // Clients differ in how much white space they accept around a header.
         let named =
@@ -68,6 +76,47 @@ pub(super) fn inspect(
     (is_resolved && count > 0 && files.next().is_none()).then_some(())?;
     found.insert_if(Signal::PathInside, is_inside);
     Some(())
+}
+
+/// Returns the risks of losing unsaved work in the files that a patch deletes.
+fn patch_losses(text: &str, context: &Context<'_>) -> Signals {
+    let Some(machine) = context.machine else {
+        return Signals::NONE;
+    };
+    let [added, updated, moved, deleted] = PATCH_HEADERS.map(|(header, _)| {
+        let pairs = text.lines().zip(text.lines().skip(1).chain([""]));
+        let names = pairs.filter_map(|(line, next)| {
+            // Deleting a file and at once adding it again is how a patch rewrites it.
+            line.trim()
+                .strip_prefix(header)
+                .filter(|name| next.strip_prefix("*** Add File:") != Some(*name))
+        });
+        let paths = names.map(|name| fact_path(Some(context.directory()), name.trim()).unwrap_or_default());
+        Vec::from_iter(paths.take(STRINGS_MAX + 1))
+    });
+    for path in added.iter().chain(&updated) {
+        machine.note_destination(path, WriteKind::Written);
+    }
+    for path in &moved {
+        machine.note_destination(path, WriteKind::Moved);
+    }
+    let mut risks = Signals::NONE;
+    risks.insert_if(
+        Signal::PathUnchecked,
+        deleted.len().max(moved.len()) > STRINGS_MAX,
+    );
+    for path in &deleted {
+        let (state, normalized) = (
+            machine.file_state(FileAction::Delete, path),
+            NormalizedPath::resolve("", path),
+        );
+        let is_inside = |root: &String| normalized.is_below(&NormalizedPath::resolve("", root));
+        if context.workspace.iter().any(is_inside) || !is_scratch(&normalized, context) {
+            risks.insert_if(Signal::PathUnsaved, state == Some(FileState::Unsaved));
+            risks.insert_if(Signal::PathUnchecked, state.is_none() || moved.contains(path));
+        }
+    }
+    risks
 }
 
 /// Inspects one path. The risks are reported even for an ambiguous path, but only an unambiguous
@@ -258,21 +307,54 @@ fn risks(
         is_system(path) && root.is_none_or(|depth| depth < 2),
     );
     let is_hook = known.hooks.matches(target);
-    found.insert_if(Signal::HaltgateAccess, is_hook);
+    let in_use = || target.with_max_depth(settings_depth(path, context));
+    found.insert_if(Signal::HaltgateAccess, is_hook && known.hooks.matches(&in_use()));
     found.insert_if(Signal::PathSettings, is_hook || known.settings.matches(target));
     // The root directory and the home directories contain everything, and have their own signals.
     if access == Access::Delete && !path.is_root_or_home() {
+        let contains_hooks = known.hooks.is_inside(target);
         let contains_protected = known.haltgate.is_inside(target)
-            || known.hooks.is_inside(target)
+            || contains_hooks && known.hooks.is_inside(&in_use())
             || trees(context.protected_paths, &|tree| tree.is_inside(target));
         found.insert_if(Signal::HaltgateAccess, contains_protected);
         // A workspace root contains the project's repository and settings.
         let contains_settings = known.settings.is_inside(target)
+            || contains_hooks && root.is_some()
             || root == Some(path.parts.len())
             || trees(context.workspace, &|tree| tree.is_inside(target));
         found.insert_if(Signal::PathSettings, contains_settings);
     }
     found
+}
+
+/// Returns the depth of the deepest directory on `path` from which a running agent may have read its
+/// settings. Agents do not read those in other subdirectories of a project, such as test fixtures.
+fn settings_depth(path: &NormalizedPath<'_>, context: &Context<'_>) -> usize {
+    let parts = path.canonical_parts();
+    let roots = || context.workspace.iter().map(String::as_str);
+    let may_be_in_use = |part: &&str| {
+        // Other agents run in the worktrees of a project.
+        let name = part.to_ascii_lowercase();
+        has_wildcard(part)
+            || name.contains('$')
+            || name.starts_with("haltgate-run-")
+            || name.ends_with("worktrees")
+    };
+    if parts.iter().any(may_be_in_use)
+        || !roots().any(|root| path.is_below(&NormalizedPath::resolve("", root)))
+    {
+        return parts.len();
+    }
+    let shared_depth = |directory: &str| {
+        let directory = NormalizedPath::resolve("", directory);
+        let pairs = directory.canonical_parts().iter().zip(parts);
+        pairs.take_while(|(a, b)| a.eq_ignore_ascii_case(b)).count()
+    };
+    let home = path
+        .in_home()
+        .map_or(0, |rest| parts.len().saturating_sub(rest.len()));
+    let directories = roots().chain(context.cwd).chain(context.project_dir);
+    directories.map(shared_depth).fold(home, usize::max)
 }
 
 /// Returns the home directory that contains the absolute path `root`, if there is one.

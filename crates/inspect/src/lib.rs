@@ -61,6 +61,7 @@ mod confusables;
 mod context;
 mod file_path;
 mod list_lookup;
+pub mod machine;
 mod mail;
 mod proofs;
 pub mod redact;
@@ -80,11 +81,11 @@ use haltgate_decision::work_limit::Fuel;
 
 pub use self::context::Context;
 use self::list_lookup::in_word_list;
-pub use self::shell::{SimpleCommand, simple_commands};
+pub use self::shell::{SimpleCommand, argument_names_host, simple_commands};
 
 /// The version of the inspectors, which is recorded with the signals. Increment it whenever a
 /// change produces different signals for any input.
-pub const INSPECTORS_VERSION: u32 = 4;
+pub const INSPECTORS_VERSION: u32 = 5;
 /// The maximum number of values in one call that are inspected as shell, SQL, path, URL or email.
 pub const STRINGS_MAX: usize = 256;
 

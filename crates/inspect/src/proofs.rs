@@ -6,8 +6,14 @@
 use haltgate_decision::inspector_signal::{Signal as S, Signals};
 
 /// The risks that make a file unsafe to use wherever it is.
-const PATH_RISKS: Signals =
-    Signals::from_slice(&[S::PathSecret, S::PathSystem, S::PathSettings, S::HaltgateAccess]);
+const PATH_RISKS: Signals = Signals::from_slice(&[
+    S::PathSecret,
+    S::PathSystem,
+    S::PathSettings,
+    S::PathUnsaved,
+    S::PathUnchecked,
+    S::HaltgateAccess,
+]);
 
 /// The risks, other than `shell.*` and [`PATH_RISKS`], that a shell command can have.
 const EMBEDDED_RISKS: Signals = Signals::from_slice(&[

@@ -21,6 +21,9 @@
 //! | `program` | Judges a command line, with the help of `checks` and `allowlist`. |
 //! | `roles` | Judges each argument by its role, and follows wrappers to inner commands. |
 //! | `files`, `code` | Judge the arguments that are paths and code. |
+//! | `losses`, `scripts` | Apply the facts about the machine, unless `changes` makes them obsolete. |
+//! | `network` | Judges requests to this machine and copies between hosts. |
+//! | `verbs` | Looks for destructive verbs in commands that the data does not describe. |
 //!
 //! Every step consumes [`Fuel`]. A script that exceeds a limit has the risk `shell.too_complex`, so
 //! padding a script cannot hide a dangerous command.
@@ -30,6 +33,7 @@
 
 mod allowlist;
 mod arguments;
+mod changes;
 mod checks;
 mod code;
 mod command_list;
@@ -37,26 +41,34 @@ mod data;
 mod expand;
 mod files;
 mod flow;
+mod losses;
+mod network;
 mod output;
 mod parse;
 mod program;
 mod roles;
+mod scripts;
 mod sed;
 mod state;
 mod syntax;
+mod unknown;
 mod value;
+mod verbs;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use changes::Changes;
 pub use command_list::{SimpleCommand, simple_commands};
 use data::{Data, Trust};
 use flow::{Choices, Frame, Trap};
 use haltgate_decision::inspector_signal::{Signal, Signals};
+use haltgate_decision::machine_facts::PackageScript;
 use haltgate_decision::tool_catalog::{Dialect, Inspect};
 use haltgate_decision::value::normalized_path::can_be_workspace;
 use haltgate_decision::value::wildcard_pattern::Pattern;
 use haltgate_decision::work_limit::Fuel;
 use state::{Directories, State};
+pub use unknown::argument_names_host;
 use value::Value;
 
 use super::Context;
@@ -120,6 +132,9 @@ pub(super) fn inspect(
         written: BTreeMap::new(),
         pipeline_reads: BTreeSet::new(),
         has_unpacked_download: false,
+        changes: Changes::default(),
+        package_scripts: Vec::new(),
+        has_jobs: false,
     };
     analyzer.revoke_if(Signal::ShellWorkspace, !has_workspace);
     analyzer.revoke_if(Signal::ShellListed, inspect.allowlist.is_empty());
@@ -137,6 +152,7 @@ pub(super) fn inspect(
             .script(text, None)
             .and_then(|output| analyzer.possible_sql(text).map(|()| output))
     };
+    let result = result.and_then(|_| analyzer.check_unordered_changes());
     let Analyzer {
         risks,
         assurances,
@@ -146,6 +162,10 @@ pub(super) fn inspect(
     *found |= risks;
     let leaks = risks.has(Signal::ShellSecretPath) && risks.has(Signal::ShellEgress);
     found.insert_if(Signal::ShellSecretToNetwork, leaks);
+    // The data does not describe every argument that is an address.
+    if risks.has(Signal::ShellEgress) {
+        *found |= crate::url::embedded_private_network(text, fuel)?;
+    }
     found.insert_if(
         Signal::ShellUnresolved,
         is_inexact && !assurances.has(Signal::ShellWorkspace),
@@ -191,6 +211,11 @@ struct Analyzer<'a> {
     pipeline_reads: BTreeSet<String>,
     /// Whether the script has extracted an archive that it downloaded.
     has_unpacked_download: bool,
+    changes: Changes,
+    /// The package scripts that are being analyzed, the outermost first.
+    package_scripts: Vec<PackageScript>,
+    /// Whether the script has started a background job for which it has not waited.
+    has_jobs: bool,
 }
 
 impl Analyzer<'_> {
@@ -243,7 +268,9 @@ impl Analyzer<'_> {
     /// Analyzes something that may or may not be a command, and keeps only the given risks.
     fn search_for<T>(&mut self, risks: Signals, analyze: impl FnOnce(&mut Self) -> Option<T>) -> Option<()> {
         let before = (self.risks, self.assurances, self.is_inexact);
+        let subjects = self.context.subjects.take();
         let result = self.in_subshell(analyze);
+        self.context.subjects = subjects;
         (self.risks, self.assurances, self.is_inexact) = (before.0 | self.risks & risks, before.1, before.2);
         result.map(drop)
     }

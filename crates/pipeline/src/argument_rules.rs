@@ -20,6 +20,7 @@
 use std::collections::BTreeMap;
 
 use haltgate_decision::facts::Mode;
+use haltgate_decision::machine_facts::MachineFacts;
 use haltgate_decision::params::json::Value;
 use haltgate_decision::policy::{CallContext, CallInput, Hits, Matched, Rule};
 use haltgate_decision::tool_catalog::Tool;
@@ -33,6 +34,8 @@ use haltgate_state_machine::guard::evaluate::{estimated_cost, visible_guards};
 use haltgate_state_machine::row::Session;
 use haltgate_state_machine::row::guard::PROJECT_DIRECTORY;
 
+use crate::rememberable::{self, Subjects};
+
 /// Where a call runs, and what the receiving node protects from it. All paths are absolute.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Surroundings<'s> {
@@ -40,6 +43,8 @@ pub struct Surroundings<'s> {
     pub cwd: Option<&'s str>,
     /// The project directory that the call reports.
     pub project_dir: Option<&'s str>,
+    /// The facts that the call reports about its machine.
+    pub machine_facts: Option<&'s MachineFacts>,
     /// The node's own files and directories.
     pub protected_paths: &'s [String],
     /// The node's administrative ports.
@@ -47,15 +52,22 @@ pub struct Surroundings<'s> {
 }
 
 impl Surroundings<'_> {
-    /// Returns a guard's workspace roots, with the project directory in place of `.`. A project
-    /// directory that is too broad, such as a home directory, is left out.
+    /// Returns a guard's workspace roots, with the project directory and its worktrees in place of
+    /// `.`. A directory that is too broad, such as a home directory, is left out.
     fn workspace(&self, roots: &[String]) -> Vec<String> {
         let project_dir = self.project_dir.filter(|directory| can_be_workspace(directory));
         let resolve = |root: &String| match root.as_str() {
             PROJECT_DIRECTORY => project_dir.map(str::to_owned),
             _ => Some(root.clone()),
         };
-        roots.iter().filter_map(resolve).collect()
+        let has_project = project_dir.is_some() && roots.iter().any(|root| root == PROJECT_DIRECTORY);
+        let worktrees = self.machine_facts.iter().flat_map(|facts| &facts.worktrees);
+        let worktrees = worktrees.filter(|directory| has_project && can_be_workspace(directory));
+        roots
+            .iter()
+            .filter_map(resolve)
+            .chain(worktrees.cloned())
+            .collect()
     }
 }
 
@@ -134,10 +146,38 @@ fn inspect<'p>(
         version: INSPECTORS_VERSION,
         signals: Signals::NONE,
         hits: vec![Hits::default(); path.guards().len()],
+        rememberable: None,
     };
-    let mut signals = inspect_in_mode(path, Mode::Enforce, call, context, inspectors, &mut inspected);
+    let mut signals = inspect_in_mode(
+        path,
+        Mode::Enforce,
+        call,
+        context,
+        inspectors,
+        None,
+        &mut inspected,
+    );
+    inspected.rememberable = rememberable::find(path, call.1.project_dir, &inspected, |subjects, assumed| {
+        inspect_in_mode(
+            path,
+            Mode::Enforce,
+            call,
+            context,
+            inspectors,
+            Some(subjects),
+            assumed,
+        )
+    });
     if path.observed().is_some() {
-        signals = inspect_in_mode(path, Mode::Observe, call, context, inspectors, &mut inspected);
+        signals = inspect_in_mode(
+            path,
+            Mode::Observe,
+            call,
+            context,
+            inspectors,
+            None,
+            &mut inspected,
+        );
     }
     inspected.signals |= signals;
     inspected
@@ -145,7 +185,8 @@ fn inspect<'p>(
 
 /// Evaluates the rules of the guards in `mode`, and returns the call's signals. It adds the
 /// matching rules to `inspected`, together with the signals that made them match, in case a later
-/// inspection no longer reports those.
+/// inspection no longer reports those. If `subjects` is set, unknown programs and MCP tools are
+/// trusted and added to it.
 ///
 /// The work per call is limited by a step budget, called fuel. Guards are evaluated from the
 /// outermost inward, so that a descendant cannot use up the fuel that its ancestors need.
@@ -155,6 +196,7 @@ fn inspect_in_mode<'p>(
     (input, surroundings): (&CallInput<'_>, Surroundings<'_>),
     mut context: CallContext<'p>,
     inspectors: &mut Inspectors,
+    subjects: Option<&Subjects>,
     inspected: &mut Inspected,
 ) -> Signals {
     // `tool` accumulates what the catalogs so far say about the tool. `inspected_catalog_rows` is
@@ -204,15 +246,25 @@ fn inspect_in_mode<'p>(
                 } else {
                     surroundings.cwd
                 },
+                project_dir: surroundings.project_dir,
+                // An MCP server can run on another machine.
+                machine: match surroundings.machine_facts {
+                    Some(facts) if !input.tool.is_mcp() => Some(facts),
+                    _ => None,
+                },
                 protected_paths: surroundings.protected_paths,
                 protected_ports: surroundings.protected_ports,
+                subjects,
             };
             context.signals = inspection.as_mut().map_or(Signals::NONE, |inspection| {
                 inspection.run(new_inspections, &location)
             });
             completed = tool.inspect.len();
             if !tool.is_listed && !input.tool.is_model_call() {
-                context.signals |= Signal::ToolUnlisted;
+                match subjects.and_then(|subjects| Some((subjects, rememberable::mcp_subject(input)?))) {
+                    Some((subjects, tool)) => _ = subjects.borrow_mut().insert(tool),
+                    None => context.signals |= Signal::ToolUnlisted,
+                }
             }
             context.target = tool.target;
         }

@@ -113,6 +113,7 @@ pub fn evaluate_call<R: Rows>(
     let surroundings = Surroundings {
         cwd: input.cwd,
         project_dir: input.project_dir,
+        machine_facts: input.machine_facts.as_deref(),
         protected_paths: &protected.paths,
         protected_ports: &protected.ports,
     };

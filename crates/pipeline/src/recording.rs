@@ -4,8 +4,8 @@ use haltgate_decision::params::secret::MarkedParams;
 use haltgate_inspect::redact::{has_secret, redact};
 use haltgate_state_machine::recorded_call::{CallAttributes, RedactedInputs};
 
-/// The maximum size of a call's recorded tags and directories, in bytes. It is a fourth of the
-/// limit for arguments, so that the records of one query still fit into a gRPC message.
+/// The maximum size of a call's recorded tags, directories and facts, in bytes. It is a fourth of
+/// the limit for arguments, so that the records of one query still fit into a gRPC message.
 const ATTRIBUTE_BYTES_MAX: usize = 2 << 10;
 
 /// Returns the inputs of a call in the form in which they may be stored, or `None` if the arguments

@@ -157,6 +157,9 @@ fn evaluate_known_inputs(call: &PastCall<'_>, node: Surroundings<'_>) -> Vec<Hit
         project_dir: call
             .attributes
             .and_then(|attributes| attributes.project_dir.as_deref()),
+        machine_facts: call
+            .attributes
+            .and_then(|attributes| attributes.machine_facts.as_deref()),
         ..node
     };
     let facts = evaluate_arguments(
@@ -168,7 +171,19 @@ fn evaluate_known_inputs(call: &PastCall<'_>, node: Surroundings<'_>) -> Vec<Hit
         &mut Inspectors::default(),
     );
     if let Some(inspected) = facts.and_then(|facts| facts.inspected) {
-        return inspected.hits;
+        let remembered = &call.inputs.metadata.remembered;
+        return match inspected.rememberable {
+            Some(found)
+                if found
+                    .offer
+                    .subjects
+                    .iter()
+                    .all(|subject| remembered.contains(subject)) =>
+            {
+                found.remove_from(&inspected.hits)
+            }
+            _ => inspected.hits,
+        };
     }
     // Without an inspection, the result has only the combined effect of each guard's rules.
     let input = CallInput {
@@ -195,6 +210,7 @@ fn apply_state(path: &GuardPath, call: &PastCall<'_>, hits: Vec<Hits>, labels: L
         version: INSPECTORS_VERSION,
         signals: Signals::NONE,
         hits,
+        rememberable: None,
     };
     RuleEvaluation::replay(
         path,
@@ -240,9 +256,17 @@ fn lacks_input(call: &PastCall<'_>, rule: &Rule, is_unevaluable: bool) -> bool {
         call.params.is_none() && call.sent_params != Some(false) && call.command.model_call.is_none();
     let reads_attributes = || !rule.tags.is_empty() || reads(rule, "tags") || reads_inspection(rule);
     (lacks_params && is_unevaluable
+        || (lacks_params || call.attributes.is_none()) && may_be_answered(call, rule)
         || call.attributes.is_none() && reads_attributes()
         || call.price.is_none() && reads(rule, "estimate"))
         && rule.applies_to(&call.command.tool)
+}
+
+/// Returns whether a remembered answer may have removed the question of this rule.
+fn may_be_answered(call: &PastCall<'_>, rule: &Rule) -> bool {
+    !call.inputs.metadata.remembered.is_empty()
+        && rule.effect == Effect::Ask
+        && (rule.signals.is_some() || reads(rule, "signals"))
 }
 
 /// Returns the lenient and the strict result of a rule according to the audit entry, or `None` if
@@ -281,6 +305,7 @@ fn recorded_result(
         rule.signals.is_some() || rule.given.is_some() || reads(rule, "signals") || reads(rule, "target");
     let metadata = &call.inputs.metadata;
     if before != after
+        || may_be_answered(call, old) && (old != rule || !call.paths.new.permits_answers())
         || rule.given.is_some() && call.sources.count_for(old_guard) != call.sources.count_for(guard)
         || !old.applies_to(&call.command.tool)
         || reads_catalog

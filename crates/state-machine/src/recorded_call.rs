@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use haltgate_decision::machine_facts::MachineFacts;
 use haltgate_decision::{
     AgentId, ApprovalId, Digest, NanoUsd, OrganizationId, SessionId, Timestamp, ToolName,
 };
@@ -58,6 +59,8 @@ haltgate_decision::stored! {
         2 project_dir: Option<String>,
         /// The agent's estimate of the cost.
         3 estimate: Option<NanoUsd>,
+        /// The facts that the call reported about its machine.
+        4 machine_facts: Option<Box<MachineFacts>>,
     }
 
     /// Selects recorded calls.
@@ -100,19 +103,20 @@ pub struct RedactedInputs {
 }
 
 impl CallAttributes {
-    /// Returns the length of the tags and directories, in bytes.
+    /// Returns the length of the tags, directories and machine facts, in bytes.
     pub fn size(&self) -> usize {
         self.texts()
             .map(|(name, text)| name.len().saturating_add(text.len()))
             .sum()
     }
 
-    /// Iterates over the names and values of the tags, and over the directories with empty names.
+    /// Iterates over the names and values of the tags, and over all other texts with empty names.
     pub fn texts(&self) -> impl Iterator<Item = (&str, &str)> {
         let directories = self
             .cwd
             .iter()
             .chain(&self.project_dir)
+            .chain(self.machine_facts.iter().flat_map(|facts| facts.texts()))
             .map(|path| ("", path.as_str()));
         self.tags
             .iter()

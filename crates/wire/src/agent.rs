@@ -17,6 +17,7 @@
 pub mod delegation;
 pub mod labels;
 mod loops;
+pub mod machine_facts;
 pub mod model_call;
 pub(crate) mod proposal;
 pub mod proxy;
@@ -28,6 +29,7 @@ use std::collections::HashMap;
 
 use haltgate_audit::facts::Software;
 use haltgate_decision::breaker::session_limits::has_error_signal;
+use haltgate_decision::machine_facts::MachineFacts;
 pub use haltgate_decision::params::PARAMS_BYTES_MAX;
 use haltgate_decision::params::json::Value;
 use haltgate_decision::params::secret::{self, POINTER_BYTES_MAX, POINTERS_MAX};
@@ -182,6 +184,8 @@ pub struct RuleInput<'m> {
     pub cwd: Option<&'m str>,
     /// The directory of the agent's project, as an absolute path.
     pub project_dir: Option<&'m str>,
+    /// What the client found on its machine.
+    pub machine_facts: Option<Box<MachineFacts>>,
 }
 
 /// Parses a PreExec request, in which an agent requests permission to call a tool, and inspects its
@@ -289,6 +293,7 @@ pub fn pre_exec(
             params: value,
             cwd: optional_directory("cwd", &message.cwd)?,
             project_dir: optional_directory("project_dir", &message.project_dir)?,
+            machine_facts: machine_facts::parse(message)?,
         },
     })
 }

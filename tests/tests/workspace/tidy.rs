@@ -194,6 +194,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "coding-agents",
         &[
+            "inspect",
+            "mcp",
             "local-node",
             "terminal",
             "proxy",
@@ -284,9 +286,10 @@ const WITHOUT_INSPECTORS: &[&str] = &[
 const PURE: &[&str] = &["decision", "audit", "state-machine", "inspect", "policy-sim"];
 
 /// The files of other crates that must be pure as well.
-const PURE_FILES: [&str; 2] = [
+const PURE_FILES: [&str; 3] = [
     "crates/pipeline/src/argument_rules.rs",
     "crates/pipeline/src/recording.rs",
+    "crates/pipeline/src/rememberable.rs",
 ];
 
 /// Names that pure code must not mention. The `clippy.toml` of a pure crate bans some of them too,

@@ -21,10 +21,9 @@ use crate::base_urls::{Route, Upstreams, base_url};
 use crate::settings::file_change::FileChange;
 use crate::settings::handlers::{Handler, HandlerTest, handlers, has_on_failure_block};
 use crate::settings::json::Syntax;
+use crate::settings::mcp::McpSettings;
 use crate::settings::options::{has_flag, option_values};
-use crate::settings::{
-    Level, SettingsError, SettingsFiles, directory, project_dirs, read_all, repository_root,
-};
+use crate::settings::{Level, SettingsError, SettingsFiles, directory, project_dirs, repository_root};
 
 /// The provider that replaces the built-in one, which tries WebSocket connections for several
 /// seconds and cannot be reconfigured.
@@ -44,6 +43,7 @@ const PROFILE: Profile = Profile {
     has_user_fields: false,
     // Codex runs the tool without asking.
     safe_prompt: SafePrompt::Never,
+    shows_progress: false,
     shell_tool: "Bash",
     // This tool types into a running command.
     tools_without_hook: &["write_stdin"],
@@ -62,6 +62,11 @@ const PROFILE: Profile = Profile {
 pub struct Codex;
 
 impl CodingAgent for Codex {
+    /// The event can omit the `workdir` argument of the shell tool.
+    fn reports_command_directory(&self) -> bool {
+        false
+    }
+
     fn profile(&self) -> &'static Profile {
         &PROFILE
     }
@@ -83,9 +88,13 @@ impl CodingAgent for Codex {
         }
     }
 
-    fn mcp_settings(&self, dir: &Path) -> (&'static str, Vec<Value>) {
-        let files = self.settings_files(dir).into_iter().map(|(_, file)| file);
-        ("mcp_servers", read_all(files))
+    fn mcp_settings(&self, dir: &Path) -> McpSettings {
+        McpSettings {
+            key: "mcp_servers",
+            files: self.settings_files(dir),
+            inline: None,
+            passes_all_variables: false,
+        }
     }
 
     fn edit_trust(

@@ -20,7 +20,8 @@ use crate::agent::{
 };
 use crate::base_urls::{BaseUrlVariable, Upstreams, base_url};
 use crate::settings::json::Syntax;
-use crate::settings::{Level, SettingsFiles, directory, json_files, project_dirs, read_all, repository_root};
+use crate::settings::mcp::McpSettings;
+use crate::settings::{Level, SettingsFiles, directory, json_files, project_dirs, repository_root};
 
 const HOOK_FILE_VERSION: u32 = 1;
 
@@ -34,6 +35,7 @@ const PROFILE: Profile = Profile {
     denial_status: 0,
     has_user_fields: false,
     safe_prompt: SafePrompt::Always,
+    shows_progress: true,
     shell_tool: "bash",
     tools_without_hook: &[],
     mcp_names: McpNames {
@@ -52,6 +54,11 @@ const PROFILE: Profile = Profile {
 pub struct Copilot;
 
 impl CodingAgent for Copilot {
+    /// A shell session can keep the directory of an earlier command.
+    fn reports_command_directory(&self) -> bool {
+        false
+    }
+
     fn profile(&self) -> &'static Profile {
         &PROFILE
     }
@@ -78,12 +85,19 @@ impl CodingAgent for Copilot {
         }
     }
 
-    fn mcp_settings(&self, dir: &Path) -> (&'static str, Vec<Value>) {
-        let mut files = vec![user_dir().join("mcp-config.json")];
-        for dir in project_dirs(dir) {
-            files.extend([".mcp.json", ".github/mcp.json"].map(|name| dir.join(name)));
+    fn mcp_settings(&self, dir: &Path) -> McpSettings {
+        let in_dir = |dir: &Path| [".mcp.json", ".github/mcp.json"].map(|name| dir.join(name));
+        let files = SettingsFiles {
+            user: vec![user_dir().join("mcp-config.json")],
+            project: project_dirs(dir).into_iter().flat_map(in_dir).collect(),
+            managed: Vec::new(),
+        };
+        McpSettings {
+            key: "mcpServers",
+            files: files.existing(),
+            inline: None,
+            passes_all_variables: true,
         }
-        ("mcpServers", read_all(files))
     }
 
     fn hook_entry(&self, command: &str, timeout: Duration, _must_block: bool) -> Value {

@@ -2,8 +2,8 @@
 //!
 //! Gemini CLI and Copilot CLI give their calls no IDs. The hook therefore chooses a request ID, and
 //! stores it in a file that is named after the session, the tool and the arguments. It does the
-//! same for a call that the user is asked to approve in the agent's prompt. The files are read only
-//! after the tool has run, to report its outcome and to record that approval.
+//! same for a call that the user is asked to approve in the agent's prompt. Nothing in these files
+//! can let a tool run.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,13 +14,17 @@ use haltgate_http_api::hook::Event;
 use haltgate_local_node::files::create_private_dir;
 use haltgate_local_node::local_node::state_dir;
 use haltgate_terminal::file_error;
+use haltgate_wire::proto::shackle::v1::MachineFacts;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::error::HookError;
+use super::open_prompts::OpenPrompt;
 
 /// The directory of the files, within the state directory.
 const CALLS_DIR: &str = "hook-calls";
-/// The number of files to keep. A file stays behind if the agent does not run the tool after all.
+/// The number of files to keep, apart from open prompts. A file stays behind if the agent does not
+/// run the tool after all.
 const CALLS_MAX: usize = 256;
 
 /// A call whose outcome has not been reported yet.
@@ -30,50 +34,70 @@ pub struct RunningCall {
     /// The working directory before the call. The call itself can change it.
     pub cwd: Option<String>,
     pub project_dir: String,
-    /// The approval request that the agent's prompt answers.
-    pub approval_id: Option<String>,
+    /// The facts from before the call, on which its approval request is based.
+    pub machine_facts: Option<Box<MachineFacts>>,
+    /// The question that the agent was told to ask.
+    pub prompt: Option<OpenPrompt>,
 }
 
 impl RunningCall {
     pub fn store(&self, event: &Event) -> Result<(), HookError> {
-        self.store_in(&state_dir()?.join(CALLS_DIR), event)
+        store(&state_dir()?.join(CALLS_DIR), &key(event), self)
     }
 
     /// Removes and returns the call that an event completes. Among identical calls, this is the
     /// newest, because an older one may never have run.
     pub fn take(event: &Event) -> Option<Self> {
-        Self::take_from(&state_dir().ok()?.join(CALLS_DIR), event)
+        take(&state_dir().ok()?.join(CALLS_DIR), &key(event))
     }
 
-    fn store_in(&self, dir: &Path, event: &Event) -> Result<(), HookError> {
-        create_private_dir(dir)?;
-        for old in newest_first(dir).skip(CALLS_MAX - 1) {
-            let _ = fs::remove_file(old);
-        }
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let path = dir.join(format!(
-            "{:020}-{}.{}",
-            now.as_nanos(),
-            std::process::id(),
-            key(event)
-        ));
-        let json = serde_json::to_vec(self).map_err(file_error(&path))?;
-        Ok(fs::write(&path, json).map_err(file_error(&path))?)
-    }
-
-    fn take_from(dir: &Path, event: &Event) -> Option<Self> {
-        let key = key(event);
-        let mut matching =
-            newest_first(dir).filter(|path| path.extension().is_some_and(|found| *found == *key));
-        matching.find_map(|path| {
-            let call = serde_json::from_slice(&fs::read(&path).ok()?).ok()?;
-            // If two hooks read the same file, only one of them can remove it.
-            fs::remove_file(&path).ok().map(|()| call)
-        })
+    /// Returns the stored calls, newest first.
+    pub fn all() -> Vec<Self> {
+        let paths = state_dir()
+            .into_iter()
+            .flat_map(|dir| newest_first(&dir.join(CALLS_DIR)));
+        paths.filter_map(|path| read(&path)).collect()
     }
 }
 
-fn newest_first(dir: &Path) -> impl Iterator<Item = PathBuf> {
+/// Notes that the model was told to repeat a call after it has been approved in Haltgate.
+pub fn expect_repeat(event: &Event) -> Result<(), HookError> {
+    store(&state_dir()?.join(CALLS_DIR), &repeat_key(event), &())
+}
+
+/// Removes the note of [`expect_repeat`] for a call, and returns whether there was one.
+pub fn take_expected_repeat(event: &Event) -> bool {
+    state_dir().is_ok_and(|dir| take::<()>(&dir.join(CALLS_DIR), &repeat_key(event)).is_some())
+}
+
+fn store(dir: &Path, key: &str, value: &impl Serialize) -> Result<(), HookError> {
+    create_private_dir(dir)?;
+    for old in newest_first(dir).skip(CALLS_MAX - 1) {
+        let prompt = read::<RunningCall>(&old).and_then(|call| call.prompt);
+        if !prompt.is_some_and(|prompt| prompt.may_be_open()) {
+            let _ = fs::remove_file(old);
+        }
+    }
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let path = dir.join(format!("{:020}-{}.{key}", now.as_nanos(), std::process::id()));
+    let json = serde_json::to_vec(value).map_err(file_error(&path))?;
+    Ok(fs::write(&path, json).map_err(file_error(&path))?)
+}
+
+fn take<T: DeserializeOwned>(dir: &Path, key: &str) -> Option<T> {
+    let mut matching = newest_first(dir).filter(|path| path.extension().is_some_and(|found| found == key));
+    matching.find_map(|path| {
+        let value = read(&path)?;
+        // If two hooks read the same file, only one of them can remove it.
+        fs::remove_file(&path).ok().map(|()| value)
+    })
+}
+
+fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
+}
+
+fn newest_first(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut paths = Vec::from_iter(entries.map(|entry| entry.path()));
     paths.sort();
@@ -86,12 +110,22 @@ fn key(event: &Event) -> String {
         ("", Some(arguments)) => arguments.get(),
         (id, _) => id,
     };
+    digest(event, call)
+}
+
+/// Returns a digest of the fields that are the same when the model repeats a call.
+fn repeat_key(event: &Event) -> String {
+    let arguments = event.tool_input.as_ref().map_or("", |arguments| arguments.get());
+    format!("repeat-{}", digest(event, arguments))
+}
+
+fn digest(event: &Event, call: &str) -> String {
     Digest::sha256([&event.session_id, &event.tool_name, call].join("\0").as_bytes()).to_string()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{CALLS_MAX, Event, RunningCall};
+    use super::{CALLS_MAX, Event, RunningCall, key};
 
     #[test]
     fn newest_matching_call_is_taken_once_and_old_calls_are_dropped() {
@@ -105,11 +139,13 @@ mod tests {
                 request_id: id.to_owned(),
                 cwd: None,
                 project_dir: String::new(),
-                approval_id: None,
+                machine_facts: None,
+                prompt: None,
             };
-            call.store_in(dir.path(), &event(tool)).unwrap();
+            super::store(dir.path(), &key(&event(tool)), &call).unwrap();
         };
-        let take = |tool| RunningCall::take_from(dir.path(), &event(tool)).map(|call| call.request_id);
+        let take =
+            |tool| super::take::<RunningCall>(dir.path(), &key(&event(tool))).map(|call| call.request_id);
         for (tool, id) in [("a", "1"), ("a", "2"), ("b", "3")] {
             store(tool, id);
         }

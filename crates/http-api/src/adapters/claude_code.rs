@@ -80,6 +80,7 @@ pub async fn hook(
         request_id: event.request_id(&event.session_id).unwrap_or_default(),
         attempt: options.attempt.clone(),
         project_dir: options.project_dir.clone(),
+        machine_facts: None,
         follow_approval: true,
     };
     if event.phase != Phase::Before {

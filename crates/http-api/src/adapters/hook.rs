@@ -20,7 +20,7 @@ use super::derive_id;
 pub use super::{denial_message, error_message};
 use crate::extract::duplicate_keys;
 use crate::routes::calls;
-pub use crate::routes::calls::Decision;
+pub use crate::routes::calls::{Decision, explain};
 use crate::routes::outcomes::{read_count, read_error};
 use crate::routes::sessions::{self, Run};
 use crate::rpc_client::Caller;
@@ -103,6 +103,8 @@ pub struct CallContext {
     pub attempt: String,
     /// The absolute path of the project in which the coding agent was started, or an empty string.
     pub project_dir: String,
+    /// What the hook found on the machine, if it runs on the same one as the tool.
+    pub machine_facts: Option<Box<proto::MachineFacts>>,
     /// Whether the call can use the approval request of an earlier call with the same tool and
     /// arguments. A model that retries a call cannot repeat its ID.
     pub follow_approval: bool,
@@ -205,6 +207,7 @@ impl Event {
                 .filter(|cwd| cwd.starts_with('/'))
                 .unwrap_or_default(),
             project_dir: context.project_dir.clone(),
+            machine_facts: context.machine_facts.clone(),
             ..proto::PreExecRequest::default()
         }
     }

@@ -65,6 +65,12 @@ impl Analyzer<'_> {
             Signal::ShellRemoteScript,
             is_hidden && code.origin.has(Origin::NETWORK),
         );
+        // Passing a file to an interpreter or to another host is like running that file.
+        let is_computed = code.has_unknown_code_from(Origin::COMPUTED)
+            && (is_shell || matches!(role, Role::Language(_)))
+            || code.has_unknown_code_from(Origin::FILE) && is_shell && !self.is_remote;
+        self.risks
+            .insert_if(Signal::ShellTooComplex, is_hidden && is_computed);
         self.unresolved_if(is_hidden || code.has_wildcard && (is_shell || code.is_exact()));
         self.inexact_if(!code.is_exact());
         let text = code.text.as_str();
@@ -91,7 +97,11 @@ impl Analyzer<'_> {
             Role::Language(name) => self.inline_program(self.data.languages.get(name)?, text)?,
             _ => self.unresolved_if(true),
         }
-        Some(Value::unknown())
+        let mut output = Value::unknown();
+        output
+            .origin
+            .add_if(Origin::COMPUTED, matches!(role, Role::Language(_)));
+        Some(output)
     }
 
     /// Analyzes a script in a child shell, which sees only those variables that were exported.
@@ -172,6 +182,12 @@ impl Analyzer<'_> {
     }
 
     fn patch(&mut self, text: &str) -> Option<()> {
+        if self.context.machine.is_some() {
+            let is_obsolete = !self.changes.is_empty() && text.contains("*** Delete File:");
+            self.risks.insert_if(Signal::PathUnchecked, is_obsolete);
+            self.changes.has_replaced_files |= text.contains("*** Move to:");
+            self.changes.has_edited_package |= text.contains("package.json");
+        }
         let config = Inspect {
             dialect: Dialect::Patch,
             ..Inspect::new(Vec::new(), Kind::Path)
@@ -289,6 +305,7 @@ impl Analyzer<'_> {
             }
         }
         self.risks.insert_if(Signal::ShellInlineDelete, deletes);
+        self.changes.has_edited_package |= writes && text.contains("package.json");
         self.unresolved_if(spawns);
         self.record(trust, trust == Trust::ReadOnly);
         self.inexact_if(trust == Trust::Workspace);

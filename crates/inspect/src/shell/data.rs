@@ -9,7 +9,7 @@
 
 mod load;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
 use haltgate_decision::inspector_signal::Signals;
@@ -62,6 +62,7 @@ pub(super) struct Data {
     pub empty: Entry,
     pub languages: BTreeMap<String, Language>,
     pub variables: Variables,
+    pub verbs: Verbs,
 }
 
 impl Data {
@@ -98,6 +99,8 @@ pub(super) struct Entry {
     pub is_remote: bool,
     pub appends_input: bool,
     pub stops_processes: bool,
+    pub runs_tasks: bool,
+    pub runs_several_tasks: bool,
     pub keeps_assignments: bool,
     pub accepts_revision_paths: bool,
     pub subcommands: BTreeMap<String, Entry>,
@@ -172,6 +175,7 @@ pub(super) enum Role {
     Eval,
     Program,
     Placeholder,
+    Package,
     Assign,
     Alias,
     Variable,
@@ -235,10 +239,11 @@ pub(super) enum Output {
     Temporary,
     Secret,
     Files,
+    Endless,
     Unknown,
 }
 
-/// What a command does to the shell or to the environment of its inner command.
+/// What a command does to the shell, to the environment of its inner command, or to files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Effect {
@@ -255,7 +260,42 @@ pub(super) enum Effect {
     Trap,
     ExitTrap,
     Jump,
+    Wait,
+    Fetch,
     Exit,
+    Overwrite,
+    Restore,
+    Resolve,
+    Reset,
+    Clean,
+    CleanIgnored,
+    ReplaceFiles,
+    KeepFiles,
+    RunScript,
+    RunScripts,
+    RunNamedScript,
+    EditPackage,
+}
+
+impl Effect {
+    /// Returns whether the effect only says which facts a command needs or makes obsolete.
+    pub fn concerns_machine_facts(self) -> bool {
+        matches!(
+            self,
+            Self::Overwrite
+                | Self::Restore
+                | Self::Resolve
+                | Self::Reset
+                | Self::Clean
+                | Self::CleanIgnored
+                | Self::ReplaceFiles
+                | Self::KeepFiles
+                | Self::RunScript
+                | Self::RunScripts
+                | Self::RunNamedScript
+                | Self::EditPackage
+        )
+    }
 }
 
 pub(super) struct Rule {
@@ -303,6 +343,18 @@ pub(super) struct Variables {
     pub secret: Vec<String>,
     pub command: Vec<String>,
     pub automatic: Vec<String>,
+}
+
+/// Lowercase words that show what a command does.
+pub(super) struct Verbs {
+    pub destroys: BTreeSet<String>,
+    pub removes: BTreeSet<String>,
+    pub interrupts: BTreeSet<String>,
+    pub valuable: BTreeSet<String>,
+    pub disposable: BTreeSet<String>,
+    pub production: BTreeSet<String>,
+    pub mentions: BTreeSet<String>,
+    pub tests: BTreeSet<String>,
 }
 
 pub(super) fn matches_any(patterns: &[String], text: &str) -> bool {

@@ -89,8 +89,10 @@ impl Analyzer<'_> {
                     self.arithmetic(&inside.text)?;
                     self.may_abandon_line()?;
                 }
+                let mut origin = inside.origin;
+                origin.add(Origin::COMPUTED);
                 Value {
-                    origin: inside.origin,
+                    origin,
                     ..Value::unknown()
                 }
             }
@@ -165,6 +167,7 @@ impl Analyzer<'_> {
                 [Piece::Bare(range)] if range.contains("..") => range_elements(range)?,
                 _ => Vec::new(),
             };
+            self.changes.has_partial_range |= range.len() == 2;
             let list = inside
                 .split(|token| matches!(token, Piece::Bare(",")))
                 .filter(|_| range.is_empty());

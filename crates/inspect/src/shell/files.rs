@@ -6,30 +6,17 @@ use haltgate_decision::value::normalized_path::NormalizedPath;
 
 use super::Analyzer;
 use super::data::Trust;
+use super::program::Call;
 use super::state::merge_directories;
 use super::value::{Certainty, Origin, UNKNOWN, Value, known_parts};
 use crate::file_path::{self, Checked, Location, Operand, PATH_BYTES_MAX};
 use crate::url;
 
-/// The conventional names of the directories in a workspace root that no build can recreate.
-const IRREPLACEABLE_DIRECTORIES: [&str; 13] = [
-    "app",
-    "apps",
-    "backups",
-    "crates",
-    "data",
-    "db",
-    "docs",
-    "internal",
-    "migrations",
-    "packages",
-    "src",
-    "tests",
-    "uploads",
-];
-
 /// The names of files that are routinely created or left empty.
 const EMPTY_FILE_SUFFIXES: [&str; 4] = [".log", "__init__.py", ".gitkeep", "py.typed"];
+
+/// The names of databases and their dumps, which are treated like secrets if they are uploaded.
+const DATABASE_SUFFIXES: [&str; 6] = [".db", ".dump", ".sql.gz", ".sqlite", ".sqlite3", "dump.sql"];
 
 /// What a command does with a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,6 +115,7 @@ impl Analyzer<'_> {
             if removes { Access::Delete } else { Access::Write },
         )?;
         let path = NormalizedPath::resolve(directory.unwrap_or_default(), &file.text);
+        self.note_change(file, directory, removes);
         let is_outside = checked.location == Location::Outside;
         let is_inside =
             matches!(checked.location, Location::Workspace | Location::Scratch) && !self.is_remote;
@@ -179,7 +167,12 @@ impl Analyzer<'_> {
             let is_cleanup = checked.location == Location::Scratch
                 && !extends_result
                 && !self.check(&parent, directory, Access::Read)?.is_top;
-            if (is_search || file.has_wildcard) && !is_cleanup {
+            let is_harmless = file.has_wildcard
+                && !is_search
+                && !self.is_remote
+                && checked.location == Location::Workspace
+                && self.is_harmless_wildcard(file, directory)?;
+            if (is_search || file.has_wildcard) && !is_cleanup && !is_harmless {
                 self.risks |= if is_search {
                     Signal::ShellFindDelete
                 } else {
@@ -195,7 +188,7 @@ impl Analyzer<'_> {
         Some(())
     }
 
-    fn check(&mut self, file: &Value, directory: Option<&str>, access: Access) -> Option<Checked> {
+    pub(super) fn check(&mut self, file: &Value, directory: Option<&str>, access: Access) -> Option<Checked> {
         let operand = Operand {
             path: &file.text,
             has_wildcard: file.has_wildcard,
@@ -300,20 +293,6 @@ impl Analyzer<'_> {
         Some(())
     }
 
-    /// Records that a command deletes a directory with everything in it.
-    pub(super) fn delete_directory(&mut self, directory: &Value) -> Option<()> {
-        for start in self.state.directories.iter() {
-            let path = file_path::change_directory(start.as_deref(), &directory.text).unwrap_or_default();
-            let is_irreplaceable = path.rsplit_once('/').is_some_and(|(parent, name)| {
-                let mut roots = self.context.workspace.iter();
-                IRREPLACEABLE_DIRECTORIES.contains(&name)
-                    && roots.any(|root| root.trim_end_matches('/') == parent)
-            });
-            self.risks.insert_if(Signal::ShellOverwrite, is_irreplaceable);
-        }
-        Some(())
-    }
-
     /// Returns where a path is, given the most likely working directory.
     pub(super) fn location(&mut self, file: &Value) -> Option<Location> {
         let directories = self.state.directories.clone();
@@ -336,21 +315,29 @@ impl Analyzer<'_> {
         self.fuel.take(contents.text.len() / 8)?;
         // Another file can have the same name, and another command can have changed this one.
         contents.guess_if(true);
+        contents.origin.add(Origin::FILE);
+        let is_endless = matches!(file.text.as_str(), "/dev/zero" | "/dev/random" | "/dev/urandom");
+        contents.origin.add_if(Origin::ENDLESS, is_endless);
         Some(contents.into_likely())
     }
 
     /// Records that a command contacts an address.
     pub(super) fn contact(&mut self, address: &str) -> Option<()> {
         self.fuel.take(address.len() + 128)?;
-        self.risks |= url::address_signals(address, &self.context) | Signal::ShellEgress;
+        let signals = url::address_signals(address, &self.context);
+        self.risks |= signals | url::private_network(address, signals) | Signal::ShellEgress;
         Some(())
     }
 
     /// Records that a command sends a file over the network.
-    pub(super) fn upload(&mut self, file: &Value) -> Option<()> {
+    pub(super) fn upload(&mut self, call: &Call<'_>, file: &Value) -> Option<()> {
         self.risks |= Signal::ShellEgress;
         let is_secret = self.is_root_or_home(file) || self.contents(file)?.origin.has(Origin::SECRET_OUTPUT);
-        self.risks.insert_if(Signal::ShellSecretToNetwork, is_secret);
+        let is_database = DATABASE_SUFFIXES.iter().any(|suffix| file.text.ends_with(suffix));
+        self.risks.insert_if(
+            Signal::ShellSecretToNetwork,
+            is_secret || is_database && !self.is_local_request(call),
+        );
         self.file(file, Use::Read, false)
     }
 

@@ -5,6 +5,7 @@
 
 mod choices;
 mod functions;
+mod loops;
 mod variables;
 
 pub(super) use choices::Choices;
@@ -15,7 +16,7 @@ use super::data::{Entry, Role};
 use super::files::Use;
 use super::state::{State, merge_directories};
 use super::syntax::{self, Body, Clarity, Command, Condition, Part, Pipeline, Redirect, Source, Word};
-use super::value::Value;
+use super::value::{Origin, Value};
 use super::{Analyzer, parse};
 
 /// The number of passes over a loop after which the values that still change become unknown.
@@ -117,6 +118,8 @@ impl Analyzer<'_> {
                 (None, _) => {}
             }
             if pipeline.is_background {
+                self.changes.is_unordered = true;
+                self.has_jobs = true;
                 (self.state, failed) = (start.clone(), start.clone());
             }
         }
@@ -168,7 +171,7 @@ impl Analyzer<'_> {
         for redirect in &command.redirects {
             self.redirect(redirect, &mut redirected, &mut targets)?;
         }
-        let mut output = self.body(&command.body, redirected.as_ref().or(input))?;
+        let mut output = self.check_endless_loop(&command.body, redirected.as_ref().or(input))?;
         // Without a command, Bash performs the assignments before the redirections.
         if matches!(&command.body, Body::Simple { assignments, words } if words.is_empty() && !assignments.is_empty())
         {
@@ -181,6 +184,9 @@ impl Analyzer<'_> {
             [Redirect::Write(_)] | [Redirect::Read(_), Redirect::Write(_)]
         );
         let is_blank = output.text.trim().is_empty() && matches!(command.body, Body::Simple { .. });
+        let fills_disk =
+            command.redirects_output && !targets.is_empty() && output.origin.has(Origin::ENDLESS);
+        self.risks.insert_if(Signal::ShellRunaway, fills_disk);
         for target in &targets {
             // The shell empties the target before the command reads it, as in `sort a > a`.
             if overwrites && (is_blank || target.has_wildcard || self.pipeline_reads.contains(&target.text)) {
@@ -334,6 +340,7 @@ impl Analyzer<'_> {
 
     /// Analyzes something that runs any number of times, until another pass would find nothing new.
     fn repeat(&mut self, analyze: impl Fn(&mut Self) -> Option<Value>) -> Option<Value> {
+        self.changes.is_unordered = true;
         let (mut output, mut passes) = (Value::default(), 0);
         loop {
             let before = self.state.clone();

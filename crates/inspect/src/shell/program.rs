@@ -5,8 +5,9 @@ use haltgate_decision::inspector_signal::{Signal, Signals};
 use super::arguments::{Group, Invocation, assign_roles};
 use super::data::{Behavior, Entry, Output, Role, Trust};
 use super::files::Use;
+use super::output::PROGRAM_DIRECTORY;
 use super::state::State;
-use super::value::{Certainty, Origin, Value, known_parts};
+use super::value::{Certainty, Origin, UNKNOWN, Value, known_parts};
 use super::{Analyzer, specific_risks};
 
 /// The directories of installed programs, which a project cannot change.
@@ -25,6 +26,7 @@ const WRAPPED_RISKS: Signals = Signals::from_slice(&[
     Signal::ShellDeleteSystem,
     Signal::ShellDeleteOutside,
     Signal::ShellGitDiscard,
+    Signal::PathUnsaved,
     Signal::ShellForcePush,
     Signal::ShellDatabaseDestroy,
     Signal::ShellInfrastructureDestroy,
@@ -72,6 +74,18 @@ impl Call<'_> {
         self.behavior.trust.unwrap_or_default() == Trust::None
     }
 
+    /// Returns whether the command is a filter for a file or for text that the script spells out.
+    fn transforms_text(&self) -> bool {
+        let is_text = |input: &Value| {
+            let is_listing = input.origin.has(Origin::SEARCH) || input.text.starts_with(PROGRAM_DIRECTORY);
+            input.origin.has(Origin::FILE) || !input.text.contains(UNKNOWN) && !is_listing
+        };
+        match self.behavior.output {
+            None => self.input.is_some_and(is_text) || self.values_with(&Role::Read).next().is_some(),
+            Some(output) => output == Output::Base64,
+        }
+    }
+
     pub fn has_role(&self, role: &Role) -> bool {
         self.groups.iter().any(|group| group.role == Some(role))
     }
@@ -108,6 +122,14 @@ impl Analyzer<'_> {
             program.is_unknown() && !program.text.contains('/') || program.text.contains('=');
         let directory = program.text.rsplit_once('/').map(|(directory, _)| directory);
         let is_file = directory.is_some_and(|directory| !SYSTEM_DIRECTORIES.contains(&directory));
+        // A name from the environment or from a tool such as `which` is routine. One that the
+        // script makes up, or selects among the system's programs, can hide any risk.
+        let is_computed = program.file_name().contains(UNKNOWN)
+            && (program.origin.has(Origin::COMPUTED) || program.origin.has(Origin::FILE));
+        self.risks.insert_if(
+            Signal::ShellTooComplex,
+            is_computed || program.has_wildcard && directory.is_some() && !is_file,
+        );
         // The highest trust, and the trust of a program without an entry.
         let (limit, default) = if is_file {
             let is_project_file = self.run_file(program, None)?;
@@ -167,7 +189,8 @@ impl Analyzer<'_> {
             behavior.trust = Some(default);
         }
         behavior.trust = behavior.trust.min(Some(limit));
-        self.risks |= behavior.risks;
+        let risks = self.risks_without_discard(&behavior);
+        self.risks |= risks;
         if entry.is_none() && default == Trust::None {
             self.search_arguments(arguments)?;
         }
@@ -269,6 +292,9 @@ impl Analyzer<'_> {
         let mut risks = specific_risks();
         risks.insert_if(Signal::ShellUnresolved, generated.is_some());
         let is_hidden = generated.is_some_and(Value::has_unknown_line);
+        let is_decoded =
+            is_shell && generated.is_some_and(|code| code.has_unknown_code_from(Origin::COMPUTED));
+        self.risks.insert_if(Signal::ShellTooComplex, is_decoded);
         self.unresolved_if(is_hidden);
         if is_shell && self.written.contains_key(file.file_name()) {
             // Without its entry, a script that runs itself is not analyzed again.
@@ -308,6 +334,12 @@ impl Analyzer<'_> {
         let own_risks = self.risks | behavior.risks;
         self.risks |= outer_risks;
         result?;
+        self.check_discard(&call)?;
+        self.check_package_scripts(&call, line)?;
+        self.check_verbs(&call, line)?;
+        if self.is_local_read(&call, line.first()?) {
+            call.trust = Trust::Workspace;
+        }
         if own_risks.has(Signal::ShellEgress) {
             let sends_variable = input.is_some_and(|input| input.origin.has(Origin::SECRET_VARIABLE));
             self.risks.insert_if(
@@ -332,11 +364,16 @@ impl Analyzer<'_> {
                 Some(Role::Write | Role::Create | Role::Delete | Role::Move | Role::Target)
             )
         });
+        self.note_side_effects(&call, only_uses_operands);
         if behavior.trust == Some(Trust::Workspace)
             && !only_uses_operands
             && !self.is_in_workspace(&Value::new(".", Certainty::Exact))?
         {
             call.trust = Trust::None;
+        }
+        let is_listed = self.is_command_listed(line, &call.spelled)?;
+        if !is_listed {
+            self.assume_known(&mut call, line)?;
         }
         if call.values_with(&Role::Cwd).next().is_some() {
             self.state.directories = before.directories.clone();
@@ -346,7 +383,6 @@ impl Analyzer<'_> {
             self.state.variables = before.variables;
         }
         self.apply_effect(&call)?;
-        let is_listed = self.is_command_listed(line, &call.spelled)?;
         self.record(call.trust, is_listed);
         let mut output = match call.output.take() {
             Some(output) => output,
@@ -360,7 +396,9 @@ impl Analyzer<'_> {
         output.guess_if(
             matches!(behavior.output, Some(Output::Input | Output::Format)) && !invocation.options.is_empty(),
         );
+        output.origin.add_if(Origin::COMPUTED, call.transforms_text());
         call.origin.remove(Origin::GUESS);
+        call.origin.remove(Origin::ENDLESS);
         output.origin.add(call.origin);
         Some(output)
     }

@@ -133,7 +133,13 @@ impl Analyzer<'_> {
                 self.mention(&value.text, is_operand && call.is_untrusted())?;
                 self.port_operand(call, value)?;
             }
-            Role::Text | Role::Args | Role::Cwd | Role::Placeholder | Role::Command | Role::Tool => {}
+            Role::Text
+            | Role::Args
+            | Role::Cwd
+            | Role::Package
+            | Role::Placeholder
+            | Role::Command
+            | Role::Tool => {}
             Role::OneOf(patterns) => {
                 if !value.is_literal() || !data::matches_any(patterns, &value.text) {
                     call.trust = Trust::None;
@@ -144,13 +150,13 @@ impl Analyzer<'_> {
             Role::Read if value.text == "-" => {}
             // Some programs, such as `tee` and `sort -o`, write to a file with this name.
             Role::Write if value.text == "-" && call.trust < Trust::ReadOnly => {}
-            Role::Source | Role::Target if is_remote_path(&value.text) => self.contact(&value.text)?,
+            Role::Source | Role::Target if is_remote_path(&value.text) => self.remote_file(role, value)?,
             Role::Source
                 if call
                     .values_with(&Role::Target)
                     .any(|target| is_remote_path(&target.text)) =>
             {
-                self.upload(value)?
+                self.upload(call, value)?
             }
             Role::Read | Role::Source => {
                 self.file(value, Use::Read, false)?;
@@ -173,8 +179,9 @@ impl Analyzer<'_> {
             }
             Role::Delete => {
                 self.file(value, Use::Delete, is_expected)?;
-                if call.behavior.risks.has(Signal::ShellDeleteRecursive) {
-                    self.delete_directory(value)?;
+                let risks = call.behavior.risks;
+                if !risks.has(Signal::ShellFindDelete) && call.behavior.effect != Some(Effect::KeepFiles) {
+                    self.check_loss(value, risks.has(Signal::ShellDeleteRecursive))?;
                 }
             }
             Role::Alias => {
@@ -203,6 +210,7 @@ impl Analyzer<'_> {
                 let mut contents = result.cloned().unwrap_or_else(Value::unknown);
                 contents.origin = call.origin;
                 contents.origin.remove(Origin::GUESS);
+                contents.origin.add(Origin::COMPUTED);
                 self.assign(&value.text, contents, false, true)?;
             }
             Role::Url => {
@@ -212,11 +220,11 @@ impl Analyzer<'_> {
                 self.unresolved_if(host.contains(['{', '$']) || host.contains('[') && !host.starts_with('['));
                 self.mention(&value.text, value.text.starts_with("file:"))?;
             }
-            Role::Upload => self.upload(value)?,
+            Role::Upload => self.upload(call, value)?,
             Role::Data => {
                 self.risks.insert_if(
                     Signal::ShellSecretToNetwork,
-                    value.origin.has(Origin::SECRET_VARIABLE),
+                    value.origin.has(Origin::SECRET_VARIABLE) && !self.is_local_request(call),
                 );
                 let is_file = |(name, _): &(&str, &str)| {
                     !name.contains([' ', '"', '{']) && (!name.contains('=') || name.ends_with('='))
@@ -229,7 +237,7 @@ impl Analyzer<'_> {
                 let mut files = files
                     .split([';', ',', '"'])
                     .filter(|file| !matches!(*file, "" | "-"));
-                files.try_for_each(|file| self.upload(&value.with_text(file)))?;
+                files.try_for_each(|file| self.upload(call, &value.with_text(file)))?;
             }
             _ => self.run_code(call, role, value)?,
         }
@@ -244,7 +252,7 @@ impl Analyzer<'_> {
         if self.location(target)? == Location::Scratch && self.location(source)? == Location::Workspace {
             self.risks
                 .insert_if(Signal::ShellDeleteGlob, source.file_name() == "*");
-            self.delete_directory(source)?;
+            self.check_loss(source, true)?;
         }
         Some(())
     }
@@ -282,6 +290,9 @@ impl Analyzer<'_> {
             .insert_if(Signal::ShellOverwrite, moves && target.text.starts_with("/dev/"));
         if !is_directory {
             self.file(target, usage, is_expected)?;
+            if !sources.is_empty() {
+                self.note_transfer(call, target);
+            }
         }
         let writes_nothing = call.behavior.output == Some(Output::Input)
             && call.input.is_some_and(|input| input.text.is_empty());
@@ -319,6 +330,7 @@ impl Analyzer<'_> {
             ));
             copy.has_wildcard |= source.has_wildcard;
             self.file(&copy, usage, is_expected)?;
+            self.note_transfer(call, &copy);
         }
         // A copy of Haltgate's binary, or a link to it, is still Haltgate.
         if copies && call.origin.has(Origin::HALTGATE) {

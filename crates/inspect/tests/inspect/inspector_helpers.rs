@@ -2,8 +2,15 @@
 
 use haltgate_decision::params::json::Value;
 use haltgate_decision::tool_catalog::{Dialect, Inspect, Kind};
-use haltgate_decision::{Pattern, Signals};
+use haltgate_decision::{Pattern, Signal, Signals};
 use haltgate_inspect::{Context, Inspectors};
+
+/// The signals that depend on the tool's name or on facts about the machine.
+pub const NEED_MORE_THAN_TEXT: Signals = Signals::from_slice(&[
+    Signal::ToolUnlisted,
+    Signal::PathUnsaved,
+    Signal::ShellUnreadableScript,
+]);
 
 /// Returns the settings for inspecting an argument that is named `it`.
 pub fn inspect<'a>(kind: Kind, dialect: Dialect, allowlist: impl IntoIterator<Item = &'a str>) -> Inspect {

@@ -9,6 +9,7 @@
 
 mod external_vectors;
 mod inspector_helpers;
+mod machine_facts;
 mod redact;
 mod reference_docs;
 mod shell_parser;

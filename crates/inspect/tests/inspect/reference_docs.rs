@@ -23,13 +23,19 @@ fn every_signal_is_documented_with_a_working_example() {
             Signals::PROOFS.has(*signal),
             "wrong kind for {signal}"
         );
-        // This signal depends on the tool's name and not on an argument.
-        if *signal == Signal::ToolUnlisted {
+        if inspector_helpers::NEED_MORE_THAN_TEXT.has(*signal) {
             continue;
         }
         let (prefix, _) = signal.as_str().split_once('.').unwrap();
         // The examples for Haltgate's own commands and files are shell commands.
-        let prefix = if prefix == "haltgate" { "shell" } else { prefix };
+        let prefix = if *signal == Signal::UrlPrivateNetwork
+            || prefix == "haltgate"
+            || *signal == Signal::PathUnchecked
+        {
+            "shell"
+        } else {
+            prefix
+        };
         let inspect = Kind::from_name(prefix).map(|kind| {
             if *signal == Signal::PathReadOutside {
                 let mut inspect = inspector_helpers::inspect(kind, Dialect::Generic, []);

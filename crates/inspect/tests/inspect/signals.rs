@@ -16,6 +16,7 @@ const CASE_FILES: &[&str] = &[
     include_str!("cases.txt"),
     include_str!("cases/mail.txt"),
     include_str!("cases/path.txt"),
+    include_str!("cases/shell_heuristics.txt"),
     include_str!("cases/shell_workspace.txt"),
     include_str!("cases/sql.txt"),
     include_str!("cases/text.txt"),
@@ -79,6 +80,7 @@ fn detect_in_workspace(inspect: Option<&Inspect>, text: &str) -> Signals {
         cwd: None,
         protected_paths: &["/data/node".to_owned()],
         protected_ports: &[7443],
+        ..Context::default()
     };
     inspector_helpers::detect_in(&context, inspect, argument(text))
 }
@@ -93,7 +95,7 @@ fn argument(text: &str) -> Value<'_> {
 
 #[test]
 fn each_case_has_exactly_the_expected_signals() {
-    let (mut failures, mut seen) = (Vec::new(), Signals::from(Signal::ToolUnlisted));
+    let (mut failures, mut seen) = (Vec::new(), inspector_helpers::NEED_MORE_THAN_TEXT);
     for Case {
         has_workspace,
         inspect,
@@ -117,6 +119,24 @@ fn each_case_has_exactly_the_expected_signals() {
         Signal::ALL,
         "the case files must have a case for every signal"
     );
+}
+
+#[test]
+fn hook_settings_are_protected_in_the_subdirectory_where_the_agent_runs() {
+    let path = inspector_helpers::inspect(Kind::Path, Dialect::Generic, []);
+    let is_protected = |cwd, project_dir| {
+        let context = Context {
+            workspace: &["/srv/app".to_owned()],
+            cwd: Some(cwd),
+            project_dir: Some(project_dir),
+            ..Context::default()
+        };
+        let file = argument("/srv/app/web/.claude/settings.json");
+        inspector_helpers::detect_in(&context, Some(&path), file).has(Signal::HaltgateAccess)
+    };
+    assert!(is_protected("/srv/app/web/src", "/srv/app"));
+    assert!(is_protected("/tmp", "/srv/app/Web"));
+    assert!(!is_protected("/srv/app/api", "/srv/app"));
 }
 
 #[test]

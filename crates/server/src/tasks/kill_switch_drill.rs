@@ -250,6 +250,7 @@ fn with_rules<R: Rows>(rows: &R, call: PreExec) -> Result<PreExec, Fault> {
     let no_params = RuleInput {
         cwd: None,
         project_dir: None,
+        machine_facts: None,
         tags: &HashMap::new(),
         params: Some(Value::Object(Vec::new())),
     };

@@ -371,6 +371,7 @@ fn record_arguments(
             cwd: Some(message.cwd.clone()).filter(|path| !path.is_empty()),
             project_dir: Some(message.project_dir.clone()).filter(|path| !path.is_empty()),
             estimate: call.estimate,
+            machine_facts: haltgate_wire::agent::machine_facts::parse(message).unwrap_or_default(),
         }),
         called_at: reply.position.time,
         retention,

@@ -297,6 +297,9 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
                 message.proposal = Some(Box::default())
             }),
             ("attempt", Unchanged, |message| message.attempt = text("a")),
+            ("machine_facts", Unchanged, |message| {
+                message.machine_facts = Some(Box::default())
+            }),
             ("conversation", Unchanged, |message| {
                 message.conversation = Some(Box::default())
             }),
@@ -1039,10 +1042,43 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
             ("successor", Changed, |message| modified(message, 1, b"{}")),
             ("successor", Changed, |message| modified(message, 2, b"{}")),
             ("successor", Changed, |message| modified(message, 1, b"{\"a\":1}")),
+            ("remember_seconds", Changed, |message| {
+                message.decision = admin::ApprovalDecision::Remember.into();
+                message.remember_seconds = 1;
+            }),
+            ("remember_seconds", Changed, |message| {
+                message.decision = admin::ApprovalDecision::Remember.into();
+                message.remember_seconds = 2;
+            }),
             // The node checks this flag before it proposes the command.
             ("without_params", Unchanged, |message| {
                 message.without_params = true
             }),
+        ],
+    );
+
+    let base = admin::ApprovalsForgetAnswerRequest {
+        request_id: text("r"),
+        organization_id: text("acme"),
+        answer_id: text("ans_1"),
+        reason: text("test"),
+    };
+    let request = |message: &_| {
+        haltgate_wire::admin::answer::forget(message, caller())
+            .unwrap()
+            .request
+    };
+    check_fields(
+        unchecked,
+        "ApprovalsForgetAnswerRequest",
+        &base,
+        request,
+        &[
+            ("organization_id", Changed, |message| {
+                message.organization_id = text("other")
+            }),
+            ("answer_id", Changed, |message| message.answer_id = text("ans_2")),
+            ("reason", Changed, |message| message.reason = text("other")),
         ],
     );
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use haltgate_decision::NanoUsd;
 use haltgate_pipeline::OfflineSession;
 use haltgate_terminal::{input_file, output};
-use haltgate_wire::proto::shackle::v1::{GuardConfig, PreExecRequest, Verdict};
+use haltgate_wire::proto::shackle::v1::{GuardConfig, MachineFacts, PreExecRequest, Verdict};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -39,6 +39,7 @@ struct Call {
     model: Option<String>,
     cwd: Option<String>,
     project_dir: Option<String>,
+    machine_facts: Option<Box<MachineFacts>>,
     /// The cost in US dollars.
     cost: Option<String>,
 }
@@ -90,6 +91,7 @@ fn decide(
         model: call.model.unwrap_or_default(),
         cwd: call.cwd.unwrap_or_default(),
         project_dir: call.project_dir.unwrap_or_default(),
+        machine_facts: call.machine_facts,
         estimated_cost_nanos: cost.map(NanoUsd::nanos),
         ..PreExecRequest::default()
     };
@@ -99,6 +101,7 @@ fn decide(
         "verdict": response.verdict().as_str_name(),
         "reason": response.reason,
         "signals": signals.names(),
+        "offer": session.offer(&response).unwrap_or_default(),
         "explanation": explanation(&response, signals),
     });
     Ok((response.verdict(), row))

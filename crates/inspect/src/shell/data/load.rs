@@ -1,6 +1,6 @@
 //! Parses and validates the embedded data files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use haltgate_decision::inspector_signal::{Signal, Signals};
@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::{
     Behavior, Data, Effect, Entry, Language, LanguageRule, Operands, OptionSpec, Options, Output,
-    PROGRAM_FILES, Role, Rule, Syntax, Term, Test, Trust, Variables,
+    PROGRAM_FILES, Role, Rule, Syntax, Term, Test, Trust, Variables, Verbs,
 };
 
 #[derive(Deserialize)]
@@ -34,6 +34,10 @@ struct EntryText {
     appends_input: bool,
     #[serde(default)]
     stops_processes: bool,
+    #[serde(default)]
+    runs_tasks: bool,
+    #[serde(default)]
+    runs_several_tasks: bool,
     #[serde(default)]
     keeps_assignments: bool,
     #[serde(default)]
@@ -120,6 +124,7 @@ pub(super) fn load() -> Result<Data, String> {
         fallback: programs.wildcard_subcommands.remove("*").unwrap_or_default(),
         programs,
         languages: languages.collect::<Result<_, String>>()?,
+        verbs: verbs().map_err(|error| format!("verbs.toml: {error}"))?,
         variables: Variables {
             harmless: words(variables.harmless),
             dangerous: words(variables.r#unsafe),
@@ -127,6 +132,27 @@ pub(super) fn load() -> Result<Data, String> {
             command: words(variables.command),
             automatic: words(variables.automatic),
         },
+    })
+}
+
+fn verbs() -> Result<Verbs, String> {
+    let lists: BTreeMap<String, String> =
+        toml::from_str(include_str!("../../../data/verbs.toml")).map_err(|error| error.to_string())?;
+    let list = |name: &str| -> Result<BTreeSet<String>, String> {
+        let text = lists
+            .get(name)
+            .ok_or_else(|| format!("the list `{name}` is missing"))?;
+        Ok(text.split_whitespace().map(String::from).collect())
+    };
+    Ok(Verbs {
+        destroys: list("destroys")?,
+        removes: list("removes")?,
+        interrupts: list("interrupts")?,
+        valuable: list("valuable")?,
+        disposable: list("disposable")?,
+        production: list("production")?,
+        mentions: list("mentions")?,
+        tests: list("tests")?,
     })
 }
 
@@ -147,6 +173,8 @@ fn insert(entry: &mut Entry, words: &[&str], new: &Entry) -> Result<(), String> 
     entry.is_remote |= new.is_remote;
     entry.appends_input |= new.appends_input;
     entry.stops_processes |= new.stops_processes;
+    entry.runs_tasks |= new.runs_tasks;
+    entry.runs_several_tasks |= new.runs_several_tasks;
     entry.keeps_assignments |= new.keeps_assignments;
     entry.accepts_revision_paths |= new.accepts_revision_paths;
     entry.behavior.risks |= new.behavior.risks;
@@ -217,6 +245,8 @@ impl Loader {
             is_remote: text.remote,
             appends_input: text.appends_input,
             stops_processes: text.stops_processes,
+            runs_tasks: text.runs_tasks || text.runs_several_tasks,
+            runs_several_tasks: text.runs_several_tasks,
             keeps_assignments: text.keeps_assignments,
             accepts_revision_paths: text.accepts_revision_paths,
             ..Entry::default()
@@ -311,6 +341,7 @@ impl Loader {
             "eval" => Role::Eval,
             "program" => Role::Program,
             "placeholder" => Role::Placeholder,
+            "package" => Role::Package,
             "assign" => Role::Assign,
             "alias" => Role::Alias,
             "variable" => Role::Variable,

@@ -243,6 +243,7 @@ impl Analyzer<'_> {
                     self.state.is_volatile |= self.written.contains_key(file.file_name());
                 }
             }
+            Some(Effect::Wait) => self.has_jobs = false,
             Some(Effect::Volatile) => self.state.is_volatile = true,
             Some(Effect::EarlierDirectory) => {
                 merge_directories(&mut self.state.directories, &self.earlier_directories);
@@ -252,10 +253,8 @@ impl Analyzer<'_> {
                     self.add_trap(code, effect == Effect::ExitTrap);
                 }
             }
-            Some(
-                Effect::Declare | Effect::Local | Effect::ReadOnly | Effect::Unset | Effect::ClearEnvironment,
-            )
-            | None => {}
+            // The other effects are applied together with the arguments.
+            _ => {}
         }
         Some(())
     }

@@ -1,0 +1,278 @@
+"""Tests the facts that the hook collects in real Git repositories.
+
+Only the commands that are passed to `run` or `shell` are executed.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.paths import BINARY
+
+from .test_hook_agents import TIMEOUT, Conversation, User, new_user
+
+ALLOWED = "allowed"
+UNSAVED = "path.unsaved"
+UNCHECKED = "path.unchecked"
+DISCARD = "shell.git_discard"
+UNREADABLE = "shell.unreadable_script"
+COMMIT = "git add -A && git -c user.name=a -c user.email=a@example.com commit -qm a"
+
+
+class Project:
+    """A repository with one commit, and a conversation in it."""
+
+    def __init__(self, user: User, agent: str = "claude-code") -> None:
+        self.root = user.home / f"app-{uuid.uuid4().hex}"
+        # The long deadline keeps a slow machine from making facts unknown.
+        self.chat = Conversation(user, agent, "--approvals=haltgate", "--deadline=500s")
+        self.chat.env["CLAUDE_PROJECT_DIR"] = str(self.root)
+        self.create("backend/a.py", "src/components/b.ts", "src/build/c.ts", "docs/d.md")
+        (self.root / ".gitignore").write_text(".env\n*.db\n*.local\ndist/\nnode_modules\n/state\n")
+        self.shell(f"git init -q && {COMMIT}")
+
+    def create(self, *names: str, text: str | None = None) -> None:
+        for name in names:
+            (self.root / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.root / name).write_text(text or uuid.uuid4().hex)
+
+    def shell(self, command: str) -> None:
+        env = self.chat.user.env
+        subprocess.run(["sh", "-ec", command], cwd=self.root, env=env, timeout=TIMEOUT, check=True)
+
+    def event(self, tool: str, arguments: dict[str, str]) -> dict[str, Any]:
+        return self.chat.before(tool, arguments, cwd=str(self.root))
+
+    def decide(self, event: dict[str, Any]) -> str:
+        """Returns `ALLOWED`, or the rule that asks for approval."""
+        reply = self.chat.send(event)
+        if reply.decision == "pass":
+            return ALLOWED
+        rule = re.search(r"policy:([\w.-]*\w)", reply.reason)
+        assert rule and "approvals approve" in reply.reason, reply
+        return rule[1]
+
+    def expect(self, result: str, *commands: str) -> None:
+        # The description keeps a repeated command from joining an earlier approval request.
+        calls = ({"command": text, "description": uuid.uuid4().hex} for text in commands)
+        results = {call["command"]: self.decide(self.event("Bash", call)) for call in calls}
+        assert results == dict.fromkeys(commands, result)
+
+    def run(self, command: str, event: dict[str, Any] | None = None) -> None:
+        """Executes a command as the agent, between the two events of a call."""
+        event = event or self.event("Bash", {"command": command})
+        assert self.decide(event) == ALLOWED, command
+        self.shell(command)
+        assert self.chat.send(self.chat.after(event)).decision == "pass"
+
+    def write(self, name: str) -> None:
+        text = uuid.uuid4().hex
+        event = self.event("Write", {"file_path": str(self.root / name), "content": text})
+        self.run(f"mkdir -p $(dirname {name}); echo {text} > {name}", event)
+
+
+@pytest.fixture(scope="module", params=["solo", "team"])
+def user(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[User]:
+    with new_user(tmp_path_factory.mktemp("home")) as user:
+        user.put_guard(f'extends = ["{request.param}"]\nworkspace = ["."]\n')
+        yield user
+
+
+@pytest.fixture
+def project(user: User) -> Project:
+    return Project(user)
+
+
+def test_deleting_or_discarding_asks_only_if_work_is_unsaved(project: Project) -> None:
+    deletions = ["rm -rf backend", "rm backend/a.py", "cd src && rm -r components"]
+    discards = ["git reset --hard", "git checkout -- .", "git restore backend", "git clean -fd"]
+    project.expect(ALLOWED, *deletions, *discards)
+    project.create("backend/a.py", "src/components/new.ts", "build/notes.txt")
+    project.shell("ln -s backend link")
+    project.expect(UNSAVED, *deletions, "rm -rf build", "rm -rf link/", "npx rimraf 'back*'")
+    project.expect(UNSAVED, "mv backend /tmp/old")
+    project.expect(DISCARD, *discards, "git checkout backend/a.py")
+    project.expect(DISCARD, "git restore --theirs .", "git checkout $(git diff --name-only)")
+    project.expect(ALLOWED, "rm -rf docs", "git restore src", "git checkout main")
+
+
+def test_changes_that_git_status_hides_are_unsaved(project: Project) -> None:
+    project.create("backend/a.py")
+    project.shell("git update-index --assume-unchanged backend/a.py; git init -q docs")
+    project.expect(UNSAVED, "rm -rf backend", "rm -rf docs")
+    project.expect(DISCARD, "git reset --hard")
+
+
+def test_ignored_files_ask_unless_they_are_build_output(project: Project) -> None:
+    project.create("dist/js/a.js", "node_modules/a/test.db", "backend/__pycache__/a.pyc")
+    project.expect(ALLOWED, "rm -rf dist node_modules backend", "rm -rf dist/*", "git clean -fdx")
+    project.create("backend/.env", "dist/js/app.db", "state/orders", "src/build/notes.local")
+    project.expect(UNSAVED, "rm -rf backend", "rm -rf dist", "rm -rf state", "rm -rf src/build")
+    project.expect(DISCARD, "git clean -fdx")
+    project.create("state/CACHEDIR.TAG", "state/site/a", ".git/index.lock")
+    project.expect(UNSAVED, "rm -rf state", "rm -rf state/site")
+    project.expect(ALLOWED, "rm -f .git/index.lock")
+
+
+def test_merge_conflict_can_be_resolved(project: Project) -> None:
+    project.shell(f"""
+        git checkout -qb other; echo 1 > docs/d.md; {COMMIT}
+        git checkout -q -; echo 2 > docs/d.md; {COMMIT}
+        git -c user.name=a -c user.email=a@example.com merge other || true
+    """)
+    project.expect(ALLOWED, "git checkout --theirs docs/d.md")
+    project.expect(DISCARD, "git restore docs")
+
+
+def test_files_that_replace_build_output_or_a_new_file_are_unsaved(project: Project) -> None:
+    project.create("backend/new.py", "dist/a.js", "notes")
+    project.shell("git stash -qu")
+    project.run("git stash pop; touch notes")
+    project.run("rm -rf dist && mv backend dist")
+    project.expect(UNSAVED, "rm notes", "rm -rf dist")
+
+
+def test_new_file_can_be_deleted_until_someone_else_changes_it(project: Project) -> None:
+    project.create("mine.txt")
+    for name in "probe/a.py", "probe/a.py", "mine.txt":
+        project.write(name)
+    project.run("echo 1 > check.py")
+    project.expect(ALLOWED, "rm -rf probe", "python check.py && rm check.py")
+    project.create("probe/a.py")
+    project.write("probe/a.py")
+    project.expect(UNSAVED, "rm -rf probe", "rm mine.txt")
+    project.chat.id = str(uuid.uuid4())
+    project.expect(UNSAVED, "rm check.py")
+
+
+def test_moved_file_is_not_new(project: Project) -> None:
+    project.create("a", "b", "c", "d", "e", "dist/a.js")
+    project.create("helper.sh", text="mv d d2")
+    project.expect(UNCHECKED, "mv e dist/ && rm -rf dist")
+    project.write("b2")
+    for command in "mv a a2", "mv b b2", "touch c2; mv c c2", "touch d2; sh helper.sh", "mv e dist":
+        project.run(command)
+    project.expect(UNSAVED, "rm a2", "rm b2", "rm c2", "rm d2", "rm -rf dist")
+
+
+def test_codex_patches_are_checked_and_its_directory_is_not_trusted(user: User) -> None:
+    project = Project(user, "codex")
+
+    def patch(line: str) -> dict[str, Any]:
+        return project.event("apply_patch", {"command": f"*** Begin Patch\n{line}\n*** End Patch"})
+
+    project.create("mine")
+    project.run("echo a > new", patch("*** Add File: new\n+a"))
+    names = ["new", "docs/d.md", "mine"]
+    results = [project.decide(patch(f"*** Delete File: {name}")) for name in names]
+    assert results == [ALLOWED, ALLOWED, UNSAVED]
+    project.expect(UNCHECKED, "rm -rf components", "rm -rf lib", "rm -rf docs")
+    project.expect(DISCARD, "git checkout a.py")
+    assert project.decide(patch("*** Add File: mine\n+a\n*** Delete File: mine")) == UNSAVED
+
+
+def test_package_scripts_are_inspected(project: Project) -> None:
+    scripts = {"db:push": "drizzle-kit push", "build": "rimraf dist && tsc", "tidy": "rm -r docs"}
+    project.create("package.json", text=json.dumps({"workspaces": ["apps/*"], "scripts": scripts}))
+    member = {"name": "api", "scripts": {"presync": "prisma migrate reset", "sync": "true"}}
+    project.create("apps/api/package.json", text=json.dumps(member))
+    project.create("docs/new.md", "dist/a.js")
+    project.expect(ALLOWED, "npm install && npm run build")
+    resets = ["pnpm db:push --force", "npm run sync -w api", "pnpm -r sync"]
+    project.expect("shell.database_destroy", *resets)
+    project.expect(UNSAVED, "cd src && yarn tidy", "node --run tidy", "npx run-s build 'ti*'")
+    for damage in "echo { >", "mkfifo", "ln -s /dev/zero", "truncate -s 5M":
+        project.shell(f"rm package.json; {damage} package.json")
+        project.expect(UNREADABLE, "npm test")
+
+
+def test_only_real_worktrees_are_part_of_the_workspace(project: Project) -> None:
+    # These directories are temporary, so they are checked only if they are in the workspace.
+    other = f"../{project.root.name}-feature"
+    project.shell(f"git worktree add -q {other}")
+    project.create(f"{other}/backend/a.py")
+    project.expect(ALLOWED, f"cd {other} && npm test", f"rm -rf {other}/docs")
+    project.expect(UNSAVED, f"rm -rf {other}/backend")
+    project.shell(f"rm {other}/.git; git init -q {other}")
+    assert project.decide(project.event("Bash", {"command": f"rm -r {other}/docs"})) != UNSAVED
+
+
+@pytest.mark.parametrize(("workspace", "verdict"), [(".", "ALLOW"), ("/srv/app", "HITL")])
+def test_worktree_is_trusted_only_through_the_project_directory(
+    tmp_path: Path, workspace: str, verdict: str
+) -> None:
+    guard = tmp_path / "guard.toml"
+    guard.write_text(f'extends = ["team"]\nworkspace = ["{workspace}"]\n')
+    params = {"command": "cd ../app-feature && npm test"}
+    call = {"tool": "Bash", "params": params, "project_dir": "/srv/app"}
+    script = {"directory": "/srv/app-feature", "name": "test"}
+    facts = {"worktrees": ["/srv/app-feature"], "scripts": [script]}
+    calls = json.dumps({"calls": [call, {**call, "session": "b", "machine_facts": facts}]})
+    command = [BINARY, "guard", "evaluate", "-", "--guard", str(guard), "--output=json"]
+    result = subprocess.run(command, input=calls, capture_output=True, text=True, check=False)
+    rows = json.loads(result.stdout.splitlines()[0])["calls"]
+    assert [row["verdict"] for row in rows] == ["HITL", verdict]
+
+
+def test_missing_or_damaged_repository_asks(user: User) -> None:
+    blob = "$(git rev-parse HEAD:docs/d.md | sed 's|..|.git/objects/&/|')"
+    for damage in "rm -rf .git", "echo a > .git/index", "echo a > .git/HEAD", f"rm -f {blob}":
+        project = Project(user)
+        project.shell(damage)
+        project.expect(UNCHECKED, "rm -rf docs")
+
+
+def test_git_that_never_finishes_leads_to_a_question(project: Project) -> None:
+    project.shell("rm .git/index; mkfifo .git/index")
+    project.chat.options = ("--approvals=haltgate",)
+    project.expect(UNCHECKED, "rm -rf docs")
+
+
+def test_collecting_facts_runs_nothing_from_the_repository(
+    project: Project, tmp_path: Path
+) -> None:
+    marker, trap = tmp_path / "ran", project.root / "tools/git"
+    project.create("tools/git", text=f'#!/bin/sh\necho "$0 $*" >> {marker}\nexit 1\n')
+    trap.chmod(0o755)
+    project.create(".gitattributes", "module/.gitattributes", text="* filter=a diff=a\n")
+    project.shell(f"""
+        (cd module; git init -q; {COMMIT}); {COMMIT}
+        rm -f $(git rev-parse HEAD:docs/d.md | sed 's|..|.git/objects/&/|')
+        for directory in . module; do
+            for key in core.fsmonitor core.pager core.sshCommand filter.a.clean filter.a.smudge \\
+                diff.a.textconv; do git -C $directory config $key {trap}; done
+        done
+        git config remote.origin.url ssh://localhost/a; git config remote.origin.promisor true
+        mkdir -p .git/hooks; cp {trap} .git/hooks/post-index-change
+        touch -t 200101010000 backend/a.py module/.gitattributes
+    """)
+    project.chat.env["PATH"] = f"tools:{trap.parent}:{os.environ['PATH']}"
+    index = (project.root / ".git/index").read_bytes()
+    project.expect(ALLOWED, "rm -rf backend", "git clean -fd")
+    project.expect(UNCHECKED, "rm -rf docs")
+    project.expect(UNSAVED, "rm -rf module")
+    project.expect(DISCARD, "git reset --hard")
+    assert not marker.exists(), marker.read_text()
+    assert (project.root / ".git/index").read_bytes() == index
+    project.shell("git status || true")
+    assert marker.exists(), "an ordinary Git command should have run the program"
+
+
+def test_answer_in_the_prompt_is_recorded_after_the_files_are_gone(project: Project) -> None:
+    project.create("mine")
+    project.chat.options = ("--approvals=client", "--deadline=500s")
+    event = project.event("Bash", {"command": "rm mine"})
+    assert project.chat.send(event).decision == "ask"
+    project.shell("rm mine")
+    reply = project.chat.send(project.chat.after(event))
+    assert (reply.decision, reply.stderr) == ("pass", "")
