@@ -1,4 +1,5 @@
 //! `haltgate setup`: adds Haltgate's hooks to the settings of a coding agent, or removes them.
+//! It also wraps and unwraps the agent's MCP servers.
 //!
 //! The command first computes the new text of every file, so that it can show the change, and so
 //! that an invalid file stops it before it has changed anything.
@@ -8,6 +9,10 @@
 
 mod error;
 mod hook_edits;
+mod mcp;
+mod mcp_catalog;
+mod mcp_edits;
+mod mcp_launch;
 mod originals;
 
 use std::fmt;
@@ -22,9 +27,13 @@ use haltgate_local_node::local_node::{AGENT_SCOPE, state_dir};
 use haltgate_terminal::{file_error, output};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::shackle::v1 as sp;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tonic::{Code, Status};
 
 pub use self::error::SetupError;
+use self::mcp::McpPlan;
+pub use self::mcp_catalog::{McpCatalog, pin_file};
 use crate::agent::{ApprovalPrompt, HookCommand};
 use crate::agents::SupportedAgent;
 use crate::installed_hooks;
@@ -66,6 +75,7 @@ pub struct Installation {
     cluster: Option<Cluster>,
     command: HookCommand,
     is_local: bool,
+    mcp: McpPlan,
 }
 
 // The hook's command is left out, because its variables can contain secrets.
@@ -121,8 +131,8 @@ impl Target {
         if guard.is_some() && !is_local {
             return Err(SetupError::GuardNeedsLocalNode);
         }
-        if command.option("--approvals").is_some() && !(is_local && agent.profile().safe_prompt.exists()) {
-            return Err(SetupError::NoSafePrompt);
+        if self.options.approvals == Some(ApprovalPrompt::Client) && !is_local {
+            return Err(SetupError::PromptNeedsLocalNode);
         }
         let changes = hook_edits::plan(agent, &self.file, Some(&command))?;
         let note = guard
@@ -135,6 +145,7 @@ impl Target {
             cluster,
             command,
             is_local,
+            mcp: McpPlan::default(),
         })
     }
 
@@ -160,15 +171,21 @@ impl Target {
             }
             "the guards that the cluster has for this agent".to_owned()
         };
-        let removal = hook_edits::plan(self.options.agent.0, &self.file, None)?;
+        self.record_wrapping(&plan.mcp)?;
+        let mut removal = hook_edits::plan(self.options.agent.0, &self.file, None)?;
+        self.plan_unwrapping(&mut removal);
         originals::save(&self.private_file, &plan.changes, &removal)?;
         plan.changes.iter().try_for_each(FileChange::apply)?;
-        Ok(self.instructions(&plan.command, plan.is_local, &guard_text))
+        let servers = Box::pin(self.pin_and_catalog_tools(plan)).await?;
+        Ok(servers + &self.instructions(&plan.command, plan.is_local, &guard_text))
     }
 
     /// Plans to remove the hooks. This changes nothing.
     pub fn plan_removal(&self) -> Result<Removal, SetupError> {
         let mut changes = hook_edits::plan(self.options.agent.0, &self.file, None)?;
+        for warning in self.plan_unwrapping(&mut changes) {
+            output::warning(&warning);
+        }
         let created_dirs = originals::restore(&self.private_file, &mut changes);
         Ok(Removal {
             changes,
@@ -177,7 +194,7 @@ impl Target {
     }
 
     /// Removes the hooks, and returns a message for the user.
-    pub fn remove(&self, plan: &Removal) -> Result<String, SetupError> {
+    pub async fn remove(&self, plan: &Removal) -> Result<String, SetupError> {
         let (agent, changes) = (self.options.agent.0, &plan.changes);
         changes.iter().try_for_each(FileChange::apply)?;
         for dir in &plan.created_dirs {
@@ -186,10 +203,13 @@ impl Target {
         }
         originals::forget(&self.private_file);
         let _ = std::fs::remove_file(self.key_file());
+        let had_proxies = std::fs::remove_file(self.wrapped_servers_file()).is_ok();
+        let proxies = if had_proxies { " and MCP proxies" } else { "" };
+        McpCatalog::remove(&self.file).await?;
         let (title, file) = (agent.title(), self.file.display());
         let message = match changes.iter().any(FileChange::has_effect) {
             true => format!(
-                "Removed Haltgate's hooks. Restart {title} if it is running. Guards and the audit log are kept."
+                "Removed Haltgate's hooks{proxies}. Restart {title} if it is running. Guards and the audit log are kept."
             ),
             false => format!("{file} has no hooks from Haltgate, so nothing was changed."),
         };
@@ -233,8 +253,8 @@ impl Target {
     ) -> Result<HookCommand, SetupError> {
         let approvals = self.options.approvals.unwrap_or(
             match previous.and_then(|command| command.option("--approvals")) {
-                Some("client") => ApprovalPrompt::Client,
-                _ => ApprovalPrompt::Haltgate,
+                Some("haltgate") => ApprovalPrompt::Haltgate,
+                _ => ApprovalPrompt::Client,
             },
         );
         let mut command = HookCommand::new(self.options.agent.0, approvals)?;
@@ -278,7 +298,7 @@ impl Target {
                     return Err(SetupError::ApiKeyInHook);
                 }
                 command.variables.clone_from(&previous.variables);
-                for name in ["--url", "--ca", "--api-key-file"] {
+                for name in HookCommand::CONNECTION_OPTIONS {
                     let option = previous
                         .option(name)
                         .map(|value| [name.to_owned(), value.to_owned()]);
@@ -337,10 +357,10 @@ impl Target {
             ("all projects", "")
         };
         let approve = match command.option("--approvals") {
-            Some("client") => format!(
-                "in the prompt of {title} if it shows one, or else with {haltgate} approvals approve ID"
-            ),
-            _ => format!("{haltgate} approvals list, then {haltgate} approvals approve ID"),
+            None if is_local && agent.profile().safe_prompt.exists() => {
+                format!("in the prompt of {title}, or else with {haltgate} approvals watch")
+            }
+            _ => format!("keep {haltgate} approvals watch running in another terminal"),
         };
         let scope = if is_local { "global" } else { "org/ORG/agent/AGENT" };
         let mut lines = vec![
@@ -436,6 +456,15 @@ async fn prepare_local_node(
     } else {
         format!("the preset {presets} ({show})")
     })
+}
+
+/// Reads a record of an earlier setup. A missing or damaged record counts as empty.
+fn read_record<T: DeserializeOwned + Default>(path: &Path) -> T {
+    serde_json::from_slice(&std::fs::read(path).unwrap_or_default()).unwrap_or_default()
+}
+
+fn write_record(path: &Path, record: &impl Serialize) -> Result<(), SetupError> {
+    write_private(path, &serde_json::to_string(record).map_err(SetupError::Record)?)
 }
 
 /// Writes a file that only this user can read.

@@ -12,6 +12,7 @@ use std::fmt;
 
 use minicbor::{Decode, Encode};
 
+use crate::denial_text::{ALTERNATIVE_LABEL, safer_alternative};
 use crate::inspector_signal::{Signal, Signals};
 use crate::value::id::{Keyword, RuleId};
 
@@ -109,10 +110,14 @@ impl Findings {
     }
 
     /// Explains a verdict. `generic` is the explanation of its reason, which is used unless the
-    /// findings say more about the rule.
+    /// findings say more about the rule. A rule's own message replaces the safer alternative.
     pub fn explain(&self, generic: &str) -> String {
         match (&self.message, &self.inconclusive) {
-            (None, None) => format!("{generic} {self}"),
+            (None, None) if self.signals == Signals::NONE => format!("{generic} {self}"),
+            (None, None) => match self.signals.iter().find_map(safer_alternative) {
+                Some(alternative) => format!("{self} {ALTERNATIVE_LABEL} {alternative}."),
+                None => self.to_string(),
+            },
             _ => self.to_string(),
         }
     }

@@ -7,6 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use haltgate_client::{AllowedCall, RunError, UNAVAILABLE};
+use haltgate_decision::Digest;
+use haltgate_decision::denial_text::omit_repeated_name;
+use haltgate_decision::tool_catalog::MCP_DEFINITION_TAG;
 use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -95,7 +98,8 @@ impl Proxy {
             }),
             Err(RunError::Denied { reason, message }) if reason == UNAVAILABLE => Err(unavailable(&message)),
             Err(RunError::Denied { reason, message }) => Err(NotAllowed::Denied(format!(
-                "Haltgate denied the call to `{tool}` ({reason}), so it did not run. {message}"
+                "Haltgate denied the call to `{tool}` ({reason}), so it did not run. {}",
+                omit_repeated_name(&message, &reason)
             ))),
             Err(error) => Err(unavailable(&error.to_string())),
         }
@@ -122,10 +126,17 @@ impl Proxy {
             }
             (method, members.to_string(), HashMap::new())
         };
+        let mut tags: HashMap<_, _> = request.tags.clone().into_iter().chain(tags).collect();
+        // A remembered answer is bound to this tag, so the client must not choose it.
+        tags.remove(MCP_DEFINITION_TAG);
+        if !definition.is_null() {
+            let digest = Digest::sha256(format!("{}{definition}", self.config.server_digest).as_bytes());
+            tags.insert(MCP_DEFINITION_TAG.to_owned(), digest.to_string());
+        }
         sp::PreExecRequest {
             tool_name: format!("mcp.{}.{tool}", self.config.name),
             params_json: params.into_bytes(),
-            tags: request.tags.clone().into_iter().chain(tags).collect(),
+            tags,
             subagent,
             // A client repeats a call with a new ID.
             follow_approval: true,

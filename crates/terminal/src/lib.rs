@@ -12,6 +12,7 @@
 mod diagnostic;
 mod duration;
 pub mod input_file;
+pub mod keys;
 pub mod output;
 pub mod progress;
 pub mod testing;

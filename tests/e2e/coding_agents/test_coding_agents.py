@@ -20,6 +20,7 @@ import pytest
 from support.coding_agents import AGENTS, TIMEOUT, VARIABLES, Agent, Conversation
 from support.paths import BINARY
 from support.polling import until
+from support.terminal import Terminal
 
 pytestmark = [
     pytest.mark.suite("coding-agents"),
@@ -63,15 +64,26 @@ def test_default_guard_decides_each_call_once(agent: Agent, commands: str, user:
     assert not (project / "denied").exists()
     assert not (project / agent.project_settings).exists()
 
-    conversation.send(agent.shell("git reset --hard && echo ran >> runs.txt"))
-    approval = user.wait_for_approval_request()
-    assert work.read_text() == "unsaved\n"
-    user.haltgate("--context=local", "approvals", "approve", approval)
-    conversation.result()
-    assert work.read_text() == ""
-    assert (project / "runs.txt").read_text() == "ran\n"
+    discard = agent.shell("git reset --hard && echo ran >> runs.txt")
+    expected = [*["ALLOW"] * 2, *["DENY"] * 4, "HITL"]
+    if agent.name == "copilot":
+        # Copilot CLI is told to ask in its own prompt, but has no terminal.
+        conversation.call(discard)
+        assert work.read_text() == "unsaved\n"
+    else:
+        command = [str(user.binary), "approvals", "watch"]
+        with closing(Terminal(command, user.environment, project)) as watch:
+            watch.read_until("Waiting for approval requests")
+            conversation.send(discard)
+            watch.read_until("[q] quit")
+            assert work.read_text() == "unsaved\n"
+            watch.press("y")
+            conversation.result()
+        assert work.read_text() == ""
+        assert (project / "runs.txt").read_text() == "ran\n"
+        expected.append("ALLOW")
 
-    assert user.verdicts() == [*["ALLOW"] * 2, *["DENY"] * 4, "HITL", "ALLOW"]
+    assert user.verdicts() == expected
     assert len(user.json("--context=local", "session", "list")) == 1
 
     moved = user.binary.rename(user.home / "moved")
@@ -84,7 +96,7 @@ def test_default_guard_decides_each_call_once(agent: Agent, commands: str, user:
     results = conversation.finish()
     assert not (project / "halted").exists()
     if commands == "setup":
-        assert user.verdicts()[8:] == ["DENY"]
+        assert user.verdicts() == [*expected, "DENY"]
     # The hooks of Codex and Copilot CLI cannot end a turn, but `haltgate run` stops the model.
     assert bool(results) == (commands == "setup" and agent.name in ("codex", "copilot"))
 
@@ -95,7 +107,9 @@ def test_mcp_proxy_decides_each_call_once(agent: Agent, commands: str, user: Use
     guard.write_text(NOTES_GUARD)
     server = [sys.executable, str(Path(__file__).with_name("notes_server.py")), str(notes)]
     proxy = [str(user.binary), "mcp", "--name=notes", f"--wait={TIMEOUT}s", "--", *server]
-    conversation = user.start(agent, commands, ["--guard", str(guard)], notes=proxy)
+    # `setup` adds the proxy itself.
+    command = server if commands == "setup" else proxy
+    conversation = user.start(agent, commands, ["--guard", str(guard)], notes=command)
 
     assert "The note was added." in conversation.call(agent.add_note("allowed"))
     assert "forbidden-note" in conversation.call(agent.add_note("denied"))
@@ -112,6 +126,30 @@ def test_mcp_proxy_decides_each_call_once(agent: Agent, commands: str, user: Use
     # The other agents do not tell an MCP server their session ID.
     if commands == "run" or agent.name in ("claude-code", "copilot"):
         assert len(user.json("--context=local", "session", "list")) == 1
+
+
+def test_remembered_program_is_not_asked_about_again(agent: Agent, user: User) -> None:
+    if agent.name not in ("claude-code", "codex"):
+        pytest.skip("remembered answers do not depend on the agent")
+    tracker = user.home / "bin/tracker"
+    tracker.write_text('#!/bin/sh\necho "$1" >> runs.txt\n')
+    tracker.chmod(0o755)
+    conversation = user.start(agent, "setup", ["--preset=team"])
+
+    for call in (
+        agent.shell("haltgate --context local approvals remember --all"),
+        agent.create(user.home / ".local/state/haltgate/answers.json"),
+    ):
+        assert "policy:haltgate." in conversation.call(call)
+    assert "approvals remember" in conversation.call(agent.shell(f"{tracker} first"))
+    (question,) = user.json("--context=local", "approvals", "remember")
+    user.haltgate("--context=local", "approvals", "remember", question["approval"])
+    for argument in "first", "second", "purge":
+        conversation.call(agent.shell(f"{tracker} {argument}"))
+    conversation.finish()
+
+    assert (user.project / "runs.txt").read_text() == "first\nsecond\n"
+    assert user.verdicts()[:6] == ["DENY", "DENY", "HITL", "ALLOW", "ALLOW", "HITL"]
 
 
 class User:

@@ -107,10 +107,11 @@ class User:
 
 
 class Conversation:
-    """One session of a coding agent."""
+    """One session of a coding agent. Without options, approvals are answered in Haltgate."""
 
     def __init__(self, user: User, agent: str, *options: str) -> None:
-        self.user, self.agent, self.options = user, agent, options
+        self.user, self.agent = user, agent
+        self.options = options or ("--approvals=haltgate",)
         self.id, self.env = str(uuid.uuid4()), dict(user.env)
         self._numbers = itertools.count()
 
@@ -396,8 +397,11 @@ def test_prompt_cannot_replace_the_approvers_of_a_level(tmp_path: Path) -> None:
         user.put_guard(
             'tools = [{tool = "pay", level = 1}]\nrisk.levels = [{level = 1, approvers = 2}]'
         )
-        reply = Conversation(user, "claude-code", "--approvals=client").call("pay")
-        assert reply.decision == "deny" and "approvals approve" in reply.reason
+        chat = Conversation(user, "claude-code", "--approvals=client")
+        for reply in [chat.call("pay") for _ in range(3)]:
+            assert reply.decision == "deny" and "approvals approve" in reply.reason
+        # A repeated call finds the request on which the approvers vote.
+        assert len(json.loads(user.local("approvals", "list", "--output=json"))) == 1
 
 
 def test_prompt_cannot_lift_a_pause(tmp_path: Path) -> None:

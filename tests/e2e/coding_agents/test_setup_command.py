@@ -84,7 +84,7 @@ def test_setup_is_idempotent_and_undo_leaves_nothing(user: User, agent: str) -> 
     assert not list(user.home.iterdir())
 
     output = setup(user, agent)
-    for text in "+++ ", "approvals approve", "kill engage", f"setup {agent} --undo":
+    for text in "+++ ", "approvals watch", "kill engage", f"setup {agent} --undo":
         assert text in output
     installed = snapshot(user)
     assert "+++" not in setup(user, agent)

@@ -1,8 +1,10 @@
 //! Arguments of `approvals`.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 
-use super::RemoteArgs;
+use super::{RemoteArgs, parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum Approvals {
@@ -14,7 +16,8 @@ pub enum Approvals {
     List {
         #[command(flatten)]
         remote: RemoteArgs,
-        /// Include requests that were closed in the last hour.
+        /// Include requests that were closed in the last hour, or in the last day if they can be
+        /// remembered.
         #[arg(long)]
         all: bool,
     },
@@ -61,9 +64,51 @@ pub enum Approvals {
     /// Cancel an approval that the agent has not used yet.
     #[command(after_help = examples!["haltgate approvals revoke APPROVAL --reason 'the incident is over'"])]
     Revoke(DecideApproval),
-    /// Print the open requests, and then each change as it happens.
+    /// Allow unknown programs or MCP tools in a project from now on.
+    ///
+    /// Without an ID, this lists the last day's questions, including those that a coding agent asked
+    /// in its own prompt, and lets you choose among them. With an ID, it also approves that request
+    /// if it is open. Calls with a detected risk still need approval.
+    #[command(after_help = examples!["haltgate approvals remember", "haltgate approvals remember APPROVAL --for 7d"])]
+    Remember(RememberAnswers),
+    /// List the remembered answers.
+    #[command(after_help = examples!["haltgate approvals remembered"])]
+    Remembered(RemoteArgs),
+    /// Revoke a remembered answer.
+    #[command(after_help = examples!["haltgate approvals forget ANSWER"])]
+    Forget {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// ID of the answer, or its subject if that is unique.
+        answer: String,
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+        reason: String,
+    },
+    /// Show requests as they arrive, and answer each with one key.
+    ///
+    /// Without a terminal, or with `--output json`, the command only prints the open requests and
+    /// then each change.
     #[command(after_help = examples!["haltgate approvals watch"])]
     Watch(RemoteArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct RememberAnswers {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Approval IDs, or unique prefixes such as `apr_9a20`.
+    #[arg(value_name = "APPROVAL")]
+    pub approvals: Vec<String>,
+    /// Choose all recent questions whose latest request was approved.
+    #[arg(long, conflicts_with = "approvals")]
+    pub all: bool,
+    /// Time after which the answers expire, at most 365 days.
+    #[arg(long = "for", value_name = "DURATION", default_value = "30d", value_parser = parse_duration)]
+    pub lifetime: Duration,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    pub reason: String,
 }
 
 #[derive(Debug, Args)]

@@ -42,12 +42,11 @@ impl From<HookOrigin> for haltgate_coding_agents::HookOrigin {
 }
 
 /// Where a person answers approval requests.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ApprovalPrompt {
     /// In Haltgate's console or command line.
-    #[default]
     Haltgate,
-    /// In the coding agent's own permission prompt.
+    /// In the coding agent's own permission prompt, where that is safe.
     Client,
 }
 

@@ -20,7 +20,7 @@ pub struct Hook {
     pub deadline: Option<Duration>,
     /// Where approval requests are answered. The coding agent's prompt is used only with the local
     /// node, and only if the tool cannot run without an answer.
-    #[arg(long, value_enum, value_name = "WHERE", default_value_t = ApprovalPrompt::Haltgate)]
+    #[arg(long, value_enum, value_name = "WHERE", default_value_t = ApprovalPrompt::Client)]
     pub approvals: ApprovalPrompt,
     /// Handle the start of a session: tell an enclosing `haltgate run` that the hooks are active.
     #[arg(long, value_enum, value_name = "ORIGIN", hide = true)]

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 use super::{AgentArg, AgentConnectionArgs, ApprovalPrompt};
 
@@ -22,18 +22,37 @@ pub struct Setup {
     /// Replace the local guard with this file.
     #[arg(long, value_name = "FILE", conflicts_with = "undo")]
     pub guard: Option<PathBuf>,
-    /// Where approval requests are answered. The default is the earlier choice, or else `haltgate`.
+    /// Where approval requests are answered. The default is the earlier choice, or else `client`.
     #[arg(long, value_enum, value_name = "WHERE", conflicts_with = "undo")]
     pub approvals: Option<ApprovalPrompt>,
+    /// Which MCP servers to wrap in `haltgate mcp`. Each is started once to list its tools.
+    #[arg(
+        long,
+        value_enum,
+        value_name = "WHICH",
+        default_value = "user",
+        conflicts_with = "undo"
+    )]
+    pub mcp: McpSelection,
     /// Show the change without making it.
     #[arg(long)]
     pub dry_run: bool,
     /// Do not ask for confirmation. The command asks only on a terminal.
     #[arg(long, short)]
     pub yes: bool,
-    /// Remove Haltgate's hooks.
+    /// Remove Haltgate's hooks, and unwrap the MCP servers.
     #[arg(long)]
     pub undo: bool,
     #[command(flatten)]
     pub connection: AgentConnectionArgs,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum McpSelection {
+    /// Those in your own settings.
+    User,
+    /// Also those in the project's files.
+    All,
+    /// Leave the servers as they are.
+    None,
 }

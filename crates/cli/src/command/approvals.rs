@@ -3,9 +3,13 @@
 //! An approval request asks a person to decide one tool call. If the approver edits the call's
 //! parameters, the edited call is called the successor, and it runs instead of the original.
 
+mod answers;
+mod watch;
+
 use futures::{StreamExt as _, stream};
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
+use haltgate_coding_agents::hook::OpenPrompt;
 use haltgate_decision::{hex, unhex};
 use haltgate_terminal::output;
 use haltgate_wire::admin::approval::{
@@ -22,7 +26,7 @@ use crate::lookup;
 
 /// The fields that `approvals show` prints, in the order in which an approver needs them.
 const FIELDS: &str = "approval status reason level points required_approvers votes rule_message exceeded_budget findings signals labels tool params \
-     masked working_directory purpose declared_type declared_blast_radius declared_irreversible alternatives evidence \
+     masked can_remember working_directory purpose declared_type declared_blast_radius declared_irreversible alternatives evidence \
      estimate_usd model estimated_tokens organization agent subagent requested_by session call_number opened_at expires_at \
      decided_by decided_at note successor nonce params_hash info_digest";
 /// The fields with free text that the agent has written, apart from the call itself.
@@ -72,6 +76,13 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
         Approvals::Defer(args) => submit_decision(args, ApprovalDecision::Defer, None, output).await,
         Approvals::Escalate(args) => submit_decision(args, ApprovalDecision::Escalate, None, output).await,
         Approvals::Revoke(args) => submit_decision(args, ApprovalDecision::Revoke, None, output).await,
+        Approvals::Remember(args) => Box::pin(answers::remember(args, output)).await,
+        Approvals::Remembered(remote) => answers::list(&remote.connect_as_approver()?, output).await,
+        Approvals::Forget {
+            remote,
+            answer,
+            reason,
+        } => answers::forget(&remote.connect_as_approver()?, &answer, &reason, output).await,
         Approvals::Modify { decide, params } => {
             let successor = Successor {
                 params_json: params.into_bytes(),
@@ -79,7 +90,7 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
             };
             submit_decision(decide, ApprovalDecision::Modify, Some(successor), output).await
         }
-        Approvals::Watch(remote) => watch(&remote.connect_as_approver()?, output).await,
+        Approvals::Watch(remote) => Box::pin(watch::run(&remote, output)).await,
     }
 }
 
@@ -231,7 +242,19 @@ async fn submit_decision(
         note: args.reason,
         successor,
         without_params: args.without_params,
+        remember_seconds: 0,
     };
+    warn_about_open_prompt(&request.approval_id);
+    send_decision(&remote, request, output).await
+}
+
+/// Sends a decision, and prints its effect.
+async fn send_decision(
+    remote: &Remote,
+    request: admin::ApprovalsDecideRequest,
+    output: Output,
+) -> Result<(), CliError> {
+    let decision = request.decision();
     let response = remote.call(request).await?;
     let (id, log_index) = (&response.approval_id, response.log_index);
     let status = status_name(response.status());
@@ -276,21 +299,17 @@ fn removed_keys(original: &[u8], edited: &[u8]) -> Vec<String> {
     compare(&parse(original), &parse(edited))
 }
 
-/// Prints the open requests, and then each change. An event without a request marks the end of the
-/// initial list.
-async fn watch(remote: &Remote, output: Output) -> Result<(), CliError> {
-    let mut stream = remote.subscribe(admin::ApprovalsWatchRequest {}).await?;
-    while let Some(event) = stream.message().await? {
-        if let Some(approval) = event.approval {
-            let approval = with_params(remote, approval).await;
-            let line = format!("{} {}", summary_line(&approval), preview(&approval));
-            output.summary(approval_json(&approval), line.trim_end());
-        } else {
-            let value = json!({ "initial_list_complete": true, "log_index": event.log_index });
-            output.summary(value, "-- end of open requests; waiting for changes --");
-        }
+/// Warns if only the coding agent's open prompt decides whether the call runs.
+fn warn_about_open_prompt(approval_id: &str) {
+    if let Some(prompt) = OpenPrompt::list()
+        .iter()
+        .find(|prompt| prompt.approval == approval_id)
+    {
+        output::warning(&format!(
+            "{} has asked about this call in its own prompt, and only the answer there decides whether it runs",
+            prompt.client
+        ));
     }
-    Ok(())
 }
 
 fn summary_line(approval: &admin::Approval) -> String {
@@ -343,6 +362,9 @@ fn approval_json(approval: &admin::Approval) -> Value {
             "params": String::from_utf8_lossy(&successor.params_json),
         })),
     });
+    if let Some(offer) = &approval.offer {
+        output::add_fields(&mut row, json!({ "can_remember": offer.to_string() }));
+    }
     if let Some(ballot) = &approval.ballot {
         let fields = json!({
             "level": ballot.level, "points": ballot.points, "votes": ballot.votes,

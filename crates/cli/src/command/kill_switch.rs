@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::{error_detail, request_id};
+use haltgate_coding_agents::hook::OpenPrompt;
 use haltgate_local_node::local_node;
 use haltgate_state_machine::Scope;
 use haltgate_terminal::ExitStatus;
@@ -78,6 +79,12 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
         None => (requested, 0),
     };
     let until = (until_ns != 0).then(|| output::utc(until_ns));
+    let is_local = local_node::is_admin_certificate(&args.remote.cert);
+    let prompts = if is_local {
+        open_prompts(active_mode)
+    } else {
+        Vec::new()
+    };
     let change = Change {
         scope: &scope,
         engaged: true,
@@ -89,7 +96,7 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
         extra_fields: json!({
             "mode": mode_name(active_mode), "requested_mode": mode_name(requested), "until_ns": until_ns,
             "already_engaged": response.already_engaged, "scope_not_found": response.scope_not_found,
-            "unconfirmed_proxies": proxy_names(&response),
+            "unconfirmed_proxies": proxy_names(&response), "open_prompts": prompts,
         }),
     };
     if response.scope_not_found {
@@ -106,7 +113,8 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
     if matches!(scope.parse(), Ok(Scope::Session(_) | Scope::Run(_))) {
         note_run_stop_limit();
     }
-    if local_node::is_admin_certificate(&args.remote.cert) {
+    warn_about_open_prompts(&prompts);
+    if is_local {
         warn_about_private_nodes(&scope);
     }
     Ok(())
@@ -160,6 +168,24 @@ fn proxy_names(response: &admin::HaltsEngageResponse) -> Vec<&str> {
         .iter()
         .map(|proxy| proxy.instance.as_str())
         .collect()
+}
+
+/// Returns the calls that could start on this machine despite a halt that has just been engaged.
+fn open_prompts(mode: HaltMode) -> Vec<OpenPrompt> {
+    match mode {
+        HaltMode::Drain => Vec::new(),
+        _ => OpenPrompt::list(),
+    }
+}
+
+fn warn_about_open_prompts(prompts: &[OpenPrompt]) {
+    if !prompts.is_empty() {
+        output::warning("a halt cannot stop these calls, whose permission prompts may still be open:");
+        for prompt in prompts {
+            output::report(&format!("  {prompt}"));
+        }
+        output::hint("answer No in each prompt that is still open, or end the coding agent");
+    }
 }
 
 /// Warns that a halt of everything on this machine does not reach the nodes that the SDKs start.

@@ -48,7 +48,7 @@ impl HookOrigin {
 pub enum ApprovalPrompt {
     /// In Haltgate's console or command line.
     Haltgate,
-    /// In the coding agent's own permission prompt.
+    /// In the coding agent's own permission prompt, where that is safe.
     Client,
 }
 
@@ -64,6 +64,9 @@ pub struct HookCommand {
 }
 
 impl HookCommand {
+    /// The options that select a cluster.
+    pub const CONNECTION_OPTIONS: [&str; 3] = ["--url", "--ca", "--api-key-file"];
+
     /// Returns the command that runs this executable with no connection options.
     pub fn new(agent: AgentRef, approvals: ApprovalPrompt) -> Result<Self, SettingsError> {
         let executable = executable().map_err(SettingsError::NoExecutable)?;
@@ -71,8 +74,8 @@ impl HookCommand {
         let link =
             find_program("haltgate").filter(|link| link.is_absolute() && is_same_file(link, &executable));
         let mut options = vec!["--wait".to_owned(), format!("{}s", HOOK_WAIT.as_secs())];
-        if approvals == ApprovalPrompt::Client {
-            options.extend(["--approvals".to_owned(), "client".to_owned()]);
+        if approvals == ApprovalPrompt::Haltgate {
+            options.extend(["--approvals".to_owned(), "haltgate".to_owned()]);
         }
         Ok(Self {
             agent,

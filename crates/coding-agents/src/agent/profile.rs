@@ -23,6 +23,8 @@ pub struct Profile {
     /// Whether a reply can have the fields `continue`, `stopReason` and `systemMessage`.
     pub has_user_fields: bool,
     pub safe_prompt: SafePrompt,
+    /// Whether the user sees a notice from a hook that is still running.
+    pub shows_progress: bool,
     /// The tool that runs shell commands.
     pub shell_tool: &'static str,
     /// The tools for which the agent runs no hook, so that the model proxy must check them.

@@ -15,15 +15,16 @@ use haltgate_terminal::output;
 use serde_json::{Value, json};
 
 use crate::agent::{
-    Additions, BLOCK_STATUS, CodingAgent, HookCommand, HookProblem, Launch, McpNames, PendingVariable,
-    Profile, RedirectError, RequestMatcher, SafePrompt, SettingsWriter,
+    Additions, AgentFields, BLOCK_STATUS, CodingAgent, HookCommand, HookProblem, Launch, McpNames,
+    PendingVariable, Profile, RedirectError, RequestMatcher, SafePrompt, SettingsWriter,
 };
 use crate::base_urls::{Route, Upstreams, base_url};
 use crate::settings::handlers::{Handler, handlers, has_on_failure_block};
 use crate::settings::json::{Syntax, merge, parse};
+use crate::settings::mcp::McpSettings;
 use crate::settings::options::{has_flag, option_values};
 use crate::settings::shell::quote;
-use crate::settings::{Level, SettingsFiles, directory, json_files, read, read_all, repository_root};
+use crate::settings::{Level, SettingsFiles, directory, json_files, read, repository_root};
 
 const MANAGED_DIR: &str = if cfg!(target_os = "macos") {
     "/Library/Application Support/ClaudeCode"
@@ -56,7 +57,8 @@ const PROFILE: Profile = Profile {
     events: &CLAUDE_CODE_EVENTS,
     denial_status: BLOCK_STATUS,
     has_user_fields: true,
-    safe_prompt: SafePrompt::InModes(&["default", "acceptEdits", "plan", "bypassPermissions"]),
+    safe_prompt: SafePrompt::InModes(&["auto", "default", "acceptEdits", "plan", "bypassPermissions"]),
+    shows_progress: false,
     shell_tool: "Bash",
     tools_without_hook: &[],
     mcp_names: McpNames {
@@ -98,10 +100,18 @@ impl CodingAgent for ClaudeCode {
         }
     }
 
-    fn mcp_settings(&self, dir: &Path) -> (&'static str, Vec<Value>) {
-        let mut files = vec![state_file(), Path::new(MANAGED_DIR).join("managed-mcp.json")];
-        files.extend(dir.ancestors().map(|dir| dir.join(".mcp.json")));
-        ("mcpServers", read_all(files))
+    fn mcp_settings(&self, dir: &Path) -> McpSettings {
+        let files = SettingsFiles {
+            user: vec![state_file()],
+            project: dir.ancestors().map(|dir| dir.join(".mcp.json")).collect(),
+            managed: vec![Path::new(MANAGED_DIR).join("managed-mcp.json")],
+        };
+        McpSettings {
+            key: "mcpServers",
+            files: files.existing(),
+            inline: None,
+            passes_all_variables: true,
+        }
     }
 
     fn off_switches(&self, level: Level) -> &'static [(&'static str, bool)] {
@@ -132,6 +142,18 @@ impl CodingAgent for ClaudeCode {
 
     fn check_project(&self, dir: &Path) -> Vec<HookProblem> {
         check_double_guarding(dir)
+    }
+
+    fn is_unattended(&self, agent_fields: &AgentFields) -> bool {
+        match variable("CLAUDE_CODE_SESSION_ATTENDED") {
+            Some(value) => value != "1",
+            // In old versions, auto mode can answer the question of a hook.
+            None => agent_fields.permission_mode.as_deref() == Some("auto"),
+        }
+    }
+
+    fn process_id(&self) -> Option<u32> {
+        variable("CLAUDE_PID")?.parse().ok()
     }
 
     fn project_dir(&self, event: &Event) -> Option<String> {

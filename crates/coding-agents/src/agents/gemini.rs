@@ -18,7 +18,8 @@ use crate::agent::{
 use crate::base_urls::Upstreams;
 use crate::settings::handlers::Handler;
 use crate::settings::json::{Syntax, merge};
-use crate::settings::{Level, SettingsFiles, directory, read, read_all};
+use crate::settings::mcp::McpSettings;
+use crate::settings::{Level, SettingsFiles, directory, read};
 
 const SYSTEM_FILE: &str = if cfg!(target_os = "macos") {
     "/Library/Application Support/GeminiCli/settings.json"
@@ -37,6 +38,7 @@ const PROFILE: Profile = Profile {
     has_user_fields: true,
     // The prompt hangs without a terminal.
     safe_prompt: SafePrompt::Never,
+    shows_progress: false,
     shell_tool: "run_shell_command",
     tools_without_hook: &[],
     mcp_names: McpNames {
@@ -74,9 +76,13 @@ impl CodingAgent for Gemini {
         }
     }
 
-    fn mcp_settings(&self, dir: &Path) -> (&'static str, Vec<Value>) {
-        let files = self.settings_files(dir).into_iter().map(|(_, file)| file);
-        ("mcpServers", read_all(files))
+    fn mcp_settings(&self, dir: &Path) -> McpSettings {
+        McpSettings {
+            key: "mcpServers",
+            files: self.settings_files(dir),
+            inline: None,
+            passes_all_variables: false,
+        }
     }
 
     fn hook_entry(&self, command: &str, timeout: Duration, _must_block: bool) -> Value {

@@ -23,8 +23,9 @@ use crate::agent::{
 };
 use crate::base_urls::{Route, Upstreams, base_url};
 use crate::settings::json::{Syntax, items, merge, parse};
+use crate::settings::mcp::McpSettings;
 use crate::settings::options::has_flag;
-use crate::settings::{Level, SettingsFiles, directory, project_dirs, read, read_all, repository_root};
+use crate::settings::{Level, SettingsFiles, directory, project_dirs, read, repository_root};
 
 const CONTENT_VARIABLE: &str = "OPENCODE_CONFIG_CONTENT";
 /// Each built-in provider's ID, its API, the path after the SDK's base URL, and its key variables.
@@ -50,6 +51,7 @@ const PROFILE: Profile = Profile {
     has_user_fields: true,
     // A plugin cannot ask the user.
     safe_prompt: SafePrompt::Never,
+    shows_progress: true,
     shell_tool: "bash",
     tools_without_hook: &[],
     mcp_names: McpNames {
@@ -83,10 +85,21 @@ impl CodingAgent for OpenCode {
         SettingsFiles::default()
     }
 
-    fn mcp_settings(&self, dir: &Path) -> (&'static str, Vec<Value>) {
-        let mut layers = read_all(config_files(dir));
-        layers.extend(variable(CONTENT_VARIABLE).and_then(|text| parse(&text)));
-        ("mcp", layers)
+    fn mcp_settings(&self, dir: &Path) -> McpSettings {
+        let (user, project) = config_files(dir)
+            .into_iter()
+            .partition(|file| file.starts_with(user_dir()));
+        let files = SettingsFiles {
+            user,
+            project,
+            managed: Vec::new(),
+        };
+        McpSettings {
+            key: "mcp",
+            files: files.existing(),
+            inline: variable(CONTENT_VARIABLE).and_then(|text| parse(&text)),
+            passes_all_variables: true,
+        }
     }
 
     fn plugin(&self) -> Option<Plugin> {

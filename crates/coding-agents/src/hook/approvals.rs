@@ -1,36 +1,77 @@
 //! Handles a call that needs approval.
 //!
-//! By default, the hook shows the user how to approve the call, and waits. With
-//! `--approvals client`, it lets the coding agent ask instead. The agent does not report the
-//! answer, but it reports the outcome if the tool ran. Only then does the hook record the approval,
-//! so the audit log shows no approval for a declined call. A request that the user declines
-//! expires.
+//! With the local node, the hook lets the coding agent ask the user if that is safe. The agent does
+//! not report the answer, but it reports the outcome if the tool ran. Only then does the hook record
+//! the approval, so the audit log shows no approval for a declined call, whose request expires.
+//!
+//! Otherwise, the user answers in Haltgate. A wait that the user cannot see looks like a hang, so the
+//! hook then replies at once with the reason and the command that approves the call.
 
 use std::process::Stdio;
 use std::time::Duration;
 
 use haltgate_client::remote::AGENT_RPC_TIMEOUT;
-use haltgate_http_api::hook::Decision;
+use haltgate_http_api::hook::{Decision, explain};
 use haltgate_local_node::agent_connection::variable;
+use haltgate_local_node::files::{ProcessFile, open_if_locked};
+use haltgate_local_node::local_node::state_dir;
 use haltgate_terminal::output;
 use haltgate_wire::RpcError;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1::ApprovalStatus;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
 use super::HookCall;
 use super::error::HookError;
+use super::open_prompts::OpenPrompt;
 use super::replies::Reply;
+use super::running_calls::{self, RunningCall};
 
 /// The longest wait between two requests. Each request resumes the session, which would otherwise
 /// become stale after 90 seconds.
 const WAIT_STEP: Duration = Duration::from_secs(45);
 /// The pause after a wait that ended without a decision, for example because the node stopped.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Limits the stored prompts, which are never dropped. Further calls are answered in Haltgate.
+const OPEN_PROMPTS_MAX: usize = 256;
+/// The directory with a file for each running `approvals watch`, within the state directory.
+const WATCHERS_DIR: &str = "approval-watchers";
+
+/// Tells the hooks that this process shows the local node's approval requests, for as long as the
+/// file exists. If the file cannot be created, the hooks do not wait for this process.
+pub fn register_watcher() -> Option<ProcessFile> {
+    let dir = state_dir().ok()?.join(WATCHERS_DIR);
+    ProcessFile::create(&dir, &std::process::id().to_string(), b"").ok()
+}
+
+fn has_watcher() -> bool {
+    let Ok(Ok(entries)) = state_dir().map(|dir| dir.join(WATCHERS_DIR).read_dir()) else {
+        return false;
+    };
+    entries
+        .flatten()
+        .any(|entry| open_if_locked(&entry.path()).is_some())
+}
 
 impl HookCall<'_> {
-    /// Returns the user's instructions for approving the call, if it needs approval.
-    pub(super) fn approval_notice(&self, decision: &Decision) -> Option<String> {
+    /// Returns the denial of a call that still needs approval.
+    pub(super) fn pending_reply(&self, decision: &Decision) -> Option<Reply> {
+        let notice = self.approval_notice(decision)?;
+        if self.needs_level_approvers {
+            // Record the call, so that its repeat joins this request.
+            let _ = running_calls::expect_repeat(&self.input.event);
+        }
+        let message = format!(
+            "Haltgate did not run this call. Tell the user: \"{notice}\" Do not run Haltgate's commands yourself \
+             or work around the rule. When the user says that the call may run, repeat it with exactly the same \
+             arguments."
+        );
+        Some(Reply::Pending { message, notice })
+    }
+
+    /// Returns the reason and the user's instructions, if the call needs approval.
+    fn approval_notice(&self, decision: &Decision) -> Option<String> {
         let approval = decision.approval.as_ref()?;
         if decision.reason.starts_with("run_halted") {
             let hint = self.resume_hint(decision);
@@ -45,13 +86,34 @@ impl HookCall<'_> {
             "haltgate"
         };
         Some(format!(
-            "A call to {} needs approval ({}). To approve it, run `{program} approvals approve {}` in another terminal.",
-            self.input.event.tool_name, decision.reason, approval.id,
+            "A call to {} needs your approval. {} In another terminal, run `{program} approvals approve {}`, or \
+             keep `{program} approvals watch` open to answer with one key.{}",
+            self.input.event.tool_name,
+            explain(&decision.message, &decision.reason),
+            approval.id,
+            self.remember_hint(),
         ))
     }
 
+    fn remember_hint(&self) -> &'static str {
+        match self.can_remember {
+            true => " To allow this program from now on, run `haltgate --context local approvals remember`.",
+            false => "",
+        }
+    }
+
+    /// Returns the call's approval request. Only the local node lets the hook read it.
+    pub(super) async fn local_request(&self, decision: &Decision) -> Option<admin::Approval> {
+        let get = admin::ApprovalsGetRequest {
+            approval_id: decision.approval.as_ref()?.id.clone(),
+            show_secrets: false,
+        };
+        let pool = self.connection.local_node.as_ref()?.approver_pool().ok()?;
+        pool.call(&get, AGENT_RPC_TIMEOUT).await.ok()?.approval
+    }
+
     /// Announces the approval request, and returns the verdict when an approver has decided or when
-    /// `until` is reached.
+    /// `until` is reached. It does not wait if the user would not see why.
     pub(super) async fn wait_for_approval(
         &mut self,
         mut decision: Decision,
@@ -60,6 +122,9 @@ impl HookCall<'_> {
         let remaining = || until.saturating_duration_since(Instant::now());
         if let Some(notice) = self.approval_notice(&decision).filter(|_| !remaining().is_zero()) {
             self.announce(&notice);
+            if self.is_local_client_mode && !self.options.agent.0.profile().shows_progress && !has_watcher() {
+                return Ok(decision);
+            }
             self.connection.keep_node_running();
         }
         // Only the first response names the rule, so keep it while the same approval is pending.
@@ -87,37 +152,43 @@ impl HookCall<'_> {
     }
 
     /// Returns the reply that makes the coding agent ask the user, if that is enabled and safe.
-    pub(super) async fn ask_in_client(&self, decision: &Decision) -> Option<Reply> {
-        if !self.uses_prompt {
+    pub(super) async fn ask_in_client(
+        &mut self,
+        decision: &Decision,
+        approval: admin::Approval,
+    ) -> Option<Reply> {
+        if !self.uses_prompt || OpenPrompt::list().len() >= OPEN_PROMPTS_MAX {
             return None;
         }
-        // The prompt must not override a pause by the kill switch. The verdict's reason may name a
-        // rule even during a pause, so check the session's state.
-        let session = self.connection.client.session_state(&decision.session).await;
-        let may_ask = session.is_ok_and(|session| session.halted_by.is_empty());
-        let approval_id = decision.approval.as_ref()?.id.clone();
         // The tool runs as soon as the user confirms the prompt, which would bypass the approvers
         // that a level requires.
-        let get = admin::ApprovalsGetRequest {
-            approval_id: approval_id.clone(),
-            show_secrets: false,
-        };
-        let pool = self.connection.local_node.as_ref()?.approver_pool().ok()?;
-        let approval = pool.call(&get, AGENT_RPC_TIMEOUT).await.ok()?.approval?;
-        let may_ask = may_ask && approval.required_approvers().is_none();
-        (may_ask && self.remember(Some(approval_id))).then(|| {
-            Reply::Ask(format!(
-                "Haltgate asks for your approval: {} ({})",
-                decision.message, decision.reason
-            ))
-        })
+        self.needs_level_approvers = approval.required_approvers().is_some();
+        let prompt = OpenPrompt::new(self.options.agent.0, &self.input, approval.approval_id);
+        if self.needs_level_approvers || !self.store_call(Some(prompt)) {
+            return None;
+        }
+        // The prompt must not override the kill switch, and the verdict's reason may name a rule even
+        // during a pause. The prompt is stored first, so that `kill engage` lists it if this check
+        // comes too early to see the halt.
+        let session = self.connection.client.session_state(&decision.session).await;
+        if !session.is_ok_and(|session| session.halted_by.is_empty()) {
+            RunningCall::take(&self.input.event);
+            return None;
+        }
+        let reason = explain(&decision.message, &decision.reason);
+        let hint = self.remember_hint();
+        Some(Reply::Ask(format!(
+            "Haltgate asks for your approval: {reason}{hint}"
+        )))
     }
 
     /// Records that the user approved a call in the coding agent's prompt, and consumes the
     /// approval.
     pub(super) async fn record_client_approval(&mut self, approval_id: String) -> Result<(), HookError> {
-        if self.approve(approval_id).await.is_ok()
-            && (self.decide(Duration::ZERO).await).is_ok_and(|decision| decision.verdict == "ALLOW")
+        if self
+            .approve_after_run(approval_id)
+            .await
+            .is_ok_and(|decision| decision.verdict == "ALLOW")
         {
             return Ok(());
         }
@@ -125,8 +196,7 @@ impl HookCall<'_> {
         self.context.request_id = haltgate_client::request_id();
         let mut decision = self.decide(Duration::ZERO).await.map_err(HookError::Rpc)?;
         if let Some(pending) = decision.approval {
-            self.approve(pending.id).await?;
-            decision = self.decide(Duration::ZERO).await.map_err(HookError::Rpc)?;
+            decision = self.approve_after_run(pending.id).await?;
         }
         match decision.verdict {
             "ALLOW" => Ok(()),
@@ -134,7 +204,8 @@ impl HookCall<'_> {
         }
     }
 
-    async fn approve(&self, approval_id: String) -> Result<(), HookError> {
+    /// Approves the request of a call that has already run, and returns its new verdict.
+    async fn approve_after_run(&self, approval_id: String) -> Result<Decision, HookError> {
         let node = self.connection.local_node.as_ref();
         let node = node.ok_or(HookError::ApprovalNeedsLocalNode)?;
         let pool = node.approver_pool()?;
@@ -142,20 +213,42 @@ impl HookCall<'_> {
             approval_id: approval_id.clone(),
             show_secrets: false,
         };
-        let approval = pool.call(&get, AGENT_RPC_TIMEOUT).await?.approval;
+        let approval = pool
+            .call(&get, AGENT_RPC_TIMEOUT)
+            .await?
+            .approval
+            .unwrap_or_default();
+        let is_approved = approval.status() == ApprovalStatus::Approved;
         let decide = admin::ApprovalsDecideRequest {
             request_id: haltgate_client::request_id(),
             approval_id,
             decision: admin::ApprovalDecision::Approve.into(),
-            info_digest: approval.unwrap_or_default().info_digest,
+            info_digest: approval.info_digest,
             note: format!(
                 "approved in the permission prompt of {}, and recorded after the tool ran",
                 self.options.agent.title()
             ),
             ..Default::default()
         };
-        pool.call(&decide, AGENT_RPC_TIMEOUT).await?;
-        Ok(())
+        // The user may also have answered in Haltgate.
+        if !is_approved {
+            pool.call(&decide, AGENT_RPC_TIMEOUT).await?;
+        }
+        let decision = self.decide(Duration::ZERO).await;
+        if !decision
+            .as_ref()
+            .is_ok_and(|decision| decision.verdict == "ALLOW")
+        {
+            // An unused approval would let the call run again, for example after a halt is released.
+            let revoke = admin::ApprovalsDecideRequest {
+                request_id: haltgate_client::request_id(),
+                decision: admin::ApprovalDecision::Revoke.into(),
+                note: "the tool has already run".to_owned(),
+                ..decide
+            };
+            let _ = pool.call(&revoke, AGENT_RPC_TIMEOUT).await;
+        }
+        decision.map_err(HookError::Rpc)
     }
 }
 

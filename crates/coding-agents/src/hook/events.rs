@@ -1,10 +1,14 @@
 //! Converts a coding agent's event to the common form (docs/reference/hooks.md).
 
+use std::path::Path;
+
 use haltgate_http_api::hook::{Event, Phase, parse_object};
 use haltgate_wire::ValidationError;
 
 use crate::agent::{AgentFields, AgentRef};
 use crate::agents;
+use crate::settings::handlers::handlers;
+use crate::settings::read;
 
 /// An event about a tool call, in the form that all coding agents have in common.
 pub struct Input {
@@ -43,7 +47,9 @@ impl Input {
         let has_safe_prompt = sender
             .profile()
             .safe_prompt
-            .is_available(agent_fields.permission_mode.as_deref());
+            .is_available(agent_fields.permission_mode.as_deref())
+            && !sender.is_unattended(&agent_fields)
+            && !has_permission_hook(sender, Path::new(project_dir.as_deref().unwrap_or(".")));
         Ok(Some(Self {
             event,
             client_tool_name,
@@ -52,4 +58,14 @@ impl Input {
             has_safe_prompt,
         }))
     }
+}
+
+/// Returns whether the agent's settings have a hook that can answer permission prompts.
+fn has_permission_hook(agent: AgentRef, dir: &Path) -> bool {
+    let files = agent.settings_files(dir);
+    files.iter().filter_map(|(_, file)| read(file)).any(|settings| {
+        handlers(&settings)
+            .iter()
+            .any(|handler| handler.event.eq_ignore_ascii_case("PermissionRequest"))
+    })
 }

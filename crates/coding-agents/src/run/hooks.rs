@@ -48,5 +48,5 @@ pub fn hook_to_add(
         output::note(note);
         return Ok(None);
     }
-    HookCommand::new(agent, ApprovalPrompt::Haltgate).map(Some)
+    HookCommand::new(agent, ApprovalPrompt::Client).map(Some)
 }

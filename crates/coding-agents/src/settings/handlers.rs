@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 
 use super::json;
 
-const STATUS_MESSAGE: &str = "Haltgate is checking this call or waiting for its approval";
+const STATUS_MESSAGE: &str =
+    "Haltgate is checking this call. If it waits, answer in `haltgate approvals watch`";
 
 /// A hook of any program in a settings file.
 pub struct Handler<'a> {

@@ -9,7 +9,6 @@ use haltgate_local_node::agent_connection::ConnectionError;
 use haltgate_terminal::{Diagnostic, ExitStatus, FileError};
 use tonic::Status;
 
-use crate::agents;
 use crate::settings::SettingsError;
 
 /// The reason why the hooks were not added or removed.
@@ -37,11 +36,8 @@ pub enum SetupError {
     #[error("--preset and --guard apply only to the local node")]
     GuardNeedsLocalNode,
     /// The agent's prompt cannot answer approval requests.
-    #[error(
-        "`--approvals client` needs the local node, and {}",
-        agents_with_safe_prompt()
-    )]
-    NoSafePrompt,
+    #[error("`--approvals client` needs the local node")]
+    PromptNeedsLocalNode,
     /// Another file already has a hook. The fields are its path and a command to remove the hook.
     #[error("{0} already has a Haltgate hook, so each call would be checked twice")]
     DuplicateHook(PathBuf, String),
@@ -66,7 +62,7 @@ impl Diagnostic for SetupError {
             Self::Settings(error) => error.exit_status(),
             Self::Cluster(error) => error.exit_status(),
             Self::NoCurrentDir(_) | Self::DuplicateHook(..) | Self::Record(_) => ExitStatus::Failure,
-            Self::GuardNeedsLocalNode | Self::NoSafePrompt | Self::ApiKeyInHook => ExitStatus::Usage,
+            Self::GuardNeedsLocalNode | Self::PromptNeedsLocalNode | Self::ApiKeyInHook => ExitStatus::Usage,
         }
     }
 
@@ -83,9 +79,7 @@ impl Diagnostic for SetupError {
             Self::GuardNeedsLocalNode => {
                 Some("ask the cluster's administrator to run `haltgate guard set SCOPE FILE`".to_owned())
             }
-            Self::NoSafePrompt => Some(
-                "use `--approvals haltgate`; the other agents have no prompt that fails closed".to_owned(),
-            ),
+            Self::PromptNeedsLocalNode => Some("omit this option".to_owned()),
             Self::ApiKeyInHook => Some(
                 "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY, and run this command again".to_owned(),
             ),
@@ -101,9 +95,4 @@ impl From<Status> for SetupError {
     fn from(status: Status) -> Self {
         Self::Request(status.into())
     }
-}
-
-fn agents_with_safe_prompt() -> String {
-    let with_prompt = agents::all().filter(|agent| agent.profile().safe_prompt.exists());
-    Vec::from_iter(with_prompt.map(|agent| agent.title())).join(" or ")
 }

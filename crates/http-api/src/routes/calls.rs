@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Path;
+use haltgate_decision::denial_text::{ALTERNATIVE_LABEL, omit_repeated_name};
 use haltgate_session::{Attempt, Step};
 use haltgate_wire::admin::approval::marked_params;
 use haltgate_wire::proto::shackle::v1 as proto;
@@ -511,7 +512,8 @@ fn model_message(
     response: &proto::PreExecResponse,
     approval: &proto::WaitApprovalResponse,
 ) -> Option<String> {
-    let mut explanation = format!("{} ({})", response.human_readable_reason, response.reason);
+    let mut explanation = explain(&response.human_readable_reason, &response.reason);
+    let has_alternative = explanation.contains(ALTERNATIVE_LABEL);
     if !approval.note.is_empty() {
         explanation = format!("{explanation} The approver's note: \"{}\".", approval.note);
     }
@@ -528,6 +530,11 @@ fn model_message(
                 false => "",
             },
             String::from_utf8_lossy(&params)
+        ),
+        proto::Verdict::Hitl if has_alternative => format!(
+            "Haltgate requires human approval for this call (approval {}). {explanation} Do not retry it now or \
+             work around the rule.",
+            response.approval_id
         ),
         proto::Verdict::Hitl => format!(
             "Haltgate requires human approval for this call (approval {}). Do not retry it now, and do not try to achieve the \
@@ -550,6 +557,9 @@ fn model_message(
         _ if matches!(response.reason.as_str(), "evidence_missing" | "approval_void") => {
             format!("Haltgate denied this call: {explanation}")
         }
+        _ if has_alternative => {
+            format!("Haltgate denied this call: {explanation} Do not retry it or work around the rule.")
+        }
         // A rule's message often suggests another way, which the generic advice would forbid.
         _ if !response.rule_message.is_empty() => {
             format!("Haltgate denied this call: {explanation} Do not retry it unchanged.")
@@ -559,6 +569,11 @@ fn model_message(
         ),
     };
     Some(text)
+}
+
+/// Joins the explanation of a verdict and the code of its reason.
+pub fn explain(message: &str, reason: &str) -> String {
+    format!("{} ({reason})", omit_repeated_name(message, reason))
 }
 
 fn to_decision(

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use haltgate_client::{Attempt, Denial, Step};
 use haltgate_decision::Digest;
+use haltgate_decision::denial_text::omit_repeated_name;
 use haltgate_model_api::{ToolCall, ToolResult, ToolVerdict};
 use haltgate_wire::proto::shackle::v1 as sp;
 use hyper::StatusCode;
@@ -345,6 +346,7 @@ fn deny_or_cut(call: &ToolCall, denied: Denial, verdict: &sp::PreExecResponse) -
 }
 
 fn denial(call: &ToolCall, reason: String, explanation: &str) -> Checked {
+    let explanation = omit_repeated_name(explanation, &reason);
     let text = format!(
         "Haltgate denied the call to the tool `{}` ({reason}), so it did not run. {explanation}",
         call.name

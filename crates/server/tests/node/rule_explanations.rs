@@ -75,6 +75,22 @@ async fn rule_message_reaches_the_model_and_the_approver() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn denial_states_its_reason_once_and_names_a_safer_alternative() {
+    let mut agent = Agent::start().await;
+    agent.put_guard("org/acme", "extends = ['solo']").await.unwrap();
+    let denied = agent
+        .call("run", "sql", json!({ "query": "DELETE FROM users" }))
+        .await;
+    assert_eq!(
+        denied["model_message"],
+        "Haltgate denied this call: The call runs DELETE without a WHERE clause. Safer alternative: use a \
+         WHERE clause that selects only the intended rows. (policy:sql.delete_all) Do not retry it or work \
+         around the rule."
+    );
+    agent.node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_message_and_misplaced_opt_out_are_rejected() {
     let mut agent = Agent::start().await;
     for (keys, expected) in [

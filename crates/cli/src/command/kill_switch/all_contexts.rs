@@ -1,13 +1,17 @@
 //! `haltgate kill engage --all-contexts`: engages the kill switch in several clusters concurrently.
 
 use futures::future::join_all;
+use haltgate_coding_agents::hook::OpenPrompt;
 use haltgate_state_machine::Scope;
 use haltgate_terminal::{ExitStatus, output};
 use haltgate_wire::admin::halt_text::{mode_name, not_confirmed};
 use haltgate_wire::proto::haltgate::admin::v1::HaltsEngageResponse;
 use serde_json::{Value, json};
 
-use super::{engage_request, keep_trying, note_run_stop_limit, proxy_names, warn_about_private_nodes};
+use super::{
+    engage_request, keep_trying, note_run_stop_limit, open_prompts, proxy_names, warn_about_open_prompts,
+    warn_about_private_nodes,
+};
 use crate::args::{EngageKill, Output, RemoteArgs};
 use crate::command::context::{self, Context};
 use crate::error::CliError;
@@ -53,6 +57,7 @@ pub async fn engage(args: &EngageKill, output: Output) -> Result<(), CliError> {
     if matches!(scope, Scope::Run(_)) {
         note_run_stop_limit();
     }
+    warn_about_open_prompts(&Vec::from_iter(outcomes.iter().flat_map(prompts)));
     warn_about_private_nodes(&args.scope);
     check(&outcomes, &scope)
 }
@@ -77,6 +82,15 @@ async fn send(args: &EngageKill, name: String, saved: Option<Context>) -> Outcom
     Outcome { name, remote, result }
 }
 
+fn prompts(outcome: &Outcome) -> Vec<OpenPrompt> {
+    match &outcome.result {
+        Ok(HaltsEngageResponse { halt: Some(halt), .. }) if outcome.name == context::LOCAL => {
+            open_prompts(halt.mode())
+        }
+        _ => Vec::new(),
+    }
+}
+
 fn row(outcome: &Outcome) -> Value {
     match &outcome.result {
         Ok(response) => json!({
@@ -84,6 +98,7 @@ fn row(outcome: &Outcome) -> Value {
             "mode": response.halt.as_ref().map(|halt| mode_name(halt.mode())),
             "not_confirmed_by": not_confirmed(&response.nodes, response.halt_epoch),
             "unconfirmed_proxies": proxy_names(response),
+            "open_prompts": prompts(outcome),
             "log_index": response.log_index, "halt_epoch": response.halt_epoch,
         }),
         Err(error) => json!({ "context": outcome.name, "engaged": false, "error": error.to_string() }),

@@ -1,0 +1,83 @@
+//! The calls that a coding agent may still run if the user confirms its permission prompt.
+//!
+//! The hook has exited by then, so neither a halt nor a rejection stops them. The agents do not
+//! report a declined prompt, so a call counts as open until its outcome arrives or the agent exits.
+//! The expiry of its approval request does not close the prompt.
+
+use std::fmt;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use haltgate_local_node::files::ancestors;
+use haltgate_terminal::output;
+use nix::errno::Errno;
+use nix::unistd::{Pid, getpgid};
+use serde::{Deserialize, Serialize};
+
+use super::events::Input;
+use super::running_calls::RunningCall;
+use crate::agent::AgentRef;
+
+/// How long a prompt counts as open if the agent's process is unknown.
+const AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// A question that a coding agent on this machine was told to ask. It omits the call's arguments,
+/// which can contain secrets.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OpenPrompt {
+    /// The ID of the approval request that the prompt answers.
+    pub approval: String,
+    /// The name of the coding agent, such as `Claude Code`.
+    pub client: String,
+    tool: String,
+    project: String,
+    asked_at_ns: u64,
+    process: Option<i32>,
+}
+
+impl OpenPrompt {
+    /// Returns the prompts that may still be open, newest first.
+    pub fn list() -> Vec<Self> {
+        let prompts = RunningCall::all().into_iter().filter_map(|call| call.prompt);
+        prompts.filter(Self::may_be_open).collect()
+    }
+
+    pub(super) fn new(agent: AgentRef, input: &Input, approval: String) -> Self {
+        let process = agent
+            .process_id()
+            .filter(|id| ancestors().any(|ancestor| ancestor == *id));
+        Self {
+            approval,
+            client: agent.title().to_owned(),
+            tool: input.event.tool_name.clone(),
+            project: input.project_dir.clone(),
+            asked_at_ns: u64::try_from(now().as_nanos()).unwrap_or(u64::MAX),
+            process: process.and_then(|id| i32::try_from(id).ok()),
+        }
+    }
+
+    pub(super) fn may_be_open(&self) -> bool {
+        match self.process {
+            Some(id) => getpgid(Some(Pid::from_raw(id))) != Err(Errno::ESRCH),
+            None => now().saturating_sub(Duration::from_nanos(self.asked_at_ns)) < AGE_MAX,
+        }
+    }
+}
+
+impl fmt::Display for OpenPrompt {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            approval,
+            client,
+            tool,
+            project,
+            ..
+        } = self;
+        let time = output::utc(self.asked_at_ns);
+        let line = format!("{client} in {project}: {tool}, asked at {time} ({approval})");
+        formatter.write_str(&output::one_line(&line))
+    }
+}
+
+fn now() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
