@@ -128,6 +128,12 @@ details! {
     7 Reconciled for CallReconciled { 0 outcome: String } => outcome;
     /// An approver's comment, which can be empty.
     8 Note for ApprovalDecided | ApprovalVoted { 0 note: String } => note;
+    /// An approver allowed `caller` to use the subjects in a project for some time.
+    60 Remembered for AnswerRemembered { 0 caller: String, 1 project: String, 2 subjects: Vec<String>, 3 seconds: u32 }
+        => format!("{} in {project} for {caller} for {seconds} seconds", subjects.join(", "));
+    /// A remembered answer was removed.
+    61 Forgotten for AnswerForgotten { 0 caller: String, 1 project: String, 2 subject: String }
+        => format!("{subject} in {project} for {caller}");
 
     /// A halt was engaged. `stricter_mode` was already engaged and remains in effect. `epoch` is
     /// the halt epoch after the change. The incident ID can be empty.

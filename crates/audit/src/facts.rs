@@ -102,6 +102,8 @@ pub struct CallMetadata<'f> {
     pub proposal: Option<Digest>,
     /// The properties of the proposal that guards can test.
     pub proposal_summary: Option<Box<ProposalSummary>>,
+    /// The subjects of the remembered answers that removed questions from `rules`.
+    pub remembered: Vec<String>,
 }
 
 /// The circumstances of an approval request, as recorded with each vote, decision and expiry.
@@ -332,7 +334,7 @@ maps! {
         9 unprefixed_model, 10 model_aliases,
         16 exceeded_budget, 17 subagent, 18 input_tokens, 19 max_output_tokens, 20 price_table, 21 fallback_price,
         22 hosted_tools, 23 hold, 24 hold_kind, 30 in_conversation, 31 appears_read_only,
-        50 proposal, 80 proposal_summary,
+        50 proposal, 80 proposal_summary, 90 remembered,
     }
     Usage<'f> {
         0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms, 6 tokens_cached, 7 closed_periods, 8 labels,

@@ -61,7 +61,11 @@ haltgate_decision::string_enum! {
         34 ApprovalExpired "approval_expired",
         /// An approver approved a request that still needs more approvers.
         35 ApprovalVoted "approval_voted",
-        // The numbers 36–47 are reserved for approvals.
+        /// An approver allowed programs or an MCP tool for a project.
+        36 AnswerRemembered "answer_remembered",
+        /// A remembered answer was removed before it expired.
+        37 AnswerForgotten "answer_forgotten",
+        // The numbers 38–47 are reserved for approvals.
         /// The first of two users requested the release of a halt under the two-person rule.
         48 ReleaseRequested "release_requested",
         /// The time limit of a halt in drain mode expired. That mode rejects only new sessions.

@@ -200,6 +200,7 @@ macro_rules! paginated {
 
 paginated! {
     ApprovalsListRequest: approvals of admin::Approval;
+    ApprovalsListAnswersRequest: answers of admin::RememberedAnswer;
     BudgetsListRequest: budgets of admin::Budget;
     BudgetsGetRequest: balances of admin::Balance;
     BudgetsListOverridesRequest: overrides of admin::BudgetOverride;

@@ -37,7 +37,8 @@ pub use pages::sign_in::{
 };
 
 use crate::pages::{
-    agents, api_keys, approval_detail, approvals, audit, audit_entry, budget_detail, budgets, cluster,
+    agents, answers, api_keys, approval_detail, approvals, audit, audit_entry, budget_detail, budgets,
+    cluster,
 };
 use crate::pages::{
     guard_editor, guards, kill_switch, open_calls, overview, session_detail, sessions, sign_in, spend,
@@ -73,6 +74,7 @@ pub fn router(client: RpcClient) -> Router {
         .route("/console/events", get(refresh_events::stream))
         .route("/console/approvals", get(approvals::list).post(approvals::reject_selected))
         .route("/console/approvals/history", get(approvals::history))
+        .route(answers::PATH, get(answers::list).post(answers::change))
         .route(
             "/console/approvals/{id}",
             get(approval_detail::show).post(approval_detail::decide),

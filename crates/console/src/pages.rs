@@ -4,6 +4,7 @@
 //! renders the same page with a notice.
 
 pub(crate) mod agents;
+pub(crate) mod answers;
 pub(crate) mod api_keys;
 pub(crate) mod approval_detail;
 pub(crate) mod approvals;

@@ -123,6 +123,16 @@ impl Hits {
         self.unresolved = self.unresolved.union(other.unresolved).without(self.matching);
     }
 
+    /// Removes the given rules, except where they could not be evaluated.
+    #[must_use]
+    pub fn without(self, rules: RuleMask) -> Hits {
+        Self {
+            matching: self.matching.without(rules),
+            unresolved: self.unresolved.without(rules),
+            ..self
+        }
+    }
+
     /// Removes the rules whose state conditions are not met (the second phase).
     #[must_use]
     pub fn filter_by_state(

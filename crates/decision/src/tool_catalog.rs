@@ -17,6 +17,8 @@ use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use crate::value::id::{Keyword, ToolName};
 use crate::value::wildcard_pattern::{Pattern, ToolPattern};
 
+/// The tag in which the MCP proxy sends the digest of a tool's server and pinned definition.
+pub const MCP_DEFINITION_TAG: &str = "mcpDefinition";
 /// The maximum number of entries in one guard's catalog.
 pub const CATALOG_ENTRIES_MAX: usize = 256;
 /// The maximum number of patterns in the allowlist of one inspection.

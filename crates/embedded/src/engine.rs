@@ -370,6 +370,7 @@ impl State {
                 ..proto::Successor::default()
             }),
             without_params: false,
+            remember_seconds: 0,
         };
         let approver = Principal::cluster_wide("cluster/approver/embedded");
         let reply = self.node.propose(approval::decide(&message, approver)?)?;

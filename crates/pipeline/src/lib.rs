@@ -25,6 +25,7 @@ mod offline;
 pub mod prices;
 pub mod proposal;
 pub mod recording;
+mod rememberable;
 pub mod request;
 pub mod text_kind;
 

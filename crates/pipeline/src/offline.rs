@@ -1,8 +1,9 @@
 //! Evaluates a [guard](haltgate_state_machine::Guard) without a cluster, by running the real state
 //! machine on rows in memory.
 
-use haltgate_decision::{AgentId, OrganizationId, SessionId, Signals, Timestamp};
+use haltgate_decision::{AgentId, ApprovalId, OrganizationId, SessionId, Signals, Timestamp};
 use haltgate_state_machine::command::Principal;
+use haltgate_state_machine::row::Read as _;
 use haltgate_state_machine::{Guard, PauseScope};
 use haltgate_wire::proto::shackle::v1 as proto;
 use haltgate_wire::{RpcError, ValidationError, agent};
@@ -55,6 +56,13 @@ impl OfflineSession {
             session,
             calls: 0,
         })
+    }
+
+    /// Returns the subjects that an approver could remember so that a call needs no approval.
+    pub fn offer(&self, response: &proto::PreExecResponse) -> Option<Vec<String>> {
+        let id = ApprovalId::parse(&response.approval_id).ok()?;
+        let offer = self.node.rows().approval(&id).ok()??.offer?;
+        Some(offer.subjects.into_iter().collect())
     }
 
     /// Decides the next call. Returns the response and the signals, which are the risks that were

@@ -1,6 +1,6 @@
 //! Associates each command with the type of its reply, so that a caller cannot misinterpret a reply.
 
-use haltgate_state_machine::command::{AbortCall, ReconcileCall};
+use haltgate_state_machine::command::{AbortCall, ForgetAnswer, ReconcileCall};
 use haltgate_state_machine::command::{
     ChangeBudget, ChangeChannel, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DetectorReport,
     EndConsole, EndSession, Engage, EraseArguments, IssueCredential, IssueToken, OpenConsole, PostExec,
@@ -86,6 +86,7 @@ proposals! {
     ChangeBudget => ChangeBudget { Reply::Done(value) => value } -> CommitPosition;
     ResetLatch  => ResetLatch  { Reply::Done(value) => value } -> CommitPosition;
     AbortCall   => AbortCall   { Reply::Done(value) => value } -> CommitPosition;
+    ForgetAnswer => ForgetAnswer { Reply::Done(value) => value } -> CommitPosition;
     ReconcileCall => ReconcileCall { Reply::Done(value) => value } -> CommitPosition;
     ClearLabels => ClearLabels { Reply::Done(value) => value } -> CommitPosition;
     PutBundle   => PutBundle   { Reply::Bundle(value, at) => (value, at) } -> (Vec<u64>, CommitPosition);

@@ -173,6 +173,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::RecordAuthFailure(failure) => op::audit_log::record_auth_failure(ctx, failure),
         Command::Redeem(redeem) => op::redeem_ticket::apply(ctx, redeem),
         Command::Decide(decide) => op::decide_approval::apply(ctx, decide),
+        Command::ForgetAnswer(forget) => op::decide_approval::forget_answer(ctx, forget),
         Command::RevealSecrets(reveal) => op::decide_approval::reveal_secrets(ctx, reveal),
         Command::ViewArguments(view) => op::recorded_arguments::view(ctx, view),
         Command::EraseArguments(erase) => op::recorded_arguments::erase(ctx, erase),

@@ -32,6 +32,7 @@ pub use proxy::{ChargeOutageUsage, ProxyCaller, RenewProxyLease};
 
 pub use crate::principal::{AgentPattern, PROBE_ORGANIZATION, Principal};
 pub use crate::row::Successor;
+use crate::row::answer::{AnswerId, Rememberable};
 use crate::row::budget_id::BudgetTarget;
 use crate::row::channel::ChannelId;
 use crate::row::conversation::ConversationMarkers;
@@ -169,6 +170,8 @@ haltgate_decision::stored! {
         210 RenewProxyLease(RenewProxyLease),
         /// Charges a request that an LLM proxy forwarded during an outage.
         211 ChargeOutageUsage(ChargeOutageUsage),
+        /// Revokes a remembered answer.
+        220 ForgetAnswer(ForgetAnswer),
     }
 }
 
@@ -198,7 +201,7 @@ macro_rules! impl_caller {
 
 impl_caller! {
     Delegate
-    AbortCall ReconcileCall
+    AbortCall ReconcileCall ForgetAnswer
     RenewProxyLease ChargeOutageUsage
     DetectorReport CheckIn RequireCheckIn ChangeChannel
     Register PreExec PostExec EndSession ChangeBudget
@@ -588,6 +591,8 @@ haltgate_decision::stored! {
         1 signals: Signals,
         /// For each guard, outermost first, the rules whose call conditions are met.
         2 hits: Vec<Hits>,
+        /// The questions that remembered answers would remove.
+        3 rememberable: Option<Box<Rememberable>>,
     }
 
     /// What the proposing node found when it parsed a call's parameters. The parameters themselves
@@ -874,6 +879,18 @@ haltgate_decision::stored! {
         5 request: Request,
     }
 
+    /// Revokes a remembered answer.
+    pub struct ForgetAnswer {
+        /// The authenticated caller.
+        0 by: Principal,
+        /// The answer.
+        1 id: AnswerId,
+        /// The caller's reason, for the audit log.
+        2 reason: String,
+        /// The idempotency key.
+        3 request: Request,
+    }
+
     /// An approver's decision on a pending call.
     pub enum ApprovalDecision {
         /// Allows the call to run once.
@@ -888,6 +905,8 @@ haltgate_decision::stored! {
         4 Escalate,
         /// Cancels an approval that has been granted but not used.
         130 Revoke,
+        /// Remembers the request's offer for this many seconds. The request itself does not change.
+        140 Remember(u32),
     }
 }
 
@@ -956,6 +975,7 @@ impl ApprovalDecision {
             Self::Defer => "defer",
             Self::Escalate => "escalate",
             Self::Revoke => "revoke",
+            Self::Remember(_) => "remember",
         }
     }
 }

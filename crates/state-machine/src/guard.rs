@@ -2,6 +2,7 @@
 
 pub mod agent_text;
 pub(crate) mod ancestors;
+mod answers;
 pub mod applicable_guards;
 pub(crate) mod call_steps;
 pub mod evaluate;

@@ -4,6 +4,7 @@
 //! return only what the caller may access. They never scan the rows of other tenants, so not even
 //! their timing reveals anything about those rows.
 
+mod answers;
 mod api_keys;
 mod blocked;
 mod budgets;
@@ -21,6 +22,7 @@ use std::fmt;
 use std::ops::ControlFlow;
 use std::str::FromStr;
 
+pub use answers::answers;
 pub use api_keys::{CredentialCursor, TokenCursor, credential, credentials, tokens};
 pub use blocked::{Block, BlockCause, Blocked, blocked};
 pub use budgets::{

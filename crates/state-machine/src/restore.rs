@@ -24,6 +24,7 @@ use haltgate_decision::{CredentialId, Digest, HaltMode, RequestId, SessionId, Ti
 use crate::apply_context::{ApplyContext, ApplyError, ApplyResult, Position};
 use crate::command::{Batch, Engage, Principal, RegisterKey, Request, SetRevocation};
 use crate::op;
+use crate::row::answer::Answer;
 use crate::row::key::token_index_range;
 use crate::row::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::{
@@ -33,7 +34,7 @@ use crate::row::{
 use crate::row_overlay::Overlay;
 use crate::scope::{GuardScope, Scope};
 use crate::step::session::{WORK_PER_COMMAND_MAX, terminate};
-use crate::step::{credential, guard_audit, hold_expiry, revocation};
+use crate::step::{answers, credential, guard_audit, hold_expiry, revocation};
 use crate::version;
 
 /// The reason that is recorded for the halt and for the holds and sessions that are closed.
@@ -220,6 +221,8 @@ impl Restore {
                     credential::remove(ctx, console_session)?;
                 }
                 Key::TokenIndex(_, id) => revoke_token(ctx, &id)?,
+                // The answer may have been revoked after the backup was taken.
+                Key::Answer(id) => answers::cancel(ctx, &id, REASON)?,
                 // Seals (audit signatures) and notification cursors refer to the old audit chain.
                 obsolete => ctx.delete_key(obsolete),
             }
@@ -262,7 +265,7 @@ fn charge_hold(ctx: &mut ApplyContext<'_>, session: SessionId, number: u64) -> R
 
 /// Returns the key ranges to sweep, in order. Holds come first, because ending a session would
 /// settle them according to its guard.
-fn swept_ranges() -> [(Key, Key); 6] {
+fn swept_ranges() -> [(Key, Key); 7] {
     let (first, last) = (SessionId::below_all, SessionId::above_all);
     let console_key = |name| Key::ConsoleIndex(name, CredentialId::below_all());
     [
@@ -270,6 +273,7 @@ fn swept_ranges() -> [(Key, Key); 6] {
         (Key::Session(first()), Key::Session(last())),
         (console_key(String::new()), console_key(char::MAX.to_string())),
         token_index_range(None),
+        Answer::range(None, ""),
         (Key::Seal(0), Key::Seal(u64::MAX)),
         (Key::Channel(String::new()), Key::Channel(char::MAX.to_string())),
     ]

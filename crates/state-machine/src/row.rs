@@ -5,6 +5,7 @@
 //! and an in-memory map in tests and offline evaluation. The [`Table`] and [`Read`] traits add
 //! typed access.
 
+pub mod answer;
 pub mod approval;
 pub mod audit_usage;
 pub mod balance;
@@ -48,6 +49,7 @@ pub mod usage;
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
+use answer::{Answer, AnswerId};
 pub use approval::{Approval, ApprovalStatus, Decided, OPEN_APPROVALS_MAX, Successor};
 pub use audit_usage::AuditUsage;
 pub use balance::Balance;
@@ -181,6 +183,8 @@ haltgate_decision::stored! {
         193 StoredChannel(Box<StoredChannel>),
         /// The leases of LLM proxies.
         210 ProxyLeases(ProxyLeases),
+        /// A remembered answer.
+        220 Answer(Box<Answer>),
     }
 }
 
@@ -346,6 +350,7 @@ tables! {
     ConversationIndex() by (SessionId, u64): |(session, marker)| Key::ConversationIndex(session.clone(), *marker);
     IdempotencyRecord() by (Requester, RequestId): |(requester, id)| Key::Request(requester.clone(), id.clone());
     Approval(boxed) by ApprovalId: |id| Key::Approval(id.clone());
+    Answer(boxed) by AnswerId: |id| Key::Answer(id.clone());
     Revoked() by String: |key| Key::Revoked(key.clone());
     Run(boxed) by RunId: |id| Key::Run(id.clone());
     TrackedCalls() by (OrganizationId, AgentId): |(organization, agent)| Key::TrackedCalls(organization.clone(), agent.clone());

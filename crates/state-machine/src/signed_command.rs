@@ -170,6 +170,7 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         | Command::SetRevocation(_)
         | Command::RevokeCredential(_)
         | Command::RevokeToken(_)
+        | Command::ForgetAnswer(_)
         | Command::TouchConsoleSession(_)
         | Command::EndConsole(_)
         | Command::RevealSecrets(_)
@@ -242,6 +243,7 @@ fn decision(decide: &Decide) -> Option<AdminCommand> {
         .with("shown", decide.info_digest);
     match &decide.decision {
         ApprovalDecision::Reject | ApprovalDecision::Revoke => None,
+        ApprovalDecision::Remember(seconds) => Some(text.with("seconds", seconds)),
         ApprovalDecision::Approve | ApprovalDecision::Defer | ApprovalDecision::Escalate => Some(text),
         ApprovalDecision::Modify(successor) => Some(
             text.with("arguments", successor.digest)

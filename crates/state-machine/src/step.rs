@@ -1,5 +1,6 @@
 //! Logic that several command handlers share.
 
+pub(crate) mod answers;
 pub(crate) mod approval;
 pub(crate) mod audit_usage;
 pub(crate) mod balances;

@@ -77,6 +77,7 @@ pub(crate) mod table {
     pub const STORED_CHANNEL: u8 = 193;
     pub const PROXY_LEASES: u8 = 210;
     pub const STOPPED_RUN: u8 = 211;
+    pub const ANSWER: u8 = 220;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -227,6 +228,7 @@ pub(crate) fn encode_inline(key: &Key) -> InlineKey {
         Key::Authorities => writer.byte(table::AUTHORITIES),
         Key::ProxyLeases => writer.byte(table::PROXY_LEASES),
         Key::StoppedRun(id) => writer.byte(table::STOPPED_RUN).run(id),
+        Key::Answer((organization, id)) => writer.byte(table::ANSWER).text(organization.as_str()).text(id),
         Key::PriceFile => writer.byte(table::PRICE_FILE),
         Key::AuditUsage(organization) => writer.byte(table::AUDIT_USAGE).text(organization.as_str()),
         Key::RevokedCredential(id) => writer.byte(table::REVOKED_CREDENTIAL).text(id.as_str()),
@@ -307,6 +309,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::AUTHORITIES => Key::Authorities,
         table::PROXY_LEASES => Key::ProxyLeases,
         table::STOPPED_RUN => Key::StoppedRun(reader.run()?),
+        table::ANSWER => Key::Answer((reader.organization()?, reader.text()?)),
         table::PRICE_FILE => Key::PriceFile,
         table::AUDIT_USAGE => Key::AuditUsage(reader.organization()?),
         table::REVOKED_CREDENTIAL => Key::RevokedCredential(reader.credential()?),
@@ -407,6 +410,7 @@ impl Writer {
             PendingAction::Reinstatement(key) => self.byte(2).text(key),
             PendingAction::ConsoleSession(id) => self.byte(3).text(id.as_str()),
             PendingAction::Token(id) => self.byte(4).text(id.as_str()),
+            PendingAction::Answer((organization, id)) => self.byte(5).text(organization.as_str()).text(id),
         }
     }
 
@@ -480,6 +484,7 @@ impl Writer {
             Timer::UsageHourEnd(owner) => self.byte(20).usage_owner(owner),
             Timer::UsageExpiry(interval, start) => self.byte(21).interval(*interval).number(start.nanos()),
             Timer::CallRemoval(id, number) => self.byte(171).text(id.as_str()).number(*number),
+            Timer::AnswerExpiry((organization, id)) => self.byte(220).text(organization.as_str()).text(id),
             Timer::Revocation(key) => self.byte(170).text(key),
             Timer::CheckInDeadline((organization, name)) => {
                 self.byte(160).text(organization.as_str()).text(name.as_str())
@@ -623,6 +628,7 @@ impl Reader<'_> {
             2 => Ok(PendingAction::Reinstatement(self.text()?)),
             3 => Ok(PendingAction::ConsoleSession(self.credential()?)),
             4 => Ok(PendingAction::Token(self.credential()?)),
+            5 => Ok(PendingAction::Answer((self.organization()?, self.text()?))),
             _ => Err(KeyError::Malformed),
         }
     }
@@ -715,6 +721,7 @@ impl Reader<'_> {
             160 => Ok(Timer::CheckInDeadline((self.organization()?, self.agent()?))),
             170 => Ok(Timer::Revocation(self.text()?)),
             171 => Ok(Timer::CallRemoval(self.session()?, self.number()?)),
+            220 => Ok(Timer::AnswerExpiry((self.organization()?, self.text()?))),
             _ => Err(KeyError::Malformed),
         }
     }

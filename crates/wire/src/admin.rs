@@ -11,6 +11,7 @@
 //! The `two_person` flag means that two users are needed to undo a
 //! [halt](haltgate_state_machine::row::Halt) or a revocation.
 
+pub mod answer;
 pub mod approval;
 mod ballot;
 pub mod block;

@@ -179,6 +179,7 @@ settings! {
     max_call = max_call_usd;
     required_guard = required_guard;
     follow_approvals = follow_approvals;
+    remember_answers = remember_answers;
     shared_session = shared_session;
     tools = tools;
     types = types;

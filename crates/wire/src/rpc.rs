@@ -107,6 +107,8 @@ macro_rules! rpcs {
                 ApprovalsGet          Get                 get(ApprovalsGetRequest)                         ApprovalsGetResponse          READ            one
                 ApprovalsDecide       Decide              decide(ApprovalsDecideRequest)                   ApprovalsDecideResponse       APPROVE         one
                 ApprovalsWatch        Watch               watch(ApprovalsWatchRequest)                     ApprovalsWatchResponse        READ            many(WatchStream)
+                ApprovalsListAnswers  ListAnswers         list_answers(ApprovalsListAnswersRequest)        ApprovalsListAnswersResponse  READ            one
+                ApprovalsForgetAnswer ForgetAnswer        forget_answer(ApprovalsForgetAnswerRequest)      ApprovalsForgetAnswerResponse FORGET_ANSWER   one
             }
             "haltgate.admin.v1.Arguments" = admin_v1::arguments_server::{Arguments, ArgumentsServer}, arguments, Urgent {
                 ArgumentsGet          Get                 get(ArgumentsGetRequest)                         ArgumentsGetResponse          VIEW_ARGUMENTS  one

@@ -89,7 +89,7 @@ async fn submit_decision(ctx: &PageContext, id: &str, fields: &CsrfForm) -> Resu
         ApprovalDecision::Defer => "Deferred. The call is still waiting for a decision.",
         ApprovalDecision::Escalate => "Escalated. The call is still waiting for a decision.",
         ApprovalDecision::Revoke => "Revoked. The call will not run.",
-        ApprovalDecision::Unspecified => "No decision was made.",
+        ApprovalDecision::Unspecified | ApprovalDecision::Remember => "No decision was made.",
     })
 }
 
@@ -125,12 +125,13 @@ fn parse_decision(fields: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideR
             ..Successor::default()
         }),
         without_params: confirmation == WITHOUT_PARAMS_PHRASE,
+        remember_seconds: 0,
     })
 }
 
 /// Fetches an approval request. Secret parameters are masked unless `show_secrets` is set, which
 /// the audit log records.
-async fn fetch(ctx: &PageContext, id: &str, show_secrets: bool) -> Result<admin::Approval, RpcError> {
+pub async fn fetch(ctx: &PageContext, id: &str, show_secrets: bool) -> Result<admin::Approval, RpcError> {
     let request = admin::ApprovalsGetRequest {
         approval_id: id.to_owned(),
         show_secrets,
@@ -597,6 +598,7 @@ fn decision_forms(ctx: &PageContext, approval: &admin::Approval, edited_params: 
     };
     html! {
         (ctx.form(&action, decision_fields))
+        (super::answers::offer_form(ctx, approval))
         @if has_params && approval.is_sole_approver(ctx.approver_name()) {
             (collapsible("Edit the arguments", ctx.form(&action, edit_fields)))
         }

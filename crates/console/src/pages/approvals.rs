@@ -178,12 +178,13 @@ async fn pending_body(ctx: &PageContext, filter: &str) -> Result<Markup, RpcErro
     })
 }
 
-fn views(current: &str) -> Markup {
+pub fn views(current: &str) -> Markup {
     let history = url("/console/approvals/history");
     let links = [
         ("Pending", url("/console/approvals"), current == "pending"),
         ("Decided", history.clone(), current == "decided"),
         ("Expired", history.query("show", "expired"), current == "expired"),
+        ("Remembered", url(super::answers::PATH), current == "remembered"),
     ];
     tabs("Status", links)
 }

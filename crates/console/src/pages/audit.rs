@@ -306,6 +306,8 @@ const fn kind_title(kind: Kind) -> &'static str {
         Kind::ApprovalShown => "Secret arguments revealed",
         Kind::ApprovalDecided => "Approval decided",
         Kind::ApprovalVoted => "Approval vote",
+        Kind::AnswerRemembered => "Answer remembered",
+        Kind::AnswerForgotten => "Answer forgotten",
         Kind::ApprovalExpired => "Approval expired",
         Kind::TicketRedeemed => "Execution ticket presented",
         Kind::ArgumentsViewed => "Arguments viewed",

@@ -119,6 +119,8 @@ const OPERATE: AllowedRoles = all_users(&[Operator, Admin]);
 const RELEASE: AllowedRoles = all_users(&[Admin]);
 /// Only approvers may decide approval requests. Admins are excluded for separation of duties.
 const APPROVE: AllowedRoles = all_users(&[Approver]);
+/// Revoking a remembered answer only restricts, so it does not need an approver.
+const FORGET_ANSWER: AllowedRoles = all_users(&[Operator, Approver, Admin]);
 const READ: AllowedRoles = all_users(&[Operator, Approver, Auditor, Admin]);
 /// The state machine limits approvers and auditors to the guards that they own.
 const PUT_GUARD: AllowedRoles = all_users(&[Operator, Approver, Auditor, Admin]);

@@ -4,7 +4,7 @@
 //! access check.
 
 use haltgate_pipeline::proposal::Proposal;
-use haltgate_state_machine::command::{AbortCall, ChangeChannel, ReconcileCall};
+use haltgate_state_machine::command::{AbortCall, ChangeChannel, ForgetAnswer, ReconcileCall};
 use haltgate_state_machine::command::{
     ChangeBudget, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DetectorReport, EndConsole,
     EndSession, Engage, EraseArguments, IssueCredential, IssueToken, OpenConsole, PostExec, PreExec,
@@ -59,6 +59,7 @@ targets! {
     ChangeBudget     => |command| budget_write_target(&command.target);
     ResetLatch       => |command| organization_target(command.scope.organization());
     AbortCall        => |_| Target::CheckedLater;
+    ForgetAnswer     => |_| Target::CheckedLater;
     ReconcileCall    => |_| Target::CheckedLater;
     ClearLabels      => |_| Target::CheckedLater;
     PutBundle        => |_| Target::CheckedLater;

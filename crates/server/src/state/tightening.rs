@@ -62,6 +62,7 @@ async fn tightens_guards(
 fn tightens_without_guards(rows: &impl Rows, command: &Command) -> Result<bool, Fault> {
     Ok(match command {
         Command::Decide(decide) => decide.decision == ApprovalDecision::Reject,
+        Command::ForgetAnswer(_) => true,
         Command::DetectorReport(report) => {
             let mode = match report.severity {
                 Severity::Low => None,

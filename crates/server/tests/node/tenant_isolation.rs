@@ -168,6 +168,9 @@ const EXEMPT: &[&str] = &[
     "Guards.List",
     "Approvals.List",
     "Approvals.Watch",
+    // The state machine's tests in `remembered_answers` cover these two.
+    "Approvals.ListAnswers",
+    "Approvals.ForgetAnswer",
     // The module `recorded_arguments` tests these two.
     "Arguments.Get",
     "Arguments.Erase",

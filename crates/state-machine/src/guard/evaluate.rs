@@ -20,11 +20,12 @@ use haltgate_decision::tool_catalog::Tool;
 use haltgate_decision::{Keyword, Labels, NanoUsd, Reason, Signals, Timestamp};
 
 use crate::command::{Inspected, Params, PreExec};
-use crate::guard::agent_text;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evidence::Sources;
 use crate::guard::levels::Risk;
 use crate::guard::model_cost::ModelCost;
+use crate::guard::{agent_text, answers};
+use crate::row::answer::Offer;
 use crate::row::{Fault, Guard, Read as _, Rows, Session};
 use crate::session_tree;
 
@@ -107,6 +108,10 @@ pub struct RuleEvaluation {
     pub type_refused: BTreeSet<Mode>,
     /// The modes (enforce or observe) of the guards that do not allow the tool's operation.
     pub operation_refused: BTreeSet<Mode>,
+    /// The subjects of the remembered answers that removed questions.
+    pub(crate) remembered: Vec<String>,
+    /// What an approver would have to remember so that no rule requires approval.
+    pub(crate) offer: Option<Box<Offer>>,
 }
 
 impl RuleEvaluation {
@@ -127,7 +132,22 @@ impl RuleEvaluation {
         };
         if let Some(inspected) = facts.inspected.as_ref().filter(|_| path.requires_inspection()) {
             evaluation.findings.labels = labels(rows, session, now)?;
-            evaluation.evaluate_content(path, call, inspected, |wanted| session.has_succeeded(wanted, now));
+            let has_succeeded = |wanted: &Prerequisite| session.has_succeeded(wanted, now);
+            let Some(rememberable) = inspected.rememberable.as_ref().filter(|_| path.permits_answers())
+            else {
+                evaluation.evaluate_content(path, call, inspected, has_succeeded);
+                return Ok(evaluation);
+            };
+            let offer = answers::missing_subjects(rows, session, call, &rememberable.offer, now)?;
+            let mut inspected = inspected.clone();
+            if offer.subjects.is_empty() {
+                inspected.hits = rememberable.remove_from(&inspected.hits);
+                evaluation.remembered = rememberable.offer.subjects.iter().cloned().collect();
+            }
+            evaluation.evaluate_content(path, call, &inspected, has_succeeded);
+            let offer_suffices =
+                answers::needs_no_approval(path, call, &rememberable.remove_from(&evaluation.hits));
+            evaluation.offer = (offer_suffices && !offer.subjects.is_empty()).then(|| Box::new(offer));
         } else if path.has_rules() {
             evaluation.matched.clone_from(&facts.matched);
         }

@@ -136,6 +136,7 @@ impl<'a> Check<'a> {
                     }
                     continue;
                 }
+                (Key::Answer(id), _) => (PendingAction::Answer(id.clone()), true),
                 (Key::Revoked(key), Row::Revoked(revoked)) => (
                     PendingAction::Reinstatement(key.clone()),
                     revoked.reinstate_requested.is_some(),
@@ -188,6 +189,7 @@ fn is_open_root(session: &Session) -> bool {
 fn subject(action: &PendingAction) -> Key {
     match action.clone() {
         PendingAction::Approval(id) => Key::Approval(id),
+        PendingAction::Answer(id) => Key::Answer(id),
         PendingAction::Release(scope, _) => Key::Halt(scope),
         PendingAction::Reinstatement(key) => Key::Revoked(key),
         PendingAction::ConsoleSession(id) | PendingAction::Token(id) => Key::Credential(id),

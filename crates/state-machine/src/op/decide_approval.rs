@@ -14,7 +14,7 @@ use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{ApprovalId, Digest};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::command::{ApprovalDecision, Decide, Principal, RevealSecrets};
+use crate::command::{ApprovalDecision, Decide, ForgetAnswer, Principal, RevealSecrets};
 use crate::encoding::Canonical;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::levels;
@@ -25,13 +25,29 @@ use crate::row::{
     Approval, ApprovalStatus, Decided, PendingAction, REJECTED_MAX, Record, Requester, Session, Successor,
     Timer,
 };
+use crate::scope::Scope;
 use crate::step::dedup::{fresh_nonce, is_nonce_used};
-use crate::step::{approval, pending_actions};
+use crate::step::{answers, approval, pending_actions};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, decide: &Decide) -> ApplyResult {
     let approval = find_for_approver(ctx, &decide.approval, &decide.by)?;
     ctx.idempotent(Requester::identity(&decide.by), &decide.request, |ctx| {
         record_decision(ctx, decide, approval)
+    })
+}
+
+/// Revokes a remembered answer.
+pub(crate) fn forget_answer(ctx: &mut ApplyContext<'_>, forget: &ForgetAnswer) -> ApplyResult {
+    let (organization, id) = &forget.id;
+    ctx.check_scope_access(&forget.by, &Scope::Organization(organization.clone()))?;
+    ctx.idempotent(Requester::identity(&forget.by), &forget.request, |ctx| {
+        let entry = answers::forget(ctx, &forget.id, &forget.reason)?;
+        let sequence = ctx.record(Entry {
+            operator_id: forget.by.name.clone(),
+            request_id: forget.request.id.as_str().to_owned(),
+            ..entry.ok_or_else(|| NotFoundError::Answer(id.clone()))?
+        });
+        Ok(Reply::Done(ctx.position(sequence)))
     })
 }
 
@@ -90,6 +106,10 @@ fn record_decision(
     mut approval: Record<Approval>,
 ) -> ApplyResult {
     check_eligible(ctx, &approval, &decide.by)?;
+    if let ApprovalDecision::Remember(seconds) = decide.decision {
+        let sequence = answers::remember(ctx, decide, &approval, seconds)?;
+        return Ok(reply(ctx, &approval, sequence));
+    }
     // This digest identifies the decision, so that a repetition of it can be recognized.
     let payload = Canonical::new("haltgate approval decision v1")
         .put(0, &decide.decision)
@@ -134,6 +154,7 @@ fn record_decision(
         ApprovalDecision::Revoke if is_revocation => ApprovalStatus::Cancelled,
         ApprovalDecision::Revoke => return Err(PreconditionError::NotGranted(approval.id).into()),
         ApprovalDecision::Defer => ApprovalStatus::Deferred,
+        ApprovalDecision::Remember(_) => approval.status,
         ApprovalDecision::Escalate if next_level.is_none() && !approval.requirements().is_empty() => {
             return Err(PreconditionError::NoHigherLevel(approval.id, level).into());
         }
@@ -159,6 +180,7 @@ fn record_decision(
     }
     let id = approval.id.clone();
     if status.is_final() {
+        approval.offer = None;
         approval::cancel_call(ctx, &mut session, &approval)?;
         // Remember the latest rejections, so that repeating the call does not ask an approver
         // again.
@@ -219,6 +241,8 @@ fn move_to_level(
     pending_actions::forget(ctx, &PendingAction::Approval(id.clone()))?;
     let points = approval.ballot.as_ref().map_or(0, |ballot| ballot.points);
     approval.ballot = levels::ballot(path, level, points);
+    // One approver must not bypass the requirements of the new level.
+    approval.offer = None;
     ctx.cancel(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
     approval.expires_at = approval
         .expires_at

@@ -12,8 +12,8 @@ use crate::row::{Fault, Key, Timer};
 use crate::step::outcomes::enforce_deadline;
 use crate::step::session::{WORK_PER_COMMAND_MAX, check_idle, continue_ending, remove};
 use crate::step::{
-    approval, balances, call_retention, credential, detectors, guard_audit, halts, hold_expiry, labels,
-    revocation, runs, usage,
+    answers, approval, balances, call_retention, credential, detectors, guard_audit, halts, hold_expiry,
+    labels, revocation, runs, usage,
 };
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
@@ -57,6 +57,7 @@ fn fire(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Result<u
         Timer::CallDeadline(id, number) => enforce_deadline(ctx, &id, number)?,
         Timer::ApprovalExpiry(id) => approval::expire(ctx, &id)?,
         Timer::ApprovalRemoval(id) => approval::remove(ctx, id)?,
+        Timer::AnswerExpiry(id) => _ = answers::remove(ctx, &id)?,
         Timer::LabelsExpiry(organization, agent) => labels::expire(ctx, organization, agent)?,
         Timer::Revocation(key) => revocation::cancel_pending_actions(ctx, &key)?,
         Timer::RunExpiry(id) => runs::expire(ctx, &id)?,

@@ -98,10 +98,15 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         tree_counters::copy(root, &mut session, &path);
     }
     // Complete that node's results with the conditions on replicated state, such as labels.
-    let evaluation = &match is_halted {
+    let mut evaluation = match is_halted {
         true => RuleEvaluation::default(),
         false => RuleEvaluation::new(&*ctx.rows, &path, &session, call, ctx.now())?,
     };
+    // During a pause, each call needs an approval of its own.
+    evaluation
+        .offer
+        .take_if(|_| stops.halts.blocking_scope().is_some());
+    let evaluation = &evaluation;
     let approval = CallApproval::find(
         ctx,
         &session,
@@ -109,6 +114,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         decided_call,
         same_number_call.as_ref(),
         path.effective(),
+        !evaluation.remembered.is_empty(),
     )?;
     if let Some(id) = approval.granted().filter(|_| !is_halted) {
         pending_actions::check_not_revoked(ctx, &PendingAction::Approval(id.clone()))?;

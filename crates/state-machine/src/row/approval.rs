@@ -11,11 +11,13 @@ use haltgate_decision::{
 };
 
 use crate::encoding;
+use crate::row::answer::Offer;
 use crate::row::level::{Ballot, Requirement};
 use crate::row::proposal::ReviewedProposal;
 
 haltgate_decision::stored! {
-    /// A request to approve one pending call. It is retained for an hour after it has finished.
+    /// A request to approve one pending call. It is retained for an hour after it has finished, or
+    /// for a day if it has an offer.
     pub struct Approval {
         /// The session of the call.
         0 session: SessionId,
@@ -68,6 +70,8 @@ haltgate_decision::stored! {
         24 proposal: Option<Box<ReviewedProposal>>,
         /// The call's attribution, for the audit entries.
         25 attribution: Option<String>,
+        /// What an approver can remember so that such calls need no approval.
+        40 offer: Option<Box<Offer>>,
     }
 
     /// What a pending call would add to budgets.
@@ -240,6 +244,10 @@ impl Approval {
             append(b"proposal");
             append(reviewed.proposal.digest().as_bytes());
             append(&encoding::bytes(&reviewed.sources));
+        }
+        if let Some(offer) = &self.offer {
+            append(b"offer");
+            append(&encoding::bytes(offer));
         }
         bytes
     }

@@ -272,6 +272,8 @@ guard! {
     /// Whether a repeated call can use an approval even though its call number and nonce differ
     /// from those that the approver reviewed. `None` means yes.
     38 follow_approvals: Option<bool> = None, min_limit [Merged, Editable, Indirect];
+    /// Whether remembered answers apply. `None` means yes.
+    110 remember_answers: Option<bool> = None, min_limit [Merged, Editable, Evaluated];
     /// Whether a session may be shared by many runs. If this is `None`, the API key that opens the
     /// session decides.
     39 shared_session: Option<bool> = None, stricter_permission [Rejected, Forbidden, Indirect];

@@ -7,6 +7,7 @@ use haltgate_decision::{
 };
 
 use crate::principal::Principal;
+use crate::row::answer::AnswerId;
 use crate::row::budget_id::{BalanceId, BalanceKey, BudgetId};
 use crate::row::detector::DetectorId;
 use crate::row::pending_action::PendingAction;
@@ -134,6 +135,8 @@ haltgate_decision::stored! {
         /// An index of the runs that have been stopped or terminated. An entry lasts as long as its
         /// run, even if the stop is lifted.
         211 StoppedRun(RunId),
+        /// A remembered answer.
+        220 Answer(AnswerId),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
@@ -192,6 +195,8 @@ haltgate_decision::stored! {
         170 Revocation(String),
         /// Deletes an exclusive call that was never reported.
         171 CallRemoval(SessionId, u64),
+        /// Deletes an expired answer.
+        220 AnswerExpiry(AnswerId),
     }
 }
 

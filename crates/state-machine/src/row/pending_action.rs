@@ -4,9 +4,10 @@
 //! actions, so that a revocation does not have to search every halt and approval. A row exists only
 //! while its action is pending. `Key::PendingActionIndex` finds the actions of one user.
 
-use haltgate_decision::{ApprovalId, CredentialId};
+use haltgate_decision::{ApprovalId, CredentialId, OrganizationId};
 
 use crate::owner::Owner;
+use crate::row::answer::AnswerId;
 use crate::scope::Scope;
 
 haltgate_decision::stored! {
@@ -23,6 +24,8 @@ haltgate_decision::stored! {
         3 ConsoleSession(CredentialId),
         /// A service token that the user issued.
         4 Token(CredentialId),
+        /// An answer that the user chose to remember.
+        5 Answer(AnswerId),
     }
 
     /// The user who is responsible for a [`PendingAction`].
@@ -37,7 +40,7 @@ impl PendingAction {
     pub(crate) fn bounds() -> (Self, Self) {
         (
             Self::Approval(ApprovalId::below_all()),
-            Self::Token(CredentialId::above_all()),
+            Self::Answer((OrganizationId::above_all(), String::new())),
         )
     }
 }

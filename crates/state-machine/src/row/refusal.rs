@@ -363,6 +363,8 @@ haltgate_decision::stored! {
         1 Guard(GuardScope),
         #[error("approval {0} not found")]
         3 Approval(ApprovalId),
+        #[error("remembered answer {0} not found")]
+        220 Answer(String),
         #[error("API key {0} not found")]
         4 ApiKey(CredentialId),
         #[error("{0} is not halted")]
@@ -509,6 +511,10 @@ haltgate_decision::stored! {
         133 VoteNotNeeded(ApprovalId, String),
         #[error("the limit of {0} channels has been reached; delete one first")]
         193 TooManyChannels(usize),
+        #[error("cannot remember approval {0}: it was rejected, a guard forbids remembered answers, or an unknown program or MCP tool is not its only reason")]
+        220 NothingToRemember(ApprovalId),
+        #[error("the limit of {0} remembered answers for this project has been reached; forget one first")]
+        221 TooManyAnswers(usize),
     }
 }
 

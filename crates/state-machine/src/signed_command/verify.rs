@@ -68,6 +68,11 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
                 .with("decision", &entry.reason)
                 .with("shown", hex(&entry.info_digest))
         }
+        (_, Detail::Remembered { seconds, .. }) => with_request(CommandKind::Decide)
+            .with("approval", &entry.approval_id)
+            .with("decision", "remember")
+            .with("shown", hex(&entry.info_digest))
+            .with("seconds", seconds),
         (Kind::CircuitReset, _) => with_session(CommandKind::ResetCircuit),
         (Kind::SessionUnpaused, _) => with_session(CommandKind::Resume),
         (Kind::LabelsCleared, _) => with_session(CommandKind::ClearLabels),

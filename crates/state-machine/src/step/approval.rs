@@ -21,6 +21,7 @@ use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::RuleEvaluation;
 use crate::guard::levels;
+use crate::row::answer::OFFER_RETENTION;
 use crate::row::approval::Metering;
 use crate::row::level::required_role;
 use crate::row::{
@@ -67,6 +68,7 @@ pub(crate) fn open(
         calls_before: session.total_calls,
         subagent: call.subagent_name().map(str::to_owned),
         tags: call.tags,
+        offer: None,
         attribution: session.attribution_of(Some(call)).to_text(),
         // INVARIANT: the level's requirements apply even if the request has another reason.
         ballot: levels::ballot(path, risk.level, risk.points),
@@ -81,6 +83,13 @@ pub(crate) fn open(
             exceeded_budget: balances.exceeded_budget(),
         }),
     };
+    if matches!(reason, Reason::Policy(_))
+        && approval.requirements().is_empty()
+        && call.proposal.is_none()
+        && approval.metering.exceeded_budget.is_none()
+    {
+        approval.offer.clone_from(&evaluation.offer);
+    }
     approval.info_digest = Digest::sha256(&approval.review_bytes(&id));
     if guard.pause_scope == PauseScope::Session {
         session.status = SessionStatus::Paused;
@@ -115,7 +124,11 @@ pub(crate) fn finish(
         pending_actions::forget(ctx, &PendingAction::Approval(id.clone()))?;
     }
     ctx.cancel(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
-    ctx.schedule(ctx.now().plus(SESSION_RETENTION), Timer::ApprovalRemoval(id));
+    let retention = approval
+        .offer
+        .as_ref()
+        .map_or(SESSION_RETENTION, |_| OFFER_RETENTION);
+    ctx.schedule(ctx.now().plus(retention), Timer::ApprovalRemoval(id));
     approval.status = status;
     save(ctx, approval);
     Ok(())

@@ -102,6 +102,7 @@ impl CallApproval {
         pending: Option<Record<Call>>,
         earlier: Option<&Record<Call>>,
         guard: &Guard,
+        has_answers: bool,
     ) -> Result<Self, Fault> {
         let paused = session.status == SessionStatus::Paused;
         let awaited = find_edited_call(ctx, session, call)?.or(session.waiting.first().filter(|_| paused));
@@ -111,6 +112,8 @@ impl CallApproval {
             && call.follow_approval
             && guard.follow_approvals != Some(false)
             && let Some(approval) = find_matching_approval(ctx, session, call)?
+            // A repeated call does not wait for a question that has been answered for good.
+            && !(has_answers && approval.offer.is_some() && approval.status.is_open())
         {
             return Ok(Self::for_matching_call(ctx, call, approval));
         }
@@ -409,6 +412,7 @@ impl CallFacts<'_> {
             inspectors: evaluation.inspectors,
             signals: evaluation.findings.signals,
             rules: evaluation.hits.clone(),
+            remembered: evaluation.remembered.clone(),
             labels: evaluation.findings.labels.clone(),
             points: evaluation.points,
             level: evaluation.level,

@@ -6,7 +6,7 @@ use haltgate_decision::CredentialId;
 use crate::apply_context::ApplyContext;
 use crate::row::{Actor, Credential, Fault, Halts, Key, PendingAction, Record, Revoked, Timer};
 use crate::step::credential::{self, organization_name};
-use crate::step::{approval, pending_actions};
+use crate::step::{answers, approval, pending_actions};
 use crate::work_limit::PAGE_ROWS;
 
 /// Cancels everything that was done with the revoked identity or certificate and has not taken
@@ -55,6 +55,7 @@ fn cancel(ctx: &mut ApplyContext<'_>, action: PendingAction) -> Result<(), Fault
     pending_actions::forget(ctx, &action)?;
     match action {
         PendingAction::Approval(id) => approval::cancel_after_revocation(ctx, &id)?,
+        PendingAction::Answer(id) => answers::cancel(ctx, &id, "its approver was revoked")?,
         PendingAction::Release(scope, owner) => {
             let mut halts = ctx.require::<Halts>(&scope)?;
             if let Some(halt) = halts.all.iter_mut().find(|halt| halt.owner == owner) {

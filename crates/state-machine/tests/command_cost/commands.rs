@@ -46,6 +46,7 @@ pub fn kind(command: &Command) -> Option<&'static str> {
         Command::ResetLatch(_)
         | Command::CheckIn(_)
         | Command::ChangeChannel(_)
+        | Command::ForgetAnswer(_)
         | Command::RequireCheckIn(_)
         | Command::OpenConsole(_)
         | Command::TouchConsoleSession(_)

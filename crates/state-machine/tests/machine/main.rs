@@ -20,6 +20,7 @@ mod parallel_call_retries;
 mod properties;
 mod queries;
 mod rare_commands;
+mod remembered_answers;
 mod restore_helpers;
 mod rule_precedence;
 mod sample_budgets;

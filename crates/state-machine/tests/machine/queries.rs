@@ -412,6 +412,7 @@ fn listed_items(rows: &Table, caller: &Principal, limit: usize) -> Vec<String> {
 
 fn pending_approval(organization: &str) -> Row {
     Row::Approval(Box::new(Approval {
+        offer: None,
         ballot: None,
         proposal: None,
         session: id("s1"),

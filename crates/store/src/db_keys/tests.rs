@@ -61,6 +61,7 @@ fn pending_action() -> impl Strategy<Value = PendingAction> {
         "[\u{0}a/]{0,3}".prop_map(PendingAction::Reinstatement),
         credential().prop_map(PendingAction::ConsoleSession),
         credential().prop_map(PendingAction::Token),
+        (organization(), "[a-c]{0,2}").prop_map(PendingAction::Answer),
     ]
 }
 
@@ -144,6 +145,7 @@ fn timer() -> impl Strategy<Value = Timer> {
         (requester(), request()).prop_map(|(requester, id)| Timer::RequestExpiry(requester, id)),
         credential().prop_map(Timer::CredentialExpiry),
         (organization(), agent()).prop_map(|(org, agent)| Timer::LabelsExpiry(org, agent)),
+        (organization(), "[a-c]{0,2}").prop_map(Timer::AnswerExpiry),
         run().prop_map(Timer::RunExpiry),
         usage_owner().prop_map(Timer::UsageHourEnd),
         usage_period().prop_map(|(interval, start)| Timer::UsageExpiry(interval, start)),
@@ -206,6 +208,7 @@ fn key() -> impl Strategy<Value = Key> {
         (number(), timer()).prop_map(|(nanos, timer)| Key::Timer(Timestamp::from_nanos(nanos), timer)),
         number().prop_map(Key::Seal),
         (organization(), agent()).prop_map(|(org, agent)| Key::TrackedCalls(org, agent)),
+        (organization(), "[a-c]{0,2}").prop_map(Key::Answer),
         (number(), number()).prop_map(Key::AllowedCall),
         (usage_owner(), label(), label())
             .prop_map(|(owner, model, tool)| Key::CurrentUsage(owner, UsageName { model, tool })),

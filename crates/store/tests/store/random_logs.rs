@@ -271,6 +271,7 @@ fn kind(command: &Command) -> &'static str {
         Command::RecordMembership(_) => "RecordMembership",
         Command::RecordAuthFailure(_) => "RecordAuthFailure",
         Command::Decide(_) => "Decide",
+        Command::ForgetAnswer(_) => "ForgetAnswer",
         Command::RevealSecrets(_) => "RevealSecrets",
         Command::ViewArguments(_) => "ViewArguments",
         Command::EraseArguments(_) => "EraseArguments",

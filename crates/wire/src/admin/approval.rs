@@ -16,11 +16,12 @@ use haltgate_decision::{
 use haltgate_state_machine::command::{ApprovalDecision, Decide, Principal, Successor};
 pub use haltgate_state_machine::guard::agent_text::ATTRIBUTION;
 use haltgate_state_machine::reply::ApprovalReply;
+use haltgate_state_machine::row::answer::Offer;
 use haltgate_state_machine::row::approval::Metering;
 use haltgate_state_machine::row::proposal::ReviewedProposal;
 use haltgate_state_machine::row::{Approval, ApprovalStatus};
 
-use crate::admin::{REASON_BYTES_MAX, ballot};
+use crate::admin::{REASON_BYTES_MAX, answer, ballot};
 use crate::agent::{PARAMS_BYTES_MAX, digest_bytes, labels, nanoseconds, proposal, session_id};
 use crate::proto::haltgate::admin::v1 as admin;
 use crate::proto::shackle::v1 as proto;
@@ -52,6 +53,9 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, caller: Principal) -> Res
         (admin::ApprovalDecision::Defer, None) => ApprovalDecision::Defer,
         (admin::ApprovalDecision::Escalate, None) => ApprovalDecision::Escalate,
         (admin::ApprovalDecision::Revoke, None) => ApprovalDecision::Revoke,
+        (admin::ApprovalDecision::Remember, None) => {
+            ApprovalDecision::Remember(answer::lifetime(message.remember_seconds)?)
+        }
         (admin::ApprovalDecision::Modify, Some(input)) => {
             ApprovalDecision::Modify(successor(input).map_err(|invalid| invalid.nested_in("successor"))?)
         }
@@ -70,6 +74,7 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, caller: Principal) -> Res
         .bytes(info_digest.as_bytes())
         .text(&message.note);
     let fingerprint = match &decision {
+        ApprovalDecision::Remember(seconds) => fingerprint.number(u64::from(*seconds)),
         ApprovalDecision::Modify(successor) => fingerprint
             .number(successor.call_number)
             .number(successor.nonce)
@@ -140,6 +145,10 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
             .as_ref()
             .map(|reviewed| proposal::message(&reviewed.proposal)),
         voided: false,
+        offer: approval.offer.as_ref().map(|offer| admin::Offer {
+            project: offer.project.clone(),
+            subjects: offer.subjects.iter().cloned().collect(),
+        }),
         evidence_sources: approval
             .proposal
             .as_ref()
@@ -312,6 +321,12 @@ fn digest_of_fields(message: &admin::Approval) -> Result<Digest, ValidationError
             exceeded_budget: exceeded_budget(message).map(Box::new),
         }),
         attribution: None,
+        offer: message.offer.clone().map(|offer| {
+            Box::new(Offer {
+                project: offer.project,
+                subjects: offer.subjects.into_iter().collect(),
+            })
+        }),
     };
     let proposal = proposal::parse(
         message.proposal.as_ref(),

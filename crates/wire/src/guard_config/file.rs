@@ -44,7 +44,7 @@ layout! {
     [access] parent_guard_id agents owners required_guard policy_keys
 
     [approvals] hitl_mode hitl_budget_threshold on_deny_rules approval_ttl_seconds pause_scope
-    follow_approvals
+    follow_approvals remember_answers
 
     [audit] record_arguments argument_retention_days
 

@@ -191,6 +191,7 @@ fn fully_configured_guard() -> Guard {
         max_call: Some(usd(5)),
         required_guard: GuardId::parse("root").ok(),
         follow_approvals: Some(false),
+        remember_answers: Some(false),
         shared_session: Some(false),
         // `guard_settings.rs` tests the following five settings.
         tools: None,

@@ -49,7 +49,7 @@ fn values(key: &str) -> (Combination, Value) {
         "max_stopped_runs" | "max_labeled_runs" => (Tighter, json!([900_000, 20, 10])),
         "max_delegation_depth" | "max_delegation_fanout" => (Tighter, json!([8, 2, 0])),
         "max_delegation_ttl_seconds" => (Tighter, json!([7200, 20, 10])),
-        "follow_approvals" | "shared_session" => (Tighter, json!([true, false])),
+        "follow_approvals" | "remember_answers" | "shared_session" => (Tighter, json!([true, false])),
         "budget_usd" => (Tighter, json!([0.0, 2.0, 1.0])),
         // Zero selects the default for these limits.
         "max_sessions_per_agent" | "max_sessions_per_organization" => (Tighter, json!([200_000, 0, 20, 10])),

@@ -334,6 +334,7 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         _ => None,
     };
     let approval = Approval {
+        offer: None,
         ballot: None,
         proposal: None,
         session: session_id(),

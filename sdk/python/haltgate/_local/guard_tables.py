@@ -12,6 +12,7 @@ GUARD_TABLES = {
   'approval_ttl_seconds': 'approvals',
   'pause_scope': 'approvals',
   'follow_approvals': 'approvals',
+  'remember_answers': 'approvals',
   'record_arguments': 'audit',
   'argument_retention_days': 'audit',
   'trip_policy': 'breakers',

@@ -13,6 +13,7 @@ export const GUARD_TABLES: Record<string, string> = {
   "approval_ttl_seconds": "approvals",
   "pause_scope": "approvals",
   "follow_approvals": "approvals",
+  "remember_answers": "approvals",
   "record_arguments": "audit",
   "argument_retention_days": "audit",
   "trip_policy": "breakers",

@@ -10,6 +10,7 @@ from __future__ import annotations
 import shutil
 import time
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 from playwright.sync_api import Locator, Page, expect
@@ -63,6 +64,28 @@ def test_approval_shows_the_working_directory(cluster: Cluster, signed_in: OpenP
     page = signed_in("approver")
     page.goto(f"{cluster.url}/console/approvals/{approval}")
     expect(page.get_by_text("/srv/app")).to_be_visible()
+
+
+def test_approver_remembers_and_forgets_programs(cluster: Cluster, signed_in: OpenPage) -> None:
+    def call(program: str, name: str) -> dict[str, Any]:
+        body = {"session_key": name, "tool": "Bash", "params": {"command": program}}
+        return cluster.send(body | {"project_dir": "/srv/app"}, name).result(60)
+
+    cluster.put_guard('extends = ["team"]\nworkspace = ["."]')
+    try:
+        page = signed_in("approver")
+        call("planner", "planner-1")
+        approval = call("tracker", "tracker-1")["approval"]["id"]
+        page.goto(f"{cluster.url}/console/approvals/{approval}")
+        assert press(page, "Always allow") == 200
+        assert call("tracker", "tracker-2")["verdict"] == "ALLOW"
+        assert press(page, "Forget") == 200
+        page.get_by_label("Select planner").check()
+        assert press(page, "Allow selected") == 200
+        assert call("planner", "planner-2")["verdict"] == "ALLOW"
+        assert call("tracker", "tracker-3")["verdict"] == "HITL"
+    finally:
+        cluster.put_guard(ALWAYS_REQUIRE_APPROVAL)
 
 
 def test_two_leads_review_a_proposal_vote_and_revoke(cluster: Cluster, signed_in: OpenPage) -> None:

@@ -28,6 +28,7 @@ PAGES = [
     "/agents/acme/bot-1",
     "/approvals",
     "/approvals/history",
+    "/approvals/remembered",
     "/stop",
     "/sessions",
     "/sessions?status=active",

@@ -14,6 +14,7 @@ use haltgate_state_machine::command::{ApprovalDecision, Decide, Principal, Revea
 use haltgate_state_machine::query;
 use haltgate_state_machine::row::{Approval, ApprovalStatus, Erasure, Read as _};
 use haltgate_store::ParamsKind;
+use haltgate_wire::admin::answer;
 use haltgate_wire::admin::approval::{self, ApprovalParams};
 use haltgate_wire::pagination::organization_page;
 use haltgate_wire::proto::haltgate::admin::v1 as proto;
@@ -148,6 +149,7 @@ pub async fn decide(
     let decide = approval::decide(&message, ctx.principal())?;
     prepare_params(state, ctx, &decide, &message).await?;
     let decision = decide.decision.as_str();
+    let ends_wait = !matches!(decide.decision, ApprovalDecision::Remember(_));
     let records = arguments::records_for_decision(state, &decide, &message)?;
     let reply = state.propose(ctx, decide).await?;
     for record in records {
@@ -158,6 +160,7 @@ pub async fn decide(
     state.cluster.wait_applied(ctx, reply.position.log_index).await;
     if let Ok(Some(row)) = state.cluster.read_local(|view| view.approval(&reply.id))
         && let Some(decision) = &row.decided
+        && ends_wait
     {
         let waited = Duration::from_nanos(decision.at.since(row.opened_at).nanos());
         let total = &state.metrics.approvals_waited_seconds_total;
@@ -232,6 +235,7 @@ async fn prepare_params(
         | ApprovalDecision::Reject
         | ApprovalDecision::Defer
         | ApprovalDecision::Escalate
+        | ApprovalDecision::Remember(_)
         | ApprovalDecision::Revoke => Ok(()),
     }
 }
@@ -254,6 +258,35 @@ pub async fn load_params(node: &Node, id: &ApprovalId, row: &Approval) -> Approv
         params.successor = fetch(ParamsKind::Successor(successor.digest), successor.digest).await;
     }
     params
+}
+
+pub async fn list_answers(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::ApprovalsListAnswersRequest,
+) -> Result<proto::ApprovalsListAnswersResponse, RpcError> {
+    let page = organization_page(message.page_size, &message.page_token, |id| Ok(id.to_owned()))?;
+    let principal = ctx.principal();
+    let (listed, log_index) = state
+        .cluster
+        .read_at(ctx, |view, _| query::answers(view, &principal, page))
+        .await?;
+    Ok(proto::ApprovalsListAnswersResponse {
+        answers: listed.items.into_iter().map(answer::message).collect(),
+        next_page_token: super::organization_page_token(listed.next),
+        log_index,
+    })
+}
+
+pub async fn forget_answer(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::ApprovalsForgetAnswerRequest,
+) -> Result<proto::ApprovalsForgetAnswerResponse, RpcError> {
+    let command = answer::forget(&message, ctx.principal())?;
+    let log_index = state.propose(ctx, command).await?.log_index;
+    state.cluster.wait_applied(ctx, log_index).await;
+    Ok(proto::ApprovalsForgetAnswerResponse { log_index })
 }
 
 pub async fn watch(
