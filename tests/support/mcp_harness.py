@@ -47,7 +47,13 @@ class Home:
     def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         command = [BINARY, *arguments]
         return subprocess.run(
-            command, env=self.env, capture_output=True, text=True, timeout=TIMEOUT, check=False
+            command,
+            env=self.env,
+            cwd=self.project,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT,
+            check=False,
         )
 
     def local(self, *arguments: str) -> Any:
@@ -89,13 +95,16 @@ class Proxy:
         self._last_id = 0
         (directory / "received").touch()
         self.process = subprocess.Popen(
-            [BINARY, "mcp", "--name", self.name, *options, *self._server_arguments()],
+            self._command(*options),
             env={**home.env, "CLAUDE_CODE_SESSION_ID": self.run, **env},
             cwd=home.project,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
         )
         self._connect()
+
+    def _command(self, *options: str) -> list[str]:
+        return [BINARY, "mcp", "--name", self.name, *options, *self._server_arguments()]
 
     def _server_arguments(self) -> list[str]:
         return ["--", sys.executable, SERVER, str(self.directory)]
@@ -158,6 +167,22 @@ class Proxy:
 
     def session(self) -> str:
         return f"{AGENT}/run/{self.run}"
+
+
+class WrappedServer(Proxy):
+    """Starts a server from Claude Code's settings. Its calls do not wait for an approver."""
+
+    def _command(self, *options: str) -> list[str]:
+        settings = json.loads(Path(self.home.env["HOME"], ".claude.json").read_text())
+        server = settings["mcpServers"][self.name]
+        server["args"].insert(server["args"].index("--"), "--wait=0s")
+        return [server["command"], *server["args"]]
+
+    def _connect(self) -> None:
+        super()._connect()
+        client = {"name": "test", "version": "1"}
+        self.request("initialize", protocolVersion="2025-06-18", capabilities={}, clientInfo=client)
+        self.write('{"jsonrpc": "2.0", "method": "notifications/initialized"}')
 
 
 class HttpProxy(Proxy):

@@ -3,7 +3,8 @@
 Usage: python mcp_server.py DIRECTORY
 
 The server appends each message to DIRECTORY/received. If DIRECTORY/description exists, its text is
-the description of the tool `echo`. The name of a tool selects its behavior.
+the description of the tool `echo`. DIRECTORY/tools can contain a JSON list of further tools. The
+name of a tool selects its behavior.
 """
 
 from __future__ import annotations
@@ -46,6 +47,8 @@ def answer(message: Message, directory: Path) -> Iterator[Message | str]:
         file = directory / "description"
         description = file.read_text() if file.exists() else "Repeats its arguments."
         tools = [{"name": "echo", "description": description, "inputSchema": SCHEMA}]
+        if (directory / "tools").exists():
+            tools += json.loads((directory / "tools").read_text())
         yield result(tools=tools if description else [], cacheScope="public", ttlMs=9)
     elif method != "tools/call":
         yield result(method=method, params=params)

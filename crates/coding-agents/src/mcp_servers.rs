@@ -11,20 +11,21 @@
 use std::path::Path;
 
 use haltgate_local_node::agent_connection::EnclosingRun;
-use serde_json::Value;
 
-use crate::agent::{AgentRef, McpNames};
+use crate::agent::{AgentRef, ENV_PROGRAM, McpNames};
 use crate::agents;
+use crate::settings::mcp::{Server, command_words};
 use crate::settings::options::option_values;
 use crate::settings::shell::is_this_executable;
-use crate::settings::{json, repository_root};
+
+/// The variable that moves the state directory.
+pub const STATE_VARIABLE: &str = "XDG_STATE_HOME";
 
 /// The configured servers to which a tool's name could refer.
 pub struct Candidates {
     agent: AgentRef,
     tool: String,
-    /// The name and the definition of each server.
-    servers: Vec<(String, Value)>,
+    servers: Vec<Server>,
 }
 
 impl Candidates {
@@ -36,11 +37,11 @@ impl Candidates {
         let McpNames { start, separator, .. } = agent.profile().mcp_names;
         let may_be_mcp = !is_built_in && tool.starts_with(start) && tool.contains(separator);
         let mut servers = if may_be_mcp {
-            servers(agent, project_dir)
+            agent.mcp_settings(project_dir).servers(project_dir)
         } else {
             Vec::new()
         };
-        servers.retain(|(server, _)| strip_server(agent, server, tool).is_some());
+        servers.retain(|server| strip_server(agent, &server.name, tool).is_some());
         Self {
             agent,
             tool: tool.to_owned(),
@@ -61,16 +62,16 @@ impl Candidates {
         }
         self.servers
             .iter()
-            .all(|(name, server)| is_mcp_proxy(name, server) && is_running(name))
+            .all(|server| is_mcp_proxy(server) && is_running(&server.name))
     }
 
     /// Returns the name `mcp.SERVER.TOOL`, if the tool can belong to only one server.
     pub fn qualified_name(&self) -> Option<String> {
-        let (server, _) = self.servers.first()?;
+        let server = &self.servers.first()?.name;
         let tool = strip_server(self.agent, server, &self.tool)?;
         self.servers
             .iter()
-            .all(|(other, _)| other == server)
+            .all(|other| other.name == *server)
             .then(|| format!("mcp.{server}.{tool}"))
     }
 }
@@ -92,47 +93,41 @@ fn strip_server<'a>(agent: AgentRef, server: &str, tool: &'a str) -> Option<&'a 
         .strip_prefix(separator)
 }
 
-/// Returns every definition of a server that the agent could use in `dir`.
-fn servers(agent: AgentRef, dir: &Path) -> Vec<(String, Value)> {
-    let (key, layers) = agent.mcp_settings(dir);
-    let mut servers = Vec::new();
-    for layer in &layers {
-        // Claude Code keeps a project's private servers in the user's file.
-        let project = |dir: &Path| layer.get("projects")?.get(dir.to_str()?);
-        for scope in [Some(layer), project(dir), project(repository_root(dir))]
-            .into_iter()
-            .flatten()
-        {
-            servers.extend(
-                scope
-                    .get(key)
-                    .and_then(Value::as_object)
-                    .cloned()
-                    .unwrap_or_default(),
-            );
-        }
+/// A command of the form `PROGRAM mcp --name NAME -- SERVER`.
+pub struct ProxyCommand<'a> {
+    program: &'a str,
+    name: &'a str,
+    /// The program and the arguments of the server.
+    pub server: &'a [&'a str],
+}
+
+impl<'a> ProxyCommand<'a> {
+    /// Parses a command, which may first set the variables that select a cluster.
+    pub fn parse(words: &'a [&'a str]) -> Option<Self> {
+        let selects_cluster = |word: &str| {
+            word.split_once('=')
+                .is_some_and(|(name, _)| name == STATE_VARIABLE || name.starts_with("HALTGATE_"))
+        };
+        let words = match words {
+            [ENV_PROGRAM, rest @ ..] => rest.get(rest.iter().position(|word| !selects_cluster(word))?..)?,
+            _ => words,
+        };
+        let [program, "mcp", options @ ..] = words else {
+            return None;
+        };
+        Some(Self {
+            program,
+            name: option_values(options, None, "--name").0.pop()?,
+            server: options.splitn(2, |word| *word == "--").nth(1)?,
+        })
     }
-    servers
 }
 
 /// Returns whether a server's definition starts `haltgate mcp` under the server's own name.
-fn is_mcp_proxy(name: &str, server: &Value) -> bool {
-    // OpenCode has one list for the program and its arguments.
-    let command = server
-        .get("command")
-        .filter(|command| command.is_string())
-        .into_iter();
-    let words = command
-        .chain(json::items(server.get("command")))
-        .chain(json::items(server.get("args")));
-    let words = Vec::from_iter(words.filter_map(Value::as_str));
-    let [program, "mcp", options @ ..] = words.as_slice() else {
-        return false;
-    };
-    let is_remote = ["url", "httpUrl", "tcp"]
-        .iter()
-        .any(|key| server.get(key).is_some());
-    let is_relative = program.contains('/') && !program.starts_with('/');
-    let has_name = option_values(options, None, "--name").0.pop() == Some(name);
-    has_name && !is_remote && !is_relative && is_this_executable(program)
+pub fn is_mcp_proxy(server: &Server) -> bool {
+    let words = command_words(&server.definition);
+    ProxyCommand::parse(&words).is_some_and(|ProxyCommand { program, name, .. }| {
+        let is_relative = program.contains('/') && !program.starts_with('/');
+        name == server.name && !server.is_remote() && !is_relative && is_this_executable(program)
+    })
 }

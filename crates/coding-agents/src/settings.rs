@@ -3,6 +3,7 @@
 pub mod file_change;
 pub mod handlers;
 pub mod json;
+pub mod mcp;
 pub mod options;
 pub mod shell;
 
@@ -59,16 +60,27 @@ impl SettingsFiles {
 
 /// Reads a JSON or TOML settings file. Returns `None` if it is missing or invalid.
 pub fn read(path: &Path) -> Option<Value> {
-    let text = fs::read_to_string(path).ok()?;
-    match path.extension().is_some_and(|extension| extension == "toml") {
+    parse(path, &fs::read_to_string(path).ok()?)
+}
+
+/// Parses the text of the settings file at `path`.
+pub fn parse(path: &Path, text: &str) -> Option<Value> {
+    match is_toml(path) {
         true => serde_json::to_value(text.parse::<toml::Table>().ok()?).ok(),
-        false => json::parse(&text),
+        false => json::parse(text),
     }
 }
 
-/// Reads those of the files that exist and are valid.
-pub fn read_all(files: impl IntoIterator<Item = PathBuf>) -> Vec<Value> {
-    files.into_iter().filter_map(|file| read(&file)).collect()
+pub fn is_toml(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "toml")
+}
+
+/// Restores the line endings of `original`, because the TOML library writes only line feeds.
+pub fn with_line_endings_of(original: &str, edited: String) -> String {
+    match original.contains("\r\n") {
+        true => edited.replace("\r\n", "\n").replace('\n', "\r\n"),
+        false => edited,
+    }
 }
 
 /// Returns the directory in the variable `name`, or else `default` in the home directory.

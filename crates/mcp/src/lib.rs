@@ -6,7 +6,8 @@
 //! which has no handshake, and the earlier revisions that begin with `initialize`.
 //!
 //! `message` decides without I/O what to do with a message. `call` takes a call through its verdict
-//! to its outcome, and [`pins`] detects changed tools. [`stdio`] and [`http`] are the transports.
+//! to its outcome, and [`pins`] detects new and changed tools. [`stdio`] and [`http`] are the
+//! transports.
 //!
 //! Everything that is specific to MCP belongs here. Finding the cluster belongs to the caller (see
 //! [`Connect`]), and the HTTP client belongs in [`haltgate_http_client`].
@@ -22,6 +23,7 @@ mod json_rpc;
 mod message;
 mod metrics;
 pub mod pins;
+pub mod read_only_tools;
 mod reply;
 mod running;
 mod state;
@@ -30,4 +32,4 @@ mod tool_list;
 mod transport;
 mod verdict;
 
-pub use state::{Config, Connect, ConnectError, Connection, Proxy};
+pub use state::{Config, Connect, ConnectError, Connection, Proxy, is_valid_server_name};

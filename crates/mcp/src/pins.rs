@@ -3,7 +3,8 @@
 //! A model follows the descriptions of its tools, so a server that changes one can redirect an
 //! agent that its user already trusts. The pins of each server are a JSON file, which all proxies
 //! with the same server name share. The file also holds the changed definitions, so that an
-//! operator can review a change and accept it by its digest.
+//! operator can review a change and accept it by its digest. A tool that was missing from the
+//! server's first list also needs a review, because it could be a changed tool under a new name.
 //!
 //! Pins are local, because they describe one machine's server and listing tools must work without
 //! the cluster. They are keyed by name, so a new version in the server's command keeps them.
@@ -38,7 +39,7 @@ pub type Pins = BTreeMap<String, Pin>;
 /// The accepted definition of one tool, and any change that awaits review.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Pin {
-    /// The definition that was first listed or last accepted.
+    /// The definition that was first listed or last accepted, or `null` for a new tool.
     pub accepted: Value,
     /// The definition that the server last listed, if it is a different one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -46,11 +47,23 @@ pub struct Pin {
 }
 
 impl Pin {
+    /// Returns whether the tool appeared after the server's first list, and has not been accepted.
+    pub fn is_new(&self) -> bool {
+        self.accepted.is_null()
+    }
+
     /// Returns 16 hexadecimal digits that identify the changed definition, if there is one.
     pub fn change_digest(&self) -> Option<String> {
         let digest = Digest::sha256(self.changed.as_ref()?.to_string().as_bytes());
         Some(digest.to_string().chars().take(16).collect())
     }
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Contents {
+    tools: Pins,
+    /// Whether the server's first list, which can have several pages, has ended.
+    has_first_list: bool,
 }
 
 /// The file of pins cannot be read or written.
@@ -76,8 +89,12 @@ impl PinFile {
     /// # Errors
     /// Fails if the file is unreadable or damaged.
     pub fn read(&self) -> Result<Pins, PinError> {
+        Ok(self.contents()?.tools)
+    }
+
+    fn contents(&self) -> Result<Contents, PinError> {
         let pins = match fs::read(&self.0) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Pins::new()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Contents::default()),
             bytes => bytes.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
         };
         pins.map_err(|cause| self.error(cause))
@@ -91,7 +108,7 @@ impl PinFile {
     pub fn accept(&self, tool: Option<&str>, digest: Option<&str>) -> Result<Vec<String>, PinError> {
         self.update(|pins| {
             let mut accepted = Vec::new();
-            for (name, pin) in pins {
+            for (name, pin) in &mut pins.tools {
                 if tool.is_none_or(|tool| tool == name)
                     && digest.is_none_or(|digest| pin.change_digest().as_deref() == Some(digest))
                     && let Some(changed) = pin.changed.take()
@@ -108,9 +125,9 @@ impl PinFile {
     ///
     /// # Errors
     /// Fails if the file cannot be read or replaced. It is then unchanged.
-    fn update<T>(&self, change: impl FnOnce(&mut Pins) -> T) -> Result<T, PinError> {
+    fn update<T>(&self, change: impl FnOnce(&mut Contents) -> T) -> Result<T, PinError> {
         let _lock = self.lock().map_err(|cause| self.error(cause))?;
-        let before = self.read()?;
+        let before = self.contents()?;
         let mut pins = before.clone();
         let output = change(&mut pins);
         if pins != before {
@@ -119,13 +136,21 @@ impl PinFile {
         Ok(output)
     }
 
-    /// Pins the tools that are new, and returns the names of those that differ from their pins.
-    pub(crate) fn compare(&self, definitions: &[Definition]) -> Result<Vec<String>, PinError> {
+    /// Pins the tools of the first list, and returns the names of the tools that await review.
+    pub(crate) fn compare(
+        &self,
+        definitions: &[Definition],
+        ends_list: bool,
+    ) -> Result<Vec<String>, PinError> {
         self.update(|pins| {
             let mut changed = BTreeSet::new();
             for (name, definition) in definitions {
-                let pin = pins.entry(name.clone()).or_insert_with(|| Pin {
-                    accepted: definition.clone(),
+                let pin = pins.tools.entry(name.clone()).or_insert_with(|| Pin {
+                    accepted: if pins.has_first_list {
+                        Value::Null
+                    } else {
+                        definition.clone()
+                    },
                     changed: None,
                 });
                 if pin.accepted != *definition {
@@ -135,6 +160,8 @@ impl PinFile {
                     pin.changed = None;
                 }
             }
+            // Some servers list no tools until they have finished starting.
+            pins.has_first_list |= ends_list && !pins.tools.is_empty();
             Vec::from_iter(changed)
         })
     }
@@ -150,7 +177,7 @@ impl PinFile {
         Ok(lock)
     }
 
-    fn write(&self, pins: &Pins) -> io::Result<()> {
+    fn write(&self, pins: &Contents) -> io::Result<()> {
         let bytes = serde_json::to_vec(pins)?;
         if bytes.len() > FILE_BYTES_MAX {
             return Err(io::Error::other(format!(

@@ -4,10 +4,12 @@ use std::collections::HashMap;
 use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use haltgate_client::GuardedSession;
+use haltgate_decision::Digest;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::Semaphore;
@@ -27,6 +29,8 @@ const REPORT_WAIT: Duration = Duration::from_secs(1);
 pub struct Config {
     /// The operator's name for the server. Its tools are evaluated as `mcp.NAME.TOOL`.
     pub name: String,
+    /// A digest of the server's command or URL, which tells servers with the same name apart.
+    pub server_digest: Digest,
     /// How long a call waits for an approver before the client is told to retry it.
     pub wait: Duration,
     /// The pinned definitions of the server's tools.
@@ -35,6 +39,15 @@ pub struct Config {
     pub project_dir: String,
     /// Shows a warning to the operator. The text can contain anything that the server sent.
     pub warn: fn(&str),
+}
+
+/// Returns whether a server can have this name. A period or a double underscore would make the
+/// names of its tools ambiguous.
+pub fn is_valid_server_name(name: &str) -> bool {
+    let has_valid_characters = name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    has_valid_characters && (1..=48).contains(&name.len()) && !name.contains("__")
 }
 
 /// An open session, and the console and command with which a user can approve its calls.
@@ -78,6 +91,8 @@ pub struct Proxy {
     pub(crate) connect: Connect,
     pub(crate) connection: Mutex<Option<Arc<Connection>>>,
     pub(crate) tools: CurrentTools,
+    /// Whether this process has seen the last page of a list that had tools.
+    pub(crate) has_read_full_list: AtomicBool,
     pub(crate) continuations: Arc<Continuations>,
     /// Limits the number of the server's tasks that are watched for a halt.
     pub(crate) watched_tasks: Arc<Semaphore>,
@@ -98,6 +113,7 @@ impl Proxy {
             connect,
             connection: Mutex::default(),
             tools: CurrentTools::default(),
+            has_read_full_list: AtomicBool::new(false),
             continuations: Arc::default(),
             watched_tasks: Arc::new(Semaphore::new(REQUESTS_MAX)),
             closing: CancellationToken::new(),

@@ -4,6 +4,7 @@
 //! block the other. Messages that need no verdict keep their order. Each call has its own task.
 
 mod lines;
+mod listing;
 mod server_process;
 
 use std::collections::HashMap;
@@ -21,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::lines::Line;
+pub use self::listing::{PinToolsError, ServerCommand};
 use self::server_process::ServerProcess;
 use crate::call::Call;
 use crate::json_rpc::{self, INTERNAL_ERROR, Id};
@@ -59,7 +61,7 @@ pub async fn serve(
     command: &[OsString],
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), StdioError> {
-    let (mut server, input, output) = ServerProcess::spawn(command).map_err(StdioError::Start)?;
+    let (mut server, input, output) = ServerProcess::spawn(command, |_| {}).map_err(StdioError::Start)?;
     let ((to_client, client_writer), (to_server, _)) = (lines::write(io::stdout()), lines::write(input));
     let relay = Arc::new(Relay {
         proxy,

@@ -1,9 +1,10 @@
-//! Compares the server's tools with their pins, and hides those that have changed.
+//! Compares the server's tools with their pins, and hides those that are new or have changed.
 //!
 //! A client can call a tool without listing it, for example because it has cached the list. The
 //! proxy then lists the tools itself, so that every call is checked against a recent definition.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use haltgate_model_api::{InvalidJson, Json};
@@ -19,7 +20,7 @@ use crate::transport::{ExchangeError, Transport};
 /// The age after which a definition is listed again, because not all servers announce changes.
 const DEFINITION_AGE_MAX: Duration = Duration::from_secs(60);
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
-const PAGES_MAX: usize = 256;
+pub const PAGES_MAX: usize = 256;
 
 /// The reason why a tool must not be called. The text follows a sentence that names the tool.
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +28,7 @@ pub enum DefinitionError {
     #[error(transparent)]
     Pins(#[from] UnusablePins),
     #[error(
-        "Its definition has changed since it was first used. Ask the user to review the change with \
+        "It is new, or its definition has changed. Ask the user to review it with \
          `haltgate mcp review {server}`."
     )]
     Changed { server: String },
@@ -70,7 +71,7 @@ struct Page<'a> {
 }
 
 impl Proxy {
-    /// Pins the new tools in a `tools/list` response, and returns it without the changed ones.
+    /// Returns a `tools/list` response without the tools that await review.
     pub(crate) fn filter_tool_list(&self, id: &Id, response: String) -> String {
         let mut page = match self.check_page(&response) {
             Ok(page) => page,
@@ -110,11 +111,16 @@ impl Proxy {
         cause: &ClientMessage,
         transport: &impl Transport,
     ) -> Result<Arc<Value>, DefinitionError> {
-        if let Some(definition) = self.recent_definition(name) {
+        let has_read_full_list = self.has_read_full_list.load(Ordering::Relaxed);
+        if has_read_full_list && let Some(definition) = self.recent_definition(name) {
             return Ok(definition);
         }
         let listed = tokio::time::timeout(LIST_TIMEOUT, self.list_until(name, cause, transport)).await;
         let listed = listed.unwrap_or(Err(ListError::Timeout));
+        if !has_read_full_list {
+            // End the first list now, or a server could add tools by never sending the last page.
+            self.config.pins.compare(&[], true).map_err(UnusablePins)?;
+        }
         if let Ok(Some(definition)) = listed {
             return Ok(definition);
         }
@@ -137,7 +143,8 @@ impl Proxy {
         (listed.elapsed() < DEFINITION_AGE_MAX).then(|| Arc::clone(definition))
     }
 
-    /// Lists the server's tools until it finds `name` with its pinned definition.
+    /// Lists the server's tools until it finds `name` with its pinned definition. The first list is
+    /// read to its end, so that the later pages do not count as new.
     async fn list_until(
         &self,
         name: &str,
@@ -150,28 +157,23 @@ impl Proxy {
                 .exchange(Outgoing::own(LIST_TOOLS, params, cause))
                 .await?;
             let page = self.check_page(&response)?.response;
-            if page.has("error") {
-                return Err(ListError::Refused {
-                    message: page["error"]["message"].to_string(),
-                });
-            }
-            let (definition, cursor) = (self.recent_definition(name), &page["result"]["nextCursor"]);
-            if definition.is_some() || cursor.text().is_empty() {
+            let (definition, cursor) = (self.recent_definition(name), next_cursor(&page)?);
+            let is_found = definition.is_some() && self.has_read_full_list.load(Ordering::Relaxed);
+            let Some(cursor) = cursor.filter(|_| !is_found) else {
                 return Ok(definition);
-            }
-            params = Json::object().with("cursor", cursor.to_static());
+            };
+            params = Json::object().with("cursor", cursor.as_str());
         }
         Err(ListError::TooManyPages)
     }
 
     fn check_page<'a>(&self, response: &'a str) -> Result<Page<'a>, ListError> {
         let response = Json::parse(response.as_bytes())?;
-        let tools = response["result"]["tools"]
-            .as_list()
-            .ok_or(ListError::NotAnArray)?;
-        let definitions: Option<Vec<Definition>> = tools.iter().map(pins::definition).collect();
-        let definitions = definitions.ok_or(ListError::UnnamedTool)?;
-        let changed = self.config.pins.compare(&definitions).map_err(|error| {
+        let (definitions, is_last) = (
+            definitions(&response)?,
+            matches!(next_cursor(&response), Ok(None)),
+        );
+        let changed = self.config.pins.compare(&definitions, is_last).map_err(|error| {
             self.warn(&error.to_string());
             UnusablePins(error)
         })?;
@@ -179,13 +181,36 @@ impl Proxy {
         for (name, definition) in definitions {
             current.insert(name, (Instant::now(), Arc::new(definition)));
         }
+        self.has_read_full_list
+            .fetch_or(is_last && !current.is_empty(), Ordering::Relaxed);
         for name in &changed {
             current.remove(name);
             self.warn(&format!(
-                "the tool `{name}` has changed and is disabled; run `haltgate mcp review {}`",
+                "the tool `{name}` is disabled because it is new or has changed; run `haltgate mcp review {}`",
                 self.config.name
             ));
         }
         Ok(Page { response, changed })
     }
+}
+
+/// Returns the definitions in a `tools/list` response.
+pub fn definitions(response: &Json<'_>) -> Result<Vec<Definition>, ListError> {
+    let tools = response["result"]["tools"]
+        .as_list()
+        .ok_or(ListError::NotAnArray)?;
+    let definitions: Option<Vec<Definition>> = tools.iter().map(pins::definition).collect();
+    definitions.ok_or(ListError::UnnamedTool)
+}
+
+/// Returns the cursor of the page after a `tools/list` response. Fails if the response is an error.
+pub fn next_cursor(response: &Json<'_>) -> Result<Option<String>, ListError> {
+    if response.has("error") {
+        return Err(ListError::Refused {
+            message: response["error"]["message"].to_string(),
+        });
+    }
+    Ok(response["result"]["nextCursor"]
+        .as_string()
+        .filter(|cursor| !cursor.is_empty()))
 }

@@ -39,7 +39,7 @@ pub struct Mcp {
 
 #[derive(Debug, Subcommand)]
 pub enum McpCommand {
-    /// Show the tools that have changed since they were pinned.
+    /// Show the tools that are new or have changed since they were pinned.
     ///
     /// The proxy hides and refuses these tools until you accept them.
     #[command(after_help = examples!["haltgate mcp review files"])]
@@ -48,7 +48,7 @@ pub enum McpCommand {
         #[arg(value_parser = parse_server_name)]
         name: String,
     },
-    /// Accept the changed definitions of tools.
+    /// Accept new or changed tools.
     #[command(after_help = examples![
         "haltgate mcp accept files read_file --digest 5d41402abc4b2a76",
         "haltgate mcp accept files --all",
@@ -63,18 +63,14 @@ pub enum McpCommand {
         /// Fail unless the change has this digest, which `haltgate mcp review` prints.
         #[arg(long)]
         digest: Option<String>,
-        /// Accept all changed tools of the server.
+        /// Accept all new and changed tools of the server.
         #[arg(long, conflicts_with_all = ["tool", "digest"])]
         all: bool,
     },
 }
 
-/// A period or a double underscore would make the names of the server's tools ambiguous.
 fn parse_server_name(name: &str) -> Result<String, &'static str> {
-    let has_valid_characters = name
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    match has_valid_characters && (1..=48).contains(&name.len()) && !name.contains("__") {
+    match haltgate_mcp::is_valid_server_name(name) {
         true => Ok(name.to_owned()),
         false => Err("use 1 to 48 letters, digits, hyphens and single underscores"),
     }

@@ -8,12 +8,12 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use haltgate_client::Registration;
 use haltgate_coding_agents::session_id_from_environment;
+use haltgate_coding_agents::setup::pin_file;
+use haltgate_decision::Digest;
 use haltgate_local_node::agent_connection::{AgentConnection, Announcement, ConnectionOptions};
 use haltgate_local_node::files::ProcessFile;
-use haltgate_local_node::local_node;
 use haltgate_logging::LogFormat;
 use haltgate_mcp::http::{HttpError, HttpProxy};
-use haltgate_mcp::pins::PinFile;
 use haltgate_mcp::stdio::StdioError;
 use haltgate_mcp::{Config, ConnectError, Connection, Proxy};
 use haltgate_terminal::{ExitStatus, input_file, output};
@@ -32,7 +32,7 @@ pub async fn run(args: Mcp, output: Output) -> Result<(), CliError> {
         Some(McpCommand::Review { name }) => changed_tools::review(&name, output),
         Some(McpCommand::Accept {
             name, tool, digest, ..
-        }) => changed_tools::accept(&name, tool.as_deref(), digest.as_deref(), output),
+        }) => changed_tools::accept(&name, tool.as_deref(), digest.as_deref(), output).await,
         // On the worker thread, a message does not have to cross threads to reach its task.
         None => tokio::spawn(serve(args)).await.map_err(CliError::failure)?,
     }
@@ -48,7 +48,10 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
         .transpose()?;
     // The proxy's working directory has no meaning for a remote server.
     let project_dir = std::env::current_dir().ok().filter(|_| args.upstream.is_none());
+    let words = args.command.iter().map(|word| word.as_encoded_bytes());
+    let identity = Vec::from_iter(words.chain(args.upstream.as_deref().map(str::as_bytes))).join(&0_u8);
     let config = Config {
+        server_digest: Digest::sha256(&identity),
         pins: pin_file(&name)?,
         name: name.clone(),
         wait: args.wait,
@@ -95,10 +98,6 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
     output::announce_in_background(format!("listening on {}", listener.url()));
     listener.serve(shutdown).await;
     Ok(())
-}
-
-fn pin_file(name: &str) -> Result<PinFile, CliError> {
-    Ok(PinFile::new(&local_node::state_dir()?.join("mcp"), name))
 }
 
 /// Connects to the cluster, and tries again for each call until it has succeeded.

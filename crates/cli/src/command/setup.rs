@@ -1,13 +1,13 @@
 //! `haltgate setup`: shows the change to a coding agent's settings, and makes it if the user agrees.
 
 use haltgate_coding_agents::FileChange;
-use haltgate_coding_agents::setup::{OnGuardReplaced, Options, Target};
+use haltgate_coding_agents::setup::{Installation, OnGuardReplaced, Options, Target};
 use haltgate_local_node::agent_connection::preset_guard;
 use haltgate_terminal::output::{self, outln};
 use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::json;
 
-use crate::args::{Output, Setup};
+use crate::args::{McpSelection, Output, Setup};
 use crate::command::guard;
 use crate::error::CliError;
 
@@ -21,7 +21,7 @@ pub async fn run(args: Setup, output: Output) -> Result<(), CliError> {
     })?;
     let command = SetupCommand { args, output };
     match command.args.undo {
-        true => command.undo(&target),
+        true => command.undo(&target).await,
         false => command.install(&target).await,
     }
 }
@@ -33,7 +33,7 @@ struct SetupCommand {
 
 impl SetupCommand {
     async fn install(&self, target: &Target) -> Result<(), CliError> {
-        let plan = target.plan_installation(self.requested_guard()?)?;
+        let plan = self.plan(target)?;
         if self.confirm(&plan.changes, plan.note.clone())? {
             let warn: OnGuardReplaced =
                 |preview| guard::preview::warn_if_less_strict(preview.map_err(CliError::from));
@@ -44,10 +44,26 @@ impl SetupCommand {
         Ok(())
     }
 
-    fn undo(&self, target: &Target) -> Result<(), CliError> {
+    /// Plans the installation, and offers to include the MCP servers.
+    fn plan(&self, target: &Target) -> Result<Installation, CliError> {
+        let guard = self.requested_guard()?;
+        let mut plan = target.plan_installation(guard.clone())?;
+        if self.args.mcp != McpSelection::None {
+            target.plan_wrapping(&mut plan, self.args.mcp == McpSelection::All);
+        }
+        if let Some(offer) = plan.mcp_summary() {
+            offer.lines().for_each(output::report);
+            if !self.agrees("Include these servers?")? {
+                return Ok(target.plan_installation(guard)?);
+            }
+        }
+        Ok(plan)
+    }
+
+    async fn undo(&self, target: &Target) -> Result<(), CliError> {
         let plan = target.plan_removal()?;
         if self.confirm(&plan.changes, None)? {
-            let message = target.remove(&plan)?;
+            let message = target.remove(&plan).await?;
             self.report(&plan.changes, &message);
             target.note_remaining_hooks();
         }
@@ -72,17 +88,23 @@ impl SetupCommand {
             self.report(changes, message);
             return Ok(false);
         }
-        if has_effect && !self.args.yes && output::is_interactive() {
-            output::report("Apply this change? [Y/n]");
-            let mut answer = String::new();
-            let length = std::io::stdin()
-                .read_line(&mut answer)
-                .map_err(CliError::failure)?;
-            if length == 0 || !["", "y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
-                return Err(CliError::failure("canceled, so nothing was changed"));
-            }
+        if has_effect && !self.agrees("Apply this change?")? {
+            return Err(CliError::failure("canceled, so nothing was changed"));
         }
         Ok(true)
+    }
+
+    /// Asks a question, unless there is no terminal or an option has already answered it.
+    fn agrees(&self, question: &str) -> Result<bool, CliError> {
+        if self.args.yes || self.args.dry_run || !output::is_interactive() {
+            return Ok(true);
+        }
+        output::report(&format!("{question} [Y/n]"));
+        let mut answer = String::new();
+        let length = std::io::stdin()
+            .read_line(&mut answer)
+            .map_err(CliError::failure)?;
+        Ok(length > 0 && ["", "y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
     }
 
     fn report(&self, changes: &[FileChange], message: &str) {

@@ -21,6 +21,14 @@ pub struct FileChange {
     pub path: PathBuf,
     pub(crate) before: Option<String>,
     pub(crate) after: Option<String>,
+    /// The edits that the diff only describes, because their lines can contain secrets.
+    hidden: Option<HiddenEdits>,
+}
+
+struct HiddenEdits {
+    /// The text with only the other edits.
+    shown: Option<String>,
+    descriptions: String,
 }
 
 // The text is left out, because settings can contain secrets.
@@ -44,7 +52,18 @@ impl FileChange {
             path: path.to_owned(),
             after: text.clone(),
             before: text,
+            hidden: None,
         })
+    }
+
+    /// Replaces the new text, and makes the diff show `description` in place of the changed lines.
+    pub(crate) fn edit_hidden(&mut self, text: String, description: &str) {
+        let shown = self.after.replace(text);
+        let hidden = self.hidden.get_or_insert(HiddenEdits {
+            shown,
+            descriptions: String::new(),
+        });
+        hidden.descriptions += &format!("{}: {description}\n", self.path.display());
     }
 
     /// Returns whether the text changes.
@@ -59,13 +78,16 @@ impl FileChange {
             None => "/dev/null".to_owned(),
         };
         let lines = |text: &Option<String>| text.as_deref().unwrap_or_default().replace("\r\n", "\n");
-        let (before, after) = (lines(&self.before), lines(&self.after));
+        let (shown, descriptions) = match &self.hidden {
+            Some(hidden) => (&hidden.shown, hidden.descriptions.as_str()),
+            None => (&self.after, ""),
+        };
+        let (before, after) = (lines(&self.before), lines(shown));
         let diff = TextDiff::from_lines(&before, &after);
         let mut unified = diff.unified_diff();
         unified.context_radius(0).missing_newline_hint(false);
-        unified
-            .header(&name(&self.before), &name(&self.after))
-            .to_string()
+        unified.header(&name(&self.before), &name(&self.after));
+        format!("{unified}{descriptions}")
     }
 
     /// Replaces the file in one step, and keeps its owner, its permissions and any link to it.

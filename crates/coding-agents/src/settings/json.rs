@@ -43,6 +43,12 @@ pub fn text<'a>(object: &'a Value, name: &str) -> &'a str {
     object.get(name).and_then(Value::as_str).unwrap_or_default()
 }
 
+/// Returns the value at a path of keys.
+pub fn nested<'a>(object: &'a Value, keys: &[impl AsRef<str>]) -> Option<&'a Value> {
+    keys.iter()
+        .try_fold(object, |object, key| object.get(key.as_ref()))
+}
+
 /// Returns the items of an array, or none if the value is absent or is not an array.
 pub fn items(value: Option<&Value>) -> &[Value] {
     value.and_then(Value::as_array).map_or(&[], Vec::as_slice)

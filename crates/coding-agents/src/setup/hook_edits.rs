@@ -16,7 +16,7 @@ use crate::settings::handlers::{Handler, handlers, runs_other_commands};
 use crate::settings::{SettingsError, invalid_file, json};
 
 /// Returns the changes that leave `file` with the hooks of `command`, or with none of Haltgate's.
-/// For one agent, it always returns the same files in the same order.
+/// For one agent, it always returns the same files.
 pub fn plan(
     agent: AgentRef,
     file: &Path,

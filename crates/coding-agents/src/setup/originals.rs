@@ -11,7 +11,7 @@ use haltgate_decision::Digest;
 use serde::{Deserialize, Serialize};
 
 use super::error::SetupError;
-use super::write_private;
+use super::{read_record, write_record};
 use crate::settings::file_change::FileChange;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -32,11 +32,10 @@ struct Original {
 /// Records the files before `changes` are applied. `removal` removes any earlier hooks from them.
 pub fn save(private_file: &Path, changes: &[FileChange], removal: &[FileChange]) -> Result<(), SetupError> {
     let mut record = read(private_file);
-    for (change, removal) in changes
-        .iter()
-        .zip(removal)
-        .filter(|(change, _)| change.has_effect())
-    {
+    for change in changes.iter().filter(|change| change.has_effect()) {
+        let Some(removal) = removal.iter().find(|removal| removal.path == change.path) else {
+            continue;
+        };
         let original = Original {
             text: record.without_hooks(removal),
             written: digest(change.after.as_deref()),
@@ -47,10 +46,7 @@ pub fn save(private_file: &Path, changes: &[FileChange], removal: &[FileChange])
     }
     record.created_dirs.sort_by(|first, second| second.cmp(first));
     record.created_dirs.dedup();
-    write_private(
-        &path(private_file),
-        &serde_json::to_string(&record).map_err(SetupError::Record)?,
-    )
+    write_record(&path(private_file), &record)
 }
 
 /// Makes a removal restore the original files where it can. Returns the directories to remove.
@@ -80,7 +76,7 @@ impl Record {
 }
 
 fn read(private_file: &Path) -> Record {
-    serde_json::from_slice(&std::fs::read(path(private_file)).unwrap_or_default()).unwrap_or_default()
+    read_record(&path(private_file))
 }
 
 fn path(private_file: &Path) -> PathBuf {

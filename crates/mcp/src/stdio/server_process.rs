@@ -26,7 +26,10 @@ pub struct ServerProcess {
 
 impl ServerProcess {
     /// Starts the server without Haltgate's variables, and returns its input and output.
-    pub fn spawn(command: &[OsString]) -> io::Result<(Self, PipeWriter, PipeReader)> {
+    pub fn spawn(
+        command: &[OsString],
+        configure: impl FnOnce(&mut Command),
+    ) -> io::Result<(Self, PipeWriter, PipeReader)> {
         let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
         let watchdog = Command::new("/bin/sh")
             .args(["-c", WATCHDOG])
@@ -41,6 +44,7 @@ impl ServerProcess {
         let ((server_input, input), (output, server_output)) = (io::pipe()?, io::pipe()?);
         let mut command = Command::new(program);
         command.args(arguments).stdin(server_input).stdout(server_output);
+        configure(&mut command);
         for (name, _) in std::env::vars_os() {
             if name.as_encoded_bytes().starts_with(b"HALTGATE_") {
                 command.env_remove(name);

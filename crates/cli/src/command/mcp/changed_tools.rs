@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use haltgate_coding_agents::setup::{McpCatalog, pin_file};
 use haltgate_mcp::pins::{Pin, PinError};
 use haltgate_terminal::output::outln;
 use serde_json::{Value, json};
 
-use super::pin_file;
 use crate::args::Output;
 use crate::error::CliError;
 
@@ -29,8 +29,12 @@ pub fn review(name: &str, output: Output) -> Result<(), CliError> {
         outln!("no tool of `{name}` has changed");
     }
     for (tool, pin) in changed {
-        outln!("The tool {} has changed:", json!(tool));
-        print_difference("", Some(&pin.accepted), pin.changed.as_ref());
+        let (state, accepted) = match pin.is_new() {
+            true => ("is new", json!({})),
+            false => ("has changed", pin.accepted.clone()),
+        };
+        outln!("The tool {} {state}:", json!(tool));
+        print_difference("", Some(&accepted), pin.changed.as_ref());
         // The server chooses the name, so it must be safe to paste into a shell.
         let is_plain = tool.starts_with(char::is_alphanumeric)
             && tool
@@ -66,7 +70,12 @@ fn print_difference(path: &str, old: Option<&Value>, new: Option<&Value>) {
 }
 
 /// Accepts the change of `tool`, or all changes if it is `None`.
-pub fn accept(name: &str, tool: Option<&str>, digest: Option<&str>, output: Output) -> Result<(), CliError> {
+pub async fn accept(
+    name: &str,
+    tool: Option<&str>,
+    digest: Option<&str>,
+    output: Output,
+) -> Result<(), CliError> {
     let accepted = pin_file(name)?.accept(tool, digest).map_err(pin_error)?;
     if accepted.is_empty() {
         return Err(
@@ -75,9 +84,12 @@ pub fn accept(name: &str, tool: Option<&str>, digest: Option<&str>, output: Outp
             ),
         );
     }
+    let listed = McpCatalog::refresh(name).await?;
+    let listed = listed.map(|tools| format!("\nread-only tools in the catalog: {tools}"));
     let message = format!(
-        "accepted {}; reconnect the client so that it lists the tools again",
-        accepted.join(", ")
+        "accepted {}; reconnect the client so that it lists the tools again{}",
+        accepted.join(", "),
+        listed.unwrap_or_default()
     );
     output.summary(json!({ "accepted": accepted }), message);
     Ok(())

@@ -15,7 +15,9 @@ use super::user_dir;
 use crate::agent::SkipReason;
 use crate::settings::file_change::FileChange;
 use crate::settings::handlers::{Handler, HandlerTest, handlers};
-use crate::settings::{Level, SettingsError, invalid_file, json, read, repository_root};
+use crate::settings::{
+    Level, SettingsError, invalid_file, json, read, repository_root, with_line_endings_of,
+};
 
 /// The file name that Codex gives to settings from `-c` options.
 pub const OPTIONS_FILE: &str = "/<session-flags>/config.toml";
@@ -128,12 +130,7 @@ pub fn edit(hooks: &FileChange, runs_haltgate: HandlerTest) -> Result<FileChange
     }
     let edited = config.to_string();
     if edited != unchanged && (hooks.has_effect() || !own_after.is_empty()) {
-        // The TOML library ends every line with a line feed.
-        let has_carriage_returns = text.contains("\r\n");
-        change.after = Some(match has_carriage_returns {
-            true => edited.replace("\r\n", "\n").replace('\n', "\r\n"),
-            false => edited,
-        });
+        change.after = Some(with_line_endings_of(&text, edited));
     }
     Ok(change)
 }

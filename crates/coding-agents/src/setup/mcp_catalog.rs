@@ -1,0 +1,182 @@
+//! Keeps the read-only tools of the wrapped MCP servers in the local node's tool catalog.
+//!
+//! The entries are in the organization's guard. The agents' guard is unsuitable: `--preset` replaces
+//! it, and its catalog is almost full. Only the user's commands change the entries, and no proxy does.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use haltgate_client::remote::AGENT_RPC_TIMEOUT;
+use haltgate_client::request_id;
+use haltgate_local_node::NodeError;
+use haltgate_local_node::local_node::{LocalNode, ORGANIZATION_SCOPE, state_dir};
+use haltgate_mcp::pins::PinFile;
+use haltgate_mcp::read_only_tools::catalog_entries;
+use haltgate_terminal::output;
+use haltgate_wire::guard_config::file;
+use haltgate_wire::proto::haltgate::admin::v1 as admin;
+use haltgate_wire::proto::shackle::v1::{GuardConfig, ToolFact};
+use serde::{Deserialize, Serialize};
+use tonic::Code;
+
+use super::error::SetupError;
+use super::{read_record, write_record};
+
+/// The comment that separates the user's text of the guard from the generated entries.
+const HEADING: &str = "\n# `haltgate setup` maintains the rest of this file.\n";
+const JUSTIFICATION: &str = "the read-only tools of the pinned MCP servers";
+
+/// Returns the file with the pins of an MCP server.
+pub fn pin_file(server: &str) -> Result<PinFile, NodeError> {
+    Ok(PinFile::new(&state_dir()?.join("mcp"), server))
+}
+
+/// The part of the local tool catalog that `haltgate setup` maintains.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct McpCatalog {
+    /// The names of the servers, by the hook file whose setup added them.
+    servers: BTreeMap<PathBuf, BTreeSet<String>>,
+    /// The entries that were added to the guard. All others are the user's.
+    entries: Vec<ToolFact>,
+}
+
+impl McpCatalog {
+    /// Updates the catalog after the pins of `server` have changed. Returns the server's tools in
+    /// the catalog, or `None` if `haltgate setup` has not added that server.
+    pub async fn refresh(server: &str) -> Result<Option<String>, SetupError> {
+        let mut catalog: Self = read_record(&record_file()?);
+        if !catalog.servers.values().any(|names| names.contains(server)) {
+            return Ok(None);
+        }
+        Box::pin(catalog.store()).await?;
+        Ok(Some(catalog.tools_of(server)))
+    }
+
+    pub(super) async fn add(hook_file: &Path, servers: Vec<String>) -> Result<Self, SetupError> {
+        let mut catalog: Self = read_record(&record_file()?);
+        catalog
+            .servers
+            .entry(hook_file.to_owned())
+            .or_default()
+            .extend(servers);
+        Box::pin(catalog.store()).await?;
+        Ok(catalog)
+    }
+
+    pub(super) async fn remove(hook_file: &Path) -> Result<(), SetupError> {
+        let mut catalog: Self = read_record(&record_file()?);
+        match catalog.servers.remove(hook_file) {
+            Some(_) => Box::pin(catalog.store()).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Lists the tools of a server for the user.
+    pub(super) fn tools_of(&self, server: &str) -> String {
+        let prefix = format!("mcp.{server}.");
+        let tools = Vec::from_iter(
+            self.entries
+                .iter()
+                .filter_map(|entry| entry.tool.strip_prefix(&prefix)),
+        );
+        match tools.is_empty() {
+            true => "none".to_owned(),
+            false => tools.join(", "),
+        }
+    }
+
+    /// Returns the text of `guard` with the user's comments, unless the generated part was edited.
+    fn updated_source(&self, source: &str, guard: &GuardConfig) -> Option<String> {
+        let mut text = source.split(HEADING).next()?.to_owned();
+        if !self.entries.is_empty() {
+            let generated = GuardConfig {
+                tools: self.entries.clone(),
+                ..GuardConfig::default()
+            };
+            text = text + HEADING + &file::appendable(generated).ok()?;
+        }
+        let parsed = GuardConfig {
+            version: guard.version,
+            ..file::parse(&text).ok()?
+        };
+        (parsed == *guard).then_some(text)
+    }
+
+    /// Replaces the earlier entries in the guard with those for the current pins.
+    async fn store(&mut self) -> Result<(), SetupError> {
+        let node = LocalNode::attach().await?;
+        let (before, source) = read_guard(&node).await?;
+        let mut guard = before.clone();
+        for entry in std::mem::take(&mut self.entries) {
+            if let Some(index) = guard.tools.iter().rposition(|other| *other == entry) {
+                guard.tools.remove(index);
+            }
+        }
+        for server in BTreeSet::from_iter(self.servers.values().flatten()) {
+            // The proxy refuses all calls if the pins are damaged, and says so.
+            let entries = catalog_entries(server, &pin_file(server)?.read().unwrap_or_default());
+            let mut extended = guard.clone();
+            extended.tools.extend_from_slice(&entries);
+            if file::validate(&extended).is_ok_and(|resolved| resolved.check_size().is_ok()) {
+                guard = extended;
+                self.entries.extend(entries);
+            } else {
+                output::warning(&format!(
+                    "the tools of `{server}` exceed the limits of the catalog, so they stay unknown"
+                ));
+            }
+        }
+        if guard != before {
+            let source = self.updated_source(&source, &guard).unwrap_or_default();
+            write_guard(&node, guard, source).await?;
+        }
+        write_record(&record_file()?, &*self)
+    }
+}
+
+fn record_file() -> Result<PathBuf, NodeError> {
+    Ok(state_dir()?.join("setup/mcp-catalog.json"))
+}
+
+/// Returns the organization's guard with its presets unresolved, and its text. Both can be empty.
+async fn read_guard(node: &LocalNode) -> Result<(GuardConfig, String), SetupError> {
+    let get = admin::GuardsGetRequest {
+        scope: ORGANIZATION_SCOPE.to_owned(),
+        ..admin::GuardsGetRequest::default()
+    };
+    let stored = match node.admin_pool()?.call(&get, AGENT_RPC_TIMEOUT).await {
+        Err(status) if status.code() == Code::NotFound => admin::Guard::default(),
+        response => response?.guard.unwrap_or_default(),
+    };
+    let authored = stored.file_text().ok().and_then(|text| file::parse(&text).ok());
+    Ok((authored.or(stored.config).unwrap_or_default(), stored.source))
+}
+
+/// Stores the organization's guard, or deletes it if it is empty. Its version detects a conflict.
+async fn write_guard(node: &LocalNode, guard: GuardConfig, source: String) -> Result<(), SetupError> {
+    let empty = GuardConfig {
+        version: guard.version,
+        ..GuardConfig::default()
+    };
+    if guard == empty {
+        let delete = admin::GuardsDeleteRequest {
+            request_id: request_id(),
+            scope: ORGANIZATION_SCOPE.to_owned(),
+            version: guard.version,
+            justification: JUSTIFICATION.to_owned(),
+            signature: Vec::new(),
+        };
+        node.admin_pool()?.call(&delete, AGENT_RPC_TIMEOUT).await?;
+    } else {
+        let put = admin::GuardsPutRequest {
+            request_id: request_id(),
+            scope: ORGANIZATION_SCOPE.to_owned(),
+            config: Some(guard),
+            source,
+            justification: JUSTIFICATION.to_owned(),
+            ..admin::GuardsPutRequest::default()
+        };
+        node.admin_pool()?.call(&put, AGENT_RPC_TIMEOUT).await?;
+    }
+    Ok(())
+}
