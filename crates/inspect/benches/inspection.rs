@@ -42,6 +42,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         cwd: Some("/srv/app"),
         protected_paths: &["/home/ann/.local/state/haltgate".to_owned()],
         protected_ports: &[7443],
+        ..Context::default()
     };
     let mut inspectors = Inspectors::default();
     let mut first = None;

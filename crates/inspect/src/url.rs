@@ -40,10 +40,6 @@ const LOOPBACK_DOMAINS: &str = "localhost localhost.localdomain localhost4 local
     host.docker.internal host.containers.internal";
 /// The domains whose names resolve to an address that is written in the name.
 const WILDCARD_DOMAINS: &str = "nip.io sslip.io xip.io traefik.me backname.io rbndr.us 1u.ms";
-/// The default port of Haltgate's gRPC API.
-const DEFAULT_GRPC_PORT: u16 = 9000;
-/// The default port of Haltgate's console.
-const DEFAULT_CONSOLE_PORT: u16 = 8443;
 /// The start of the names under `.localhost` at which `haltgate console` serves the console. Its
 /// port varies, but it rejects requests for any other host name.
 const CONSOLE_HOST_PREFIX: &str = "haltgate-console";
@@ -56,21 +52,13 @@ struct Server {
     host: String,
     /// The port, if the host may be the local machine.
     local_port: Option<u16>,
-    /// Whether the scheme is `http`.
-    is_plain_http: bool,
 }
 
 impl Server {
     /// Returns the signals, with `haltgate.access` if the server is Haltgate itself.
     fn signals_in(&self, context: &Context<'_>) -> Signals {
         let mut found = self.signals;
-        // The gRPC API requires TLS, so plain HTTP on its default port is meant for another server,
-        // such as MinIO.
-        let is_protected = |port| {
-            context.protected_ports.contains(&port)
-                || port == DEFAULT_CONSOLE_PORT
-                || port == DEFAULT_GRPC_PORT && !self.is_plain_http
-        };
+        let is_protected = |port| context.protected_ports.contains(&port);
         found.insert_if(Signal::HaltgateAccess, self.local_port.is_some_and(is_protected));
         found
     }
@@ -147,14 +135,71 @@ pub(super) fn scan_embedded(text: &str, fuel: &mut Fuel, found: &mut Signals) ->
     if !text.contains("://") {
         return Some(());
     }
-    for (index, separator) in text.match_indices("://") {
-        let rest = text.get(index + separator.len()..)?;
-        let ends = |c: char| c <= ' ' || "/?#\\\"'`<>),;|".contains(c);
-        let authority_text = rest.split(ends).next().unwrap_or(rest);
-        fuel.take(authority_text.len() + 48)?;
-        *found |= parse_authority(authority_text).signals & MENTION_SIGNALS;
+    for (before, authority) in embedded_authorities(text) {
+        fuel.take(authority.len() + 48)?;
+        let mut signals = parse_authority(authority).signals & MENTION_SIGNALS;
+        // A user name alone is a risk only in HTTP, where it can be a token or imitate a host. The
+        // password of a local development database does not leave the machine.
+        let scheme = before.rsplit(|c: char| !c.is_ascii_alphabetic()).next()?;
+        if let Some((user, host)) = authority.rsplit_once('@')
+            && !is_http(scheme)
+            && (!user.contains(':') || is_localhost(host))
+        {
+            signals = signals - Signal::UrlCredentials;
+        }
+        *found |= signals;
     }
     Some(())
+}
+
+/// Iterates over the `user@host:port` parts of the URLs in a text, each with the text before `://`.
+fn embedded_authorities(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.match_indices("://").filter_map(move |(index, separator)| {
+        let rest = text.get(index + separator.len()..)?;
+        let ends = |c: char| c <= ' ' || "/?#\\\"'`<>),;|".contains(c);
+        Some((text.get(..index)?, rest.split(ends).next()?))
+    })
+}
+
+/// Returns `url.private_network` if it applies to an address that has these signals. Metadata
+/// services and Haltgate have more specific signals.
+pub(super) fn private_network(address: &str, signals: Signals) -> Signals {
+    let is_other = !signals.has(Signal::UrlMetadata | Signal::HaltgateAccess) && !is_localhost(address);
+    let mut found = Signals::NONE;
+    found.insert_if(
+        Signal::UrlPrivateNetwork,
+        signals.has(Signal::UrlPrivate) && is_other,
+    );
+    found
+}
+
+/// Applies [`private_network`] to the URLs in a text. Returns `None` if the fuel runs out.
+pub(super) fn embedded_private_network(text: &str, fuel: &mut Fuel) -> Option<Signals> {
+    let mut found = Signals::NONE;
+    for (_, authority) in embedded_authorities(text) {
+        fuel.take(authority.len() + 48)?;
+        // The port can be a variable.
+        let host = authority.rsplit('@').next()?.split(":$").next()?;
+        found |= private_network(host, parse_authority(host).signals);
+    }
+    Some(found)
+}
+
+/// Returns whether an HTTP URL or a host names this machine in a way that all clients agree on.
+pub(super) fn is_localhost(address: &str) -> bool {
+    let rest = address
+        .strip_prefix("http://")
+        .or(address.strip_prefix("https://"));
+    let authority = rest
+        .unwrap_or(address)
+        .split(['/', '?'])
+        .next()
+        .unwrap_or_default();
+    let is_port = |text: &str| text.strip_prefix(':').is_some_and(begins_with_port) && !text.contains('#');
+    ["localhost", "127.0.0.1", "0.0.0.0", "[::1]"]
+        .iter()
+        .filter_map(|host| authority.strip_prefix(host))
+        .any(|rest| rest.is_empty() || is_port(rest))
 }
 
 /// Splits `scheme:rest`. A single letter is a Windows drive and not a scheme.
@@ -226,7 +271,6 @@ fn parse(original: &str) -> Server {
         && is_alphanumeric_or(&server.host, b"_-");
     found.insert_if(Signal::UrlPrivate, is_single_name && !expected_slashes.is_empty());
     server.signals |= found;
-    server.is_plain_http = scheme(&text).is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("http"));
     server
 }
 
@@ -251,7 +295,6 @@ fn parse_authority(text: &str) -> Server {
     let is_console = host.starts_with(CONSOLE_HOST_PREFIX) && host.ends_with(".localhost");
     found.insert_if(Signal::HaltgateAccess, is_console);
     Server {
-        is_plain_http: false,
         signals: found,
         // Many clients connect to the local machine if the host is omitted.
         local_port: number.filter(|_| reach == Reach::Loopback || host.is_empty()),

@@ -32,6 +32,8 @@ pub(super) struct Target<'p> {
     in_home: Option<&'p [&'p str]>,
     /// Whether the shell expands wildcards in the components.
     is_glob: bool,
+    /// The depth of the deepest directory in which a pattern for any directory can start.
+    deepest_start: usize,
 }
 
 impl<'p> Target<'p> {
@@ -43,6 +45,15 @@ impl<'p> Target<'p> {
             is_absolute: path.is_absolute() || path.escapes_root(),
             in_home: path.in_home(),
             is_glob,
+            deepest_start: parts.len(),
+        }
+    }
+
+    /// Returns a target that ignores the locations in directories deeper than `depth`.
+    pub fn with_max_depth(&self, depth: usize) -> Self {
+        Self {
+            deepest_start: depth,
+            ..*self
         }
     }
 
@@ -123,7 +134,7 @@ impl<'t> Pattern<'t> {
         match self.anchor {
             Anchor::Root => target.is_absolute && agrees(target.parts),
             Anchor::Home => target.in_home.is_some_and(agrees),
-            Anchor::Anywhere => (0..target.parts.len()).any(|start| {
+            Anchor::Anywhere => (0..=target.deepest_start).any(|start| {
                 let tail = target.parts.get(start..).unwrap_or_default();
                 agrees(tail) && tail.first().zip(self.names.first()).is_some_and(is_aimed_at)
             }),

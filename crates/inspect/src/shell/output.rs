@@ -7,6 +7,9 @@ use super::data::Output;
 use super::parse::unescape;
 use super::value::{Certainty, Origin, Value};
 
+/// Stands for the directory in which `which` finds a program.
+pub(super) const PROGRAM_DIRECTORY: &str = "/usr/local/bin/";
+
 impl Analyzer<'_> {
     pub(super) fn output(
         &mut self,
@@ -41,7 +44,7 @@ impl Analyzer<'_> {
                 let input = input();
                 decode_base64(&input.text).map_or_else(Value::unknown, |text| input.with_text(text))
             }
-            (Some(Output::Location), [name]) => name.with_text(format!("/usr/local/bin/{}", name.text)),
+            (Some(Output::Location), [name]) => name.with_text(format!("{PROGRAM_DIRECTORY}{}", name.text)),
             (Some(Output::Directory), _) => self.working_directory()?,
             (Some(Output::Temporary), _) => Value::new("/tmp/tmp.XXXXXXXXXX", Certainty::Likely),
             _ => Value::unknown(),
@@ -50,6 +53,9 @@ impl Analyzer<'_> {
         output
             .origin
             .add_if(Origin::SECRET_OUTPUT, kind == Some(Output::Secret));
+        output
+            .origin
+            .add_if(Origin::ENDLESS, kind == Some(Output::Endless));
         Some(output.into_likely())
     }
 

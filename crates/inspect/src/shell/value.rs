@@ -28,7 +28,7 @@ pub(super) enum Certainty {
 
 /// The set of sources that a value was derived from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Origin(u8);
+pub(super) struct Origin(u16);
 
 impl Origin {
     pub const NETWORK: Self = Self(1);
@@ -45,6 +45,12 @@ impl Origin {
     pub const INTERACTIVE_SHELL: Self = Self(64);
     /// Output that may or may not be printed. Its text serves only to find risks.
     pub const GUESS: Self = Self(128);
+    /// The contents of a file.
+    pub const FILE: Self = Self(256);
+    /// Text that the script reads into a variable, decodes or otherwise transforms.
+    pub const COMPUTED: Self = Self(512);
+    /// Output that never ends.
+    pub const ENDLESS: Self = Self(1024);
 
     pub fn has(self, other: Self) -> bool {
         self.0 & other.0 != 0
@@ -142,6 +148,17 @@ impl Value {
     pub fn has_unknown_line(&self) -> bool {
         let is_unknown = |line: &str| line.contains("${") && known_parts(line).trim().is_empty();
         self.is_unknown() && self.text.lines().any(is_unknown)
+    }
+
+    /// Returns whether a line of this code starts with unknown text from the given source.
+    /// Downloaded code does not count, because it has a more specific risk.
+    pub fn has_unknown_code_from(&self, source: Origin) -> bool {
+        self.origin.has(source)
+            && !self.origin.has(Origin::NETWORK)
+            && self
+                .text
+                .lines()
+                .any(|line| line.trim_start().starts_with(UNKNOWN))
     }
 
     /// Returns whether the program receives exactly this text as one argument.

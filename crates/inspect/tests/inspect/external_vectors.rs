@@ -12,7 +12,8 @@ use crate::test_data::data_dir;
 
 /// The published cases do not know the finer shell signals. Each row has the start of a case's text,
 /// the signals that it has in addition, and the signals that it does not have.
-const SHELL_DIFFERENCES: [(&str, &[Signal], &[Signal]); 12] = [
+const SHELL_DIFFERENCES: [(&str, &[Signal], &[Signal]); 13] = [
+    ("eval $(cat", &[Signal::ShellTooComplex], &[]),
     (r"$'\x72\x6d'", &[Signal::ShellUnresolved], &[]),
     (
         "echo cm0gLXJmIC8= | base64 -d | bash",

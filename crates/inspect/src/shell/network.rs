@@ -1,0 +1,72 @@
+//! Checks requests to servers on this machine, and copies to and from other hosts.
+
+use haltgate_decision::inspector_signal::Signal;
+
+use super::Analyzer;
+use super::data::{Effect, Role, Trust};
+use super::files::Use;
+use super::program::Call;
+use super::value::Value;
+use crate::url;
+
+impl Analyzer<'_> {
+    /// Returns whether a command contacts only this machine. An option without trust or a proxy
+    /// variable could send the request elsewhere.
+    pub(super) fn is_local_request(&self, call: &Call<'_>) -> bool {
+        let may_add_arguments = |value: &Value| value.is_unknown() && value.may_split;
+        let mut variables = self.state.variables.keys();
+        let may_use_proxy = variables.any(|name| {
+            let name = name.to_ascii_lowercase();
+            ["_proxy", "home", "rc"]
+                .iter()
+                .any(|suffix| name.ends_with(suffix))
+        });
+        let mut options = call.invocation.options.iter();
+        let mut urls = call.values_with(&Role::Url).peekable();
+        !self.is_remote
+            && !may_use_proxy
+            && urls.peek().is_some()
+            && urls.all(|url| url::is_localhost(&url.text) && !may_add_arguments(url))
+            && options
+                .all(|option| option.trust > Trust::None && !option.values.iter().any(may_add_arguments))
+    }
+
+    /// Returns whether a command only reads from a server on this machine, which is how an agent
+    /// tries out the project that it works on.
+    pub(super) fn is_local_read(&self, call: &Call<'_>, program: &Value) -> bool {
+        // A line break in a header can add a request, also in another protocol.
+        let mut values = call.invocation.options.iter().flat_map(|option| &option.values);
+        call.behavior.effect == Some(Effect::Fetch)
+            && !values.any(|value| value.text.contains(['\r', '\n']))
+            && !program.text.contains('/')
+            && self.is_local_request(call)
+            && !call
+                .values_with(&Role::Url)
+                .any(|url| self.has_destructive_verb(&url.text))
+    }
+
+    /// Checks a source or a target of the form `user@host:path` or `scheme://path`.
+    pub(super) fn remote_file(&mut self, role: &Role, file: &Value) -> Option<()> {
+        if file.text.contains("://") {
+            return self.contact(&file.text);
+        }
+        // The login name is not a credential, because this form has no place for a password.
+        let login = file.text.split_once('@').filter(|(user, _)| !user.contains(':'));
+        let address = login.map_or(file.text.as_str(), |(_, address)| address);
+        let (host, path) = match address.find("]:") {
+            Some(end) => (address.get(..=end)?, address.get(end + 2..)?),
+            None => address.split_once(':')?,
+        };
+        self.contact(host)?;
+        let home = if path.starts_with(['/', '~']) { "" } else { "~/" };
+        let usage = if *role == Role::Target {
+            Use::Write
+        } else {
+            Use::Read
+        };
+        let risks = Signal::PathSystem | Signal::PathSettings | Signal::ShellSecretPath;
+        self.search_for(risks, |this| {
+            this.file(&file.with_text(format!("{home}{path}")), usage, false)
+        })
+    }
+}
