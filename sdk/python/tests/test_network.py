@@ -153,8 +153,8 @@ def test_handshake_has_the_fleet_label(
 
     monkeypatch.setattr(node, "_serve", record_hello)
     assert is_allowed(node.url, node.ca, is_async, timeout=60)
-    # The bytes of the API key add up to 0x2ee. Each protocol follows its length.
-    assert any(b"\x08http/1.1\x0bhaltgate-ee" in hello for hello in hellos)
+    # Each protocol follows its length.
+    assert any(b"\x08http/1.1\x11haltgate-c543f820" in hello for hello in hellos)
 
 
 def test_replaced_ca_is_loaded(node: FakeNode, tmp_path: Path) -> None:

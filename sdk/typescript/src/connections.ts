@@ -11,6 +11,7 @@
 
 import "./before-undici.js";
 
+import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { isIP, type Socket } from "node:net";
 import { resolve } from "node:path";
@@ -85,8 +86,8 @@ export class Connections {
     } else if (this.endpoints.some((endpoint) => endpoint.socketPath)) {
       throw new TypeError("a unix:// endpoint requires apiKey, because it does not use TLS");
     }
-    const sum = Buffer.from(apiKey ?? "").reduce((total, byte) => total + byte, 0);
-    this.#protocols = ["http/1.1", `haltgate-${(sum % 256).toString(16).padStart(2, "0")}`];
+    const hash = createHash("sha256").update(apiKey || String(Math.random()));
+    this.#protocols = ["http/1.1", `haltgate-${hash.digest("hex").slice(0, 8)}`];
     for (const [name, source] of Object.entries({
       ca: options.ca,
       cert,
@@ -231,8 +232,9 @@ function withTls(
     const defaultPort = port ? {} : { host: `${options.host}:443`, port: "443" };
     const handshake = async (plain: Socket) => {
       const servername = isIP(hostname) ? undefined : hostname;
+      // This passes no `session`, because Node does not check the identity of a resumed one.
       const socket = tls.connect({ ...secure, socket: plain, host: hostname, servername });
-      release(socket);
+      keepUnreferenced(socket);
       const expire = () => socket.destroy(new Error("the TLS handshake timed out"));
       const timer = setTimeout(expire, HANDSHAKE_TIMEOUT_MS).unref();
       await new Promise((resolve, reject) => {
@@ -253,7 +255,7 @@ function withTls(
   };
 }
 
-function release(socket: Socket | null | undefined): void {
+function keepUnreferenced(socket: Socket | null | undefined): void {
   // undici calls `ref` whenever the socket has a request.
   if (socket?.unref) socket.unref().ref = () => socket;
 }
@@ -262,9 +264,9 @@ function withoutKeepingAlive(connect: buildConnector.connector): buildConnector.
   return (options, callback) => {
     // A direct connector returns its socket at once, and that of a proxy only passes it on.
     const connecting: unknown = connect(options, (...result) => {
-      release(result[1]);
+      keepUnreferenced(result[1]);
       callback(...result);
     });
-    release(connecting as Socket | undefined);
+    keepUnreferenced(connecting as Socket | undefined);
   };
 }

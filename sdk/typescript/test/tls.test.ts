@@ -80,12 +80,11 @@ for (const route of ["direct", "proxied"]) {
   test(`a ${route} handshake has the server name and the fleet label`, async (t) => {
     const tunnels = route === "proxied" ? await useProxy(t) : undefined;
     const { node, ca, port, hellos } = await serve(t, "node/1");
-    // The bytes of this key add up to 0x20a.
-    const client = node.client({ endpoints: `https://localhost:${port}`, ca, apiKey: "hg_nn" });
+    const client = node.client({ endpoints: `https://localhost:${port}`, ca });
     await client.session().call("pay", {}, () => {});
     assert.deepEqual(hellos[0], {
       servername: "localhost",
-      protocols: ["http/1.1", "haltgate-0a"],
+      protocols: ["http/1.1", "haltgate-c543f820"],
     });
     if (tunnels) assert.deepEqual([...tunnels], [`localhost:${port}`]);
   });

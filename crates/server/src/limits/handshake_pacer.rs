@@ -5,10 +5,10 @@
 //! An operator behind the same address could not connect to halt the fleet.
 //!
 //! The caller is unknown during a handshake, so the SDKs put a *fleet label* into their ClientHello.
-//! It is an extra ALPN protocol, such as `haltgate-3f`, that depends on their API key. The pacer
-//! remembers which agent last used each label from each source network. The handshakes of an
-//! organization then take turns, and the next turn starts when that agent's scheduling queue is
-//! short. The queue is measured in time, so this works on a machine of any speed.
+//! It is an extra ALPN protocol that depends on their API key, so other tenants cannot guess it. The
+//! pacer remembers which agent last used each label. The handshakes of an organization then take
+//! turns, and the next turn starts when the delay in that agent's scheduling queue is short.
+//! Handshakes with unknown labels take turns within their source network, without a pause.
 //!
 //! A client without a label never waits here. The pacer therefore handles only honest overload, and
 //! `handshake_limit` defends against floods.
@@ -26,56 +26,70 @@ use tokio::time::Instant;
 use crate::identity::quota_key;
 use crate::limits::fair_scheduler::FairQueue;
 
-/// A scheduling queue is congested while a task waits longer than this. A call waits several times.
+/// A scheduling queue is congested while a task waits longer than this. The limit is low because each
+/// call is queued several times.
 const CONGESTED_WAIT: Duration = Duration::from_millis(15);
 /// The longest time between two handshakes of an organization, so that its agents can always
 /// reconnect eventually.
 const INTERVAL_MAX: Duration = Duration::from_millis(200);
-/// All sources are forgotten when there are this many.
-const SOURCES_MAX: usize = 65_536;
+/// All labels are forgotten when there are this many labels or locks.
+const ENTRIES_MAX: usize = 65_536;
 
-/// The source network and the fleet label of a connection.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Source(Arc<str>, u8);
+/// The number in an ALPN protocol such as `haltgate-3fa90c12`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct FleetLabel(u32);
 
-impl Source {
-    /// Returns `None` if the client's ALPN `protocols` contain no fleet label.
-    pub fn new<'a>(address: IpAddr, mut protocols: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
+impl FleetLabel {
+    /// Returns the label among a client's ALPN `protocols`, if there is one.
+    pub fn find<'a>(mut protocols: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
         let digits = protocols.find_map(|protocol| protocol.strip_prefix(b"haltgate-"))?;
-        let label = u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()?;
-        Some(Self(quota_key::for_address(address).name(), label))
+        u32::from_str_radix(str::from_utf8(digits).ok()?, 16)
+            .ok()
+            .map(Self)
     }
 }
 
-/// The lock with which the handshakes of one organization take turns.
+/// The lock with which handshakes take turns.
 type TurnLock = Arc<tokio::sync::Mutex<()>>;
 
-/// Decides when the handshakes from each [`Source`] may proceed.
+/// Decides when labeled handshakes may proceed.
 #[derive(Debug, Default)]
 pub struct HandshakePacer(Mutex<Fleets>);
 
 #[derive(Debug, Default)]
 struct Fleets {
-    by_source: HashMap<Source, (TurnLock, FairQueue)>,
-    by_organization: HashMap<Option<Arc<str>>, TurnLock>,
+    by_label: HashMap<FleetLabel, (TurnLock, FairQueue)>,
+    /// The lock of each organization and source network, by name.
+    locks: HashMap<Arc<str>, TurnLock>,
+}
+
+impl Fleets {
+    /// Returns the lock of the key's organization, or of the key itself if it has none.
+    fn lock_for(&mut self, key: &QuotaKey) -> TurnLock {
+        if self.by_label.len().max(self.locks.len()) >= ENTRIES_MAX {
+            *self = Self::default();
+        }
+        let name = key.names().last().cloned().unwrap_or_default();
+        Arc::clone(self.locks.entry(name).or_default())
+    }
 }
 
 impl HandshakePacer {
-    /// Records that `agent`, whose tasks wait in `queue`, has connected from `source`.
-    pub fn record(&self, source: Source, agent: &QuotaKey, queue: FairQueue) {
+    /// Records that `agent`, whose tasks wait in `queue`, has connected with `label`.
+    pub fn record(&self, label: FleetLabel, agent: &QuotaKey, queue: FairQueue) {
         let mut fleets = self.0.lock();
-        if fleets.by_source.len().max(fleets.by_organization.len()) >= SOURCES_MAX {
-            *fleets = Fleets::default();
-        }
-        let organization = agent.names().last().cloned();
-        let lock = Arc::clone(fleets.by_organization.entry(organization).or_default());
-        fleets.by_source.insert(source, (lock, queue));
+        let lock = fleets.lock_for(agent);
+        fleets.by_label.insert(label, (lock, queue));
     }
 
-    /// Waits for the turn of a handshake. Returns `None` if no agent is known to use `source`.
-    pub async fn wait(&self, source: &Source) -> Option<Turn> {
-        let (lock, queue) = self.0.lock().by_source.get(source)?.clone();
-        Some(Turn(lock.lock_owned().await, queue))
+    /// Waits for the turn of a handshake from `address`.
+    pub async fn wait(&self, label: FleetLabel, address: IpAddr) -> Turn {
+        let known = self.0.lock().by_label.get(&label).cloned();
+        let (lock, queue) = known.unwrap_or_else(|| {
+            let network = quota_key::for_address(address);
+            (self.0.lock().lock_for(&network), FairQueue::default())
+        });
+        Turn(lock.lock_owned().await, queue)
     }
 }
 
@@ -110,32 +124,35 @@ mod tests {
     use super::*;
     use crate::limits::fair_scheduler::FairQueues;
 
-    fn source(host: u8, protocol: &str) -> Option<Source> {
-        let protocols = ["http/1.1", protocol].map(str::as_bytes);
-        Source::new([192, 0, 2, host].into(), protocols.into_iter())
-    }
+    const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
     #[test]
-    fn ordinary_client_has_no_label() {
-        for protocol in ["h2", "haltgate-", "haltgate-100"] {
-            assert_eq!(source(1, protocol), None);
-        }
+    fn label_is_found_among_the_protocols() {
+        let find = |protocol| FleetLabel::find(["http/1.1", protocol].map(str::as_bytes).into_iter());
+        assert_eq!(find("haltgate-0000001f"), Some(FleetLabel(31)));
+        assert_eq!(["h2", "haltgate-", "haltgate-123456789"].map(find), [None; 3]);
+    }
+
+    #[tokio::test]
+    async fn unknown_labels_take_turns_within_their_network() {
+        let pacer = HandshakePacer::default();
+        let _turn = pacer.wait(FleetLabel(1), ADDRESS).await;
+        let must_wait = |address| pacer.wait(FleetLabel(2), address).now_or_never().is_none();
+        assert!(must_wait(ADDRESS));
+        assert!(!must_wait(IpAddr::from([192, 0, 2, 1])));
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_the_handshakes_of_a_congested_organization_wait() {
         let (pacer, queues) = (HandshakePacer::default(), FairQueues::new());
-        let connect = |host, label, organization, agent| {
-            let (source, agent) = (
-                source(host, label).unwrap(),
-                QuotaKey::new(Some(organization), agent),
-            );
-            pacer.record(source.clone(), &agent, queues.for_key(&agent));
-            source
-        };
-        let first = connect(1, "haltgate-01", "acme", "first");
-        let second = connect(2, "haltgate-02", "acme", "second");
-        let neighbor = connect(1, "haltgate-03", "other", "neighbor");
+        for (label, organization, agent) in [
+            (1, "acme", "first"),
+            (2, "acme", "second"),
+            (3, "other", "neighbor"),
+        ] {
+            let agent = QuotaKey::new(Some(organization), agent);
+            pacer.record(FleetLabel(label), &agent, queues.for_key(&agent));
+        }
 
         // A task that gets a slot but is never polled again blocks the organization's queue.
         let queue = queues.for_key(&QuotaKey::new(Some("acme"), "third"));
@@ -143,21 +160,17 @@ mod tests {
         let queue = queues.for_key(&QuotaKey::new(Some("acme"), "fourth"));
         assert!(queue.run(async { (&mut blocker).now_or_never() }).await.is_none());
 
-        let time_for_handshakes = async |sources: [&Source; 3]| {
+        let time_for_handshakes = async |labels: [u32; 3]| {
             let started = Instant::now();
-            for source in sources {
-                pacer.wait(source).await.unwrap().finish();
+            for label in labels {
+                pacer.wait(FleetLabel(label), ADDRESS).await.finish();
             }
             started.elapsed()
         };
-        assert_eq!(
-            time_for_handshakes([&first, &second, &first]).await,
-            INTERVAL_MAX * 2
-        );
-        assert_eq!(time_for_handshakes([&neighbor; 3]).await, Duration::ZERO);
-        assert!(pacer.wait(&source(3, "haltgate-01").unwrap()).await.is_none());
+        assert_eq!(time_for_handshakes([1, 2, 1]).await, INTERVAL_MAX * 2);
+        assert_eq!(time_for_handshakes([3, 4, 3]).await, Duration::ZERO);
 
         drop(blocker);
-        assert_eq!(time_for_handshakes([&first; 3]).await, Duration::ZERO);
+        assert_eq!(time_for_handshakes([1, 2, 1]).await, Duration::ZERO);
     }
 }

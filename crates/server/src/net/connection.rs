@@ -32,7 +32,7 @@ use crate::auth::revocation::RevocationChecker;
 use crate::identity::caller::Caller;
 use crate::limits::connections::ConnectionSlot;
 use crate::limits::fair_scheduler::{FairExecutor, FairQueue, FairQueues};
-use crate::limits::handshake_pacer::Source;
+use crate::limits::handshake_pacer::FleetLabel;
 use crate::net::listener::Connection;
 
 /// The interval between HTTP/2 keepalive pings.
@@ -80,12 +80,12 @@ pub fn admit(request: &mut Extensions, caller: &Caller, is_essential: bool) -> R
     };
     connection.is_unused.store(false, Ordering::Relaxed);
     connection.queue.move_to(|| connection.queues.for_caller(caller));
-    if let Some(source) = connection.source.lock().take_if(|_| caller.is_agent()) {
+    if let Some(label) = connection.label.lock().take_if(|_| caller.is_agent()) {
         let (pacer, queue) = (
             &connection.slot.table().pacer,
             connection.queues.for_caller(caller),
         );
-        pacer.record(source, &caller.quota_key, queue);
+        pacer.record(label, &caller.quota_key, queue);
     }
     let assigned = connection.slot.assign(caller).inspect_err(|_| connection.close());
     if is_essential { Ok(()) } else { assigned }
@@ -105,7 +105,7 @@ struct ConnectionState {
     caller: Arc<Caller>,
     slot: ConnectionSlot,
     /// The first request of an agent passes this to the pacer.
-    source: Mutex<Option<Source>>,
+    label: Mutex<Option<FleetLabel>>,
     queue: FairQueue,
     queues: Arc<FairQueues>,
     /// Whether [`HEADER_TIMEOUT`] closes the connection. Hyper applies no timeout until it knows the
@@ -119,14 +119,14 @@ impl ConnectionState {
     fn new(
         caller: Arc<Caller>,
         slot: ConnectionSlot,
-        source: Option<Source>,
+        label: Option<FleetLabel>,
         queues: &Arc<FairQueues>,
     ) -> Arc<Self> {
         let (queue, is_anonymous) = (queues.for_caller(&caller), caller.identity.is_err());
         Arc::new(Self {
             caller,
             slot,
-            source: Mutex::new(source),
+            label: Mutex::new(label),
             queue: if is_anonymous { queue.movable() } else { queue },
             queues: Arc::clone(queues),
             is_unused: AtomicBool::new(is_anonymous),
@@ -247,7 +247,7 @@ where
             };
             let Some(connection) = connection else { break };
             let (http, service, revocation) = (http.clone(), service.clone(), Arc::clone(&revocation));
-            let state = ConnectionState::new(connection.caller, connection.slot, connection.source, &queues);
+            let state = ConnectionState::new(connection.caller, connection.slot, connection.label, &queues);
             let serving = serve_connection(
                 Box::new(connection.stream),
                 Arc::clone(&state),

@@ -21,7 +21,7 @@ use crate::auth::revocation::RevocationChecker;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::{Identity, IdentityError, quota_key};
 use crate::limits::connections::{ConnectionSlot, ConnectionTable};
-use crate::limits::handshake_pacer::{HandshakePacer, Source, Turn};
+use crate::limits::handshake_pacer::{FleetLabel, HandshakePacer, Turn};
 use crate::limits::token_bucket::BoundedSet;
 use crate::net::handshake_limit::{HandshakePermit, Handshakes};
 use crate::telemetry::metrics::{Metrics, Port};
@@ -73,7 +73,7 @@ pub struct Connection<S = TlsStream<Socket>> {
     pub caller: Arc<Caller>,
     pub slot: ConnectionSlot,
     /// `None` unless an HTTPS client sent a fleet label.
-    pub source: Option<Source>,
+    pub label: Option<FleetLabel>,
 }
 
 /// Binds a TCP listener to `address`.
@@ -205,7 +205,7 @@ impl Acceptor {
             let credential = format!("{}, which is listed in a CRL", key.unwrap_or_default());
             self.failures.record_revoked(identity.principal(), &credential);
         }
-        let (stream, caller, source) = result.map_err(|_elapsed| Rejection::Timeout)?.map_err(|error| {
+        let (stream, caller, label) = result.map_err(|_elapsed| Rejection::Timeout)?.map_err(|error| {
             tracing::debug!(%error, peer = %from, "TLS handshake failed");
             match error.kind() {
                 io::ErrorKind::TimedOut => Rejection::Timeout,
@@ -230,7 +230,7 @@ impl Acceptor {
             stream,
             caller,
             slot,
-            source,
+            label,
         })
     }
 
@@ -300,7 +300,7 @@ async fn handshake(
     port: Port,
     handshake_permit: &HandshakePermit,
     pacer: &HandshakePacer,
-) -> io::Result<(TlsStream<Socket>, Arc<Caller>, Option<Source>)> {
+) -> io::Result<(TlsStream<Socket>, Arc<Caller>, Option<FleetLabel>)> {
     if let Either::Left(tcp) = &socket {
         tcp.set_nodelay(true)?;
     }
@@ -310,13 +310,13 @@ async fn handshake(
     ))
     .await?;
     let received = Instant::now();
-    let source = match port {
-        Port::Https => Source::new(address, hello.client_hello().alpn().into_iter().flatten()),
+    let label = match port {
+        Port::Https => FleetLabel::find(hello.client_hello().alpn().into_iter().flatten()),
         Port::Clients | Port::Peers => None,
     };
     // A new connection may evict a handshake that waits here.
-    let turn = match &source {
-        Some(source) => pacer.wait(source).await,
+    let turn = match label {
+        Some(label) => Some(pacer.wait(label, address).await),
         None => None,
     };
     // Read the generation before the configuration. If the certificate files are reloaded in
@@ -360,7 +360,7 @@ async fn handshake(
         credential,
         revocation_keys,
     });
-    Ok((stream, caller, source))
+    Ok((stream, caller, label))
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ pub fn incoming(
                 stream,
                 caller,
                 slot,
-                source: None,
+                label: None,
             });
         }
     });

@@ -558,7 +558,7 @@ class OpenStreams:
 
 
 class _BackgroundRequests(OpenStreams):
-    """Polls for the halts of requests that outlive their session, which leaves the event stream."""
+    """Polls for halts while the requests of an ended session run, because it gets no events."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -603,8 +603,8 @@ class _BackgroundRequests(OpenStreams):
             try:
                 events = transport._run(transport._cluster.send(poll, dict))["events"]
                 halted = [each["data"]["session"] for each in events if each["event"] == "halt"]
-            except Exception:
-                # The retries have failed too, so a halt could go unnoticed.
+            except Exception as error:
+                log.warning("cannot poll for halts, so canceled requests are cut: %s", error)
                 halted = [*requests]
             for id in halted:
                 for request in requests.get(id, ()):

@@ -8,6 +8,7 @@ asyncio clients can share it. `Connection` is the synchronous socket implementat
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import os
 import socket
@@ -136,7 +137,8 @@ class Credentials:
             raise ValueError("invalid api_key: expected printable ASCII characters without spaces")
         self.headers = [("authorization", f"Bearer {api_key}")] if api_key else []
         # docs/reference/http.md defines this label.
-        self._fleet_label = f"haltgate-{sum((api_key or '').encode()) % 256:02x}"
+        digest = hashlib.sha256(api_key.encode() if api_key else os.urandom(16))
+        self._fleet_label = f"haltgate-{digest.hexdigest()[:8]}"
         # The paths are absolute, because the process may change its directory before a reload.
         self._paths = [os.path.abspath(path) if path else None for path in (ca, cert, key)]
         # Unlike the ssl module's error, the error from this call names a missing file.

@@ -1,10 +1,11 @@
-/** Polls for the halts of requests that outlive their session, which leaves the event stream. */
+/** Polls for halts while the requests of an ended session run, because it gets no events. */
 
 import type { Channel } from "../channel.js";
+import { warn } from "../errors.js";
 import { sleep, type Transport } from "../transport.js";
 import type { ControlEvent } from "../watcher.js";
 
-// This exceeds the interval of the idle check in `background.ts`, to which a poll looks like work.
+// This exceeds the interval of the idle check in `background.ts`, which counts a poll as activity.
 const POLL_INTERVAL_MS = 1000;
 
 interface Poller {
@@ -54,8 +55,9 @@ async function poll(transport: Transport, { listeners, stop }: Poller): Promise<
         (body) => body.events as unknown as ControlEvent[],
       );
       halted = events.filter(({ event }) => event === "halt").map(({ data }) => data.session);
-    } catch {
-      // The retries have failed too, so a halt could go unnoticed.
+    } catch (error) {
+      stop.signal.throwIfAborted();
+      warn(`cannot poll for halts, so aborted requests are cut: ${error}`);
       halted = sessions;
     }
     for (const { session, onHalt } of listeners) if (halted.includes(session)) onHalt();

@@ -37,8 +37,8 @@ impl Cluster {
             .with_no_client_auth();
         // Separate processes cannot resume each other's TLS sessions.
         tls.resumption = Resumption::disabled();
-        let fleet_label = format!("haltgate-{:02x}", api_key.bytes().fold(0, u8::wrapping_add));
-        tls.alpn_protocols = vec!["http/1.1".into(), fleet_label.into()];
+        // Agents that share a key have the same fleet label, which docs/reference/http.md defines.
+        tls.alpn_protocols = vec!["http/1.1".into(), "haltgate-00000001".into()];
         Ok(Self {
             nodes,
             tls: Arc::new(tls).into(),
