@@ -134,6 +134,9 @@ def test_remembered_program_is_not_asked_about_again(agent: Agent, user: User) -
     tracker = user.home / "bin/tracker"
     tracker.write_text('#!/bin/sh\necho "$1" >> runs.txt\n')
     tracker.chmod(0o755)
+    user.environment["PATH"] += f":{tracker.parent}"
+    # Codex starts a login shell, which resets the variable.
+    (user.home / ".profile").write_text('PATH="$PATH:$HOME/bin"')
     conversation = user.start(agent, "setup", ["--preset=team"])
 
     for call in (
@@ -141,11 +144,11 @@ def test_remembered_program_is_not_asked_about_again(agent: Agent, user: User) -
         agent.create(user.home / ".local/state/haltgate/answers.json"),
     ):
         assert "policy:haltgate." in conversation.call(call)
-    assert "approvals remember" in conversation.call(agent.shell(f"{tracker} first"))
+    assert "approvals remember" in conversation.call(agent.shell("tracker first"))
     (question,) = user.json("--context=local", "approvals", "remember")
     user.haltgate("--context=local", "approvals", "remember", question["approval"])
     for argument in "first", "second", "purge":
-        conversation.call(agent.shell(f"{tracker} {argument}"))
+        conversation.call(agent.shell(f"tracker {argument}"))
     conversation.finish()
 
     assert (user.project / "runs.txt").read_text() == "first\nsecond\n"

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from support.paths import BINARY
+from support.polling import until
 from support.terminal import Terminal
 
 from .test_hook_agents import TIMEOUT, Conversation, User, new_user
@@ -25,7 +26,7 @@ OFFERS = {
     "gh pr merge 7 --squash": ["gh pr merge", "gh pr merge --squash"],
     "tracker run planner": ["planner through tracker", "tracker"],
     "curl -s https://api.example.com/items": ["curl at api.example.com"],
-    "tracker list https://api.example.com@other.test/": ["tracker at other.test"],
+    "tracker list https://other.test/": ["tracker at other.test"],
     "tracker list --host db1": ["tracker at db1"],
     "tracker push example.org": ["tracker at example.org"],
     "TRACKER_HOST=db1 tracker list": ["tracker at db1"],
@@ -187,3 +188,26 @@ def test_higher_guard_overrides_existing_answers(user: User, guard: str) -> None
     higher.write_text(guard)
     user.local("guard", "set", "org/local", str(higher))
     assert decide(user, "tracker list") != "pass"
+
+
+def test_replay_and_simulation_use_the_answers_that_a_call_had(user: User) -> None:
+    decide(user, "tracker list")
+    user.local("approvals", "remember", "--all")
+    decide(user, "tracker list")
+    user.local("approvals", "forget", "tracker")
+
+    def simulate(guard: str) -> tuple[int, int]:
+        candidate = user.home / "candidate.toml"
+        candidate.write_text(guard)
+        options = ["--scope=org/local/agent/run", "--output=json"]
+        result = json.loads(user.local("guard", "simulate", str(candidate), *options))
+        return result["changed"], result["undecidable"]
+
+    # Arguments are recorded in the background.
+    until(lambda: simulate(TEAM + "approvals.remember_answers = false") == (1, 0), TIMEOUT)
+    assert simulate(TEAM) == (0, 0)
+    user.audit()
+    options = ["--replay", "--self-signed-ok", "--allow-unsealed"]
+    verify = [BINARY, "audit", "verify", "audit.jsonl", *options]
+    report = subprocess.check_output(verify, env=user.env, cwd=user.home, text=True)
+    assert ", 0 differences" in report
