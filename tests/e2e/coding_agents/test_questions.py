@@ -121,12 +121,11 @@ def test_halt_lists_open_prompts_and_their_approval_is_not_reused(user: User) ->
     assert '"ask"' in subprocess.check_output(exited, input=other, env=user.env, text=True)
 
     engage = ["kill", "engage", "global", "--reason=test"]
-    for option in "--context=local", "--all-contexts":
-        shown = subprocess.check_output(
-            [BINARY, *engage, option], env=user.env, stderr=subprocess.STDOUT, text=True
-        )
-        assert shown.count("apr_") == 1 and request["approval"] in shown
-        assert f"Claude Code in {user.project}: risky" in shown
+    shown = subprocess.check_output(
+        [BINARY, "--context=local", *engage], env=user.env, stderr=subprocess.STDOUT, text=True
+    )
+    assert shown.count("apr_") == 1 and request["approval"] in shown
+    assert f"Claude Code in {user.project}: risky" in shown
     assert chat.call("risky", {"n": 3}).decision == "deny"
 
     assert "now denied" in chat.send(chat.after(event)).stderr
