@@ -3,6 +3,8 @@
 //! In a terminal, it asks about one request at a time. Nothing else is printed while a question is
 //! open, so a key always applies to the last request on the screen.
 
+use std::time::Duration;
+
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_coding_agents::hook::register_watcher;
@@ -28,6 +30,10 @@ const FIELDS: &str = "approval requested_by subagent purpose params tool working
      exceeded_budget required_approvers reason rule_message findings";
 /// Longer parameters may not fit on a screen of 80 by 24 characters, beside the other fields.
 const SCREEN_BYTES: usize = 800;
+/// A request is announced before its parameters are stored. The wait for them is limited, because an
+/// agent may have sent only their hash.
+const PARAMS_ATTEMPTS: usize = 100;
+const PARAMS_INTERVAL: Duration = Duration::from_millis(100);
 
 type Events = Streaming<admin::ApprovalsWatchResponse>;
 
@@ -70,7 +76,7 @@ async fn ask_about_each(remote: &Remote, events: Events, mut keys: Keys) -> Resu
             id = queue.next_unshown() => id?,
             () = keys.wait_for_quit() => return Ok(()),
         };
-        let approval = match fetch(remote, id.clone(), false).await {
+        let approval = match fetch_with_params(remote, &id).await {
             Ok(approval) if is_open(&approval) => approval,
             Ok(_) => continue,
             Err(error) => {
@@ -93,6 +99,21 @@ async fn ask_about_each(remote: &Remote, events: Events, mut keys: Keys) -> Resu
             output::error(&error);
         }
     }
+}
+
+async fn fetch_with_params(remote: &Remote, id: &str) -> Result<admin::Approval, CliError> {
+    for _ in 1..PARAMS_ATTEMPTS {
+        let approval = fetch(remote, id.to_owned(), false).await?;
+        if !is_open(&approval) || !lacks_params(&approval) {
+            return Ok(approval);
+        }
+        tokio::time::sleep(PARAMS_INTERVAL).await;
+    }
+    fetch(remote, id.to_owned(), false).await
+}
+
+fn lacks_params(approval: &admin::Approval) -> bool {
+    approval.params_json.is_empty() && !approval.params_hash.is_empty()
 }
 
 fn show(approval: &admin::Approval) {
@@ -122,6 +143,10 @@ fn show(approval: &admin::Approval) {
 
 /// Returns the line that lists the answers, and their keys.
 fn menu(approval: &admin::Approval) -> (String, &'static str) {
+    // One key must not allow a call that the user has not seen.
+    if lacks_params(approval) {
+        return ("[n] reject  [s] skip  [q] quit".to_owned(), "ns");
+    }
     let (always, choices) = match &approval.offer {
         Some(offer) => (output::one_line(&format!("[a] always allow {offer}  ")), "yans"),
         None => (String::new(), "yns"),
