@@ -114,6 +114,11 @@ fn patch_losses(text: &str, context: &Context<'_>) -> Signals {
         if context.workspace.iter().any(is_inside) || !is_scratch(&normalized, context) {
             risks.insert_if(Signal::PathUnsaved, state == Some(FileState::Unsaved));
             risks.insert_if(Signal::PathUnchecked, state.is_none() || moved.contains(path));
+            // A move can spell the same path differently.
+            risks.insert_if(
+                Signal::PathUnchecked,
+                !moved.is_empty() && state == Some(FileState::Missing),
+            );
         }
     }
     risks

@@ -5,6 +5,7 @@ Only the commands that are passed to `run` or `shell` are executed.
 
 from __future__ import annotations
 
+import copy
 import json
 import os
 import re
@@ -31,7 +32,8 @@ class Project:
     """A repository with one commit, and a conversation in it."""
 
     def __init__(self, user: User, agent: str = "claude-code") -> None:
-        self.root = user.home / f"app-{uuid.uuid4().hex}"
+        user = copy.copy(user)
+        self.root = user.project = user.home / f"app-{uuid.uuid4().hex}"
         # The long deadline keeps a slow machine from making facts unknown.
         self.chat = Conversation(user, agent, "--approvals=haltgate", "--deadline=500s")
         self.chat.env["CLAUDE_PROJECT_DIR"] = str(self.root)
@@ -122,6 +124,9 @@ def test_ignored_files_ask_unless_they_are_build_output(project: Project) -> Non
     project.create("state/CACHEDIR.TAG", "state/site/a", ".git/index.lock")
     project.expect(UNSAVED, "rm -rf state", "rm -rf state/site")
     project.expect(ALLOWED, "rm -f .git/index.lock")
+    project.create(".git/info/exclude", text="lib/\nenvironments/\n")
+    project.create("lib/a.ts", "environments/pyvenv.cfg", "environments/pg/a.db")
+    project.expect(UNSAVED, "rm -rf lib", "rm -rf environments")
 
 
 def test_merge_conflict_can_be_resolved(project: Project) -> None:
@@ -165,7 +170,7 @@ def test_moved_file_is_not_new(project: Project) -> None:
     project.expect(UNSAVED, "rm a2", "rm b2", "rm c2", "rm d2", "rm -rf dist")
 
 
-def test_codex_patches_are_checked_and_its_directory_is_not_trusted(user: User) -> None:
+def test_codex_patches_are_checked(user: User) -> None:
     project = Project(user, "codex")
 
     def patch(line: str) -> dict[str, Any]:
@@ -176,9 +181,16 @@ def test_codex_patches_are_checked_and_its_directory_is_not_trusted(user: User) 
     names = ["new", "docs/d.md", "mine"]
     results = [project.decide(patch(f"*** Delete File: {name}")) for name in names]
     assert results == [ALLOWED, ALLOWED, UNSAVED]
+    assert project.decide(patch("*** Add File: mine\n+a\n*** Delete File: mine")) == UNSAVED
+    move = "*** Update File: mine\n*** Move to: z\n*** Delete File: src/../z"
+    assert project.decide(patch(move)) == UNCHECKED
+
+
+def test_relative_path_is_unknown_if_the_shell_may_be_elsewhere(user: User) -> None:
+    project = Project(user, "copilot")
     project.expect(UNCHECKED, "rm -rf components", "rm -rf lib", "rm -rf docs")
     project.expect(DISCARD, "git checkout a.py")
-    assert project.decide(patch("*** Add File: mine\n+a\n*** Delete File: mine")) == UNSAVED
+    project.expect(ALLOWED, f"rm -rf {project.root}/docs")
 
 
 def test_package_scripts_are_inspected(project: Project) -> None:

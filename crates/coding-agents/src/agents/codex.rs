@@ -62,11 +62,6 @@ const PROFILE: Profile = Profile {
 pub struct Codex;
 
 impl CodingAgent for Codex {
-    /// The event can omit the `workdir` argument of the shell tool.
-    fn reports_command_directory(&self) -> bool {
-        false
-    }
-
     fn profile(&self) -> &'static Profile {
         &PROFILE
     }

@@ -241,6 +241,7 @@ impl<'a> WorkingTree<'a> {
     /// Returns the innermost directory above a file that may contain build output.
     fn output_directory<'p>(&self, file: &'p Path) -> Option<&'p Path> {
         let directories = || self.ancestors(file).skip(1);
+        let is_source = has_extension(file, "ts tsx vue svelte") && !name(file).ends_with(".d.ts");
         let named = directories().find(|directory| {
             // A pattern such as `lib/` also ignores the sources in `web/src/lib`.
             let is_in_package = || {
@@ -250,7 +251,7 @@ impl<'a> WorkingTree<'a> {
                         .any(|marker| directory.with_file_name(marker).exists())
             };
             is_output_directory(name(directory))
-                || may_be_output_directory(name(directory)) && is_in_package()
+                || may_be_output_directory(name(directory)) && !is_source && is_in_package()
         });
         named.or_else(|| directories().find(|directory| has_tool_marker(directory)))
     }
@@ -286,9 +287,9 @@ fn has_extension(file: &Path, extensions: &str) -> bool {
 
 /// Returns whether a tool has marked a directory as a cache, a virtual environment or a build tree.
 fn has_tool_marker(directory: &Path) -> bool {
-    ["env", "cache", "build", "target"]
-        .iter()
-        .any(|word| name(directory).contains(word))
+    name(directory)
+        .split(|c: char| !c.is_ascii_alphabetic())
+        .any(|word| matches!(word, "env" | "venv" | "cache" | "build" | "target"))
         && ["CACHEDIR.TAG", "pyvenv.cfg", "CMakeCache.txt"]
             .iter()
             .any(|marker| directory.join(marker).exists())

@@ -170,8 +170,6 @@ impl Analyzer<'_> {
                     Some(FileState::Missing) if may_be_branch => {
                         !(may_be_elsewhere && looks_like_file_name(&target.text))
                     }
-                    // Conflicts are usually resolved after other Git commands.
-                    Some(_) if action == FileAction::Resolve => self.changes.written.is_empty(),
                     Some(_) => is_valid || are_facts_valid && target.is_unknown() && may_be_branch,
                 };
                 self.risks.insert_if(Signal::ShellGitDiscard, !is_harmless);

@@ -117,6 +117,7 @@ fn unknown_or_obsolete_fact_gives_no_trust() {
             "git restore $file",
             "git reset --hard HEAD~3",
             "git stash pop && git reset --hard",
+            "git stash pop && git restore --theirs saved",
             "rm .gitignore && git clean -fd",
             "git --work-tree=a reset --hard",
             "GIT_DIR=a git reset --hard",
