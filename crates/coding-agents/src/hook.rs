@@ -95,6 +95,9 @@ pub async fn run(options: Options) {
     };
     let reply = checked.await.unwrap_or_else(|error| {
         let hint = error.hint().map(|hint| format!("; {hint}")).unwrap_or_default();
+        if HAS_TOOL_RUN.load(Ordering::Relaxed) {
+            return Reply::Deny(format!("{error}{hint}"));
+        }
         Reply::failure("hook_failed", &format!("{error}{hint}"))
     });
     finish(agent, &reply)

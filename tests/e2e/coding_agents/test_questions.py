@@ -55,6 +55,8 @@ def test_agent_cannot_simply_answer_its_own_question(user: User) -> None:
         "tmux send-keys -t 1 y",
         "(sleep 5; tmux send-keys Enter) &",
         "tmux paste-buffer",
+        "tmux send-key -t 1 y",
+        "tmux select-pane -t 1 \\; send-keys y",
         "screen -X stuff y",
         "xdotool key y",
         "wezterm cli send-text y",
@@ -93,18 +95,19 @@ def test_watch_answers_each_request_with_one_key(user: User, watch: Terminal) ->
     assert watch.echoes()
 
 
-def test_watch_moves_on_when_a_request_is_answered_elsewhere(user: User, watch: Terminal) -> None:
-    chat = Conversation(user, "claude-code", WAIT)
-    first, second = chat.before("risky", {"n": 1}), chat.before("risky", {"n": 2})
-    assert [chat.send(event).decision for event in (first, second)] == ["ask", "ask"]
-    assert '{"n":2}' not in watch.read_until(MENU_END)
-    chat.send(chat.after(first))
-    for text in "answered elsewhere", '{"n":2}', "only the answer there decides", MENU_END:
-        watch.read_until(text)
-    watch.press("s")
-    watch.read_until("stays open")
-    (request,) = json.loads(user.local("approvals", "list", "--output=json"))
-    assert request["status"] == "pending"
+def test_watch_moves_on_when_a_request_is_answered_elsewhere(user: User) -> None:
+    assert Conversation(user, "claude-code", WAIT).call("risky").decision == "ask"
+    with closing(Terminal([BINARY, "approvals", "watch"], user.env, user.home)) as watch:
+        watch.read_until("own prompt")
+        chat = Conversation(user, "codex")
+        first = chat.call("risky", {"n": 2})
+        assert '{"n":2}' in watch.read_until(MENU_END)
+        chat.call("risky", {"n": 3})
+        user.local(*first.reason.split("`")[1].split()[3:])
+        for text in "answered elsewhere", '{"n":3}', MENU_END:
+            watch.read_until(text)
+        watch.press("s")
+        watch.read_until("stays open")
 
 
 def test_halt_lists_open_prompts_and_their_approval_is_not_reused(user: User) -> None:
@@ -128,7 +131,8 @@ def test_halt_lists_open_prompts_and_their_approval_is_not_reused(user: User) ->
     assert f"Claude Code in {user.project}: risky" in shown
     assert chat.call("risky", {"n": 3}).decision == "deny"
 
-    assert "now denied" in chat.send(chat.after(event)).stderr
+    warning = chat.send(chat.after(event)).stderr
+    assert "now denied" in warning and "not run" not in warning
     assert "after the tool ran" in user.audit("approval_decided")[0]["detail"]["note"]
     assert json.loads(user.local(*engage, "--output=json"))["open_prompts"] == []
     user.local("kill", "release", "global", "--reason=test")

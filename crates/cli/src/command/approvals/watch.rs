@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
-use haltgate_coding_agents::hook::register_watcher;
+use haltgate_coding_agents::hook::{OpenPrompt, register_watcher};
 use haltgate_local_node::local_node;
 use haltgate_terminal::keys::Keys;
 use haltgate_terminal::output;
@@ -34,6 +34,8 @@ const SCREEN_BYTES: usize = 800;
 /// agent may have sent only their hash.
 const PARAMS_ATTEMPTS: usize = 100;
 const PARAMS_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a hook usually needs to pass a new request to its coding agent.
+const PROMPT_DELAY: Duration = Duration::from_millis(300);
 
 type Events = Streaming<admin::ApprovalsWatchResponse>;
 
@@ -84,6 +86,10 @@ async fn ask_about_each(remote: &Remote, events: Events, mut keys: Keys) -> Resu
                 continue;
             }
         };
+        if let Some(prompt) = find_prompt(&id).await {
+            output::outln!("Answer in the agent's own prompt: {prompt}");
+            continue;
+        }
         show(&approval);
         let (menu, choices) = menu(&approval);
         let key = tokio::select! {
@@ -110,6 +116,20 @@ async fn fetch_with_params(remote: &Remote, id: &str) -> Result<admin::Approval,
         tokio::time::sleep(PARAMS_INTERVAL).await;
     }
     fetch(remote, id.to_owned(), false).await
+}
+
+/// Returns the prompt in which a coding agent asks about the request. Such a request stays open after
+/// the user has declined it, so asking again would hold up the calls that are really waiting.
+async fn find_prompt(id: &str) -> Option<OpenPrompt> {
+    let find = || {
+        OpenPrompt::list()
+            .into_iter()
+            .find(|prompt| prompt.approval == id)
+    };
+    if find().is_none() {
+        tokio::time::sleep(PROMPT_DELAY).await;
+    }
+    find()
 }
 
 fn lacks_params(approval: &admin::Approval) -> bool {
