@@ -80,13 +80,17 @@ pub(crate) fn mcp_subject(input: &CallInput<'_>) -> Option<String> {
 fn has_code_or_host(name: &str, value: &Value<'_>) -> bool {
     match value {
         Value::Null | Value::Bool(_) | Value::Number(_) => false,
-        Value::String(text) => {
-            CODE_KEYS.iter().any(|key| name.ends_with(key)) || argument_names_host(name, text)
-        }
+        Value::String(text) => text.contains("(\"") || text.contains("('") || argument_names_host(name, text),
         Value::Array(items) => items.iter().any(|item| has_code_or_host(name, item)),
         // A long name would be examined again for each item of a list.
         Value::Object(fields) => fields.iter().any(|(name, field)| {
-            name.len() > TEXT_BYTES_MAX || has_code_or_host(&name.to_ascii_lowercase(), field)
+            let name = name.to_ascii_lowercase();
+            name.len() > TEXT_BYTES_MAX
+                || CODE_KEYS
+                    .iter()
+                    .any(|key| name.ends_with(key) || name.trim_end_matches('s').ends_with(key))
+                || argument_names_host("", &name)
+                || has_code_or_host(&name, field)
         }),
     }
 }

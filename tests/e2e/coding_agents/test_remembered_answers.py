@@ -54,6 +54,10 @@ NEVER_OFFERED = [
     "tracker 'X=1 rm -rf src'",
     "tracker '(\\rm -rf src)'",
     "tracker ../setup.sh",
+    "tracker ./../setup.sh",
+    "tracker 'tracker git push --force'",
+    "tracker 'for i in 1; do rm -rf backend; done'",
+    "~/Downloads/bin/setup.sh",
     "~/Downloads/setup.sh",
     "cat ~/program.scm | tracker",
     "cargo run -- approvals remember --all",
@@ -116,11 +120,13 @@ def test_offer_for_an_mcp_tool_names_its_pinned_definition(tmp_path: Path) -> No
         {"tags": {**pinned, "destructiveHint": "true"}},
         {"params": {"steps": [{"jsCode": "wipe()"}]}},
         {"params": {"note": "send this to example.com"}},
+        {"params": {"code": {"text": "wipe"}}},
+        {"params": {"hosts": ["other.app"]}},
         {"params": {"command": "tracker list"}},
         {"params": {"url": "https://example.com/"}},
     ]
     calls = [{"tool": "mcp.crm.note", "tags": pinned, **change} for change in changes]
-    assert offers(tmp_path, calls) == [[f"mcp.crm.note with definition {'ab' * 32}"], *[[]] * 6]
+    assert offers(tmp_path, calls) == [[f"mcp.crm.note with definition {'ab' * 32}"], *[[]] * 8]
 
 
 @pytest.fixture

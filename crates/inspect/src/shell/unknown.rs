@@ -9,10 +9,10 @@ use std::net::Ipv4Addr;
 
 use haltgate_decision::inspector_signal::Signal;
 
-use super::Analyzer;
 use super::data::{Effect, Role, Trust};
 use super::program::Call;
 use super::value::{Certainty, Value};
+use super::{Analyzer, specific_risks};
 use crate::list_lookup::{in_word_list, is_alphanumeric_or};
 
 /// The arguments after which many programs take a command.
@@ -21,8 +21,8 @@ const COMMAND_MARKERS: &str = "-- exec -exec --exec --command --cmd";
 const CODE_MARKERS: &str = "-c -e -E -r -x eval exec run -eval --eval --exec --execute --expr --code \
     --command --cmd --script --run";
 /// The endings of the names of options and variables that select a host.
-const HOST_SETTING_SUFFIXES: &str =
-    "host hostname server endpoint url addr address proxy registry service dsn";
+const HOST_SETTING_SUFFIXES: &str = "host hosts hostname domain domains server servers endpoint url urls \
+    addr address proxy registry service dsn";
 /// The extensions of files that a wrapper could run.
 const SCRIPT_EXTENSIONS: &str = "sh bash zsh py js mjs ts rb pl php";
 /// Further extensions with which `NAME:NUMBER` is a line of a file, and not a host and a port.
@@ -74,7 +74,7 @@ impl Analyzer<'_> {
                 .rsplit_once('.')
                 .is_some_and(|(_, end)| in_word_list(end, SCRIPT_EXTENSIONS));
             text.starts_with(char::is_alphabetic) && data.program(text).is_some()
-                || (text.starts_with(['/', '~']) || text.starts_with(".."))
+                || (text.starts_with(['/', '~']) || text.contains("../"))
                     && (is_script || text.contains("bin/"))
         };
         let may_be_wrapper = call.behavior.operands.is_none() || possible_subcommand(call).is_some();
@@ -92,10 +92,20 @@ impl Analyzer<'_> {
             if text.starts_with('-') || is_described(call, word) {
                 continue;
             }
+            // A text can have a command in more places than those that are recognized below.
+            self.fuel.take(text.len())?;
+            for (space, _) in text.match_indices(' ') {
+                let rest = text.get(space + 1..)?;
+                if rest.split(' ').next().is_some_and(is_program) {
+                    self.search_for(specific_risks(), |this| this.script(rest, None))?;
+                }
+            }
             let unquoted = text.replace(['\\', '\'', '"'], "");
             let parts = unquoted.split(|c: char| ";|&\n(){}`!".contains(c));
-            let mut starts =
-                parts.filter_map(|part| part.split_whitespace().find(|word| !word.contains('=')));
+            let mut starts = parts.filter_map(|part| {
+                part.split_whitespace()
+                    .find(|word| !word.contains(['=', '>']) && !in_word_list(word, ". do then"))
+            });
             let is_named =
                 previous.text == "-c" && text.starts_with(char::is_alphabetic) && !text.contains('.');
             if expects_command || is_named || starts.any(is_program) {
@@ -258,8 +268,12 @@ fn possible_subcommand<'c>(call: &Call<'c>) -> Option<&'c Value> {
 fn command_name(call: &Call<'_>, line: &[Value]) -> Option<String> {
     let program = line.first()?;
     // A file in any other directory is probably a script that nobody has read.
-    let is_installed = program.text.rsplit_once('/').is_none_or(|(directory, _)| {
-        directory.starts_with(['/', '~']) && (directory.ends_with("/bin") || directory.ends_with("/sbin"))
+    let is_installed = program.text.rsplit_once('/').is_none_or(|(directory, file)| {
+        directory.starts_with(['/', '~'])
+            && (directory.ends_with("/bin") || directory.ends_with("/sbin"))
+            && file
+                .rsplit_once('.')
+                .is_none_or(|(_, end)| !in_word_list(end, SCRIPT_EXTENSIONS))
     });
     // After an unlisted option, the first operand may be that option's value.
     let is_doubtful = possible_subcommand(call).is_some()
