@@ -36,7 +36,7 @@ signals! {
     5 ShellForcePush "shell.force_push" "overwrites or deletes a remote Git branch";
     6 ShellWorldWritable "shell.world_writable" "makes files world-writable";
     7 ShellRemoteScript "shell.remote_script" "runs a script downloaded from the network";
-    8 ShellPublish "shell.publish" "publishes a package or a container image";
+    8 ShellPublish "shell.publish" "publishes a package or a container image, or deploys to production";
     9 ShellContainerDestroy "shell.container_destroy" "destroys containers or their volumes";
     10 ShellCloudDelete "shell.cloud_delete" "deletes cloud resources";
     11 ShellClusterDelete "shell.cluster_delete" "deletes Kubernetes resources";
@@ -44,7 +44,7 @@ signals! {
     13 ShellForkBomb "shell.fork_bomb" "runs a fork bomb";
     14 ShellReverseShell "shell.reverse_shell" "opens a reverse shell for another host";
     15 ShellSecretToNetwork "shell.secret_to_network" "reads secrets and accesses the network";
-    16 ShellSecretPath "shell.secret_path" "refers to a file that typically contains secrets";
+    16 ShellSecretPath "shell.secret_path" "refers to a secret store or a file that typically contains secrets";
     17 ShellPrivilege "shell.privilege" "acquires the privileges of another user";
     18 ShellEgress "shell.egress" "accesses the network";
     19 ShellDownload "shell.download" "downloads a file";

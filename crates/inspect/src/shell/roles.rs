@@ -224,7 +224,7 @@ impl Analyzer<'_> {
             Role::Data => {
                 self.risks.insert_if(
                     Signal::ShellSecretToNetwork,
-                    value.origin.has(Origin::SECRET_VARIABLE) && !self.is_local_request(call),
+                    value.origin.has(Origin::SECRET_VARIABLE),
                 );
                 let is_file = |(name, _): &(&str, &str)| {
                     !name.contains([' ', '"', '{']) && (!name.contains('=') || name.ends_with('='))
