@@ -10,7 +10,7 @@ use maud::{Markup, html};
 
 use crate::auth::PageContext;
 use crate::form::CsrfForm;
-use crate::layout::{Notice, Refresh};
+use crate::layout::{Notice, Refresh, incomplete_response};
 use crate::pages::approvals::views;
 use crate::view::format::{absolute_time, counted, identity};
 use crate::view::table::{Column, table};
@@ -67,7 +67,11 @@ async fn remember(ctx: &PageContext, fields: &CsrfForm) -> Result<String, RpcErr
     }
     let seconds = fields.text("seconds").parse().unwrap_or_default();
     for (number, id) in selected.iter().enumerate() {
-        let approval = super::approval_detail::fetch(ctx, id, false).await?;
+        let get = admin::ApprovalsGetRequest {
+            approval_id: (*id).to_owned(),
+            show_secrets: false,
+        };
+        let approval = ctx.call(get).await?.approval.ok_or_else(incomplete_response)?;
         let mut request = remember_request(&approval, format!("{}-{number}", fields.request_id()), seconds)?;
         ctx.call(request.clone()).await?;
         // Only the page of a request shows its call, so the list approves nothing.

@@ -131,7 +131,7 @@ fn parse_decision(fields: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideR
 
 /// Fetches an approval request. Secret parameters are masked unless `show_secrets` is set, which
 /// the audit log records.
-pub async fn fetch(ctx: &PageContext, id: &str, show_secrets: bool) -> Result<admin::Approval, RpcError> {
+async fn fetch(ctx: &PageContext, id: &str, show_secrets: bool) -> Result<admin::Approval, RpcError> {
     let request = admin::ApprovalsGetRequest {
         approval_id: id.to_owned(),
         show_secrets,

@@ -184,7 +184,11 @@ pub fn views(current: &str) -> Markup {
         ("Pending", url("/console/approvals"), current == "pending"),
         ("Decided", history.clone(), current == "decided"),
         ("Expired", history.query("show", "expired"), current == "expired"),
-        ("Remembered", url(super::answers::PATH), current == "remembered"),
+        (
+            "Remembered",
+            url("/console/approvals/remembered"),
+            current == "remembered",
+        ),
     ];
     tabs("Status", links)
 }

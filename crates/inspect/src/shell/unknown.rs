@@ -4,8 +4,8 @@
 //! such a command and records its *subjects*, which say what the approver would have to allow.
 //! Everything else in the script is judged as usual, and no risk is removed.
 
+use core::net::Ipv4Addr;
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 
 use haltgate_decision::inspector_signal::Signal;
 
