@@ -68,7 +68,8 @@ fn every_preset_except_sp1_protects_haltgate_first() {
 fn content_has_one_rule_per_risk_signal() {
     let config = stored("extends = ['content']");
     for signal in Signal::ALL {
-        let is_risk = !Signals::ASSURANCES.has(*signal) && !signal.as_str().contains(".un");
+        let is_risk = !(Signals::ASSURANCES | Signals::UNRESOLVED).has(*signal)
+            && !signal.as_str().ends_with(".unlisted");
         let is_its_rule = |rule: &Rule| rule.id == signal.as_str() && rule.signals == [signal.as_str()];
         assert_eq!(config.rules.iter().any(is_its_rule), is_risk, "{signal}");
     }
