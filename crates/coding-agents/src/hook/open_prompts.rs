@@ -14,7 +14,6 @@ use nix::unistd::{Pid, getpgid};
 use serde::{Deserialize, Serialize};
 
 use super::events::Input;
-use super::running_calls::RunningCall;
 use crate::agent::AgentRef;
 
 /// How long a prompt counts as open if the agent's process is unknown.
@@ -35,12 +34,6 @@ pub struct OpenPrompt {
 }
 
 impl OpenPrompt {
-    /// Returns the prompts that may still be open, newest first.
-    pub fn list() -> Vec<Self> {
-        let prompts = RunningCall::all().into_iter().filter_map(|call| call.prompt);
-        prompts.filter(Self::may_be_open).collect()
-    }
-
     pub(super) fn new(agent: AgentRef, input: &Input, approval: String) -> Self {
         let process = agent
             .process_id()

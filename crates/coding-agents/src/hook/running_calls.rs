@@ -50,13 +50,16 @@ impl RunningCall {
     pub fn take(event: &Event) -> Option<Self> {
         take(&state_dir().ok()?.join(CALLS_DIR), &key(event))
     }
+}
 
-    /// Returns the stored calls, newest first.
-    pub fn all() -> Vec<Self> {
+impl OpenPrompt {
+    /// Returns the prompts that may still be open, newest first.
+    pub fn list() -> Vec<Self> {
         let paths = state_dir()
             .into_iter()
             .flat_map(|dir| newest_first(&dir.join(CALLS_DIR)));
-        paths.filter_map(|path| read(&path)).collect()
+        let prompts = paths.filter_map(|path| read::<RunningCall>(&path)?.prompt);
+        prompts.filter(Self::may_be_open).collect()
     }
 }
 
