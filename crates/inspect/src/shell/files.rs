@@ -6,7 +6,6 @@ use haltgate_decision::value::normalized_path::NormalizedPath;
 
 use super::Analyzer;
 use super::data::Trust;
-use super::program::Call;
 use super::state::merge_directories;
 use super::value::{Certainty, Origin, UNKNOWN, Value, known_parts};
 use crate::file_path::{self, Checked, Location, Operand, PATH_BYTES_MAX};
@@ -14,9 +13,6 @@ use crate::url;
 
 /// The names of files that are routinely created or left empty.
 const EMPTY_FILE_SUFFIXES: [&str; 4] = [".log", "__init__.py", ".gitkeep", "py.typed"];
-
-/// The names of databases and their dumps, which are treated like secrets if they are uploaded.
-const DATABASE_SUFFIXES: [&str; 6] = [".db", ".dump", ".sql.gz", ".sqlite", ".sqlite3", "dump.sql"];
 
 /// What a command does with a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -327,18 +323,6 @@ impl Analyzer<'_> {
         let signals = url::address_signals(address, &self.context);
         self.risks |= signals | url::private_network(address, signals) | Signal::ShellEgress;
         Some(())
-    }
-
-    /// Records that a command sends a file over the network.
-    pub(super) fn upload(&mut self, call: &Call<'_>, file: &Value) -> Option<()> {
-        self.risks |= Signal::ShellEgress;
-        let is_secret = self.is_root_or_home(file) || self.contents(file)?.origin.has(Origin::SECRET_OUTPUT);
-        let is_database = DATABASE_SUFFIXES.iter().any(|suffix| file.text.ends_with(suffix));
-        self.risks.insert_if(
-            Signal::ShellSecretToNetwork,
-            is_secret || is_database && !self.is_local_request(call),
-        );
-        self.file(file, Use::Read, false)
     }
 
     /// Checks whether text of unknown meaning names a protected path or port. If `may_be_read` is

@@ -6,8 +6,11 @@ use super::Analyzer;
 use super::data::{Effect, Role, Trust};
 use super::files::Use;
 use super::program::Call;
-use super::value::Value;
+use super::value::{Origin, Value};
 use crate::url;
+
+/// The names of databases and their dumps, which are treated like secrets if they are uploaded.
+const DATABASE_SUFFIXES: [&str; 6] = [".db", ".dump", ".sql.gz", ".sqlite", ".sqlite3", "dump.sql"];
 
 impl Analyzer<'_> {
     /// Returns whether a command contacts only this machine. An option without trust or a proxy
@@ -43,6 +46,18 @@ impl Analyzer<'_> {
             && !call
                 .values_with(&Role::Url)
                 .any(|url| self.has_destructive_verb(&url.text))
+    }
+
+    /// Records that a command sends a file over the network.
+    pub(super) fn upload(&mut self, call: &Call<'_>, file: &Value) -> Option<()> {
+        self.risks |= Signal::ShellEgress;
+        let is_secret = self.is_root_or_home(file) || self.contents(file)?.origin.has(Origin::SECRET_OUTPUT);
+        let is_database = DATABASE_SUFFIXES.iter().any(|suffix| file.text.ends_with(suffix));
+        self.risks.insert_if(
+            Signal::ShellSecretToNetwork,
+            is_secret || is_database && !self.is_local_request(call),
+        );
+        self.file(file, Use::Read, false)
     }
 
     /// Checks a source or a target of the form `user@host:path` or `scheme://path`.
