@@ -117,7 +117,7 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
             Key::UnfinishedRevocation(char::MAX.to_string()),
         ),
         TrackedCalls::range(None),
-        crate::row::answer::Answer::range(None, ""),
+        crate::row::key::answer_range(None, ""),
         (Key::AllowedCall((0, 0)), Key::AllowedCall((u64::MAX, u64::MAX))),
         revocation_range(None),
         check_in_range(None),

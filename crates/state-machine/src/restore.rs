@@ -24,8 +24,7 @@ use haltgate_decision::{CredentialId, Digest, HaltMode, RequestId, SessionId, Ti
 use crate::apply_context::{ApplyContext, ApplyError, ApplyResult, Position};
 use crate::command::{Batch, Engage, Principal, RegisterKey, Request, SetRevocation};
 use crate::op;
-use crate::row::answer::Answer;
-use crate::row::key::token_index_range;
+use crate::row::key::{answer_range, token_index_range};
 use crate::row::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::{
     Chain, Credential, Fault, Hold, Key, Read as _, Record, Rows, Session, SharedGuard, TokenAccess,
@@ -273,7 +272,7 @@ fn swept_ranges() -> [(Key, Key); 7] {
         (Key::Session(first()), Key::Session(last())),
         (console_key(String::new()), console_key(char::MAX.to_string())),
         token_index_range(None),
-        Answer::range(None, ""),
+        answer_range(None, ""),
         (Key::Seal(0), Key::Seal(u64::MAX)),
         (Key::Channel(String::new()), Key::Channel(char::MAX.to_string())),
     ]

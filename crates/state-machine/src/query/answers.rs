@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use super::{List, Listed, Page, scan};
 use crate::principal::Principal;
 use crate::row::answer::{Answer, AnswerId};
+use crate::row::key::answer_range;
 use crate::row::{Fault, Key, Row, Rows};
 
 /// Lists the answers that the caller may access.
@@ -13,7 +14,7 @@ pub fn answers<R: Rows>(
     by: &Principal,
     page: Page<AnswerId>,
 ) -> Result<Listed<(AnswerId, Answer), AnswerId>, Fault> {
-    let (mut first, last) = Answer::range(by.organization.as_ref(), "");
+    let (mut first, last) = answer_range(by.organization.as_ref(), "");
     if let Some(id) = page.after.clone() {
         // A forged cursor must not reach another tenant's rows.
         first = first.max(Key::Answer(id));

@@ -7,7 +7,6 @@ use haltgate_decision::policy::{Hits, RuleMask};
 use haltgate_decision::{AgentId, Digest, DurationNs, OrganizationId, Timestamp};
 
 use crate::encoding;
-use crate::row::Key;
 
 /// The most answers for one caller and project. Real projects use a few dozen unknown programs.
 pub const PROJECT_ANSWERS_MAX: usize = 256;
@@ -78,19 +77,6 @@ impl AnswerScope {
     /// Returns the ID of the answer for a subject. IDs can collide, so a reader must compare the row.
     pub(crate) fn id(&self, subject: &str) -> String {
         self.id_prefix() + &short_hash(subject.as_bytes())
-    }
-}
-
-impl Answer {
-    /// Returns the bounds for scanning the answers whose IDs start with `prefix` in one
-    /// organization, or all answers.
-    pub(crate) fn range(organization: Option<&OrganizationId>, prefix: &str) -> (Key, Key) {
-        let first = organization.cloned().unwrap_or_else(OrganizationId::below_all);
-        let last = organization.cloned().unwrap_or_else(OrganizationId::above_all);
-        (
-            Key::Answer((first, prefix.to_owned())),
-            Key::Answer((last, format!("{prefix}{}", char::MAX))),
-        )
     }
 }
 

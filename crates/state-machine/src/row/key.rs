@@ -244,6 +244,17 @@ pub(crate) fn check_in_range(organization: Option<&OrganizationId>) -> (Key, Key
     )
 }
 
+/// Returns the bounds for scanning the answers whose IDs start with `prefix` in one
+/// organization, or all answers.
+pub(crate) fn answer_range(organization: Option<&OrganizationId>, prefix: &str) -> (Key, Key) {
+    let first = organization.cloned().unwrap_or_else(OrganizationId::below_all);
+    let last = organization.cloned().unwrap_or_else(OrganizationId::above_all);
+    (
+        Key::Answer((first, prefix.to_owned())),
+        Key::Answer((last, format!("{prefix}{}", char::MAX))),
+    )
+}
+
 /// Returns the bounds for scanning the stored channels whose IDs start with `prefix`.
 pub(crate) fn channel_range(prefix: &str) -> (Key, Key) {
     let until = format!("{prefix}{}", char::MAX);

@@ -7,6 +7,7 @@ use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::Decide;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::answer::{ANSWER_SECONDS_MAX, Answer, AnswerId, AnswerScope, PROJECT_ANSWERS_MAX};
+use crate::row::key::answer_range;
 use crate::row::refusal::{ConflictError, PreconditionError};
 use crate::row::{Approval, Fault, Key, PendingAction, Record, Session, Timer};
 use crate::step::{approval, pending_actions};
@@ -35,7 +36,7 @@ pub(crate) fn remember(
         project: offer.project.clone(),
     };
     let id = |subject: &str| (request.organization.clone(), scope.id(subject));
-    let (first, until) = Answer::range(Some(&request.organization), &scope.id_prefix());
+    let (first, until) = answer_range(Some(&request.organization), &scope.id_prefix());
     let existing = ctx.scan(&first, &until, PROJECT_ANSWERS_MAX)?;
     let keys = offer.subjects.iter().map(|subject| Key::Answer(id(subject)));
     let new = keys.filter(|key| existing.iter().all(|(other, _)| other != key));

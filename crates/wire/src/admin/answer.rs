@@ -6,7 +6,7 @@ use std::fmt;
 
 use haltgate_decision::OrganizationId;
 use haltgate_state_machine::command::{ForgetAnswer, Principal};
-use haltgate_state_machine::row::answer::{ANSWER_SECONDS_MAX, Answer, AnswerId};
+use haltgate_state_machine::row::answer::{Answer, AnswerId};
 
 use crate::admin::REASON_BYTES_MAX;
 use crate::admin::approval::masked_info_digest;
@@ -14,19 +14,7 @@ use crate::agent::nanoseconds;
 use crate::proto::haltgate::admin::v1 as admin;
 use crate::proto::shackle::v1::ApprovalStatus;
 use crate::request_fingerprint::Fingerprint;
-use crate::validate::{ValidationError, bounded, id, reject};
-
-/// The lifetime of an answer if the approver chooses none.
-const DEFAULT_SECONDS: u32 = 30 * 86_400;
-
-/// Parses a `remember_seconds` field.
-pub(super) fn lifetime(seconds: u32) -> Result<u32, ValidationError> {
-    match seconds {
-        0 => Ok(DEFAULT_SECONDS),
-        1..=ANSWER_SECONDS_MAX => Ok(seconds),
-        _ => reject("remember_seconds", "must be at most 365 days"),
-    }
-}
+use crate::validate::{ValidationError, bounded, id};
 
 /// Parses an `Approvals.ForgetAnswer` request.
 pub fn forget(

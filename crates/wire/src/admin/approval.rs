@@ -16,17 +16,29 @@ use haltgate_decision::{
 use haltgate_state_machine::command::{ApprovalDecision, Decide, Principal, Successor};
 pub use haltgate_state_machine::guard::agent_text::ATTRIBUTION;
 use haltgate_state_machine::reply::ApprovalReply;
-use haltgate_state_machine::row::answer::Offer;
+use haltgate_state_machine::row::answer::{ANSWER_SECONDS_MAX, Offer};
 use haltgate_state_machine::row::approval::Metering;
 use haltgate_state_machine::row::proposal::ReviewedProposal;
 use haltgate_state_machine::row::{Approval, ApprovalStatus};
 
-use crate::admin::{REASON_BYTES_MAX, answer, ballot};
+use crate::admin::{REASON_BYTES_MAX, ballot};
 use crate::agent::{PARAMS_BYTES_MAX, digest_bytes, labels, nanoseconds, proposal, session_id};
 use crate::proto::haltgate::admin::v1 as admin;
 use crate::proto::shackle::v1 as proto;
 use crate::request_fingerprint::Fingerprint;
 use crate::validate::{ValidationError, bounded, id, optional, parse_enum, reject, text_or_empty};
+
+/// The lifetime of an answer if the approver chooses none.
+const DEFAULT_ANSWER_SECONDS: u32 = 30 * 86_400;
+
+/// Parses a `remember_seconds` field.
+fn answer_seconds(seconds: u32) -> Result<u32, ValidationError> {
+    match seconds {
+        0 => Ok(DEFAULT_ANSWER_SECONDS),
+        1..=ANSWER_SECONDS_MAX => Ok(seconds),
+        _ => reject("remember_seconds", "must be at most 365 days"),
+    }
+}
 
 /// Parses an `approval_id` field.
 pub fn approval_id(text: &str) -> Result<ApprovalId, ValidationError> {
@@ -54,7 +66,7 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, caller: Principal) -> Res
         (admin::ApprovalDecision::Escalate, None) => ApprovalDecision::Escalate,
         (admin::ApprovalDecision::Revoke, None) => ApprovalDecision::Revoke,
         (admin::ApprovalDecision::Remember, None) => {
-            ApprovalDecision::Remember(answer::lifetime(message.remember_seconds)?)
+            ApprovalDecision::Remember(answer_seconds(message.remember_seconds)?)
         }
         (admin::ApprovalDecision::Modify, Some(input)) => {
             ApprovalDecision::Modify(successor(input).map_err(|invalid| invalid.nested_in("successor"))?)
