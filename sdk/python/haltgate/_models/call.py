@@ -603,7 +603,7 @@ class _BackgroundRequests(OpenStreams):
             try:
                 events = transport._run(transport._cluster.send(poll, dict))["events"]
                 halted = [each["data"]["session"] for each in events if each["event"] == "halt"]
-            except Exception as error:
+            except Exception as error:  # noqa: BLE001 (without a poll, a halt could be missed)
                 log.warning("cannot poll for halts, so canceled requests are cut: %s", error)
                 halted = [*requests]
             for id in halted:
