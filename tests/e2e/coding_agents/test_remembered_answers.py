@@ -94,7 +94,7 @@ def shell(command: str) -> dict[str, Any]:
 
 
 def test_only_a_command_that_is_merely_unknown_has_an_offer(tmp_path: Path) -> None:
-    expected = OFFERS | {command: [] for command in NEVER_OFFERED}
+    expected: dict[str, list[str]] = OFFERS | {command: [] for command in NEVER_OFFERED}
     found = offers(tmp_path, [shell(command) for command in expected])
     assert dict(zip(expected, found, strict=True)) == expected
 
