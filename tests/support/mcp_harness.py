@@ -14,6 +14,7 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from string import Template
 from typing import Any
 
 from support.mcp_server import HttpServer, Message
@@ -170,19 +171,33 @@ class Proxy:
 
 
 class WrappedServer(Proxy):
-    """Starts a server from Claude Code's settings. Its calls do not wait for an approver."""
+    """Starts a server from Claude Code's settings."""
 
     def _command(self, *options: str) -> list[str]:
         settings = json.loads(Path(self.home.env["HOME"], ".claude.json").read_text())
         server = settings["mcpServers"][self.name]
-        server["args"].insert(server["args"].index("--"), "--wait=0s")
-        return [server["command"], *server["args"]]
+        variables = [f"{name}={value}" for name, value in server.get("env", {}).items()]
+        variables = [Template(variable).substitute(self.home.env) for variable in variables]
+        return ["env", *variables, server["command"], *server["args"]]
 
     def _connect(self) -> None:
         super()._connect()
         client = {"name": "test", "version": "1"}
         self.request("initialize", protocolVersion="2025-06-18", capabilities={}, clientInfo=client)
         self.write('{"jsonrpc": "2.0", "method": "notifications/initialized"}')
+
+
+class RemoteProxy(Proxy):
+    """Uses stdio for the client and HTTP for the server."""
+
+    def _command(self, *options: str) -> list[str]:
+        self.server = HttpServer(self.directory)
+        variable = "HALTGATE_MCP_SERVER=" + json.dumps({"url": self.server.url})
+        return ["env", variable, BINARY, "mcp", "--name", self.name, *options]
+
+    def close(self) -> None:
+        super().close()
+        self.server.close()
 
 
 class HttpProxy(Proxy):
@@ -212,5 +227,4 @@ class HttpProxy(Proxy):
 
     def close(self) -> None:
         super().close()
-        self.server.shutdown()
-        self.server.server_close()
+        self.server.close()

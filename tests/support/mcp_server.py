@@ -110,10 +110,17 @@ class HttpServer(ThreadingHTTPServer):
         self.headers: list[dict[str, str]] = []
         self.status = 200
         """Any other status makes the server reject all requests."""
+        self.session = "session-1"
+        """Changing this makes the first session expire."""
+        self.offers_oauth = False
         self.deferred = ""
         """The response that a resumed stream delivers."""
         self.disconnected = threading.Event()
         threading.Thread(target=self.serve_forever, args=[0.05], daemon=True).start()
+
+    def close(self) -> None:
+        self.shutdown()
+        self.server_close()
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -125,6 +132,8 @@ class Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["content-length"]))
         if self.server.status != 200:
             return self.reply(self.server.status, "text/plain", "rejected")
+        if self.headers["mcp-session-id"] == "session-1" != self.server.session:
+            return self.reply(404, "text/plain", "expired")
         if self.headers["mcp-session-id"] == "unknown" and b"tools/call" in body:
             error = {"jsonrpc": "2.0", "id": None, "error": {"code": -32001, "message": "unknown"}}
             return self.reply(404, "application/json", json.dumps(error))
@@ -143,12 +152,14 @@ class Handler(BaseHTTPRequestHandler):
             self.server.disconnected.set()
 
     def do_GET(self) -> None:
+        if self.server.offers_oauth and self.path == "/.well-known/oauth-protected-resource":
+            return self.reply(200, "application/json", '{"authorization_servers": ["https://a"]}')
         self.reply(200, "text/event-stream", f"id: 2\ndata: {self.server.deferred}\n\n")
 
     def reply(self, status: int, content_type: str, body: str) -> None:
         self.send_response(status)
         self.send_header("content-type", content_type)
-        self.send_header("mcp-session-id", "session-1")
+        self.send_header("mcp-session-id", self.server.session)
         if status == 401:
             self.send_header("www-authenticate", "Bearer")
         self.end_headers()

@@ -175,6 +175,9 @@ impl Entry {
     }
 }
 
+/// The reason in the settlement of a tool that ran although its call was not allowed.
+pub const RAN_WITHOUT_ALLOW: &str = "ran_without_allow";
+
 /// Returns the reason in the entry that registers a delegated session. A search for this reason
 /// finds the children of `parent_session`.
 pub fn delegation_reason(parent_session: &str) -> String {

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use futures::future::select_all;
 use haltgate_client::relay_token;
+use haltgate_decision::denial_text::ALTERNATIVE_LABEL;
 use haltgate_http_api::hook::{self, CallContext, Decision, Phase};
 use haltgate_local_node::agent_connection::{AgentConnection, Announcement, ConnectionOptions, RemoteCaller};
 use haltgate_terminal::{input_file, output};
@@ -33,7 +34,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
 
-pub use self::approvals::register_watcher;
+use self::approvals::WaitPolicy;
+pub use self::approvals::{has_watcher, register_watcher};
 use self::error::HookError;
 use self::events::Input;
 pub use self::open_prompts::OpenPrompt;
@@ -73,6 +75,13 @@ pub struct Options {
     pub session_start: Option<HookOrigin>,
     /// The cluster to use.
     pub connection: ConnectionOptions,
+}
+
+impl Options {
+    /// Returns whether `--approvals client` is in effect, which requires the local node.
+    fn prefers_agent_prompt(&self, is_local: bool) -> bool {
+        is_local && self.approvals == ApprovalPrompt::Client
+    }
 }
 
 /// Handles the event on standard input. Exits the process, unless the event starts a session.
@@ -186,12 +195,12 @@ async fn handle_event(options: &Options, wait_until: Instant) -> Result<Reply, H
     }
     let session_key = connection.session_key(Some(&input.event.session_id));
     let request_id = input.event.request_id(&session_key);
-    let is_local_client_mode = options.approvals == ApprovalPrompt::Client && connection.is_local();
-    let has_prompt = is_local_client_mode && input.has_safe_prompt;
+    let has_prompt = options.prefers_agent_prompt(connection.is_local()) && input.has_safe_prompt;
+    let is_repeat = is_before && running_calls::take_expected_repeat(&input.event);
     // If an earlier attempt needed a level's approvers, this one must join its request.
-    let needs_level_approvers = is_before && has_prompt && running_calls::take_expected_repeat(&input.event);
+    let needs_level_approvers = has_prompt && is_repeat;
     let uses_prompt = has_prompt && !needs_level_approvers;
-    let machine_facts = if is_before {
+    let collected = if is_before {
         let check_time = options
             .deadline
             .map_or(CHECK_TIMEOUT, |deadline| deadline.saturating_sub(options.wait));
@@ -202,9 +211,11 @@ async fn handle_event(options: &Options, wait_until: Instant) -> Result<Reply, H
         machine::record_new_files(&input.event);
         None
     };
+    let (machine_facts, unsaved_notice) = collected.unzip();
     let mut call = HookCall {
         options,
-        is_local_client_mode,
+        unsaved_notice: unsaved_notice.flatten(),
+        wait_policy: WaitPolicy::choose(options, connection.is_local(), is_repeat),
         uses_prompt,
         needs_level_approvers,
         can_remember: false,
@@ -242,14 +253,15 @@ async fn handle_event(options: &Options, wait_until: Instant) -> Result<Reply, H
 /// A tool call, and the connection on which it is decided.
 struct HookCall<'a> {
     options: &'a Options,
-    /// Whether the user expects to learn about approval requests in the coding agent.
-    is_local_client_mode: bool,
+    wait_policy: WaitPolicy,
     /// Whether approval requests are answered in the coding agent's prompt.
     uses_prompt: bool,
-    /// Whether the call is known to need the approvers of a level, whom the prompt cannot replace.
+    /// Whether the call's level requires approvers. The agent's prompt is not used in that case.
     needs_level_approvers: bool,
     /// Whether the user can allow the call's program for the whole project.
     can_remember: bool,
+    /// A sentence that names the unsaved files that the call affects.
+    unsaved_notice: Option<String>,
     input: Input,
     connection: AgentConnection,
     cluster: RemoteCaller,
@@ -288,7 +300,23 @@ impl HookCall<'_> {
     }
 
     async fn decide(&self, wait: Duration) -> Result<Decision, RpcError> {
-        self.input.event.decide(&self.cluster, &self.context, wait).await
+        let mut decision = self
+            .input
+            .event
+            .decide(&self.cluster, &self.context, wait)
+            .await?;
+        if let Some(files) = self
+            .unsaved_notice
+            .as_ref()
+            .filter(|_| decision.approval.is_some())
+        {
+            let message = &mut decision.message;
+            let end = message
+                .find(&format!(" {ALTERNATIVE_LABEL}"))
+                .unwrap_or(message.len());
+            message.insert_str(end, &format!(" {files}"));
+        }
+        Ok(decision)
     }
 
     /// Returns a sentence with the command that resumes a stopped session on the local node, or an
@@ -335,10 +363,10 @@ impl HookCall<'_> {
             (self.context.project_dir, self.context.follow_approval) = (call.project_dir, false);
             self.context.machine_facts = call.machine_facts;
             if let Some(prompt) = call.prompt {
-                self.record_client_approval(prompt.approval).await?;
+                return self.report_after_prompt(prompt.approval).await;
             }
         }
         let reported = self.input.event.report(&self.cluster, &self.context).await;
-        reported.map_err(HookError::Rpc)
+        reported.map(drop).map_err(HookError::Rpc)
     }
 }

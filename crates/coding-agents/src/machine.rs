@@ -9,6 +9,7 @@ mod git;
 mod new_files;
 mod packages;
 mod paths;
+mod programs;
 mod unsaved;
 mod worktrees;
 
@@ -34,14 +35,14 @@ use self::new_files::NewFiles;
 /// The name of every built-in tool that changes files contains one of these words.
 const FILE_TOOL_WORDS: [&str; 5] = ["write", "edit", "create", "replace", "patch"];
 
-/// Returns the facts for a call that is about to run, or `None` if the hook does not know how its
-/// tool uses the arguments.
+/// Returns the facts for a call that is about to run, and a sentence that names any unsaved files
+/// that it affects. Returns `None` if the hook does not know how the tool uses its arguments.
 pub async fn collect(
     event: &Event,
     project_dir: &str,
     reports_directory: bool,
     time_limit: Duration,
-) -> Option<Box<proto::MachineFacts>> {
+) -> Option<(Box<proto::MachineFacts>, Option<String>)> {
     let arguments = event.tool_input.as_ref()?.get();
     let cwd = event.cwd.as_deref().unwrap_or(project_dir);
     if arguments.len() > PARAMS_BYTES_MAX || !cwd.starts_with('/') {
@@ -60,10 +61,11 @@ pub async fn collect(
     // A file system can block forever. The hook then exits without waiting for the thread.
     let collected = tokio::time::timeout(time_limit, tokio::task::spawn_blocking(move || call.facts())).await;
     let facts = match collected {
-        Ok(Ok(facts)) => Some(facts?).filter(MachineFacts::is_within_limits),
+        Ok(Ok(facts)) => Some(facts?).filter(|(facts, _)| facts.is_within_limits()),
         Ok(Err(_)) | Err(_) => None,
     };
-    Some(Box::new(machine_facts::message(facts.unwrap_or_default())))
+    let (facts, unsaved_files) = facts.unwrap_or_default();
+    Some((Box::new(machine_facts::message(facts)), unsaved_files))
 }
 
 /// Records the files that a call has created.
@@ -82,7 +84,7 @@ struct Call {
 }
 
 impl Call {
-    fn facts(&self) -> Option<MachineFacts> {
+    fn facts(&self) -> Option<(MachineFacts, Option<String>)> {
         let project = Path::new(&self.project_dir);
         let is_used = |name: &str| self.cwd.contains(name) || self.arguments.contains(name);
         let mut facts = MachineFacts {
@@ -93,8 +95,9 @@ impl Call {
         let name = self.tool.as_str().to_ascii_lowercase();
         let is_file_tool = FILE_TOOL_WORDS.iter().any(|word| name.contains(word));
         let params = Value::parse(self.arguments.as_bytes(), DEPTH_MAX).ok()?;
-        if self.tool.is_mcp() || !is_file_tool && !has_relevant_text(&params) {
-            return Some(facts);
+        let needs_programs = programs::may_be_needed(&params);
+        if self.tool.is_mcp() || !is_file_tool && !needs_programs && !has_relevant_text(&params) {
+            return Some((facts, None));
         }
         let base = guard_config::guard(&proto::GuardConfig {
             extends: vec![presets::BASE.to_owned()],
@@ -122,8 +125,11 @@ impl Call {
         Inspectors::default()
             .begin(&params)
             .run(tool.inspect.iter().map(AsRef::as_ref), &context);
+        if needs_programs {
+            facts.programs = programs::find(&params, &tool, &context);
+        }
         facts.scripts = requests.answered.into_inner().scripts;
-        facts.files = unsaved::check(
+        let (files, unsaved_files) = unsaved::check(
             requests.files.into_inner(),
             Path::new(root),
             &self.new_files,
@@ -131,7 +137,8 @@ impl Call {
         );
         self.new_files
             .start_call(&requests.destinations.into_inner(), is_shell);
-        Some(facts)
+        facts.files = files;
+        Some((facts, unsaved::describe(&unsaved_files, Path::new(root))))
     }
 }
 

@@ -14,7 +14,7 @@ use haltgate_local_node::agent_connection::EnclosingRun;
 
 use crate::agent::{AgentRef, ENV_PROGRAM, McpNames};
 use crate::agents;
-use crate::settings::mcp::{Server, command_words};
+use crate::settings::mcp::{Server, command_words, is_remote};
 use crate::settings::options::option_values;
 use crate::settings::shell::is_this_executable;
 
@@ -97,7 +97,7 @@ fn strip_server<'a>(agent: AgentRef, server: &str, tool: &'a str) -> Option<&'a 
 pub struct ProxyCommand<'a> {
     program: &'a str,
     name: &'a str,
-    /// The program and the arguments of the server.
+    /// The program and the arguments of the server. This is empty for a remote server.
     pub server: &'a [&'a str],
 }
 
@@ -128,6 +128,6 @@ pub fn is_mcp_proxy(server: &Server) -> bool {
     let words = command_words(&server.definition);
     ProxyCommand::parse(&words).is_some_and(|ProxyCommand { program, name, .. }| {
         let is_relative = program.contains('/') && !program.starts_with('/');
-        name == server.name && !server.is_remote() && !is_relative && is_this_executable(program)
+        name == server.name && !is_remote(&server.definition) && !is_relative && is_this_executable(program)
     })
 }

@@ -13,6 +13,7 @@ mod mcp;
 mod mcp_catalog;
 mod mcp_edits;
 mod mcp_launch;
+mod mcp_remote;
 mod originals;
 
 use std::fmt;
@@ -34,6 +35,8 @@ use tonic::{Code, Status};
 pub use self::error::SetupError;
 use self::mcp::McpPlan;
 pub use self::mcp_catalog::{McpCatalog, pin_file};
+pub use self::mcp_launch::endpoint_from_environment;
+pub use self::mcp_remote::REMOTE_SERVER_VARIABLE;
 use crate::agent::{ApprovalPrompt, HookCommand};
 use crate::agents::SupportedAgent;
 use crate::installed_hooks;
@@ -203,6 +206,7 @@ impl Target {
         }
         originals::forget(&self.private_file);
         let _ = std::fs::remove_file(self.key_file());
+        let _ = std::fs::remove_file(self.catalog_file());
         let had_proxies = std::fs::remove_file(self.wrapped_servers_file()).is_ok();
         let proxies = if had_proxies { " and MCP proxies" } else { "" };
         McpCatalog::remove(&self.file).await?;

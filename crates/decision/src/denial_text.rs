@@ -1,11 +1,11 @@
-//! The wording that tells a model why a call did not run, and what it can do instead.
+//! The text that explains a denial to a model and suggests a safer alternative.
 
 use crate::inspector_signal::Signal;
 
 /// The start of the sentence that names a safer alternative in the explanation of a verdict.
 pub const ALTERNATIVE_LABEL: &str = "Safer alternative:";
 
-/// Returns what a model can do instead of a call that has this signal.
+/// Returns a safer alternative to a call that has this signal.
 ///
 /// An alternative must avoid the risk. It must never be another way to have the same effect.
 pub const fn safer_alternative(signal: Signal) -> Option<&'static str> {
@@ -56,8 +56,20 @@ pub const fn safer_alternative(signal: Signal) -> Option<&'static str> {
     })
 }
 
-/// Removes the name of a signal from an explanation if the code `reason`, which is shown beside it,
-/// has that name too. The presets name their rules after signals.
+/// Explains to the user why a call needs approval, and how to answer.
+pub fn approval_notice(is_local: bool, tool: &str, approval_id: &str, explanation: &str) -> String {
+    let (instruction, program) = match is_local {
+        true => ("In another terminal, run", "haltgate --context local"),
+        false => ("An approver can run", "haltgate"),
+    };
+    format!(
+        "A call to {tool} needs approval. {explanation} {instruction} `{program} approvals approve \
+         {approval_id}`, or keep `{program} approvals watch` open to answer with one key."
+    )
+}
+
+/// Removes the name of a signal from an explanation if the reason code already contains it. The
+/// presets name their rules after signals.
 pub fn omit_repeated_name(explanation: &str, reason: &str) -> String {
     match reason.strip_prefix("policy:").and_then(Signal::from_name) {
         Some(signal) => explanation.replace(&format!(" ({signal})"), ""),

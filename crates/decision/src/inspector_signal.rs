@@ -89,8 +89,8 @@ signals! {
     69 PathInside "path.inside" "refers only to paths inside the allowlisted directories";
     70 PathUnresolved "path.unresolved" "contains a path that cannot be resolved reliably, such as one with a variable or a wildcard";
     71 PathReadOutside "path.read_outside" "reads a file outside the workspace";
-    72 PathUnsaved "path.unsaved" "deletes files that Git cannot restore";
-    73 PathUnchecked "path.unchecked" "deletes files that could not be checked for unsaved work";
+    72 PathUnsaved "path.unsaved" "deletes or replaces files that Git cannot restore";
+    73 PathUnchecked "path.unchecked" "deletes or replaces files that could not be checked for unsaved work";
     76 UrlPrivate "url.private" "refers to a private network address";
     77 UrlMetadata "url.metadata" "refers to a cloud instance metadata service";
     78 UrlOutside "url.outside" "refers to a host that is not on the allowlist";

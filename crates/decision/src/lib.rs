@@ -80,6 +80,7 @@ pub mod facts;
 pub mod halt_mode;
 pub mod inspector_signal;
 pub mod machine_facts;
+pub mod mcp_names;
 pub mod params;
 pub mod policy;
 pub mod session_labels;

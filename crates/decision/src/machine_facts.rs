@@ -11,7 +11,7 @@ pub const FACTS_MAX: usize = 256;
 pub const FACT_BYTES_MAX: usize = 64 << 10;
 
 crate::string_enum! {
-    /// What a command does to the files at and below a path.
+    /// The effect of a command on the files at and below a path.
     pub enum FileAction {
         /// It deletes or replaces all of them. The path can have wildcards.
         0 Delete "delete",
@@ -25,13 +25,25 @@ crate::string_enum! {
         4 CleanIgnored "clean_ignored",
         /// Like `Restore`, but it is meant to replace the files that have merge conflicts.
         5 Resolve "resolve",
+        /// It replaces the path, if that is a regular file.
+        6 Replace "replace",
+        /// It uses the file as a source. An existing file has a state only if the agent created it.
+        7 CopyFrom "copy_from",
+        /// It deletes a path in a temporary directory. Temporary files are ignored. Project files and
+        /// the targets of links are checked.
+        8 DeleteTemporary "delete_temporary",
+        /// It searches the parent of the path recursively, and deletes each entry whose name
+        /// matches the last component. That component can start with `*`.
+        9 DeleteMatches "delete_matches",
+        /// Like `Replace`, but it follows a symbolic link.
+        10 Overwrite "overwrite",
     }
 
-    /// The most valuable thing that an action affects. The variants are in ascending order.
+    /// The state of the most valuable affected file. The variants are in ascending order.
     pub enum FileState {
-        /// The path does not exist.
+        /// No file is affected.
         0 Missing "missing",
-        /// Build output, or files that the agent created in this run and that nobody else changed.
+        /// Build output, or files that the agent created in this run and that are unchanged since.
         1 Disposable "disposable",
         /// Files that Git can restore from the current commit.
         2 Committed "committed",
@@ -46,15 +58,17 @@ crate::stored! {
     pub struct MachineFacts {
         /// The project directory in other worktrees of its repository.
         0 worktrees: Vec<String>,
-        /// What the call's deletions and Git discards would affect.
+        /// The states of the files that the call would delete, replace or discard.
         1 files: Vec<FileFact>,
         /// The package scripts that the call would run.
         2 scripts: Vec<ScriptFact>,
         /// Whether the tool can run in another directory than the one that the call reports.
         3 is_directory_uncertain: bool,
+        /// The arguments of unknown programs that name installed programs, if they were looked up.
+        4 programs: Option<Vec<String>>,
     }
 
-    /// What one action would affect.
+    /// The state of the files that one action would affect.
     pub struct FileFact {
         /// The action.
         0 action: FileAction,
@@ -96,7 +110,11 @@ impl MachineFacts {
             texts.chain([&fact.directory, &fact.selector, &fact.name])
         });
         let paths = self.files.iter().map(|fact| &fact.path);
-        self.worktrees.iter().chain(paths).chain(scripts)
+        self.worktrees
+            .iter()
+            .chain(self.programs.iter().flatten())
+            .chain(paths)
+            .chain(scripts)
     }
 
     /// Returns whether the facts are within [`FACTS_MAX`] and [`FACT_BYTES_MAX`].
@@ -105,6 +123,7 @@ impl MachineFacts {
         let counts = [
             self.worktrees.len(),
             self.files.len(),
+            self.programs.as_ref().map_or(0, Vec::len),
             self.scripts.len(),
             scripts,
         ];

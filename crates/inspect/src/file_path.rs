@@ -106,20 +106,18 @@ fn patch_losses(text: &str, context: &Context<'_>) -> Signals {
         deleted.len().max(moved.len()) > STRINGS_MAX,
     );
     for path in &deleted {
-        let (state, normalized) = (
-            machine.file_state(FileAction::Delete, path),
-            NormalizedPath::resolve("", path),
-        );
+        let normalized = NormalizedPath::resolve("", path);
         let is_inside = |root: &String| normalized.is_below(&NormalizedPath::resolve("", root));
-        if context.workspace.iter().any(is_inside) || !is_scratch(&normalized, context) {
-            risks.insert_if(Signal::PathUnsaved, state == Some(FileState::Unsaved));
-            risks.insert_if(Signal::PathUnchecked, state.is_none() || moved.contains(path));
-            // A move can spell the same path differently.
-            risks.insert_if(
-                Signal::PathUnchecked,
-                !moved.is_empty() && state == Some(FileState::Missing),
-            );
-        }
+        let action = if context.workspace.iter().any(is_inside) || !is_scratch(&normalized, context) {
+            FileAction::Delete
+        } else {
+            FileAction::DeleteTemporary
+        };
+        let state = machine.file_state(action, path);
+        // A move can spell the same path differently.
+        let may_be_moved = moved.contains(path) || !moved.is_empty() && state == Some(FileState::Missing);
+        risks.insert_if(Signal::PathUnsaved, state == Some(FileState::Unsaved));
+        risks.insert_if(Signal::PathUnchecked, state.is_none() || may_be_moved);
     }
     risks
 }

@@ -18,19 +18,28 @@ const OUTPUT_DIRECTORIES: &str = "build _build builddir dist dist-newstyle out .
 /// The directories that contain build output in some projects, and sources in others.
 const AMBIGUOUS_DIRECTORIES: &str =
     "bin lib es esm cjs umd types gen generated __generated__ vendor deps pkg site release cache";
+/// The extensions of files that are build output in any directory, provided that Git ignores them.
+const OUTPUT_EXTENSIONS: &str = "o a so dylib dll exe class jar pyc pyo pyd whl wasm map tsbuildinfo log tmp aux \
+    coverage eslintcache ds_store";
 
 /// Every command that needs facts or creates a file contains one of these words, unless it
 /// disguises the word or uses a redirection. A test compares the list with the program data.
 const WORDS_THAT_NEED_FACTS: &str = "rm grm unlink rimraf del premove trash remove ri erase rd basetemp mv gmv move mi \
-    checkout restore reset clean npm pnpm yarn bun apply_patch applypatch tee touch";
+    checkout restore reset clean npm pnpm yarn bun apply_patch applypatch tee touch cp gcp ln rsync \
+    truncate dd gdd dcfldd";
 
 /// A source of facts. `None` means that a fact is unknown.
 pub trait Machine: std::fmt::Debug {
-    /// Returns what an action on a path would affect.
+    /// Returns the state of the files that an action on a path would affect.
     fn file_state(&self, action: FileAction, path: &str) -> Option<FileState>;
 
     /// Returns the scripts that a package manager in `directory` runs for `name`.
     fn package_scripts(&self, directory: &str, selector: &str, name: &str) -> Option<Vec<PackageScript>>;
+
+    /// Returns whether `name` is a program on the search path.
+    fn is_program(&self, _name: &str) -> Option<bool> {
+        None
+    }
 
     /// Returns whether the tool can run in another directory than the reported one.
     fn is_directory_uncertain(&self) -> bool {
@@ -69,6 +78,10 @@ impl Machine for MachineFacts {
         Some(fact.scripts.clone())
     }
 
+    fn is_program(&self, name: &str) -> Option<bool> {
+        Some(self.programs.as_ref()?.iter().any(|program| program == name))
+    }
+
     fn is_directory_uncertain(&self) -> bool {
         self.is_directory_uncertain
     }
@@ -81,7 +94,9 @@ pub fn may_need_facts(command: &str) -> bool {
     let mut targets = command.split('>').skip(1).map(str::trim_start);
     words.any(|word| word.len() < 16 && in_word_list(&word.to_ascii_lowercase(), WORDS_THAT_NEED_FACTS))
         || targets.any(|target| !target.starts_with('&') && !target.starts_with("/dev/"))
-        || ["sed -i", "node --run", "run-s", "run-p"]
+        // As a subcommand, `install` needs no facts.
+        || command.split([';', '&', '|', '(', '\n']).any(|part| part.split_whitespace().next() == Some("install"))
+        || ["sed -i", " -delete", "node --run", "run-s", "run-p"]
             .iter()
             .any(|text| command.contains(text))
 }
@@ -103,6 +118,12 @@ pub fn may_be_output_directory(name: &str) -> bool {
 /// Returns whether a directory with this name almost always contains build output.
 pub fn is_output_directory(name: &str) -> bool {
     is_tool_directory(name) || in_word_list(name, OUTPUT_DIRECTORIES) || name.starts_with("cmake-build-")
+}
+
+/// Returns whether a file with this name is build output, provided that Git ignores it.
+pub fn has_output_extension(name: &str) -> bool {
+    name.rsplit_once('.')
+        .is_some_and(|(_, extension)| in_word_list(&extension.to_ascii_lowercase(), OUTPUT_EXTENSIONS))
 }
 
 /// Returns whether a name alone suggests build output or a temporary experiment.

@@ -3,7 +3,8 @@
 //! Each HTTP request from the client is handled by its own task, and is forwarded separately. The
 //! server's session IDs, statuses and event IDs reach the client unchanged.
 
-mod headers;
+pub(crate) mod client;
+pub(crate) mod headers;
 mod responder;
 mod upstream;
 
@@ -56,6 +57,9 @@ pub enum HttpError {
     /// The server's token is not valid.
     #[error("the upstream token must be one line of text")]
     InvalidToken,
+    /// A header for the server is not valid.
+    #[error("a header for the MCP server has an invalid name or value")]
+    InvalidHeader,
     /// The client for the server cannot be created.
     #[error(transparent)]
     Client(#[from] BuildError),
@@ -102,10 +106,7 @@ impl HttpProxy {
         url: &str,
         token: Option<&str>,
     ) -> Result<Self, HttpError> {
-        let url = Url::parse(url)
-            .ok()
-            .filter(|url| ["http", "https"].contains(&url.scheme()));
-        let url = url.ok_or(HttpError::InvalidUrl)?;
+        let url = parse_url(url)?;
         let mut authorization = None;
         if let Some(token) = token.map(str::trim) {
             let value = HeaderValue::try_from(format!("Bearer {token}"))
@@ -156,6 +157,12 @@ impl HttpProxy {
         connections.shutdown().await;
         self.listener.proxy.flush_reports().await;
     }
+}
+
+pub(crate) fn parse_url(text: &str) -> Result<Url, HttpError> {
+    let url = Url::parse(text).ok();
+    url.filter(|url| ["http", "https"].contains(&url.scheme()))
+        .ok_or(HttpError::InvalidUrl)
 }
 
 async fn serve_connection(listener: Arc<Listener>, stream: TcpStream) {

@@ -1,8 +1,10 @@
-//! Builds the catalog entries for the pinned tools that only read.
+//! Generates tool catalog entries for a server's read-only tools.
 //!
-//! An entry removes the signal `tool.unlisted`, and no user reviews it. Unlike a
-//! [draft](crate::catalog_draft), this therefore leaves out every tool that is in doubt.
+//! A catalog entry removes the signal `tool.unlisted`, so the preset `team` stops asking about the
+//! tool. Unlike a [draft](crate::catalog_draft), these entries can take effect without a review.
+//! A tool is therefore included only if nothing in its definition suggests a side effect.
 
+use haltgate_decision::mcp_names::{is_code_argument, words};
 use haltgate_wire::proto::shackle::v1::{Inspect, ToolFact};
 use serde_json::Value;
 
@@ -10,24 +12,13 @@ use crate::pins::Pins;
 
 /// A tool without `readOnlyHint` counts as read-only if its name starts with one of these words.
 const READING_VERBS: [&str; 3] = ["describe", "list", "read"];
-/// Words in a tool's name that suggest an effect or a confidential result, whatever it declares.
+/// Words that suggest a side effect or a confidential result. A tool whose name contains one of
+/// them is excluded, even if it declares `readOnlyHint`.
 const EXCLUDED_WORDS: &str = "add and append apply clear create credential delete destroy drop edit env \
     environment eval exec execute insert key kill move or password pop purge push remove reset secret send \
     set then token truncate update wipe write";
-/// Words in the name of an argument that decides what the tool does.
-const CODE_WORDS: [&str; 9] = [
-    "action",
-    "argv",
-    "cmd",
-    "code",
-    "command",
-    "expression",
-    "function",
-    "operation",
-    "script",
-];
 
-/// Returns an entry for each tool of `server` whose accepted definition only reads.
+/// Returns an entry for each read-only tool of `server`, based on its accepted definition.
 pub fn catalog_entries(server: &str, pins: &Pins) -> Vec<ToolFact> {
     let accepted = pins.iter().filter(|(_, pin)| !pin.is_new());
     Vec::from_iter(accepted.filter_map(|(name, pin)| entry(server, name, &pin.accepted)))
@@ -37,7 +28,7 @@ fn entry(server: &str, name: &str, definition: &Value) -> Option<ToolFact> {
     let hint = |name: &str| definition.get("annotations")?.get(name);
     let is_declared = |name: &str, value: bool| hint(name) == Some(&Value::Bool(value));
     let name_words = words(name);
-    let only_reads = match hint("readOnlyHint") {
+    let is_read_only = match hint("readOnlyHint") {
         Some(_) => is_declared("readOnlyHint", true),
         None => READING_VERBS.contains(&name_words.first()?.as_str()),
     };
@@ -49,10 +40,10 @@ fn entry(server: &str, name: &str, definition: &Value) -> Option<ToolFact> {
         .split(' ')
         .any(|excluded| name_words.iter().any(|word| word == excluded));
     // A `*` would be a wildcard in the catalog.
-    let is_plain = name
+    let has_valid_name = name
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    if !only_reads || !is_plain || runs_code || is_excluded || is_declared("destructiveHint", true) {
+    if !is_read_only || !has_valid_name || runs_code || is_excluded || is_declared("destructiveHint", true) {
         return None;
     }
     Some(ToolFact {
@@ -68,19 +59,18 @@ fn entry(server: &str, name: &str, definition: &Value) -> Option<ToolFact> {
     })
 }
 
-/// Returns whether a schema, at any depth, has an argument that decides what the tool does.
+/// Returns whether a schema, including its nested schemas, accepts code or a command.
 fn has_code_argument(schema: &Value) -> bool {
-    let is_code = |key: &str| words(key).iter().any(|word| CODE_WORDS.contains(&word.as_str()));
     match schema {
         Value::Array(items) => items.iter().any(has_code_argument),
         Value::Object(members) => members
             .iter()
-            .any(|(key, value)| is_code(key) || has_code_argument(value)),
+            .any(|(key, value)| is_code_argument(key) || has_code_argument(value)),
         _ => false,
     }
 }
 
-/// Returns the inspection of an argument that names a file or a URL.
+/// Returns how to inspect an argument, if its name suggests a file or a URL.
 fn inspection(key: &str, schema: &Value) -> Option<Inspect> {
     let is_text = !matches!(
         schema.get("type").and_then(Value::as_str),
@@ -105,20 +95,6 @@ fn inspection(key: &str, schema: &Value) -> Option<Inspect> {
     })
 }
 
-/// Splits a name such as `list_files` or `listFiles` into lowercase words without a plural ending.
-fn words(name: &str) -> Vec<String> {
-    let (mut spaced, mut follows_lowercase) = (String::new(), false);
-    for character in name.chars() {
-        if follows_lowercase && character.is_ascii_uppercase() {
-            spaced.push(' ');
-        }
-        follows_lowercase = character.is_ascii_lowercase();
-        spaced.push(character.to_ascii_lowercase());
-    }
-    let words = spaced.split(|character: char| !character.is_ascii_alphabetic());
-    Vec::from_iter(words.map(|word| word.trim_end_matches('s').to_owned()))
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -127,7 +103,7 @@ mod tests {
     use crate::pins::{Pin, Pins};
 
     #[test]
-    fn only_tools_that_clearly_read_get_an_entry() {
+    fn only_read_only_tools_get_an_entry() {
         let declared = json!({ "annotations": { "readOnlyHint": true } });
         for (name, definition, is_listed) in [
             ("git_status", declared.clone(), true),

@@ -16,6 +16,9 @@ const REFUSED: i32 = -31000;
 /// The key of the proxy's request in `inputRequests`.
 pub const APPROVAL_INPUT: &str = "haltgate_approval";
 
+/// The notification that completes the handshake.
+pub const INITIALIZED: &str = r#"{"jsonrpc":"2.0","method":"notifications/initialized"}"#;
+
 pub fn duplicate_id(id: &Id) -> String {
     let message = format!("Haltgate did not forward the request, because the ID {id} is already in flight.");
     // With the ID, the client would take this error for the response to the first request.

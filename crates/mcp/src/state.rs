@@ -29,10 +29,10 @@ const REPORT_WAIT: Duration = Duration::from_secs(1);
 pub struct Config {
     /// The operator's name for the server. Its tools are evaluated as `mcp.NAME.TOOL`.
     pub name: String,
-    /// A digest of the server's command or URL, which tells servers with the same name apart.
+    /// A digest of the server's command or URL, which distinguishes servers with the same name.
     pub server_digest: Digest,
-    /// How long a call waits for an approver before the client is told to retry it.
-    pub wait: Duration,
+    /// How long a call waits for an approver, if the user has set a time.
+    pub wait: Option<Duration>,
     /// The pinned definitions of the server's tools.
     pub pins: PinFile,
     /// The absolute path of the project, or an empty string if there is none.
@@ -50,15 +50,17 @@ pub fn is_valid_server_name(name: &str) -> bool {
     has_valid_characters && (1..=48).contains(&name.len()) && !name.contains("__")
 }
 
-/// An open session, and the console and command with which a user can approve its calls.
+/// An open session, and the ways to approve its calls.
 #[derive(Debug)]
 pub struct Connection {
     /// The session in which calls are evaluated.
     pub session: GuardedSession,
     /// The base URL of the console, such as `https://10.0.0.1:8443`, if it is known.
     pub console_url: Option<String>,
-    /// The command that decides approvals, such as `haltgate --context local approvals`.
-    pub approvals_command: &'static str,
+    /// Whether the session is on the local node.
+    pub is_local: bool,
+    /// Returns whether `approvals watch` is running for the local node.
+    pub has_local_watcher: fn() -> bool,
 }
 
 /// Opens the proxy's session, or returns the reason why it cannot. The proxy calls it for its first

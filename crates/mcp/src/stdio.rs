@@ -1,14 +1,15 @@
-//! The stdio transport, in which the proxy runs the server as a child process.
+//! The stdio transport, in which the client runs the proxy as a child process.
 //!
 //! One loop reads the client's messages and another reads the server's, so that neither side can
 //! block the other. Messages that need no verdict keep their order. Each call has its own task.
 
 mod lines;
 mod listing;
+mod remote;
+mod server;
 mod server_process;
 
 use std::collections::HashMap;
-use std::ffi::OsString;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,8 +23,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::lines::Line;
-pub use self::listing::{PinToolsError, ServerCommand};
-use self::server_process::ServerProcess;
+pub use self::listing::{PinToolsError, ProbeError};
+pub use self::remote::RemoteServer;
+pub use self::server::Endpoint;
 use crate::call::Call;
 use crate::json_rpc::{self, INTERNAL_ERROR, Id};
 use crate::message::{Action, ClientMessage, LIST_TOOLS, REQUESTS_MAX, Rejection, ServerMessage};
@@ -50,7 +52,7 @@ pub enum StdioError {
     Exited(String),
 }
 
-/// Runs `command` as the server, and serves the client on this process's standard streams until the
+/// Connects to the server, and serves the client on this process's standard streams until the
 /// client closes them or `shutdown` completes.
 ///
 /// # Errors
@@ -58,11 +60,13 @@ pub enum StdioError {
 /// as it would restart the server.
 pub async fn serve(
     proxy: Arc<Proxy>,
-    command: &[OsString],
+    endpoint: &Endpoint,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), StdioError> {
-    let (mut server, input, output) = ServerProcess::spawn(command, |_| {}).map_err(StdioError::Start)?;
-    let ((to_client, client_writer), (to_server, _)) = (lines::write(io::stdout()), lines::write(input));
+    let (mut server, to_server, output) = endpoint
+        .open(Some(Arc::clone(&proxy)))
+        .map_err(StdioError::Start)?;
+    let (to_client, client_writer) = lines::write(io::stdout());
     let relay = Arc::new(Relay {
         proxy,
         to_client: Mutex::new(Some(to_client)),
@@ -71,7 +75,7 @@ pub async fn serve(
         calls: TaskTracker::new(),
         allows_links: AtomicBool::new(false),
     });
-    let mut server_loop = tokio::spawn(Arc::clone(&relay).read_server(lines::read(output)));
+    let mut server_loop = tokio::spawn(Arc::clone(&relay).read_server(output));
     let mut client_loop = pin!(relay.read_client(lines::read(io::stdin())));
     let has_server_exited = tokio::select! {
         biased;

@@ -54,11 +54,11 @@ pub enum ExchangeError {
     #[error("Haltgate cannot reach the MCP server: {cause}.")]
     Unreachable { cause: String },
     #[error(
-        "The MCP server rejected the credentials (HTTP 401). Give `haltgate mcp` a valid token \
-         with --upstream-token-file. It does not support OAuth yet, and does not pass on the client's token."
+        "The MCP server rejected the credentials (HTTP 401). Check the token in the server's settings \
+         or in --upstream-token-file. A server that needs OAuth must be used without `haltgate mcp`."
     )]
     Unauthorized,
-    #[error("The MCP server redirects (HTTP {0}). Use its final URL as --upstream.")]
+    #[error("The MCP server redirects (HTTP {0}). Configure its final URL.")]
     Redirect(StatusCode),
     #[error("The MCP server answered with HTTP {status}: {excerpt}")]
     Status { status: StatusCode, excerpt: String },

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use haltgate_client::{AllowedCall, RunError, UNAVAILABLE};
 use haltgate_decision::Digest;
-use haltgate_decision::denial_text::omit_repeated_name;
+use haltgate_decision::denial_text::{approval_notice, omit_repeated_name};
 use haltgate_decision::tool_catalog::MCP_DEFINITION_TAG;
 use haltgate_wire::proto::shackle::v1 as sp;
 use serde_json::Value;
@@ -21,6 +21,8 @@ use crate::running::Running;
 use crate::state::{ConnectError, Connection, Proxy};
 use crate::transport::Transport;
 
+/// The default wait for an approver. Many clients cancel a call after 60 seconds.
+const APPROVAL_WAIT: Duration = Duration::from_secs(45);
 /// The time between the progress notifications of a call that is waiting for approval.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The annotations that become tags, and the values that MCP specifies if they are missing.
@@ -83,16 +85,31 @@ impl Proxy {
         }
         match result {
             Ok(call) => Ok(Running::new(call, self.reports.clone())),
-            Err(RunError::Hitl { reason, approval_id }) => Err(NotAllowed::Pending {
+            Err(RunError::Hitl { reason, .. }) if reason.starts_with("run_halted") => {
+                Err(NotAllowed::Denied(format!(
+                    "The kill switch has paused this session ({reason}), so the call to `{tool}` did not run."
+                )))
+            }
+            Err(RunError::Hitl {
+                reason,
+                message,
+                approval_id,
+            }) => Err(NotAllowed::Pending {
                 text: format!(
-                    "The call to `{tool}` needs a person's approval ({reason}), and has not run. Ask the user to \
-                     review approval {approval_id} with `{} list` or in the Haltgate console. After it has been \
-                     approved, retry the call with the same arguments.",
-                    connection.approvals_command
+                    "Haltgate did not run this call ({reason}). Tell the user: \"{}\" Do not run Haltgate's \
+                     commands yourself. When the user says that the call may run, repeat it with the same arguments.",
+                    approval_notice(
+                        connection.is_local,
+                        &tool,
+                        &approval_id,
+                        &omit_repeated_name(&message, &reason)
+                    )
                 ),
+                // Omit the link if the call returned at once, so that the client shows the text.
                 url: connection
                     .console_url
                     .as_ref()
+                    .filter(|_| self.approval_wait(&connection).is_some())
                     .map(|url| format!("{url}/console/approvals/{approval_id}")),
                 approval_id,
             }),
@@ -140,7 +157,6 @@ impl Proxy {
             subagent,
             // A client repeats a call with a new ID.
             follow_approval: true,
-
             project_dir: self.config.project_dir.clone(),
             ..sp::PreExecRequest::default()
         }
@@ -159,6 +175,13 @@ impl Proxy {
         Ok(opened)
     }
 
+    /// Returns how long to wait for an approver, or `None` if nobody is watching for requests.
+    fn approval_wait(&self, connection: &Connection) -> Option<Duration> {
+        self.config
+            .wait
+            .or_else(|| (!connection.is_local || (connection.has_local_watcher)()).then_some(APPROVAL_WAIT))
+    }
+
     /// Waits for the final verdict, and sends progress notifications while an approval is pending.
     async fn wait_for_verdict(
         &self,
@@ -167,9 +190,11 @@ impl Proxy {
         request: &ClientMessage,
         transport: &impl Transport,
     ) -> Result<AllowedCall, RunError<Infallible>> {
-        let wait = Some(self.config.wait).filter(|wait| !wait.is_zero());
-        let (sender, mut pending) = watch::channel(String::new());
-        let on_pending = |id: &str| drop(sender.send_replace(id.to_owned()));
+        let tool = call.tool_name.clone();
+        let wait = self.approval_wait(connection).filter(|wait| !wait.is_zero());
+        let (sender, mut pending) = watch::channel((String::new(), String::new()));
+        let on_pending =
+            |id: &str, message: &str| drop(sender.send_replace((id.to_owned(), message.to_owned())));
         let mut verdict = pin!(connection.session.authorize(call, wait, on_pending));
         let timer = self.metrics.verdict_duration.start_timer();
         tokio::select! {
@@ -178,18 +203,17 @@ impl Proxy {
         }
         let (token, mut next, mut number) = (&request.params()["_meta"]["progressToken"], Instant::now(), 0);
         loop {
-            let approval_id = pending.borrow().clone();
+            let (approval_id, message) = pending.borrow().clone();
             tokio::select! {
                 result = &mut verdict => return result,
                 () = self.closing.cancelled() => {
                     let reason = "hitl_pending".to_owned();
-                    return Err(RunError::Hitl { reason, approval_id });
+                    return Err(RunError::Hitl { reason, message, approval_id });
                 }
                 () = tokio::time::sleep_until(next), if !token.is_null() => {}
             }
             (next, number) = (Instant::now() + PROGRESS_INTERVAL, number + 1);
-            let command = connection.approvals_command;
-            let text = format!("Waiting for approval {approval_id} (see `{command} list`)");
+            let text = approval_notice(connection.is_local, &tool, &approval_id, &message);
             transport.notify(reply::progress(token, number, &text)).await;
         }
     }

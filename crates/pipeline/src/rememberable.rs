@@ -9,6 +9,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use haltgate_decision::facts::Mode;
+use haltgate_decision::mcp_names::is_code_argument;
 use haltgate_decision::params::json::Value;
 use haltgate_decision::policy::{CallInput, Effect, Hits, Rule, RuleMask};
 use haltgate_decision::tool_catalog::MCP_DEFINITION_TAG;
@@ -24,8 +25,6 @@ use haltgate_wire::validate::is_visible;
 const SUBJECTS_MAX: usize = 8;
 /// The longest subject or project directory. Both enter the Raft log.
 const TEXT_BYTES_MAX: usize = 256;
-/// The endings of the names of arguments in which MCP tools typically receive code.
-const CODE_KEYS: [&str; 7] = ["cmd", "code", "command", "js", "script", "function", "expression"];
 
 /// Collects the subjects that an evaluation assumes to be known.
 pub(crate) type Subjects = RefCell<BTreeSet<String>>;
@@ -84,13 +83,10 @@ fn has_code_or_host(name: &str, value: &Value<'_>) -> bool {
         Value::Array(items) => items.iter().any(|item| has_code_or_host(name, item)),
         // A long name would be examined again for each item of a list.
         Value::Object(fields) => fields.iter().any(|(name, field)| {
-            let name = name.to_ascii_lowercase();
             name.len() > TEXT_BYTES_MAX
-                || CODE_KEYS
-                    .iter()
-                    .any(|key| name.ends_with(key) || name.trim_end_matches('s').ends_with(key))
-                || argument_names_host("", &name)
-                || has_code_or_host(&name, field)
+                || is_code_argument(name)
+                || argument_names_host("", name)
+                || has_code_or_host(name, field)
         }),
     }
 }

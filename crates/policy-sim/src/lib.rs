@@ -33,6 +33,7 @@ mod tally;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use haltgate_audit::entry::RAN_WITHOUT_ALLOW;
 use haltgate_audit::facts::{DecisionInputs, Map as _, Usage};
 use haltgate_audit::{Detail, Entry, Kind};
 use haltgate_decision::{Decision, Digest, Keyword, Rule, Status, ToolName, Verdict};
@@ -224,7 +225,7 @@ impl PolicySimulator {
     /// entry is not the final report of a known session.
     fn update_successes(&mut self, entry: &Entry) -> Option<()> {
         let (succeeded, tool) = (
-            Usage::from_entry(entry)?.success?,
+            Usage::from_entry(entry)?.success? && entry.reason != RAN_WITHOUT_ALLOW,
             ToolName::parse(&entry.tool_name).ok()?,
         );
         let session = self.sessions.get_mut(&entry.session_id)?;

@@ -141,8 +141,13 @@ pub enum RunError<E> {
     Denied { reason: String, message: String },
     /// The tool did not run because the call requires approval for the given `reason`. The approval
     /// request `approval_id` is pending; retry the call later with the same [ID](Call::id).
+    /// `message` explains the reason.
     #[error("approval required: {reason}")]
-    Hitl { reason: String, approval_id: String },
+    Hitl {
+        reason: String,
+        message: String,
+        approval_id: String,
+    },
     /// The tool started, but was canceled for the given `reason`, such as a halt. The call was
     /// reported as failed.
     #[error("the tool was canceled while it was running: {reason}")]

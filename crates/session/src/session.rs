@@ -91,7 +91,7 @@ impl GuardedSession {
             request_id: call.id.unwrap_or_default(),
             ..sp::PreExecRequest::default()
         };
-        let mut allowed = self.authorize(request, call.approval_timeout, |_| {}).await?;
+        let mut allowed = self.authorize(request, call.approval_timeout, |_, _| {}).await?;
         let params = match allowed.edited_params() {
             None => call.params,
             Some(edited) => serde_json::from_slice(edited).map_err(|error| RunError::Denied {
@@ -122,8 +122,8 @@ impl GuardedSession {
     /// should use [`run`](Self::run) instead.
     ///
     /// This sets the request's session and attempt token, and its request ID if that is empty. If
-    /// the call needs approval and there is an `approval_timeout`, it passes the approval ID to
-    /// `on_pending` and waits. The future can be dropped at any time.
+    /// the call needs approval and there is an `approval_timeout`, it passes the approval ID and
+    /// the explanation to `on_pending` and waits. The future can be dropped at any time.
     ///
     /// # Errors
     /// Fails with [`RunError::Denied`] or [`RunError::Hitl`] if the tool must not run.
@@ -131,7 +131,7 @@ impl GuardedSession {
         &self,
         mut request: sp::PreExecRequest,
         approval_timeout: Option<Duration>,
-        mut on_pending: impl FnMut(&str),
+        mut on_pending: impl FnMut(&str, &str),
     ) -> Result<AllowedCall, RunError<E>> {
         // The cluster assigns the number and the nonce, so that they are unique even if the
         // session has been resumed or another process uses it.
@@ -155,16 +155,28 @@ impl GuardedSession {
             } else {
                 approval_timeout.map(|timeout| timeout.saturating_sub(started.elapsed()))
             };
-            let (reason, approval_id) = (response.reason, response.approval_id);
+            let (reason, message, approval_id) = (
+                response.reason,
+                response.human_readable_reason,
+                response.approval_id,
+            );
             let Some(timeout) = timeout.and_then(|timeout| timeout.checked_sub(wait.delay)) else {
-                return Err(RunError::Hitl { reason, approval_id });
+                return Err(RunError::Hitl {
+                    reason,
+                    message,
+                    approval_id,
+                });
             };
             if !wait.delay.is_zero() {
                 tokio::time::sleep(wait.delay).await;
             }
-            on_pending(&approval_id);
+            on_pending(&approval_id, &message);
             let Ok(decision) = self.backend.wait_approval(wait.approval, timeout).await else {
-                return Err(RunError::Hitl { reason, approval_id });
+                return Err(RunError::Hitl {
+                    reason,
+                    message,
+                    approval_id,
+                });
             };
             attempt.on_decision(decision);
         };

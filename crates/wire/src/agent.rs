@@ -184,7 +184,7 @@ pub struct RuleInput<'m> {
     pub cwd: Option<&'m str>,
     /// The directory of the agent's project, as an absolute path.
     pub project_dir: Option<&'m str>,
-    /// What the client found on its machine.
+    /// The facts that the client reported about its machine.
     pub machine_facts: Option<Box<MachineFacts>>,
 }
 

@@ -106,18 +106,18 @@ def test_mcp_proxy_decides_each_call_once(agent: Agent, commands: str, user: Use
     notes, guard = user.home / "notes.txt", user.home / "guard.toml"
     guard.write_text(NOTES_GUARD)
     server = [sys.executable, str(Path(__file__).with_name("notes_server.py")), str(notes)]
-    proxy = [str(user.binary), "mcp", "--name=notes", f"--wait={TIMEOUT}s", "--", *server]
+    proxy = [str(user.binary), "mcp", "--name=notes", "--", *server]
     # `setup` adds the proxy itself.
     command = server if commands == "setup" else proxy
     conversation = user.start(agent, commands, ["--guard", str(guard)], notes=command)
 
     assert "The note was added." in conversation.call(agent.add_note("allowed"))
     assert "forbidden-note" in conversation.call(agent.add_note("denied"))
-    conversation.send(agent.add_note("approved"))
+    assert "approvals approve" in conversation.call(agent.add_note("approved"))
     approval = user.wait_for_approval_request()
     assert notes.read_text() == "allowed\n"
     user.haltgate("--context=local", "approvals", "approve", approval)
-    assert "The note was added." in conversation.result()
+    assert "The note was added." in conversation.call(agent.add_note("approved"))
     assert "policy:" in conversation.call(agent.shell("haltgate local-node stop"))
     conversation.finish()
 

@@ -169,11 +169,16 @@ class Conversation:
     def waiting(self) -> Iterator[tuple[subprocess.Popen[str], str]]:
         """Starts a call that needs approval. Yields its process and its approval request."""
         watch = [BINARY, "--context=local", "approvals", "watch", "--output=json"]
+        watchers = self.user.home / ".local/state/haltgate/approval-watchers"
+        watchers.mkdir(mode=0o700, exist_ok=True)
         with (
+            (watchers / self.id).open("w") as registration,
             self.start(f"--wait={TIMEOUT}s") as process,
             subprocess.Popen(watch, env=self.env, stdout=subprocess.PIPE, text=True) as watcher,
         ):
             try:
+                # The hook takes this lock to mean that `approvals watch` runs in a terminal.
+                fcntl.flock(registration, fcntl.LOCK_EX)
                 submit(process, self.before("risky"))
                 assert watcher.stdout
                 approval = next(json.loads(line) for line in watcher.stdout if self.is_own(line))
@@ -456,6 +461,9 @@ def test_cluster_is_used_with_a_key_file_and_never_with_the_agents_prompt(tmp_pa
             chat = Conversation(user, agent, *options)
             assert chat.call("read").decision == "pass"
             assert "`haltgate approvals approve " in chat.call("risky").reason
+            if agent in ("claude-code", "codex", "gemini"):
+                reply = chat.send(chat.before("risky", {"n": 2}), f"--wait={2 * TIMEOUT}s")
+                assert "policy:review" in reply.reason and "wait for the answer" in reply.reason
         key.write_text("hg_wrong")
         assert chat.call("read").decision == "deny"
     assert not (tmp_path / ".local/state/haltgate/node.pid").exists()

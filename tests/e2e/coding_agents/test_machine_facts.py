@@ -9,7 +9,9 @@ import copy
 import json
 import os
 import re
+import shutil
 import subprocess
+import tempfile
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,6 +19,7 @@ from typing import Any
 
 import pytest
 from support.paths import BINARY
+from support.polling import until
 
 from .test_hook_agents import TIMEOUT, Conversation, User, new_user
 
@@ -129,6 +132,91 @@ def test_ignored_files_ask_unless_they_are_build_output(project: Project) -> Non
     project.expect(UNSAVED, "rm -rf lib", "rm -rf environments")
 
 
+def test_replacing_an_unsaved_file_asks_unless_it_is_an_edit(project: Project) -> None:
+    project.create("a.py")
+    commands = [f"{program} a.py backend/a.py" for program in ("mv", "cp", "ln -sf", "install")]
+    commands += ["yes | cp a.py backend/a.py", "cat a.py > backend/a.py", "cp a.py link"]
+    project.shell("ln -s backend/a.py link")
+    commands += ["cp a.py backend", "git show HEAD:backend/a.py > backend/a.py 2>/dev/null"]
+    project.expect(ALLOWED, *commands)
+    project.create("backend/a.py", "backend/__init__.py", ".env", ".env.example")
+    project.expect(UNSAVED, *commands, ": > backend/__init__.py", "cp .env.example .env")
+    project.expect(UNSAVED, "truncate -s0 a.log a.py")
+    project.expect(ALLOWED, "ln -sf a.py link", "cat .gitignore | sort > a.py")
+    project.write("draft.py")
+    project.expect(ALLOWED, "mv draft.py a.py", "sort a.py > b && mv b a.py", "echo 1 > a.py")
+    project.expect(
+        ALLOWED, "mv docs/ backend/", "cp -n a.py backend", "mv a.py b; mv docs/d.md a.py"
+    )
+
+
+def test_removing_a_worktree_asks_if_it_has_ignored_files(project: Project) -> None:
+    name = f"{project.root.name}-feature"
+    project.shell(f"git worktree add -q ../{name}")
+    project.create(f"../{name}/dist/a.js")
+    project.expect(ALLOWED, f"git worktree remove ../{name}")
+    project.create(f"../{name}/.env")
+    project.expect(DISCARD, f"git worktree remove ../{name}", f"git worktree remove {name}")
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        project.shell(f"git worktree add -q {directory}/other")
+        assert (
+            project.decide(project.event("Bash", {"command": f"rm -r {directory[:-1]}*"}))
+            != ALLOWED
+        )
+
+
+def test_link_in_a_temporary_directory_is_followed(project: Project) -> None:
+    project.create("backend/a.py")
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        (link := Path(directory, "link")).symlink_to(project.root / "backend")
+        project.expect(UNSAVED, f"rm -rf {link}/", f"rm {link}/a.py", f"cd {link} && rm -r ./*")
+        project.expect(ALLOWED, f"rm {link}", f"rm -rf {directory}", f"rm -rf {directory}/*")
+
+
+def test_whole_repository_in_a_temporary_directory_is_protected(project: Project) -> None:
+    project.create("backend/a.py")
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        project.root = Path(shutil.move(project.root, directory), "src")
+        project.chat.env["CLAUDE_PROJECT_DIR"] = str(project.root)
+        project.expect(UNSAVED, "rm -rf ../backend", f"rm -rf {project.root.parent}")
+
+
+def test_search_can_delete_only_build_output(project: Project) -> None:
+    commands = [f"find . -name {name} -exec rm -rf {{}} +" for name in ("__pycache__", "dist")]
+    commands.append("find . -name '*.pyc' -delete")
+    project.create("backend/__pycache__/a.pyc", "src/dist/a.js")
+    project.expect(ALLOWED, *commands)
+    for setup in "git branch dist/a", "git branch -qD dist/a; git init -q src":
+        project.shell(setup)
+        project.expect("shell.find_delete", commands[1])
+    project.shell("rm -rf src/.git")
+    project.create("backend/__pycache__/notes.md", "src/dist/.env", "docs/only-copy.pyc")
+    project.expect("shell.find_delete", *commands, "find . -name build -exec rm -r {} +")
+
+
+def test_question_names_the_unsaved_files(project: Project) -> None:
+    project.create(".env", "backend/a.py", "src/a\nb", *(f"docs/{number}" for number in range(9)))
+    for command, text in {
+        "rm .env": 'include ".env". Safer alternative: keep the files',
+        "rm -rf .git": '".git" (a Git repository)',
+        "git reset --hard": 'include "backend/a.py".',
+        "rm -r src": r'"src/a\nb"',
+        "rm -r docs": '" and more.',
+    }.items():
+        reason = project.chat.send(project.event("Bash", {"command": command})).reason
+        assert text in reason and "secrets" not in reason and "settings" not in reason
+
+
+def test_huge_directory_leads_to_a_question(project: Project) -> None:
+    project.create(*(f"dist/{number}.js" for number in range(8)))
+    project.expect(ALLOWED, "rm -rf dist")
+    # Hard links are much faster to create than files.
+    for number in range(8, 200_001):
+        os.link(f"{project.root}/dist/{number % 8}.js", f"{project.root}/dist/{number}.js")
+    project.expect(UNCHECKED, "rm -rf dist")
+    shutil.rmtree(project.root / "dist")
+
+
 def test_merge_conflict_can_be_resolved(project: Project) -> None:
     project.shell(f"""
         git checkout -qb other; echo 1 > docs/d.md; {COMMIT}
@@ -234,6 +322,27 @@ def test_worktree_is_trusted_only_through_the_project_directory(
     result = subprocess.run(command, input=calls, capture_output=True, text=True, check=False)
     rows = json.loads(result.stdout.splitlines()[0])["calls"]
     assert [row["verdict"] for row in rows] == ["HITL", verdict]
+
+
+def test_simulation_does_not_guess_facts_that_were_not_recorded(tmp_path: Path) -> None:
+    guard = 'extends = ["solo"]\nworkspace = ["."]\n'
+    rule = 'rules = [{ id = "new", effect = "deny", signals = ["shell.database_destroy"] }]'
+    scripts = {"long": f"prisma migrate reset # {'a ' * 1500}", "short": "prisma migrate reset"}
+    with new_user(tmp_path) as user:
+        user.put_guard(guard)
+        project = Project(user)
+        project.create("package.json", text=json.dumps({"scripts": scripts}))
+        project.expect("shell.database_destroy", "npm run long", "npm run short")
+
+        def simulate(text: str) -> tuple[int, int]:
+            (candidate := tmp_path / "candidate.toml").write_text(text)
+            options = ["--scope=org/local/agent/run", "--output=json"]
+            result = json.loads(user.local("guard", "simulate", str(candidate), *options))
+            return result["changed"], result["undecidable"]
+
+        # Arguments are recorded in the background.
+        until(lambda: simulate(guard + rule) == (1, 1), TIMEOUT)
+        assert simulate(guard) == (0, 0)
 
 
 def test_missing_or_damaged_repository_asks(user: User) -> None:

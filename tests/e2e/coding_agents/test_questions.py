@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from support.paths import BINARY
+from support.polling import until
 from support.terminal import Terminal
 
 from e2e.coding_agents.test_hook_agents import GUARD, TIMEOUT, Conversation, User, new_user, submit
@@ -46,6 +47,18 @@ def test_reason_is_shown_at_once_if_the_user_would_not_see_a_wait(user: User) ->
         assert chat.call("Bash", push).decision == "pass"
         assert "approvals remember" not in reply.reason
         assert "approvals remember" in chat.call("Bash", {"command": "mytool list"}).reason
+
+
+def test_repeated_call_waits_after_the_reason_was_shown(user: User) -> None:
+    chat = Conversation(user, "claude-code", WAIT, "--approvals=haltgate")
+    first = chat.call("risky")
+    assert "policy:review" in first.fields["systemMessage"]
+    assert "wait for the answer" in first.reason
+    with chat.start() as process:
+        submit(process, chat.before("risky"))
+        assert process.stderr and process.stderr.readline().startswith("note: ")
+        user.local(*first.reason.split("`")[1].split()[3:])
+        assert chat.finish(process).decision == "pass"
 
 
 def test_agent_cannot_simply_answer_its_own_question(user: User) -> None:
@@ -131,9 +144,41 @@ def test_halt_lists_open_prompts_and_their_approval_is_not_reused(user: User) ->
     assert f"Claude Code in {user.project}: risky" in shown
     assert chat.call("risky", {"n": 3}).decision == "deny"
 
-    warning = chat.send(chat.after(event)).stderr
-    assert "now denied" in warning and "not run" not in warning
+    assert "did not allow" in chat.send(chat.after(event)).stderr
+    assert [entry["reason"] for entry in user.audit("settlement")] == ["ran_without_allow"]
     assert "after the tool ran" in user.audit("approval_decided")[0]["detail"]["note"]
     assert json.loads(user.local(*engage, "--output=json"))["open_prompts"] == []
     user.local("kill", "release", "global", "--reason=test")
+    assert chat.call("risky", permission_mode="dontAsk").decision == "deny"
+
+
+def test_halt_lists_the_commands_in_its_scope_without_secrets(user: User) -> None:
+    halted, other = (Conversation(user, "claude-code", WAIT) for _ in range(2))
+    arguments = {"body": "x" * 5000, "command": "deploy now", "password": "hunter2"}
+    assert halted.call("risky", arguments).decision == other.call("risky").decision == "ask"
+    scope = f"org/local/agent/run/run/{halted.id}"
+    halt = json.loads(user.local("kill", "engage", scope, "--reason=test", "--output=json"))
+    (prompt,) = halt["open_prompts"]
+    assert prompt["arguments"].endswith('x... command="deploy now" password="[redacted]"')
+
+
+@pytest.mark.parametrize("change", ["none", "halt", "termination", "rule"])
+def test_run_is_recorded_after_its_approval_request_has_expired(user: User, change: str) -> None:
+    user.put_guard(f"approvals.approval_ttl_seconds = 1\n{GUARD}")
+    chat = Conversation(user, "claude-code", WAIT)
+    event = chat.before("risky")
+    assert chat.send(event).decision == "ask"
+    (expiry,) = until(lambda: user.audit("approval_expired"), TIMEOUT)
+    guard = f'tools = [{{ tool = "risky", adds_labels = ["private"] }}]{GUARD}'
+    user.put_guard(guard.replace('"ask"', '"deny"') if change == "rule" else guard)
+    if change == "halt":
+        user.local("kill", "engage", "global", "--reason=test")
+    elif change == "termination":
+        user.local("session", "terminate", expiry["session_id"], "--reason=test")
+
+    assert chat.send(chat.after(event, failed=True)).decision == "pass"
+    (entry,) = user.audit("settlement")
+    assert entry["reason"] == ("settled" if change == "none" else "ran_without_allow")
+    assert (entry["tool_name"], entry["detail"]["success"]) == ("risky", False)
+    assert "private" in user.local("session", "show", entry["session_id"])
     assert chat.call("risky", permission_mode="dontAsk").decision == "deny"

@@ -178,6 +178,21 @@ def test_setup_asks_on_a_terminal(user: User, answer: bytes, status: int) -> Non
     assert (user.home / FILES["copilot"]).exists() == (status == 0)
 
 
+@pytest.mark.parametrize("indent", [None, 2])
+def test_output_contains_no_secrets_from_the_settings(user: User, indent: int | None) -> None:
+    commands = f"HALTGATE_API_KEY=SECRET {BINARY} hook claude-code", "notify SECRET"
+    hooks = [{"type": "command", "command": command} for command in commands]
+    settings = {"hooks": {"PreToolUse": [{"hooks": hooks}]}, "env": {"TOKEN": "SECRET"}}
+    write(user.home / FILES["claude-code"], json.dumps(settings, indent=indent))
+    for options in [], ["--output=json"], ["--undo"]:
+        output = setup(user, "claude-code", "--dry-run", *options)
+        assert "hooks.PreToolUse" in output and "SECRET" not in output
+
+    write(user.home / ".codex/config.toml", 'token = "SECRET')
+    error = user.haltgate("setup", "codex", "--dry-run").stderr
+    assert "line 1" in error and "SECRET" not in error
+
+
 def test_home_variables_are_honored(user: User) -> None:
     names = "CLAUDE_CONFIG_DIR", "CODEX_HOME", "GEMINI_CLI_HOME", "COPILOT_HOME", "XDG_CONFIG_HOME"
     for agent, name in zip(FILES, names, strict=True):

@@ -39,6 +39,7 @@ rules = [
   { id = "payment", tools = ["mcp.notes.pay"], effect = "ask" },
 ]
 """
+PROXY = [BINARY, "mcp", "--name=notes", f"--wait={TIMEOUT}s"]
 # Checks that pass only with the proxy, because it checks headers that the server does not.
 STRICTER_CHECKS = {
     "localhost-host-rebinding-rejected",
@@ -83,8 +84,8 @@ def start_server(stack: ExitStack, *command: str) -> str:
 
 
 def start_proxy(stack: ExitStack, home: Home, upstream: str) -> str:
-    options = ["--name", "notes", "--listen", "127.0.0.1:0", "--upstream", upstream]
-    process = subprocess.Popen([BINARY, "mcp", *options], env=home.env, stdout=subprocess.PIPE)
+    options = ["--listen", "127.0.0.1:0", "--upstream", upstream]
+    process = subprocess.Popen([*PROXY, *options], env=home.env, stdout=subprocess.PIPE)
     stack.enter_context(process)
     stack.callback(process.terminate)
     assert process.stdout
@@ -120,7 +121,7 @@ def use_typescript_client(home: Home, mode: str, target: list[str]) -> dict[str,
 
 
 @pytest.mark.parametrize("use_client", [use_python_client, use_typescript_client])
-@pytest.mark.parametrize("transport", ["stdio", "http"])
+@pytest.mark.parametrize("transport", ["stdio", "http", "stdio-to-http"])
 @pytest.mark.parametrize(("mode", "revision"), [("auto", "2026-07-28"), ("legacy", "2025-11-25")])
 def test_official_client_works_through_the_proxy(
     home: Home, stack: ExitStack, use_client: Any, transport: str, mode: str, revision: str
@@ -129,7 +130,10 @@ def test_official_client_works_through_the_proxy(
     log = home.project / "log"
     server = [sys.executable, str(HERE / "mcp_sdk_server.py"), str(log)]
     if transport == "stdio":
-        target = [BINARY, "mcp", "--name", "notes", "--", *server]
+        target = [*PROXY, "--", *server]
+    elif transport == "stdio-to-http":
+        settings = json.dumps({"url": start_server(stack, *server, "{port}")})
+        target = ["env", f"HALTGATE_MCP_SERVER={settings}", *PROXY]
     else:
         target = [start_proxy(stack, home, start_server(stack, *server, "{port}"))]
     with ThreadPoolExecutor() as executor:

@@ -13,8 +13,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.mcp_harness import TIMEOUT, Home, HttpProxy, Proxy, is_error, text
+from support.mcp_harness import TIMEOUT, Home, HttpProxy, Proxy, RemoteProxy, is_error, text
+from support.paths import BINARY
 from support.polling import until
+from support.terminal import Terminal
 
 pytestmark = pytest.mark.starts_first
 
@@ -24,7 +26,7 @@ extends = ["solo"]
 workspace = ["."]
 rules = [
   { id = "never", tools = ["mcp.*.forbidden"], message = "Use another tool." },
-  { id = "payment", tools = ["mcp.*.pay"], effect = "ask" },
+  { id = "payment", tools = ["mcp.*.pay"], effect = "ask", message = "It spends money." },
   { id = "destructive", tools = ["mcp.*.drop", "mcp.*.look"], expr = "tags.destructiveHint == 'true'" },
   { id = "tainted", tools = ["mcp.*.send"], given = { labels = [{ label = "untrusted" }] } },
 ]
@@ -49,7 +51,8 @@ def launch(home: Home, tmp_path: Path) -> Iterator[Start]:
     with ExitStack() as stack:
 
         def launch(kind: type[Proxy], *options: str, **env: str) -> Proxy:
-            proxy = kind(home, tmp_path, *options, **env)
+            wait = [] if "--wait" in options else [f"--wait={TIMEOUT}s"]
+            proxy = kind(home, tmp_path, *wait, *options, **env)
             stack.callback(proxy.close)
             return proxy
 
@@ -62,7 +65,7 @@ def start(request: pytest.FixtureRequest, launch: Start) -> Start:
 
 
 def approval_id(message: str) -> str:
-    match = re.search(r"(?:review|for) approval (\S+)", message)
+    match = re.search(r"approvals approve (\S+)`", message)
     assert match, message
     return match[1]
 
@@ -138,6 +141,25 @@ def test_waiting_call_runs_once_after_approval(start: Start, home: Home) -> None
     assert [call["name"] for call in proxy.received()] == ["echo", "pay"]
 
 
+def test_local_call_waits_only_if_the_user_is_watching(tmp_path: Path) -> None:
+    with closing(Home(tmp_path)) as home:
+        home.put_guard(GUARD)
+        with closing(Proxy(home, tmp_path)) as proxy:
+            answer = text(
+                proxy.request("tools/call", name="pay", _meta={**META, "progressToken": 1})
+            )
+            assert "It spends money." in answer and proxy.notifications == []
+            home.local("approvals", "approve", approval_id(answer))
+            assert not is_error(proxy.call("pay"))
+
+            command = [BINARY, "--context=local", "approvals", "watch"]
+            with closing(Terminal(command, home.env, home.project)) as terminal:
+                terminal.read_until("Waiting for approval requests")
+                request, approval = start_payment(proxy)
+                home.local("approvals", "approve", approval)
+                assert not is_error(proxy.response(request))
+
+
 def test_rejected_call_gets_the_note_of_the_approver(start: Start, home: Home) -> None:
     proxy = start()
     request, approval = start_payment(proxy)
@@ -186,7 +208,7 @@ def test_accepting_a_link_approves_nothing(start: Start, home: Home) -> None:
         }
         return dict(proxy.request("tools/call", name="pay", _meta=META, **retry))
 
-    assert "needs a person's approval" in text(follow_link(lambda _: None))
+    assert "needs approval" in text(follow_link(lambda _: None))
     assert not is_error(follow_link(lambda approval: home.local("approvals", "approve", approval)))
     assert proxy.received() == [{"name": "pay", "_meta": META}]
 
@@ -496,3 +518,33 @@ def test_http_stream_is_resumed_or_closed_on_behalf_of_the_client(launch: Start)
     response = proxy.post(ECHO.replace("echo", "hang"), {"connection": "close"})
     response.close()
     assert proxy.server.disconnected.wait(TIMEOUT)
+
+
+def test_remote_server_survives_expired_session_and_closed_stream(launch: Start) -> None:
+    proxy = launch(RemoteProxy)
+    proxy.request("initialize")
+    assert is_error(proxy.call("forbidden"))
+    assert text(proxy.call("poll", a=1)) == '{"a": 1}'
+    proxy.server.session = "session-2"
+    assert text(proxy.call("announce")) == "done"
+    assert proxy.notification()["method"] == "notifications/tools/list_changed"
+    assert proxy.server.headers[-1]["mcp-session-id"] == "session-2"
+    assert [call["name"] for call in proxy.received()] == ["poll", "announce"]
+
+
+def test_remote_server_gets_routing_headers(launch: Start) -> None:
+    proxy = launch(RemoteProxy)
+    proxy.request("tools/call", name="echo", arguments={"region": "eu"}, _meta=META)
+    expected = {"mcp-method": "tools/call", "mcp-name": "echo", "mcp-param-region": "eu"}
+    assert expected.items() <= proxy.server.headers[-1].items()
+
+
+def test_halt_cancels_a_call_to_a_remote_server(launch: Start, home: Home) -> None:
+    proxy = launch(RemoteProxy)
+    proxy.request("initialize")
+    request = proxy.send("tools/call", name="hang")
+    until(proxy.received)
+    with home.halt():
+        assert "stopped the call" in text(proxy.response(request))
+    assert proxy.server.disconnected.wait(TIMEOUT)
+    until(lambda: proxy.received("notifications/cancelled"))

@@ -10,7 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import tomllib
+from support.cluster import DevNode
 from support.mcp_harness import SERVER, Home, WrappedServer, is_error, text
+from support.mcp_server import HttpServer
 from support.paths import BINARY
 from support.terminal import Terminal
 
@@ -28,6 +31,21 @@ SETTINGS = {
         '{"mcp": {"notes": {"command": [PROGRAM, ARGUMENTS /* Mine. */]}}}',
     ),
 }
+HEADERS = '"headers": {"Authorization": "Bearer ${TOKEN}", "X-Key": "SECRET-2"}'
+REMOTE_SETTINGS = {
+    "claude-code": '{"mcpServers": {"crm": {"type": "http", "url": URL, HEADERS}}}',
+    "codex": '[mcp_servers.crm]\nurl = URL\nbearer_token_env_var = "TOKEN"\n'
+    '[mcp_servers.crm.http_headers]\nX-Key = "SECRET-2"\n',
+    "gemini": '{"mcpServers": {"crm": {"httpUrl": URL, HEADERS, "trust": true}}}',
+    "copilot": '{"mcpServers": {"crm": {"type": "http", "url": URL, HEADERS, "tools": ["*"]}}}',
+    "opencode": '{"mcp": {"crm": {"type": "remote", "url": URL, HEADERS, "oauth": false}}}',
+}
+
+
+@pytest.fixture
+def remote(tmp_path: Path) -> Iterator[HttpServer]:
+    with closing(HttpServer(tmp_path)) as server:
+        yield server
 
 
 @pytest.fixture
@@ -61,11 +79,11 @@ def test_servers_are_wrapped_once_and_unwrapped(home: Home, tmp_path: Path, agen
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_bytes(original.encode())
 
-    assert "--name=notes" in setup(home, agent, "--dry-run")
-    assert "--name=notes" not in setup(home, agent, "--mcp=none")
+    assert "notes.command" in setup(home, agent, "--dry-run")
+    assert "notes.command" not in setup(home, agent, "--mcp=none")
     assert not (tmp_path / "received").exists()
     assert "notes: wrapped. Read-only tools: look." in setup(home, agent)
-    assert "--name=notes" not in setup(home, agent)
+    assert "notes.command" not in setup(home, agent)
     setup(home, agent, "--undo")
     assert file.read_bytes() == original.encode()
     assert "org/local" not in [guard["scope"] for guard in home.local("guard", "list")]
@@ -77,17 +95,75 @@ def test_servers_are_wrapped_once_and_unwrapped(home: Home, tmp_path: Path, agen
     assert "".join(file.read_text().split()) == "".join(expected.split())
 
 
+@pytest.mark.parametrize("agent", REMOTE_SETTINGS)
+def test_remote_server_is_wrapped_and_restored(
+    home: Home, remote: HttpServer, tmp_path: Path, agent: str
+) -> None:
+    def parse(settings: str) -> Any:
+        parsed = tomllib.loads(settings) if agent == "codex" else json.loads(settings)
+        return next(value["crm"] for key, value in parsed.items() if key.startswith("mcp"))
+
+    original = REMOTE_SETTINGS[agent].replace("HEADERS", HEADERS)
+    original = original.replace("URL", f'"{remote.url}?key=SECRET-3"')
+    file, home.env["TOKEN"] = tmp_path / SETTINGS[agent][0], 'SECRET-1"'
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(original)
+    assert "crm (unless it needs OAuth)" in setup(home, agent, "--dry-run")
+    assert remote.headers == []
+
+    output = setup(home, agent, "--preset=team")
+    assert "crm: wrapped. Read-only tools: look." in output
+    wrapped = parse(file.read_text())
+    assert "SECRET" not in f"{output} {wrapped['command']} {wrapped.get('args')}"
+    assert "SECRET-1" not in file.read_text()
+    assert "+++" not in setup(home, agent)
+    if agent == "claude-code":
+        with closing(WrappedServer(home, tmp_path, name="crm")) as server:
+            assert not is_error(server.call("look")) and is_error(server.call("drop"))
+    sent = {(headers["authorization"], headers["x-key"]) for headers in remote.headers}
+    assert sent == {('Bearer SECRET-1"', "SECRET-2")}
+
+    file.write_text(file.read_text().replace("SECRET-2", "SECRET-4"))
+    assert "SECRET" not in setup(home, agent, "--undo")
+    assert parse(file.read_text()) == parse(original.replace("SECRET-2", "SECRET-4"))
+
+
+def test_remote_server_stays_unwrapped_if_the_proxy_cannot_use_it(
+    home: Home, remote: HttpServer, tmp_path: Path
+) -> None:
+    original = configure(tmp_path / ".claude.json", crm={"type": "http", "url": remote.url})
+    for status, reason in (401, "needs OAuth"), (200, "needs OAuth"), (405, "did not answer"):
+        remote.status, remote.offers_oauth = status, status == 200
+        assert f"crm: not wrapped (it {reason}" in setup(home, "claude-code")
+        assert (tmp_path / ".claude.json").read_text() == original
+
+
+def test_administrator_of_a_cluster_can_apply_the_catalog(home: Home, tmp_path: Path) -> None:
+    configure(tmp_path / ".claude.json", notes=scripted(tmp_path))
+    with DevNode() as node:
+        home.env["HALTGATE_URL"] = f"https://{node.info['https']}"
+        home.env |= {"HALTGATE_CA": str(node.ca), "HALTGATE_API_KEY": node.api_key}
+        output = setup(home, "claude-code")
+        del home.env["HALTGATE_API_KEY"]
+        entries = Path(output.split("append this file to the guard:")[1].split()[0]).read_text()
+        node.put_guard('extends = ["team"]\nworkspace = ["."]' + entries)
+        with closing(WrappedServer(home, tmp_path, name="notes")) as server:
+            assert not is_error(server.call("look"))
+            server.send("tools/call", name="echo", _meta={"progressToken": 1})
+            assert "needs approval" in server.notification()["params"]["message"]
+
+
 def test_remote_disabled_and_project_servers_are_not_started(home: Home, tmp_path: Path) -> None:
     original = configure(
         tmp_path / ".claude.json",
-        crm={"type": "http", "url": "https://crm.example/mcp"},
+        crm={"type": "http", "url": "https://crm.example/mcp", "oauth": {}},
         bridge={"command": "false", "args": ["mcp-remote@latest", "https://crm.example/mcp"]},
         off={**scripted(tmp_path), "disabled": True},
         **{"../name": scripted(tmp_path)},
     )
     shared = configure(home.project / ".mcp.json", shared=scripted(tmp_path))
     output = setup(home, "claude-code")
-    assert output.count("may need OAuth). The hooks still check its calls.") == 2
+    assert output.count("OAuth). The hooks still check its calls.") == 2
     assert "--mcp all" in output
     assert (tmp_path / ".claude.json").read_text() == original
     assert not (tmp_path / "received").exists()

@@ -100,7 +100,7 @@ pub struct RememberAnswers {
     /// Approval IDs, or unique prefixes such as `apr_9a20`.
     #[arg(value_name = "APPROVAL")]
     pub approvals: Vec<String>,
-    /// Choose all recent questions whose latest request was approved.
+    /// Choose all recent questions whose latest request was approved, unless their answer was revoked.
     #[arg(long, conflicts_with = "approvals")]
     pub all: bool,
     /// Time after which the answers expire, at most 365 days.

@@ -18,9 +18,10 @@ pub struct Mcp {
     #[arg(long, required = true, value_parser = parse_server_name)]
     pub name: Option<String>,
     /// How long a call waits for an approver before the client is told to retry it. Keep this
-    /// below the client's timeout for tool calls, which is often 60 seconds.
-    #[arg(long, value_name = "DURATION", default_value = "45s", value_parser = parse_duration)]
-    pub wait: Duration,
+    /// below the client's timeout for tool calls, which is often 60 seconds. The default is 45
+    /// seconds, but with the local node a call waits only if `approvals watch` is running.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub wait: Option<Duration>,
     /// Address on which to serve streamable HTTP. Port 0 selects a free port.
     #[arg(long, value_name = "ADDR", requires = "upstream", conflicts_with = "command")]
     pub listen: Option<SocketAddr>,
@@ -32,8 +33,9 @@ pub struct Mcp {
     pub upstream_token_file: Option<PathBuf>,
     #[command(flatten)]
     pub connection: AgentConnectionArgs,
-    /// Command that starts the server, and its arguments, for stdio.
-    #[arg(last = true, required_unless_present_any = ["listen", "upstream"])]
+    /// Command that starts the server, and its arguments, for stdio. Without a command, the proxy
+    /// connects to the remote server in the variable `HALTGATE_MCP_SERVER`.
+    #[arg(last = true)]
     pub command: Vec<OsString>,
 }
 

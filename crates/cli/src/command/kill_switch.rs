@@ -10,12 +10,12 @@ mod all_contexts;
 mod circuits;
 mod detector;
 mod emergency_stop;
+mod open_prompts;
 
 use std::time::Duration;
 
 use haltgate_client::remote::Remote;
 use haltgate_client::{error_detail, request_id};
-use haltgate_coding_agents::hook::OpenPrompt;
 use haltgate_local_node::local_node;
 use haltgate_state_machine::Scope;
 use haltgate_terminal::ExitStatus;
@@ -81,7 +81,7 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
     let until = (until_ns != 0).then(|| output::utc(until_ns));
     let is_local = local_node::is_admin_certificate(&args.remote.cert);
     let prompts = if is_local {
-        open_prompts(active_mode)
+        open_prompts::in_halted_sessions(&remote).await
     } else {
         Vec::new()
     };
@@ -113,7 +113,7 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
     if matches!(scope.parse(), Ok(Scope::Session(_) | Scope::Run(_))) {
         note_run_stop_limit();
     }
-    warn_about_open_prompts(&prompts);
+    open_prompts::warn(&prompts);
     if is_local {
         warn_about_private_nodes(&scope);
     }
@@ -168,24 +168,6 @@ fn proxy_names(response: &admin::HaltsEngageResponse) -> Vec<&str> {
         .iter()
         .map(|proxy| proxy.instance.as_str())
         .collect()
-}
-
-/// Returns the calls that could start on this machine despite a halt that has just been engaged.
-fn open_prompts(mode: HaltMode) -> Vec<OpenPrompt> {
-    match mode {
-        HaltMode::Drain => Vec::new(),
-        _ => OpenPrompt::list(),
-    }
-}
-
-fn warn_about_open_prompts(prompts: &[OpenPrompt]) {
-    if !prompts.is_empty() {
-        output::warning("a halt cannot stop these calls, whose permission prompts may still be open:");
-        for prompt in prompts {
-            output::report(&format!("  {prompt}"));
-        }
-        output::hint("answer No in each prompt that is still open, or end the coding agent");
-    }
 }
 
 /// Warns that a halt of everything on this machine does not reach the nodes that the SDKs start.

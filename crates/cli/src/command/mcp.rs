@@ -2,19 +2,21 @@
 
 mod changed_tools;
 
+use std::ffi::OsString;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use haltgate_client::Registration;
+use haltgate_coding_agents::hook::has_watcher;
 use haltgate_coding_agents::session_id_from_environment;
-use haltgate_coding_agents::setup::pin_file;
+use haltgate_coding_agents::setup::{REMOTE_SERVER_VARIABLE, endpoint_from_environment, pin_file};
 use haltgate_decision::Digest;
 use haltgate_local_node::agent_connection::{AgentConnection, Announcement, ConnectionOptions};
 use haltgate_local_node::files::ProcessFile;
 use haltgate_logging::LogFormat;
 use haltgate_mcp::http::{HttpError, HttpProxy};
-use haltgate_mcp::stdio::StdioError;
+use haltgate_mcp::stdio::{Endpoint, StdioError};
 use haltgate_mcp::{Config, ConnectError, Connection, Proxy};
 use haltgate_terminal::{ExitStatus, input_file, output};
 use tokio::signal::unix::{SignalKind, signal};
@@ -46,10 +48,19 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
         .as_deref()
         .map(input_file::read_text)
         .transpose()?;
-    // The proxy's working directory has no meaning for a remote server.
+    let endpoint = args
+        .listen
+        .is_none()
+        .then(|| stdio_endpoint(&args.command))
+        .transpose()?;
+    let remote = match &endpoint {
+        Some(Endpoint::Remote(server)) => Some(server.identity()),
+        _ => args.upstream.clone().map(String::into_bytes),
+    };
+    // The working directory is the project only if the client has started the proxy.
     let project_dir = std::env::current_dir().ok().filter(|_| args.upstream.is_none());
     let words = args.command.iter().map(|word| word.as_encoded_bytes());
-    let identity = Vec::from_iter(words.chain(args.upstream.as_deref().map(str::as_bytes))).join(&0_u8);
+    let identity = Vec::from_iter(words.chain(remote.as_deref())).join(&0_u8);
     let config = Config {
         server_digest: Digest::sha256(&identity),
         pins: pin_file(&name)?,
@@ -81,23 +92,43 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
             _ = term.recv() => {}
         }
     };
-    let Some((address, url)) = args.listen.zip(args.upstream) else {
-        let result = Box::pin(haltgate_mcp::stdio::serve(proxy, &args.command, shutdown)).await;
+    if let Some(endpoint) = &endpoint {
+        let result = Box::pin(haltgate_mcp::stdio::serve(proxy, endpoint, shutdown)).await;
         return result.map_err(|error| match error {
             StdioError::Start(_) => {
                 CliError::usage(error).with_hint("check the command after `--`, and PATH")
             }
             StdioError::Exited(_) => CliError::failure(error),
         });
-    };
+    }
+    let listener = args.listen.zip(args.upstream);
+    let (address, url) = listener.ok_or_else(|| CliError::usage("--listen requires --upstream"))?;
     let bound = HttpProxy::bind(proxy, address, &url, token.as_deref()).await;
     let listener = bound.map_err(|error| match error {
-        HttpError::InvalidUrl | HttpError::InvalidToken | HttpError::Client(_) => CliError::usage(error),
+        HttpError::InvalidUrl | HttpError::InvalidToken | HttpError::InvalidHeader | HttpError::Client(_) => {
+            CliError::usage(error)
+        }
         HttpError::Listen(..) => CliError::failure(error).with_hint("choose another address with `--listen`"),
     })?;
     output::announce_in_background(format!("listening on {}", listener.url()));
     listener.serve(shutdown).await;
     Ok(())
+}
+
+fn stdio_endpoint(command: &[OsString]) -> Result<Endpoint, CliError> {
+    if !command.is_empty() {
+        return Ok(Endpoint::Command {
+            words: command.to_vec(),
+            variables: std::env::vars_os().collect(),
+            dir: ".".into(),
+        });
+    }
+    let endpoint = endpoint_from_environment().ok_or_else(|| {
+        CliError::usage("no MCP server was given").with_hint(format!(
+            "add the server's command after `--`, or set {REMOTE_SERVER_VARIABLE} to a JSON object"
+        ))
+    })?;
+    endpoint.map_err(CliError::usage)
 }
 
 /// Connects to the cluster, and tries again for each call until it has succeeded.
@@ -148,10 +179,8 @@ impl Connector {
                 message: error.message,
             })?,
             console_url: connection.console_url(),
-            approvals_command: match connection.is_local() {
-                true => "haltgate --context local approvals",
-                false => "haltgate approvals",
-            },
+            is_local: connection.is_local(),
+            has_local_watcher: has_watcher,
         })
     }
 

@@ -33,7 +33,10 @@ struct SetupCommand {
 
 impl SetupCommand {
     async fn install(&self, target: &Target) -> Result<(), CliError> {
-        let plan = self.plan(target)?;
+        let mut plan = self.plan(target)?;
+        if !self.args.dry_run {
+            plan.probe_remote_servers().await;
+        }
         if self.confirm(&plan.changes, plan.note.clone())? {
             let warn: OnGuardReplaced =
                 |preview| guard::preview::warn_if_less_strict(preview.map_err(CliError::from));

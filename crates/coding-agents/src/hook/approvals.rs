@@ -4,14 +4,15 @@
 //! not report the answer, but it reports the outcome if the tool ran. Only then does the hook record
 //! the approval, so the audit log shows no approval for a declined call, whose request expires.
 //!
-//! Otherwise, the user answers in Haltgate. A wait that the user cannot see looks like a hang, so the
-//! hook then replies at once with the reason and the command that approves the call.
+//! Otherwise, an approver answers in Haltgate. A wait without a visible reason looks like a hang, so
+//! [`WaitPolicy`] determines whether the hook waits for that answer.
 
 use std::process::Stdio;
 use std::time::Duration;
 
 use haltgate_client::remote::AGENT_RPC_TIMEOUT;
-use haltgate_http_api::hook::{Decision, explain};
+use haltgate_decision::denial_text::approval_notice;
+use haltgate_http_api::hook::{Decision, explain, stops_turn};
 use haltgate_local_node::agent_connection::variable;
 use haltgate_local_node::files::{ProcessFile, open_if_locked};
 use haltgate_local_node::local_node::state_dir;
@@ -22,11 +23,11 @@ use haltgate_wire::proto::shackle::v1::ApprovalStatus;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
-use super::HookCall;
 use super::error::HookError;
 use super::open_prompts::OpenPrompt;
 use super::replies::Reply;
 use super::running_calls::{self, RunningCall};
+use super::{HookCall, Options};
 
 /// The longest wait between two requests. Each request resumes the session, which would otherwise
 /// become stale after 90 seconds.
@@ -38,14 +39,41 @@ const OPEN_PROMPTS_MAX: usize = 256;
 /// The directory with a file for each running `approvals watch`, within the state directory.
 const WATCHERS_DIR: &str = "approval-watchers";
 
-/// Tells the hooks that this process shows the local node's approval requests, for as long as the
-/// file exists. If the file cannot be created, the hooks do not wait for this process.
+/// When the hook waits for an approver. Most agents show the reason only after the hook has exited.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WaitPolicy {
+    /// The hook waits, because the user can see the reason.
+    Now,
+    /// The hook replies with the reason, and waits when the model repeats the call. An unattended
+    /// agent can then continue after the approval.
+    OnRepeat,
+    /// The hook replies with the reason, and the user decides when the model repeats the call.
+    Never,
+}
+
+impl WaitPolicy {
+    pub(super) fn choose(options: &Options, is_local: bool, is_repeat: bool) -> Self {
+        if options.wait.is_zero() {
+            Self::Never
+        } else if is_repeat || options.agent.0.profile().shows_progress || (is_local && has_watcher()) {
+            Self::Now
+        } else if options.prefers_agent_prompt(is_local) {
+            Self::Never
+        } else {
+            Self::OnRepeat
+        }
+    }
+}
+
+/// Registers this process as a running `approvals watch` until the result is dropped. If that fails,
+/// the hooks do not wait for it.
 pub fn register_watcher() -> Option<ProcessFile> {
     let dir = state_dir().ok()?.join(WATCHERS_DIR);
     ProcessFile::create(&dir, &std::process::id().to_string(), b"").ok()
 }
 
-fn has_watcher() -> bool {
+/// Returns whether `approvals watch` is running for the local node.
+pub fn has_watcher() -> bool {
     let Ok(Ok(entries)) = state_dir().map(|dir| dir.join(WATCHERS_DIR).read_dir()) else {
         return false;
     };
@@ -62,10 +90,13 @@ impl HookCall<'_> {
             // Record the call, so that its repeat joins this request.
             let _ = running_calls::expect_repeat(&self.input.event);
         }
+        let when = match self.wait_policy {
+            WaitPolicy::OnRepeat => "Then, to wait for the answer, repeat the call",
+            WaitPolicy::Now | WaitPolicy::Never => "When the user says that the call may run, repeat it",
+        };
         let message = format!(
             "Haltgate did not run this call. Tell the user: \"{notice}\" Do not run Haltgate's commands yourself \
-             or work around the rule. When the user says that the call may run, repeat it with exactly the same \
-             arguments."
+             or work around the rule. {when} with exactly the same arguments."
         );
         Some(Reply::Pending { message, notice })
     }
@@ -80,19 +111,13 @@ impl HookCall<'_> {
                 decision.reason
             ));
         }
-        let program = if self.connection.is_local() {
-            "haltgate --context local"
-        } else {
-            "haltgate"
-        };
-        Some(format!(
-            "A call to {} needs your approval. {} In another terminal, run `{program} approvals approve {}`, or \
-             keep `{program} approvals watch` open to answer with one key.{}",
-            self.input.event.tool_name,
-            explain(&decision.message, &decision.reason),
-            approval.id,
-            self.remember_hint(),
-        ))
+        let notice = approval_notice(
+            self.connection.is_local(),
+            &self.input.event.tool_name,
+            &approval.id,
+            &explain(&decision.message, &decision.reason),
+        );
+        Some(notice + self.remember_hint())
     }
 
     fn remember_hint(&self) -> &'static str {
@@ -113,18 +138,25 @@ impl HookCall<'_> {
     }
 
     /// Announces the approval request, and returns the verdict when an approver has decided or when
-    /// `until` is reached. It does not wait if the user would not see why.
+    /// `until` is reached. It returns immediately unless the policy is [`WaitPolicy::Now`].
     pub(super) async fn wait_for_approval(
         &mut self,
         mut decision: Decision,
         until: Instant,
     ) -> Result<Decision, RpcError> {
         let remaining = || until.saturating_duration_since(Instant::now());
+        // Without the marker, the model would be asked to repeat the call indefinitely.
+        if self.wait_policy == WaitPolicy::OnRepeat
+            && running_calls::expect_repeat(&self.input.event).is_err()
+        {
+            self.wait_policy = WaitPolicy::Now;
+        }
         if let Some(notice) = self.approval_notice(&decision).filter(|_| !remaining().is_zero()) {
-            self.announce(&notice);
-            if self.is_local_client_mode && !self.options.agent.0.profile().shows_progress && !has_watcher() {
+            notify_desktop(&notice);
+            if self.wait_policy != WaitPolicy::Now {
                 return Ok(decision);
             }
+            self.options.agent.0.show_progress(&notice);
             self.connection.keep_node_running();
         }
         // Only the first response names the rule, so keep it while the same approval is pending.
@@ -143,14 +175,6 @@ impl HookCall<'_> {
         Ok(decision)
     }
 
-    /// Shows a notice while the hook is still running.
-    fn announce(&self, notice: &str) {
-        self.options.agent.0.show_progress(notice);
-        if self.connection.is_local() {
-            notify_desktop(notice);
-        }
-    }
-
     /// Returns the reply that makes the coding agent ask the user, if that is enabled and safe.
     pub(super) async fn ask_in_client(
         &mut self,
@@ -163,7 +187,12 @@ impl HookCall<'_> {
         // The tool runs as soon as the user confirms the prompt, which would bypass the approvers
         // that a level requires.
         self.needs_level_approvers = approval.required_approvers().is_some();
-        let prompt = OpenPrompt::new(self.options.agent.0, &self.input, approval.approval_id);
+        let prompt = OpenPrompt::new(
+            self.options.agent.0,
+            &self.input,
+            approval.approval_id,
+            approval.session_id,
+        );
         if self.needs_level_approvers || !self.store_call(Some(prompt)) {
             return None;
         }
@@ -182,25 +211,41 @@ impl HookCall<'_> {
         )))
     }
 
-    /// Records that the user approved a call in the coding agent's prompt, and consumes the
-    /// approval.
-    pub(super) async fn record_client_approval(&mut self, approval_id: String) -> Result<(), HookError> {
-        if self
-            .approve_after_run(approval_id)
-            .await
-            .is_ok_and(|decision| decision.verdict == "ALLOW")
+    /// Records the approval and the outcome of a call that the user confirmed in the agent's prompt.
+    /// The tool has run, so its outcome is reported even if the call is now denied.
+    pub(super) async fn report_after_prompt(&mut self, approval_id: String) -> Result<(), HookError> {
+        match self.record_approval(approval_id).await {
+            Ok(decision) if decision.verdict == "ALLOW" => {}
+            Ok(decision) => output::warning(&format!(
+                "the tool ran although Haltgate did not allow the call ({})",
+                decision.reason
+            )),
+            Err(error) => output::warning(&format!("the approval could not be recorded: {error}")),
+        }
+        let reported = self.input.event.report(&self.cluster, &self.context).await;
+        match reported.map_err(HookError::Rpc)? {
+            true => Ok(()),
+            false => Err(HookError::UnknownCall),
+        }
+    }
+
+    /// Records and consumes the user's approval, and returns the call's new verdict.
+    async fn record_approval(&mut self, approval_id: String) -> Result<Decision, HookError> {
+        if let Ok(decision) = self.approve_after_run(approval_id).await
+            && (decision.verdict == "ALLOW" || stops_turn(&decision))
         {
-            return Ok(());
+            return Ok(decision);
         }
         // The request has expired, or the user edited the call in the prompt. Open another one.
-        self.context.request_id = haltgate_client::request_id();
-        let mut decision = self.decide(Duration::ZERO).await.map_err(HookError::Rpc)?;
-        if let Some(pending) = decision.approval {
-            decision = self.approve_after_run(pending.id).await?;
+        let original_id = std::mem::replace(&mut self.context.request_id, haltgate_client::request_id());
+        let decided = self.decide(Duration::ZERO).await;
+        if decided.is_err() {
+            self.context.request_id = original_id;
         }
-        match decision.verdict {
-            "ALLOW" => Ok(()),
-            _ => Err(HookError::DeniedAfterApproval(decision.reason)),
+        let decision = decided.map_err(HookError::Rpc)?;
+        match &decision.approval {
+            Some(pending) => self.approve_after_run(pending.id.clone()).await,
+            None => Ok(decision),
         }
     }
 

@@ -39,9 +39,9 @@ pub enum HookError {
     /// The request for a verdict or the report of an outcome failed.
     #[error(transparent)]
     Rpc(RpcError),
-    /// A call that was approved in the agent's prompt is denied for this reason.
-    #[error("the tool ran with the user's approval, but the call is now denied ({0})")]
-    DeniedAfterApproval(String),
+    /// The node has no record of a call that ran after the agent's prompt.
+    #[error("the node no longer knows the call")]
+    UnknownCall,
     /// The call was approved in the agent's prompt, but the hook does not use the local node.
     #[error("only the local node accepts the client's approvals")]
     ApprovalNeedsLocalNode,

@@ -5,6 +5,7 @@
 //! same for a call that the user is asked to approve in the agent's prompt. Nothing in these files
 //! can let a tool run.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -17,6 +18,7 @@ use haltgate_terminal::file_error;
 use haltgate_wire::proto::shackle::v1::MachineFacts;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use super::error::HookError;
 use super::open_prompts::OpenPrompt;
@@ -36,7 +38,7 @@ pub struct RunningCall {
     pub project_dir: String,
     /// The facts from before the call, on which its approval request is based.
     pub machine_facts: Option<Box<MachineFacts>>,
-    /// The question that the agent was told to ask.
+    /// The permission prompt for the call, if the hook requested one.
     pub prompt: Option<OpenPrompt>,
 }
 
@@ -63,12 +65,12 @@ impl OpenPrompt {
     }
 }
 
-/// Notes that the model was told to repeat a call after it has been approved in Haltgate.
+/// Stores a marker by which the hook recognizes the next identical call as a repeat.
 pub fn expect_repeat(event: &Event) -> Result<(), HookError> {
     store(&state_dir()?.join(CALLS_DIR), &repeat_key(event), &())
 }
 
-/// Removes the note of [`expect_repeat`] for a call, and returns whether there was one.
+/// Removes the marker of [`expect_repeat`] for a call, and returns whether there was one.
 pub fn take_expected_repeat(event: &Event) -> bool {
     state_dir().is_ok_and(|dir| take::<()>(&dir.join(CALLS_DIR), &repeat_key(event)).is_some())
 }
@@ -116,10 +118,13 @@ fn key(event: &Event) -> String {
     digest(event, call)
 }
 
-/// Returns a digest of the fields that are the same when the model repeats a call.
+/// Returns a digest of the fields that are the same when the model repeats a call. Models often
+/// reword the `description` of a shell command.
 fn repeat_key(event: &Event) -> String {
     let arguments = event.tool_input.as_ref().map_or("", |arguments| arguments.get());
-    format!("repeat-{}", digest(event, arguments))
+    let mut arguments: BTreeMap<String, Value> = serde_json::from_str(arguments).unwrap_or_default();
+    arguments.remove("description");
+    format!("repeat-{}", digest(event, &json!(arguments).to_string()))
 }
 
 fn digest(event: &Event, call: &str) -> String {

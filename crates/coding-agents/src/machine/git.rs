@@ -7,7 +7,7 @@
 //! submodule. The only command that sees the real configuration is `git rev-parse`, which reads
 //! neither the index nor an object.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt as _;
@@ -45,7 +45,7 @@ pub enum Tracked {
     Deleted,
     Changed,
     Conflicted,
-    /// The path is a submodule, or Git has been told not to look at it.
+    /// The path is a submodule, or has the flag `assume-unchanged` or `skip-worktree`.
     NotCompared,
 }
 
@@ -105,9 +105,14 @@ impl Repository {
 
     /// Lists the tracked files at and below `targets`, the unchanged ones only if `with_unchanged`.
     pub fn tracked_files(&self, targets: &[&Path], with_unchanged: bool) -> Option<TrackedFiles> {
-        let status = "status --porcelain -z --untracked-files=no --no-renames --ignore-submodules=all";
+        // Starting threads to compare files pays off only for the whole working tree.
+        let status = format!(
+            "-c core.preloadIndex={} status --porcelain -z --untracked-files=no --no-renames \
+             --ignore-submodules=all",
+            targets.contains(&self.root.as_path())
+        );
         let commands =
-            ["ls-files -z -v --stage", status].map(|arguments| self.command_on(arguments, targets));
+            ["ls-files -z -v --stage", status.as_str()].map(|arguments| self.command_on(arguments, targets));
         let [index, changes] = run(commands, 0, self.deadline)?;
         let absolute = |name: &[u8]| {
             self.root
@@ -156,13 +161,15 @@ impl Repository {
         )
     }
 
-    /// Returns whether Git ignores all of these paths, which need not exist.
-    pub fn ignores_all(&self, files: &[PathBuf]) -> Option<bool> {
+    /// Returns those of the paths that Git does not ignore. The paths need not exist.
+    pub fn not_ignored(&self, mut files: Vec<PathBuf>) -> Option<Vec<PathBuf>> {
         let names = Vec::from_iter(files.iter().map(|file| file.as_os_str().as_bytes()));
         let mut command = self.command_with_input("check-ignore -z --no-index --stdin", &names.join(&0))?;
         command.envs(user_variables());
         let [ignored] = run([command], 1, self.deadline)?;
-        Some(records(&ignored).count() == files.len())
+        let ignored = BTreeSet::from_iter(records(&ignored));
+        files.retain(|file| !ignored.contains(file.as_os_str().as_bytes()));
+        Some(files)
     }
 
     /// Returns whether the repository still has all of these objects.
@@ -213,10 +220,10 @@ fn find_git(root: &Path, project: &Path) -> Option<PathBuf> {
     let is_outside = |path: &Path| {
         path.canonicalize().is_ok_and(|path| {
             let is_in_worktree = path.ancestors().any(|directory| directory.join(".git").is_file());
-            let is_temporary = ["/tmp", "/var/tmp", "/private"]
-                .iter()
-                .any(|directory| path.starts_with(directory));
-            !(path.starts_with(root) || path.starts_with(project) || is_in_worktree || is_temporary)
+            !(path.starts_with(root)
+                || path.starts_with(project)
+                || is_in_worktree
+                || paths::is_temporary(&path))
         })
     };
     std::env::split_paths(&std::env::var_os("PATH")?).find_map(|directory| {

@@ -94,7 +94,7 @@ impl NewFiles {
             remove_oldest(directory.parent()?);
         }
         create_private_dir(&directory.join(MOVES_DIR)).ok()?;
-        // A move could put an existing file in the place of any file that the call writes.
+        // A move could replace any file that the call writes with an existing one.
         let has_move = destinations.values().any(|kind| *kind == WriteKind::Moved);
         let mut files = Vec::new();
         for (text, kind) in destinations {

@@ -35,6 +35,20 @@ pub fn physical(path: &Path) -> Option<PathBuf> {
     path.canonicalize().ok()
 }
 
+/// Returns whether a [physical] path is in a temporary directory of Linux or macOS.
+pub fn is_temporary(path: &Path) -> bool {
+    [
+        "/tmp",
+        "/var/tmp",
+        "/dev/shm",
+        "/private/tmp",
+        "/private/var/tmp",
+        "/private/var/folders",
+    ]
+    .iter()
+    .any(|directory| path.starts_with(directory))
+}
+
 /// Returns the root of the working tree that contains a path.
 pub fn repository_root(path: &Path) -> Option<&Path> {
     path.ancestors()
@@ -78,7 +92,7 @@ pub fn expand(pattern: &Path) -> Option<Vec<PathBuf>> {
         let end = lowercase.rsplit(SPECIAL).next()?;
         for directory in std::mem::take(&mut found) {
             let literal = directory.join(name);
-            if directory.is_file() && pattern.to_str()?.contains('*') {
+            if directory.is_file() {
                 continue;
             }
             if !name.contains(['*', '?']) && !is_missing(&literal) {

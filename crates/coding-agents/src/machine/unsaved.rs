@@ -11,16 +11,20 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use haltgate_decision::machine_facts::{FileAction, FileFact, FileState};
-use haltgate_inspect::machine::{is_output_directory, is_tool_directory, may_be_output_directory};
+use haltgate_inspect::machine::{
+    has_output_extension, is_output_directory, is_tool_directory, may_be_output_directory,
+};
 
 use super::git::{Repository, Tracked, TrackedFiles};
 use super::new_files::NewFiles;
-use super::paths;
+use super::{paths, worktrees};
 
 /// The maximum number of files below one target, which limits the memory of the hook.
 const FILES_MAX: usize = 200_000;
-/// The extensions of ignored files that are build output in any directory.
-const OUTPUT_EXTENSIONS: &str = "o a so dylib dll exe class jar pyc pyo pyd whl wasm map tsbuildinfo log tmp aux coverage eslintcache ds_store";
+/// The number of unsaved files that a question names. A search ends when it has found more.
+const NAMES_MAX: usize = 3;
+/// A file name with which to test whether Git ignores everything in a directory.
+const ANY_NAME: &str = "any-name";
 /// The extensions of secrets, notebooks and databases, which are never build output.
 const VALUABLE_EXTENSIONS: &str =
     "env ipynb db db-wal sqlite sqlite3 duckdb rdb aof mdb ibd dump pem key keystore jks p12 tfstate";
@@ -28,30 +32,42 @@ const VALUABLE_EXTENSIONS: &str =
 const PACKAGE_MARKERS: &str =
     "package.json go.mod Cargo.toml pyproject.toml composer.json Gemfile mix.exs Makefile obj";
 
-/// Returns the state of each path, omitting those that cannot be checked.
+/// Returns the state of each path that can be checked, and some of the unsaved files.
 pub fn check(
     requests: BTreeSet<(FileAction, String)>,
     project: &Path,
     new_files: &NewFiles,
     deadline: Instant,
-) -> Vec<FileFact> {
+) -> (Vec<FileFact>, BTreeSet<PathBuf>) {
     let resolved = requests
         .into_iter()
-        .filter_map(|(action, path)| Some((action, targets(action, &path)?, path)));
+        .filter_map(|(action, path)| Some((action, targets(action, &path, project)?, path)));
     let resolved = Vec::from_iter(resolved);
     let mut by_root = BTreeMap::<_, Vec<_>>::new();
+    let (mut states, mut unsaved) = (BTreeMap::new(), BTreeSet::new());
     for (action, targets, _) in &resolved {
+        let skips_new_files = matches!(
+            action,
+            FileAction::Delete | FileAction::Replace | FileAction::Overwrite | FileAction::CopyFrom
+        );
         for target in targets {
-            if let Some(root) = paths::repository_root(target) {
-                by_root.entry(root).or_default().push((*action, target.as_path()));
+            let key = (*action, target.as_path());
+            if skips_new_files && new_files.contains(target) {
+                states.insert(key, FileState::Disposable);
+            } else if *action != FileAction::CopyFrom
+                && let Some(root) = paths::repository_root(target)
+            {
+                by_root.entry(root).or_default().push(key);
             }
         }
     }
-    let mut states = BTreeMap::new();
     for (root, targets) in by_root {
         if let Some(tree) = WorkingTree::read(root, &targets, project, new_files, deadline) {
             for (action, target) in targets {
-                states.extend(tree.state(action, target).map(|state| ((action, target), state)));
+                if let Some((state, files)) = tree.state(action, target) {
+                    states.insert((action, target), state);
+                    unsaved.extend(files);
+                }
             }
         }
     }
@@ -65,13 +81,44 @@ pub fn check(
             state,
         })
     });
-    facts.collect()
+    (facts.collect(), unsaved)
+}
+
+/// Returns a sentence that names the first few unsaved files, if there are any.
+pub fn describe(files: &BTreeSet<PathBuf>, project: &Path) -> Option<String> {
+    files.first()?;
+    let project = project.canonicalize().unwrap_or_default();
+    let names = files.iter().take(NAMES_MAX).map(|file| {
+        // Quoting escapes control characters, and separates the name from Haltgate's own text.
+        let name = file.strip_prefix(&project).unwrap_or(file).to_string_lossy();
+        let note = if file.ends_with(".git") {
+            " (a Git repository)"
+        } else {
+            ""
+        };
+        format!("{name:?}{note}")
+    });
+    let rest = if files.len() > NAMES_MAX { " and more" } else { "" };
+    Some(format!(
+        "The unsaved files include {}{rest}.",
+        Vec::from_iter(names).join(", ")
+    ))
 }
 
 /// Returns the existing files and directories that an action affects, without symbolic links.
-fn targets(action: FileAction, path: &str) -> Option<Vec<PathBuf>> {
-    let path = paths::absolute(path)?;
+/// The target of a search is its directory, followed by the pattern.
+fn targets(action: FileAction, text: &str, project: &Path) -> Option<Vec<PathBuf>> {
+    let path = paths::absolute(text)?;
     match action {
+        FileAction::DeleteTemporary => protected_matches(&path, text.ends_with('/'), project),
+        FileAction::DeleteMatches if paths::is_missing(path.parent()?) => Some(Vec::new()),
+        FileAction::DeleteMatches => Some(vec![path.parent()?.canonicalize().ok()?.join(path.file_name()?)]),
+        FileAction::Replace | FileAction::Overwrite => paths::expand(&path)?
+            .iter()
+            .filter(|path| !path.is_dir())
+            .filter(|path| !path.is_symlink() || action == FileAction::Overwrite && path.exists())
+            .map(|path| path.canonicalize().ok())
+            .collect(),
         FileAction::Delete => paths::expand(&path)?
             .iter()
             .map(|path| paths::physical(path))
@@ -83,6 +130,49 @@ fn targets(action: FileAction, path: &str) -> Option<Vec<PathBuf>> {
         _ if paths::is_missing(&path) => path.iter().all(|name| name != "..").then(Vec::new),
         _ => Some(vec![paths::physical(&path)?]),
     }
+}
+
+/// Returns the matches of a temporary path that belong to the project, or that a link leads to.
+fn protected_matches(pattern: &Path, follows_link: bool, project: &Path) -> Option<Vec<PathBuf>> {
+    let project = project.canonicalize().unwrap_or_else(|_| project.to_owned());
+    let project = paths::repository_root(&project).unwrap_or(&project);
+    let others = worktrees::find(project, |_| true).unwrap_or_default();
+    let mut roots = Vec::from_iter(others.iter().map(Path::new).chain([project]));
+    roots.retain(|root| paths::is_temporary(root));
+    let mut targets = Vec::new();
+    let matches = match paths::expand(pattern) {
+        Some(matches) if follows_link || pattern.to_str()?.contains("**") => matches,
+        Some(matches) => matches.into_iter().filter(|path| !path.is_symlink()).collect(),
+        None if follows_link => return None,
+        // If there are too many matches, their directory is checked instead.
+        None => vec![pattern.parent()?.to_owned()],
+    };
+    for path in matches {
+        let target = paths::physical(&path)?;
+        let is_protected = if paths::is_temporary(&target) {
+            roots
+                .iter()
+                .any(|root| target.starts_with(root) || root.starts_with(&target))
+        } else {
+            target != path
+        };
+        targets.extend(is_protected.then_some(target));
+    }
+    Some(targets)
+}
+
+/// The state of a target, and some of its unsaved files.
+type TargetState = (FileState, Vec<PathBuf>);
+
+/// Returns `Unsaved` with the first of these files, or `otherwise` if there are none.
+fn unsaved_or(unsaved: impl Iterator<Item = PathBuf>, otherwise: FileState) -> TargetState {
+    let files = Vec::from_iter(unsaved.take(NAMES_MAX + 1));
+    let state = if files.is_empty() {
+        otherwise
+    } else {
+        FileState::Unsaved
+    };
+    (state, files)
 }
 
 struct WorkingTree<'a> {
@@ -104,11 +194,18 @@ impl<'a> WorkingTree<'a> {
         deadline: Instant,
     ) -> Option<Self> {
         let repository = Repository::open(root, project, deadline)?;
-        let lists_files = targets
-            .iter()
-            .any(|(action, _)| matches!(action, FileAction::Delete | FileAction::CleanIgnored));
-        let compared = targets.iter().filter(|(action, _)| *action != FileAction::Clean);
-        let tracked = match Vec::from_iter(compared.map(|(_, target)| *target)).as_slice() {
+        let lists_files = targets.iter().any(|(action, _)| {
+            !matches!(
+                action,
+                FileAction::Restore | FileAction::Resolve | FileAction::Reset | FileAction::Clean
+            )
+        });
+        let compared = targets.iter().filter_map(|&(action, target)| match action {
+            FileAction::Clean => None,
+            FileAction::DeleteMatches => target.parent(),
+            _ => Some(target),
+        });
+        let tracked = match Vec::from_iter(compared).as_slice() {
             [] => TrackedFiles::new(),
             compared => repository.tracked_files(compared, lists_files)?,
         };
@@ -122,57 +219,84 @@ impl<'a> WorkingTree<'a> {
         })
     }
 
-    fn state(&self, action: FileAction, target: &Path) -> Option<FileState> {
+    fn state(&self, action: FileAction, target: &Path) -> Option<TargetState> {
         match action {
-            FileAction::Delete => self.deletion(target, true),
-            FileAction::CleanIgnored => self.deletion(target, false),
+            FileAction::Delete
+            | FileAction::DeleteTemporary
+            | FileAction::Replace
+            | FileAction::Overwrite
+            | FileAction::CleanIgnored => {
+                let entry = (target.to_owned(), target.symlink_metadata().ok()?.is_dir());
+                self.deletion([entry].into(), action != FileAction::CleanIgnored)
+            }
+            FileAction::DeleteMatches => self.deletion(self.search(target.parent()?, name(target))?, true),
+            FileAction::CopyFrom => None,
             FileAction::Restore | FileAction::Resolve | FileAction::Reset => {
-                let is_unsaved = self.tracked_in(target).any(|(file, state)| match state {
+                let unsaved = self.tracked_in(target).filter(|&(file, state)| match state {
                     Tracked::Unchanged(_) => false,
                     Tracked::Deleted | Tracked::NotCompared => !paths::is_missing(file),
                     Tracked::Changed => true,
                     Tracked::Conflicted => action != FileAction::Resolve,
                 });
-                Some(if is_unsaved {
-                    FileState::Unsaved
-                } else {
-                    FileState::Committed
-                })
+                Some(unsaved_or(
+                    unsaved.map(|(file, _)| file.to_owned()),
+                    FileState::Committed,
+                ))
             }
             FileAction::Clean => {
-                let files = self.repository.untracked_files(target)?;
-                let is_disposable = files.iter().all(|file| self.is_disposable(file));
-                Some(if is_disposable {
-                    FileState::Disposable
-                } else {
-                    FileState::Unsaved
-                })
+                let files = self.repository.untracked_files(target)?.into_iter();
+                Some(unsaved_or(
+                    files.filter(|file| !self.is_disposable(file)),
+                    FileState::Disposable,
+                ))
             }
         }
     }
 
-    fn deletion(&self, target: &Path, includes_tracked: bool) -> Option<FileState> {
+    /// Lists the paths at and below `root` whose names match a pattern, and whether each is a directory.
+    fn search(&self, root: &Path, pattern: &str) -> Option<VecDeque<(PathBuf, bool)>> {
+        let (mut matches, mut unvisited, mut count) = (VecDeque::new(), vec![(root.to_owned(), true)], 0);
+        let suffix = pattern.strip_prefix('*');
+        while let Some((path, is_directory)) = unvisited.pop() {
+            let bytes = path.as_os_str().as_bytes();
+            if name(&path) == pattern || suffix.is_some_and(|suffix| bytes.ends_with(suffix.as_bytes())) {
+                // The index describes neither Git's own files nor those of a nested repository.
+                if path.iter().any(|part| part == ".git") || paths::repository_root(&path) != Some(self.root)
+                {
+                    return None;
+                }
+                matches.push_back((path, is_directory));
+            } else if is_directory && !self.is_managed_by_tool(&path) {
+                (Instant::now() < self.deadline).then_some(())?;
+                unvisited.extend(entries(&path, &mut count)?);
+            }
+        }
+        Some(matches)
+    }
+
+    /// Checks the deletion of paths, each of which is paired with whether it is a directory.
+    fn deletion(
+        &self,
+        mut unvisited: VecDeque<(PathBuf, bool)>,
+        includes_tracked: bool,
+    ) -> Option<TargetState> {
         let (mut objects, mut must_be_ignored, mut output_directories) =
             (Vec::new(), Vec::new(), BTreeSet::new());
-        let mut unvisited = VecDeque::from([(target.to_owned(), target.symlink_metadata().ok()?.is_dir())]);
-        let mut count = 0;
-        while let Some((path, is_directory)) = unvisited.pop_front() {
+        let (mut unsaved, mut count) = (Vec::<PathBuf>::new(), 0);
+        while let Some((path, is_directory)) = unvisited.pop_front().filter(|_| unsaved.len() <= NAMES_MAX) {
             (Instant::now() < self.deadline).then_some(())?;
             if path.ends_with(".git") {
                 if includes_tracked || path.parent() != Some(self.root) {
-                    return Some(FileState::Unsaved);
+                    unsaved.push(path);
                 }
             } else if is_directory {
                 // Dependencies have too many files to list, and their test data looks valuable.
                 let is_managed = self.is_managed_by_tool(&path);
-                for entry in path.read_dir().ok()? {
-                    count += 1;
-                    let entry = entry.ok().filter(|_| count <= FILES_MAX)?;
-                    let is_directory = entry.file_type().ok()?.is_dir();
-                    if is_managed && is_directory && entry.file_name() != ".git" {
-                        must_be_ignored.push(entry.path());
+                for (entry, is_directory) in entries(&path, &mut count)? {
+                    if is_managed && is_directory && !entry.ends_with(".git") {
+                        must_be_ignored.push(entry);
                     } else {
-                        unvisited.push_back((entry.path(), is_directory));
+                        unvisited.push_back((entry, is_directory));
                     }
                 }
             } else {
@@ -183,16 +307,16 @@ impl<'a> WorkingTree<'a> {
                     _ if self.is_disposable(&path) => {}
                     None if !is_valuable(&path) && !self.was_moved(&path) => {
                         match self.output_directory(&path) {
-                            _ if has_extension(&path, OUTPUT_EXTENSIONS) => {}
+                            _ if has_output_extension(name(&path)) => {}
                             Some(directory) => {
                                 output_directories.insert(directory.to_owned());
                             }
                             None if is_compiled_program(&path) => {}
-                            None => return Some(FileState::Unsaved),
+                            None => unsaved.push(path.clone()),
                         }
                         must_be_ignored.push(path);
                     }
-                    _ => return Some(FileState::Unsaved),
+                    _ => unsaved.push(path),
                 }
             }
         }
@@ -200,17 +324,20 @@ impl<'a> WorkingTree<'a> {
         must_be_ignored.extend(
             output_directories
                 .iter()
-                .map(|directory| directory.join("any-name")),
+                .map(|directory| directory.join(ANY_NAME)),
         );
-        if !must_be_ignored.is_empty() && !self.repository.ignores_all(&must_be_ignored)? {
-            return Some(FileState::Unsaved);
+        if unsaved.is_empty() && !must_be_ignored.is_empty() {
+            unsaved = self.repository.not_ignored(must_be_ignored)?;
+            for path in unsaved.iter_mut().filter(|path| path.ends_with(ANY_NAME)) {
+                path.pop();
+            }
         }
-        if objects.is_empty() {
-            return Some(FileState::Disposable);
+        if !unsaved.is_empty() || objects.is_empty() {
+            return Some(unsaved_or(unsaved.into_iter(), FileState::Disposable));
         }
         self.repository
             .has_objects(&objects)?
-            .then_some(FileState::Committed)
+            .then_some((FileState::Committed, Vec::new()))
     }
 
     /// Returns whether a file can be deleted even if Git does not ignore it.
@@ -270,6 +397,17 @@ impl<'a> WorkingTree<'a> {
             .map(|(file, state)| (Path::new(OsStr::from_bytes(file)), state))
             .filter(move |(file, _)| file.starts_with(path))
     }
+}
+
+/// Lists the entries of a directory, and whether each is a directory. Adds their number to `count`,
+/// which must not exceed [`FILES_MAX`].
+fn entries(directory: &Path, count: &mut usize) -> Option<Vec<(PathBuf, bool)>> {
+    let entries = directory.read_dir().ok()?.map(|entry| {
+        *count += 1;
+        let entry = entry.ok().filter(|_| *count <= FILES_MAX)?;
+        Some((entry.path(), entry.file_type().ok()?.is_dir()))
+    });
+    entries.collect()
 }
 
 fn name(path: &Path) -> &str {

@@ -1,5 +1,6 @@
 //! A planned change to one file.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -8,9 +9,9 @@ use std::path::{Path, PathBuf};
 
 use haltgate_local_node::files::AtomicFile;
 use haltgate_terminal::file_error;
-use similar::TextDiff;
+use serde_json::Value;
 
-use super::SettingsError;
+use super::{SettingsError, parse};
 
 /// The number of symbolic links that Linux follows in one path.
 const LINKS_MAX: usize = 40;
@@ -21,14 +22,6 @@ pub struct FileChange {
     pub path: PathBuf,
     pub(crate) before: Option<String>,
     pub(crate) after: Option<String>,
-    /// The edits that the diff only describes, because their lines can contain secrets.
-    hidden: Option<HiddenEdits>,
-}
-
-struct HiddenEdits {
-    /// The text with only the other edits.
-    shown: Option<String>,
-    descriptions: String,
 }
 
 // The text is left out, because settings can contain secrets.
@@ -52,18 +45,7 @@ impl FileChange {
             path: path.to_owned(),
             after: text.clone(),
             before: text,
-            hidden: None,
         })
-    }
-
-    /// Replaces the new text, and makes the diff show `description` in place of the changed lines.
-    pub(crate) fn edit_hidden(&mut self, text: String, description: &str) {
-        let shown = self.after.replace(text);
-        let hidden = self.hidden.get_or_insert(HiddenEdits {
-            shown,
-            descriptions: String::new(),
-        });
-        hidden.descriptions += &format!("{}: {description}\n", self.path.display());
     }
 
     /// Returns whether the text changes.
@@ -71,23 +53,35 @@ impl FileChange {
         self.before != self.after
     }
 
-    /// Returns a unified diff. It has no unchanged lines, because settings can contain secrets.
+    /// Lists the settings that are removed and added. Any value or line of the file can contain a
+    /// secret, so the list shows only keys, and the values of the new hooks.
     pub fn diff(&self) -> String {
         let name = |text: &Option<String>| match text {
             Some(_) => self.path.display().to_string(),
             None => "/dev/null".to_owned(),
         };
-        let lines = |text: &Option<String>| text.as_deref().unwrap_or_default().replace("\r\n", "\n");
-        let (shown, descriptions) = match &self.hidden {
-            Some(hidden) => (&hidden.shown, hidden.descriptions.as_str()),
-            None => (&self.after, ""),
+        let settings = |text: &Option<String>| {
+            let value = text.as_deref().and_then(|text| parse(&self.path, text));
+            value.map(|value| flatten("", &value)).unwrap_or_default()
         };
-        let (before, after) = (lines(&self.before), lines(shown));
-        let diff = TextDiff::from_lines(&before, &after);
-        let mut unified = diff.unified_diff();
-        unified.context_radius(0).missing_newline_hint(false);
-        unified.header(&name(&self.before), &name(&self.after));
-        format!("{unified}{descriptions}")
+        let (before, after) = (settings(&self.before), settings(&self.after));
+        let mut lines = vec![format!("--- {}\n+++ {}\n", name(&self.before), name(&self.after))];
+        lines.extend(before.difference(&after).map(|(key, _)| format!("- {key}\n")));
+        lines.extend(
+            after
+                .difference(&before)
+                .map(|(key, value)| match key.starts_with("hooks.") {
+                    true => format!("+ {key} = {}\n", hide_variables(value)),
+                    false => format!("+ {key}\n"),
+                }),
+        );
+        if self.path.extension().is_some_and(|extension| extension == "js") {
+            lines.push(
+                "This file is Haltgate's plugin, which runs `haltgate hook` for each tool call.\n".to_owned(),
+            );
+        }
+        lines.dedup();
+        lines.concat()
     }
 
     /// Replaces the file in one step, and keeps its owner, its permissions and any link to it.
@@ -121,4 +115,29 @@ impl FileChange {
         let _ = chown(target, Some(existing.uid()), Some(existing.gid()));
         Ok(())
     }
+}
+
+/// Returns the dotted key and the text of each value. Keys contain no array indexes, so an item that
+/// moves within its array does not count as changed.
+fn flatten(key: &str, value: &Value) -> BTreeSet<(String, String)> {
+    let separator = if key.is_empty() { "" } else { "." };
+    match value {
+        Value::Object(members) => members
+            .iter()
+            .flat_map(|(name, member)| flatten(&format!("{key}{separator}{name}"), member))
+            .collect(),
+        Value::Array(items) => items.iter().flat_map(|item| flatten(key, item)).collect(),
+        Value::String(text) => BTreeSet::from([(key.to_owned(), text.clone())]),
+        other => BTreeSet::from([(key.to_owned(), other.to_string())]),
+    }
+}
+
+/// Hides the values of the variables in a command, because a new hook inherits them from the old one.
+fn hide_variables(command: &str) -> String {
+    let hide = |word: &String| match word.split_once('=') {
+        Some((name, _)) => format!("{name}=..."),
+        None => word.clone(),
+    };
+    let words = shlex::split(command).unwrap_or_default();
+    Vec::from_iter(words.iter().map(hide)).join(" ")
 }

@@ -1,7 +1,7 @@
 //! Parses and merges the JSON settings files of coding agents.
 
 use jsonc_parser::ParseOptions;
-use jsonc_parser::cst::CstRootNode;
+use jsonc_parser::cst::{CstInputValue, CstRootNode};
 use jsonc_parser::errors::ParseError;
 use serde_json::Value;
 
@@ -54,6 +54,12 @@ pub fn items(value: Option<&Value>) -> &[Value] {
     value.and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
+/// Returns the members of an object whose values are strings.
+pub fn strings(object: Option<&Value>) -> impl Iterator<Item = (&str, &str)> {
+    let members = object.and_then(Value::as_object).into_iter().flatten();
+    members.filter_map(|(key, value)| Some((key.as_str(), value.as_str()?)))
+}
+
 /// Merges objects recursively. Any other value in `layer` replaces the one in `base`.
 pub fn merge(base: &mut Value, layer: Value) {
     match (base, layer) {
@@ -63,5 +69,22 @@ pub fn merge(base: &mut Value, layer: Value) {
             }
         }
         (base, layer) => *base = layer,
+    }
+}
+
+/// Converts a value so that it can be inserted into a [`document`].
+pub fn to_syntax(value: &Value) -> CstInputValue {
+    match value {
+        Value::Null => CstInputValue::Null,
+        Value::Bool(value) => CstInputValue::Bool(*value),
+        Value::Number(number) => CstInputValue::Number(number.to_string()),
+        Value::String(text) => CstInputValue::String(text.clone()),
+        Value::Array(items) => CstInputValue::Array(items.iter().map(to_syntax).collect()),
+        Value::Object(fields) => CstInputValue::Object(
+            fields
+                .iter()
+                .map(|(name, value)| (name.clone(), to_syntax(value)))
+                .collect(),
+        ),
     }
 }

@@ -92,12 +92,11 @@ impl McpSettings {
     }
 }
 
-impl Server {
-    pub fn is_remote(&self) -> bool {
-        ["url", "httpUrl", "tcp"]
-            .iter()
-            .any(|key| self.definition.get(key).is_some())
-    }
+/// Returns whether a definition has an address instead of a command.
+pub fn is_remote(definition: &Value) -> bool {
+    ["url", "httpUrl", "tcp"]
+        .iter()
+        .any(|key| definition.get(key).is_some())
 }
 
 /// Returns the program and the arguments in a definition, or nothing if they are malformed.

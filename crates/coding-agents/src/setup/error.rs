@@ -50,6 +50,9 @@ pub enum SetupError {
     /// The record of the original files cannot be encoded.
     #[error(transparent)]
     Record(serde_json::Error),
+    /// The tool catalog entries cannot be encoded.
+    #[error(transparent)]
+    Catalog(toml::ser::Error),
 }
 
 impl Diagnostic for SetupError {
@@ -61,7 +64,9 @@ impl Diagnostic for SetupError {
             Self::Request(error) => error.exit_status(),
             Self::Settings(error) => error.exit_status(),
             Self::Cluster(error) => error.exit_status(),
-            Self::NoCurrentDir(_) | Self::DuplicateHook(..) | Self::Record(_) => ExitStatus::Failure,
+            Self::NoCurrentDir(_) | Self::DuplicateHook(..) | Self::Record(_) | Self::Catalog(_) => {
+                ExitStatus::Failure
+            }
             Self::GuardNeedsLocalNode | Self::PromptNeedsLocalNode | Self::ApiKeyInHook => ExitStatus::Usage,
         }
     }

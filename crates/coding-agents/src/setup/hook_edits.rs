@@ -6,7 +6,7 @@
 use std::fmt::Display;
 use std::path::Path;
 
-use jsonc_parser::cst::{CstInputValue, CstNode, CstObject};
+use jsonc_parser::cst::{CstNode, CstObject};
 use serde_json::{Map, Value, json};
 
 use crate::agent::{AgentRef, HookCommand, HookOrigin};
@@ -78,7 +78,7 @@ fn edit_hooks(
         let list = hooks.array_value_or_create(event);
         let list = list.ok_or_else(|| invalid(&format!("`hooks.{event}` is not a list")))?;
         for entry in json::items(Some(entries)) {
-            list.append(to_syntax(entry));
+            list.append(json::to_syntax(entry));
         }
     }
     let text = document.to_string();
@@ -145,20 +145,4 @@ fn remove_from_list(items: Vec<CstNode>) -> bool {
         is_emptied &= is_removed;
     }
     is_emptied
-}
-
-fn to_syntax(value: &Value) -> CstInputValue {
-    match value {
-        Value::Null => CstInputValue::Null,
-        Value::Bool(value) => CstInputValue::Bool(*value),
-        Value::Number(number) => CstInputValue::Number(number.to_string()),
-        Value::String(text) => CstInputValue::String(text.clone()),
-        Value::Array(items) => CstInputValue::Array(items.iter().map(to_syntax).collect()),
-        Value::Object(fields) => CstInputValue::Object(
-            fields
-                .iter()
-                .map(|(name, value)| (name.clone(), to_syntax(value)))
-                .collect(),
-        ),
-    }
 }

@@ -1,26 +1,27 @@
-//! Wraps an agent's MCP servers, which means that it puts `haltgate mcp` before their commands.
+//! Wraps an agent's MCP servers, so that the agent reaches them through `haltgate mcp`.
 //!
-//! A record lists the servers that `setup` has wrapped. `--undo` therefore finds them from any
-//! directory, and leaves alone those that the user wrapped.
+//! `setup` records which servers it has wrapped. `--undo` can therefore find them from any
+//! directory, and does not change servers that the user wrapped by hand.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::path::PathBuf;
 
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use haltgate_local_node::agent_connection::variable;
 use haltgate_local_node::files::create_private_dir;
 use haltgate_mcp::is_valid_server_name;
-use haltgate_mcp::stdio::ServerCommand;
+use haltgate_mcp::stdio::Endpoint;
 use haltgate_terminal::output;
 
 use super::error::SetupError;
 use super::mcp_catalog::{McpCatalog, pin_file};
-use super::{Installation, Target, mcp_edits, mcp_launch, read_record, write_record};
+use super::{Installation, Target, mcp_edits, mcp_launch, mcp_remote, read_record, write_record};
 use crate::agent::{ENV_PROGRAM, HookCommand};
 use crate::mcp_servers::{ProxyCommand, STATE_VARIABLE, is_mcp_proxy};
 use crate::settings::Level;
 use crate::settings::file_change::FileChange;
-use crate::settings::mcp::{Location, Server, command_words};
+use crate::settings::mcp::{Location, Server, command_words, is_remote};
 
 /// The part of an installation that concerns MCP servers.
 #[derive(Default)]
@@ -28,101 +29,127 @@ pub struct McpPlan {
     /// The definitions that `setup` wraps.
     locations: Vec<Location>,
     /// The servers that will have a proxy, by name.
-    servers: BTreeMap<String, ServerCommand>,
-    /// A message about each of the other servers.
+    servers: BTreeMap<String, Endpoint>,
+    /// The remote servers that will be wrapped if they turn out not to need OAuth.
+    remote_candidates: Vec<(Server, Endpoint)>,
+    /// A message for each server that stays unwrapped.
     skipped: Vec<String>,
 }
 
 impl Installation {
-    /// Describes what the plan does with MCP servers, unless it wraps none.
+    /// Describes which MCP servers the plan wraps. Returns `None` if it wraps none.
     pub fn mcp_summary(&self) -> Option<String> {
-        let names = Vec::from_iter(self.mcp.servers.keys().map(String::as_str)).join(", ");
-        let catalog = match self.is_local {
-            true => {
-                "\nEach is started once to pin its tools. The tools that appear to be read-only are added\n\
-                 to the tool catalog, so they no longer count as unknown."
-            }
-            false => "",
-        };
+        let remote = self
+            .mcp
+            .remote_candidates
+            .iter()
+            .map(|(server, _)| format!("{} (unless it needs OAuth)", server.name));
+        let names = Vec::from_iter(self.mcp.servers.keys().cloned().chain(remote)).join(", ");
         (!names.is_empty()).then(|| {
             format!(
-                "Setup will wrap these MCP servers in Haltgate's proxy: {names}.{catalog}\n\
-             You approve their calls with `haltgate approvals watch`, and not in the agent's prompt."
+                "Setup will wrap these MCP servers in Haltgate's proxy: {names}.\n\
+                 Each definition will run `haltgate mcp --name=NAME`. A URL and its headers move into `env`.\n\
+                 Setup starts or contacts each server to pin its tools and to find the read-only ones.\n\
+                 You approve their calls with `haltgate approvals`, and not in the agent's prompt."
             )
         })
     }
-}
 
-impl Target {
-    /// Extends a plan so that it wraps the MCP servers. This changes nothing and starts nothing.
-    pub fn plan_wrapping(&self, plan: &mut Installation, includes_project_files: bool) {
-        let settings = self.options.agent.0.mcp_settings(&self.dir);
-        let recorded = self.wrapped_servers();
-        for server in settings
-            .servers(&self.dir)
-            .into_iter()
-            .filter(|server| !server.is_disabled)
-        {
-            let is_wrapped_by_user = ProxyCommand::parse(&command_words(&server.definition)).is_some()
-                && !recorded.contains(&server.location);
-            let outcome = match self.reason_to_skip(&server, includes_project_files) {
-                None if is_wrapped_by_user && is_mcp_proxy(&server) => Ok(()),
-                None if is_wrapped_by_user => {
-                    Err("it already has a proxy with another name or program".to_owned())
-                }
-                None => {
-                    let proxy = proxy_words(&plan.command, &server.name);
-                    let edit = mcp_edits::set_proxy(&mut plan.changes, &server.location, &proxy);
-                    plan.mcp
-                        .locations
-                        .extend(edit.is_ok().then(|| server.location.clone()));
-                    edit.map(drop).map_err(|error| error.to_string())
-                }
-                Some(_) if is_mcp_proxy(&server) => continue,
-                Some(reason) => Err(reason.to_owned()),
-            };
-            match outcome {
-                Ok(()) => {
-                    if server.level == Level::Project && !is_wrapped_by_user {
-                        output::warning(&format!(
-                            "do not commit the proxy of `{}`, because it has paths on this machine",
-                            server.name
-                        ));
-                    }
-                    // In a project, `python -m` or `npx` could run the project's code instead.
-                    let dir = match server.is_global && !includes_project_files {
-                        true => self.empty_dir(),
-                        false => self.dir.clone(),
-                    };
-                    let command = mcp_launch::command(&server, &dir, settings.passes_all_variables);
-                    plan.mcp.servers.insert(server.name, command);
-                }
-                Err(reason) => plan.mcp.skipped.push(format!(
-                    "{}: not wrapped ({reason}). The hooks still check its calls.",
-                    server.name.escape_debug()
-                )),
+    /// Contacts the remote servers, and adds those that do not need OAuth to the plan. This sends
+    /// their configured headers, so call it only after the user has agreed.
+    pub async fn probe_remote_servers(&mut self) {
+        let servers = std::mem::take(&mut self.mcp.remote_candidates);
+        if !servers.is_empty() {
+            output::note("checking whether the remote MCP servers need OAuth");
+        }
+        let results = join_all(servers.iter().map(|(_, endpoint)| endpoint.probe())).await;
+        for ((server, endpoint), result) in servers.into_iter().zip(results) {
+            match result {
+                Ok(()) => self.wrap(server, endpoint),
+                Err(reason) => self.skip(&server, &reason),
             }
         }
     }
 
-    fn reason_to_skip(&self, server: &Server, includes_project_files: bool) -> Option<&'static str> {
+    fn wrap(&mut self, server: Server, endpoint: Endpoint) {
+        let proxy = proxy_words(&self.command, &server.name);
+        if let Err(error) = mcp_edits::set_proxy(&mut self.changes, &server.location, &proxy) {
+            return self.skip(&server, &error);
+        }
+        if server.level == Level::Project {
+            output::warning(&format!(
+                "do not commit the change to `{}`, because it contains paths on this machine",
+                server.name
+            ));
+        }
+        self.mcp.locations.push(server.location);
+        self.mcp.servers.insert(server.name, endpoint);
+    }
+
+    fn skip(&mut self, server: &Server, reason: &dyn Display) {
+        self.mcp.skipped.push(format!(
+            "{}: not wrapped ({reason}). The hooks still check its calls.",
+            server.name.escape_debug()
+        ));
+    }
+}
+
+impl Target {
+    /// Adds the MCP servers to a plan, without starting or contacting them.
+    pub fn plan_wrapping(&self, plan: &mut Installation, includes_project_files: bool) {
+        let settings = self.options.agent.0.mcp_settings(&self.dir);
+        let (servers, recorded) = (settings.servers(&self.dir), self.wrapped_servers());
+        for server in servers.into_iter().filter(|server| !server.is_disabled) {
+            if let Some(reason) = self.reason_to_skip(&server, includes_project_files) {
+                if !is_mcp_proxy(&server) {
+                    plan.skip(&server, &reason);
+                }
+                continue;
+            }
+            let is_wrapped_by_user = ProxyCommand::parse(&command_words(&server.definition)).is_some()
+                && !recorded.contains(&server.location);
+            // In a project, `python -m` or `npx` could run the project's code instead of the server.
+            let dir = match server.is_global && !includes_project_files {
+                true => self.empty_dir(),
+                false => self.dir.clone(),
+            };
+            match mcp_launch::endpoint(&server, &dir, settings.passes_all_variables) {
+                Err(error) => plan.skip(&server, &error),
+                Ok(endpoint) if is_remote(&server.definition) => {
+                    plan.mcp.remote_candidates.push((server, endpoint))
+                }
+                Ok(endpoint) if !is_wrapped_by_user => plan.wrap(server, endpoint),
+                Ok(endpoint) if is_mcp_proxy(&server) => drop(plan.mcp.servers.insert(server.name, endpoint)),
+                Ok(_) => plan.skip(&server, &"it already has a proxy with another name or program"),
+            }
+        }
+    }
+
+    fn reason_to_skip(&self, server: &Server, includes_project_files: bool) -> Option<String> {
         let words = command_words(&server.definition);
         // Starting this bridge to a remote server can open a browser for a sign-in.
         let is_bridge = words
             .iter()
             .any(|word| word.split(['/', '@']).any(|part| part == "mcp-remote"));
-        Some(match server.level {
-            _ if server.is_remote() || is_bridge => "it is remote and may need OAuth",
-            _ if words.is_empty() => "it has no valid command",
+        let reason = match server.level {
+            _ if is_bridge => "it uses `mcp-remote`, which may need OAuth",
             _ if !is_valid_server_name(&server.name) => "its name is not valid for `haltgate mcp --name`",
             Level::Managed => "it is not in your own settings files",
-            // A repository must not get its commands run merely because its user sets up a guard.
+            // Setting up a guard must not run commands from an untrusted repository.
             Level::Project if !includes_project_files => {
                 "the project defines it; if you trust it, add `--mcp all`"
             }
             _ if server.is_global && self.options.project => "other projects also use it",
+            _ if is_remote(&server.definition) => return mcp_remote::unsupported_reason(&server.definition),
+            _ if words.is_empty() => "it has no valid command",
             Level::User | Level::Project => return None,
-        })
+        };
+        Some(reason.to_owned())
+    }
+
+    /// Returns the file with the catalog entries for a cluster's administrator.
+    pub(super) fn catalog_file(&self) -> PathBuf {
+        self.private_file.with_extension("toml")
     }
 
     pub(super) fn wrapped_servers_file(&self) -> PathBuf {
@@ -159,7 +186,7 @@ impl Target {
         self.wrapped_servers().into_iter().filter_map(unwrap).collect()
     }
 
-    /// Returns the temporary directory in which the servers of all projects are started.
+    /// Returns the temporary directory for starting servers that belong to no project.
     fn empty_dir(&self) -> PathBuf {
         self.private_file.with_extension("dir")
     }
@@ -168,18 +195,16 @@ impl Target {
     /// servers, or an empty string if there are none.
     pub(super) async fn pin_and_catalog_tools(&self, plan: &Installation) -> Result<String, SetupError> {
         let (servers, mut lines) = (&plan.mcp.servers, Vec::new());
-        if !plan.is_local {
-            lines.extend(
-                servers
-                    .keys()
-                    .map(|name| format!("{name}: wrapped. The cluster's guards describe its tools.")),
-            );
-        } else if !servers.is_empty() {
-            output::note("starting the MCP servers to list their tools");
+        if !servers.is_empty() {
+            output::note("listing the tools of the MCP servers");
             create_private_dir(&self.empty_dir())?;
-            try_join_all(servers.iter().map(|(name, command)| pin_tools(name, command))).await?;
+            try_join_all(servers.iter().map(|(name, endpoint)| pin_tools(name, endpoint))).await?;
             let _ = std::fs::remove_dir_all(self.empty_dir());
-            let catalog = McpCatalog::add(&self.file, servers.keys().cloned().collect()).await?;
+            let names = Vec::from_iter(servers.keys().cloned());
+            let catalog = match plan.is_local {
+                true => McpCatalog::add(&self.file, names).await?,
+                false => McpCatalog::export(&self.catalog_file(), &names)?,
+            };
             lines.extend(
                 servers
                     .keys()
@@ -187,6 +212,13 @@ impl Target {
             );
         }
         lines.extend_from_slice(&plan.mcp.skipped);
+        if !plan.is_local && !servers.is_empty() {
+            lines.push(format!(
+                "An agent's credential cannot change the cluster's tool catalog. To avoid questions about\n  \
+                 the read-only tools, ask your administrator to append this file to the guard:\n  {}",
+                self.catalog_file().display()
+            ));
+        }
         Ok(match lines.is_empty() {
             true => String::new(),
             false => format!("MCP servers:\n  {}\n\n", lines.join("\n  ")),
@@ -195,8 +227,8 @@ impl Target {
 }
 
 /// Pins a server's tools. A failure is only a warning, because the server may work for the agent.
-async fn pin_tools(name: &str, command: &ServerCommand) -> Result<(), SetupError> {
-    match command.pin_tools(&pin_file(name)?).await {
+async fn pin_tools(name: &str, endpoint: &Endpoint) -> Result<(), SetupError> {
+    match endpoint.pin_tools(&pin_file(name)?).await {
         Ok(unreviewed) if unreviewed.is_empty() => {}
         Ok(_) => {
             output::warning(&format!("`{name}` has new or changed tools, which are disabled"));
@@ -218,7 +250,7 @@ async fn pin_tools(name: &str, command: &ServerCommand) -> Result<(), SetupError
 /// Returns the words that precede a server's command. They select the same cluster as `hook`.
 fn proxy_words(hook: &HookCommand, server: &str) -> Vec<String> {
     let mut words = hook.variables.clone();
-    // Some agents withhold this variable from a server, and the proxy would then start a second node.
+    // Some agents do not pass this variable to servers, so the proxy would start a second node.
     words.extend(variable(STATE_VARIABLE).map(|dir| format!("{STATE_VARIABLE}={dir}")));
     if !words.is_empty() {
         words.insert(0, ENV_PROGRAM.to_owned());

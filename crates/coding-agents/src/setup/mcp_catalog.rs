@@ -1,7 +1,10 @@
-//! Keeps the read-only tools of the wrapped MCP servers in the local node's tool catalog.
+//! Adds the read-only tools of the wrapped MCP servers to the tool catalog.
 //!
-//! The entries are in the organization's guard. The agents' guard is unsuitable: `--preset` replaces
-//! it, and its catalog is almost full. Only the user's commands change the entries, and no proxy does.
+//! On the local node, the entries are stored in the organization's guard, because `--preset`
+//! replaces the agents' guard. Only the user's commands change them, so a server cannot add itself.
+//!
+//! On a cluster, `setup` has only an agent's credential, which cannot change a guard. It therefore
+//! writes the entries to a file for the administrator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -20,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use tonic::Code;
 
 use super::error::SetupError;
-use super::{read_record, write_record};
+use super::{read_record, write_private, write_record};
 
 /// The comment that separates the user's text of the guard from the generated entries.
 const HEADING: &str = "\n# `haltgate setup` maintains the rest of this file.\n";
@@ -34,9 +37,9 @@ pub fn pin_file(server: &str) -> Result<PinFile, NodeError> {
 /// The part of the local tool catalog that `haltgate setup` maintains.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct McpCatalog {
-    /// The names of the servers, by the hook file whose setup added them.
+    /// The names of the wrapped servers, keyed by the hook file of their agent.
     servers: BTreeMap<PathBuf, BTreeSet<String>>,
-    /// The entries that were added to the guard. All others are the user's.
+    /// The generated entries. The guard's other entries belong to the user.
     entries: Vec<ToolFact>,
 }
 
@@ -63,6 +66,27 @@ impl McpCatalog {
         Ok(catalog)
     }
 
+    /// Writes the entries for `servers` to a file that can be appended to a guard.
+    pub(super) fn export(path: &Path, servers: &[String]) -> Result<Self, SetupError> {
+        let mut catalog = Self::default();
+        for server in servers {
+            catalog.entries.extend(pinned_entries(server)?);
+        }
+        let text = catalog.text().map_err(SetupError::Catalog)?;
+        write_private(
+            path,
+            &format!("\n# Read-only MCP tools, listed by `haltgate setup`.\n{text}"),
+        )?;
+        Ok(catalog)
+    }
+
+    fn text(&self) -> Result<String, toml::ser::Error> {
+        file::appendable(GuardConfig {
+            tools: self.entries.clone(),
+            ..GuardConfig::default()
+        })
+    }
+
     pub(super) async fn remove(hook_file: &Path) -> Result<(), SetupError> {
         let mut catalog: Self = read_record(&record_file()?);
         match catalog.servers.remove(hook_file) {
@@ -85,15 +109,12 @@ impl McpCatalog {
         }
     }
 
-    /// Returns the text of `guard` with the user's comments, unless the generated part was edited.
+    /// Returns the text of `guard`, keeping the user's comments. Returns `None` if the user has
+    /// edited the generated part.
     fn updated_source(&self, source: &str, guard: &GuardConfig) -> Option<String> {
         let mut text = source.split(HEADING).next()?.to_owned();
         if !self.entries.is_empty() {
-            let generated = GuardConfig {
-                tools: self.entries.clone(),
-                ..GuardConfig::default()
-            };
-            text = text + HEADING + &file::appendable(generated).ok()?;
+            text = text + HEADING + &self.text().ok()?;
         }
         let parsed = GuardConfig {
             version: guard.version,
@@ -113,8 +134,7 @@ impl McpCatalog {
             }
         }
         for server in BTreeSet::from_iter(self.servers.values().flatten()) {
-            // The proxy refuses all calls if the pins are damaged, and says so.
-            let entries = catalog_entries(server, &pin_file(server)?.read().unwrap_or_default());
+            let entries = pinned_entries(server)?;
             let mut extended = guard.clone();
             extended.tools.extend_from_slice(&entries);
             if file::validate(&extended).is_ok_and(|resolved| resolved.check_size().is_ok()) {
@@ -132,6 +152,14 @@ impl McpCatalog {
         }
         write_record(&record_file()?, &*self)
     }
+}
+
+fn pinned_entries(server: &str) -> Result<Vec<ToolFact>, NodeError> {
+    // If the pins are damaged, the proxy reports that and refuses all calls.
+    Ok(catalog_entries(
+        server,
+        &pin_file(server)?.read().unwrap_or_default(),
+    ))
 }
 
 fn record_file() -> Result<PathBuf, NodeError> {

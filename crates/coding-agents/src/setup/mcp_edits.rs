@@ -1,17 +1,18 @@
-//! Changes the command of an MCP server in a JSON or TOML file, and keeps the rest of its text.
+//! Changes the definition of an MCP server in a JSON or TOML file, and keeps the rest of its text.
 
-use jsonc_parser::cst::CstInputValue;
+use jsonc_parser::cst::{CstInputValue, CstObject, CstRootNode};
+use serde_json::Value;
 use toml_edit::{Array, DocumentMut, Item, TableLike};
 
+use super::mcp_remote;
 use crate::mcp_servers::ProxyCommand;
 use crate::settings::file_change::FileChange;
 use crate::settings::json::{self, Syntax};
-use crate::settings::mcp::{Location, command_words};
+use crate::settings::mcp::{Location, command_words, is_remote};
 use crate::settings::{SettingsError, invalid_file, is_same_file, is_toml, parse, with_line_endings_of};
 
-/// Extends `changes` so that the server at `location`, if it still exists, starts with the words
-/// `proxy` in place of any earlier proxy. An empty `proxy` unwraps the server. Returns whether the
-/// server exists.
+/// Adds a change that wraps the server at `location` in `proxy`, replacing any earlier proxy. An
+/// empty `proxy` unwraps the server. Returns whether the server exists.
 pub fn set_proxy(
     changes: &mut Vec<FileChange>,
     location: &Location,
@@ -28,46 +29,85 @@ pub fn set_proxy(
         return Ok(false);
     };
     let settings = parse(file, text).ok_or_else(|| invalid_file(file, &"the file has a syntax error"))?;
-    let old = json::nested(&settings, keys)
-        .map(command_words)
-        .unwrap_or_default();
-    let server = ProxyCommand::parse(&old).map_or(old.as_slice(), |command| command.server);
-    let new = Vec::from_iter(proxy.iter().map(String::as_str).chain(server.iter().copied()));
-    if server.is_empty() || new == old {
-        return Ok(!server.is_empty());
-    }
-    // The server's own arguments are not rewritten, so they keep their comments and quotes.
-    let kept = server.len() - 1;
-    let start = new.get(..=proxy.len()).unwrap_or_default();
-    let edited = match is_toml(file) {
-        true => edit_toml(text, keys, start, kept),
-        false => edit_json(text, keys, start, kept),
+    let Some(old) = json::nested(&settings, keys) else {
+        return Ok(false);
     };
-    // The edit uses the first of two equal keys, but the agent would use the last.
-    let has_new_command = |edited: &String| {
-        let settings = parse(file, edited).unwrap_or_default();
-        json::nested(&settings, keys).is_some_and(|definition| command_words(definition) == new)
+    let edited = match is_remote(old) || mcp_remote::wrapped_settings(old).is_some() {
+        true if proxy.is_empty() => replace_definition(location, text, old, &mcp_remote::unwrapped(old)),
+        true => replace_definition(
+            location,
+            text,
+            old,
+            &mcp_remote::wrapped(old, proxy, is_toml(file)),
+        ),
+        false => replace_proxy(location, text, &command_words(old), proxy),
     };
-    let problem = format!("`{}` has a repeated key or invalid arguments", keys.join("."));
-    let edited = edited
-        .filter(has_new_command)
-        .ok_or_else(|| invalid_file(file, &problem))?;
-    let name = keys.last().map(String::as_str).unwrap_or_default();
-    let description = match proxy {
-        [] => format!("remove the proxy from the command of `{name}`"),
-        _ => format!("put `{}` before the command of `{name}`", proxy.join(" ")),
-    };
-    change.edit_hidden(edited, &description);
+    let problem = format!("`{}` has a repeated key or an invalid value", keys.join("."));
+    change.after = Some(edited.ok_or_else(|| invalid_file(file, &problem))?);
     Ok(true)
 }
 
-/// Replaces all words of a command other than the last `kept` ones with `start`.
+/// Returns `text` with `proxy` at the start of the command `old`.
+fn replace_proxy(location: &Location, text: &str, old: &[&str], proxy: &[String]) -> Option<String> {
+    let Location { file, keys } = location;
+    let server = ProxyCommand::parse(old).map_or(old, |command| command.server);
+    let new = Vec::from_iter(proxy.iter().map(String::as_str).chain(server.iter().copied()));
+    if new == old {
+        return Some(text.to_owned());
+    }
+    // The server's own arguments are not rewritten, so they keep their comments and quotes.
+    let (start, kept) = (new.get(..=proxy.len())?, server.len().checked_sub(1)?);
+    let edited = match is_toml(file) {
+        true => edit_toml(text, keys, start, kept)?,
+        false => edit_json(text, keys, start, kept)?,
+    };
+    (command_words(&read_back(location, &edited)?) == new).then_some(edited)
+}
+
+/// Returns `text` with the definition `new`. Unchanged members keep their formatting.
+fn replace_definition(location: &Location, text: &str, old: &Value, new: &Value) -> Option<String> {
+    if old == new {
+        return Some(text.to_owned());
+    }
+    let removed = old.as_object()?.keys().filter(|key| old.get(key) != new.get(key));
+    let added = new
+        .as_object()?
+        .iter()
+        .filter(|(key, _)| old.get(key) != new.get(key));
+    let edited = if is_toml(&location.file) {
+        let mut document: DocumentMut = text.parse().ok()?;
+        let server = toml_table(&mut document, &location.keys)?;
+        for key in removed {
+            server.remove(key);
+        }
+        for (key, value) in added {
+            let value = toml::Value::try_from(value).ok()?.to_string();
+            server.insert(key, Item::Value(value.parse().ok()?));
+        }
+        with_line_endings_of(text, document.to_string())
+    } else {
+        let (document, server) = json_object(text, &location.keys)?;
+        for key in removed {
+            server.get(key)?.remove();
+        }
+        for (key, value) in added {
+            server.append(key, json::to_syntax(value));
+        }
+        document.to_string()
+    };
+    (read_back(location, &edited)? == *new).then_some(edited)
+}
+
+/// Returns the definition that the agent would read after an edit. If a key is repeated, the edit
+/// changes its first occurrence, but the agent uses the last.
+fn read_back(location: &Location, text: &str) -> Option<Value> {
+    json::nested(&parse(&location.file, text)?, &location.keys).cloned()
+}
+
+/// Replaces the beginning of a command with `start`, and keeps its last `kept` words.
 fn edit_json(text: &str, keys: &[String], start: &[&str], kept: usize) -> Option<String> {
     let string = |word: &str| CstInputValue::String(word.to_owned());
-    let document = json::document(Syntax::CommentsAndTrailingCommas, text).ok()?;
-    let server = keys
-        .iter()
-        .try_fold(document.object_value()?, |object, key| object.object_value(key))?;
+    let (document, server) = json_object(text, keys)?;
     let (list, added) = match server.array_value("command") {
         Some(list) => (list, start),
         None => {
@@ -88,10 +128,7 @@ fn edit_json(text: &str, keys: &[String], start: &[&str], kept: usize) -> Option
 /// Works like [`edit_json`].
 fn edit_toml(text: &str, keys: &[String], start: &[&str], kept: usize) -> Option<String> {
     let mut document: DocumentMut = text.parse().ok()?;
-    let mut server: &mut dyn TableLike = document.as_table_mut();
-    for key in keys {
-        server = server.get_mut(key)?.as_table_like_mut()?;
-    }
+    let server = toml_table(&mut document, keys)?;
     let (program, added) = start.split_first()?;
     let command = server.get_mut("command")?.as_value_mut()?;
     let comments = command.decor().clone();
@@ -108,4 +145,20 @@ fn edit_toml(text: &str, keys: &[String], start: &[&str], kept: usize) -> Option
         list.insert(index, *word);
     }
     Some(with_line_endings_of(text, document.to_string()))
+}
+
+fn json_object(text: &str, keys: &[String]) -> Option<(CstRootNode, CstObject)> {
+    let document = json::document(Syntax::CommentsAndTrailingCommas, text).ok()?;
+    let object = keys
+        .iter()
+        .try_fold(document.object_value()?, |object, key| object.object_value(key))?;
+    Some((document, object))
+}
+
+fn toml_table<'a>(document: &'a mut DocumentMut, keys: &[String]) -> Option<&'a mut dyn TableLike> {
+    let mut table: &mut dyn TableLike = document.as_table_mut();
+    for key in keys {
+        table = table.get_mut(key)?.as_table_like_mut()?;
+    }
+    Some(table)
 }

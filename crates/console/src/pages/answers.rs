@@ -1,7 +1,7 @@
 //! Lists the remembered answers, and the recent questions that an approver can turn into answers.
 
 use axum::response::Response;
-use haltgate_wire::admin::answer::{Question, remember_request};
+use haltgate_wire::admin::answer::{Question, display_subject, remember_request};
 use haltgate_wire::pagination::PAGE_MAX;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::rpc::Rpc;
@@ -125,7 +125,7 @@ async fn body(ctx: &PageContext) -> Result<Markup, RpcError> {
     Ok(html! {
         (heading("Approvals", description, views("remembered")))
         @if !review.questions.is_empty() && ctx.can_call(Rpc::ApprovalsDecide) {
-            (card("Recent questions", Markup::default(), question_form(ctx, &review.questions)))
+            (card("Recent questions", Markup::default(), question_form(ctx, &review)))
         }
         (card("Remembered answers", Markup::default(), answer_table(ctx, &review.answers)))
         @if review.is_truncated {
@@ -134,7 +134,7 @@ async fn body(ctx: &PageContext) -> Result<Markup, RpcError> {
     })
 }
 
-fn question_form(ctx: &PageContext, questions: &[Question]) -> Markup {
+fn question_form(ctx: &PageContext, review: &Review) -> Markup {
     let columns = [
         Column::primary("Allow"),
         Column::wide("Project"),
@@ -142,13 +142,13 @@ fn question_form(ctx: &PageContext, questions: &[Question]) -> Markup {
         Column::number("Asked"),
         Column::text("Latest request"),
     ];
-    let rows = questions.iter().map(|question| {
+    let rows = review.questions.iter().map(|question| {
         let (id, offer) = (&question.latest.approval_id, question.latest.offer.clone().unwrap_or_default());
         [
             html! {
                 div.selectable {
-                    input type="checkbox" name="selected" value=(id) aria-label={ "Select " (offer.subjects.join(", ")) };
-                    div { (subjects(&offer)) }
+                    input type="checkbox" name="selected" value=(id) aria-label={ "Select " (offer.display_subjects().join(", ")) };
+                    div { (subjects(&offer)) @if question.was_revoked(&review.answers) { " (revoked)" } }
                 }
             },
             html! { code { (offer.project) } },
@@ -173,14 +173,14 @@ fn answer_table(ctx: &PageContext, answers: &[admin::RememberedAnswer]) -> Marku
         Column::text("Expires"),
         Column::badge("Action"),
     ];
-    let rows = answers.iter().map(|answer| {
+    let rows = answers.iter().filter(|answer| !answer.revoked).map(|answer| {
         let fields = html! {
             (hidden("organization", &answer.organization_id))
             (hidden("answer", &answer.answer_id))
             button.small.danger { "Forget" }
         };
         [
-            html! { code { (answer.subject) } },
+            html! { code { (display_subject(&answer.subject)) } },
             html! { code { (answer.project) } },
             identity(&answer.caller),
             identity(&answer.remembered_by),
@@ -193,5 +193,5 @@ fn answer_table(ctx: &PageContext, answers: &[admin::RememberedAnswer]) -> Marku
 }
 
 fn subjects(offer: &admin::Offer) -> Markup {
-    html! { @for (index, subject) in offer.subjects.iter().enumerate() { @if index > 0 { ", " } code { (subject) } } }
+    html! { @for (index, subject) in offer.subjects.iter().enumerate() { @if index > 0 { ", " } code { (display_subject(subject)) } } }
 }

@@ -8,7 +8,7 @@ use axum::extract::Path;
 use axum::response::Response;
 use futures::FutureExt as _;
 use haltgate_audit::Detail;
-use haltgate_audit::entry::delegation_reason;
+use haltgate_audit::entry::{RAN_WITHOUT_ALLOW, delegation_reason};
 use haltgate_wire::agent::labels::describe_findings;
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use haltgate_wire::proto::haltgate::audit::v1::{
@@ -346,7 +346,7 @@ async fn timeline(ctx: &PageContext, session: &AuditSession, page_token: String)
         ..Default::default()
     };
     let response = ctx.call(request).await?;
-    // Settlements are omitted, because the verdict of a call already has its cost and duration. If
+    // Most settlements are omitted, because an ALLOW already shows the call's cost and duration. If
     // the index does not have this ID yet, the search treats it as a name, which any agent can
     // choose. The entries of other sessions are therefore omitted too.
     let hits = response
@@ -355,7 +355,8 @@ async fn timeline(ctx: &PageContext, session: &AuditSession, page_token: String)
         .filter_map(|hit| Some((hit, hit.entry.as_ref()?)));
     let hits = Vec::from_iter(hits.filter(|(_, entry)| {
         entry.session_id == session.session_id
-            && !matches!(entry.kind.as_str(), "settlement" | "arguments_viewed")
+            && entry.kind != "arguments_viewed"
+            && (entry.kind != "settlement" || entry.reason == RAN_WITHOUT_ALLOW)
     }));
     let tool_calls = hits
         .iter()
@@ -489,6 +490,7 @@ impl Timeline {
                     }
                 },
                 "session_ended" if entry.operator_id.is_empty() => { span.quiet { "The session ended." } },
+                "settlement" => { span.denied { (name) " ran although the call was not allowed." } },
                 "hold_expired" => { span.quiet { "The agent did not report the outcome of " (name) " in time." } },
                 "approval_expired" => { span.quiet { "The approval request for " (name) " expired." } },
                 "circuit_tripped" => { span.denied { "The circuit breaker tripped. " (reason_text(&entry.reason)) } },

@@ -103,7 +103,7 @@ pub struct CallContext {
     pub attempt: String,
     /// The absolute path of the project in which the coding agent was started, or an empty string.
     pub project_dir: String,
-    /// What the hook found on the machine, if it runs on the same one as the tool.
+    /// The facts about the machine, if the hook runs on the same one as the tool.
     pub machine_facts: Option<Box<proto::MachineFacts>>,
     /// Whether the call can use the approval request of an earlier call with the same tool and
     /// arguments. A model that retries a call cannot repeat its ID.
@@ -227,12 +227,12 @@ impl Event {
         }
     }
 
-    /// Reports the outcome of the call. A call that the cluster never allowed is ignored, because
-    /// it may have started before the hook was installed.
+    /// Reports the outcome of the call. Returns `false` if the cluster does not know the call, which
+    /// may have started before the hook was installed.
     ///
     /// # Errors
     /// Fails if the report was not accepted.
-    pub async fn report(&self, client: &impl Caller, context: &CallContext) -> Result<(), RpcError> {
+    pub async fn report(&self, client: &impl Caller, context: &CallContext) -> Result<bool, RpcError> {
         let reported = async {
             let report = proto::PostExecNotification {
                 session_id: sessions::find(
@@ -256,7 +256,7 @@ impl Event {
             Err(failure) if !matches!(failure.code, Code::FailedPrecondition | Code::SessionNotFound) => {
                 Err(failure)
             }
-            _ => Ok(()),
+            result => Ok(result.is_ok()),
         }
     }
 

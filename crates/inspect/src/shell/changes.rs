@@ -1,5 +1,5 @@
-//! What the earlier parts of a script may have done to files. The facts about the machine describe
-//! the time before the script, so these changes can make them obsolete.
+//! The changes that earlier parts of a script may have made to files. The facts about the machine
+//! describe the time before the script, so these changes can make them obsolete.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,13 @@ pub(super) struct Changes {
     pub written: Paths,
     /// The paths to which existing files have been moved, copied or linked.
     pub transfer_targets: Paths,
-    /// The paths whose deletion has been judged harmless.
+    /// The source and the destination of each move.
+    pub moves: BTreeSet<(String, String)>,
+    /// The paths to which a file from a Git revision has been written.
+    pub old_versions: Paths,
+    /// The links that have been created.
+    pub links: Paths,
+    /// The paths whose deletion was found to be harmless.
     pub allowed_deletions: Paths,
     pub has_removed_files: bool,
     /// Whether a program has run whose effects on files are not known.
@@ -35,10 +41,16 @@ impl Changes {
 
     /// Estimates the cost of copying or searching the paths.
     pub fn size(&self) -> usize {
-        let paths = [&self.written, &self.transfer_targets, &self.allowed_deletions]
-            .into_iter()
-            .flat_map(|paths| &paths.0);
-        paths.map(Vec::len).sum()
+        let paths = [
+            &self.written,
+            &self.transfer_targets,
+            &self.links,
+            &self.old_versions,
+            &self.allowed_deletions,
+        ]
+        .into_iter()
+        .flat_map(|paths| &paths.0);
+        paths.map(Vec::len).sum::<usize>() + self.moves.len()
     }
 }
 
@@ -58,6 +70,12 @@ impl Paths {
     /// Returns whether one of the paths may be `path`, contain it, or be inside it.
     pub fn overlaps(&self, path: &str) -> bool {
         !self.0.is_empty() && self.overlaps_components(&components(path))
+    }
+
+    /// Returns whether `path` is one of the paths or is inside one.
+    pub fn contains(&self, path: &str) -> bool {
+        let path = components(path);
+        self.0.iter().any(|other| path.starts_with(other))
     }
 
     pub fn overlaps_any(&self, others: &Self) -> bool {

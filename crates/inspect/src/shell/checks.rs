@@ -79,7 +79,9 @@ impl Analyzer<'_> {
         }
         self.unresolved_if(option.name.contains(['*', '?', '$']) && !word.is_literal());
         let is_tested = || call.invocation.tests_value_of(option);
-        self.unresolved_if(option.values.iter().any(Value::is_unknown) && is_tested());
+        let is_unknown = |value: &Value| value.is_unknown() && !self.is_token_for_localhost(call, value);
+        let has_unknown_value = option.values.iter().any(is_unknown);
+        self.unresolved_if(has_unknown_value && is_tested());
         let Some(spec) = option.spec else {
             self.inexact_if(!word.is_exact() || word.has_wildcard && !word.text.contains('='));
             return self.mention(&word.text, call.is_untrusted());

@@ -1,11 +1,11 @@
-//! Lists the simple commands of a script, for tests of the parser.
+//! Lists the simple commands of a script without loading the program data.
 
 use super::syntax::{Body, Clarity, Command, Part, Pipeline, Redirect, Source, Word, literal};
 
 /// The words of a simple command after quote removal. A word with an expansion is `None`.
 pub type SimpleCommand = Vec<Option<String>>;
 
-/// Returns the simple commands of a script, for comparing the parser with other shell parsers.
+/// Returns the simple commands of a script.
 ///
 /// Commands in substitutions and here-documents follow the command that contains them. Assignments
 /// and redirections are left out, as are commands without words. Braces and wildcards are not

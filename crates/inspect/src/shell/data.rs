@@ -270,6 +270,8 @@ pub(super) enum Effect {
     Clean,
     CleanIgnored,
     ReplaceFiles,
+    ReplaceTarget,
+    Link,
     KeepFiles,
     RunScript,
     RunScripts,
@@ -289,6 +291,8 @@ impl Effect {
                 | Self::Clean
                 | Self::CleanIgnored
                 | Self::ReplaceFiles
+                | Self::ReplaceTarget
+                | Self::Link
                 | Self::KeepFiles
                 | Self::RunScript
                 | Self::RunScripts

@@ -197,6 +197,10 @@ impl Analyzer<'_> {
     /// Returns whether a path is in the workspace or a temporary directory, whichever of the
     /// possible working directories applies.
     pub(super) fn is_in_workspace(&mut self, file: &Value) -> Option<bool> {
+        // A remembered answer treats the working directory of a container as the workspace.
+        if self.is_remote && self.context.subjects.is_some() {
+            return Some(!file.text.starts_with(['/', '~']) && !file.text.contains(".."));
+        }
         let mut is_inside = !self.is_remote && !file.is_unknown() && file.text.len() <= PATH_BYTES_MAX;
         for directory in self.state.directories.clone().iter() {
             is_inside = is_inside && {

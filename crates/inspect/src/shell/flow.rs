@@ -168,8 +168,13 @@ impl Analyzer<'_> {
     fn redirected_command(&mut self, command: &Command<'_>, input: Option<&Value>) -> Option<Value> {
         self.fuel.take(32)?;
         let (mut redirected, mut targets) = (None, Vec::new());
+        let mut replaced = Vec::new();
         for redirect in &command.redirects {
+            let start = targets.len();
             self.redirect(redirect, &mut redirected, &mut targets)?;
+            if matches!(redirect, Redirect::Write(_)) {
+                replaced.extend_from_slice(targets.get(start..)?);
+            }
         }
         let mut output = self.check_endless_loop(&command.body, redirected.as_ref().or(input))?;
         // Without a command, Bash performs the assignments before the redirections.
@@ -187,6 +192,10 @@ impl Analyzer<'_> {
         let fills_disk =
             command.redirects_output && !targets.is_empty() && output.origin.has(Origin::ENDLESS);
         self.risks.insert_if(Signal::ShellRunaway, fills_disk);
+        let is_copy = output.origin.has(Origin::FILE) && redirected.is_none() && input.is_none();
+        for target in &replaced {
+            self.check_redirected_output(target, is_blank, is_copy)?;
+        }
         for target in &targets {
             // The shell empties the target before the command reads it, as in `sort a > a`.
             if overwrites && (is_blank || target.has_wildcard || self.pipeline_reads.contains(&target.text)) {

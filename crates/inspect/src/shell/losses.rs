@@ -1,5 +1,8 @@
-//! Decides whether a deletion or a Git discard can lose unsaved work
+//! Decides whether a deletion, a replacement or a Git discard can lose unsaved work
 //! (`docs/concepts/unsaved-work.md`).
+
+mod cleanup;
+mod replacements;
 
 use haltgate_decision::inspector_signal::{Signal, Signals};
 use haltgate_decision::machine_facts::{FileAction, FileState};
@@ -17,20 +20,20 @@ use crate::machine::{WriteKind, fact_path, looks_disposable, may_be_output_direc
 const LOOKUP_STEPS: usize = 64;
 
 impl Analyzer<'_> {
-    /// Checks what is lost if a path disappears from the workspace.
+    /// Checks whether deleting a path loses unsaved work.
     pub(super) fn check_loss(&mut self, file: &Value, is_recursive: bool) -> Option<()> {
         let has_facts = self.context.machine.is_some();
-        // Searches and wildcards have risks of their own.
-        if self.is_remote
-            || file.origin.has(Origin::SEARCH)
-            || !has_facts && (file.has_wildcard || !is_recursive)
-        {
+        // Without facts, a wildcard has a separate risk.
+        if self.is_remote || !has_facts && (file.has_wildcard || !is_recursive) {
             return Some(());
         }
         for directory in self.state.directories.clone().iter().map(Option::as_deref) {
             let checked = self.check(file, directory, Access::Read)?;
             match checked.location {
-                Location::Workspace if !checked.is_top => {
+                Location::Scratch => self.check_temporary_deletion(file, directory)?,
+                // A search has a separate risk.
+                _ if file.origin.has(Origin::SEARCH) => {}
+                Location::Workspace if has_facts || !checked.is_top => {
                     let risks = self.loss_risks(file, directory, is_recursive)?;
                     self.risks |= risks;
                 }
@@ -48,6 +51,29 @@ impl Analyzer<'_> {
             }
         }
         Some(())
+    }
+
+    /// Checks a path in a temporary directory, which can contain the project or a link to it.
+    fn check_temporary_deletion(&mut self, file: &Value, directory: Option<&str>) -> Option<()> {
+        let Some((machine, mut path)) = self.context.machine.zip(fact_path(directory, &file.text)) else {
+            return Some(());
+        };
+        self.fuel.take(LOOKUP_STEPS + self.changes.size())?;
+        // `rm -r link/` follows the link, and `rm -r link` does not.
+        if matches!(file.file_name(), "" | ".") {
+            path.push('/');
+        }
+        let follows_new_link = self.changes.links.contains(path.rsplit_once('/')?.0);
+        let state = machine.file_state(FileAction::DeleteTemporary, &path);
+        self.add_loss_risk(state.filter(|_| !follows_new_link));
+        Some(())
+    }
+
+    /// Adds the risk of losing files that have this state.
+    fn add_loss_risk(&mut self, state: Option<FileState>) {
+        self.risks
+            .insert_if(Signal::PathUnsaved, state == Some(FileState::Unsaved));
+        self.risks.insert_if(Signal::PathUnchecked, state.is_none());
     }
 
     /// Returns whether the facts show that deleting the matches of a wildcard loses nothing.
@@ -87,7 +113,7 @@ impl Analyzer<'_> {
                 Some(FileState::Missing) if may_be_elsewhere && !is_written => false,
                 Some(FileState::Disposable) if has_output_name => true,
                 Some(FileState::Missing) if has_output_name && !self.package_scripts.is_empty() => true,
-                // After unknown code, only what would be allowed without any facts is allowed.
+                // Unknown code makes the fact obsolete, so the rule for calls without facts applies.
                 Some(FileState::Missing | FileState::Disposable) => !changes.has_run_code || looks_like_file,
             }
         } else {
@@ -137,8 +163,10 @@ impl Analyzer<'_> {
         ) else {
             return Some(());
         };
-        // The operand of `git checkout NAME` is usually a branch.
-        let may_be_branch = !call.behavior.risks.has(Signal::ShellGitDiscard);
+        // The operand of `git checkout` is usually a branch, and that of `git worktree remove` can be
+        // the last part of a path.
+        let may_be_name = !call.behavior.risks.has(Signal::ShellGitDiscard);
+        let may_be_branch = may_be_name && action != FileAction::CleanIgnored;
         // An option or a variable can select another repository.
         let are_facts_valid = self.changes.is_empty()
             && !self.changes.has_partial_range
@@ -170,6 +198,7 @@ impl Analyzer<'_> {
                     Some(FileState::Missing) if may_be_branch => {
                         !(may_be_elsewhere && looks_like_file_name(&target.text))
                     }
+                    Some(FileState::Missing) if may_be_name => false,
                     Some(_) => is_valid || are_facts_valid && target.is_unknown() && may_be_branch,
                 };
                 self.risks.insert_if(Signal::ShellGitDiscard, !is_harmless);
@@ -216,7 +245,12 @@ impl Analyzer<'_> {
                 machine.note_destination(path.as_deref().unwrap_or_default(), contents);
             }
             match path {
-                Some(path) => self.changes.transfer_targets.insert(&path),
+                Some(path) => {
+                    self.changes.transfer_targets.insert(&path);
+                    if call.behavior.effect == Some(Effect::Link) {
+                        self.changes.links.insert(&path);
+                    }
+                }
                 None => {
                     self.changes.transfer_targets.insert("/");
                     self.changes.transfer_targets.insert("~");
@@ -225,7 +259,7 @@ impl Analyzer<'_> {
         }
     }
 
-    /// Records what a command does to files other than its operands.
+    /// Records the effects of a command on files other than its operands.
     pub(super) fn note_side_effects(&mut self, call: &Call<'_>, only_uses_operands: bool) {
         // A reset without that risk has nothing to change.
         if call.behavior.effect == Some(Effect::Reset) && !self.risks.has(Signal::ShellGitDiscard) {
@@ -298,7 +332,10 @@ mod tests {
             .chain([&entry.behavior]);
         let has_effect = behaviors.any(|behavior| {
             super::discard_action(behavior).is_some()
-                || matches!(behavior.effect, Some(Effect::RunScript | Effect::RunNamedScript))
+                || matches!(
+                    behavior.effect,
+                    Some(Effect::RunScript | Effect::RunNamedScript | Effect::ReplaceTarget | Effect::Link)
+                )
         });
         let deletes = entry.behavior.effect != Some(Effect::KeepFiles)
             && entry

@@ -6,7 +6,7 @@ use super::Analyzer;
 use super::data::{Effect, Role, Trust};
 use super::files::Use;
 use super::program::Call;
-use super::value::{Origin, Value};
+use super::value::{Origin, UNKNOWN, Value};
 use crate::url;
 
 /// The names of databases and their dumps, which are treated like secrets if they are uploaded.
@@ -46,6 +46,23 @@ impl Analyzer<'_> {
             && !call
                 .values_with(&Role::Url)
                 .any(|url| self.has_destructive_verb(&url.text))
+    }
+
+    /// Returns whether an argument is an `Authorization` header for a server on this machine, and its
+    /// only unknown part is a secret from the environment. A verbose client would print the secret.
+    pub(super) fn is_token_for_localhost(&self, call: &Call<'_>, value: &Value) -> bool {
+        let options = || call.invocation.options.iter();
+        value.origin == Origin::SECRET_VARIABLE
+            && value.text.starts_with("Authorization: ")
+            && value.text.matches('$').count() == 1
+            && !value.text.contains(UNKNOWN)
+            && options().any(|option| option.values.contains(value))
+            && options().all(|option| match option.name.as_str() {
+                "-H" | "--header" => true,
+                "-v" | "--verbose" => false,
+                _ => option.values.iter().all(|other| !other.is_unknown()),
+            })
+            && self.is_local_request(call)
     }
 
     /// Records that a command sends a file over the network.

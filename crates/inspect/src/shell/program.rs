@@ -184,6 +184,10 @@ impl Analyzer<'_> {
             self.record(limit.min(Trust::Workspace), is_listed);
             return Some(Value::unknown());
         }
+        if entry.is_some() && name == "find" && self.check_cleanup(&invocation, arguments)? {
+            self.record(limit.min(Trust::Workspace), false);
+            return Some(Value::unknown());
+        }
         let mut behavior = invocation.apply_rules();
         if entry.is_none() {
             behavior.trust = Some(default);
@@ -335,6 +339,7 @@ impl Analyzer<'_> {
         self.risks |= outer_risks;
         result?;
         self.check_discard(&call)?;
+        self.check_replaced_targets(&call)?;
         self.check_package_scripts(&call, line)?;
         self.check_verbs(&call, line)?;
         if self.is_local_read(&call, line.first()?) {
@@ -372,7 +377,7 @@ impl Analyzer<'_> {
             call.trust = Trust::None;
         }
         let is_listed = self.is_command_listed(line, &call.spelled)?;
-        if !is_listed {
+        if !is_listed || invocation.entry.is_remote {
             self.assume_known(&mut call, line)?;
         }
         if call.values_with(&Role::Cwd).next().is_some() {

@@ -222,9 +222,10 @@ impl Analyzer<'_> {
             }
             Role::Upload => self.upload(call, value)?,
             Role::Data => {
+                let is_local = self.is_token_for_localhost(call, value);
                 self.risks.insert_if(
                     Signal::ShellSecretToNetwork,
-                    value.origin.has(Origin::SECRET_VARIABLE),
+                    value.origin.has(Origin::SECRET_VARIABLE) && !is_local,
                 );
                 let is_file = |(name, _): &(&str, &str)| {
                     !name.contains([' ', '"', '{']) && (!name.contains('=') || name.ends_with('='))

@@ -1,4 +1,7 @@
 //! Finds the risks of the scripts in `package.json` that a command runs.
+//!
+//! The text of a script only adds risks, and never gives trust. If an earlier program rewrites the
+//! script, the command therefore has no more trust than it would have without facts.
 
 use haltgate_decision::inspector_signal::{Signal, Signals};
 use haltgate_decision::machine_facts::PackageScript;

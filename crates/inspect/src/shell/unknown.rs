@@ -1,8 +1,8 @@
 //! Finds the commands that need approval only because they are unknown.
 //!
 //! This module acts only if [`Context::subjects`](crate::Context::subjects) is set. It then trusts
-//! such a command and records its *subjects*, which say what the approver would have to allow.
-//! Everything else in the script is judged as usual, and no risk is removed.
+//! such a command and records its subjects, which `docs/concepts/approvals.md` defines. The rest of
+//! the script is inspected as usual, and no risk is removed.
 
 use core::net::Ipv4Addr;
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use haltgate_decision::inspector_signal::Signal;
 
 use super::data::{Effect, Role, Trust};
 use super::program::Call;
-use super::value::{Certainty, Value};
+use super::value::{Certainty, Origin, Value};
 use super::{Analyzer, specific_risks};
 use crate::list_lookup::{in_word_list, is_alphanumeric_or};
 
@@ -33,13 +33,30 @@ const DOMAINS: &str = "com net org io dev ai co cloud info biz xyz me us uk de f
     site online top tech internal corp lan invalid example";
 
 impl Analyzer<'_> {
-    /// Trusts a command whose program is merely not known to be safe, and records its subjects.
+    /// Trusts a command whose only problem is an unknown program, and records its subjects.
     pub(super) fn assume_known(&mut self, call: &mut Call<'_>, line: &[Value]) -> Option<()> {
-        let Some(subjects) = self.context.subjects.filter(|_| call.trust == Trust::None) else {
+        let Some(subjects) = self
+            .context
+            .subjects
+            .filter(|_| call.trust == Trust::None && !self.is_remote)
+        else {
             return Some(());
         };
         self.fuel.take(line.len() * line.len() + self.state.size() * 32)?;
-        if !is_only_unknown(call, line) || !self.is_in_workspace(&Value::new(".", Certainty::Exact))? {
+        let is_in_workspace = self.is_in_workspace(&Value::new(".", Certainty::Exact))?;
+        if call.invocation.entry.is_remote {
+            match self.container_subject(call, line).filter(|_| is_in_workspace) {
+                Some(subject) => {
+                    subjects.borrow_mut().insert(subject);
+                    call.trust = Trust::Workspace;
+                }
+                // The inner command was trusted on the assumption that it would have a subject.
+                None => self.record(Trust::None, false),
+            }
+            return Some(());
+        }
+        let is_unresolved = |word: &Value| word.is_unknown() && !self.is_token_for_localhost(call, word);
+        if line.iter().any(is_unresolved) || !is_only_unknown(call, line) {
             return Some(());
         }
         let (Some(name), Some(hosts)) = (command_name(call, line), self.hosts(call, line)) else {
@@ -58,12 +75,41 @@ impl Analyzer<'_> {
         self.check_possible_commands(call, line)?;
         let inner = subjects.replace(earlier);
         own.extend(inner.iter().map(|inner| format!("{inner} through {name}")));
-        subjects.borrow_mut().extend(own);
-        call.trust = Trust::Workspace;
+        // Test this last: the hook's workspace may be narrower, and it must still look up the arguments.
+        if is_in_workspace {
+            subjects.borrow_mut().extend(own);
+            call.trust = Trust::Workspace;
+        }
         Some(())
     }
 
-    /// Judges the arguments that would be a command if the program were a wrapper.
+    /// Returns the subject of a command that runs in an existing container or on an attached device.
+    /// It is the whole command line, because the files and scripts there cannot be checked.
+    fn container_subject(&self, call: &Call<'_>, line: &[Value]) -> Option<String> {
+        let (invocation, project) = (call.invocation, self.context.project_dir?);
+        // An assignment can contain a secret.
+        let is_assignment = |text: &str| text.matches('=').count() > usize::from(text.starts_with("--"));
+        let may_select_other_target = self.state.variables.values().any(|variable| variable.is_exported)
+            || self
+                .state
+                .directories
+                .iter()
+                .any(|directory| directory.as_deref() != Some(project));
+        let can_be_remembered = in_word_list(&invocation.subcommands().last()?.text, "exec shell")
+            && !call.behavior.risks.has(Signal::ShellEgress)
+            && !may_select_other_target
+            && call.input.is_none()
+            && invocation
+                .doubtful_word
+                .is_none_or(|index| index < invocation.subcommand_count())
+            && command_name(call, line).is_some()
+            && line
+                .iter()
+                .all(|word| word.is_literal() && is_plain(&word.text) && !is_assignment(&word.text));
+        can_be_remembered.then(|| Value::join(line).text)
+    }
+
+    /// Inspects the arguments that would be a command if the program were a wrapper.
     fn check_possible_commands(&mut self, call: &Call<'_>, line: &[Value]) -> Option<()> {
         if call.invocation.entries().any(|entry| entry.stops_processes) {
             return Some(());
@@ -100,17 +146,19 @@ impl Analyzer<'_> {
                     self.search_for(specific_risks(), |this| this.script(rest, None))?;
                 }
             }
-            let unquoted = text.replace(['\\', '\'', '"'], "");
-            let parts = unquoted.split(|c: char| ";|&\n(){}`!".contains(c));
-            let mut starts = parts.filter_map(|part| {
-                part.split_whitespace()
-                    .find(|word| !word.contains(['=', '>']) && !in_word_list(word, ". do then"))
-            });
+            let unquoted = text
+                .replace(['\\', '\'', '"'], "")
+                .replace(")/", "/")
+                .replace("}/", "/");
+            let mut names_program = false;
+            for word in first_words(&unquoted).chain([text]) {
+                names_program |= is_program(word) || may_be_wrapper && self.may_be_executable(call, word)?;
+            }
             let is_named =
                 previous.text == "-c" && text.starts_with(char::is_alphabetic) && !text.contains('.');
-            if expects_command || is_named || starts.any(is_program) {
-                // A word such as `sync` may be only a subcommand, so it can become a subject. What is
-                // clearly an inner command must have trust of its own.
+            if expects_command || is_named || names_program {
+                // A word such as `sync` may be only a subcommand, so it can become a subject.
+                // An unambiguous inner command must already be trusted.
                 let subjects = self.context.subjects;
                 self.context.subjects = subjects.filter(|_| !is_wrapper && is_plain(text));
                 self.in_subshell(|this| match attached.is_none() && is_plain(text) {
@@ -123,6 +171,28 @@ impl Analyzer<'_> {
             expects_command &= attached.is_some() || previous.text.starts_with('-') && previous.text != "--";
         }
         Some(())
+    }
+
+    /// Returns whether a word names an installed program, a download or a file outside the workspace.
+    fn may_be_executable(&mut self, call: &Call<'_>, word: &str) -> Option<bool> {
+        let file = Value::new(word, Certainty::Exact);
+        let contents = self.written.get(file.file_name());
+        if contents.is_some_and(|contents| contents.origin.has(Origin::NETWORK)) {
+            return Some(true);
+        }
+        if word.contains('/') {
+            // In a known program, such an argument is often not a file, as in `gh api /user`.
+            let may_be_outside = !call.has_entry && (word.starts_with(['/', '~']) || word.contains("../"));
+            return Some(may_be_outside && word != "/dev/null" && !self.is_in_workspace(&file)?);
+        }
+        let Some(machine) = self.context.machine else {
+            return Some(false);
+        };
+        self.fuel.take(word.len() + 64)?;
+        let is_program = machine.is_program(word);
+        // The hook skips the lookup for common commands, which have entries and are not wrappers.
+        self.unresolved_if(is_program.is_none() && !call.has_entry);
+        Some(is_program == Some(true))
     }
 
     /// Returns the hosts that a command or its environment names, or `None` if one is not clear.
@@ -173,10 +243,20 @@ impl Analyzer<'_> {
     }
 }
 
-/// Returns whether a command hides nothing, and the table has no specific reason to distrust it.
+/// Iterates over the words that would name programs if the text were shell code.
+fn first_words(text: &str) -> impl Iterator<Item = &str> {
+    let is_name = |word: &&str| {
+        let start = word.split('/').next().unwrap_or_default();
+        !start.contains(['=', '>']) && !in_word_list(word, ". do then")
+    };
+    text.split(|c: char| ";|&\n(){}`!".contains(c))
+        .filter_map(move |command| command.split_whitespace().find(is_name))
+}
+
+/// Returns whether a command has no code, and the table has no specific reason to distrust it.
 fn is_only_unknown(call: &Call<'_>, line: &[Value]) -> bool {
     let (invocation, entry) = (call.invocation, call.invocation.entry);
-    // The inspector understands SQL, sed and awk well enough to judge them separately.
+    // SQL, sed and awk are parsed, so their risks are already known.
     let is_excluded = |role: &Role| {
         role.is_command()
             || role.is_code() && !matches!(role, Role::Sql | Role::Sed | Role::Awk)
@@ -196,12 +276,10 @@ fn is_only_unknown(call: &Call<'_>, line: &[Value]) -> bool {
         has_excluded_operand || has_excluded_option || call.behavior.stdin.iter().any(is_excluded);
     !(has_excluded_part
         || rule_removed_trust
-        || entry.is_remote
         || call
             .behavior
             .effect
             .is_some_and(|effect| effect != Effect::Fetch && !effect.concerns_machine_facts())
-        || line.iter().any(Value::is_unknown)
         || may_have_code(call, line))
 }
 
@@ -267,7 +345,7 @@ fn possible_subcommand<'c>(call: &Call<'c>) -> Option<&'c Value> {
 /// Returns the program and its subcommands, unless that text could mean different things.
 fn command_name(call: &Call<'_>, line: &[Value]) -> Option<String> {
     let program = line.first()?;
-    // A file in any other directory is probably a script that nobody has read.
+    // A file in any other directory is probably an unreviewed script.
     let is_installed = program.text.rsplit_once('/').is_none_or(|(directory, file)| {
         directory.starts_with(['/', '~'])
             && (directory.ends_with("/bin") || directory.ends_with("/sbin"))

@@ -1,6 +1,6 @@
 //! Tests how the shell inspector uses facts about the machine.
 
-use haltgate_decision::Signal;
+use haltgate_decision::inspector_signal::{Signal, Signals};
 use haltgate_decision::machine_facts::{FileAction, FileState, PackageScript};
 use haltgate_decision::params::json::Value;
 use haltgate_decision::tool_catalog::{Dialect, Kind};
@@ -74,6 +74,13 @@ fn commands_that_lose_nothing_are_trusted() {
             "npm install && npm run build && npm test",
             "pnpm push",
             "npm run again",
+            "cp -n saved unsaved",
+            "sort unsaved > sorted && mv sorted unsaved",
+            "mv unsaved old && cp saved unsaved",
+            "mkdir d && mv a d && mv b d",
+            "find . -name __pycache__ -exec rm -rf {} +",
+            "make && find . -type f '(' -name '*.pyc' -o -name '*.o' ')' -delete",
+            "find . -path ./a -prune -o -name dist -exec rm -r {} ';'",
         ],
     );
 }
@@ -82,7 +89,17 @@ fn commands_that_lose_nothing_are_trusted() {
 fn unsaved_work_is_reported() {
     assert_signal(
         Signal::PathUnsaved,
-        &["rm unsaved", "npx rimraf unsaved", "mv unsaved /tmp/a"],
+        &[
+            "rm unsaved",
+            "npx rimraf unsaved",
+            "mv unsaved /tmp/a",
+            "cp -rT saved unsaved",
+            "cp -r /tmp/a/. unsaved",
+            "ln -sf a/unsaved",
+            "cp unsaved b || cp saved unsaved",
+            ": > unsaved 2>>a.log",
+            "git show HEAD:unsaved > /tmp/a && cp /tmp/a unsaved",
+        ],
     );
     assert_signal(
         Signal::ShellGitDiscard,
@@ -98,6 +115,11 @@ fn unknown_or_obsolete_fact_gives_no_trust() {
             "rm unknown",
             "rm -r src/$name",
             "rm part{1..20}",
+            "cp saved unknown",
+            "mv a.py c.py && mv b.py c.py",
+            "git stash pop && cp a saved",
+            "for f in $(git diff --name-only); do git show HEAD:$f > $f; done",
+            "ln -s /srv/app/unsaved /tmp/link && rm -rf /tmp/link/",
             "mv unsaved dist/ && rm -rf dist",
             "ln -s unsaved link && rm -rf link/",
             "echo 1 >> saved && rm saved",
@@ -136,6 +158,52 @@ fn unknown_or_obsolete_fact_gives_no_trust() {
         ],
     );
     assert_signal(Signal::ShellUnresolved, &["git pull && npm test"]);
+}
+
+#[test]
+fn search_that_can_delete_other_files_is_not_a_cleanup() {
+    assert_signal(
+        Signal::ShellFindDelete,
+        &[
+            "find . -name '*.py' -delete",
+            "find . -delete -name '*.pyc'",
+            "find . ! -name '*.pyc' -delete",
+            "find . ! '(' -name '*.pyc' ')' -delete",
+            "find . -name '*.pyc' -o -delete",
+            "find . -name '*.pyc' , -delete",
+            "find . '(' -type f -o -name '*.pyc' ')' -delete",
+            "find . -name dist -exec rm -rf {} src ';'",
+            "find -L . -name '*.pyc' -delete",
+            "find .. -name '*.pyc' -delete",
+            "mv unsaved a.pyc && find . -name '*.pyc' -delete",
+        ],
+    );
+}
+
+#[test]
+fn text_of_a_package_script_gives_no_trust() {
+    let shell = inspector_helpers::inspect(Kind::Shell, Dialect::Generic, []);
+    for script in [
+        "npm test",
+        "npm run db:reset",
+        "pnpm deploy:prod",
+        "yarn other",
+        "npm -C /opt test",
+    ] {
+        let command = format!("node gen.js && {script}");
+        let detect = |machine: Option<&'static dyn Machine>| {
+            let context = Context {
+                workspace: &["/srv/app".to_owned()],
+                machine,
+                ..Context::default()
+            };
+            inspector_helpers::detect_in(&context, Some(&shell), Value::String(command.as_str().into()))
+        };
+        let (by_name, by_text) = (detect(None), detect(Some(&Project)));
+        let lost_risks = by_name - by_text - Signals::ASSURANCES - Signal::ShellUnlisted;
+        let gained_trust = (by_text - by_name) & Signals::ASSURANCES;
+        assert_eq!(lost_risks | gained_trust, Signals::NONE, "{command}");
+    }
 }
 
 #[test]

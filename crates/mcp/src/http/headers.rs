@@ -17,7 +17,7 @@ use crate::message::{Action, ClientMessage};
 const METHOD: &str = "mcp-method";
 const NAME: &str = "mcp-name";
 pub const SESSION_ID: &str = "mcp-session-id";
-const VERSION: &str = "mcp-protocol-version";
+pub const VERSION: &str = "mcp-protocol-version";
 const PARAM_PREFIX: &str = "mcp-param-";
 
 /// Returns whether a request may come from a web page of another host. Such a page could use the
@@ -81,20 +81,34 @@ pub fn media_type(headers: &HeaderMap) -> String {
 
 /// Returns an explanation if a standard header contradicts the message.
 pub fn check_routing(headers: &HeaderMap, message: &ClientMessage) -> Option<String> {
-    let expected = [
+    routing_values(message).into_iter().find_map(|(name, value)| {
+        check(headers, name, |sent| {
+            value.as_ref().is_none_or(|value| value == sent)
+        })
+    })
+}
+
+/// Returns the standard headers for a message of revision 2026-07-28.
+pub fn routing(message: &ClientMessage) -> HeaderMap {
+    let task = (NAME, message.params()["taskId"].as_string());
+    let mut headers = HeaderMap::new();
+    for (name, value) in std::iter::once(task).chain(routing_values(message)) {
+        if let Some(value) = value.as_deref().and_then(encode) {
+            headers.insert(name, value);
+        }
+    }
+    headers
+}
+
+fn routing_values(message: &ClientMessage) -> [(&'static str, Option<String>); 3] {
+    [
         (METHOD, message.json["method"].as_string()),
         (
             NAME,
             matches!(message.action, Action::Evaluate(_)).then(|| message.target()),
         ),
         (VERSION, message.revision()),
-    ];
-    let mut expected = expected.into_iter();
-    expected.find_map(|(name, value)| {
-        check(headers, name, |sent| {
-            value.as_ref().is_none_or(|value| value == sent)
-        })
-    })
+    ]
 }
 
 /// Returns an explanation if an `Mcp-Param-*` header contradicts its argument.

@@ -1,6 +1,5 @@
 //! Sends requests to the server over HTTP, and relays the messages in its responses.
 
-use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,20 +10,17 @@ use hyper::header::{self, HeaderValue};
 use hyper::{HeaderMap, Method, StatusCode};
 use parking_lot::Mutex;
 use serde_json::Value;
-use sse_core::{SseDecoder, SseEvent};
+use sse_core::SseEvent;
 
+use super::client::{self, Position, RESUME_DELAY, is_stream, read_body, status_error};
 use super::responder::{self, Responder};
 use super::{Listener, headers};
 use crate::json_rpc::Id;
-use crate::message::{CANCELLED, ClientMessage, MESSAGE_BYTES_MAX, ServerMessage};
+use crate::message::{CANCELLED, ClientMessage, ServerMessage};
 use crate::reply::{self, Outgoing};
 use crate::transport::{ExchangeError, Transport};
 
-/// The delay before a stream is resumed, unless the server has asked for another.
-const RESUME_DELAY: Duration = Duration::from_secs(1);
 const CANCELLATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of bytes of an error page that are quoted.
-const EXCERPT_BYTES: usize = 200;
 
 /// One HTTP request of the client, with the means to reach the server on its behalf.
 #[derive(Clone)]
@@ -38,13 +34,6 @@ pub struct Upstream {
     pub uses_handshake: bool,
     /// Whether the request is a handshake in which the client declares that it can open a URL.
     pub declares_links: bool,
-}
-
-/// The position in a stream of events, from which it can be resumed.
-#[derive(Default)]
-struct Position {
-    last_event_id: Option<Arc<str>>,
-    retry: Option<Duration>,
 }
 
 impl Upstream {
@@ -85,26 +74,17 @@ impl Upstream {
         if !body.is_empty() {
             request = request.body(body);
         }
-        let problem = match request.send().await {
-            Ok(response) if response.status() == StatusCode::UNAUTHORIZED => ExchangeError::Unauthorized,
-            Ok(response) if response.status().is_redirection() => ExchangeError::Redirect(response.status()),
-            Ok(response) => {
-                let status = response.status();
-                if is_relayed || (has_session && status == StatusCode::NOT_FOUND) {
-                    let mut headers = forwarding::response_headers(response.headers());
-                    headers.remove(header::WWW_AUTHENTICATE);
-                    if let Some(session) = headers.get(headers::SESSION_ID).filter(|_| self.declares_links) {
-                        self.listener.allow_links(session);
-                    }
-                    self.responder.set_head(status, headers);
-                }
-                return Ok(response);
+        let response = client::send(request).await?;
+        let status = response.status();
+        if is_relayed || (has_session && status == StatusCode::NOT_FOUND) {
+            let mut headers = forwarding::response_headers(response.headers());
+            headers.remove(header::WWW_AUTHENTICATE);
+            if let Some(session) = headers.get(headers::SESSION_ID).filter(|_| self.declares_links) {
+                self.listener.allow_links(session);
             }
-            Err(error) => ExchangeError::Unreachable {
-                cause: haltgate_http_client::describe_error(error),
-            },
-        };
-        Err(problem)
+            self.responder.set_head(status, headers);
+        }
+        Ok(response)
     }
 
     async fn request(&self, request: Outgoing) -> Result<String, ExchangeError> {
@@ -138,13 +118,10 @@ impl Upstream {
             }
             // Before 2026-07-28, a server may close a stream and expect it to be resumed. The proxy
             // does that itself, because it has to see the outcome.
-            let last_event_id = position.last_event_id.as_deref().filter(|_| self.uses_handshake);
-            let last_event_id = last_event_id.and_then(|id| HeaderValue::try_from(id).ok());
-            headers.insert(
-                "last-event-id",
-                last_event_id.ok_or(ExchangeError::InvalidResponse)?,
-            );
-            tokio::time::sleep(position.retry.unwrap_or(RESUME_DELAY)).await;
+            if !self.uses_handshake {
+                return Err(ExchangeError::InvalidResponse);
+            }
+            position.prepare_resumption(&mut headers).await?;
             response = self
                 .send(Method::GET, headers.clone(), String::new(), false)
                 .await?;
@@ -162,8 +139,7 @@ impl Upstream {
         is_relayed: bool,
         position: &mut Position,
     ) -> Result<Option<String>, ExchangeError> {
-        let mut decoder =
-            SseDecoder::with_limit(NonZeroUsize::new(MESSAGE_BYTES_MAX).unwrap_or(NonZeroUsize::MIN));
+        let mut decoder = client::event_decoder();
         let (mut output, mut answer, mut is_damaged) = (String::new(), None, false);
         loop {
             if is_relayed {
@@ -306,32 +282,5 @@ impl Drop for CancelOnDrop<'_> {
             .proxy
             .reports
             .spawn(request.body(reply::cancellation(id)).send());
-    }
-}
-
-fn is_stream(response: &reqwest::Response) -> bool {
-    response.status().is_success() && headers::media_type(response.headers()) == "text/event-stream"
-}
-
-async fn read_body(mut response: reqwest::Response) -> Result<Vec<u8>, ExchangeError> {
-    let mut body = Vec::new();
-    while let Some(chunk) = response
-        .chunk()
-        .await
-        .map_err(|_| ExchangeError::InvalidResponse)?
-    {
-        if body.len() + chunk.len() > MESSAGE_BYTES_MAX {
-            return Err(ExchangeError::InvalidResponse);
-        }
-        body.extend_from_slice(&chunk);
-    }
-    Ok(body)
-}
-
-fn status_error(status: StatusCode, body: &[u8]) -> ExchangeError {
-    let excerpt = String::from_utf8_lossy(body.get(..EXCERPT_BYTES).unwrap_or(body));
-    ExchangeError::Status {
-        status,
-        excerpt: excerpt.trim().to_owned(),
     }
 }

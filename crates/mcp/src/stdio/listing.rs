@@ -1,38 +1,34 @@
-//! Starts a server without a client, only to pin its tools.
+//! Lists the tools of a server for `haltgate setup`, which has no MCP client.
 
-use std::ffi::OsString;
 use std::io;
-use std::path::PathBuf;
-use std::process::Stdio;
 use std::time::Duration;
 
 use haltgate_model_api::Json;
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 
-use super::lines::{self, Line};
-use super::server_process::ServerProcess;
+use super::lines::Line;
+use super::server::Endpoint;
 use crate::json_rpc::{self, Id, METHOD_NOT_FOUND};
 use crate::message::{CAPABILITIES_KEY, CLIENT_INFO_KEY, LIST_TOOLS, ServerMessage, VERSION_KEY};
 use crate::pins::{Definition, PinError, PinFile};
+use crate::reply::INITIALIZED;
 use crate::tool_list::{self, ListError, PAGES_MAX};
 use crate::transport::ExchangeError;
 
 /// A launcher such as `npx` may have to download the server first.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How to start a server.
-#[expect(
-    missing_debug_implementations,
-    reason = "the arguments and variables can contain secrets"
-)]
-pub struct ServerCommand {
-    /// The program and its arguments.
-    pub words: Vec<OsString>,
-    /// The whole environment of the server.
-    pub variables: Vec<(OsString, OsString)>,
-    /// The working directory.
-    pub dir: PathBuf,
+/// The reason why the proxy cannot use a remote server. It omits the server's response, which can
+/// repeat a secret from the URL.
+#[derive(Debug, thiserror::Error)]
+pub enum ProbeError {
+    /// The configured headers are not enough to authenticate.
+    #[error("it needs OAuth or a valid token")]
+    Unauthorized,
+    /// The server is unreachable, or uses another transport.
+    #[error("it did not answer over streamable HTTP")]
+    NoAnswer,
 }
 
 /// The reason why a server's tools were not pinned. The text consists of whole sentences.
@@ -49,24 +45,40 @@ pub enum PinToolsError {
     Pins(#[from] PinError),
 }
 
-impl ServerCommand {
-    /// Runs the server until it has listed its tools, and compares them with their pins as the
-    /// proxy would. Returns the names of the tools that await review.
+impl Endpoint {
+    /// Lists the server's tools, and compares them with their pins. Returns the names of the tools
+    /// that need a review.
     ///
     /// # Errors
-    /// Fails if the server does not list all of its tools in time. Nothing is pinned then.
+    /// Fails without pinning anything if the server does not list all of its tools in time.
     pub async fn pin_tools(&self, pins: &PinFile) -> Result<Vec<String>, PinToolsError> {
-        let (mut server, input, output) = ServerProcess::spawn(&self.words, |command| {
-            command.env_clear().envs(self.variables.clone());
-            command.current_dir(&self.dir).stderr(Stdio::null());
-        })?;
+        Ok(pins.compare(&self.list_tools().await?, true)?)
+    }
+
+    /// Checks that the proxy can use a remote server. A local server is not started.
+    ///
+    /// # Errors
+    /// Fails if the server needs OAuth or does not list its tools.
+    pub async fn probe(&self) -> Result<(), ProbeError> {
+        let Self::Remote(server) = self else {
+            return Ok(());
+        };
+        let listed = self.list_tools().await;
+        if server.needs_oauth().await {
+            return Err(ProbeError::Unauthorized);
+        }
+        listed.map(drop).map_err(|_| ProbeError::NoAnswer)
+    }
+
+    async fn list_tools(&self) -> Result<Vec<Definition>, PinToolsError> {
+        let (mut server, to_server, from_server) = self.open(None)?;
         let client = Client {
-            to_server: lines::write(input).0,
-            from_server: lines::read(output),
+            to_server,
+            from_server,
         };
         let listed = tokio::time::timeout(TIMEOUT, client.list_tools()).await;
         server.stop().await;
-        Ok(pins.compare(&listed.unwrap_or(Err(ListError::Timeout))?, true)?)
+        Ok(listed.unwrap_or(Err(ListError::Timeout))?)
     }
 }
 
@@ -91,7 +103,7 @@ impl Client {
 
     /// Tries the handshake, and returns the parameters that each later request needs.
     async fn initialize(&mut self) -> Result<Map<String, Value>, ListError> {
-        // Some servers offer a tool only to clients that have the capability that it needs.
+        // Some servers hide tools from a client that lacks these capabilities.
         let capabilities = json!({ "roots": {}, "sampling": {}, "elicitation": { "form": {}, "url": {} } });
         let client = json!({ "name": "haltgate", "version": env!("CARGO_PKG_VERSION") });
         let params =
@@ -101,8 +113,7 @@ impl Client {
                 json!({ VERSION_KEY: "2026-07-28", CAPABILITIES_KEY: capabilities, CLIENT_INFO_KEY: client });
             return Ok(Map::from_iter([("_meta".to_owned(), meta)]));
         }
-        let initialized = json!({ "jsonrpc": "2.0", "method": "notifications/initialized" });
-        let _ = self.to_server.send(initialized.to_string()).await;
+        let _ = self.to_server.send(INITIALIZED.to_owned()).await;
         Ok(Map::new())
     }
 

@@ -33,8 +33,12 @@ pub(super) fn missing_subjects(
     let mut rest = offer.clone();
     for subject in &offer.subjects {
         let id = (session.organization.clone(), scope.id(subject));
-        let applies =
-            |answer: Answer| answer.scope == scope && answer.subject == *subject && now < answer.expires_at;
+        let applies = |answer: Answer| {
+            !answer.is_revoked
+                && answer.scope == scope
+                && answer.subject == *subject
+                && now < answer.expires_at
+        };
         if rows.get::<Answer>(&id)?.is_some_and(applies) && !is_being_revoked(rows, id)? {
             rest.subjects.remove(subject);
         }

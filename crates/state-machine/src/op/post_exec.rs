@@ -15,6 +15,7 @@
 //! received the call's ALLOW.
 
 pub(crate) mod outage;
+mod without_allow;
 
 use std::collections::BTreeSet;
 
@@ -79,6 +80,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResul
                 position: ctx.position(0),
                 ..unchanged
             },
+            None if without_allow::applies(&report, &call) => {
+                without_allow::record(ctx, &report, session, call, &path)?
+            }
             None => settle_call(ctx, &report, session, call, &path)?,
         };
         settled.warnings.append(&mut warnings);
@@ -142,11 +146,13 @@ fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
     let number = report.call_number;
     let unchanged = Settled::default();
     match call.phase {
-        _ if denied_usage::applies(report, call) => Ok(call.denied_cost.map(|charged| Settled {
-            charged,
-            replayed: true,
-            ..unchanged
-        })),
+        _ if denied_usage::applies(report, call) || without_allow::applies(report, call) => {
+            Ok(call.denied_cost.map(|charged| Settled {
+                charged,
+                replayed: true,
+                ..unchanged
+            }))
+        }
         // Nothing is held for a call that was never allowed, so there is nothing to release.
         Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval | Phase::Cancelled => {
             match report.execution {

@@ -55,6 +55,8 @@ haltgate_decision::stored! {
         2 by: String,
         /// The log time at which it expires.
         3 expires_at: Timestamp,
+        /// Whether it was revoked. The row remains so that `remember --all` does not restore it.
+        4 is_revoked: bool,
     }
 }
 

@@ -70,7 +70,7 @@ haltgate_decision::stored! {
         15 fingerprints: Option<Vec<CallFingerprint>>,
         /// The slot of the call's conversation, if it has one.
         17 conversation: Option<u64>,
-        /// The charge for a model request that was denied after it had been sent.
+        /// The charge for a call that ran without an ALLOW, once it has been reported.
         18 denied_cost: Option<NanoUsd>,
         /// The call's attribution at the time of its verdict.
         19 attribution: Option<Box<CallAttribution>>,

@@ -6,10 +6,12 @@ use haltgate_decision::DurationNs;
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::Decide;
 use crate::guard::applicable_guards::GuardPath;
-use crate::row::answer::{ANSWER_SECONDS_MAX, Answer, AnswerId, AnswerScope, PROJECT_ANSWERS_MAX};
+use crate::row::answer::{
+    ANSWER_SECONDS_MAX, Answer, AnswerId, AnswerScope, OFFER_RETENTION, PROJECT_ANSWERS_MAX,
+};
 use crate::row::key::answer_range;
 use crate::row::refusal::{ConflictError, PreconditionError};
-use crate::row::{Approval, Fault, Key, PendingAction, Record, Session, Timer};
+use crate::row::{Approval, Fault, Key, PendingAction, Record, Row, Session, Timer};
 use crate::step::{approval, pending_actions};
 
 /// Turns the offer of a request into answers, and returns the sequence number of the audit entry.
@@ -38,10 +40,23 @@ pub(crate) fn remember(
     let id = |subject: &str| (request.organization.clone(), scope.id(subject));
     let (first, until) = answer_range(Some(&request.organization), &scope.id_prefix());
     let existing = ctx.scan(&first, &until, PROJECT_ANSWERS_MAX)?;
-    let keys = offer.subjects.iter().map(|subject| Key::Answer(id(subject)));
-    let new = keys.filter(|key| existing.iter().all(|(other, _)| other != key));
-    if existing.len().saturating_add(new.count()) > PROJECT_ANSWERS_MAX {
+    let offered = Vec::from_iter(offer.subjects.iter().map(|subject| Key::Answer(id(subject))));
+    let others = existing.iter().filter(|(key, _)| !offered.contains(key));
+    let excess = others
+        .clone()
+        .count()
+        .saturating_add(offered.len())
+        .saturating_sub(PROJECT_ANSWERS_MAX);
+    // Revoking an answer must make room for another one.
+    let revoked = Vec::from_iter(others.filter_map(|entry| match entry {
+        (Key::Answer(id), Row::Answer(answer)) if answer.is_revoked => Some(id),
+        _ => None,
+    }));
+    if revoked.len() < excess {
         return Err(PreconditionError::TooManyAnswers(PROJECT_ANSWERS_MAX).into());
+    }
+    for id in revoked.into_iter().take(excess) {
+        remove(ctx, id)?;
     }
     let expires_at = ctx
         .now()
@@ -56,6 +71,7 @@ pub(crate) fn remember(
             subject: subject.clone(),
             by: decide.by.name.clone(),
             expires_at,
+            is_revoked: false,
         };
         ctx.save(Record::new(id, answer));
     }
@@ -85,13 +101,27 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: &AnswerId) -> Result<Option
     Ok(Some(answer.row))
 }
 
-/// Deletes an answer before it expires. Returns the audit entry to record if the answer existed.
+/// Marks an answer as revoked. Returns the audit entry to record if the answer was in effect.
 pub(crate) fn forget(
     ctx: &mut ApplyContext<'_>,
     id: &AnswerId,
     reason: &str,
 ) -> Result<Option<Entry>, Fault> {
-    Ok(remove(ctx, id)?.map(|answer| Entry {
+    let Some(mut answer) = ctx.find::<Answer>(id)?.filter(|answer| !answer.is_revoked) else {
+        return Ok(None);
+    };
+    let entry = forgotten_entry(ctx, id, answer.row.clone(), reason);
+    // The row must remain while a review lists the earlier questions.
+    ctx.cancel(answer.expires_at, Timer::AnswerExpiry(id.clone()));
+    answer.expires_at = answer.expires_at.max(ctx.now().plus(OFFER_RETENTION));
+    ctx.schedule(answer.expires_at, Timer::AnswerExpiry(id.clone()));
+    answer.is_revoked = true;
+    ctx.save(answer);
+    Ok(Some(entry))
+}
+
+fn forgotten_entry(ctx: &ApplyContext<'_>, id: &AnswerId, answer: Answer, reason: &str) -> Entry {
+    Entry {
         organization_id: id.0.to_string(),
         agent_id: answer.scope.agent.to_string(),
         reason: reason.to_owned(),
@@ -101,13 +131,13 @@ pub(crate) fn forget(
             subject: answer.subject,
         },
         ..ctx.entry(Kind::AnswerForgotten)
-    }))
+    }
 }
 
 /// Deletes an answer as a side effect of the current command, and records that in the audit log.
 pub(crate) fn cancel(ctx: &mut ApplyContext<'_>, id: &AnswerId, reason: &str) -> Result<(), Fault> {
-    if let Some(entry) = forget(ctx, id, reason)? {
-        ctx.record_after(entry);
+    if let Some(answer) = remove(ctx, id)?.filter(|answer| !answer.is_revoked) {
+        ctx.record_after(forgotten_entry(ctx, id, answer, reason));
     }
     Ok(())
 }

@@ -66,8 +66,19 @@ pub(crate) fn prepare(
     if is_barred || report.tokens_in.saturating_add(report.tokens_out) > TOKEN_OVERDRAFT_MAX.unsigned_abs() {
         return Err(PreconditionError::CallNotAllowed(call.id.1).into());
     }
+    make_denial_final(ctx, session, call, "its request had already been sent")?;
+    Ok(balances.hold(ctx, path)?)
+}
+
+/// Prevents a call from ever being allowed, and cancels its approval request with the given reason.
+pub(crate) fn make_denial_final(
+    ctx: &mut ApplyContext<'_>,
+    session: &mut Record<Session>,
+    call: &mut Record<Call>,
+    reason: &str,
+) -> ApplyResult<()> {
     if let (Phase::AwaitingApproval, Some(id)) = (call.phase, &call.approval) {
-        approval::cancel(ctx, id, "its request had already been sent")?;
+        approval::cancel(ctx, id, reason)?;
         *session = ctx.require::<Session>(&call.id.0)?;
     }
     call.phase = match call.reply.verdict {
@@ -75,5 +86,5 @@ pub(crate) fn prepare(
         Verdict::Allow | Verdict::Hitl => Phase::Cancelled,
     };
     mark_nonce_used(ctx, &session.id, call.nonce)?;
-    Ok(balances.hold(ctx, path)?)
+    Ok(())
 }

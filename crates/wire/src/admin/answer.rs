@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use haltgate_decision::OrganizationId;
+use haltgate_decision::{Digest, OrganizationId};
 use haltgate_state_machine::command::{ForgetAnswer, Principal};
 use haltgate_state_machine::row::answer::{Answer, AnswerId};
 
@@ -47,12 +47,38 @@ pub fn message(((organization, answer_id), answer): (AnswerId, Answer)) -> admin
         subject: answer.subject,
         remembered_by: answer.by,
         expires_at_ns: nanoseconds(answer.expires_at),
+        revoked: answer.is_revoked,
+    }
+}
+
+/// Returns a subject for display, with the digest of an MCP tool's definition shortened to 8 digits.
+pub fn display_subject(subject: &str) -> String {
+    match subject.split_once(" with definition ") {
+        Some((tool, digest)) if Digest::from_hex(digest).is_some() => {
+            format!("{tool} (definition {digest:.8})")
+        }
+        _ => subject.to_owned(),
+    }
+}
+
+impl admin::Offer {
+    /// Returns the [`display_subject`] of each subject.
+    pub fn display_subjects(&self) -> Vec<String> {
+        self.subjects
+            .iter()
+            .map(|subject| display_subject(subject))
+            .collect()
     }
 }
 
 impl fmt::Display for admin::Offer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "`{}` in {}", self.subjects.join("`, `"), self.project)
+        write!(
+            f,
+            "`{}` in {}",
+            self.display_subjects().join("`, `"),
+            self.project
+        )
     }
 }
 
@@ -71,6 +97,7 @@ impl Question {
         let answered = BTreeSet::from_iter(
             answers
                 .iter()
+                .filter(|answer| !answer.revoked)
                 .map(|answer| [&answer.caller, &answer.agent_id, &answer.project, &answer.subject]),
         );
         approvals.sort_by_key(|approval| approval.opened_at_ns);
@@ -95,6 +122,20 @@ impl Question {
             })
         });
         questions.collect()
+    }
+
+    /// Returns whether an answer for one of the subjects was revoked.
+    pub fn was_revoked(&self, answers: &[admin::RememberedAnswer]) -> bool {
+        let request = &self.latest;
+        answers.iter().any(|answer| {
+            let is_offered = |offer: &admin::Offer| {
+                offer.project == answer.project && offer.subjects.contains(&answer.subject)
+            };
+            answer.revoked
+                && answer.caller == request.requested_by
+                && answer.agent_id == request.agent_id
+                && request.offer.as_ref().is_some_and(is_offered)
+        })
     }
 
     /// Returns whether the latest request was approved. If not, the user may have declined it in a
@@ -125,4 +166,16 @@ pub fn remember_request(
         remember_seconds: seconds,
         ..Default::default()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::display_subject;
+
+    #[test]
+    fn display_subject_shortens_only_a_digest() {
+        let subject = format!("mcp.crm.note with definition {}", "ab".repeat(32));
+        assert_eq!(display_subject(&subject), "mcp.crm.note (definition abababab)");
+        assert_eq!(display_subject("curl at example.com"), "curl at example.com");
+    }
 }

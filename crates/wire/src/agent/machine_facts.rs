@@ -43,6 +43,7 @@ pub fn parse(call: &proto::PreExecRequest) -> Result<Option<Box<MachineFacts>>, 
         files,
         scripts: scripts.collect(),
         is_directory_uncertain: message.is_directory_uncertain,
+        programs: message.has_checked_programs.then(|| message.programs.clone()),
     };
     if !facts.is_within_limits() {
         let reason =
@@ -74,5 +75,7 @@ pub fn message(facts: MachineFacts) -> proto::MachineFacts {
         files: files.collect(),
         scripts: scripts.collect(),
         is_directory_uncertain: facts.is_directory_uncertain,
+        has_checked_programs: facts.programs.is_some(),
+        programs: facts.programs.unwrap_or_default(),
     }
 }

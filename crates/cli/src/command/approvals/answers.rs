@@ -5,7 +5,7 @@ use std::io::IsTerminal as _;
 use haltgate_client::remote::Remote;
 use haltgate_client::request_id;
 use haltgate_terminal::output;
-use haltgate_wire::admin::answer::{Question, remember_request};
+use haltgate_wire::admin::answer::{Question, display_subject, remember_request};
 use haltgate_wire::proto::haltgate::admin::v1 as admin;
 use serde_json::{Value, json};
 
@@ -36,15 +36,16 @@ pub(super) async fn remember(args: RememberAnswers, output: Output) -> Result<()
             ..Default::default()
         };
         let approvals = remote.list(request).await?;
-        questions = Question::unanswered(approvals, &load(&remote).await?);
-        questions.retain(|question| !args.all || question.was_approved());
+        let answers = load(&remote).await?;
+        questions = Question::unanswered(approvals, &answers);
+        questions.retain(|question| !args.all || is_included_in_all(question, &answers));
         if questions.is_empty() {
             output.summary(
                 json!([]),
                 "there are no questions about unknown programs or tools to review",
             );
         } else if !args.all {
-            questions = choose(questions, output)?;
+            questions = choose(questions, &answers, output)?;
         }
     }
     for question in questions {
@@ -70,31 +71,42 @@ pub(super) async fn remember(args: RememberAnswers, output: Output) -> Result<()
     Ok(())
 }
 
+/// Returns whether `--all` selects the question. It skips declined and revoked ones.
+fn is_included_in_all(question: &Question, answers: &[admin::RememberedAnswer]) -> bool {
+    question.was_approved() && !question.was_revoked(answers)
+}
+
 /// Lists the questions, and returns those that the user selects.
-fn choose(questions: Vec<Question>, output: Output) -> Result<Vec<Question>, CliError> {
+fn choose(
+    mut questions: Vec<Question>,
+    answers: &[admin::RememberedAnswer],
+    output: Output,
+) -> Result<Vec<Question>, CliError> {
     let rows = (1_usize..).zip(&questions).map(|(number, question)| {
         let offer = question.latest.offer.clone().unwrap_or_default();
         json!({
-            "number": number, "allow": offer.subjects.join(", "), "project": offer.project,
+            "number": number, "allow": offer.display_subjects().join(", "), "project": offer.project,
             "caller": question.latest.requested_by, "asked": question.count,
-            "approved": question.was_approved(), "approval": question.latest.approval_id,
+            "approved": question.was_approved(), "revoked": question.was_revoked(answers),
+            "approval": question.latest.approval_id,
         })
     });
     output.list(
         &Vec::from_iter(rows),
-        "number allow project caller asked approved approval",
+        "number allow project caller asked approved revoked approval",
     );
     if output == Output::Json || !std::io::stdin().is_terminal() {
         output::hint("nothing was remembered; name the approval requests to remember, or add --all");
         return Ok(Vec::new());
     }
     output::note(
-        "type the numbers to allow from now on, or `all` for those that were approved, and press Enter",
+        "type the numbers to allow, or `all` for those that were approved and not revoked, and press Enter",
     );
     let mut line = String::new();
     std::io::stdin().read_line(&mut line).map_err(CliError::failure)?;
     if line.trim() == "all" {
-        return Ok(questions.into_iter().filter(Question::was_approved).collect());
+        questions.retain(|question| is_included_in_all(question, answers));
+        return Ok(questions);
     }
     let mut numbers = Vec::new();
     for word in line.replace(',', " ").split_whitespace() {
@@ -138,7 +150,13 @@ async fn submit(
 
 pub(super) async fn list(remote: &Remote, output: Output) -> Result<(), CliError> {
     let mut answers = load(remote).await?;
+    answers.retain(|answer| !answer.revoked);
     answers.sort_by(|one, other| (&one.project, &one.subject).cmp(&(&other.project, &other.subject)));
+    if output == Output::Table {
+        for answer in &mut answers {
+            answer.subject = display_subject(&answer.subject);
+        }
+    }
     let rows = Vec::from_iter(answers.iter().map(answer_json));
     output.list(&rows, "answer subject project caller remembered_by expires_at");
     Ok(())
@@ -151,7 +169,12 @@ pub(super) async fn forget(
     output: Output,
 ) -> Result<(), CliError> {
     let mut answers = load(remote).await?;
-    answers.retain(|answer| answer.answer_id == name || answer.subject == name);
+    answers.retain(|answer| {
+        !answer.revoked
+            && (answer.answer_id == name
+                || answer.subject == name
+                || display_subject(&answer.subject) == name)
+    });
     let [answer] = answers.as_slice() else {
         let count = if answers.is_empty() { "no" } else { "more than one" };
         let error = CliError::failure(format!("{count} remembered answer matches {name:?}"));
@@ -164,7 +187,11 @@ pub(super) async fn forget(
         reason: reason.to_owned(),
     };
     remote.call(request).await?;
-    let message = format!("`{}` needs approval again in {}", answer.subject, answer.project);
+    let message = format!(
+        "`{}` needs approval again in {}",
+        display_subject(&answer.subject),
+        answer.project
+    );
     output.summary(answer_json(answer), output::one_line(&message));
     Ok(())
 }

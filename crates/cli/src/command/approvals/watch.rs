@@ -28,7 +28,7 @@ use crate::error::CliError;
 /// screen.
 const FIELDS: &str = "approval requested_by subagent purpose params tool working_directory estimate_usd \
      exceeded_budget required_approvers reason rule_message findings";
-/// Longer parameters may not fit on a screen of 80 by 24 characters, beside the other fields.
+/// Longer parameters may not fit on a screen of 80 by 24 characters with the other fields.
 const SCREEN_BYTES: usize = 800;
 /// A request is announced before its parameters are stored. The wait for them is limited, because an
 /// agent may have sent only their hash.

@@ -9,8 +9,7 @@ use haltgate_wire::proto::haltgate::admin::v1::HaltsEngageResponse;
 use serde_json::{Value, json};
 
 use super::{
-    engage_request, keep_trying, note_run_stop_limit, open_prompts, proxy_names, warn_about_open_prompts,
-    warn_about_private_nodes,
+    engage_request, keep_trying, note_run_stop_limit, open_prompts, proxy_names, warn_about_private_nodes,
 };
 use crate::args::{EngageKill, Output, RemoteArgs};
 use crate::command::context::{self, Context};
@@ -24,6 +23,7 @@ struct Outcome {
     /// The connection options, unless the local node could not be started.
     remote: Option<RemoteArgs>,
     result: Result<HaltsEngageResponse, CliError>,
+    prompts: Vec<OpenPrompt>,
 }
 
 pub async fn engage(args: &EngageKill, output: Output) -> Result<(), CliError> {
@@ -57,13 +57,15 @@ pub async fn engage(args: &EngageKill, output: Output) -> Result<(), CliError> {
     if matches!(scope, Scope::Run(_)) {
         note_run_stop_limit();
     }
-    warn_about_open_prompts(&Vec::from_iter(outcomes.iter().flat_map(prompts)));
+    for outcome in &outcomes {
+        open_prompts::warn(&outcome.prompts);
+    }
     warn_about_private_nodes(&args.scope);
     check(&outcomes, &scope)
 }
 
 async fn send(args: &EngageKill, name: String, saved: Option<Context>) -> Outcome {
-    let mut remote = None;
+    let (mut remote, mut prompts) = (None, Vec::new());
     let result: Result<_, CliError> = async {
         let context = match saved {
             Some(context) => context,
@@ -72,22 +74,22 @@ async fn send(args: &EngageKill, name: String, saved: Option<Context>) -> Outcom
         let connection = remote.insert(context.remote(args.remote.timeout)).connect()?;
         let request = engage_request(args, &args.scope);
         let send = || async { connection.call(request.clone()).await.map_err(CliError::from) };
-        keep_trying(args, &format!("the context {name}"), send).await
+        let response = keep_trying(args, &format!("the context {name}"), send).await?;
+        if name == context::LOCAL {
+            prompts = open_prompts::in_halted_sessions(&connection).await;
+        }
+        Ok(response)
     }
     .await;
     match &result {
         Ok(_) => output::note(&format!("{name}: the halt was recorded")),
         Err(error) => output::warning(&format!("{name}: {error}")),
     }
-    Outcome { name, remote, result }
-}
-
-fn prompts(outcome: &Outcome) -> Vec<OpenPrompt> {
-    match &outcome.result {
-        Ok(HaltsEngageResponse { halt: Some(halt), .. }) if outcome.name == context::LOCAL => {
-            open_prompts(halt.mode())
-        }
-        _ => Vec::new(),
+    Outcome {
+        name,
+        remote,
+        result,
+        prompts,
     }
 }
 
@@ -98,7 +100,7 @@ fn row(outcome: &Outcome) -> Value {
             "mode": response.halt.as_ref().map(|halt| mode_name(halt.mode())),
             "not_confirmed_by": not_confirmed(&response.nodes, response.halt_epoch),
             "unconfirmed_proxies": proxy_names(response),
-            "open_prompts": prompts(outcome),
+            "open_prompts": outcome.prompts,
             "log_index": response.log_index, "halt_epoch": response.halt_epoch,
         }),
         Err(error) => json!({ "context": outcome.name, "engaged": false, "error": error.to_string() }),

@@ -96,7 +96,14 @@ pub fn missing(level: Level, file: &Path, dir: &Path, handler: &Handler<'_>) -> 
 pub fn edit(hooks: &FileChange, runs_haltgate: HandlerTest) -> Result<FileChange, SettingsError> {
     let mut change = FileChange::read(&config_file())?;
     let text = change.before.clone().unwrap_or_default();
-    let mut config: DocumentMut = text.parse().map_err(|error| invalid_file(&change.path, &error))?;
+    let mut config: DocumentMut = text.parse().map_err(|error: toml_edit::TomlError| {
+        // The library's own text quotes the line, which can contain a secret.
+        let before = text
+            .get(..error.span().unwrap_or_default().start)
+            .unwrap_or_default();
+        let line = before.split('\n').count();
+        invalid_file(&change.path, &format!("{} on line {line}", error.message()))
+    })?;
     let unchanged = config.to_string();
     let parse = |text: &Option<String>| text.as_deref().and_then(json::parse).unwrap_or_default();
     let (before, after) = (parse(&hooks.before), parse(&hooks.after));

@@ -57,7 +57,12 @@ export const HaltgatePlugin = async ({ client, directory }) => {
   // The conversations to abort, by the session whose call was denied.
   const stopped = new Map();
   const toast = { title: "Haltgate", variant: "warning", duration: 60000 };
-  const show = (message) => optional(() => client.tui.showToast({ body: { ...toast, message } }));
+
+  function show(message) {
+    // `opencode run` does not display toasts.
+    if (process.argv.includes("run")) console.error(`Haltgate: ${message}`);
+    return optional(() => client.tui.showToast({ body: { ...toast, message } }));
+  }
 
   // Each subagent has its own session in OpenCode, but it shares the limits of its conversation.
   async function identify(sessionID) {
