@@ -218,7 +218,7 @@ async fn handle_event(options: &Options, wait_until: Instant) -> Result<Reply, H
         wait_policy: WaitPolicy::choose(options, connection.is_local(), is_repeat),
         uses_prompt,
         needs_level_approvers,
-        can_remember: false,
+        subjects: None,
         cluster: RemoteCaller(connection.client.clone()),
         connection,
         context: CallContext {
@@ -258,8 +258,8 @@ struct HookCall<'a> {
     uses_prompt: bool,
     /// Whether the call's level requires approvers. The agent's prompt is not used in that case.
     needs_level_approvers: bool,
-    /// Whether the user can allow the call's program for the whole project.
-    can_remember: bool,
+    /// The unknown programs of the call, if the user can allow them for the whole project.
+    subjects: Option<Vec<String>>,
     /// A sentence that names the unsaved files that the call affects.
     unsaved_notice: Option<String>,
     input: Input,
@@ -272,7 +272,7 @@ impl HookCall<'_> {
     async fn check(&mut self, wait_until: Instant) -> Result<Reply, RpcError> {
         let mut decision = self.decide(Duration::ZERO).await?;
         if let Some(request) = Box::pin(self.local_request(&decision)).await {
-            self.can_remember = request.offer.is_some();
+            self.subjects = request.offer.as_ref().map(|offer| offer.subjects.clone());
             if let Some(question) = Box::pin(self.ask_in_client(&decision, request)).await {
                 return Ok(question);
             }

@@ -213,7 +213,7 @@ impl Target {
         let (title, file) = (agent.title(), self.file.display());
         let message = match changes.iter().any(FileChange::has_effect) {
             true => format!(
-                "Removed Haltgate's hooks{proxies}. Restart {title} if it is running. Guards and the audit log are kept."
+                "Removed Haltgate's hooks{proxies}. Restart {title} if it is running. Guards, remembered answers and the audit log are kept."
             ),
             false => format!("{file} has no hooks from Haltgate, so nothing was changed."),
         };

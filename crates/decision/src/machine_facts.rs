@@ -27,7 +27,8 @@ crate::string_enum! {
         5 Resolve "resolve",
         /// It replaces the path, if that is a regular file.
         6 Replace "replace",
-        /// It uses the file as a source. An existing file has a state only if the agent created it.
+        /// It uses the file as a source. An existing file has a state only if the agent created it:
+        /// `Committed` for a version from Git, and otherwise `Disposable`.
         7 CopyFrom "copy_from",
         /// It deletes a path in a temporary directory. Temporary files are ignored. Project files and
         /// the targets of links are checked.

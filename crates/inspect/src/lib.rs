@@ -81,7 +81,7 @@ use haltgate_decision::work_limit::Fuel;
 
 pub use self::context::Context;
 use self::list_lookup::in_word_list;
-pub use self::shell::{SimpleCommand, argument_names_host, simple_commands};
+pub use self::shell::{SimpleCommand, argument_names_host, is_destructive_name, simple_commands};
 
 /// The version of the inspectors, which is recorded with the signals. Increment it whenever a
 /// change produces different signals for any input.

@@ -21,6 +21,9 @@ const AMBIGUOUS_DIRECTORIES: &str =
 /// The extensions of files that are build output in any directory, provided that Git ignores them.
 const OUTPUT_EXTENSIONS: &str = "o a so dylib dll exe class jar pyc pyo pyd whl wasm map tsbuildinfo log tmp aux \
     coverage eslintcache ds_store";
+/// The extensions of secrets, notebooks and databases.
+const VALUABLE_EXTENSIONS: &str =
+    "env ipynb db db-wal sqlite sqlite3 duckdb rdb aof mdb ibd dump pem key keystore jks p12 tfstate";
 
 /// Every command that needs facts or creates a file contains one of these words, unless it
 /// disguises the word or uses a redirection. A test compares the list with the program data.
@@ -56,6 +59,8 @@ pub trait Machine: std::fmt::Debug {
 pub enum WriteKind {
     /// The call writes them. A copy or a move is reported twice: as this and as its own kind.
     Written,
+    /// The call writes a version of a file from Git.
+    OldVersion,
     /// The call copies or links to existing files.
     Copied,
     /// The call moves existing files.
@@ -96,7 +101,7 @@ pub fn may_need_facts(command: &str) -> bool {
         || targets.any(|target| !target.starts_with('&') && !target.starts_with("/dev/"))
         // As a subcommand, `install` needs no facts.
         || command.split([';', '&', '|', '(', '\n']).any(|part| part.split_whitespace().next() == Some("install"))
-        || ["sed -i", " -delete", "node --run", "run-s", "run-p"]
+        || ["sed -i", " -delete", " --clear", "git archive", "node --run", "run-s", "run-p"]
             .iter()
             .any(|text| command.contains(text))
 }
@@ -122,8 +127,17 @@ pub fn is_output_directory(name: &str) -> bool {
 
 /// Returns whether a file with this name is build output, provided that Git ignores it.
 pub fn has_output_extension(name: &str) -> bool {
-    name.rsplit_once('.')
-        .is_some_and(|(_, extension)| in_word_list(&extension.to_ascii_lowercase(), OUTPUT_EXTENSIONS))
+    in_word_list(&extension(name), OUTPUT_EXTENSIONS)
+}
+
+/// Returns whether a file with this name is never build output, as a secret or a database is.
+pub fn is_valuable(name: &str) -> bool {
+    in_word_list(&extension(name), VALUABLE_EXTENSIONS) || name.starts_with(".env") || name == "PG_VERSION"
+}
+
+/// Returns the lowercase text after the last dot of a name, or an empty string.
+pub(crate) fn extension(name: &str) -> String {
+    name.rsplit_once('.').unwrap_or_default().1.to_ascii_lowercase()
 }
 
 /// Returns whether a name alone suggests build output or a temporary experiment.

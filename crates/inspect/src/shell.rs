@@ -70,6 +70,7 @@ use haltgate_decision::work_limit::Fuel;
 use state::{Directories, State};
 pub use unknown::argument_names_host;
 use value::Value;
+pub use verbs::is_destructive_name;
 
 use super::Context;
 
@@ -135,6 +136,7 @@ pub(super) fn inspect(
         changes: Changes::default(),
         package_scripts: Vec::new(),
         has_jobs: false,
+        has_sourced_settings: false,
     };
     analyzer.revoke_if(Signal::ShellWorkspace, !has_workspace);
     analyzer.revoke_if(Signal::ShellListed, inspect.allowlist.is_empty());
@@ -216,6 +218,8 @@ struct Analyzer<'a> {
     package_scripts: Vec<PackageScript>,
     /// Whether the script has started a background job for which it has not waited.
     has_jobs: bool,
+    /// Whether the script has sourced a file that could select a host, for example with `PGHOST`.
+    has_sourced_settings: bool,
 }
 
 impl Analyzer<'_> {

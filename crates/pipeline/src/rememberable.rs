@@ -15,7 +15,7 @@ use haltgate_decision::policy::{CallInput, Effect, Hits, Rule, RuleMask};
 use haltgate_decision::tool_catalog::MCP_DEFINITION_TAG;
 use haltgate_decision::value::normalized_path::can_be_workspace;
 use haltgate_decision::{Digest, Signal, Signals};
-use haltgate_inspect::argument_names_host;
+use haltgate_inspect::{argument_names_host, is_destructive_name};
 use haltgate_state_machine::GuardPath;
 use haltgate_state_machine::command::Inspected;
 use haltgate_state_machine::row::answer::{Offer, Rememberable};
@@ -72,7 +72,7 @@ pub(crate) fn find(
 /// Returns the subject of a call to an MCP tool whose definition is pinned.
 pub(crate) fn mcp_subject(input: &CallInput<'_>) -> Option<String> {
     let definition = Digest::from_hex(input.tags.get(MCP_DEFINITION_TAG)?)?;
-    (input.tool.is_mcp() && !has_code_or_host("", input.params?))
+    (input.tool.is_mcp() && !is_destructive_name(input.tool.as_str()) && !has_code_or_host("", input.params?))
         .then(|| format!("{} with definition {definition}", input.tool))
 }
 

@@ -128,9 +128,30 @@ def test_mcp_proxy_decides_each_call_once(agent: Agent, commands: str, user: Use
         assert len(user.json("--context=local", "session", "list")) == 1
 
 
+def test_reason_is_shown_before_the_hook_waits(
+    agent: Agent, user: User, capfd: pytest.CaptureFixture[str]
+) -> None:
+    conversation = user.start(agent, "setup", ["--approvals=haltgate"])
+    call = agent.shell("touch ran && chmod 777 ran")
+    shows_progress = agent.name in ("copilot", "opencode")
+    shown = [] if shows_progress else [conversation.call(call)]
+    conversation.send(call)
+    approval = user.wait_for_approval_request()
+
+    def has_notice() -> bool:
+        shown.extend(capfd.readouterr())
+        return approval in "".join(shown) and "world-writable" in "".join(shown)
+
+    until(has_notice, 60, description="the reason and the ID of the request")
+    assert not (user.project / "ran").exists()
+    user.haltgate("--context=local", "approvals", "approve", approval)
+    conversation.result()
+    assert (user.project / "ran").exists()
+
+
 def test_remembered_program_is_not_asked_about_again(agent: Agent, user: User) -> None:
     if agent.name not in ("claude-code", "codex"):
-        pytest.skip("remembered answers do not depend on the agent")
+        pytest.skip("not applicable: remembered answers do not depend on the agent")
     tracker = user.home / "bin/tracker"
     tracker.write_text('#!/bin/sh\necho "$1" >> runs.txt\n')
     tracker.chmod(0o755)

@@ -150,6 +150,18 @@ def test_replacing_an_unsaved_file_asks_unless_it_is_an_edit(project: Project) -
     )
 
 
+def test_old_version_or_unrelated_file_is_not_an_edit(project: Project) -> None:
+    project.create("backend/a.py", "app.db", "tmp/seed.db", "dist/a.js", "a.bak")
+    show = "git show HEAD:backend/a.py"
+    project.run(f"{show} > old.py; {show} > a.py.orig")
+    copies = [f"cp {name} backend/a.py" for name in ("old.py", "a.py.orig", "dist/a.js")]
+    project.expect(UNSAVED, *copies, f"{show} | tee backend/a.py", "cp tmp/seed.db app.db")
+    project.expect(UNSAVED, "git archive HEAD | tar x", "uv venv --clear backend")
+    project.expect(UNCHECKED, "git diff -R | git apply")
+    project.expect(DISCARD, "git diff | patch -R -p1")
+    project.expect(ALLOWED, "rm old.py", "cp a.bak backend/a.py", "git archive HEAD | tar x -C new")
+
+
 def test_removing_a_worktree_asks_if_it_has_ignored_files(project: Project) -> None:
     name = f"{project.root.name}-feature"
     project.shell(f"git worktree add -q ../{name}")
@@ -176,7 +188,7 @@ def test_link_in_a_temporary_directory_is_followed(project: Project) -> None:
 def test_whole_repository_in_a_temporary_directory_is_protected(project: Project) -> None:
     project.create("backend/a.py")
     with tempfile.TemporaryDirectory(dir="/tmp") as directory:
-        project.root = Path(shutil.move(project.root, directory), "src")
+        project.root = Path(shutil.copytree(project.root, f"{directory}/app"), "src")
         project.chat.env["CLAUDE_PROJECT_DIR"] = str(project.root)
         project.expect(UNSAVED, "rm -rf ../backend", f"rm -rf {project.root.parent}")
 

@@ -213,6 +213,7 @@ def test_broken_server_is_reported_and_own_proxy_is_kept(home: Home, tmp_path: P
     configure(file, own=own, missing={"command": "/missing"}, exits={"command": "false"})
     output = setup(home, "claude-code")
     assert "cannot be started" in output and "exited before it answered" in output
+    assert "exits: wrapped, but it did not list its tools" in output
     assert "own: wrapped. Read-only tools: look." in output
     file.write_text(file.read_text() + "\n")
     setup(home, "claude-code", "--undo")

@@ -99,7 +99,9 @@ async fn list(remote: &Remote, all: bool, output: Output) -> Result<(), CliError
         all,
         ..Default::default()
     };
-    let rows = stream::iter(remote.list(request).await?).map(|listed| async move {
+    let mut approvals = remote.list(request).await?;
+    approvals.sort_by_key(|approval| approval.opened_at_ns);
+    let rows = stream::iter(approvals).map(|listed| async move {
         let approval = with_params(remote, listed).await;
         let mut row = approval_json(&approval);
         if output == Output::Table {

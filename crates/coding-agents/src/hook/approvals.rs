@@ -117,14 +117,14 @@ impl HookCall<'_> {
             &approval.id,
             &explain(&decision.message, &decision.reason),
         );
-        Some(notice + self.remember_hint())
+        Some(notice + &self.remember_hint())
     }
 
-    fn remember_hint(&self) -> &'static str {
-        match self.can_remember {
-            true => " To allow this program from now on, run `haltgate --context local approvals remember`.",
-            false => "",
-        }
+    fn remember_hint(&self) -> String {
+        self.subjects.as_ref().map_or_else(String::new, |subjects| {
+            let names = subjects.join("`, `");
+            format!(" To allow `{names}` from now on, run `haltgate --context local approvals remember`.")
+        })
     }
 
     /// Returns the call's approval request. Only the local node lets the hook read it.

@@ -63,6 +63,12 @@ impl NewFiles {
         recorded.is_some() && recorded == paths::read(file).map(|bytes| digest(&bytes))
     }
 
+    /// Returns whether the agent has written a version from Git to this file.
+    pub fn is_old_version(&self, file: &Path) -> bool {
+        self.old_version_record(file)
+            .is_some_and(|record| record.exists())
+    }
+
     /// Returns the existing paths to which the agent has moved files.
     pub fn move_destinations(&self) -> Vec<PathBuf> {
         let links = self
@@ -101,9 +107,12 @@ impl NewFiles {
             let Some(path) = paths::absolute(text) else {
                 continue;
             };
+            if *kind == WriteKind::OldVersion {
+                fs::write(self.old_version_record(&path)?, "").ok()?;
+            }
             if *kind == WriteKind::Moved {
                 let _ = std::os::unix::fs::symlink(&path, directory.join(MOVES_DIR).join(move_record(&path)));
-            } else if *kind == WriteKind::Written
+            } else if *kind != WriteKind::Copied
                 && !has_move
                 && (paths::is_missing(&path)
                     || paths::physical(&path).is_some_and(|path| self.contains(&path)))
@@ -144,6 +153,16 @@ impl NewFiles {
             }
         }
         Some(())
+    }
+
+    /// Returns the record that marks an old version. The file need not exist yet.
+    fn old_version_record(&self, file: &Path) -> Option<PathBuf> {
+        let parent = file.parent()?;
+        let parent = parent.canonicalize().unwrap_or_else(|_| parent.to_owned());
+        Some(
+            self.record(&parent.join(file.file_name()?))?
+                .with_extension("old"),
+        )
     }
 
     fn record(&self, file: &Path) -> Option<PathBuf> {

@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use haltgate_decision::machine_facts::{FileAction, FileFact, FileState};
 use haltgate_inspect::machine::{
-    has_output_extension, is_output_directory, is_tool_directory, may_be_output_directory,
+    has_output_extension, is_output_directory, is_tool_directory, is_valuable, may_be_output_directory,
 };
 
 use super::git::{Repository, Tracked, TrackedFiles};
@@ -25,9 +25,6 @@ const FILES_MAX: usize = 200_000;
 const NAMES_MAX: usize = 3;
 /// A file name with which to test whether Git ignores everything in a directory.
 const ANY_NAME: &str = "any-name";
-/// The extensions of secrets, notebooks and databases, which are never build output.
-const VALUABLE_EXTENSIONS: &str =
-    "env ipynb db db-wal sqlite sqlite3 duckdb rdb aof mdb ibd dump pem key keystore jks p12 tfstate";
 /// The entries that mark the top directory of a package. .NET creates `obj` there.
 const PACKAGE_MARKERS: &str =
     "package.json go.mod Cargo.toml pyproject.toml composer.json Gemfile mix.exs Makefile obj";
@@ -52,7 +49,9 @@ pub fn check(
         );
         for target in targets {
             let key = (*action, target.as_path());
-            if skips_new_files && new_files.contains(target) {
+            if *action == FileAction::CopyFrom && new_files.is_old_version(target) {
+                states.insert(key, FileState::Committed);
+            } else if skips_new_files && new_files.contains(target) {
                 states.insert(key, FileState::Disposable);
             } else if *action != FileAction::CopyFrom
                 && let Some(root) = paths::repository_root(target)
@@ -261,7 +260,8 @@ impl<'a> WorkingTree<'a> {
             let bytes = path.as_os_str().as_bytes();
             if name(&path) == pattern || suffix.is_some_and(|suffix| bytes.ends_with(suffix.as_bytes())) {
                 // The index describes neither Git's own files nor those of a nested repository.
-                if path.iter().any(|part| part == ".git") || paths::repository_root(&path) != Some(self.root)
+                let is_in = |directory: &str| path.iter().any(|part| part == directory);
+                if is_in(".git") || !is_in("__pycache__") && paths::repository_root(&path) != Some(self.root)
                 {
                     return None;
                 }
@@ -305,7 +305,7 @@ impl<'a> WorkingTree<'a> {
                         if !includes_tracked => {}
                     Some(Tracked::Unchanged(object)) => objects.push(object.as_str()),
                     _ if self.is_disposable(&path) => {}
-                    None if !is_valuable(&path) && !self.was_moved(&path) => {
+                    None if !is_valuable(name(&path)) && !self.was_moved(&path) => {
                         match self.output_directory(&path) {
                             _ if has_output_extension(name(&path)) => {}
                             Some(directory) => {
@@ -431,10 +431,6 @@ fn has_tool_marker(directory: &Path) -> bool {
         && ["CACHEDIR.TAG", "pyvenv.cfg", "CMakeCache.txt"]
             .iter()
             .any(|marker| directory.join(marker).exists())
-}
-
-fn is_valuable(file: &Path) -> bool {
-    has_extension(file, VALUABLE_EXTENSIONS) || name(file).starts_with(".env") || name(file) == "PG_VERSION"
 }
 
 /// Returns whether a file is a compiled program for Linux or macOS.

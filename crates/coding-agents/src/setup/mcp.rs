@@ -198,7 +198,8 @@ impl Target {
         if !servers.is_empty() {
             output::note("listing the tools of the MCP servers");
             create_private_dir(&self.empty_dir())?;
-            try_join_all(servers.iter().map(|(name, endpoint)| pin_tools(name, endpoint))).await?;
+            let listed =
+                try_join_all(servers.iter().map(|(name, endpoint)| pin_tools(name, endpoint))).await?;
             let _ = std::fs::remove_dir_all(self.empty_dir());
             let names = Vec::from_iter(servers.keys().cloned());
             let catalog = match plan.is_local {
@@ -208,7 +209,13 @@ impl Target {
             lines.extend(
                 servers
                     .keys()
-                    .map(|name| format!("{name}: wrapped. Read-only tools: {}.", catalog.tools_of(name))),
+                    .zip(listed)
+                    .map(|(name, is_listed)| match is_listed {
+                        true => format!("{name}: wrapped. Read-only tools: {}.", catalog.tools_of(name)),
+                        false => {
+                            format!("{name}: wrapped, but it did not list its tools. See the warning above.")
+                        }
+                    }),
             );
         }
         lines.extend_from_slice(&plan.mcp.skipped);
@@ -226,8 +233,9 @@ impl Target {
     }
 }
 
-/// Pins a server's tools. A failure is only a warning, because the server may work for the agent.
-async fn pin_tools(name: &str, endpoint: &Endpoint) -> Result<(), SetupError> {
+/// Pins a server's tools, and returns whether that succeeded. A failure is only a warning,
+/// because the server may work for the agent.
+async fn pin_tools(name: &str, endpoint: &Endpoint) -> Result<bool, SetupError> {
     match endpoint.pin_tools(&pin_file(name)?).await {
         Ok(unreviewed) if unreviewed.is_empty() => {}
         Ok(_) => {
@@ -239,12 +247,13 @@ async fn pin_tools(name: &str, endpoint: &Endpoint) -> Result<(), SetupError> {
         Err(error) => {
             output::warning(&format!("cannot list the tools of `{name}`. {error}"));
             output::hint(
-                "run this command again after the coding agent has used the server, or with `--mcp all` \
-                 to start the server in this project",
+                "run the server's command yourself to see its errors, and then repeat this setup; add \
+                 `--mcp all` if the server must start in this project",
             );
+            return Ok(false);
         }
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Returns the words that precede a server's command. They select the same cluster as `hook`.

@@ -151,7 +151,7 @@ fn question_form(ctx: &PageContext, review: &Review) -> Markup {
                     div { (subjects(&offer)) @if question.was_revoked(&review.answers) { " (revoked)" } }
                 }
             },
-            html! { code { (offer.project) } },
+            html! { code.project { (offer.project) } },
             identity(&question.latest.requested_by),
             html! { (counted(question.count, "time")) },
             html! { a href=(approval_url(id)) { @if question.was_approved() { "Approved" } @else { "Not approved" } } },
@@ -159,6 +159,7 @@ fn question_form(ctx: &PageContext, review: &Review) -> Markup {
     });
     let fields = html! {
         (table(columns, rows, Markup::default()))
+        p.quiet { code { "b through a" } " means that " code { "a" } " has an argument that names the program " code { "b" } ". Open the latest request to see the command." }
         div.filters { (select("Allow for", "seconds", &LIFETIMES, "")) button.approve { "Allow selected" } }
     };
     ctx.form(&url(PATH), fields)
@@ -181,7 +182,7 @@ fn answer_table(ctx: &PageContext, answers: &[admin::RememberedAnswer]) -> Marku
         };
         [
             html! { code { (display_subject(&answer.subject)) } },
-            html! { code { (answer.project) } },
+            html! { code.project { (answer.project) } },
             identity(&answer.caller),
             identity(&answer.remembered_by),
             absolute_time(answer.expires_at_ns),

@@ -12,6 +12,7 @@ use super::sed::{self, Effect};
 use super::syntax::is_name_character;
 use super::value::{Certainty, Origin, Value};
 use super::{Analyzer, specific_risks};
+use crate::list_lookup::{in_word_list, is_alphanumeric_or};
 use crate::{Context, file_path, sql};
 
 const DESTRUCTIVE_SQL: Signals = Signals::from_slice(&[
@@ -90,6 +91,7 @@ impl Analyzer<'_> {
                     &decoded.map_or_else(|| text.to_owned(), |text| from_windows(&text.replace('\0', ""))),
                 )?;
             }
+            Role::Sql if shows_schema(text) => self.inexact_if(true),
             Role::Sql => self.sql(text)?,
             Role::Patch => self.patch(text)?,
             Role::Sed => self.sed(code)?,
@@ -430,4 +432,13 @@ fn quoted_prefix(text: &str) -> Option<(&str, &str)> {
         is_end
     })?;
     Some((inside.get(..end)?, inside.get(end..)?.strip_prefix(delimiter)?))
+}
+
+/// Returns whether text is one command of a database client that only describes tables.
+fn shows_schema(text: &str) -> bool {
+    let (command, name) = text.split_once(' ').unwrap_or((text, ""));
+    in_word_list(
+        command,
+        r".indexes .schema .tables \d \d+ \di \dn \dt \dt+ \dv \l",
+    ) && is_alphanumeric_or(name, b"_.*")
 }

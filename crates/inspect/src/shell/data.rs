@@ -237,8 +237,10 @@ pub(super) enum Output {
     Directory,
     Location,
     Temporary,
+    Number,
     Secret,
     Files,
+    OldFiles,
     Endless,
     Unknown,
 }

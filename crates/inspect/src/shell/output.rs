@@ -46,6 +46,7 @@ impl Analyzer<'_> {
             }
             (Some(Output::Location), [name]) => name.with_text(format!("{PROGRAM_DIRECTORY}{}", name.text)),
             (Some(Output::Directory), _) => self.working_directory()?,
+            (Some(Output::Number), _) => Value::new("12345", Certainty::Likely),
             (Some(Output::Temporary), _) => Value::new("/tmp/tmp.XXXXXXXXXX", Certainty::Likely),
             _ => Value::unknown(),
         };
@@ -56,6 +57,9 @@ impl Analyzer<'_> {
         output
             .origin
             .add_if(Origin::ENDLESS, kind == Some(Output::Endless));
+        output
+            .origin
+            .add_if(Origin::OLD_FILES, kind == Some(Output::OldFiles));
         Some(output.into_likely())
     }
 

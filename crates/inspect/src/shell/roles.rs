@@ -215,6 +215,8 @@ impl Analyzer<'_> {
             }
             Role::Url => {
                 self.contact(&value.text)?;
+                let leaks = value.origin.has(Origin::SECRET_VARIABLE) && !self.is_local_request(call);
+                self.risks.insert_if(Signal::ShellSecretToNetwork, leaks);
                 // Some clients expand braces and ranges themselves.
                 let host = value.text.split("://").last()?.split(['/', '?']).next()?;
                 self.unresolved_if(host.contains(['{', '$']) || host.contains('[') && !host.starts_with('['));

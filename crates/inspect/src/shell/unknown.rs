@@ -22,7 +22,7 @@ const CODE_MARKERS: &str = "-c -e -E -r -x eval exec run -eval --eval --exec --e
     --command --cmd --script --run";
 /// The endings of the names of options and variables that select a host.
 const HOST_SETTING_SUFFIXES: &str = "host hosts hostname domain domains server servers endpoint url urls \
-    addr address proxy registry service dsn";
+    addr address proxy registry remote service dsn";
 /// The extensions of files that a wrapper could run.
 const SCRIPT_EXTENSIONS: &str = "sh bash zsh py js mjs ts rb pl php";
 /// Further extensions with which `NAME:NUMBER` is a line of a file, and not a host and a port.
@@ -30,7 +30,7 @@ const TEXT_EXTENSIONS: &str =
     "c cc cpp cs css ex exs go h html java json jsx kt md rs swift toml tsx txt yaml yml";
 /// Common top-level domains that are not also common file extensions.
 const DOMAINS: &str = "com net org io dev ai co cloud info biz xyz me us uk de fr eu ru cn jp edu gov \
-    site online top tech internal corp lan invalid example";
+    app site online top tech internal corp lan invalid example";
 
 impl Analyzer<'_> {
     /// Trusts a command whose only problem is an unknown program, and records its subjects.
@@ -98,6 +98,7 @@ impl Analyzer<'_> {
         let can_be_remembered = in_word_list(&invocation.subcommands().last()?.text, "exec shell")
             && !call.behavior.risks.has(Signal::ShellEgress)
             && !may_select_other_target
+            && !self.has_sourced_settings
             && call.input.is_none()
             && invocation
                 .doubtful_word
@@ -185,11 +186,8 @@ impl Analyzer<'_> {
             let may_be_outside = !call.has_entry && (word.starts_with(['/', '~']) || word.contains("../"));
             return Some(may_be_outside && word != "/dev/null" && !self.is_in_workspace(&file)?);
         }
-        let Some(machine) = self.context.machine else {
-            return Some(false);
-        };
         self.fuel.take(word.len() + 64)?;
-        let is_program = machine.is_program(word);
+        let is_program = self.context.machine.and_then(|machine| machine.is_program(word));
         // The hook skips the lookup for common commands, which have entries and are not wrappers.
         self.unresolved_if(is_program.is_none() && !call.has_entry);
         Some(is_program == Some(true))
@@ -214,7 +212,10 @@ impl Analyzer<'_> {
         }
         for option in &call.invocation.options {
             let selects_host = match option.spec {
-                Some(spec) => spec.names.iter().any(|name| is_host_setting(name)),
+                Some(spec) => spec
+                    .names
+                    .iter()
+                    .any(|name| name == "-h" || is_host_setting(name)),
                 None => {
                     is_host_setting(&option.name)
                         || option.name.eq_ignore_ascii_case("-h")
@@ -239,6 +240,9 @@ impl Analyzer<'_> {
         }
         let words = line.iter().skip(1).chain(call.input);
         addresses.extend(words.flat_map(|word| mentioned_addresses(&word.text)));
+        if self.has_sourced_settings && call.behavior.risks.has(Signal::ShellEgress) {
+            return None;
+        }
         addresses.into_iter().map(host).collect()
     }
 }
@@ -335,6 +339,7 @@ fn is_described(call: &Call<'_>, word: &Value) -> bool {
 fn possible_subcommand<'c>(call: &Call<'c>) -> Option<&'c Value> {
     let entry = call.invocation.entry;
     let trust_depends_on_operand = call.has_entry
+        && !entry.stops_processes
         && call.is_untrusted()
         && call.behavior.operands.is_none()
         && entry.rules.iter().any(|rule| rule.behavior.trust.is_some());
@@ -407,7 +412,10 @@ fn mentioned_addresses(text: &str) -> impl Iterator<Item = &str> {
                     || server.parse::<Ipv4Addr>().is_ok()
             }
             None if server.starts_with('[') => port.contains(':'),
-            None => server.starts_with(char::is_alphabetic) && port.parse::<u16>().is_ok(),
+            None => {
+                server.starts_with(char::is_alphabetic)
+                    && (port.parse::<u16>().is_ok() || value.contains(":/"))
+            }
         };
         let is_login = !user.is_empty() && server.starts_with(char::is_alphabetic) && server != "latest";
         (is_host_setting(name) || value.contains("://") || is_host || is_login).then_some(value)

@@ -51,6 +51,8 @@ impl Origin {
     pub const COMPUTED: Self = Self(512);
     /// Output that never ends.
     pub const ENDLESS: Self = Self(1024);
+    /// An archive or a patch that restores committed files.
+    pub const OLD_FILES: Self = Self(2048);
 
     pub fn has(self, other: Self) -> bool {
         self.0 & other.0 != 0

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use haltgate_decision::inspector_signal::{Signal, Signals};
 
 use super::Analyzer;
-use super::data::{Role, Trust, Verbs};
+use super::data::{self, Role, Trust, Verbs};
 use super::program::Call;
 use super::value::Value;
 use crate::list_lookup::is_alphanumeric_or;
@@ -101,6 +101,16 @@ impl Analyzer<'_> {
             .flat_map(split_words)
             .any(|word| lists.iter().any(|list| list.contains(&word)))
     }
+}
+
+/// Returns whether the name of a tool has a verb such as `delete`.
+pub fn is_destructive_name(name: &str) -> bool {
+    let mut words = name
+        .split(|c: char| !c.is_ascii_alphabetic())
+        .flat_map(split_words);
+    data::get()
+        .ok()
+        .is_none_or(|data| words.any(|word| data.verbs.destroys.contains(&word)))
 }
 
 /// Returns the arguments that have no known meaning and are not the names of files.

@@ -16,7 +16,7 @@ impl Machine for Project {
     fn file_state(&self, _: FileAction, path: &str) -> Option<FileState> {
         Some(match path.rsplit('/').next()? {
             "unknown" => return None,
-            "unsaved" => FileState::Unsaved,
+            "unsaved" if path == "/srv/app/unsaved" => FileState::Unsaved,
             "saved" | "app" => FileState::Committed,
             "dist" | "*" => FileState::Disposable,
             _ => FileState::Missing,

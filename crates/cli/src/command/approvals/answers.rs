@@ -38,11 +38,18 @@ pub(super) async fn remember(args: RememberAnswers, output: Output) -> Result<()
         let approvals = remote.list(request).await?;
         let answers = load(&remote).await?;
         questions = Question::unanswered(approvals, &answers);
+        let total = questions.len();
         questions.retain(|question| !args.all || is_included_in_all(question, &answers));
+        if questions.len() < total {
+            output::warning(&format!(
+                "skipped {} of {total} questions because they were not approved or were revoked; omit --all to review them",
+                total.saturating_sub(questions.len())
+            ));
+        }
         if questions.is_empty() {
             output.summary(
                 json!([]),
-                "there are no questions about unknown programs or tools to review",
+                "there are no questions about unknown programs or tools to remember",
             );
         } else if !args.all {
             questions = choose(questions, &answers, output)?;

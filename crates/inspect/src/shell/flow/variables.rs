@@ -238,6 +238,7 @@ impl Analyzer<'_> {
                 let file = operands
                     .first()
                     .map_or_else(Value::unknown, |file| (*file).clone());
+                self.has_sourced_settings |= !file.text.ends_with("bin/activate");
                 if self.written.contains_key(file.file_name()) || !self.is_in_workspace(&file)? {
                     self.run_unknown_code()?;
                     self.state.is_volatile |= self.written.contains_key(file.file_name());

@@ -9,11 +9,11 @@ use haltgate_decision::tool_catalog::Access;
 use super::{LOOKUP_STEPS, looks_like_file_name};
 use crate::file_path::Location;
 use crate::list_lookup::in_word_list;
-use crate::machine::{WriteKind, fact_path, looks_disposable};
+use crate::machine::{WriteKind, extension, fact_path, is_valuable, looks_disposable};
 use crate::shell::Analyzer;
-use crate::shell::data::{Effect, Role};
+use crate::shell::data::{Effect, Output, Role};
 use crate::shell::program::Call;
-use crate::shell::value::Value;
+use crate::shell::value::{Origin, Value};
 
 /// The extensions that mark another version of a file, as in `main.py.bak`.
 const VERSION_EXTENSIONS: &str = "bak backup orig tmp new";
@@ -25,6 +25,19 @@ impl Analyzer<'_> {
             let mut specs = call.invocation.options.iter().filter_map(|option| option.spec);
             specs.any(|spec| spec.names.iter().any(|other| other == name))
         };
+        let (here, output) = (Value::default().with_text("."), call.behavior.output);
+        // `tee` acts like a redirection.
+        if output == Some(Output::Input) && !has_option("-a") {
+            for target in call.values_with(&Role::Write) {
+                self.check_redirected_output(target, false, false)?;
+            }
+        }
+        // `git archive HEAD | tar x` can replace any file in the destination.
+        let unpacks = output == Some(Output::Files) || call.behavior.effect == Some(Effect::ReplaceFiles);
+        if unpacks && call.origin.has(Origin::OLD_FILES) {
+            let target = call.values_with(&Role::Write).next().unwrap_or(&here);
+            self.check_replacement(FileAction::Delete, target, None)?;
+        }
         let moves = call.has_role(&Role::Move);
         let action = match call.behavior.effect.filter(|_| self.context.machine.is_some()) {
             Some(Effect::Link) if has_option("-f") => FileAction::Replace,
@@ -36,7 +49,6 @@ impl Analyzer<'_> {
         let (keeps_path, omits_name) = (has_option("--parents"), has_option("-T"));
         let roles = [Role::Read, Role::Move, Role::Source];
         let sources = Vec::from_iter(roles.iter().flat_map(|role| call.values_with(role)));
-        let here = Value::default().with_text(".");
         let mut targets = Vec::from_iter(
             call.values_with(&Role::Write)
                 .chain(call.values_with(&Role::Target)),
@@ -99,10 +111,7 @@ impl Analyzer<'_> {
             match fact_path(self.state.directories.first()?.as_deref(), &target.text) {
                 Some(path) => {
                     self.changes.old_versions.insert(&path);
-                    // A later call must not mistake this file for the agent's own work.
-                    if self.location(target)? == Location::Scratch {
-                        machine.note_destination(&path, WriteKind::Copied);
-                    }
+                    machine.note_destination(&path, WriteKind::OldVersion);
                 }
                 None if reverts && !target.text.starts_with('/') => self.add_loss_risk(None),
                 None => {}
@@ -171,13 +180,17 @@ impl Analyzer<'_> {
         let [name, target_name] = [source, target].map(|path| path.rsplit('/').next().unwrap_or_default());
         let is_version = |version: &str, original: &str| {
             version.rsplit_once('.').is_some_and(|(stem, extension)| {
-                stem == original && in_word_list(extension, VERSION_EXTENSIONS)
+                (stem == original || original.split('.').next() == Some(stem))
+                    && in_word_list(extension, VERSION_EXTENSIONS)
             })
         };
-        let is_generated = source_state == Some(FileState::Disposable)
-            || self.has_component(source, looks_disposable)
+        let is_output =
+            self.has_component(source, looks_disposable) && extension(name) == extension(target_name);
+        let is_generated = (is_output || source_state == Some(FileState::Disposable))
+            && !is_valuable(target_name)
             || self.written.contains_key(name) && self.changes.written.contains(source);
         !source.contains('*')
+            && source_state != Some(FileState::Committed)
             && !self.changes.old_versions.contains(source)
             && (is_generated || is_version(name, target_name) || is_version(target_name, name))
     }
