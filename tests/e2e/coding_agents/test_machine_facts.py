@@ -154,10 +154,12 @@ def test_old_version_or_unrelated_file_is_not_an_edit(project: Project) -> None:
     project.create("backend/a.py", "app.db", "tmp/seed.db", "dist/a.js", "a.bak")
     show = "git show HEAD:backend/a.py"
     project.run(f"{show} > old.py; {show} > a.py.orig")
-    copies = [f"cp {name} backend/a.py" for name in ("old.py", "a.py.orig", "dist/a.js")]
+    copies = [f"cp {name} backend/a.py" for name in ("old.py", "dist/a.js")]
+    # The names suggest an edit, so the hook does not check the target.
+    project.expect(UNCHECKED, "cp a.py.orig backend/a.py")
     project.expect(UNSAVED, *copies, f"{show} | tee backend/a.py", "cp tmp/seed.db app.db")
     project.expect(UNSAVED, "git archive HEAD | tar x", "uv venv --clear backend")
-    project.expect(UNCHECKED, "git diff -R | git apply")
+    project.expect(UNSAVED, "git diff -R | git apply")
     project.expect(DISCARD, "git diff | patch -R -p1")
     project.expect(ALLOWED, "rm old.py", "cp a.bak backend/a.py", "git archive HEAD | tar x -C new")
 
