@@ -160,7 +160,8 @@ def test_old_version_or_unrelated_file_is_not_an_edit(project: Project) -> None:
     project.expect(UNSAVED, *copies, f"{show} | tee backend/a.py", "cp tmp/seed.db app.db")
     project.expect(UNSAVED, "git archive HEAD | tar x", "uv venv --clear backend")
     project.expect(UNSAVED, "git diff -R | git apply")
-    project.expect(DISCARD, "git diff | patch -R -p1")
+    project.expect(DISCARD, "git diff | patch -R -p1", "patch -R -p1 -i /tmp/changes")
+    project.expect(UNSAVED, "git archive -o /tmp/old.tar HEAD && tar xf /tmp/old.tar")
     project.expect(ALLOWED, "rm old.py", "cp a.bak backend/a.py", "git archive HEAD | tar x -C new")
 
 

@@ -39,6 +39,7 @@ OFFERS = {
     "docker exec app python manage.py check": ["docker exec app python manage.py check"],
     "adb shell ls /sdcard": ["adb shell ls /sdcard"],
     'curl -H "Authorization: Bearer $TOKEN" -d a=1 localhost:3000/a': ["curl at localhost:3000"],
+    "tracker push prod-db:backups": ["tracker at prod-db"],
     "kill 48213": ["kill"],
     "redis-cli get cart": ["redis-cli get"],
     "redis-cli -h db1 get cart": ["redis-cli get at db1"],

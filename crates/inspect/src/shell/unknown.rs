@@ -240,11 +240,22 @@ impl Analyzer<'_> {
         }
         let words = line.iter().skip(1).chain(call.input);
         addresses.extend(words.flat_map(|word| mentioned_addresses(&word.text)));
+        if !call.has_entry {
+            addresses.extend(line.iter().filter_map(|word| host_of_relative_path(&word.text)));
+        }
         if self.has_sourced_settings && call.behavior.risks.has(Signal::ShellEgress) {
             return None;
         }
         addresses.into_iter().map(host).collect()
     }
+}
+
+/// Returns the host in a word that could be a relative path on another host, such as `db1:backups`.
+fn host_of_relative_path(word: &str) -> Option<&str> {
+    let (host, path) = word.split_once(':')?;
+    let is_name = host.starts_with(char::is_alphabetic) && is_alphanumeric_or(host, b"-");
+    (is_name && is_plain(word) && !path.starts_with(|c: char| c.is_ascii_digit() || "/:".contains(c)))
+        .then_some(host)
 }
 
 /// Iterates over the words that would name programs if the text were shell code.

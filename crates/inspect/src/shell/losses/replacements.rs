@@ -32,6 +32,15 @@ impl Analyzer<'_> {
                 self.check_redirected_output(target, false, false)?;
             }
         }
+        if output == Some(Output::OldFiles) {
+            for target in call.values_with(&Role::Write) {
+                let contents = self.written.entry(target.file_name().to_owned());
+                contents
+                    .or_insert_with(Value::unknown)
+                    .origin
+                    .add(Origin::OLD_FILES);
+            }
+        }
         // `git archive HEAD | tar x` can replace any file in the destination.
         let unpacks = output == Some(Output::Files) || call.behavior.effect == Some(Effect::ReplaceFiles);
         if unpacks && call.origin.has(Origin::OLD_FILES) {
