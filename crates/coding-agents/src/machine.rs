@@ -5,6 +5,7 @@
 //! be established is left out, which the node treats as unknown. That is why the functions here
 //! return `None` for every kind of failure.
 
+mod archives;
 mod git;
 mod new_files;
 mod packages;

@@ -29,7 +29,7 @@ const VALUABLE_EXTENSIONS: &str =
 /// disguises the word or uses a redirection. A test compares the list with the program data.
 const WORDS_THAT_NEED_FACTS: &str = "rm grm unlink rimraf del premove trash remove ri erase rd basetemp mv gmv move mi \
     checkout restore reset clean npm pnpm yarn bun apply_patch applypatch tee touch cp gcp ln rsync \
-    truncate dd gdd dcfldd";
+    truncate dd gdd dcfldd scp curl wget tar gtar bsdtar unzip 7z 7za 7zz overwrite";
 
 /// A source of facts. `None` means that a fact is unknown.
 pub trait Machine: std::fmt::Debug {

@@ -13,7 +13,6 @@ import os
 import re
 import signal
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -237,21 +236,6 @@ def test_approval_allows_one_retry_of_the_same_call(
     assert not run_tool(), "one approval ran the tool twice"
     (second_approval,) = approval_node.pending_approvals()
     approval_node.cli("approvals", "reject", second_approval, user="approver")
-
-
-def test_hook_waits_for_an_approver(approval_node: DevNode, claude: ClaudeCode) -> None:
-    state = state_for(approval_node)
-
-    def approve() -> None:
-        (approval,) = until(approval_node.pending_approvals)
-        approval_node.cli("approvals", "approve", approval, user="approver")
-
-    with ThreadPoolExecutor() as executor:
-        approved = executor.submit(approve)
-        assert claude.run(settings(state, query="?wait=18s"), state.environment(), "asked")[0], (
-            claude.results
-        )
-        approved.result()
 
 
 def test_allow_decide_bypasses_claude_code_permissions(

@@ -146,7 +146,7 @@ def test_replacing_an_unsaved_file_asks_unless_it_is_an_edit(project: Project) -
     project.write("draft.py")
     project.expect(ALLOWED, "mv draft.py a.py", "sort a.py > b && mv b a.py", "echo 1 > a.py")
     project.expect(
-        ALLOWED, "mv docs/ backend/", "cp -n a.py backend", "mv a.py b; mv docs/d.md a.py"
+        ALLOWED, "mv docs/ backend/", "cp -n a.py backend", "mv a.py b && mv docs/d.md a.py"
     )
 
 
@@ -163,6 +163,65 @@ def test_old_version_or_unrelated_file_is_not_an_edit(project: Project) -> None:
     project.expect(DISCARD, "git diff | patch -R -p1", "patch -R -p1 -i /tmp/changes")
     project.expect(UNSAVED, "git archive -o /tmp/old.tar HEAD && tar xf /tmp/old.tar")
     project.expect(ALLOWED, "rm old.py", "cp a.bak backend/a.py", "git archive HEAD | tar x -C new")
+
+
+def test_download_asks_if_it_replaces_an_unsaved_file(project: Project) -> None:
+    url = "http://localhost:3000/a.py"
+    commands = [f"curl -so backend/a.py {url}", f"wget -O backend/a.py {url}"]
+    project.expect(ALLOWED, *commands, f"curl -o new.py {url}", f"curl -o /dev/null {url}")
+    project.create("backend/a.py")
+    project.expect(UNSAVED, *commands, f"curl -O --output-dir backend '{url}?a=b/c'")
+
+
+def test_move_protects_a_file_only_if_it_has_succeeded(project: Project) -> None:
+    project.create("a", "b")
+    project.expect(UNSAVED, *(f"mv a x/y {then} cp b a" for then in (";", "||", "|| true &&")))
+    project.expect(UNCHECKED, "mv a c && mv b c", "mv a c && mv c a && cp b a")
+    project.expect(ALLOWED, "mv a c && cp b a", "mv a c; make; mv c a", "mv docs c && mv a c")
+    project.expect(ALLOWED, "mv a docs && mv b docs", "mkdir -p c/d && mv a c && mv b c")
+
+
+def test_archive_asks_if_it_replaces_an_unsaved_file(project: Project) -> None:
+    project.expect(ALLOWED, "git archive HEAD | tar x")
+    project.shell("git archive -o old.tgz HEAD; git archive -o old.zip HEAD; tar cf docs.tar docs")
+    project.expect(ALLOWED, "tar xzf old.tgz")
+    project.create("backend/a.py")
+    project.expect(UNSAVED, "tar xzf old.tgz", "unzip -o old.zip", "cat old.tgz | tar xz")
+    project.expect(UNSAVED, "tar xf old.tgz --strip-components=1 -C backend")
+    project.expect(UNSAVED, "unzip -oj old.zip -d backend", "cp old.tgz b.tar && tar xf b.tar")
+    project.expect(ALLOWED, "tar xf docs.tar", "tar xf old.tgz -C backend", "tar xkf old.tgz")
+    project.expect(ALLOWED, "unzip -l old.zip", "unzip old.zip -d new")
+
+
+def test_unknown_target_asks_if_it_can_be_an_unsaved_file(project: Project) -> None:
+    project.create("backend/a.py")
+    unsafe = ['"$TARGET"', '"backend/$NAME"', '"$DIR/a.py"', '"$NAME.py"']
+    for target in *unsafe, '"src/$NAME"', '"$DIR/"', '"$NAME.md"', '"$NAME.bak"', '"/tmp/$NAME"':
+        event = project.event("Bash", {"command": f"cp docs/d.md {target}"})
+        reason = project.chat.send(event).reason
+        assert ('"backend/a.py"' in reason) == (target in unsafe), target
+
+
+def test_project_generator_asks_before_it_empties_a_directory(project: Project) -> None:
+    project.create("backend/a.py")
+    commands = [
+        "npx create-vite@latest backend",
+        "npm create vite backend --",
+        "bun create vite backend",
+    ]
+    project.expect(UNSAVED, *(f"{command} --template vue --overwrite" for command in commands))
+    project.expect(ALLOWED, "npx create-vite web --overwrite", "npx create-vite backend")
+
+
+def test_cleaning_ignored_files_keeps_other_untracked_files(project: Project) -> None:
+    project.create("a", "dist/a.js", "new/b")
+    project.expect(ALLOWED, "git clean -fdX")
+    project.expect(DISCARD, "git clean -fdX -e a")
+    project.create("new/.env")
+    reply = project.chat.send(project.event("Bash", {"command": "git clean -fdX"}))
+    assert 'include "new/.env".' in reply.reason
+    project.shell("rm new/.env; echo a > .git/more; git config core.excludesFile .git/more")
+    project.expect(DISCARD, "git clean -fdX")
 
 
 def test_removing_a_worktree_asks_if_it_has_ignored_files(project: Project) -> None:

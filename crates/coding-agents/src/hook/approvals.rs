@@ -204,6 +204,15 @@ impl HookCall<'_> {
             RunningCall::take(&self.input.event);
             return None;
         }
+        // `copilot -p` denies the call without showing the question, and its events look interactive.
+        let agent = self.options.agent.0;
+        if agent.profile().shows_progress
+            && let Some(notice) = self.approval_notice(decision)
+        {
+            agent.show_progress(&format!(
+                "{notice} If no prompt appears, approve the request and resume this session."
+            ));
+        }
         let reason = explain(&decision.message, &decision.reason);
         let hint = self.remember_hint();
         Some(Reply::Ask(format!(

@@ -148,17 +148,28 @@ impl Repository {
     }
 
     /// Lists the untracked files at and below `target` that the repository does not ignore.
-    pub fn untracked_files(&self, target: &Path) -> Option<Vec<PathBuf>> {
-        let [names] = run(
-            [self.command_on("ls-files -z --others --exclude-standard", &[target])],
-            0,
-            self.deadline,
-        )?;
+    pub fn untracked_files(&self, target: &Path, ignores_case: bool) -> Option<Vec<PathBuf>> {
+        let arguments = format!("-c core.ignoreCase={ignores_case} ls-files -z --others --exclude-standard");
+        let [names] = run([self.command_on(&arguments, &[target])], 0, self.deadline)?;
         Some(
             records(&names)
                 .map(|name| self.root.join(OsStr::from_bytes(name)))
                 .collect(),
         )
+    }
+
+    /// Lists the untracked files at and below `target` that `git clean -X` is certain to keep.
+    pub fn kept_files(&self, target: &Path) -> Option<BTreeSet<PathBuf>> {
+        // The repository's configuration, which is not loaded, can name further patterns.
+        let config = paths::read_text(&self.objects.with_file_name("config"))?.to_lowercase();
+        if ["excludesfile", "[include", "worktreeconfig"]
+            .iter()
+            .any(|word| config.contains(word))
+        {
+            return Some(BTreeSet::new());
+        }
+        let untracked = self.untracked_files(target, config.contains("ignorecase = true"))?;
+        Some(BTreeSet::from_iter(self.not_ignored(untracked)?))
     }
 
     /// Returns those of the paths that Git does not ignore. The paths need not exist.
@@ -233,7 +244,7 @@ fn find_git(root: &Path, project: &Path) -> Option<PathBuf> {
     })
 }
 
-fn new_command(program: &Path, directory: &Path) -> Command {
+pub fn new_command(program: &Path, directory: &Path) -> Command {
     let mut command = Command::new(program);
     command
         .current_dir(directory)
@@ -253,7 +264,11 @@ fn user_variables() -> impl Iterator<Item = (&'static str, std::ffi::OsString)> 
 
 /// Runs commands concurrently and returns their output, unless one exits with a status above
 /// `status_max`. It kills them at the deadline.
-fn run<const N: usize>(commands: [Command; N], status_max: i32, deadline: Instant) -> Option<[Vec<u8>; N]> {
+pub fn run<const N: usize>(
+    commands: [Command; N],
+    status_max: i32,
+    deadline: Instant,
+) -> Option<[Vec<u8>; N]> {
     (Instant::now() < deadline).then_some(())?;
     let outputs = futures::future::join_all(commands.map(|mut command| async move {
         let output = tokio::time::timeout_at(deadline.into(), command.output())

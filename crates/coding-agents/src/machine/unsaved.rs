@@ -17,7 +17,7 @@ use haltgate_inspect::machine::{
 
 use super::git::{Repository, Tracked, TrackedFiles};
 use super::new_files::NewFiles;
-use super::{paths, worktrees};
+use super::{archives, paths, worktrees};
 
 /// The maximum number of files below one target, which limits the memory of the hook.
 const FILES_MAX: usize = 200_000;
@@ -38,7 +38,7 @@ pub fn check(
 ) -> (Vec<FileFact>, BTreeSet<PathBuf>) {
     let resolved = requests
         .into_iter()
-        .filter_map(|(action, path)| Some((action, targets(action, &path, project)?, path)));
+        .filter_map(|(action, path)| Some((action, targets(action, &path, project, deadline)?, path)));
     let resolved = Vec::from_iter(resolved);
     let mut by_root = BTreeMap::<_, Vec<_>>::new();
     let (mut states, mut unsaved) = (BTreeMap::new(), BTreeSet::new());
@@ -106,7 +106,7 @@ pub fn describe(files: &BTreeSet<PathBuf>, project: &Path) -> Option<String> {
 
 /// Returns the existing files and directories that an action affects, without symbolic links.
 /// The target of a search is its directory, followed by the pattern.
-fn targets(action: FileAction, text: &str, project: &Path) -> Option<Vec<PathBuf>> {
+fn targets(action: FileAction, text: &str, project: &Path, deadline: Instant) -> Option<Vec<PathBuf>> {
     let path = paths::absolute(text)?;
     match action {
         FileAction::DeleteTemporary => protected_matches(&path, text.ends_with('/'), project),
@@ -118,7 +118,15 @@ fn targets(action: FileAction, text: &str, project: &Path) -> Option<Vec<PathBuf
             .filter(|path| !path.is_symlink() || action == FileAction::Overwrite && path.exists())
             .map(|path| path.canonicalize().ok())
             .collect(),
-        FileAction::Delete => paths::expand(&path)?
+        FileAction::Extract => {
+            let (destination, archive) = text.split_once('\n')?;
+            let directories = targets(FileAction::Merge, destination, project, deadline)?;
+            let files = directories.into_iter().flat_map(|directory| {
+                archives::replaced_files(archive, &directory, deadline).unwrap_or_else(|| vec![directory])
+            });
+            Some(files.collect())
+        }
+        FileAction::Delete | FileAction::Merge => paths::expand(&path)?
             .iter()
             .map(|path| paths::physical(path))
             .collect(),
@@ -224,11 +232,26 @@ impl<'a> WorkingTree<'a> {
             | FileAction::DeleteTemporary
             | FileAction::Replace
             | FileAction::Overwrite
-            | FileAction::CleanIgnored => {
+            | FileAction::Merge
+            | FileAction::Extract
+            | FileAction::CleanIgnored
+            | FileAction::CleanOnlyIgnored => {
                 let entry = (target.to_owned(), target.symlink_metadata().ok()?.is_dir());
-                self.deletion([entry].into(), action != FileAction::CleanIgnored)
+                let is_clean = matches!(action, FileAction::CleanIgnored | FileAction::CleanOnlyIgnored);
+                let mut kept = match action {
+                    FileAction::CleanOnlyIgnored => self.repository.kept_files(target)?,
+                    _ => BTreeSet::new(),
+                };
+                if is_clean || matches!(action, FileAction::Merge | FileAction::Extract) {
+                    kept.insert(self.root.join(".git"));
+                }
+                self.deletion([entry].into(), !is_clean, &kept)
             }
-            FileAction::DeleteMatches => self.deletion(self.search(target.parent()?, name(target))?, true),
+            FileAction::DeleteMatches => self.deletion(
+                self.search(target.parent()?, name(target))?,
+                true,
+                &BTreeSet::new(),
+            ),
             FileAction::CopyFrom => None,
             FileAction::Restore | FileAction::Resolve | FileAction::Reset => {
                 let unsaved = self.tracked_in(target).filter(|&(file, state)| match state {
@@ -243,7 +266,7 @@ impl<'a> WorkingTree<'a> {
                 ))
             }
             FileAction::Clean => {
-                let files = self.repository.untracked_files(target)?.into_iter();
+                let files = self.repository.untracked_files(target, false)?.into_iter();
                 Some(unsaved_or(
                     files.filter(|file| !self.is_disposable(file)),
                     FileState::Disposable,
@@ -279,16 +302,18 @@ impl<'a> WorkingTree<'a> {
         &self,
         mut unvisited: VecDeque<(PathBuf, bool)>,
         includes_tracked: bool,
+        kept: &BTreeSet<PathBuf>,
     ) -> Option<TargetState> {
         let (mut objects, mut must_be_ignored, mut output_directories) =
             (Vec::new(), Vec::new(), BTreeSet::new());
         let (mut unsaved, mut count) = (Vec::<PathBuf>::new(), 0);
         while let Some((path, is_directory)) = unvisited.pop_front().filter(|_| unsaved.len() <= NAMES_MAX) {
             (Instant::now() < self.deadline).then_some(())?;
+            if kept.contains(&path) {
+                continue;
+            }
             if path.ends_with(".git") {
-                if includes_tracked || path.parent() != Some(self.root) {
-                    unsaved.push(path);
-                }
+                unsaved.push(path);
             } else if is_directory {
                 // Dependencies have too many files to list, and their test data looks valuable.
                 let is_managed = self.is_managed_by_tool(&path);

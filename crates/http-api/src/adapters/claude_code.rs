@@ -7,6 +7,8 @@
 //!
 //! Haltgate's verdict is ALLOW, DENY or HITL, which means that an approver must decide.
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::body::to_bytes;
 use axum::response::Response;
@@ -17,8 +19,8 @@ use serde_json::{Value, json};
 
 use super::hook::{self, CLAUDE_CODE_EVENTS, CallContext, Event, Phase, permission_decision};
 use super::{count_verdict, denial_message, error_message};
+use crate::extract::Query;
 use crate::extract::json::Body;
-use crate::extract::{Query, parse_wait};
 use crate::problem_details::Problem;
 use crate::routes::calls::Decision;
 use crate::rpc_client::CallerClient;
@@ -31,7 +33,6 @@ const PROBLEM_MAX: usize = 64 << 10;
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HookOptions {
-    wait: Option<String>,
     /// The project's directory. The event has only `cwd`, which follows the model's `cd`.
     #[serde(default)]
     project_dir: String,
@@ -55,7 +56,7 @@ enum Allow {
     Decide,
 }
 
-/// The response to a HITL verdict when no approver decides within the wait time.
+/// The response to a HITL verdict.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Hitl {
@@ -87,8 +88,8 @@ pub async fn hook(
         event.report(&client, &context).await?;
         return Ok(Json(json!({})));
     }
-    let wait = parse_wait(options.wait.as_deref())?;
-    let decision = event.decide(&client, &context, wait).await;
+    // An HTTP hook cannot show a message while it waits, so waiting would look like a hang.
+    let decision = event.decide(&client, &context, Duration::ZERO).await;
     count_verdict(&client, FRAMEWORK, &decision);
     Ok(Json(hook_response(&options, &decision?)))
 }

@@ -15,6 +15,8 @@ pub(super) struct Changes {
     pub moves: BTreeSet<(String, String)>,
     /// The paths to which a file from a Git revision has been written.
     pub old_versions: Paths,
+    /// The directories that have been created.
+    pub directories: Paths,
     /// The links that have been created.
     pub links: Paths,
     /// The paths whose deletion was found to be harmless.
@@ -44,6 +46,7 @@ impl Changes {
         let paths = [
             &self.written,
             &self.transfer_targets,
+            &self.directories,
             &self.links,
             &self.old_versions,
             &self.allowed_deletions,
@@ -76,6 +79,12 @@ impl Paths {
     pub fn contains(&self, path: &str) -> bool {
         let path = components(path);
         self.0.iter().any(|other| path.starts_with(other))
+    }
+
+    /// Returns whether one of the paths is `path` or is inside it.
+    pub fn has_any_in(&self, path: &str) -> bool {
+        let path = components(path);
+        self.0.iter().any(|other| other.starts_with(&path))
     }
 
     pub fn overlaps_any(&self, others: &Self) -> bool {

@@ -271,6 +271,9 @@ pub(super) enum Effect {
     Reset,
     Clean,
     CleanIgnored,
+    CleanOnlyIgnored,
+    Extract,
+    MakeDirectory,
     ReplaceFiles,
     ReplaceTarget,
     Link,
@@ -292,6 +295,9 @@ impl Effect {
                 | Self::Reset
                 | Self::Clean
                 | Self::CleanIgnored
+                | Self::CleanOnlyIgnored
+                | Self::Extract
+                | Self::MakeDirectory
                 | Self::ReplaceFiles
                 | Self::ReplaceTarget
                 | Self::Link

@@ -301,6 +301,7 @@ fn discard_action(behavior: &Behavior) -> Option<FileAction> {
         Effect::Resolve => Some(FileAction::Resolve),
         Effect::Reset => Some(FileAction::Reset),
         Effect::Clean => Some(FileAction::Clean),
+        Effect::CleanOnlyIgnored => Some(FileAction::CleanOnlyIgnored),
         Effect::CleanIgnored => Some(FileAction::CleanIgnored),
         _ => None,
     }
@@ -334,7 +335,13 @@ mod tests {
             super::discard_action(behavior).is_some()
                 || matches!(
                     behavior.effect,
-                    Some(Effect::RunScript | Effect::RunNamedScript | Effect::ReplaceTarget | Effect::Link)
+                    Some(
+                        Effect::RunScript
+                            | Effect::RunNamedScript
+                            | Effect::ReplaceTarget
+                            | Effect::Link
+                            | Effect::Extract
+                    )
                 )
         });
         let deletes = entry.behavior.effect != Some(Effect::KeepFiles)

@@ -3,7 +3,7 @@
 //! A state lists *every* value that a variable or the working directory can have. If a list cannot
 //! be complete, it contains an unknown value, which represents all others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use super::value::Value;
@@ -27,6 +27,8 @@ pub(super) struct State {
     pub is_volatile: bool,
     /// Whether the shell has exited. Later commands are still checked, but affect no other branch.
     pub has_exited: bool,
+    /// The paths whose files are certain to have been moved elsewhere.
+    pub vacated: Rc<BTreeSet<String>>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -46,6 +48,7 @@ impl State {
             variables: Rc::default(),
             is_volatile: false,
             has_exited: false,
+            vacated: Rc::default(),
         }
     }
 
@@ -71,13 +74,22 @@ impl State {
         }
         merge_directories(&mut self.directories, &other.directories);
         self.is_volatile |= other.is_volatile;
+        self.merge_vacated(other);
         for name in self.differences(other) {
             self.variable_mut(&name).merge(&other.variable(&name));
         }
     }
 
+    /// Keeps only the vacated paths that `other` also has.
+    pub fn merge_vacated(&mut self, other: &Self) {
+        if !Rc::ptr_eq(&self.vacated, &other.vacated) {
+            self.vacated = Rc::new(self.vacated.intersection(&other.vacated).cloned().collect());
+        }
+    }
+
     /// Adds an unknown value to everything that differs from `other`.
     pub fn widen(&mut self, other: &Self) {
+        self.merge_vacated(other);
         if self.directories != other.directories {
             merge_directories(&mut self.directories, &[None]);
         }
@@ -116,9 +128,9 @@ impl State {
     /// Estimates the cost of comparing or merging two states.
     pub fn merge_cost(&self, other: &Self) -> usize {
         if Rc::ptr_eq(&self.variables, &other.variables) {
-            1
+            1 + self.vacated.len()
         } else {
-            self.size() + other.size()
+            self.size() + other.size() + self.vacated.len()
         }
     }
 

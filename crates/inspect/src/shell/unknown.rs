@@ -28,6 +28,8 @@ const SCRIPT_EXTENSIONS: &str = "sh bash zsh py js mjs ts rb pl php";
 /// Further extensions with which `NAME:NUMBER` is a line of a file, and not a host and a port.
 const TEXT_EXTENSIONS: &str =
     "c cc cpp cs css ex exs go h html java json jsx kt md rs swift toml tsx txt yaml yml";
+/// The two-letter extensions that often follow another one, as in `app.test.ts`.
+const COMPOUND_EXTENSIONS: &str = "cs db ex go gz js kt md py rb ts xz";
 /// Common top-level domains that are not also common file extensions.
 const DOMAINS: &str = "com net org io dev ai co cloud info biz xyz me us uk de fr eu ru cn jp edu gov \
     app site online top tech internal corp lan invalid example";
@@ -243,7 +245,7 @@ impl Analyzer<'_> {
         if !call.has_entry {
             addresses.extend(line.iter().filter_map(|word| host_of_relative_path(&word.text)));
         }
-        if self.has_sourced_settings && call.behavior.risks.has(Signal::ShellEgress) {
+        if self.has_sourced_settings && (!call.has_entry || call.behavior.risks.has(Signal::ShellEgress)) {
             return None;
         }
         addresses.into_iter().map(host).collect()
@@ -418,8 +420,15 @@ fn mentioned_addresses(text: &str) -> impl Iterator<Item = &str> {
                 let is_file =
                     in_word_list(domain, SCRIPT_EXTENSIONS) || in_word_list(domain, TEXT_EXTENSIONS);
                 let has_port_or_path = port.parse::<u16>().is_ok() || value.contains('/');
+                // Country codes such as `sh` are also extensions, but few such files have two dots.
+                let has_country_code = start.contains('.')
+                    && domain.len() == 2
+                    && domain.bytes().all(|byte| byte.is_ascii_alphabetic())
+                    && !in_word_list(domain, COMPOUND_EXTENSIONS);
                 start.starts_with(char::is_alphanumeric)
-                    && (in_word_list(&domain.to_ascii_lowercase(), DOMAINS) || has_port_or_path && !is_file)
+                    && (in_word_list(&domain.to_ascii_lowercase(), DOMAINS)
+                        || has_country_code
+                        || has_port_or_path && !is_file)
                     || server.parse::<Ipv4Addr>().is_ok()
             }
             None if server.starts_with('[') => port.contains(':'),

@@ -68,7 +68,7 @@ async fn is_denied(agent: &mut Agent, agent_type: &str, agent_id: &str) -> bool 
         "session_id": "run", "agent_type": agent_type, "agent_id": agent_id, "hook_event_name": "PreToolUse",
         "tool_use_id": format!("toolu_{agent_id}"), "tool_name": "pay", "tool_input": {},
     });
-    let response = agent.post("/v1/hooks/claude-code?wait=0s", &event).await;
+    let response = agent.post("/v1/hooks/claude-code", &event).await;
     response["hookSpecificOutput"]["permissionDecision"] == "deny"
 }
 

@@ -270,9 +270,8 @@ async fn claude_code_retry_runs_once_after_approval() {
         .into_inner();
     let approval = open.approvals[0].approval_id.clone();
     let retry = event("PreToolUse", "mail", "toolu_2");
-    let path = format!("{HOOK}?wait=30s");
-    let waiting = send_json(&node, caller, "POST", &path, &retry);
-    let ((status, response), ()) = tokio::join!(waiting, approve(&mut approver, &approval));
+    approve(&mut approver, &approval).await;
+    let (status, response) = send_json(&node, caller, "POST", HOOK, &retry).await;
     let no_objection = json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } });
     assert_eq!((status, &response), (200, &no_objection));
     let third = event("PreToolUse", "mail", "toolu_3");

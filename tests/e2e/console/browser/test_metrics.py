@@ -47,7 +47,7 @@ def test_console_sessions_hooks_and_drills_are_counted(signed_in: OpenPage) -> N
             "tool_use_id": "1",
         }
         page.request.post(
-            f"{cluster.url}/v1/hooks/claude-code?wait=0s",
+            f"{cluster.url}/v1/hooks/claude-code",
             data=event,
             headers={"x-api-key": cluster.api_key},
         )

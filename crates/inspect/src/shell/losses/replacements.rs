@@ -3,17 +3,21 @@
 //! Agents also edit files in this way, as in `jq . a > b && mv b a`. A replacement therefore counts
 //! as a loss only if nothing suggests that the new contents are a version of the old ones.
 
+use std::rc::Rc;
+
+use haltgate_decision::inspector_signal::Signal;
 use haltgate_decision::machine_facts::{FileAction, FileState};
 use haltgate_decision::tool_catalog::Access;
 
 use super::{LOOKUP_STEPS, looks_like_file_name};
 use crate::file_path::Location;
 use crate::list_lookup::in_word_list;
-use crate::machine::{WriteKind, extension, fact_path, is_valuable, looks_disposable};
+use crate::machine::{Machine, WriteKind, extension, fact_path, is_valuable, looks_disposable};
 use crate::shell::Analyzer;
-use crate::shell::data::{Effect, Output, Role};
+use crate::shell::arguments::GivenOption;
+use crate::shell::data::{Effect, Output, Role, Trust};
 use crate::shell::program::Call;
-use crate::shell::value::{Origin, Value};
+use crate::shell::value::{Origin, Value, known_parts};
 
 /// The extensions that mark another version of a file, as in `main.py.bak`.
 const VERSION_EXTENSIONS: &str = "bak backup orig tmp new";
@@ -21,10 +25,7 @@ const VERSION_EXTENSIONS: &str = "bak backup orig tmp new";
 impl Analyzer<'_> {
     /// Checks the files that a command such as `cp`, `mv` or `truncate` replaces.
     pub(in crate::shell) fn check_replaced_targets(&mut self, call: &Call<'_>) -> Option<()> {
-        let has_option = |name: &str| {
-            let mut specs = call.invocation.options.iter().filter_map(|option| option.spec);
-            specs.any(|spec| spec.names.iter().any(|other| other == name))
-        };
+        let has_option = |name: &str| find_option(call, name).is_some();
         let (here, output) = (Value::default().with_text("."), call.behavior.output);
         // `tee` acts like a redirection.
         if output == Some(Output::Input) && !has_option("-a") {
@@ -41,17 +42,23 @@ impl Analyzer<'_> {
                     .add(Origin::OLD_FILES);
             }
         }
-        // `git archive HEAD | tar x` can replace any file in the destination.
-        let unpacks = output == Some(Output::Files) || call.behavior.effect == Some(Effect::ReplaceFiles);
-        if unpacks && call.origin.has(Origin::OLD_FILES) {
-            let target = call.values_with(&Role::Write).next().unwrap_or(&here);
-            self.check_replacement(FileAction::Delete, target, None)?;
-        }
+        self.check_extraction(call)?;
+        self.check_download(call)?;
         let moves = call.has_role(&Role::Move);
         let action = match call.behavior.effect.filter(|_| self.context.machine.is_some()) {
             Some(Effect::Link) if has_option("-f") => FileAction::Replace,
             Some(Effect::ReplaceTarget) if moves => FileAction::Replace,
             Some(Effect::ReplaceTarget) => FileAction::Overwrite,
+            Some(Effect::MakeDirectory) => {
+                for created in call.values_with(&Role::Create) {
+                    for directory in self.state.directories.iter() {
+                        if let Some(path) = fact_path(directory.as_deref(), &created.text) {
+                            self.changes.directories.insert(&path);
+                        }
+                    }
+                }
+                return Some(());
+            }
             _ => return Some(()),
         };
         let merges = action == FileAction::Overwrite && (has_option("-r") || has_option("-a"));
@@ -78,22 +85,92 @@ impl Analyzer<'_> {
                 };
                 // The text does not show whether the target is a file or a directory.
                 let entry = target.with_text(format!("{}/{name}", target.text));
-                self.check_replacement(action, target, Some(source))?;
-                self.check_replacement(
-                    if merges { FileAction::Delete } else { action },
-                    &entry,
-                    Some(source),
-                )?;
-                let moved = if looks_like_file_name(&target.text) {
-                    target
-                } else {
-                    &entry
-                };
-                for directory in self.state.directories.iter().filter(|_| moves) {
-                    let [from, to] = [source, moved].map(|file| fact_path(directory.as_deref(), &file.text));
-                    self.changes.moves.extend(from.zip(to));
+                let may_be_file = sources.len() == 1 && !target.text.ends_with('/') && !has_option("-t");
+                let has_file_name = looks_like_file_name(&target.text)
+                    || in_word_list(&extension(&target.text), VERSION_EXTENSIONS);
+                // An unknown path can match many files, so the unlikely case is not checked.
+                if may_be_file || !target.text.contains("${") {
+                    self.check_replacement(action, target, Some(source))?;
+                }
+                if !(may_be_file && has_file_name && entry.text.contains("${")) {
+                    let action = if merges { FileAction::Delete } else { action };
+                    self.check_replacement(action, &entry, Some(source))?;
+                }
+                if moves {
+                    self.note_move(call, source, &entry);
+                    if may_be_file {
+                        self.note_move(call, source, target);
+                    }
                 }
             }
+        }
+        Some(())
+    }
+
+    fn note_move(&mut self, call: &Call<'_>, source: &Value, target: &Value) {
+        // With these options, `mv` can succeed without moving anything.
+        let may_skip = ["-i", "-n", "-u"]
+            .iter()
+            .any(|name| find_option(call, name).is_some())
+            || has_untrusted_option(call);
+        for directory in self.state.directories.iter().filter(|_| !self.is_remote) {
+            let paths = [source, target].map(|file| fact_path(directory.as_deref(), &file.text));
+            if let [Some(from), Some(to)] = paths {
+                let vacated = Rc::make_mut(&mut self.state.vacated);
+                vacated.extend((!may_skip).then(|| from.clone()));
+                vacated.remove(&to);
+                self.changes.moves.insert((from, to));
+            }
+        }
+    }
+
+    /// Checks the files that an archive replaces, or that a patch reverts.
+    fn check_extraction(&mut self, call: &Call<'_>) -> Option<()> {
+        let effect = call.behavior.effect;
+        let reverts = effect == Some(Effect::ReplaceFiles) && call.origin.has(Origin::OLD_FILES);
+        if effect != Some(Effect::Extract) && !reverts {
+            return Some(());
+        }
+        let may_rename = call.is_untrusted()
+            || has_untrusted_option(call)
+            || ["--strip-components", "--junk-paths"]
+                .iter()
+                .any(|name| find_option(call, name).is_some());
+        // The hook lists the archive as it is before the script runs.
+        let archive = call.values_with(&Role::Read).next().filter(|archive| {
+            !(may_rename
+                || self.changes.has_run_code
+                || self.changes.is_unordered
+                || self.written.contains_key(archive.file_name()))
+        });
+        let here = Value::default().with_text(".");
+        let mut targets = Vec::from_iter(call.values_with(&Role::Write));
+        // Each `-C` of tar is relative to the previous one, and applies only to later operands.
+        let archive = archive.filter(|_| targets.len() <= 1);
+        if targets.len() != 1 {
+            targets.push(&here);
+        }
+        targets
+            .into_iter()
+            .try_for_each(|target| self.check_replacement(FileAction::Merge, target, archive))
+    }
+
+    /// Checks the files that a command such as `curl -o` replaces.
+    fn check_download(&mut self, call: &Call<'_>) -> Option<()> {
+        if !call.behavior.risks.has(Signal::ShellDownload) {
+            return Some(());
+        }
+        let mut files = Vec::from_iter(call.values_with(&Role::Write).cloned());
+        if find_option(call, "--remote-name").is_some() {
+            for url in call.values_with(&Role::Url) {
+                files.push(url.with_text(url.text.split(['?', '#']).next()?.rsplit('/').next()?));
+            }
+        }
+        let directory = find_option(call, "--output-dir").and_then(|option| option.values.first());
+        let prefix = directory.map_or_else(String::new, |directory| format!("{}/", directory.text));
+        for file in files.iter().filter(|file| file.text != "-") {
+            let target = file.with_text(format!("{prefix}{}", file.text));
+            self.check_replacement(FileAction::Overwrite, &target, None)?;
         }
         Some(())
     }
@@ -151,28 +228,48 @@ impl Analyzer<'_> {
         for directory in self.state.directories.clone().iter().map(Option::as_deref) {
             self.fuel.take(LOOKUP_STEPS + self.changes.size())?;
             let location = self.check(target, directory, Access::Read)?.location;
-            let Some(path) = fact_path(directory, &target.text).filter(|_| location != Location::Scratch)
-            else {
+            if location == Location::Scratch {
+                continue;
+            }
+            let Some(path) = fact_path(directory, &target.text) else {
+                self.check_unknown_target(machine, action, target, directory)?;
                 continue;
             };
             let source = source.and_then(|source| fact_path(directory, &source.text));
             let source_state = source
                 .as_ref()
                 .and_then(|source| machine.file_state(FileAction::CopyFrom, source));
-            let is_edit = action != FileAction::Delete
+            let is_edit = replaces_one_file(action)
                 && source
                     .as_ref()
                     .is_some_and(|source| self.is_edit(source, source_state, &path));
             let moves = &self.changes.moves;
-            if is_edit || moves.iter().any(|(from, _)| *from == path) {
+            let moves_back = source_state == Some(FileState::Missing)
+                && moves
+                    .iter()
+                    .any(|(from, to)| *from == path && Some(to) == source.as_ref());
+            if is_edit || moves_back || self.state.vacated.contains(&path) {
                 continue;
             }
+            let archive = source.as_ref().filter(|archive| {
+                action == FileAction::Merge
+                    && !path.contains('\n')
+                    && !self.changes.transfer_targets.overlaps(archive)
+            });
             // The hook also collects this fact outside the project, in case the workspace is wider.
-            let state = machine.file_state(action, &path);
-            let is_obsolete = self.changes.has_replaced_files && state == Some(FileState::Committed)
-                || moves
-                    .iter()
-                    .any(|(from, to)| *to == path && Some(from) != source.as_ref());
+            let state = match archive {
+                Some(archive) => machine.file_state(FileAction::Extract, &format!("{path}\n{archive}")),
+                None => machine.file_state(action, &path),
+            };
+            let earlier_move = moves
+                .iter()
+                .find(|(from, to)| *to == path && Some(from) != source.as_ref());
+            let replaces_moved_file = earlier_move.is_some_and(|(from, to)| {
+                !(replaces_one_file(action)
+                    && (self.is_directory(machine, to) || self.is_directory(machine, from)))
+            });
+            let is_obsolete =
+                replaces_moved_file || self.changes.has_replaced_files && state == Some(FileState::Committed);
             // An existing source suggests that the reported directory is the right one.
             let may_be_elsewhere = machine.is_directory_uncertain()
                 && !target.text.starts_with(['/', '~'])
@@ -182,6 +279,56 @@ impl Analyzer<'_> {
             }
         }
         Some(())
+    }
+
+    /// Checks every file of the project that fits the known start and end of a path.
+    fn check_unknown_target(
+        &mut self,
+        machine: &dyn Machine,
+        action: FileAction,
+        target: &Value,
+        directory: Option<&str>,
+    ) -> Option<()> {
+        let name = target.file_name();
+        let is_remote = known_parts(&target.text).contains(':');
+        if target.text.is_empty() || is_remote || in_word_list(&extension(name), VERSION_EXTENSIONS) {
+            return Some(());
+        }
+        let start = target.text.split(['$', '\\', '*', '?', '[']).next()?;
+        let parent = format!("{}.", start.trim_end_matches(|c: char| c != '/'));
+        let project = self
+            .context
+            .project_dir
+            .or(self.context.workspace.first().map(String::as_str));
+        let known = fact_path(directory, &parent);
+        // In a temporary directory, an unknown name is usually that of a temporary file.
+        let root = match known {
+            Some(known)
+                if self
+                    .check(&Value::default().with_text(&known), None, Access::Read)?
+                    .location
+                    != Location::Workspace =>
+            {
+                return Some(());
+            }
+            Some(known) if !start.is_empty() => Some(known),
+            _ => fact_path(project, "."),
+        };
+        let end = name.rsplit(['}', '\\', '*', '?', ']']).next()?;
+        let wildcard = if end == name { "" } else { "*" };
+        self.add_loss_risk(root.and_then(|root| match end {
+            "" | "." | ".." if replaces_one_file(action) && end == name => Some(FileState::Missing),
+            "" | "." | ".." => machine.file_state(FileAction::Merge, &root),
+            _ => machine.file_state(FileAction::DeleteMatches, &format!("{root}/{wildcard}{end}")),
+        }));
+        Some(())
+    }
+
+    /// Returns whether the script has created a directory at a path, or the path exists and is not a file.
+    fn is_directory(&self, machine: &dyn Machine, path: &str) -> bool {
+        let [has_no_file, is_missing] = [FileAction::Overwrite, FileAction::CopyFrom]
+            .map(|action| machine.file_state(action, path) == Some(FileState::Missing));
+        has_no_file && !is_missing || self.changes.directories.has_any_in(path)
     }
 
     /// Returns whether the source of a copy or a move appears to be a version of its target.
@@ -203,4 +350,24 @@ impl Analyzer<'_> {
             && !self.changes.old_versions.contains(source)
             && (is_generated || is_version(name, target_name) || is_version(target_name, name))
     }
+}
+
+fn replaces_one_file(action: FileAction) -> bool {
+    matches!(action, FileAction::Replace | FileAction::Overwrite)
+}
+
+fn find_option<'c>(call: &Call<'c>, name: &str) -> Option<&'c GivenOption<'c>> {
+    let mut options = call.invocation.options.iter();
+    options.find(|option| {
+        option
+            .spec
+            .is_some_and(|spec| spec.names.iter().any(|other| other == name))
+    })
+}
+
+fn has_untrusted_option(call: &Call<'_>) -> bool {
+    call.invocation
+        .options
+        .iter()
+        .any(|option| option.trust == Trust::None)
 }
